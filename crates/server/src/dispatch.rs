@@ -154,7 +154,7 @@ fn log_refusal(
         return;
     }
     let Some(held_back) = state.problem_log.may_log(problem.kind, Instant::now()) else { return };
-    let user = state.user(conn, &RequestHeaders::pick(&parts.headers)).ok();
+    let user = state.refused_user(conn, &RequestHeaders::pick(&parts.headers));
     tracing::info!(
         target: "audit", ?id, user = user.as_ref().map(Principal::name), from = %conn.from, method = %parts.method,
         route = label.name(), problem = problem.kind.name(), held_back, "a request was refused"
@@ -262,7 +262,8 @@ async fn row_or_scan(
     let reads = matches!(verb, Verb::Get | Verb::Head);
     let params = RawParams::parse(query);
     let scans = params.ask_for_a_scan();
-    if verb == Verb::Delete && (scans || found.spec.route == Route::Scan) && found.spec.route != Route::Row {
+    let is_range = found.spec.route == Route::Scan || (found.spec.route == Route::Table && scans);
+    if verb == Verb::Delete && is_range {
         return Box::pin(delete_range::delete_range(view, table, params, &headers)).await;
     }
     if scans && (found.spec.route == Route::Row || !reads) {

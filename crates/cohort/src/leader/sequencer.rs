@@ -275,14 +275,14 @@ impl Sequencer {
     ///
     /// `issue` returns the time for a write in the entry with the given sequence, later than
     /// another given time; see [`CohortClock::issue`](crate::rules::clock::CohortClock::issue). It
-    /// is only called for a transaction that commits.
+    /// is called for a transaction that commits, and for one whose rows have values that expire.
     ///
     /// `again` says that the transaction may have been submitted before, or may be submitted again.
     /// Its outcome is then always recorded, as for every ID chosen by a client. Otherwise a client
     /// could receive a refusal that a delayed duplicate makes untrue.
     pub fn write(
         &mut self,
-        issue: impl FnOnce(u64, TxClock) -> TxClock,
+        mut issue: impl FnMut(u64, TxClock) -> TxClock,
         tx: &Transaction,
         again: bool,
         fingerprint: u64,
@@ -307,42 +307,25 @@ impl Sequencer {
             return Verdict::LookAgain;
         }
         let sequence = self.sequence;
-        let mut issue = Some(issue);
-        let mut issue = |after: TxClock| issue.take().map_or(TxClock::ZERO, |issue| issue(sequence, after));
-        let condition = tx.condition.unwrap_or(TxClock::ZERO);
-        let mut judged = Judged::default();
-        let mut time = None;
-        if depends {
-            judged = self.judge(tx, observed, TxClock::ZERO);
-            if judged.ends {
-                // Whether a value has expired depends on the time of the write.
-                let at = issue(judged.latest.max(condition));
-                judged = self.judge(tx, observed, at);
-                time = Some(at);
-            }
-        }
-        let values = match judged.refusal {
-            Some(refusal) => Err(Stop::Refused(refusal)),
-            None => self.changed_values(tx, observed, &mut judged, time.unwrap_or_default()),
-        };
-        let values = match values {
-            Ok(values) => values,
+        let mut issue = |after| issue(sequence, after);
+        let planned = if depends { self.plan(&mut issue, tx, observed) } else { Ok(Plan::default()) };
+        let Plan { time, after, skipped, values } = match planned {
+            Ok(plan) => plan,
             Err(Stop::Look(verdict)) => return verdict,
-            Err(Stop::Refused(refusal)) => {
+            Err(Stop::Refused { refusal, newest_entry }) => {
                 let outcome = Outcome::Refused(refusal);
                 if !recorded {
                     // There is nothing to record. But the versions that caused the refusal must be
                     // applied first.
-                    return Verdict::Decided { outcome, sequence: judged.newest_entry };
+                    return Verdict::Decided { outcome, sequence: newest_entry };
                 }
                 return self.record(&tx.id, fingerprint, outcome);
             }
         };
-        let time = time.unwrap_or_else(|| issue(judged.latest.max(condition)));
+        let time = time.unwrap_or_else(|| issue(after.max(tx.condition.unwrap_or_default())));
         let outcome = Outcome::Committed(time);
         let written = || {
-            let skipped = &judged.skipped;
-            let ops = tx.ops.iter().enumerate();
+            let (ops, skipped) = (tx.ops.iter().enumerate(), &skipped);
             ops.filter(move |(position, op)| op.op.writes() && !skipped.contains(position))
         };
         let writes = written().count();
@@ -432,6 +415,43 @@ impl Sequencer {
         }
     }
 
+    /// Checks the transaction's conditions, and computes the new values of rows that it changes.
+    ///
+    /// `issue` returns the time of the write, later than another given time. It is called only if a
+    /// value expires: whether it has expired depends on that time.
+    fn plan(
+        &self,
+        issue: &mut impl FnMut(TxClock) -> TxClock,
+        tx: &Transaction,
+        observed: &Observed,
+    ) -> Result<Plan, Stop> {
+        let mut judged = self.judge(tx, observed, TxClock::ZERO);
+        let mut time = None;
+        if judged.ends {
+            let at = issue(judged.latest.max(tx.condition.unwrap_or_default()));
+            judged = self.judge(tx, observed, at);
+            time = Some(at);
+        }
+        let Judged { refusal, latest: after, newest_entry, mut skipped, .. } = judged;
+        let refused = |refusal| Stop::Refused { refusal, newest_entry };
+        if let Some(refusal) = refusal {
+            return Err(refused(refusal));
+        }
+        let mut values = BTreeMap::new();
+        for (position, op) in tx.ops.iter().enumerate() {
+            let WriteOp::Change(patch) = &op.op else { continue };
+            if skipped.contains(&position) {
+                continue;
+            }
+            match self.changed(position, op, patch, observed, time.unwrap_or_default())? {
+                Ok(value) => _ = values.insert(position, value),
+                Err(_) if op.or_skip => _ = skipped.insert(position),
+                Err(why) => return Err(refused(Refusal::Change { op: position as u32, why })),
+            }
+        }
+        Ok(Plan { time, after, skipped, values })
+    }
+
     /// Checks the transaction's conditions against its rows, as they count at a time.
     fn judge(&self, tx: &Transaction, observed: &Observed, at: TxClock) -> Judged {
         let mut judged = Judged::default();
@@ -473,44 +493,30 @@ impl Sequencer {
         judged
     }
 
-    /// The new values of the rows that the transaction changes, by the position of the operation.
-    fn changed_values(
+    /// The new value of a row that the transaction changes.
+    fn changed(
         &self,
-        tx: &Transaction,
+        position: usize,
+        op: &RowOp,
+        patch: &Patch,
         observed: &Observed,
-        judged: &mut Judged,
         at: TxClock,
-    ) -> Result<BTreeMap<usize, Value>, Stop> {
-        let mut values = BTreeMap::new();
-        for (position, op) in tx.ops.iter().enumerate() {
-            let WriteOp::Change(patch) = &op.op else { continue };
-            if judged.skipped.contains(&position) {
-                continue;
-            }
-            let (latest, entry) = self.latest(position, op, observed);
-            let seen = || observed.values.get(position).and_then(Option::as_ref);
-            let new = if !latest.at(at).live {
-                patch.apply(None)
-            } else if entry == 0 || planted::is(Bug::LostChange) {
-                // What takes long was computed together with the look-up.
-                match observed.results.get(&position) {
-                    Some(result) => result.clone(),
-                    None => patch.apply(seen()),
-                }
-            } else {
-                match self.values.get(&(op.table, op.key.clone()), entry) {
-                    Some(value) if !is_slow(patch, value) => patch.apply(Some(value)),
-                    _ if entry <= self.applied => return Err(Stop::Look(Verdict::LookAgain)),
-                    _ => return Err(Stop::Look(Verdict::LookAfter { sequence: entry })),
-                }
-            };
-            match new {
-                Ok(value) => _ = values.insert(position, value),
-                Err(_) if op.or_skip => _ = judged.skipped.insert(position),
-                Err(why) => return Err(Stop::Refused(Refusal::Change { op: position as u32, why })),
-            }
+    ) -> Result<Result<Value, PatchFault>, Stop> {
+        let (latest, entry) = self.latest(position, op, observed);
+        if !latest.at(at).live {
+            return Ok(patch.apply(None));
         }
-        Ok(values)
+        if entry == 0 || planted::is(Bug::LostChange) {
+            let seen = || observed.values.get(position).and_then(Option::as_ref);
+            // What takes long was computed together with the look-up.
+            let result = observed.results.get(&position).cloned();
+            return Ok(result.unwrap_or_else(|| patch.apply(seen())));
+        }
+        match self.values.get(&(op.table, op.key.clone()), entry) {
+            Some(value) if !is_slow(patch, value) => Ok(patch.apply(Some(value))),
+            _ if entry <= self.applied => Err(Stop::Look(Verdict::LookAgain)),
+            _ => Err(Stop::Look(Verdict::LookAfter { sequence: entry })),
+        }
     }
 }
 
@@ -536,9 +542,26 @@ struct Judged {
     skipped: BTreeSet<usize>,
 }
 
-/// Why there are no new values.
+/// What a transaction whose conditions hold writes.
+#[derive(Debug, Default)]
+struct Plan {
+    /// The time of the write, if its conditions depend on it.
+    time: Option<TxClock>,
+    /// Otherwise the write has to get a time after this one.
+    after: TxClock,
+    /// The operations that do not take place.
+    skipped: BTreeSet<usize>,
+    /// The new values of the rows that it changes, by the position of the operation.
+    values: BTreeMap<usize, Value>,
+}
+
+/// Why there is no plan.
 enum Stop {
-    Refused(Refusal),
+    /// A condition does not hold. That is certain once entry `newest_entry` is applied.
+    Refused {
+        refusal: Refusal,
+        newest_entry: u64,
+    },
     Look(Verdict),
 }
 

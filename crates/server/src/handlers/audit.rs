@@ -12,7 +12,7 @@ pub struct ChangeBody {
     pub time: u64,
     /// The user that made it.
     pub user: String,
-    /// What has changed. Texts are shown by the lines that were removed and added.
+    /// What has changed. Texts are shown by the fields that were removed and added.
     pub change: String,
 }
 

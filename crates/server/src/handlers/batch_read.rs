@@ -1,7 +1,7 @@
 //! `/batch-read`: several rows as they are at one time.
 
 use crate::handlers::row::RowName;
-use crate::handlers::table_names::{self, table_or_id};
+use crate::handlers::table_names;
 use crate::http::headers::{READ_TX_CLOCK, RequestHeaders, clip};
 use crate::http::json::{Format, push_row};
 use crate::http::problem::{Answer, Problem};
@@ -60,15 +60,9 @@ pub(crate) async fn batch_read(
     }
     let mut rows = Vec::with_capacity(wanted.len());
     for row in &wanted {
-        let table = match table_or_id(&view.schema(), &row.table) {
-            Some(table) => table,
-            None if !table_names::sees_all(view) => return Err(view.forbidden_table()),
-            None => {
-                table_names::learn(view, &row.table).await?;
-                let known = table_or_id(&view.schema(), &row.table);
-                known.ok_or_else(|| Problem::bad_request(format!("Bad table ID: {}", clip(&row.table))))?
-            }
-        };
+        let table = table_names::find(view, &row.table, true).await?;
+        let table =
+            table.ok_or_else(|| Problem::bad_request(format!("Bad table ID: {}", clip(&row.table))))?;
         let name = RowName { table, key: row.key()? };
         name.check()?;
         rows.push((name.table, name.key));

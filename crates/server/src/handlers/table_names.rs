@@ -22,17 +22,7 @@ pub(crate) fn known(view: &View<'_>, name: &str, or_id: bool) -> Option<TableId>
 pub(crate) async fn in_path(view: &View<'_>, segment: &str, or_id: bool) -> Answer<TableId> {
     let decoded = decoded("the path", segment, Place::Path)?;
     let name = String::from_utf8_lossy(&decoded);
-    if let Some(id) = known(view, &name, or_id) {
-        return may_know(view, id);
-    }
-    // A right to a table comes with the catalog that names it, so there is nothing to learn. The
-    // time of an answer must not tell whether the table exists.
-    if !sees_all(view) {
-        return Err(view.forbidden_table());
-    }
-    // Rare. Boxed, it takes no room in the future that each connection has.
-    Box::pin(learn(view, &name)).await?;
-    match known(view, &name, or_id) {
+    match find(view, &name, or_id).await? {
         Some(id) => may_know(view, id),
         None => {
             let name = clip(&name);
@@ -45,6 +35,21 @@ pub(crate) async fn in_path(view: &View<'_>, segment: &str, or_id: bool) -> Answ
             ))
         }
     }
+}
+
+/// The table with this name, also if another peer has created it just now.
+pub(crate) async fn find(view: &View<'_>, name: &str, or_id: bool) -> Answer<Option<TableId>> {
+    if let Some(id) = known(view, name, or_id) {
+        return Ok(Some(id));
+    }
+    // A right to a table comes with the catalog that names it, so there is nothing to learn. The
+    // time of an answer must not tell whether the table exists.
+    if !sees_all(view) {
+        return Err(view.forbidden_table());
+    }
+    // Rare. Boxed, it takes no room in the future that each connection has.
+    Box::pin(learn(view, name)).await?;
+    Ok(known(view, name, or_id))
 }
 
 /// Whether the user may see the names of all tables.

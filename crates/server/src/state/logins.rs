@@ -365,7 +365,7 @@ mod tests {
         let check = |token: &str| bench.issuers.check(&bench.access, token.as_bytes());
         let signed = bench.sign(&json!({"alg": "ES256"}), &claims());
         check(&signed).unwrap();
-        // No signature, and one by a "secret" that everybody knows: the public key.
+        // No signature, and one that takes the public key as the secret.
         let part = |json: Value| BASE64.encode(json.to_string());
         for algorithm in ["none", "HS256", "RS256", "ES384"] {
             let message = format!("{}.{}", part(json!({"alg": algorithm})), part(claims()));

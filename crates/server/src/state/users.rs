@@ -41,17 +41,7 @@ impl State {
             return Ok(self.anybody.clone());
         }
         let access = self.catalog.borrow().access.clone();
-        let known = match headers.authorization {
-            Some(value) => conn.user.of(value),
-            None => Some(match (conn.user.owner(), conn.user.certificate()) {
-                (Some(owner), _) => owner,
-                (None, Some(shown)) => access.of_certificate(&shown.name).ok_or_else(|| {
-                    unauthenticated(&format!("No user has the certificate {}.", clip(&shown.name)))
-                })?,
-                (None, None) => return Err(unauthenticated("This server asks who you are.")),
-            }),
-        };
-        let user = match known {
+        let user = match recognise(conn, headers, &access)? {
             Some(user) if user.version() == access.version() && user.ends().is_none() => user,
             Some(user) => {
                 let renewed = self.issuers.renewed(&access, &user, self.cell.now());
@@ -70,6 +60,12 @@ impl State {
             return Err(Problem::new(Kind::RateLimited, detail).retry_after(Duration::from_secs(1)));
         }
         Ok(user)
+    }
+
+    /// The user of a request that was refused, if the connection has one.
+    pub(crate) fn refused_user(&self, conn: &Connection, headers: &RequestHeaders<'_>) -> Option<Principal> {
+        let access = self.catalog.borrow().access.clone();
+        recognise(conn, headers, &access).ok().flatten()
     }
 
     /// The same user with its present rights.
@@ -141,6 +137,26 @@ impl State {
         };
         let detail = format!("Others may have read {name} on its way. {way_out}. {https}");
         Err(Problem::new(Kind::NeedsTls, detail))
+    }
+}
+
+/// The user that the connection is known to have, perhaps with earlier rights. `None` if it has sent
+/// a new token. Changes nothing.
+fn recognise(
+    conn: &Connection,
+    headers: &RequestHeaders<'_>,
+    access: &AccessState,
+) -> Answer<Option<Principal>> {
+    if let Some(value) = headers.authorization {
+        return Ok(conn.user.of(value));
+    }
+    match (conn.user.owner(), conn.user.certificate()) {
+        (Some(owner), _) => Ok(Some(owner)),
+        (None, Some(shown)) => access
+            .of_certificate(&shown.name)
+            .map(Some)
+            .ok_or_else(|| unauthenticated(&format!("No user has the certificate {}.", clip(&shown.name)))),
+        (None, None) => Err(unauthenticated("This server asks who you are.")),
     }
 }
 

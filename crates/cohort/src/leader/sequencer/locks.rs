@@ -5,13 +5,12 @@
 //! a release is in the same entry or a later one, and that entry counts only if the release does.
 
 use super::{
-    Judged, Latest, Observed, ProposedRow, ProposedState, ProposedTx, Sequencer, Stop, Verdict, has_changes,
+    Latest, Observed, Plan, ProposedRow, ProposedState, ProposedTx, Sequencer, Stop, Verdict, has_changes,
 };
 use crate::rules::entry::{Intent, Outcome, Step, Write};
 use crate::rules::lock_table::{Lock, PreparedTx};
 use crate::rules::two_phase::{Begin, TxDecision, TxKnowledge, TxQuery, TxRequest, TxState, rule};
 use skein_model::{Transaction, TxClock, TxId, VersionInfo, WriteOp, row_hash};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The limit for undecided transactions over several cohorts in one cohort.
@@ -97,7 +96,7 @@ impl Sequencer {
     /// attempts. It must have been looked up together with all rows of the transaction.
     pub fn begin(
         &mut self,
-        issue: impl FnOnce(u64, TxClock) -> TxClock,
+        mut issue: impl FnMut(u64, TxClock) -> TxClock,
         begin: &Begin,
         given_up: u32,
         observed: &Observed,
@@ -120,40 +119,28 @@ impl Sequencer {
         };
         let TxDecision::Begin { stage, prepare } = decision else { return self.answer(&tx.id, decision) };
         let sequence = self.sequence;
-        let mut issue = Some(issue);
-        let mut issue = |after: TxClock| issue.take().map_or(TxClock::ZERO, |issue| issue(sequence, after));
-        let condition = tx.condition.unwrap_or(TxClock::ZERO);
-        let (mut judged, mut changed, mut issued) = (Judged::default(), BTreeMap::new(), None);
+        let mut issue = |after| issue(sequence, after);
+        let mut plan = Plan::default();
         if prepare {
             if self.is_blocked(tx) {
                 return Verdict::Blocked;
             }
-            judged = self.judge(tx, observed, TxClock::ZERO);
-            if judged.ends {
-                // Whether a value has expired depends on the time of the write. The transaction may
-                // commit a little later than this cohort prepares it.
-                let at = issue(judged.latest.max(condition));
-                judged = self.judge(tx, observed, at);
-                issued = Some(at);
-            }
-            let values = match judged.refusal.take() {
-                Some(refusal) => Err(Stop::Refused(refusal)),
-                None => self.changed_values(tx, observed, &mut judged, issued.unwrap_or_default()),
-            };
-            changed = match values {
-                Ok(values) => values,
+            // The transaction may commit a little later than this cohort prepares it.
+            plan = match self.plan(&mut issue, tx, observed) {
+                Ok(plan) => plan,
                 Err(Stop::Look(verdict)) => return verdict,
-                Err(Stop::Refused(refusal)) => {
+                Err(Stop::Refused { refusal, newest_entry }) => {
                     let standing = TxState::Refused(refusal);
-                    return Verdict::Stands { standing, sequence: judged.newest_entry };
+                    return Verdict::Stands { standing, sequence: newest_entry };
                 }
             };
         }
         if PARTS_MAX <= self.locks.len() || PARTS_BYTES_MAX <= self.locks.bytes() {
             return Verdict::TooMany;
         }
-        let latest = judged.latest;
-        let prepared = prepare.then(|| issued.unwrap_or_else(|| issue(latest.max(condition))));
+        let Plan { time, after: latest, skipped, mut values } = plan;
+        let after = latest.max(tx.condition.unwrap_or_default());
+        let prepared = prepare.then(|| time.unwrap_or_else(|| issue(after)));
         // Whatever is already prepared or staged of this attempt stays.
         let present = self.locks.get(&tx.id).filter(|part| part.attempt.number == begin.attempt);
         let (staged, participants) = match (&begin.stage, present) {
@@ -163,7 +150,7 @@ impl Sequencer {
         };
         let (mut holds, mut writes) = (Vec::new(), Vec::new());
         for (position, op) in tx.ops.iter().enumerate().filter(|_| prepare) {
-            if judged.skipped.contains(&position) {
+            if skipped.contains(&position) {
                 continue;
             }
             let value = match &op.op {
@@ -172,7 +159,7 @@ impl Sequencer {
                     continue;
                 }
                 WriteOp::Create(value) | WriteOp::Update(value) => Some(value.clone()),
-                WriteOp::Change(_) => changed.remove(&position),
+                WriteOp::Change(_) => values.remove(&position),
                 WriteOp::Delete => None,
             };
             let info = VersionInfo { author: tx.author, lifetime: op.lifetime };

@@ -10,6 +10,7 @@ mod scans;
 mod shutdown;
 mod startup;
 mod status;
+mod table_events;
 mod tables;
 mod watch;
 pub use access::AccessChanged;
@@ -27,9 +28,9 @@ use crate::rules::api::{ReadReply, TxOutcome, TxStatus};
 use crate::rules::wire::{RowRequest, RowResponse};
 use crate::tasks::transactions;
 use bytes::Bytes;
-use skein_cohort::{Cohort as CohortHandle, RequestError};
+use skein_cohort::{Cohort as CohortHandle, MemoryWrite, RequestError};
 use skein_model::{
-    Atlas, CellId, GroupId, HostId, RowOp, Schema, TableId, Transaction, TxClock, TxId, row_hash,
+    Atlas, CellId, GroupId, HostId, RowOp, Schema, TableId, Transaction, TxClock, TxId, Value, row_hash,
 };
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -137,16 +138,29 @@ impl Cell {
         {
             return Ok(reply);
         }
+        let in_memory = routes.state.schema.memory(table).is_some();
+        if in_memory && at.is_some() {
+            return Err(RequestError::MemoryTable { table });
+        }
         // The path of every read on the leader itself: no message, no copy.
         if let Some(cohort) = routes.local(part) {
-            match cohort.read(table, &key, at, deadline).await {
+            let read = match in_memory {
+                true => Box::pin(cohort.read_in_memory(router.memory_tables(), table, &key, deadline)).await,
+                false => cohort.read(table, &key, at, deadline).await,
+            };
+            match read {
                 Ok(read) => return Ok(read.into()),
                 Err(error) => self.unless_elsewhere(error, routes.is_alone(part, self.host()))?,
             };
         }
         let place = router.place(&routes, part)?;
+        let want = if in_memory {
+            RowRequest::ReadInMemory { table, key }
+        } else {
+            RowRequest::Read { table, key, at }
+        };
         // Boxed, because few reads come here and every request reserves room for this future.
-        match Box::pin(router.ask(&place, RowRequest::Read { table, key, at }, None, deadline, None)).await? {
+        match Box::pin(router.ask(&place, want, None, deadline, None)).await? {
             RowResponse::Read { read_time, time, value, info } => {
                 Ok(ReadReply { read_time, time, value, info })
             }
@@ -185,6 +199,7 @@ impl Cell {
         let mut ambiguous = None;
         loop {
             let routes = router.routes(deadline).await?;
+            tx.ops.iter().try_for_each(|op| routes.check_on_disk(op.table))?;
             let Some(part) = routes.part_of(&tx) else {
                 return Box::pin(transactions::run(self.peer.clone(), routes, tx, deadline)).await;
             };
@@ -213,6 +228,34 @@ impl Cell {
                 }
                 Err(error) => return Err(error),
             }
+        }
+    }
+
+    /// Runs a transaction with one row of a table in memory, whose size is `size` bytes. Also
+    /// returns the result of a change, which no history keeps. The ID is not recorded.
+    pub async fn write_in_memory(
+        &self,
+        tx: Transaction,
+        size: u64,
+        deadline: Instant,
+    ) -> Result<(TxOutcome, Option<Value>), RequestError> {
+        let Transaction { id, condition, author, ops, .. } = tx;
+        let table = ops.first().map_or(TableId(0), |op| op.table);
+        let [op] = <[RowOp; 1]>::try_from(ops).map_err(|_| RequestError::MemoryTable { table })?;
+        let router = &self.peer.router;
+        let routes = router.routes(deadline).await?;
+        let part = routes.part_for(row_hash(table, &op.key));
+        let write = MemoryWrite { op, condition, author, size };
+        if let Some(cohort) = routes.local(part) {
+            match cohort.write_in_memory(router.memory_tables(), &write, deadline).await {
+                Ok((outcome, changed)) => return Ok((outcome.into(), changed)),
+                Err(error) => self.unless_elsewhere(error, routes.is_alone(part, self.host()))?,
+            };
+        }
+        let (place, want) = (router.place(&routes, part)?, RowRequest::WriteInMemory(Box::new(write)));
+        match Box::pin(router.ask(&place, want, Some(&id), deadline, None)).await? {
+            RowResponse::WrittenInMemory(outcome, changed) => Ok((outcome, changed)),
+            other => Err(unexpected(&other)),
         }
     }
 

@@ -40,6 +40,7 @@ pub use rules::status::{
     CatalogMember, CatalogStatus, CellStatus, CohortState, CohortStatus, CopyStatus, Health, MoveStatus,
     PeerReclaim, PeerStatus, ReplicaStatus, ReportedAlert, ReshardStatus,
 };
+pub use rules::table_events::DroppedTable;
 pub use skein_cohort::RequestError;
 pub use skein_raft::CopyRate;
 pub use skein_storage::rows::ScanRow;

@@ -7,4 +7,5 @@ pub mod leaders;
 pub(crate) mod progress;
 pub(crate) mod retention;
 pub(crate) mod status;
+pub(crate) mod table_events;
 pub(crate) mod wire;

@@ -49,6 +49,8 @@ pub struct ScanOptions {
     pub start: Bytes,
     /// Last key, exclusive.
     pub end: Option<Bytes>,
+    /// Whether the highest key comes first. For [`Pick::Latest`] only.
+    pub reverse: bool,
     /// Which versions to return.
     pub pick: Pick,
     /// Only versions after this time.
@@ -73,6 +75,7 @@ impl Default for ScanOptions {
         ScanOptions {
             start: Bytes::new(),
             end: None,
+            reverse: false,
             pick: Pick::Latest,
             since: TxClock::ZERO,
             until: None,
@@ -355,10 +358,12 @@ impl SliceTask {
         let mut target = format!("{}?scan&until={}", self.path, self.until);
         // Writing to a string does not fail.
         let _ = match &self.at {
+            _ if options.reverse => write!(target, "&reverse&key={}", encode(&options.start)),
             Some((key, time)) => write!(target, "&key={}&time={time}", encode(key)),
             None => write!(target, "&key={}", encode(&options.start)),
         };
-        if let Some(end) = &options.end {
+        let reached = self.at.as_ref().filter(|_| options.reverse).map(|(key, _)| key);
+        if let Some(end) = reached.or(options.end.as_ref()) {
             let _ = write!(target, "&end={}", encode(end));
         }
         if options.since != TxClock::ZERO {
@@ -441,6 +446,7 @@ impl SliceTask {
     fn is_next(&self, row: &ScannedRow) -> bool {
         match &self.at {
             None => true,
+            Some((key, _)) if self.options.reverse => row.key < *key,
             Some((key, time)) => *key < row.key || *key == row.key && row.time < *time,
         }
     }

@@ -6,6 +6,7 @@ mod cut;
 pub(crate) mod expiry;
 pub(crate) mod handoff;
 mod membership;
+mod memory_rows;
 pub(crate) mod participant;
 mod reads;
 mod scans;

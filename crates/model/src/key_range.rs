@@ -45,6 +45,27 @@ pub fn after_prefix(prefix: &[u8]) -> Option<Bytes> {
     Some(after.into())
 }
 
+/// The order in which keys are read.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum Order {
+    /// The lowest key first.
+    #[default]
+    Ascending,
+    /// The highest key first.
+    Descending,
+}
+
+impl Order {
+    /// Compares two keys: the one that is read first is the lesser.
+    #[inline]
+    pub fn compare(self, one: &[u8], other: &[u8]) -> std::cmp::Ordering {
+        match self {
+            Order::Ascending => one.cmp(other),
+            Order::Descending => other.cmp(one),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

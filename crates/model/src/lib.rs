@@ -3,7 +3,7 @@
 //!
 //! Nothing here opens a file, reads a clock or generates random numbers. The caller passes all of
 //! these as arguments. Read in this order: [`ids`], [`clock`], [`row`], [`tx`], [`anchor`],
-//! [`window`], [`schema`], [`atlas`], [`access`], [`frames`].
+//! [`window`], [`schema`], [`atlas`], [`access`], [`table_events`], [`frames`].
 #![forbid(unsafe_code)]
 
 #[macro_use]
@@ -26,13 +26,14 @@ pub mod planted;
 pub mod probe;
 pub mod row;
 pub mod schema;
+pub mod table_events;
 pub mod tx;
 pub mod window;
 
 pub use atlas::{Atlas, AtlasError, Cohort, CohortFault};
 pub use clock::{FutureTime, HybridClock, TxClock};
 pub use ids::{CellId, GroupId, HostId, PeerKey, ReplicaId, StoreId, TableId};
-pub use key_range::KeyRange;
+pub use key_range::{KeyRange, Order};
 pub use lock::{locked, read_locked, write_locked};
 pub use number::NumberError;
 pub use patch::{Patch, PatchFault};
@@ -41,6 +42,7 @@ pub use schema::{
     RESERVED_NAMES, Retain, Schema, SchemaError, SchemaFault, SchemaProblem, TableSchema, TableSettings,
     is_table_name,
 };
+pub use table_events::{Marker, TableEvent, TableState};
 pub use tx::{
     ContentType, Expect, Lifetime, Refusal, RowOp, Transaction, TxId, TxIdError, Value, VersionInfo, WriteOp,
 };

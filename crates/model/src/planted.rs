@@ -40,6 +40,10 @@ named! {
         LostChange = "lost-change",
         /// A value is shown after it has expired.
         ExpiredShown = "expired-shown",
+        /// A table is emptied in all cohorts but one.
+        SurvivingRow = "surviving-row",
+        /// A cohort that takes over rows does not learn that their table was emptied.
+        LostTableEvent = "lost-table-event",
         /// Each peer trusts its own wall clock, also for retention.
         TrustedClock = "trusted-clock",
         /// A leader commits an entry of an earlier term as soon as a majority has it (figure 8 of

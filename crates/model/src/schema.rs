@@ -6,6 +6,8 @@
 //! table price { id : 0x3; retain : forever; };
 //! table staff { id : 0x4; audit : reads; };   # the log names each reader
 //! table login { id : 0x5; expire : 30m idle; };   # rows expire; see `Lifetime`
+//! table thumb { id : 0x6; keep : memory; size : 256MiB; };
+//! table y2020 { id : 0x7; writes : no; };
 //! ```
 //!
 //! The retention can also be `yesterday`, the default. White space is free. `resource "regex";` is
@@ -19,7 +21,7 @@ mod parse;
 mod tests;
 
 use crate::{Lifetime, TableId, TxClock};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 pub use edit::TableSettings;
 pub use error::{SchemaError, SchemaFault, SchemaProblem};
@@ -47,7 +49,7 @@ pub const RESERVED_NAMES: [&str; 16] = [
 const DAY_MICROS: u64 = 86_400_000_000;
 
 /// How long superseded versions of a table stay readable.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub enum Retain {
     /// Back to 00:00 UTC of the previous day.
     #[default]
@@ -116,6 +118,10 @@ pub struct TableSchema {
     pub audits_reads: bool,
     /// How long new values last, unless their write says something else.
     pub expire: Option<Lifetime>,
+    /// For a table that is kept in memory only: the most bytes that one peer keeps of it.
+    pub memory: Option<u64>,
+    /// Whether clients must not write its rows.
+    pub read_only: bool,
 }
 
 /// An accepted schema: its text, verbatim, and the parsed tables. The default is the empty schema.
@@ -124,8 +130,9 @@ pub struct Schema {
     text: String,
     by_name: HashMap<String, TableSchema>,
     by_id: HashMap<TableId, TableSchema>,
-    audits_reads: bool,
-    expires: bool,
+    /// The tables with settings that concern single requests. Mostly there are none, and then a
+    /// look-up costs nothing.
+    special: BTreeMap<TableId, TableSchema>,
 }
 
 impl Schema {
@@ -136,9 +143,11 @@ impl Schema {
     pub fn parse(text: &str) -> Result<Schema, SchemaError> {
         let by_name = parse::parse(text)?;
         let by_id = by_name.values().map(|table| (table.id, *table)).collect();
-        let audits_reads = by_name.values().any(|table| table.audits_reads);
-        let expires = by_name.values().any(|table| table.expire.is_some());
-        Ok(Schema { text: text.to_owned(), by_name, by_id, audits_reads, expires })
+        let is_special = |table: &&TableSchema| {
+            table.audits_reads || table.expire.is_some() || table.memory.is_some() || table.read_only
+        };
+        let special = by_name.values().filter(is_special).map(|table| (table.id, *table)).collect();
+        Ok(Schema { text: text.to_owned(), by_name, by_id, special })
     }
 
     /// The original text, including comments.
@@ -165,12 +174,34 @@ impl Schema {
 
     /// How long new values of a table last.
     pub fn expire(&self, id: TableId) -> Option<Lifetime> {
-        // Most schemas have no such table, and each write asks.
-        self.by_id.get(&id).filter(|_| self.expires).and_then(|table| table.expire)
+        self.special.get(&id)?.expire
+    }
+
+    /// The size of a table that is kept in memory only, in bytes; `None` for a table on disk.
+    pub fn memory(&self, id: TableId) -> Option<u64> {
+        self.special.get(&id)?.memory
+    }
+
+    /// Whether clients must not write a table's rows.
+    pub fn is_read_only(&self, id: TableId) -> bool {
+        self.special.get(&id).is_some_and(|table| table.read_only)
+    }
+
+    /// The name of a table. Searches all tables.
+    pub fn name_of(&self, id: TableId) -> Option<&str> {
+        self.by_name.iter().find(|(_, table)| table.id == id).map(|(name, _)| name.as_str())
+    }
+
+    /// The name of a table that this schema keeps in memory and `before` on disk, or the reverse.
+    pub fn moved_since(&self, before: &Schema) -> Option<&str> {
+        let moved = |table: &TableSchema| {
+            before.by_id.get(&table.id).is_some_and(|old| old.memory.is_some() != table.memory.is_some())
+        };
+        self.tables().find(|(_, table)| moved(table)).map(|(name, _)| name)
     }
 
     /// Whether the log names the readers of a table's rows.
     pub fn audits_reads(&self, id: TableId) -> bool {
-        self.audits_reads && self.by_id.get(&id).is_some_and(|table| table.audits_reads)
+        self.special.get(&id).is_some_and(|table| table.audits_reads)
     }
 }

@@ -333,10 +333,15 @@ async fn other(
         (Route::Schema, _) => schema::get(view, headers),
         (Route::Peers, _) => atlas::peers(view, query, true),
         (Route::Hosts, _) => atlas::peers(view, query, false),
-        (Route::Tables, _) => tables::list(view, query).await,
-        (Route::AdminTable, Verb::Delete) => table::delete(view, found.table).await,
-        (Route::AdminTable, _) => table::put(view, found.table, headers, body).await,
-        (Route::TableRows, _) => table::empty(view, found.table).await,
+        (Route::Tables, _) => tables::list(view, None, query).await,
+        (Route::AdminTable, Verb::Get | Verb::Head) => {
+            tables::list(view, Some(table_names::in_path(view, found.table, true).await?), query).await
+        }
+        (Route::AdminTable, Verb::Delete) => table::drop(view, found.table, query).await,
+        (Route::AdminTable, _) => table::put(view, verb == Verb::Patch, found.table, headers, body).await,
+        (Route::TableRows, _) => table::empty(view, found.table, query).await,
+        (Route::RestoreTable, _) => table::restore(view, found.table, query).await,
+        (Route::PurgeTable, _) => table::purge(view, found.table).await,
         (Route::Reclaim, Verb::Post) => {
             tables::reclaim(view, table_names::in_path(view, found.table, true).await?).await
         }

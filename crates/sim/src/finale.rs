@@ -3,6 +3,7 @@
 use super::derived::check_counters;
 use super::shared::{Phase, Shared};
 use super::system::{Digest, Peer, Trouble};
+use super::tables::check_tables;
 use super::workload::TABLE;
 use skein_check::{Asked, Row, Truth, When};
 use skein_model::{GroupId, Slice, StoreId};
@@ -72,8 +73,8 @@ pub async fn conclude<P: Peer>(shared: Rc<Shared>, peer: Rc<P>) {
         left -= 1;
     }
     loop {
-        waiting("the sums of the counters".into());
-        match check_counters(&shared, &*peer, soon).await {
+        waiting("the sums of the counters, and the table with events".into());
+        match check_counters(&shared, &*peer, soon).await.and(check_tables(&shared, &*peer, soon).await) {
             Ok(()) => break,
             Err(trouble) => refused(&shared, trouble).await,
         }

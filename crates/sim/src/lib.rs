@@ -34,6 +34,7 @@ pub mod process;
 pub mod rng;
 pub mod shared;
 pub mod system;
+mod tables;
 pub mod tally;
 pub mod trace;
 pub mod watcher;

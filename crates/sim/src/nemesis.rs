@@ -275,6 +275,13 @@ impl<S: System> Nemesis<S> {
         }
     }
 
+    /// A machine that leads a cohort, if it runs.
+    fn leader(&mut self) -> Option<usize> {
+        let leaders: Vec<usize> =
+            self.shared.leaders.borrow().iter().flatten().map(|host| host.0 as usize - 1).collect();
+        self.rng.pick(&leaders).copied().filter(|leader| !self.down.contains(leader))
+    }
+
     /// The duration of a fault in ms: usually short, sometimes longer than every timeout.
     fn lasting(&mut self) -> u64 {
         if self.rng.one_in(4) { self.rng.between(4000, 12_000) } else { self.rng.between(100, 4000) }
@@ -295,16 +302,19 @@ impl<S: System> Nemesis<S> {
                 self.later(lasting, Cure::Start(victim));
             }
             Fault::LeaderLoss => {
-                let leaders: Vec<usize> = {
-                    let leaders = self.shared.leaders.borrow();
-                    leaders.iter().flatten().map(|host| host.0 as usize - 1).collect()
-                };
-                let Some(victim) = self.rng.pick(&leaders).copied() else { return false };
-                if self.down.contains(&victim) {
-                    return false;
-                }
+                let Some(victim) = self.leader() else { return false };
                 self.stop(sim, victim, true);
                 self.later(lasting, Cure::Start(victim));
+            }
+            Fault::IsolatedLeader => {
+                let Some(victim) = self.leader() else { return false };
+                for other in (0..self.peers()).filter(|other| *other != victim) {
+                    for (from, to) in [(victim, other), (other, victim)] {
+                        sim.partition_oneway(Machine::name(from), Machine::name(to));
+                        self.later(lasting.max(2000), Cure::Link(from, to));
+                    }
+                }
+                self.shared.isolated.set(Some((victim, self.shared.millis())));
             }
             Fault::CoordinatorLoss => {
                 failpoint::set(self.rng.pick(Step::ALL).copied());
@@ -445,7 +455,11 @@ impl<S: System> Nemesis<S> {
                 let retain = self.rng.pick(&["2s", "5s", "15s", "1h"]).copied().unwrap_or_default();
                 self.order(
                     victim,
-                    Order::Schema(format!("table rows {{ id: {}; retain: {retain}; }};", TABLE.0)),
+                    Order::Schema(format!(
+                        "table rows {{ id: {}; retain: {retain}; }};{}",
+                        TABLE.0,
+                        super::tables::schema(retain)
+                    )),
                 );
             }
         }

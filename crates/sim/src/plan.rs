@@ -65,6 +65,8 @@ skein_model::named! {
         Torn = "torn log",
         /// A peer restarts with an older copy of its directory.
         OlderCopy = "older copy",
+        /// A leader is cut off. Clients hurry to read there and to write elsewhere.
+        IsolatedLeader = "isolated leader",
     }
 }
 

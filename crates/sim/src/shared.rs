@@ -5,6 +5,7 @@ use super::derived::Counters;
 use super::machine::Machine;
 use super::plan::Plan;
 use super::rng::Rng;
+use super::tables::Tables;
 use super::tally::Tally;
 use super::trace::Trace;
 use skein_check::history::CallId;
@@ -85,6 +86,10 @@ pub struct Shared {
     pub keys: RefCell<KeyCalls>,
     /// What was added to counters.
     pub counters: RefCell<Counters>,
+    /// What happened to the table with events and to the one in memory.
+    pub tables: RefCell<Tables>,
+    /// The leader that was cut off last, and when, in ms.
+    pub isolated: Cell<Option<(usize, u64)>>,
     /// The event counts.
     pub tally: RefCell<Tally>,
     /// The machines.
@@ -140,6 +145,8 @@ impl Shared {
             history: RefCell::default(),
             keys: RefCell::default(),
             counters: RefCell::default(),
+            tables: RefCell::default(),
+            isolated: Cell::default(),
             tally: RefCell::default(),
             machines: RefCell::new(machines),
             orders: RefCell::new(vec![VecDeque::new(); plan.peers]),

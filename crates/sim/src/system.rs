@@ -4,7 +4,7 @@ use super::machine::Machine;
 use super::net::SimNetwork;
 use bytes::Bytes;
 use skein_check::{Answer, Row, When};
-use skein_model::{Atlas, GroupId, HostId, Slice, StoreId, TableId, Transaction, TxClock, TxId};
+use skein_model::{Atlas, GroupId, HostId, Slice, StoreId, TableEvent, TableId, Transaction, TxClock, TxId};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -128,6 +128,22 @@ pub trait Peer: 'static {
     ) -> impl Future<Output = Result<Box<dyn Changes>, Trouble>> {
         let _ = (table, since, deadline);
         std::future::ready(Err(Trouble::Nothing("nobody is told what is written".into())))
+    }
+
+    /// The transaction for an event of a table, if the event is possible now.
+    fn table_event(
+        &self,
+        _: TxId,
+        _: TableId,
+        _: TableEvent,
+        _: Instant,
+    ) -> impl Future<Output = Option<Transaction>> {
+        std::future::ready(None)
+    }
+
+    /// Adds to a counter in memory. Returns the time and the sum, if that succeeded.
+    fn add_in_memory(&self, _: Transaction, _: Instant) -> impl Future<Output = Option<(TxClock, u64)>> {
+        std::future::ready(None)
     }
 
     /// The atlas that this peer uses.

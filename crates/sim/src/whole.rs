@@ -6,6 +6,7 @@ use super::plan::Plan;
 use super::system::{
     Changes, Digest, Found, KeyAnswer, News, NoStart, Peer, Place, ScanRows, System, Trouble,
 };
+use super::tables::SHELF;
 use super::trace::Trace;
 use super::workload::{TABLE, has_its_author};
 use super::world::{Failure, Outcome, run};
@@ -18,8 +19,8 @@ use skein_cell::{
 };
 use skein_check::{Answer, Row, When};
 use skein_model::{
-    Atlas, CellId, Cohort, ContentType, GroupId, HostId, Pick, Refusal, Slice, TableId, Transaction, TxClock,
-    TxId, Value, VersionInfo,
+    Atlas, CellId, Cohort, ContentType, GroupId, HostId, Order, Pick, Refusal, Slice, TableEvent, TableId,
+    Transaction, TxClock, TxId, Value, VersionInfo,
 };
 use skein_storage::drives::Drives;
 use skein_storage::log::{Log, LogOptions};
@@ -202,6 +203,7 @@ impl Peer for WholePeer {
             time: TxClock::MAX,
             end: None,
             slice,
+            order: if table == SHELF { Order::Descending } else { Order::Ascending },
             keys_only: false,
         };
         let scan = match at {
@@ -210,7 +212,9 @@ impl Peer for WholePeer {
             }
             _ => Box::pin(self.cell.scan(request, deadline)).await,
         };
-        Ok(Box::new(Rows(scan.map_err(|error| self.trouble(error))?, self.forgets)))
+        // A purge ends the history.
+        let forgets = self.forgets || table == SHELF;
+        Ok(Box::new(Rows(scan.map_err(|error| trouble(error, forgets))?, forgets)))
     }
 
     async fn watch(
@@ -223,6 +227,25 @@ impl Peer for WholePeer {
         let watch =
             Box::pin(self.cell.watch(request, deadline)).await.map_err(|error| self.trouble(error))?;
         Ok(Box::new(Watched(watch, self.forgets)))
+    }
+
+    async fn table_event(
+        &self,
+        id: TxId,
+        table: TableId,
+        event: TableEvent,
+        deadline: Instant,
+    ) -> Option<Transaction> {
+        Box::pin(self.cell.table_event(id, table, event, deadline)).await.ok()?
+    }
+
+    async fn add_in_memory(&self, tx: Transaction, deadline: Instant) -> Option<(TxClock, u64)> {
+        match Box::pin(self.cell.write_in_memory(tx, 1 << 20, deadline)).await.ok()? {
+            (TxOutcome::Committed(time), Some(sum)) => {
+                Some((time, std::str::from_utf8(&sum.bytes).ok()?.parse().ok()?))
+            }
+            _ => None,
+        }
     }
 
     fn atlas(&self) -> Arc<Atlas> {

@@ -53,13 +53,15 @@ pub struct Client<P> {
     known: BTreeMap<Row, TxClock>,
     /// The versions of the catalog's keys that it has seen.
     keys: BTreeMap<String, u64>,
+    /// Whether it gives up soon, and uses only a few rows.
+    hurried: bool,
 }
 
 impl<P: Peer> Client<P> {
     /// Creates a client that has seen nothing yet.
     pub fn new(shared: Rc<Shared>, peer: Rc<P>, number: u64) -> Client<P> {
         let rng = shared.rng.fork("client", number);
-        Client { shared, peer, number, rng, known: BTreeMap::new(), keys: BTreeMap::new() }
+        Client { shared, peer, number, rng, known: BTreeMap::new(), keys: BTreeMap::new(), hurried: false }
     }
 
     /// Sends requests for as long as the chaos phase lasts.
@@ -77,8 +79,24 @@ impl<P: Peer> Client<P> {
         }
     }
 
+    /// Acts only in the moment in which an isolated leader has a successor and does not know it.
+    /// Ordinary clients miss that moment, because they wait for the old leader. `machine` is the
+    /// index of the client's peer.
+    pub async fn race_elections(mut self, machine: usize) {
+        self.hurried = true;
+        while matches!(self.shared.phase.get(), Phase::Beginning | Phase::Chaos) {
+            let isolated = self.shared.isolated.get();
+            match isolated.filter(|(_, since)| (700..2200).contains(&(self.shared.millis() - since))) {
+                Some((leader, _)) if leader == machine => self.read(When::Present).await,
+                Some(_) => self.write(Kind::Put).await,
+                None => sleep(Duration::from_millis(300)).await,
+            }
+            sleep(Duration::from_millis(20)).await;
+        }
+    }
+
     async fn step(&mut self) {
-        match self.rng.below(100) {
+        match self.rng.below(if P::OVER_COHORTS { 115 } else { 100 }) {
             0..=24 => self.read(When::Present).await,
             25..=28 => {
                 let at = self.lately();
@@ -104,19 +122,20 @@ impl<P: Peer> Client<P> {
             93 | 94 => self.repeat().await,
             95 | 96 => self.count().await,
             97 => self.lease().await,
-            _ => self.key().await,
+            98 | 99 => self.key().await,
+            _ => self.use_tables().await,
         }
     }
 
     /// The deadline of the next call, which is sometimes short.
     pub(super) fn deadline(&mut self) -> Instant {
         let millis = if self.rng.one_in(8) { self.rng.between(5, 300) } else { self.rng.between(2000, 8000) };
-        Instant::now() + Duration::from_millis(millis)
+        Instant::now() + Duration::from_millis(if self.hurried { 80 } else { millis })
     }
 
     /// A random row; half of the time one of a few contended ones.
     fn row(&mut self) -> Row {
-        let among = if self.rng.one_in(2) { 8 } else { self.shared.plan.keys };
+        let among = if self.hurried || self.rng.one_in(2) { 8 } else { self.shared.plan.keys };
         Row { table: TABLE, key: Bytes::from(format!("row-{:03}", self.rng.below(among))) }
     }
 

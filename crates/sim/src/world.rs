@@ -198,6 +198,8 @@ async fn peer<S: System>(
         let number = (starts << 16) | ((index as u64) << 8) | n;
         tokio::task::spawn_local(Box::pin(Client::new(shared.clone(), peer.clone(), number).live()));
     }
+    let hurried = Client::new(shared.clone(), peer.clone(), (starts << 16) | ((index as u64) << 8) | 0xFF);
+    tokio::task::spawn_local(Box::pin(hurried.race_elections(index)));
     if S::Peer::WATCHES && !shared.rng.fork("watched", index as u64 | starts << 8).one_in(3) {
         let number = (starts << 8) | index as u64;
         tokio::task::spawn_local(Box::pin(watcher::live(shared.clone(), peer.clone(), number)));

@@ -49,7 +49,7 @@ pub enum Command {
     /// Show and change which peers hold which rows
     #[command(after_help = ATLAS_HELP)]
     Atlas(AtlasArgs),
-    /// Maintain tables: free the disk space of deleted rows
+    /// Create, list, change, empty, drop and restore tables
     #[command(after_help = TABLE_HELP)]
     Table(TableArgs),
     /// Make a peer hand over its leaderships, for example before its machine restarts
@@ -548,19 +548,19 @@ pub struct TableArgs {
     /// The action.
     #[command(subcommand)]
     pub verb: TableVerb,
+    /// Print JSON
+    #[arg(long, global = true)]
+    pub json: bool,
 }
 
 /// Actions of `skein table`.
 #[derive(Debug, Subcommand)]
 pub enum TableVerb {
-    /// List the tables with their settings
+    /// List the tables with their rows, sizes and settings
     List {
-        /// Count the rows, which takes a while for large tables
+        /// Count large tables, too, which takes a while
         #[arg(long)]
         count: bool,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
     },
     /// Create a table
     Create {
@@ -588,17 +588,21 @@ pub enum TableVerb {
         /// The new name
         name: String,
     },
-    /// Delete all rows of a table; the past stays readable as long as its settings say
-    Empty {
-        /// The table: a name from the schema, or an ID such as 0x1
+    /// Delete all rows of a table at one time; the past stays readable as long as its settings say
+    Empty(TableDeletionArgs),
+    /// Remove a table; it can be restored for its retention, and at least for a day
+    Drop(TableDeletionArgs),
+    /// Bring a dropped table back
+    Restore {
+        /// The name that it had, or its ID
         table: String,
-        /// Do not ask for confirmation
-        #[arg(long)]
-        yes: bool,
+        /// Give it another name
+        #[arg(long = "as", value_name = "NAME")]
+        name: Option<String>,
     },
-    /// Delete all rows of a table, and the table
-    Drop {
-        /// The table's name
+    /// Delete a dropped table for good, and free its disk space now
+    Purge {
+        /// The name that it had, or its ID
         table: String,
         /// Do not ask for confirmation
         #[arg(long)]
@@ -608,10 +612,20 @@ pub enum TableVerb {
     Reclaim {
         /// The table: a name from the schema, or an ID such as 0x1
         table: String,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
     },
+}
+
+/// Arguments of `skein table empty` and `skein table drop`.
+#[derive(Debug, Args)]
+pub struct TableDeletionArgs {
+    /// The table: a name from the schema, or an ID such as 0x1
+    pub table: String,
+    /// Delete the history, too, and free the disk space now. This cannot be undone
+    #[arg(long)]
+    pub now: bool,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    pub yes: bool,
 }
 
 /// The settings of a table. `default` removes one from the schema.
@@ -620,12 +634,21 @@ pub struct TableSettingArgs {
     /// How long replaced and deleted rows stay readable: 7d, forever, or default
     #[arg(long, value_name = "TIME")]
     pub retain: Option<String>,
-    /// How long new rows last: 30m, \"30m idle\" from their last use, or default
+    /// How long new rows last: 30m, "30m idle" from their last use, or default
     #[arg(long, value_name = "TIME")]
     pub expire: Option<String>,
     /// What the log says about reads: reads, or default
     #[arg(long, value_name = "WHAT")]
     pub audit: Option<String>,
+    /// Where a new table keeps its rows: disk, or memory for a cache that may lose them
+    #[arg(long, value_name = "WHERE")]
+    pub keep: Option<String>,
+    /// With --keep memory: how much one peer keeps, such as 256MiB
+    #[arg(long, value_name = "BYTES")]
+    pub size: Option<String>,
+    /// Whether clients may write rows: yes or no
+    #[arg(long, value_name = "YES|NO")]
+    pub writes: Option<String>,
 }
 
 /// Arguments of `skein drain`.

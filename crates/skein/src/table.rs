@@ -1,15 +1,17 @@
 //! `skein table`: administration of one table.
 
-use crate::args::{AdminArgs, TableArgs, TableSettingArgs, TableVerb};
+use crate::args::{AdminArgs, TableArgs, TableDeletionArgs, TableSettingArgs, TableVerb};
 use crate::atlas::confirmed;
 use crate::client::{Call, Connection, path_segment};
 use crate::console;
 use crate::signals::Stops;
 use crate::status::{connection, parse, request, size};
 use crate::trouble::{Exit, Trouble};
+use crate::units::date_and_time;
 use http::Method;
 use serde::Deserialize;
-use skein_server::tables::{ReclaimBody, TableLine};
+use serde::de::DeserializeOwned;
+use skein_server::tables::{ReclaimBody, TableEventBody, TableLine};
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
@@ -18,49 +20,95 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Runs `skein table`.
 pub async fn run(args: TableArgs) -> Result<Exit, Trouble> {
-    match args.verb {
-        TableVerb::Reclaim { table, json } => reclaim(&args.admin, &table, json).await,
-        TableVerb::List { count, json } => list(&args.admin, count, json).await,
+    match &args.verb {
+        TableVerb::Reclaim { table } => reclaim(&args.admin, table, args.json).await,
+        TableVerb::List { count } => {
+            let call = Call::new(Method::GET, format!("/admin/tables?count={count}"));
+            send(&args, "cannot list the tables", call, |tables: Vec<TableLine>| render(&tables)).await
+        }
         TableVerb::Create { table, id, settings } => {
-            let mut wish = wish(&settings);
-            if let Some(id) = id {
-                wish.insert("id".to_owned(), Some(id.to_string()));
-            }
-            let what = format!("cannot create table {table}");
-            let TableBody { id, name } = put(&args.admin, &what, &table, "if-none-match", &wish).await?;
-            console::out(format_args!("created {name} ({id})"));
-            Ok(Exit::Done)
+            let mut wish = wish(settings);
+            wish.extend(id.map(|id| ("id".to_owned(), Some(id.to_string()))));
+            let call = with_wish(Method::PUT, table, &wish).header("if-none-match", "*");
+            let text = |TableBody { id, name }| format!("created {name} ({id})");
+            send(&args, &format!("cannot create table {table}"), call, text).await
         }
         TableVerb::Set { table, settings } => {
-            let what = format!("cannot change table {table}");
-            let wish = wish(&settings);
+            let (what, wish) = (format!("cannot change table {table}"), wish(settings));
             if wish.is_empty() {
                 return Err(Trouble::new(Exit::Config, what)
                     .because("no setting was given")
                     .next("name one, as in --retain 7d"));
             }
-            let TableBody { id, name } = put(&args.admin, &what, &table, "if-match", &wish).await?;
-            console::out(format_args!("changed {name} ({id})"));
-            Ok(Exit::Done)
+            let text = |TableBody { id, name }| format!("changed {name} ({id})");
+            send(&args, &what, with_wish(Method::PATCH, table, &wish), text).await
         }
         TableVerb::Rename { table, name } => {
-            let wish = Wish::from([("name".to_owned(), Some(name))]);
-            let what = format!("cannot rename table {table}");
-            let TableBody { id, name } = put(&args.admin, &what, &table, "if-match", &wish).await?;
-            console::out(format_args!("{table} is now called {name} ({id})"));
+            let call =
+                with_wish(Method::PATCH, table, &Wish::from([("name".to_owned(), Some(name.clone()))]));
+            let text = |TableBody { id, name }| format!("{table} is now called {name} ({id})");
+            send(&args, &format!("cannot rename table {table}"), call, text).await
+        }
+        TableVerb::Empty(TableDeletionArgs { table, now, yes })
+        | TableVerb::Drop(TableDeletionArgs { table, now, yes })
+            if !yes && !agrees(table, *now)? =>
+        {
             Ok(Exit::Done)
         }
-        TableVerb::Empty { table, yes } => empty(&args.admin, &table, yes, false).await,
-        TableVerb::Drop { table, yes } => empty(&args.admin, &table, yes, true).await,
+        TableVerb::Purge { table, yes } if !yes && !agrees(table, true)? => Ok(Exit::Done),
+        TableVerb::Empty(TableDeletionArgs { table, now, .. }) => {
+            let call = about(Method::DELETE, table, &format!("/rows?now={now}"));
+            let text = |body: TableEventBody| match now {
+                true => format!("{table}: emptied; {FREEING}"),
+                false => format!(
+                    "{table}: emptied\nwithin its retention, this shows the old rows:  skein export --table {table} --until {}",
+                    body.time.saturating_sub(1)
+                ),
+            };
+            send(&args, &format!("cannot empty table {table}"), call, text).await
+        }
+        TableVerb::Drop(TableDeletionArgs { table, now, .. }) => {
+            let call = about(Method::DELETE, table, &format!("?now={now}"));
+            let text = |body: TableEventBody| match now {
+                true => format!("{table}: dropped; {FREEING}"),
+                false => format!(
+                    "{table}: {}\nto undo this:           skein table restore {table}\n\
+                     to free the space now:  skein table purge {table}",
+                    dropped(body.restorable_until)
+                ),
+            };
+            send(&args, &format!("cannot drop table {table}"), call, text).await
+        }
+        TableVerb::Restore { table, name } => {
+            let name = name.as_ref().map_or_else(String::new, |name| format!("?as={}", path_segment(name)));
+            let call = about(Method::POST, table, &format!("/restore{name}"));
+            let text = |body: TableEventBody| format!("{}: restored", body.name.unwrap_or(body.id));
+            send(&args, &format!("cannot restore table {table}"), call, text).await
+        }
+        TableVerb::Purge { table, .. } => {
+            let text = |_: TableEventBody| format!("{table}: purged; {FREEING}");
+            send(&args, &format!("cannot purge table {table}"), about(Method::POST, table, "/purge"), text)
+                .await
+        }
     }
 }
+
+const FREEING: &str = "the peers are freeing its disk space";
 
 /// The body of a PUT.
 type Wish = BTreeMap<String, Option<String>>;
 
 fn wish(settings: &TableSettingArgs) -> Wish {
-    let TableSettingArgs { retain, expire, audit } = settings;
-    let given = [("retain", retain), ("expire", expire), ("audit", audit)].into_iter();
+    let TableSettingArgs { retain, expire, audit, keep, size, writes } = settings;
+    let given = [
+        ("retain", retain),
+        ("expire", expire),
+        ("audit", audit),
+        ("keep", keep),
+        ("size", size),
+        ("writes", writes),
+    ]
+    .into_iter();
     let value = |value: &String| (value != "default").then(|| value.clone());
     given.filter_map(|(name, given)| Some((name.to_owned(), value(given.as_ref()?)))).collect()
 }
@@ -71,67 +119,43 @@ struct TableBody {
     name: String,
 }
 
-/// Creates or changes a table. `condition` is the header that says whether it has to exist.
-async fn put(
-    args: &AdminArgs,
+/// A request about a table. `rest` follows its path.
+fn about(method: Method, table: &str, rest: &str) -> Call {
+    Call::new(method, format!("/admin/tables/{}{rest}", path_segment(table)))
+}
+
+fn with_wish(method: Method, table: &str, wish: &Wish) -> Call {
+    about(method, table, "").body(serde_json::to_vec(wish).unwrap_or_default())
+}
+
+/// Sends a request, and prints its answer as JSON or as `text`.
+async fn send<T: DeserializeOwned>(
+    args: &TableArgs,
     what: &str,
-    table: &str,
-    condition: &'static str,
-    wish: &Wish,
-) -> Result<TableBody, Trouble> {
-    let mut admin = connection(args, what)?;
-    let body = serde_json::to_vec(wish).unwrap_or_default();
-    let call = Call::new(Method::PUT, format!("/admin/tables/{}", path_segment(table)));
-    parse(&request(&mut admin, args, what, call.header(condition, "*").body(body)).await?, what)
-}
-
-/// Deletes all rows of a table and, with `drop`, the table.
-async fn empty(args: &AdminArgs, table: &str, yes: bool, drop: bool) -> Result<Exit, Trouble> {
-    #[derive(Deserialize)]
-    struct Deleted {
-        rows: u64,
-        more: bool,
+    call: Call,
+    text: impl FnOnce(T) -> String,
+) -> Result<Exit, Trouble> {
+    let answer = request(&mut connection(&args.admin, what)?, &args.admin, what, call).await?;
+    match args.json {
+        true => console::out(String::from_utf8_lossy(&answer.body).trim_end()),
+        false => console::out(text(parse(&answer, what)?).trim_end()),
     }
-    let what = format!("cannot {} table {table}", if drop { "drop" } else { "empty" });
-    if !yes {
-        console::out(format_args!("This deletes all rows of {table}."));
-        if !confirmed()? {
-            console::out("nothing changed");
-            return Ok(Exit::Done);
-        }
-    }
-    let mut admin = connection(args, &what)?;
-    let path = format!("/admin/tables/{}", path_segment(table));
-    let mut rows = 0;
-    loop {
-        let call = Call::new(Method::DELETE, format!("{path}/rows"));
-        let deleted: Deleted = parse(&request(&mut admin, args, &what, call).await?, &what)?;
-        rows += deleted.rows;
-        if !deleted.more {
-            break;
-        }
-        console::err(format_args!("{table}: deleted {rows} rows so far"));
-    }
-    if drop {
-        request(&mut admin, args, &what, Call::new(Method::DELETE, path)).await?;
-    }
-    let rows = console::count(usize::try_from(rows).unwrap_or(usize::MAX), "row");
-    console::out(format_args!("{table}: deleted {rows}{}", if drop { " and the table" } else { "" }));
     Ok(Exit::Done)
 }
 
-async fn list(args: &AdminArgs, count: bool, json: bool) -> Result<Exit, Trouble> {
-    let what = "cannot list the tables";
-    let mut admin = connection(args, what)?;
-    let path = if count { "/admin/tables?count" } else { "/admin/tables" };
-    let answer = request(&mut admin, args, what, Call::new(Method::GET, path)).await?;
-    if json {
-        console::out(String::from_utf8_lossy(&answer.body).trim_end());
-        return Ok(Exit::Done);
-    }
-    let tables: Vec<TableLine> = parse(&answer, what)?;
-    console::out(render(&tables).trim_end());
-    Ok(Exit::Done)
+/// Asks whether the rows of a table shall go.
+fn agrees(table: &str, for_good: bool) -> Result<bool, Trouble> {
+    let how = if for_good { " and their history. It cannot be undone" } else { "" };
+    console::err(format_args!("This deletes all rows of {table}{how}."));
+    confirmed().inspect(|agrees| {
+        if !agrees {
+            console::err("nothing changed")
+        }
+    })
+}
+
+fn dropped(restorable_until: Option<u64>) -> String {
+    format!("dropped, and kept until {}", restorable_until.map_or("it is purged".to_owned(), date_and_time))
 }
 
 /// One line for each table, in columns.
@@ -141,21 +165,22 @@ fn render(tables: &[TableLine]) -> String {
     }
     let cells = |table: &TableLine| {
         let settings = table.settings.iter().map(|(name, value)| format!("{name} {value}"));
+        let dropped = table.dropped.map(|_| dropped(table.restorable_until));
         [
             table.name.clone().unwrap_or_else(|| "(no name)".to_owned()),
             table.id.clone(),
-            table.rows.map_or_else(String::new, |rows| {
-                console::count(usize::try_from(rows).unwrap_or(usize::MAX), "row")
-            }),
+            table.rows.map_or_else(|| "-".to_owned(), |rows| rows.to_string()),
             size(table.disk_bytes),
-            settings.collect::<Vec<_>>().join(", "),
+            size(table.history_bytes),
+            dropped.into_iter().chain(settings).collect::<Vec<_>>().join("; "),
         ]
     };
-    let lines: Vec<[String; 5]> = tables.iter().map(cells).collect();
+    let head = ["NAME", "ID", "ROWS", "DISK", "HISTORY", "SETTINGS"].map(str::to_owned);
+    let lines: Vec<[String; 6]> = [head].into_iter().chain(tables.iter().map(cells)).collect();
     let width = |column: usize| lines.iter().map(|line| line[column].len()).max().unwrap_or(0);
-    let (name, id, rows, disk) = (width(0), width(1), width(2), width(3));
-    let line = |[a, b, c, d, e]: &[String; 5]| {
-        format!("{a:name$}  {b:id$}  {c:>rows$}  {d:>disk$}  {e}").trim_end().to_owned() + "\n"
+    let [name, id, rows, disk, history] = std::array::from_fn(width);
+    let line = |[a, b, c, d, e, f]: &[String; 6]| {
+        format!("{a:name$}  {b:id$}  {c:>rows$}  {d:>disk$}  {e:>history$}  {f}").trim_end().to_owned() + "\n"
     };
     lines.iter().map(line).collect()
 }
@@ -200,8 +225,7 @@ async fn ask(
     table: &str,
     what: &str,
 ) -> Result<ReclaimBody, Trouble> {
-    let path = format!("/admin/tables/{}/reclaim", path_segment(table));
-    parse(&request(admin, args, what, Call::new(method, path)).await?, what)
+    parse(&request(admin, args, what, about(method, table, "/reclaim")).await?, what)
 }
 
 /// Describes the result.

@@ -8,9 +8,6 @@ use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// A number of bytes, written `512MiB`, `2GB`, `64k` or `1048576`.
-///
-/// `KiB`, `MiB`, `GiB` and `TiB` are powers of 1024, `kB`, `MB`, `GB` and `TB` powers of 1000. A
-/// single letter means a power of 1024.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Bytes(pub u64);
 
@@ -24,22 +21,7 @@ impl FromStr for Bytes {
     fn from_str(text: &str) -> Result<Bytes, UnitError> {
         let wrong =
             || UnitError(format!("{text:?} is not a number of bytes; write, for example, 512MiB or 2GB"));
-        let text = text.trim();
-        let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-        let number: u64 = text[..digits].parse().map_err(|_| wrong())?;
-        let scale: u64 = match text[digits..].trim_start().to_ascii_lowercase().as_str() {
-            "" | "b" => 1,
-            "k" | "kib" => 1 << 10,
-            "m" | "mib" => 1 << 20,
-            "g" | "gib" => 1 << 30,
-            "t" | "tib" => 1 << 40,
-            "kb" => 1_000,
-            "mb" => 1_000_000,
-            "gb" => 1_000_000_000,
-            "tb" => 1_000_000_000_000,
-            _ => return Err(wrong()),
-        };
-        number.checked_mul(scale).map(Bytes).ok_or_else(wrong)
+        skein_model::number::parse_bytes(text).map(Bytes).ok_or_else(wrong)
     }
 }
 

@@ -13,6 +13,7 @@ pub use lsm::{EngineOptions, EnginePool, LsmEngine};
 pub use mem::{Fault, MemEngine};
 
 use bytes::Bytes;
+use skein_model::Order;
 use std::fmt;
 use std::ops::Bound;
 use std::pin::Pin;
@@ -171,6 +172,14 @@ pub trait Engine: Send + Sync + 'static {
     /// for long.
     fn compact(&self, keyspace: Keyspace) -> Result<(), EngineError>;
 
+    /// Deletes the files in which all keys have this prefix and all entries are `dead`. Unlike a
+    /// compaction it needs no room for copies. Blocks while it reads these files.
+    ///
+    /// Older values of the same keys may reappear, so they have to be dead, too.
+    fn delete_dead_files(&self, _: Keyspace, _prefix: &[u8], _dead: DropFilter) -> Result<(), EngineError> {
+        Ok(())
+    }
+
     /// Begins a bulk load, which bypasses the write buffers. The engine must be empty.
     ///
     /// Errors: [`EngineError::NotEmpty`], or that of the operating system.
@@ -216,7 +225,7 @@ pub trait Load: Send {
     fn finish(self: Box<Self>) -> Result<(), EngineError>;
 }
 
-/// What [`View::range`] yields: keys and values in ascending order of keys, until an error.
+/// What [`View::range`] yields: keys and values in the order of keys, until an error.
 pub type Range<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), EngineError>> + Send + 'a>;
 
 /// All keyspaces as of one moment.
@@ -225,7 +234,18 @@ pub trait View: Send {
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
     /// The entries between two bounds; none if the lower bound is above the upper one.
-    fn range<'a>(&'a self, keyspace: Keyspace, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Range<'a>;
+    fn range<'a>(&'a self, keyspace: Keyspace, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Range<'a> {
+        self.range_in(Order::Ascending, keyspace, from, to)
+    }
+
+    /// Like [`View::range`], in either order. `from` is the lower bound in both.
+    fn range_in<'a>(
+        &'a self,
+        order: Order,
+        keyspace: Keyspace,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+    ) -> Range<'a>;
 }
 
 /// Sizes and counters of an engine.

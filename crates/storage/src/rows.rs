@@ -18,6 +18,7 @@ mod header;
 mod meta;
 mod retention;
 mod scan;
+mod table_states;
 mod transfer;
 
 pub use apply::{Changes, Commit, Write};
@@ -36,7 +37,8 @@ use bytes::Bytes;
 use garbage::{Garbage, lock};
 use retention::{Retention, is_forgotten_tombstone};
 use skein_model::planted::{self, Bug};
-use skein_model::{TableId, TxClock, TxId, Value, VersionInfo, read_locked};
+use skein_model::{TableId, TableState, TxClock, TxId, Value, VersionInfo, read_locked};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
@@ -56,6 +58,12 @@ pub enum RowsError {
         /// The oldest readable time.
         oldest: TxClock,
     },
+    /// The table is dropped.
+    #[error("table {table} is dropped")]
+    Dropped {
+        /// The table.
+        table: TableId,
+    },
     /// The engine failed; its error says what state the store is in.
     #[error(transparent)]
     Engine(#[from] EngineError),
@@ -66,7 +74,7 @@ impl RowsError {
     pub fn is_full(&self) -> bool {
         match self {
             RowsError::Engine(e) => e.is_full(),
-            RowsError::Gone { .. } => false,
+            RowsError::Gone { .. } | RowsError::Dropped { .. } => false,
         }
     }
 
@@ -103,12 +111,23 @@ pub struct Version {
 }
 
 impl Version {
+    /// A deletion that no client wrote.
+    pub fn deletion(time: TxClock) -> Version {
+        Version { time, value: None, info: VersionInfo::default() }
+    }
+
+    /// This version, or its deletion if its table was emptied after it and up to `at`.
+    fn unless_emptied(self, table: Option<&TableState>, at: TxClock) -> Version {
+        match table.and_then(|table| table.emptied_after(self.time)) {
+            Some(emptied) if emptied <= at && self.value.is_some() => Version::deletion(emptied),
+            _ => self,
+        }
+    }
+
     /// The version as a reader at a time sees it: a value that has expired is a deletion.
-    fn seen_at(self, at: TxClock) -> Version {
+    pub fn seen_at(self, at: TxClock) -> Version {
         match self.info.ends(self.time) {
-            Some(end) if end <= at && !planted::is(Bug::ExpiredShown) => {
-                Version { time: end, value: None, info: VersionInfo::default() }
-            }
+            Some(end) if end <= at && !planted::is(Bug::ExpiredShown) => Version::deletion(end),
             _ => self,
         }
     }
@@ -164,6 +183,12 @@ struct Inner {
     fresh: AtomicBool,
     /// Whether there may be values that expire.
     ends: AtomicBool,
+    /// Whether any table had events.
+    has_states: AtomicBool,
+    /// The tables whose state is newer in `meta` than in the engine.
+    unwritten_states: Mutex<BTreeSet<TableId>>,
+    /// The floors up to which [`Rows::delete_dead_files`] has examined tables.
+    examined_floors: Mutex<BTreeMap<TableId, TxClock>>,
     garbage: Mutex<Garbage>,
     /// Held while [`Rows::reclaim`] runs.
     reclaiming: Mutex<()>,
@@ -188,6 +213,9 @@ impl Rows {
         engine.set_drop_rule(Arc::new(move |keyspace, position| rule.rule(keyspace, position)));
         let inner = Inner {
             engine,
+            has_states: AtomicBool::new(!meta.horizons.states.is_empty()),
+            unwritten_states: Mutex::default(),
+            examined_floors: Mutex::default(),
             meta: RwLock::new(meta),
             retention,
             fresh: AtomicBool::new(fresh),
@@ -208,6 +236,9 @@ impl Rows {
         };
         let damaged = |e| RowsError::undecodable(Keyspace::Head, &head_key, e);
         let (time, live) = codec::decode_stamp(&head).map_err(damaged)?;
+        if live && let Some(time) = self.table_state(table).and_then(|state| state.emptied_after(time)) {
+            return Ok(Latest { time, live: false, ends: None });
+        }
         Ok(Latest { time, live, ends: codec::decode_end(&head).map_err(damaged)? })
     }
 
@@ -218,7 +249,9 @@ impl Rows {
         let Some(head) = self.engine().get(Keyspace::Head, &head_key)? else { return Ok(None) };
         let entry = decode_head(&head).map_err(|e| RowsError::undecodable(Keyspace::Head, &head_key, e))?;
         let time = entry.stamp;
-        Ok(Some(entry.into_version(time, &head)))
+        Ok(Some(
+            entry.into_version(time, &head).unless_emptied(self.table_state(table).as_deref(), TxClock::MAX),
+        ))
     }
 
     /// Rows whose values have expired at or before `until`, the earliest first, from the first one
@@ -258,7 +291,10 @@ impl Rows {
     /// A deletion that the horizon has passed reads as if the row had never been written. Fails
     /// with [`RowsError::Gone`] if retention no longer covers `at`.
     pub fn read(&self, table: TableId, key: &[u8], at: TxClock) -> Result<Option<Version>, RowsError> {
-        let found = self.look_up(table, key, at)?.map(|version| version.seen_at(at));
+        let state = self.usable_table(table, at)?;
+        let found = self
+            .look_up(table, key, at)?
+            .map(|version| version.unless_emptied(state.as_deref(), at).seen_at(at));
         // Checked after the look-up, so that a horizon that rose meanwhile cannot hide a dropped
         // version.
         let oldest = self.check_horizon(table, at)?;
@@ -365,7 +401,9 @@ impl Rows {
             let Some((id, _)) = codec::split_head_key(&key) else {
                 return Err(RowsError::undecodable(Keyspace::Head, &key, DecodeError::Short));
             };
-            tables.push(TableFacts { id, horizon: self.horizon(id), disk_bytes: 0 });
+            if !id.is_reserved() {
+                tables.push(TableFacts { id, horizon: self.horizon(id), disk_bytes: 0 });
+            }
             from = id.0.checked_add(1).map(TableId);
         }
         for file in

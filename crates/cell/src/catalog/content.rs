@@ -256,6 +256,10 @@ fn put_schema(
 ) -> Result<Option<CatalogState>, Refusal> {
     check_version(Subject::Schema, before.schema_version, if_version)?;
     let schema = parse_schema(text)?;
+    if let Some(name) = schema.moved_since(&before.schema) {
+        let detail = format!("Table {name} cannot move between memory and disk. Create a new table instead.");
+        return Err(Refusal::BadSchema { detail });
+    }
     let mut state = before.clone();
     // Also if the text is unchanged, so that every successful request returns a new version.
     state.schema_version += 1;

@@ -21,7 +21,7 @@ impl Cell {
         at: impl FnOnce(&Cohort) -> Option<TxClock>,
     ) -> Result<Option<ReadReply>, RequestError> {
         let (Some(cohort), Some(group)) = (routes.local(part), routes.group(part)) else { return Ok(None) };
-        let read = match at(cohort) {
+        let read = match at(cohort).filter(|_| routes.check_on_disk(table).is_ok()) {
             Some(at) => cohort.read_closed(table, key, at),
             None => Ok(None),
         };
@@ -71,9 +71,10 @@ impl Cell {
             }
             recent(cohort, age)
         };
-        match self.read_here(&routes, part, (table, &key), here)? {
-            Some(reply) => Ok(reply),
-            None => self.read(table, key, None, deadline).await,
+        match self.read_here(&routes, part, (table, &key), here) {
+            Ok(Some(reply)) => Ok(reply),
+            // An error says that the table was purged after the closed time.
+            Ok(None) | Err(_) => self.read(table, key, None, deadline).await,
         }
     }
 }

@@ -6,9 +6,10 @@ use crate::rules::alerts::{Alert, AlertKind};
 use crate::rules::api::{Readiness, TableInfo};
 use crate::rules::status::CopyStatus;
 use skein_cohort::{Cohort, RequestError};
-use skein_model::{HostId, TableId, TxClock};
+use skein_model::{HostId, TxClock};
 use skein_storage::blocking;
 use skein_storage::log::LogError;
+use skein_storage::rows::TableFacts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -27,23 +28,32 @@ pub enum Displaced {
 impl Cell {
     /// The tables that hold rows on this host.
     pub async fn tables(&self) -> Result<Vec<TableInfo>, RequestError> {
-        let mut found: BTreeMap<TableId, (TxClock, u64)> = BTreeMap::new();
+        let schema = self.schema();
+        let mut found = BTreeMap::new();
         for (_, cohort) in self.peer.groups.all() {
             let rows = cohort.rows();
             let tables = blocking(move || rows.tables())
                 .await
                 .map_err(|e| RequestError::DiskFailed { detail: e.to_string() })?
                 .map_err(RequestError::from)?;
-            for table in tables {
-                let (oldest, disk_bytes) = found.entry(table.id).or_default();
-                *oldest = table.horizon.max(*oldest);
-                *disk_bytes += table.disk_bytes;
+            for TableFacts { id, horizon, disk_bytes } in tables {
+                let name = schema.name_of(id).map(str::to_owned);
+                let was_purged =
+                    cohort.rows().table_state(id).is_some_and(|state| state.purged() != TxClock::ZERO);
+                let info = found.entry(id).or_insert(TableInfo {
+                    id,
+                    name,
+                    oldest: horizon,
+                    disk_bytes: 0,
+                    history_bytes: 0,
+                    was_purged,
+                });
+                info.oldest = info.oldest.max(horizon);
+                info.disk_bytes += disk_bytes;
+                info.history_bytes += cohort.rows().history(id).kept;
             }
         }
-        let schema = self.schema();
-        let name = |id| schema.tables().find(|(_, table)| table.id == id).map(|(name, _)| name.to_owned());
-        let info = |(id, (oldest, disk_bytes))| TableInfo { id, name: name(id), oldest, disk_bytes };
-        Ok(found.into_iter().map(info).collect())
+        Ok(found.into_values().collect())
     }
 
     /// Whether this peer can serve rows, itself or through other peers.

@@ -14,7 +14,7 @@ use crate::rules::wire::{RowRequest, RowResponse};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use skein_cohort::{CutError, RequestError, ScanOptions, find_cut};
-use skein_model::{Slice, TableId, TxClock, row_hash};
+use skein_model::{Order, Slice, TableId, TxClock, row_hash};
 use skein_storage::rows::{ChunkBudget, ScanPosition, ScanRow, ScanSpec};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -33,7 +33,11 @@ impl Cell {
         if request.window.until.is_none() {
             let routes = self.peer.router.routes(deadline).await?;
             let recent = self.recent_of_all(&routes, &routes.parts(request.slice), age);
-            request.window.until = recent.filter(|recent| request.window.since <= *recent);
+            // The table may have been purged after that time.
+            let replicas = routes.parts(request.slice).into_iter().filter_map(|part| routes.local(part));
+            let oldest =
+                replicas.map(|it| it.rows().horizon(request.table)).fold(request.window.since, TxClock::max);
+            request.window.until = recent.filter(|recent| oldest <= *recent);
         }
         self.scan(request, deadline).await
     }
@@ -55,20 +59,33 @@ impl Cell {
     async fn begin_scan(&self, request: ScanRequest, deadline: Instant) -> Result<Scan, RequestError> {
         let router = &self.peer.router;
         let routes = router.routes(deadline).await?;
+        routes.check_on_disk(request.table)?;
         let window = request.window;
+        let (order, from, end) = match request.order {
+            // No key lies before an empty end, and a position cannot express that.
+            Order::Descending if request.end != Some(Bytes::new()) => {
+                let from = ScanPosition { key: request.end.clone().unwrap_or_default(), time: TxClock::MAX };
+                (Order::Descending, from, Some(request.key.clone()))
+            }
+            _ => (
+                Order::Ascending,
+                ScanPosition { key: request.key.clone(), time: request.time },
+                request.end.clone(),
+            ),
+        };
         let places = router.places_of_parts(&routes, request.slice)?;
         let alone = match routes.parts(request.slice)[..] {
             // Windows that need complete history are always checked in the merged path.
             [part] if routes.is_alone(part, self.host()) && !window.until(TxClock::MAX).needs_all() => {
-                routes.local(part)
+                routes.local(part).filter(|_| order == Order::Ascending)
             }
             _ => None,
         };
         let (slice, read_demand) = (request.slice, self.peer.read_demand.clone());
-        let (table, end, keys_only) = (request.table, request.end.clone(), request.keys_only);
+        let (table, keys_only) = (request.table, request.keys_only);
         let rest = |places, until| {
-            let spec = ScanSpec { table, window: window.until(until), slice, end, keys_only };
-            Rest { router: router.clone(), read_demand, places, spec }
+            let spec = ScanSpec { table, window: window.until(until), slice, order, end, keys_only };
+            Box::new(Rest { router: router.clone(), read_demand, places, spec, start: from })
         };
         if let Some(cohort) = alone {
             let began = Instant::now();
@@ -87,7 +104,7 @@ impl Cell {
             };
             let scan = cohort.scan(options, deadline).await?;
             let until = scan.until();
-            return Ok(Scan { until, rows: ScanRows::Here(scan, Box::new(rest(places, until))) });
+            return Ok(Scan { rows: ScanRows::Here(scan), rest: rest(places, until) });
         }
         // A closed time needs no promise.
         let closed_here = |place: &Place| {
@@ -104,8 +121,8 @@ impl Cell {
                 until
             }
         };
-        let from = ScanPosition { key: request.key, time: request.time };
-        Ok(Scan { until, rows: ScanRows::Merged(rest(places, until).from(&from, &closed)) })
+        let rest = rest(places, until);
+        Ok(Scan { rows: ScanRows::Merged(rest.from(&rest.start, &closed)), rest })
     }
 
     /// A time at which several rows can be read together. It includes every write acknowledged
@@ -194,13 +211,13 @@ fn no_cut(error: CutError<RequestError>) -> RequestError {
 
 /// A running scan. It returns a consistent snapshot, however long it takes.
 pub struct Scan {
-    until: TxClock,
     rows: ScanRows,
+    rest: Box<Rest>,
 }
 
 enum ScanRows {
     /// The only voter for all rows is this peer, or was when the scan started.
-    Here(skein_cohort::Scan, Box<Rest>),
+    Here(skein_cohort::Scan),
     /// The rows come from the cohorts' leaders.
     Merged(Merge),
 }
@@ -211,6 +228,7 @@ struct Rest {
     read_demand: FollowerReadDemand,
     places: Vec<Place>,
     spec: ScanSpec,
+    start: ScanPosition,
 }
 
 impl Rest {
@@ -222,14 +240,19 @@ impl Rest {
                 (self.router.clone(), self.read_demand.clone(), self.spec.clone());
             Box::new(CohortRows::new(router, read_demand, place.clone(), spec, *closed)) as Box<dyn RowSource>
         };
-        Merge::new(self.places.iter().zip(closed).map(source).collect(), from)
+        Merge::new(self.places.iter().zip(closed).map(source).collect(), self.spec.order, from)
     }
 }
 
 impl Scan {
     /// The upper bound of the scan's window.
     pub fn until(&self) -> TxClock {
-        self.until
+        self.rest.spec.window.until
+    }
+
+    /// The number of versions of the whole scan. The leaders count them, so no row travels.
+    pub async fn count(self) -> Result<u64, RequestError> {
+        cohort_rows::count(&self.rest.router, self.rest.spec, self.rest.start).await
     }
 
     /// The approximate largest size of the rows that the scan keeps in memory, without those that
@@ -245,8 +268,9 @@ impl Scan {
     /// only at the end.
     pub async fn next(&mut self, rows_max: usize, bytes_max: usize) -> Result<Vec<ScanRow>, RequestError> {
         let budget = ChunkBudget { rows: rows_max, bytes: bytes_max };
+        let rest = &self.rest;
         match &mut self.rows {
-            ScanRows::Here(scan, rest) => match scan.next(budget).await {
+            ScanRows::Here(scan) => match scan.next(budget).await {
                 Ok(rows) => Ok(rows),
                 Err(error) => {
                     let moved = rest.places.iter().any(|at| rest.router.place_again(at).is_err());

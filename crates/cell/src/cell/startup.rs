@@ -73,7 +73,14 @@ impl Cell {
             catalog.group().distrust(&why);
         }
         let (routes, routed) = watch::channel(Arc::new(Routes::default()));
-        let router = Router::new(me.host, client.clone(), random.random_u64(), routed, catalog.state());
+        let router = Router::new(
+            me.host,
+            client.clone(),
+            random.random_u64(),
+            routed,
+            catalog.state(),
+            options.cache_bytes / 2,
+        );
         let clocks =
             Clocks::new(options.wall.clone(), options.suspend_clock.clone(), options.clock_settles_after);
         let peer = Arc::new_cyclic(|this| PeerState {

@@ -7,7 +7,7 @@ use crate::cell::administration::PutSchemaError;
 use crate::rules::api::{ScanRequest, ScanWindow};
 use bytes::Bytes;
 use skein_cohort::RequestError;
-use skein_model::{Pick, Schema, Slice, TableId, TableSettings, TxClock, is_table_name};
+use skein_model::{Order, Pick, Schema, Slice, TableId, TableSettings, TxClock, is_table_name};
 use tokio::time::Instant;
 
 /// What a table shall be like.
@@ -70,7 +70,7 @@ impl Cell {
                         Some(id) => id,
                         None => self.unused_table_id(&state.table_ids, deadline).await?,
                     };
-                    if let Some((other, _)) = schema.tables().find(|(_, table)| table.id == id) {
+                    if let Some(other) = schema.name_of(id) {
                         return Err(TableError::IdTaken { id, name: other.to_owned() });
                     }
                     (id, schema.with_table(name, id, &wish.settings))
@@ -95,16 +95,14 @@ impl Cell {
         }
     }
 
-    /// Removes the name of a table. Its rows stay, if it has any.
-    pub async fn remove_table(&self, name: &str, deadline: Instant) -> Result<TableId, TableError> {
+    /// Removes a table from the schema, if it is there.
+    pub(super) async fn remove_name(&self, table: TableId, deadline: Instant) -> Result<(), TableError> {
         loop {
             let state = self.peer.catalog.read_linearizable(deadline).await?;
-            let Some(table) = state.schema.table(name) else {
-                return Err(TableError::Missing { name: name.to_owned() });
-            };
+            let Some(name) = state.schema.name_of(table) else { return Ok(()) };
             let without = state.schema.without_table(name).map_err(PutSchemaError::from)?;
             if self.replace_schema(&without, state.schema_version, deadline).await? {
-                return Ok(table.id);
+                return Ok(());
             }
         }
     }
@@ -141,9 +139,19 @@ impl Cell {
     async fn has_versions(&self, table: TableId, deadline: Instant) -> Result<bool, RequestError> {
         let window = ScanWindow { pick: Pick::Between, since: TxClock::ZERO, until: None };
         let (key, time, slice) = (Bytes::new(), TxClock::MAX, Slice::ALL);
-        let request = ScanRequest { table, window, key, time, end: None, slice, keys_only: false };
+        let request = ScanRequest {
+            table,
+            window,
+            key,
+            time,
+            end: None,
+            slice,
+            order: Order::Ascending,
+            keys_only: false,
+        };
         let first = async { self.scan(request, deadline).await?.next(1, 1).await };
         match tokio::time::timeout_at(deadline, first).await {
+            Ok(Err(RequestError::TableDropped { .. } | RequestError::MemoryTable { .. })) => Ok(true),
             Ok(rows) => Ok(!rows?.is_empty()),
             Err(_) => Err(RequestError::Unreachable {
                 detail: format!(
@@ -189,10 +197,16 @@ pub enum TableError {
         /// The name of that table.
         name: String,
     },
+    /// Another request came first.
+    #[error("another request has restored or purged table {id} meanwhile")]
+    Overtaken {
+        /// The table.
+        id: TableId,
+    },
     /// There is no free ID.
     #[error("no unused table ID was found: choose one")]
     NoId,
-    /// Not all cohorts reported which IDs have rows.
+    /// A request to the cohorts failed.
     #[error(transparent)]
     Rows(#[from] RequestError),
     /// The schema was not changed, or the outcome is unknown.

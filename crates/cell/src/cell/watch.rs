@@ -28,7 +28,7 @@ use live::{Live, Moved, Pull};
 use skein_cohort::{Changes, ChangesAt, RequestError, Watched};
 use skein_model::limits::SKEW_MAX_MICROS;
 use skein_model::probe::{self, Probe};
-use skein_model::{FutureTime, Pick, Slice, TableId, TxClock, Window};
+use skein_model::{FutureTime, Order, Pick, Slice, TableId, TxClock, Window};
 use skein_storage::rows::{ScanRow, ScanSpec};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -117,6 +117,7 @@ impl WatchSource {
             window: Window { pick: Pick::Between, since, until },
             slice: self.watched.slice,
             end,
+            order: Order::Ascending,
             keys_only: false,
         };
         let places = self.places()?;
@@ -211,6 +212,7 @@ impl Cell {
         let WatchRequest { table, since, key, end, slice } = request;
         let router = self.peer.router.clone();
         let routes = router.routes(deadline).await?;
+        routes.check_on_disk(table)?;
         let at = router.places_of_parts(&routes, slice)?;
         let watched = Watched { table, key, end, slice };
         let source = WatchSource { router, read_demand: self.peer.read_demand.clone(), at, watched };

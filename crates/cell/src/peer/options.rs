@@ -84,6 +84,8 @@ pub struct CellOptions {
     /// How long history stays readable for a scan after its last request. Less than the default
     /// suits only short scans, as in tests.
     pub scans_kept_for: Duration,
+    /// The shortest time for which a dropped table can be restored.
+    pub dropped_kept_for: Duration,
     /// The shortest pause between two reclaims of deleted data. The pause is also at least ten
     /// times as long as the last reclaim.
     pub reclaim_pause: Duration,
@@ -150,6 +152,7 @@ impl CellOptions {
             change_logs_bytes_max: 64 << 20,
             horizon_interval: Duration::from_secs(1),
             scans_kept_for: skein_cohort::KEPT_FOR,
+            dropped_kept_for: Duration::from_secs(86_400),
             reclaim_pause: Duration::from_secs(30),
             reclaim_bytes_min: 16 << 20,
             network: Arc::new(Tcp),

@@ -126,7 +126,10 @@ impl Services for PeerServices {
             let ask: RowCall =
                 wire::decode("request about rows", &body).map_err(|e| fail(failure::REFUSED, e))?;
             drop(body);
-            let (begins, reads) = (ask.want.begins(), matches!(ask.want, RowRequest::Read { .. }));
+            let (begins, reads) = (
+                ask.want.begins(),
+                matches!(ask.want, RowRequest::Read { .. } | RowRequest::ReadInMemory { .. }),
+            );
             let answer = match permit {
                 None if begins => Err(no_room()),
                 _ => peer.router.answer(ask, deadline).await,

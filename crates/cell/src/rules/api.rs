@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skein_cohort::{Outcome, Read};
-use skein_model::{HostId, Pick, Refusal, Slice, TableId, TxClock, Value, VersionInfo, Window};
+use skein_model::{HostId, Order, Pick, Refusal, Slice, TableId, TxClock, Value, VersionInfo, Window};
 
 /// The result of a read of one row.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,6 +54,9 @@ pub struct ScanRequest {
     pub end: Option<Bytes>,
     /// The slice of the table.
     pub slice: Slice,
+    /// The order of keys. The range is the same in both. [`Order::Descending`] is for
+    /// [`Pick::Latest`] only, and ignores `time`.
+    pub order: Order,
     /// Whether only keys and times are wanted. Then all values are empty.
     pub keys_only: bool,
 }
@@ -62,7 +65,16 @@ impl ScanRequest {
     /// The keys that a range of a table has now.
     pub fn keys(table: TableId, key: Bytes, end: Option<Bytes>) -> ScanRequest {
         let window = ScanWindow { pick: Pick::Latest, since: TxClock::ZERO, until: None };
-        ScanRequest { table, window, key, time: TxClock::MAX, end, slice: Slice::ALL, keys_only: true }
+        ScanRequest {
+            table,
+            window,
+            key,
+            time: TxClock::MAX,
+            end,
+            slice: Slice::ALL,
+            order: Order::Ascending,
+            keys_only: true,
+        }
     }
 }
 
@@ -118,6 +130,10 @@ pub struct TableInfo {
     pub oldest: TxClock,
     /// What its rows and their history take on this host's disk, estimated.
     pub disk_bytes: u64,
+    /// Its replaced and deleted values on this host that can still be read, before compression.
+    pub history_bytes: u64,
+    /// Whether it was ever purged.
+    pub was_purged: bool,
 }
 
 impl From<Outcome> for TxOutcome {

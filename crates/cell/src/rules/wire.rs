@@ -22,10 +22,11 @@ use serde::{Deserialize, Serialize};
 use skein_cohort::change_log::{ChangeLogChunk, ChangeLogScope};
 use skein_cohort::two_phase::{Begin, TxRequest, TxState};
 use skein_cohort::{
-    Changes, ChangesAt, CutRequest, CutResponse, ExportStart, ExportedRows, Outcome, RequestError, Watched,
+    Changes, ChangesAt, CutRequest, CutResponse, ExportStart, ExportedRows, MemoryWrite, Outcome,
+    RequestError, Watched,
 };
 use skein_model::{
-    GroupId, HostId, Slice, StoreId, TableId, Transaction, TxClock, TxId, Value, VersionInfo, Window,
+    GroupId, HostId, Order, Slice, StoreId, TableId, Transaction, TxClock, TxId, Value, VersionInfo, Window,
 };
 use skein_storage::rows::{ScanPosition, ScanRow, ScanSpec};
 use skein_transport::Failure;
@@ -136,15 +137,14 @@ impl RowCall {
     /// may have lost the right meanwhile. Other requests finish work or keep the cell running,
     /// whatever has become of the user.
     pub(crate) fn check_access(&self, known: u64) -> Result<(), RequestError> {
-        let is_for_a_client = matches!(
-            self.want,
-            RowRequest::Read { .. }
-                | RowRequest::Write(_)
-                | RowRequest::Begin { .. }
-                | RowRequest::Chunk { .. }
-                | RowRequest::History { .. }
-                | RowRequest::Changes { .. }
-        );
+        let is_for_a_client = self.want.begins()
+            || matches!(
+                self.want,
+                RowRequest::Count { .. }
+                    | RowRequest::Chunk { .. }
+                    | RowRequest::History { .. }
+                    | RowRequest::Changes { .. }
+            );
         if is_for_a_client && self.access < known { Err(RequestError::StaleAccess) } else { Ok(()) }
     }
 }
@@ -233,13 +233,36 @@ pub(crate) enum RowRequest {
     },
     /// A request of a cohort that imports rows.
     Handoff(HandoffRequest),
+    /// Counts the next rows of a scan.
+    Count {
+        /// The rows.
+        spec: Spec,
+        /// Where to start.
+        position: Position,
+    },
+    /// Reads one row of a table in memory.
+    ReadInMemory {
+        /// The table.
+        table: TableId,
+        /// The key.
+        key: Bytes,
+    },
+    /// Writes one row of a table in memory. It must not be sent again if it may have arrived.
+    WriteInMemory(Box<MemoryWrite>),
 }
 
 impl RowRequest {
     /// Whether the request starts new work for a client, which can retry later. Other requests
     /// finish work or keep the cell running, and are never refused for lack of memory.
     pub(crate) fn begins(&self) -> bool {
-        matches!(self, RowRequest::Read { .. } | RowRequest::Write(_) | RowRequest::Begin { .. })
+        matches!(
+            self,
+            RowRequest::Read { .. }
+                | RowRequest::ReadInMemory { .. }
+                | RowRequest::WriteInMemory(_)
+                | RowRequest::Write(_)
+                | RowRequest::Begin { .. }
+        )
     }
 }
 
@@ -306,19 +329,27 @@ pub(crate) struct Spec {
     window: Window,
     slice: Slice,
     end: Option<Bytes>,
+    order: Order,
     keys_only: bool,
 }
 
 impl From<&ScanSpec> for Spec {
     fn from(spec: &ScanSpec) -> Spec {
-        let ScanSpec { table, window, slice, end, keys_only } = spec;
-        Spec { table: *table, window: *window, slice: *slice, end: end.clone(), keys_only: *keys_only }
+        let ScanSpec { table, window, slice, end, order, keys_only } = spec;
+        Spec {
+            table: *table,
+            window: *window,
+            slice: *slice,
+            end: end.clone(),
+            order: *order,
+            keys_only: *keys_only,
+        }
     }
 }
 
 impl From<Spec> for ScanSpec {
-    fn from(Spec { table, window, slice, end, keys_only }: Spec) -> ScanSpec {
-        ScanSpec { table, window, slice, end, keys_only }
+    fn from(Spec { table, window, slice, end, order, keys_only }: Spec) -> ScanSpec {
+        ScanSpec { table, window, slice, end, order, keys_only }
     }
 }
 
@@ -409,6 +440,15 @@ pub(crate) enum RowResponse {
         /// Writes after this time are remembered.
         floor: TxClock,
     },
+    /// To [`RowRequest::Count`].
+    Counted {
+        /// The number of rows.
+        rows: u64,
+        /// Where to continue; `None` at the end.
+        next: Option<Position>,
+    },
+    /// To [`RowRequest::WriteInMemory`], with the result of a change.
+    WrittenInMemory(TxOutcome, Option<Value>),
 }
 
 impl From<Changes> for RowResponse {

@@ -3,7 +3,7 @@
 use crate::peer::state::PeerState;
 use crate::tasks::periodic::Periodic;
 use skein_cohort::{Cohort, RequestError};
-use skein_model::{GroupId, TxId};
+use skein_model::{GroupId, TxId, locked};
 use skein_storage::rows::ExpiredRow;
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -28,6 +28,7 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
             began = Instant::now();
             reached.clear();
         }
+        peer.resize_memory_tables();
         for (group, cohort) in peer.groups.all() {
             if !cohort.leader().borrow().leading {
                 reached.remove(&group);
@@ -47,6 +48,15 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
 }
 
 impl PeerState {
+    /// Makes the tables in memory follow the schema.
+    fn resize_memory_tables(&self) {
+        let state = self.catalog_state();
+        let mut tables = locked(self.router.memory_tables());
+        tables.resize(|table| state.schema.memory(table));
+        metrics::gauge!("skein_memory_tables_bytes").set(tables.bytes() as f64);
+        metrics::counter!("skein_rows_evicted_total").absolute(tables.evicted());
+    }
+
     /// Deletes everything that has expired after `from`. Returns the last row that was looked at.
     async fn delete_expired(
         &self,

@@ -14,7 +14,7 @@ use crate::tasks::periodic::Periodic;
 use skein_cohort::Cohort;
 use skein_model::GroupId;
 use skein_storage::engine::{EngineStats, Keyspace};
-use skein_storage::rows::{Reclaimable, Rows};
+use skein_storage::rows::{Reclaimable, Rows, RowsError};
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
@@ -83,6 +83,8 @@ struct Store {
     waits: [Wait; Rows::RECLAIMED.len()],
     looked: Option<Instant>,
     not_before: Option<Instant>,
+    /// When the deletion of dead files last failed.
+    failed: Option<Instant>,
 }
 
 /// A store with a reclaim that is due.
@@ -95,6 +97,18 @@ struct Due {
 }
 
 impl Store {
+    /// Deletes the files of purged and emptied tables. That needs no room and no pause.
+    async fn delete_dead_files(&mut self, group: GroupId, cohort: &Cohort) {
+        let rows = cohort.rows();
+        if !rows.may_have_dead_files() || self.failed.is_some_and(|at| at.elapsed() < ROOM_PAUSE) {
+            return;
+        }
+        if let Err(error) = after_checkpoint(cohort, move || rows.delete_dead_files()).await {
+            tracing::warn!(%group, error, "cannot delete the files of purged rows; retrying later");
+            self.failed = Some(Instant::now());
+        }
+    }
+
     async fn look(&mut self, cohort: &Cohort, at_once_bytes: u64, asked: bool) -> (Vec<Keyspace>, u64) {
         let now = Instant::now();
         let elapsed = self.looked.replace(now).map_or(Duration::ZERO, |looked| now - looked);
@@ -139,6 +153,7 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, mut stopping:
             // The retention may just have been shortened to free space, so the horizons have to
             // rise first.
             let asked = peer.reclaims.asked(group, interval + KNOWN_WITHIN);
+            stores.entry(group).or_default().delete_dead_files(group, &cohort).await;
             // A resharding needs the disk more, and reads the history.
             if cohort.ownership().is_changing() || state.new_cohort(group).is_some() {
                 if asked {
@@ -177,6 +192,16 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, mut stopping:
     }
 }
 
+/// Makes the replica's store durable, and then works on it where blocking is allowed.
+async fn after_checkpoint(
+    cohort: &Cohort,
+    work: impl FnOnce() -> Result<(), RowsError> + Send + 'static,
+) -> Result<(), String> {
+    cohort.checkpoint().await.map_err(|error| error.to_string())?;
+    let done = skein_storage::in_background(skein_storage::Urgency::Whenever, work).await;
+    done.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+}
+
 /// The sizes of a replica's store. If the store is writing tables, the call waits for that.
 async fn stats(cohort: &Cohort) -> EngineStats {
     let rows = cohort.rows();
@@ -206,9 +231,7 @@ impl PeerState {
             Ok(()) if keyspaces.is_empty() => Ok(()),
             Ok(()) => {
                 let rows = cohort.rows();
-                let work = move || rows.reclaim(&keyspaces).map_err(|error| error.to_string());
-                let done = skein_storage::in_background(skein_storage::Urgency::Whenever, work).await;
-                done.unwrap_or_else(|error| Err(error.to_string()))
+                after_checkpoint(cohort, move || rows.reclaim(&keyspaces)).await
             }
             Err(error) => Err(error),
         };

@@ -1,14 +1,18 @@
 //! Raises the oldest readable times (horizons) of the cohorts that this peer leads, according to
-//! the retention of their tables.
+//! the retention of their tables. Purges dropped tables whose time is over.
 //!
 //! Each replica then frees the space by itself; see `tasks/reclaim.rs`.
 
 use crate::peer::state::PeerState;
+use crate::rules::api::TxOutcome;
 use crate::rules::retention::Ages;
+use crate::rules::table_events::DroppedTable;
 use crate::tasks::periodic::Periodic;
-use skein_cohort::RequestError;
+use crate::tasks::transactions;
+use skein_cohort::{Cohort, RequestError};
 use skein_model::planted::{self, Bug};
-use skein_model::{GroupId, Retain, TableId};
+use skein_model::table_events::DROPPED;
+use skein_model::{GroupId, Retain, TableEvent, TableId, TxClock, TxId, row_hash};
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
@@ -22,7 +26,7 @@ const WARNING_PERIOD: Duration = Duration::from_secs(60);
 
 /// Runs until the peer stops.
 pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: watch::Receiver<bool>) {
-    let mut rounds = Periodic::new(cell, interval, stopping);
+    let mut rounds = Periodic::new(cell.clone(), interval, stopping);
     let mut ages: BTreeMap<GroupId, Ages> = BTreeMap::new();
     let mut warned: Option<Instant> = None;
     while let Some(peer) = rounds.next().await {
@@ -53,17 +57,46 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: wat
                     Some(clock) if planted::is(Bug::TrustedClock) => retain.oldest_readable(clock),
                     _ => ages.oldest_readable(retain, clock, now),
                 };
-                match cohort.raise_horizons(&tables, &oldest, over, Instant::now() + RAISE_WITHIN).await {
+                let deadline = Instant::now() + RAISE_WITHIN;
+                let raised = cohort.raise_horizons(&tables, &oldest, over, deadline).await;
+                match raised.and(purge_old_tables(&cell, &cohort, &oldest, deadline).await) {
                     // If another replica leads now, it raises the horizons.
                     Ok(_) | Err(RequestError::NotLeader { .. }) => {}
                     Err(error) => {
                         if warned.is_none_or(|at| WARNING_PERIOD < at.elapsed()) {
                             warned = Some(Instant::now());
-                            tracing::warn!(%group, %error, "cannot raise horizons; retrying every {interval:?}");
+                            tracing::warn!(%group, %error, "cannot apply retention; retrying every {interval:?}");
                         }
                     }
                 }
             }
         }
     }
+}
+
+/// Purges the dropped tables that this cohort has the record of, once they were kept long enough.
+async fn purge_old_tables(
+    peer: &Weak<PeerState>,
+    cohort: &Cohort,
+    oldest: &(dyn Fn(Retain) -> TxClock + Sync),
+    deadline: Instant,
+) -> Result<(), RequestError> {
+    let rows = cohort.rows();
+    for (id, _) in rows.table_states().into_iter().filter(|(_, state)| state.dropped().is_some()) {
+        let key = DroppedTable::key(id);
+        let record = rows.newest(DROPPED, &key)?.and_then(|version| Some((version.time, version.value?)));
+        let (Some((time, value)), Some(peer)) = (record, peer.upgrade()) else { continue };
+        let table = DroppedTable::decode(time, &value)?;
+        // A table with a name is about to be restored, or waits for the administrator's decision.
+        if oldest(table.kept) < time || peer.catalog_state().schema.name_of(id).is_some() {
+            continue;
+        }
+        let routes = peer.router.routes(deadline).await?;
+        let tx = TxId::draw_at(peer.wall(), peer.random.random_bytes(), row_hash(DROPPED, &key));
+        let tx = table.transaction(tx, TableEvent::Purged, routes.len());
+        if let TxOutcome::Committed(_) = transactions::run(peer, routes, tx, deadline).await? {
+            tracing::info!(table = %id, name = table.name, "purged a dropped table at the end of its retention");
+        }
+    }
+    Ok(())
 }

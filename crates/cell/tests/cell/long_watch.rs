@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use skein_cell::{Cell, CellOptions, ScanRequest, ScanWindow, TxOutcome, WatchEvent, WatchRequest};
 use skein_model::{
-    CellId, ContentType, HostId, Pick, RowOp, Slice, TableId, Transaction, TxClock, Value, WriteOp,
+    CellId, ContentType, HostId, Order, Pick, RowOp, Slice, TableId, Transaction, TxClock, Value, WriteOp,
 };
 use skein_storage::drives::{Drives as _, MemDrives};
 use skein_storage::log::{Log, LogOptions};
@@ -78,6 +78,7 @@ async fn versions(cell: &Cell, since: TxClock, until: TxClock) -> BTreeSet<(Byte
         time: TxClock::MAX,
         end: None,
         slice: Slice::ALL,
+        order: Order::Ascending,
         keys_only: false,
     };
     let mut scan = cell.scan(request, soon()).await.unwrap();

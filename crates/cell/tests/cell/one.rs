@@ -6,8 +6,8 @@ use skein_cell::{
     WatchRequest,
 };
 use skein_model::{
-    Atlas, CellId, ContentType, HostId, Pick, Refusal, RowOp, Slice, TableId, Transaction, TxClock, TxId,
-    Value, WriteOp,
+    Atlas, CellId, ContentType, HostId, Order, Pick, Refusal, RowOp, Slice, TableId, Transaction, TxClock,
+    TxId, Value, WriteOp,
 };
 use skein_storage::disk::MemDisk;
 use skein_storage::drives::RealDrives;
@@ -92,6 +92,7 @@ async fn scan(cell: &Cell, pick: Pick, until: Option<TxClock>) -> Vec<(Bytes, Tx
         time: TxClock::MAX,
         end: None,
         slice: Slice::ALL,
+        order: Order::Ascending,
         keys_only: false,
     };
     let mut scan = cell.scan(request, soon()).await.unwrap();
@@ -218,6 +219,7 @@ async fn a_scan_is_a_snapshot_while_writes_go_on() {
         time: TxClock::MAX,
         end: None,
         slice: Slice::ALL,
+        order: Order::Ascending,
         keys_only: false,
     };
     let mut scan = cell.scan(request, soon()).await.unwrap();
@@ -364,6 +366,7 @@ async fn a_scan_and_a_watch_of_a_cohort_that_is_here_and_has_no_leader_end_in_ti
         time: TxClock::MAX,
         end: None,
         slice: Slice::ALL,
+        order: Order::Ascending,
         keys_only: false,
     };
     let in_five_seconds = || Instant::now() + Duration::from_secs(5);
@@ -457,4 +460,28 @@ async fn a_condition_on_a_version_whose_deletion_is_forgotten_is_stale_all_the_s
     let mut fresh = put(&cell, "never", "2");
     fresh.condition = Some(TxClock::ZERO);
     commit(&cell, fresh).await;
+}
+
+#[tokio::test]
+async fn a_dropped_table_is_purged_when_its_time_is_over() {
+    let dir = tempfile::tempdir().unwrap();
+    let (horizon_interval, dropped_kept_for) = (Duration::from_millis(50), Duration::from_secs(2));
+    let wall = Arc::new(crate::peers::now);
+    let options =
+        CellOptions { horizon_interval, dropped_kept_for, wall, ..options(dir.path(), &Wall::new()) };
+    let cell = Cell::open(options).await.unwrap();
+    cell.put_schema("table a { id: 1; retain: 1s; }; table b { id: 2; retain: 1h; };", None, soon())
+        .await
+        .unwrap();
+    commit(&cell, put(&cell, "a", "1")).await;
+    let (began, deadline) = (Instant::now(), soon());
+    cell.drop_table(T, soon()).await.unwrap();
+    let kept = [cell.drop_table(TableId(2), soon()).await.unwrap()];
+    while cell.dropped_tables(deadline).await.unwrap() != kept {
+        assert!(Instant::now() < deadline);
+        tokio::time::sleep(horizon_interval).await;
+    }
+    assert!(dropped_kept_for <= began.elapsed());
+    assert_eq!(cell.read(T, "a".into(), None, soon()).await.unwrap().value, None);
+    close(cell).await;
 }

@@ -5,8 +5,8 @@ use skein_cell::{
     Cell, CellOptions, CopyRate, Health, MemoryBudget, RequestError, ScanRequest, ScanWindow, TxOutcome,
 };
 use skein_model::{
-    CellId, Cohort, ContentType, HostId, Pick, RowOp, Slice, StoreId, TableId, Transaction, TxClock, Value,
-    WriteOp,
+    CellId, Cohort, ContentType, HostId, Order, Pick, RowOp, Slice, StoreId, TableId, Transaction, TxClock,
+    Value, WriteOp,
 };
 use skein_storage::drives::{Drives, MemDrives};
 use skein_transport::memory::MemoryNetwork;
@@ -31,6 +31,7 @@ pub fn whole_table(until: Option<TxClock>) -> ScanRequest {
         time: TxClock::MAX,
         end: None,
         slice: Slice::ALL,
+        order: Order::Ascending,
         keys_only: false,
     }
 }

@@ -54,6 +54,13 @@ impl Cohort {
                 if at.whole() < oldest {
                     return Err(RequestError::Gone { oldest });
                 }
+                // Only the history names the rows that were deleted by emptying their table.
+                let state = rows.usable_table(watched.table, at.whole())?;
+                if let Some(floor) = state.map(|state| state.emptied_by(closed))
+                    && at.whole() < floor
+                {
+                    return Ok(Changes::Forgotten { floor });
+                }
                 let (names, upto) = match names {
                     Ok(found) => found,
                     Err(floor) => return Ok(Changes::Forgotten { floor }),

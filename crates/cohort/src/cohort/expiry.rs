@@ -41,6 +41,10 @@ impl Cohort {
             if self.check_owned(|owned| owned.has(row_hash(row.table, &row.key))).is_err() {
                 continue;
             }
+            // The rows of a dropped table stay as they are.
+            if rows.usable_table(row.table, TxClock::MAX).is_err() {
+                continue;
+            }
             let latest = rows.latest(row.table, &row.key).map_err(|e| self.rows_error(e))?;
             if latest.ends == Some(row.end) {
                 let delete = RowOp::new(row.table, row.key.clone(), WriteOp::Delete);

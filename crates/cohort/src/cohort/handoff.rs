@@ -6,12 +6,13 @@ use crate::cohort::Submitted;
 use crate::cohort::{At, Cohort};
 use crate::leader::proposer::Command;
 use crate::leader::sequencer::OwnershipCommand;
-use crate::replica::change_log::{ChangeLogChunk, ChangeLogScope, Item, decode_items};
+use crate::replica::change_log::{ChangeLogChunk, ChangeLogScope, Item, decode_items, with_table_events};
 use crate::replica::shared::Reply;
 use crate::rules::error::RequestError;
 use crate::rules::ownership::{EPOCHS_PER_TARGET, ExportState, OwnedSlices, Ownership, OwnershipStep};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use skein_model::planted::{self, Bug};
 use skein_model::{GroupId, Slice, TableId, TxClock};
 use skein_raft::{Load, Throttle};
 use skein_storage::blocking;
@@ -270,11 +271,13 @@ impl Cohort {
         bytes_max: usize,
     ) -> Result<ChangeLogChunk, RequestError> {
         self.check_change_log(given, change_log)?;
-        self.inner
-            .shared
-            .change_logs
-            .fetch(change_log, from, bytes_max, Instant::now())
-            .ok_or(RequestError::StaleHandoff)
+        let chunk = self.inner.shared.change_logs.fetch(change_log, from, bytes_max, Instant::now());
+        let mut chunk = chunk.ok_or(RequestError::StaleHandoff)?;
+        if chunk.frozen.is_some() && !planted::is(Bug::LostTableEvent) {
+            // No further event can commit until a cohort owns the slice again.
+            chunk.items = with_table_events(&chunk.items, &self.rows());
+        }
+        Ok(chunk)
     }
 
     /// Checks that the change log with this number exists and has this scope. Numbers start again

@@ -82,6 +82,9 @@ impl Cohort {
                 }
                 Recorded::GivenUp(given_up) => given_up,
             };
+            if let Err(dropped) = super::writes::check_tables(&rows, &begin.tx) {
+                return self.confirm(&leadership, deadline).await.and(Err(dropped));
+            }
             self.look_up(&rows, &begin.tx, &mut observed)?;
             let command = Command::Begin { begin: begin.clone(), given_up, observed };
             match self.put(&leadership, command, until, deadline, id).await? {

@@ -7,9 +7,9 @@ use crate::rules::error::RequestError;
 use crate::rules::lock_table::AppliedLocks;
 use bytes::Bytes;
 use skein_model::planted::{self, Bug};
-use skein_model::{Pick, Slice, TableId, TxClock, Window};
+use skein_model::{Order, Pick, Slice, TableId, TxClock, Window};
 use skein_storage::blocking;
-use skein_storage::rows::{ChunkBudget, Rows, ScanPosition, ScanRow, ScanSpec};
+use skein_storage::rows::{ChunkBudget, Rows, RowsError, ScanPosition, ScanRow, ScanSpec};
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -76,6 +76,7 @@ impl Cohort {
             table: options.table,
             window,
             slice: options.slice,
+            order: Order::Ascending,
             end: options.end,
             keys_only: options.keys_only,
         };
@@ -130,11 +131,38 @@ impl Cohort {
     /// [`RequestError::NotLeader`].
     pub async fn scan_chunk(
         &self,
-        mut spec: ScanSpec,
+        spec: ScanSpec,
         from: ScanPosition,
         budget: ChunkBudget,
         deadline: Instant,
     ) -> Result<(Vec<ScanRow>, Option<ScanPosition>), RequestError> {
+        let read = |rows, spec, from| read_chunk(&self.inner.shared, rows, Arc::new(spec), from, budget);
+        self.with_chunk(spec, from, deadline, read).await
+    }
+
+    /// Like [`Cohort::scan_chunk`], but returns only the number of versions.
+    pub async fn count_chunk(
+        &self,
+        spec: ScanSpec,
+        from: ScanPosition,
+        deadline: Instant,
+    ) -> Result<(u64, Option<ScanPosition>), RequestError> {
+        let count =
+            |rows: Rows, spec, from| in_turn(&self.inner.shared, move || rows.count_chunk(&spec, &from));
+        self.with_chunk(spec, from, deadline, count).await
+    }
+
+    /// Calls `read` once the rows are complete up to the scan's time, and keeps their history.
+    async fn with_chunk<T, F>(
+        &self,
+        mut spec: ScanSpec,
+        from: ScanPosition,
+        deadline: Instant,
+        read: impl FnOnce(Rows, ScanSpec, ScanPosition) -> F,
+    ) -> Result<(T, Option<ScanPosition>), RequestError>
+    where
+        F: Future<Output = Result<(T, Option<ScanPosition>), RequestError>>,
+    {
         let at = match planted::is(Bug::TornScan) {
             true => At::Present,
             false => At::Promised(spec.window.until),
@@ -143,8 +171,8 @@ impl Cohort {
         self.check_opened(|owned| owned.covers(slice))?;
         let (until, rows) = loop {
             let (until, rows) = self.read_time(at, deadline).await?;
-            let hinders =
-                |locks: &AppliedLocks| locks.hinders_scan(spec.table, &from.key, spec.end.as_deref(), until);
+            let (first, end) = spec.rest(&from);
+            let hinders = |locks: &AppliedLocks| locks.hinders_scan(spec.table, first, end, until);
             if !self.wait_for_locks(hinders, deadline).await? {
                 break (until, rows);
             }
@@ -155,7 +183,7 @@ impl Cohort {
         let own = rows.has_own_horizon(spec.table);
         let pinned = self.inner.shared.pins.pin(spec.table, until, rows.horizon(spec.table), own);
         let pin = pinned.map_err(|oldest| RequestError::Gone { oldest })?;
-        let (out, next) = read_chunk(&self.inner.shared, rows, Arc::new(spec), from, budget).await?;
+        let (out, next) = read(rows, spec, from).await?;
         self.check_owned(|owned| owned.covers(slice))?;
         if next.is_some() {
             // If there are too many scans, this one continues only until a horizon passes it.
@@ -218,13 +246,24 @@ pub(crate) async fn read_chunk(
             }
         }
     }
+    in_turn(shared, move || {
+        let mut out = Vec::new();
+        rows.scan_chunk(&spec, &from, budget, &mut |row| out.push(row)).map(|next| (out, next))
+    })
+    .await
+}
+
+/// Reads rows where blocking is allowed, after waiting for a permit.
+async fn in_turn<T: Send + 'static>(
+    shared: &Shared,
+    read: impl FnOnce() -> Result<T, RowsError> + Send + 'static,
+) -> Result<T, RequestError> {
     let turn = shared.scans_at_once.clone().acquire_owned().await;
     let chunk = blocking(move || {
         // The permit is held until the work is done, even if the caller is gone. The semaphore is
         // never closed.
         let _turn = turn;
-        let mut out = Vec::new();
-        rows.scan_chunk(&spec, &from, budget, &mut |row| out.push(row)).map(|next| (out, next))
+        read()
     });
     let chunk = chunk.await.map_err(|e| RequestError::Damaged { detail: format!("scan: {e}") })?;
     chunk.map_err(|error| shared.note(error))

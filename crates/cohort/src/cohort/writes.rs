@@ -48,6 +48,9 @@ impl Cohort {
                 self.wait_visible(&leadership, &outcome, &tx.id, deadline).await?;
                 return Ok(outcome);
             }
+            if let Err(dropped) = check_tables(&rows, &tx) {
+                return self.confirm(&leadership, deadline).await.and(Err(dropped));
+            }
             if depends {
                 self.look_up(&rows, &tx, &mut observed)?;
             }
@@ -286,6 +289,12 @@ impl Cohort {
         };
         Err(RequestError::Unknown { id: id.clone(), why: why.into() })
     }
+}
+
+/// Refuses a transaction with rows of a dropped table. The refusal is valid only if this replica
+/// still leads afterwards.
+pub(super) fn check_tables(rows: &Rows, tx: &Transaction) -> Result<(), RequestError> {
+    Ok(tx.ops.iter().try_for_each(|op| rows.usable_table(op.table, TxClock::MAX).map(drop))?)
 }
 
 /// The time to compare with a condition. Normally this is the time of the row's newest version. If

@@ -17,6 +17,7 @@ use crate::rules::two_phase::TxState;
 use bytes::Bytes;
 use hashbrown::HashMap;
 use skein_model::planted::{self, Bug};
+use skein_model::table_events::MARKERS;
 use skein_model::{
     Expect, Patch, PatchFault, Refusal, RowOp, Slice, TableId, Transaction, TxClock, TxId, Value,
     VersionInfo, WriteOp,
@@ -50,6 +51,19 @@ impl Latest {
             Some(end) if end <= at => Latest { time: end, live: false, ends: None },
             _ => self,
         }
+    }
+
+    /// Checks the conditions of an operation on this row at a time. Returns whether it collides
+    /// with the row's value, and whether it is stale.
+    pub(crate) fn refuses(self, op: &RowOp, condition: Option<TxClock>, at: TxClock) -> (bool, bool) {
+        let latest = self.at(at);
+        let holds = |expect: &Expect| match expect {
+            Expect::Expired(version) => self.time == *version && self.live && !latest.live,
+            expect => expect.holds(latest.time, latest.live),
+        };
+        let creates = matches!(op.op, WriteOp::Create(_));
+        let has_changed = !creates && condition.is_some_and(|condition| condition < latest.time);
+        (creates && latest.live, has_changed || !op.expect.iter().all(holds))
     }
 }
 
@@ -181,6 +195,8 @@ pub struct Sequencer {
     applied: u64,
     /// Everything up to this entry is forgotten.
     forgotten: u64,
+    /// The last entry with an event of a table. Look-ups before it are of no use.
+    table_event: u64,
     rows: HashMap<(TableId, Bytes), ProposedRow>,
     /// The results of recent changes, so that the next change of the same row need not wait for the
     /// store.
@@ -219,6 +235,7 @@ impl Sequencer {
             sequence: leadership.first,
             applied: before,
             forgotten: before,
+            table_event: 0,
             rows: HashMap::new(),
             values: ProposedValues::default(),
             transactions: HashMap::new(),
@@ -301,6 +318,9 @@ impl Sequencer {
         if self.is_blocked(tx) {
             return Verdict::Blocked;
         }
+        if observed.sequence < self.table_event {
+            return Verdict::LookAfter { sequence: self.table_event };
+        }
         let depends = depends_on_rows(tx);
         let recorded = again || tx.id_from_client;
         if (depends || recorded) && observed.sequence < self.forgotten {
@@ -345,20 +365,27 @@ impl Sequencer {
         }
         proposed.rows.extend_from_slice(&rows);
         proposed.transactions.push(tx.id.clone());
-        if !values.is_empty() {
-            let changed = rows.iter().zip(written().map(|(position, _)| position));
-            let changed =
-                changed.filter_map(|(row, position)| Some((row.clone(), values.get(&position)?.clone())));
-            self.values.extend(changed, sequence, self.applied);
-        }
-        for (row, (_, op)) in rows.into_iter().zip(written()) {
+        for (row, (position, op)) in rows.into_iter().zip(written()) {
             let live = op.op != WriteOp::Delete;
             let ends = op.lifetime.filter(|_| live).map(|lifetime| lifetime.end(time));
-            self.rows.insert(row, ProposedRow { latest: Latest { time, live, ends }, sequence });
+            self.remember(row, Latest { time, live, ends }, values.get(&position));
         }
         let fate = ProposedState::Decided(outcome.clone());
         self.transactions.insert(tx.id.clone(), ProposedTx { fate, fingerprint, sequence });
         Verdict::Decided { outcome, sequence }
+    }
+
+    /// Remembers a version in the entry being built, with its value if a change computed it.
+    fn remember(&mut self, row: (TableId, Bytes), latest: Latest, computed: Option<&Value>) {
+        if row.0 == MARKERS {
+            self.table_event = self.sequence;
+        }
+        // An earlier result must go even if it is from the same entry.
+        self.values.remove(&row);
+        if let Some(value) = computed {
+            self.values.insert(row.clone(), value.clone(), self.sequence, self.applied);
+        }
+        self.rows.insert(row, ProposedRow { latest, sequence: self.sequence });
     }
 
     /// Raises horizons. Without any, only ensures that there is an entry, for its ceiling. Returns
@@ -467,14 +494,7 @@ impl Sequencer {
             {
                 continue;
             }
-            let holds = |expect: &Expect| match expect {
-                Expect::Expired(version) => stored.time == *version && stored.live && !latest.live,
-                expect => expect.holds(latest.time, latest.live),
-            };
-            let creates = matches!(op.op, WriteOp::Create(_));
-            let collides = creates && latest.live;
-            let is_stale =
-                (!creates && tx.condition.is_some_and(|ct| ct < latest.time)) || !op.expect.iter().all(holds);
+            let (collides, is_stale) = stored.refuses(op, tx.condition, at);
             if op.or_skip && (collides || is_stale) {
                 judged.skipped.insert(position);
                 continue;
@@ -582,22 +602,16 @@ impl ProposedValues {
     }
 
     fn remove(&mut self, row: &(TableId, Bytes)) {
-        if let Some((_, value)) = self.values.remove(row) {
+        if !self.values.is_empty()
+            && let Some((_, value)) = self.values.remove(row)
+        {
             self.bytes -= value.bytes.len();
         }
     }
 
-    fn extend(
-        &mut self,
-        changed: impl Iterator<Item = ((TableId, Bytes), Value)>,
-        sequence: u64,
-        applied: u64,
-    ) {
-        for (row, value) in changed {
-            self.remove(&row);
-            self.bytes += value.bytes.len();
-            self.values.insert(row, (sequence, value));
-        }
+    fn insert(&mut self, row: (TableId, Bytes), value: Value, sequence: u64, applied: u64) {
+        self.bytes += value.bytes.len();
+        self.values.insert(row, (sequence, value));
         if Self::BYTES_MAX < self.bytes {
             self.values.retain(|_, (sequence, _)| applied < *sequence);
             self.bytes = self.values.values().map(|(_, value)| value.bytes.len()).sum();

@@ -24,8 +24,9 @@ use serde::{Deserialize, Serialize};
 use skein_model::limits::TX_ID_DIGITS_MAX;
 use skein_model::locked;
 use skein_model::probe::{self, Probe};
-use skein_model::{GroupId, Slice, TxClock, TxId};
-use skein_storage::rows::{ExtractPosition, TxOutcome, TxRecord};
+use skein_model::table_events::MARKERS;
+use skein_model::{GroupId, Marker, Slice, TxClock, TxId};
+use skein_storage::rows::{ExtractPosition, Rows, TxOutcome, TxRecord};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -104,6 +105,20 @@ fn encode_versions(slice: Slice, time: TxClock, writes: &[Write]) -> Option<Byte
     own()
         .for_each(|write| encode_write(&mut out, write.table, &write.key, write.value.as_ref(), &write.info));
     Some(out.freeze())
+}
+
+/// Appends the events of tables to encoded items.
+pub(crate) fn with_table_events(items: &[u8], rows: &Rows) -> Bytes {
+    let mut out = BytesMut::from(items);
+    for (table, state) in rows.table_states() {
+        for (event, time) in state.events() {
+            let key = Marker { table, event, slice: Slice::ALL }.key();
+            let marker =
+                Write { table: MARKERS, key, value: Some(Marker::value()), info: Default::default() };
+            out.extend(encode_versions(Slice::ALL, time, &[marker]));
+        }
+    }
+    out.freeze()
 }
 
 fn encode_record(id: &TxId, record: &TxRecord) -> Bytes {

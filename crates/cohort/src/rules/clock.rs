@@ -128,6 +128,14 @@ impl CohortClock {
         time
     }
 
+    /// Issues the time of a write that no entry records. Such a time has to stay below the ceiling,
+    /// so that no later leader issues it again. The error is the time that the ceiling has to pass.
+    pub fn issue_unlogged(&mut self, wall: u64, after: TxClock) -> Result<TxClock, TxClock> {
+        self.go_on(wall);
+        let time = self.hybrid.issue(wall, after);
+        if time <= self.ceiling { Ok(time) } else { Err(time) }
+    }
+
     /// Records that all entries up to `sequence` are applied, and the new replicated ceiling.
     pub fn applied(&mut self, sequence: u64, ceiling: TxClock) {
         while self.outstanding.front().is_some_and(|(s, _)| *s <= sequence) {

@@ -1,7 +1,7 @@
 //! The one error of all requests about rows.
 
 use serde::{Deserialize, Serialize};
-use skein_model::{FutureTime, TxClock, TxId};
+use skein_model::{FutureTime, TableId, TxClock, TxId};
 use skein_raft::MachineError;
 use skein_raft::ReplicaAddr;
 use skein_raft::{Failure, GroupError};
@@ -139,6 +139,26 @@ pub enum RequestError {
     /// The peer that checked the user's rights has an older access list than the leader.
     #[error("users or rights have changed, and this peer is learning of it")]
     StaleAccess,
+    /// The table is dropped, and neither restored nor purged yet.
+    #[error("table {table} is dropped")]
+    TableDropped {
+        /// The table.
+        table: TableId,
+    },
+    /// The table is kept in memory, and the request needs more than the present value of one row.
+    #[error("table {table} is kept in memory only, so it has no scans, history, watches or batches")]
+    MemoryTable {
+        /// The table.
+        table: TableId,
+    },
+    /// A row is larger than all the memory that its table may use.
+    #[error("the row takes {bytes} bytes, and its table may keep only {max} in memory")]
+    LargerThanTable {
+        /// The size of the row in memory.
+        bytes: u64,
+        /// The limit.
+        max: u64,
+    },
 }
 
 /// The delay that an overloaded peer asks clients for.
@@ -238,6 +258,7 @@ impl From<RowsError> for RequestError {
         let detail = error.to_string();
         match error {
             RowsError::Gone { oldest, .. } => RequestError::Gone { oldest },
+            RowsError::Dropped { table } => RequestError::TableDropped { table },
             RowsError::Engine(engine) if engine.is_full() => RequestError::Full { detail },
             RowsError::Engine(engine @ EngineError::Io { .. }) => {
                 RequestError::DiskFailed { detail: with_cause(detail, &engine) }

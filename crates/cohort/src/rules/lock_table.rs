@@ -9,7 +9,7 @@ use crate::rules::entry::{Intent, Outcome};
 use crate::rules::two_phase::{TxAttempt, TxKnowledge};
 use bytes::Bytes;
 use hashbrown::HashMap;
-use skein_model::{Lifetime, TableId, TxClock, TxId};
+use skein_model::{Lifetime, Marker, TableId, TxClock, TxId};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -80,6 +80,11 @@ impl PreparedTx {
         }
     }
 
+    /// The tables that it locks as a whole.
+    fn marked_tables(&self) -> impl Iterator<Item = TableId> {
+        self.rows.iter().filter_map(|((table, key), _)| Some(Marker::of(*table, key)?.table))
+    }
+
     /// What remains at the anchor after the commit.
     pub fn as_committed(&self, time: TxClock) -> PreparedTx {
         let attempt = TxAttempt { prepared: None, ..self.attempt.clone() };
@@ -106,6 +111,8 @@ struct RowLocks {
 pub struct LockTable {
     locks: BTreeMap<TxId, Arc<PreparedTx>>,
     rows: HashMap<Row, RowLocks>,
+    /// The tables that a [`Marker`] has locked as a whole.
+    tables: BTreeMap<TableId, TxId>,
     bytes: usize,
 }
 
@@ -145,6 +152,7 @@ impl LockTable {
                 Lock::Write { .. } => locked.writer = Some(part.id.clone()),
             }
         }
+        self.tables.extend(part.marked_tables().map(|table| (table, part.id.clone())));
         self.bytes += part.bytes;
         self.locks.insert(part.id.clone(), part);
     }
@@ -163,6 +171,7 @@ impl LockTable {
                 self.rows.remove(row);
             }
         }
+        self.tables.retain(|_, holder| holder != id);
         self.bytes -= part.bytes;
         Some(part)
     }
@@ -173,9 +182,17 @@ impl LockTable {
         if self.rows.is_empty() {
             return false;
         }
-        let Some(locked) = self.rows.get(row) else { return false };
         let other = |holder: &TxId| holder != id;
-        locked.writer.as_ref().is_some_and(other) || (writes && locked.holders.iter().any(other))
+        let blocks = |locked: &RowLocks| {
+            locked.writer.as_ref().is_some_and(other) || (writes && locked.holders.iter().any(other))
+        };
+        match Marker::of(row.0, &row.1) {
+            Some(Marker { table, .. }) => {
+                self.tables.get(&table).is_some_and(other)
+                    || self.rows.iter().any(|(row, locked)| row.0 == table && blocks(locked))
+            }
+            None => self.tables.get(&row.0).is_some_and(other) || self.rows.get(row).is_some_and(blocks),
+        }
     }
 
     /// The prepared time of the attempt that is going to write the row.
@@ -203,6 +220,8 @@ pub(crate) struct AppliedLocks {
     locks: BTreeMap<TxId, (Arc<PreparedTx>, Instant)>,
     /// The rows to be written, in key order, with the prepared time and the writer.
     writes: BTreeMap<TableId, BTreeMap<Bytes, (TxClock, TxId)>>,
+    /// The same for tables that a [`Marker`] has locked as a whole.
+    tables: BTreeMap<TableId, (TxClock, TxId)>,
 }
 
 impl AppliedLocks {
@@ -234,6 +253,7 @@ impl AppliedLocks {
         let before = self.remove(&part.id);
         let since = before.filter(|(it, _)| it.attempt.number == part.attempt.number).map(|(_, since)| since);
         if let Some(time) = part.attempt.prepared {
+            self.tables.extend(part.marked_tables().map(|table| (table, (time, part.id.clone()))));
             for ((table, key), lock) in &part.rows {
                 if let Lock::Write { .. } = lock {
                     self.writes.entry(*table).or_default().insert(key.clone(), (time, part.id.clone()));
@@ -245,6 +265,7 @@ impl AppliedLocks {
 
     pub(crate) fn remove(&mut self, id: &TxId) -> Option<(Arc<PreparedTx>, Instant)> {
         let removed = self.locks.remove(id)?;
+        self.tables.retain(|_, (_, holder)| holder != id);
         for ((table, key), lock) in &removed.0.rows {
             if let (Lock::Write { .. }, Some(keys)) = (lock, self.writes.get_mut(table)) {
                 // The next writer may have locked the row already, because one entry can unlock a
@@ -262,7 +283,9 @@ impl AppliedLocks {
 
     /// The transaction that is going to write the row, and its prepared time.
     pub(crate) fn writer(&self, table: TableId, key: &[u8]) -> Option<&(TxClock, TxId)> {
-        self.writes.get(&table)?.get(key)
+        let of_row = self.writes.get(&table).and_then(|keys| keys.get(key));
+        // Both exist only while the entry is applied that ends the earlier one.
+        of_row.into_iter().chain(self.tables.get(&table)).max_by_key(|(time, _)| *time)
     }
 
     /// Whether a read of the row at this time has to wait.
@@ -272,6 +295,9 @@ impl AppliedLocks {
 
     /// Whether a scan of these rows at this time has to wait.
     pub(crate) fn hinders_scan(&self, table: TableId, from: &[u8], end: Option<&[u8]>, at: TxClock) -> bool {
+        if self.tables.get(&table).is_some_and(|(time, _)| *time <= at) {
+            return true;
+        }
         let Some(keys) = self.writes.get(&table) else { return false };
         if end.is_some_and(|end| end <= from) {
             return false;

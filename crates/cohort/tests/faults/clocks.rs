@@ -149,6 +149,7 @@ fn a_chunk_is_read_at_a_time_that_a_leader_a_day_ahead_promised_while_a_client_m
             window: Window { pick: Pick::Latest, since: TxClock::ZERO, until },
             slice: Slice::ALL,
             end: None,
+            order: Default::default(),
             keys_only: false,
         };
         let from = ScanPosition { key: Default::default(), time: TxClock::MAX };

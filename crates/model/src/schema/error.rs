@@ -28,9 +28,21 @@ pub enum SchemaFault {
     Semicolon,
     /// A table has an unknown field.
     #[error(
-        "Unknown field, expected\nid : <long> ;\nor\nretain : <duration> ;\nor\nexpire : <duration> ;\nor\naudit : reads ;\nbut found"
+        "Unknown field, expected\nid : <long> ;\nor\nretain : <duration> ;\nor\nexpire : <duration> ;\nor\naudit : reads ;\nor\n\
+         keep : memory ; size : <bytes> ;\nor\nwrites : no ;\nbut found"
     )]
     Field,
+    /// `keep` or `size` is wrong, or one is there without the other.
+    #[error(
+        "A table in memory needs both\nkeep : memory ; size : <bytes> ;\nwith a size such as 256MiB, but found"
+    )]
+    Memory,
+    /// The field `writes` is neither `yes` nor `no`.
+    #[error("Writes field improper, expected\nwrites : no ;\nor yes, but found")]
+    Writes,
+    /// The ID belongs to the server.
+    #[error("The IDs from 0xFFFFFFFF00000000 on are reserved for the server, but found")]
+    ReservedId,
     /// A table has the same field twice.
     #[error("Duplicate field {0}")]
     DuplicateField(&'static str),

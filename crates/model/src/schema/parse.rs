@@ -4,7 +4,7 @@
 
 use super::{RESERVED_NAMES, Retain, SchemaError, SchemaFault, TableSchema};
 use crate::language::{Cursor, Token};
-use crate::number::{NumberError, parse_u64};
+use crate::number::{NumberError, parse_bytes, parse_u64};
 use crate::{Lifetime, TableId};
 use std::collections::{HashMap, HashSet};
 
@@ -72,13 +72,25 @@ impl SchemaParser<'_> {
         let mut retain = Field::Absent;
         let mut audit = Field::Absent;
         let mut expire = Field::Absent;
+        let (mut keep, mut size, mut writes) = (Field::Absent, Field::Absent, Field::Absent);
         while self.cursor.at_field(&clause)? {
             if self.cursor.is_word("id") {
                 id = self.field("id", id, Self::id);
             } else if self.cursor.is_word("retain") {
                 retain = self.field("retain", retain, Self::retain);
             } else if self.cursor.is_word("audit") {
-                audit = self.field("audit", audit, Self::audit);
+                audit = self
+                    .field("audit", audit, |it| it.one_word("audit", |word| (word == "reads").then_some(())));
+            } else if self.cursor.is_word("keep") {
+                keep =
+                    self.field("keep", keep, |it| it.one_word("keep", |word| either(word, "memory", "disk")));
+            } else if self.cursor.is_word("size") {
+                size = self.field("size", size, |it| {
+                    it.one_word("size", |word| parse_bytes(word).filter(|bytes| *bytes != 0))
+                });
+            } else if self.cursor.is_word("writes") {
+                writes = self
+                    .field("writes", writes, |it| it.one_word("writes", |word| either(word, "yes", "no")));
             } else if self.cursor.is_word("expire") {
                 expire = self.field("expire", expire, Self::expire);
             } else {
@@ -89,12 +101,18 @@ impl SchemaParser<'_> {
         if id == Field::Absent {
             self.cursor.fault_here(SchemaFault::Id);
         }
+        if keep != Field::Faulty && (keep == Field::Given(true)) == (size == Field::Absent) {
+            self.cursor.fault_here(SchemaFault::Memory);
+        }
         self.cursor.close_clause();
         if let Field::Given(id) = id {
             let retain = if let Field::Given(retain) = retain { retain } else { Retain::default() };
             let audits_reads = audit == Field::Given(());
             let expire = if let Field::Given(expire) = expire { expire } else { None };
-            self.tables.insert(name.to_owned(), TableSchema { id, retain, audits_reads, expire });
+            let memory = if let Field::Given(size) = size { Some(size) } else { None };
+            let read_only = writes == Field::Given(false);
+            self.tables
+                .insert(name.to_owned(), TableSchema { id, retain, audits_reads, expire, memory, read_only });
         }
         Some(())
     }
@@ -142,6 +160,9 @@ impl SchemaParser<'_> {
             NumberError::Empty | NumberError::Malformed => (here, SchemaFault::Number),
             NumberError::TooLarge => (here, SchemaFault::NumberTooLarge),
         })?);
+        if id.is_reserved() {
+            return Err((here, SchemaFault::ReservedId));
+        }
         if !self.ids.insert(id) {
             self.cursor.fault(here, SchemaFault::DuplicateId(id));
         }
@@ -167,14 +188,17 @@ impl SchemaParser<'_> {
         Lifetime::parse(&text).filter(|_| has_unit).ok_or((here, SchemaFault::Expire))
     }
 
-    /// `: reads`
-    fn audit(&mut self) -> Result<(), (usize, SchemaFault)> {
-        let colon = self.cursor.take_mark(b':');
-        if !colon || !self.cursor.is_word("reads") {
-            return Err((self.cursor.here(), SchemaFault::Audit));
-        }
+    /// `: WORD`, where `meaning` knows the word.
+    fn one_word<T>(
+        &mut self,
+        field: &str,
+        meaning: fn(&str) -> Option<T>,
+    ) -> Result<T, (usize, SchemaFault)> {
+        let is_word = self.cursor.take_mark(b':') && self.cursor.token == Token::Word;
+        let value = is_word.then(|| meaning(self.cursor.word())).flatten();
+        let value = value.ok_or_else(|| (self.cursor.here(), improper(field)))?;
         self.cursor.advance();
-        Ok(())
+        Ok(value)
     }
 
     /// `: DURATION`, or without the colon.
@@ -196,12 +220,19 @@ impl SchemaParser<'_> {
     }
 }
 
+/// Whether a word is the first of two; `None` if it is neither.
+fn either(word: &str, first: &str, second: &str) -> Option<bool> {
+    (word == first || word == second).then_some(word == first)
+}
+
 /// The fault of a field that has more or less than its value.
 pub(super) fn improper(field: &str) -> SchemaFault {
     match field {
         "id" => SchemaFault::Id,
         "audit" => SchemaFault::Audit,
         "expire" => SchemaFault::Expire,
+        "keep" | "size" => SchemaFault::Memory,
+        "writes" => SchemaFault::Writes,
         _ => SchemaFault::Retain,
     }
 }

@@ -72,6 +72,8 @@ fn tables_are_found_by_name_and_retentions_by_id() {
         Some(&TableSchema {
             id: TableId(1),
             retain: Retain::SinceYesterday,
+            memory: None,
+            read_only: false,
             audits_reads: false,
             expire: None
         })
@@ -79,7 +81,14 @@ fn tables_are_found_by_name_and_retentions_by_id() {
     let week = Retain::Micros(7 * 86_400 * SECOND);
     assert_eq!(
         schema.table("$a_9"),
-        Some(&TableSchema { id: TableId(8), retain: week, audits_reads: false, expire: None })
+        Some(&TableSchema {
+            id: TableId(8),
+            retain: week,
+            memory: None,
+            read_only: false,
+            audits_reads: false,
+            expire: None
+        })
     );
     assert_eq!(schema.table("Fruit"), None);
     assert_eq!(schema.retain(TableId(8)), week);
@@ -407,7 +416,7 @@ proptest! {
             }
             let (written, retain) = written(name, *id, style);
             text.push_str(&written);
-            expected.push((name.as_str(), TableSchema { id: TableId(*id), retain, audits_reads: false, expire: None }));
+            expected.push((name.as_str(), TableSchema { id: TableId(*id), retain, memory: None, read_only: false, audits_reads: false, expire: None }));
         }
         let read = Schema::parse(&text);
         prop_assert!(read.is_ok(), "{}\n{:?}", text, read);

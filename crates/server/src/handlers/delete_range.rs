@@ -38,8 +38,8 @@ pub(crate) async fn delete_range(
     view.check(&Action::Read { table: TableRef::Table(table), start: &key, end: end.as_deref() })?;
     if !raw.is_plain_range() {
         return Err(Problem::bad_request(
-            "A DELETE of many rows needs prefix or end, and takes no other parameter but key. ?prefix= deletes all rows of the \
-             table. Nothing changed.",
+            "A DELETE of many rows needs prefix or end, and takes no other parameter but key. `skein table empty` \
+             deletes all rows at once. Nothing changed.",
         ));
     }
     delete_rows(view, table, key, end).await
@@ -47,7 +47,7 @@ pub(crate) async fn delete_range(
 
 /// Deletes the rows that a range has now. Rows that are written meanwhile stay. If it takes long,
 /// the answer says that there are more.
-pub(crate) async fn delete_rows(view: &View<'_>, table: TableId, key: Bytes, end: Option<Bytes>) -> Answer {
+async fn delete_rows(view: &View<'_>, table: TableId, key: Bytes, end: Option<Bytes>) -> Answer {
     let until = Instant::now() + GO_ON_FOR;
     let request = ScanRequest::keys(table, key, end);
     let mut scan = view.scan(request).await?;

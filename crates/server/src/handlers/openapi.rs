@@ -103,9 +103,9 @@ const READ: [&str; 7] = [
 ];
 const WRITE: [&str; 5] =
     ["Transaction-ID", "Condition-TxClock", "If-Match", "If-None-Match", "If-Unmodified-Since"];
-const SCAN: [&str; 13] = [
-    "scanKey", "prefix", "keys", "count", "time", "end", "since", "until", "pick", "slice", "nslices",
-    "limit", "watch",
+const SCAN: [&str; 14] = [
+    "scanKey", "prefix", "keys", "count", "reverse", "time", "end", "since", "until", "pick", "slice",
+    "nslices", "limit", "watch",
 ];
 
 fn facts(route: Route, verb: Verb) -> Facts {
@@ -240,10 +240,18 @@ fn facts(route: Route, verb: Verb) -> Facts {
             ..plain("The schema, as it was put.", "text/plain", Some("Text"))
         },
         (Route::Tables, _) => plain("The tables on this host.", json, None),
-        (Route::AdminTable, Verb::Delete) => {
-            plain("Remove a table without rows from the schema.", json, None)
+        (Route::AdminTable, Verb::Get | Verb::Head) => plain("One table, as in the list.", json, None),
+        (Route::AdminTable, Verb::Delete) => Facts {
+            parameters: vec!["now"],
+            ..plain("Drop a table. It can be restored for a while.", json, None)
+        },
+        (Route::TableRows, _) => {
+            Facts { parameters: vec!["now"], ..plain("Delete all rows of a table at one time.", json, None) }
         }
-        (Route::TableRows, _) => plain("Delete all rows of a table.", json, None),
+        (Route::RestoreTable, _) => {
+            Facts { parameters: vec!["as"], ..plain("Return a dropped table to use.", json, None) }
+        }
+        (Route::PurgeTable, _) => plain("Delete the rows of a dropped table for good.", json, None),
         (Route::AdminTable, _) => Facts {
             body: Some((json, "Table")),
             answers: vec![(200, "The table exists, and has these settings now."), (201, "It was created.")],
@@ -360,8 +368,11 @@ fn parameters() -> Value {
         "local": parameter("local", "query", "true: what a member of the catalog has at hand will do."),
         "watchKey": parameter("watch", "query", "Wait until the key is at another version than this; 0: has no value."),
         "timeout": parameter("timeout", "query", "How long to watch, such as 30s; at most 60s."),
-        "keys": parameter("keys", "query", "Of any value: only keys and times, without values."),
-        "count": parameter("count", "query", "Of any value: answer only how many there are."),
+        "keys": parameter("keys", "query", "Only keys and times, without values. Needs no value."),
+        "count": parameter("count", "query", "Answer only how many there are. Needs no value."),
+        "reverse": parameter("reverse", "query", "The highest key first. Needs no value."),
+        "now": parameter("now", "query", "Delete the history, too, and free the space. Needs no value."),
+        "as": parameter("as", "query", "Another name for the table."),
         "prefix": parameter("prefix", "query", "Only keys that begin so."),
         "look": parameter("look", "query", "Of any value: only look, and abort nothing."),
         "tokenId": parameter("id", "query", "The ID of a token."),

@@ -192,8 +192,14 @@ pub(crate) async fn write(
 /// so a client that repeats a request gets the same answer.
 async fn show(view: &View<'_>, row: RowName, member: &str, mut written: Response<Body>) -> Answer {
     let time = written.headers().get(&VALUE_TX_CLOCK).and_then(|time| time.to_str().ok()?.parse().ok());
-    let reply = view.read_row(row.table, row.key, time).await?;
-    let Some(mut value) = reply.value.filter(|_| Some(reply.time) == time) else { return Ok(written) };
+    let value = match written.extensions_mut().remove::<skein_model::Value>() {
+        Some(value) => Some(value),
+        None => {
+            let reply = view.read_row(row.table, row.key, time).await?;
+            reply.value.filter(|_| Some(reply.time) == time)
+        }
+    };
+    let Some(mut value) = value else { return Ok(written) };
     if !member.is_empty() {
         let text = std::str::from_utf8(&value.bytes).unwrap_or_default();
         let found = skein_model::patch::member(text, member).unwrap_or("null");
@@ -218,7 +224,10 @@ pub(crate) async fn commit(
     // Only single rows have conditions of their own. Mostly there are none, and the clone is free.
     let expect = if let [op] = &ops[..] { op.expect.clone() } else { Vec::new() };
     let transaction = Transaction { id, id_from_client, condition, author: None, ops };
-    let outcome = view.commit(transaction).await;
+    let (outcome, changed) = match view.commit(transaction).await {
+        Ok((outcome, changed)) => (Ok(outcome), changed),
+        Err(problem) => (Err(problem), None),
+    };
     let name = |op: u32| rows.get(op as usize).map_or_else(String::new, |row| row.display(view));
     let mut problem: Box<Problem> = match outcome {
         Ok(TxOutcome::Committed(time)) => {
@@ -232,6 +241,10 @@ pub(crate) async fn commit(
             }
             if let Some(id) = id_value {
                 headers.insert(TRANSACTION_ID, id);
+            }
+            if let Some(value) = changed {
+                // For `show`.
+                response.extensions_mut().insert(value);
             }
             return Ok(response);
         }

@@ -3,7 +3,7 @@
 use crate::http::body::{Body, BrokenOff};
 use crate::http::headers::{READ_TX_CLOCK, RequestHeaders};
 use crate::http::json::{Format, push_row};
-use crate::http::params::{RawParams, encode, integer, same_path, text, time};
+use crate::http::params::{RawParams, encode, flag, integer, same_path, text, time};
 use crate::http::problem::{Answer, Problem};
 use crate::http::reply::{JSON, number_value, whole};
 use crate::state::users::{Authors, LongRead};
@@ -14,7 +14,8 @@ use http::Response;
 use http::header::{CONTENT_TYPE, HeaderValue, LINK, VARY};
 use http_body::Frame;
 use skein_cell::{Permit, Scan, ScanRequest, ScanRow, ScanWindow};
-use skein_model::{Pick, Slice, TableId, TxClock};
+use skein_model::limits::KEY_BYTES_MAX;
+use skein_model::{KeyRange, Order, Pick, Slice, TableId, TxClock};
 use std::fmt::Write as _;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -22,8 +23,6 @@ use std::time::Duration;
 
 /// Most rows in one chunk from the cell.
 const CHUNK_ROWS_MAX: usize = 2048;
-/// Most rows in one chunk of keys that are only counted.
-const COUNT_ROWS_MAX: usize = 16 << 10;
 /// Approximate bytes of values in one chunk from the cell.
 const CHUNK_BYTES: usize = 64 << 10;
 /// What a scan counts for in the memory budget: one chunk as rows and one as text, with a margin.
@@ -42,6 +41,7 @@ pub(crate) struct ScanParams {
     pub(crate) pick: Pick,
     pub(crate) slice: Slice,
     pub(crate) limit: Option<i32>,
+    pub(crate) order: Order,
     /// Whether the answer has only keys and times.
     pub(crate) keys_only: bool,
 }
@@ -77,8 +77,14 @@ impl ScanParams {
         };
         let slice = raw.slice()?;
         let limit = raw.limit.map(|limit| integer("limit", limit)).transpose()?;
-        let keys_only = raw.keys.is_some();
-        Ok(ScanParams { key, time: from, end, since, until, pick, slice, limit, keys_only })
+        let keys_only = flag("keys", raw.keys)?;
+        let order = if flag("reverse", raw.reverse)? { Order::Descending } else { Order::Ascending };
+        if order == Order::Descending && (pick != Pick::Latest || raw.time.is_some()) {
+            return Err(Problem::bad_request(
+                "A scan with reverse shows one version of each row, so it takes neither pick nor time.",
+            ));
+        }
+        Ok(ScanParams { key, time: from, end, since, until, pick, slice, limit, order, keys_only })
     }
 
     fn request(&self, table: TableId) -> ScanRequest {
@@ -89,6 +95,7 @@ impl ScanParams {
             time: self.time,
             end: self.end.clone(),
             slice: self.slice,
+            order: self.order,
             keys_only: self.keys_only,
         }
     }
@@ -96,10 +103,14 @@ impl ScanParams {
     /// The link to the page that begins with `row`. It has the same path and parameters, and the
     /// upper bound of this scan in time, so all pages show one snapshot.
     pub(crate) fn next_link(&self, path: &str, until: TxClock, row: &ScanRow) -> String {
-        let mut link = format!("<{}?key={}&time={}", same_path(path), encode(&row.key), row.time);
+        let (start, end) = match self.order {
+            Order::Ascending => (format!("{}&time={}", encode(&row.key), row.time), self.end.clone()),
+            Order::Descending => (format!("{}&reverse", encode(&self.key)), key_after(&row.key)),
+        };
+        let mut link = format!("<{}?key={start}", same_path(path));
         // Writing to a string cannot fail.
         let _ = write!(link, "&limit={}", self.limit.unwrap_or_default());
-        if let Some(end) = &self.end {
+        if let Some(end) = &end {
             let _ = write!(link, "&end={}", encode(end));
         }
         if self.since != TxClock::ZERO {
@@ -120,6 +131,14 @@ impl ScanParams {
     }
 }
 
+/// The lowest valid key above this one, if there is any.
+fn key_after(key: &[u8]) -> Option<Bytes> {
+    match key.len() < KEY_BYTES_MAX {
+        true => Some([key, &[0]].concat().into()),
+        false => KeyRange::of_prefix(key).end,
+    }
+}
+
 /// Scans a table. `path` is the path of the request, for the link.
 pub(crate) async fn scan(
     view: &View<'_>,
@@ -130,10 +149,11 @@ pub(crate) async fn scan(
 ) -> Answer {
     let at = headers.read_clock()?;
     let mut params = ScanParams::parse(&raw, at)?;
-    if raw.count.is_some() && params.limit.is_some() {
+    let counts = flag("count", raw.count)?;
+    if counts && params.limit.is_some() {
         return Err(Problem::bad_request("The parameters count and limit exclude each other."));
     }
-    params.keys_only |= raw.count.is_some();
+    params.keys_only |= counts;
     // `Read-TxClock` also bounds a scan without `until`, which would else show the present.
     params.until = params.until.or(at);
     if params.until.is_none() && view.now() < params.since {
@@ -153,7 +173,7 @@ pub(crate) async fn scan(
     let until = scan.until();
     let writer = Writer::new(format, view.authors(), params.keys_only);
     let mut response = match params.limit {
-        _ if raw.count.is_some() => whole(JSON, format!("{{\"count\":{}}}\n", count(scan).await?)),
+        _ if counts => whole(JSON, format!("{{\"count\":{}}}\n", scan.count().await?)),
         Some(limit) => page(&params, scan, writer, limit, path, permit).await?,
         None => {
             let right = view.long_read(table, params.key, params.end);
@@ -165,17 +185,6 @@ pub(crate) async fn scan(
     headers.insert(&READ_TX_CLOCK, number_value(until.0));
     headers.insert(VARY, HeaderValue::from_static("Accept, Read-TxClock"));
     Ok(response)
-}
-
-/// Counts the rows of a scan.
-pub(crate) async fn count(mut scan: Scan) -> Answer<u64> {
-    let mut rows = 0;
-    loop {
-        match scan.next(COUNT_ROWS_MAX, COUNT_ROWS_MAX * 2 * ScanRow::OVERHEAD_BYTES).await?.len() {
-            0 => return Ok(rows),
-            more => rows += more as u64,
-        }
-    }
 }
 
 /// Sends one page as a whole, so that its headers can link to the next one.
@@ -520,7 +529,7 @@ mod tests {
                 pick: if through { Pick::Through } else { Pick::Latest },
                 slice: Slice::new(slice.into(), 8).unwrap(),
                 limit: Some(limit),
-                keys_only: through,
+                order: Order::Ascending, keys_only: through,
             };
             let link = first.next_link("/t", NOW, &row(&key, time));
             let query = link.split_once('?').unwrap().1.split_once('>').unwrap().0;

@@ -90,7 +90,7 @@ pub(crate) async fn put(
 async fn check_names(view: &View<'_>, next: &Schema, deadline: Instant) -> Answer<u64> {
     let (present, version) = view.schema_and_version();
     let kept: HashSet<TableId> = next.tables().map(|(_, table)| table.id).collect();
-    let lost = present.tables().filter(|(_, table)| !kept.contains(&table.id));
+    let lost = present.tables().filter(|(_, table)| !kept.contains(&table.id) && table.memory.is_none());
     let (names, ids): (Vec<&str>, Vec<TableId>) = lost.map(|(name, table)| (name, table.id)).unzip();
     let mut missing = Vec::new();
     for (names, ids) in names.chunks(SIDE_BY_SIDE).zip(ids.chunks(SIDE_BY_SIDE)) {
@@ -117,7 +117,7 @@ async fn check_names(view: &View<'_>, next: &Schema, deadline: Instant) -> Answe
 }
 
 /// Whether any cohort has a row of the table. Also true if the time runs out.
-pub(crate) async fn has_rows(view: &View<'_>, table: TableId, deadline: Instant) -> bool {
+async fn has_rows(view: &View<'_>, table: TableId, deadline: Instant) -> bool {
     let request = ScanRequest::keys(table, Bytes::new(), None);
     let first = async { Ok::<_, Box<Problem>>(view.scan_for_command(request).await?.next(1, 1).await?) };
     !matches!(timeout_at(deadline, first).await, Ok(Ok(rows)) if rows.is_empty())

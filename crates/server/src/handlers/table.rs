@@ -1,20 +1,19 @@
-//! `/admin/tables/{table}`: creates, changes and removes one table of the schema.
+//! `/admin/tables/{table}`: creates, changes, empties, drops, restores and purges one table.
 
-use crate::handlers::delete_range::delete_rows;
-use crate::handlers::schema::{has_rows, invalid};
+use crate::handlers::schema::invalid;
 use crate::handlers::table_names;
+use crate::handlers::tables::{TableEventBody, answer};
 use crate::http::body::Body;
 use crate::http::conditions::refuse_conditions_of_rows;
 use crate::http::headers::{RequestHeaders, clip};
-use crate::http::params::{Place, decoded};
+use crate::http::params::{Place, decoded, flag, only_parameter, text};
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::http::reply::{JSON, whole};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::state::view::View;
-use bytes::Bytes;
 use http::{Response, StatusCode};
-use skein_cell::{PutSchemaError, TableError, TablePut, TableWish};
-use skein_model::{TableId, TableSettings};
+use skein_cell::{DroppedTable, PutSchemaError, TableError, TablePut, TableWish};
+use skein_model::{TableId, TableSettings, TxClock};
 
 /// Longest body, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;
@@ -39,9 +38,11 @@ fn wish(body: &[u8]) -> Answer<TableWish> {
     Ok(TableWish { id, name, settings, exists: None })
 }
 
-/// Creates the table, or changes its settings if the schema has one of this name.
+/// Creates the table, or changes its settings if the schema has one of this name. With
+/// `must_exist`, which a PATCH asks for, it creates none.
 pub(crate) async fn put(
     view: &View<'_>,
+    must_exist: bool,
     table: &str,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
@@ -51,7 +52,7 @@ pub(crate) async fn put(
     let limit = BodyLimit { what: "The body", bytes_max: BODY_BYTES_MAX };
     let wish = wish(&read_body(view.config(), body, limit, headers.expects_continue).await?)?;
     let exists = match (&headers.if_match[..], &headers.if_none_match[..]) {
-        ([], []) => None,
+        ([], []) => must_exist.then_some(true),
         ([any], []) if *any == "*" => Some(true),
         ([], [any]) if *any == "*" => Some(false),
         _ => {
@@ -74,28 +75,75 @@ fn name(segment: &str) -> Answer<String> {
     Ok(String::from_utf8_lossy(&decoded("the path", segment, Place::Path)?).into_owned())
 }
 
-/// Removes the table from the schema, if it has no rows.
-pub(crate) async fn delete(view: &View<'_>, table: &str) -> Answer {
-    let id = table_names::in_path(view, table, true).await?;
-    let schema = view.schema();
-    let named = schema.tables().find(|(_, table)| table.id == id).map(|(name, _)| name.to_owned());
-    let name = named.map_or_else(|| name(table), Ok)?;
-    if has_rows(view, id, view.deadline()).await {
-        let what = format!(
-            "The table {} has rows. `skein table drop` deletes them first. Nothing changed.",
-            clip(&name)
-        );
-        return Err(Problem::new(Kind::MissingTables, what));
+/// Drops the table and, with the parameter `now`, purges it.
+pub(crate) async fn drop(view: &View<'_>, table: &str, query: Option<&str>) -> Answer {
+    let now = flag("now", only_parameter(query, "now")?)?;
+    let dropped = view.drop_table(newest_id(view, table).await?).await??;
+    if now {
+        return purged(view, &dropped).await;
     }
-    let id = view.remove_table(&name).await??;
-    let text = serde_json::json!({ "id": id.to_string(), "name": name });
-    Ok(whole(JSON, format!("{text}\n")))
+    let restorable_until = dropped.kept.readable_until(dropped.time).map(|time| time.0);
+    answer(&TableEventBody { restorable_until, ..event(dropped.id, dropped.name.as_deref(), dropped.time) })
 }
 
-/// Deletes the rows of a table, which needs the rights to them, too.
-pub(crate) async fn empty(view: &View<'_>, table: &str) -> Answer {
-    let table = table_names::in_path(view, table, true).await?;
-    delete_rows(view, table, Bytes::new(), None).await
+/// Deletes all rows at one time and, with the parameter `now`, their history.
+pub(crate) async fn empty(view: &View<'_>, table: &str, query: Option<&str>) -> Answer {
+    let now = flag("now", only_parameter(query, "now")?)?;
+    let id = newest_id(view, table).await?;
+    let time = view.empty_table(id, now).await??;
+    answer(&event(id, view.schema().name_of(id), time))
+}
+
+/// Returns a dropped table to use. The parameter `as` gives it another name.
+pub(crate) async fn restore(view: &View<'_>, table: &str, query: Option<&str>) -> Answer {
+    let name = only_parameter(query, "as")?.map(|name| text("as", name)).transpose()?;
+    let dropped = find_dropped(view, table).await?;
+    match view.restore_table(&dropped, name.as_deref()).await? {
+        Err(error @ TableError::Exists { .. }) => Err(Problem::new(
+            Kind::TableExists,
+            format!("{error}. Nothing changed. Choose another name with --as NAME, or ?as=NAME."),
+        )),
+        time => answer(&event(dropped.id, view.schema().name_of(dropped.id), time?)),
+    }
+}
+
+/// Deletes the rows of a dropped table for good.
+pub(crate) async fn purge(view: &View<'_>, table: &str) -> Answer {
+    purged(view, &find_dropped(view, table).await?).await
+}
+
+async fn purged(view: &View<'_>, table: &DroppedTable) -> Answer {
+    answer(&event(table.id, table.name.as_deref(), view.purge_table(table).await??))
+}
+
+fn event(id: TableId, name: Option<&str>, time: TxClock) -> TableEventBody {
+    TableEventBody { id: id.to_string(), name: name.map(str::to_owned), time: time.0, restorable_until: None }
+}
+
+/// The table in a path. An outdated name must not lead to the deletion of another table's rows.
+async fn newest_id(view: &View<'_>, segment: &str) -> Answer<TableId> {
+    view.refresh_catalog(view.deadline()).await?;
+    table_names::in_path(view, segment, true).await
+}
+
+/// The dropped table with this former name, or with this ID.
+async fn find_dropped(view: &View<'_>, segment: &str) -> Answer<DroppedTable> {
+    let name = name(segment)?;
+    let mut found = view.dropped_tables(view.deadline()).await?;
+    found.retain(|table| table.name.as_ref() == Some(&name) || name.parse() == Ok(table.id));
+    let name = clip(&name);
+    if 1 < found.len() {
+        let ids = found.iter().map(|table| table.id.to_string()).collect::<Vec<_>>().join(", ");
+        return Err(Problem::bad_request(format!(
+            "Several dropped tables were called {name}: {ids}, the latest last. Name one by its ID."
+        )));
+    }
+    found.pop().ok_or_else(|| {
+        Problem::new(
+            Kind::TableNotFound,
+            format!("There is no dropped table {name}. `skein table list` shows the dropped tables."),
+        )
+    })
 }
 
 impl From<PutSchemaError> for Box<Problem> {
@@ -117,6 +165,7 @@ impl From<TableError> for Box<Problem> {
                 Problem::new(Kind::TableExists, said)
             }
             TableError::Missing { .. } => Problem::new(Kind::TableNotFound, said),
+            TableError::Overtaken { .. } => Problem::new(Kind::TableNotFound, format!("{error}.")),
             TableError::Rows(error) => error.into(),
             TableError::Schema(error) => error.into(),
             other => Problem::new(Kind::Internal, other.to_string()),

@@ -1,21 +1,21 @@
 //! `/admin/tables` lists the tables, and `/admin/tables/{table}/reclaim` frees the disk space of a
 //! table's deleted data. `skein table` parses the answers with the same types.
 
-use crate::handlers::scan;
-use crate::http::params::{pairs, unknown_parameter};
+use crate::http::params::{flag, only_parameter};
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::http::reply::{JSON, whole};
 use crate::state::view::View;
-use bytes::Bytes;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
-use skein_cell::{PeerReclaim, ScanRequest, TableInfo};
+use skein_cell::{PeerReclaim, RequestError, TableInfo};
 use skein_model::{HostId, Retain, TableId, TxClock};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// How long the rows of all tables are counted.
+/// How long a list waits for the cohorts. Small tables are counted in this time.
+const QUICKLY: Duration = Duration::from_secs(1);
+/// How long the rows of all tables are counted on request.
 const COUNT_FOR: Duration = Duration::from_secs(30);
 
 /// The progress of a reclaim, summed over all peers.
@@ -53,8 +53,23 @@ pub struct PeerReclaimBody {
     pub trouble: Option<String>,
 }
 
-/// A table in the list.
+/// The answer when a table was emptied, dropped, restored or purged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct TableEventBody {
+    /// The table's ID.
+    pub id: String,
+    /// Its name, if it has or had one.
+    pub name: Option<String>,
+    /// When it happened, in microseconds since 1970.
+    pub time: u64,
+    /// Until when a dropped table can be restored, unless it is kept forever.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restorable_until: Option<u64>,
+}
+
+/// A table in the list.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TableLine {
     /// Its ID.
@@ -65,6 +80,15 @@ pub struct TableLine {
     pub oldest: u64,
     /// What its rows and their history take on this peer's disk, in bytes, estimated.
     pub disk_bytes: u64,
+    /// The replaced and deleted values on this peer that can still be read, in bytes before
+    /// compression, estimated.
+    pub history_bytes: u64,
+    /// When it was dropped, if it was.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dropped: Option<u64>,
+    /// Until when a dropped table can be restored, unless it is kept forever.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restorable_until: Option<u64>,
     /// Its settings in the schema.
     pub settings: BTreeMap<String, String>,
     /// The number of rows, if it was counted.
@@ -72,49 +96,52 @@ pub struct TableLine {
     pub rows: Option<u64>,
 }
 
-/// Lists the tables of the schema, and those without a name that have rows on this peer. With the
-/// parameter `count`, counts their rows, as far as time allows.
-pub(crate) async fn list(view: &View<'_>, query: Option<&str>) -> Answer {
-    if let Some((unknown, _)) = pairs(query).find(|pair| pair.0 != "count" && *pair != ("", "")) {
-        return Err(unknown_parameter(unknown, &["count"]));
-    }
+/// Lists the tables of the schema, the dropped ones, and those without a name that have rows on
+/// this peer; or `only` one of them. Counts rows for a moment, or with the parameter `count` for
+/// longer.
+pub(crate) async fn list(view: &View<'_>, only: Option<TableId>, query: Option<&str>) -> Answer {
+    let insists = flag("count", only_parameter(query, "count")?)?;
     let schema = view.schema();
-    let settings = schema.settings();
-    let mut tables: BTreeMap<TableId, TableLine> = BTreeMap::new();
+    let mut settings = schema.settings();
+    let mut tables: BTreeMap<TableId, TableLine> =
+        only.map(|id| (id, TableLine::default())).into_iter().collect();
     for (name, table) in schema.tables() {
-        let (id, name, now) = (table.id.to_string(), name.to_owned(), view.now());
-        let (oldest, settings) =
-            (table.retain.oldest_readable(now).0, settings.get(&*name).cloned().unwrap_or_default());
-        tables.insert(
-            table.id,
-            TableLine { id, name: Some(name), oldest, disk_bytes: 0, settings, rows: None },
-        );
+        let line = tables.entry(table.id).or_default();
+        (line.name, line.settings) = (Some(name.to_owned()), settings.remove(name).unwrap_or_default());
+        line.oldest = table.retain.oldest_readable(view.now()).0;
     }
-    for TableInfo { id, oldest, disk_bytes, .. } in view.tables().await? {
-        let line = tables.entry(id).or_insert_with(|| TableLine {
-            id: id.to_string(),
-            name: None,
-            oldest: 0,
-            disk_bytes: 0,
-            settings: BTreeMap::new(),
-            rows: None,
-        });
-        (line.oldest, line.disk_bytes) = (oldest.0, disk_bytes);
+    let mut purged = Vec::new();
+    for TableInfo { id, oldest, disk_bytes, history_bytes, was_purged, .. } in view.tables().await? {
+        purged.extend(was_purged.then(|| id.to_string()));
+        let line = tables.entry(id).or_default();
+        (line.oldest, line.disk_bytes, line.history_bytes) = (oldest.0, disk_bytes, history_bytes);
     }
-    if pairs(query).any(|(name, _)| name == "count") {
-        let until = Instant::now() + COUNT_FOR;
-        for (id, line) in &mut tables {
-            line.rows = match timeout_at(until, count_rows(view, *id)).await {
-                Ok(rows) => Some(rows?),
-                Err(_) => break,
-            };
+    // Without the cohorts the list shows what this peer knows: dropped tables then have no name.
+    for table in view.dropped_tables(Instant::now() + QUICKLY).await.unwrap_or_default() {
+        let line = tables.entry(table.id).or_default();
+        (line.name, line.settings, line.dropped) = (table.name, table.settings, Some(table.time.0));
+        line.restorable_until = table.kept.readable_until(table.time).map(|time| time.0);
+    }
+    tables.retain(|id, _| only.is_none_or(|only| only == *id));
+    tables.iter_mut().for_each(|(id, line)| line.id = id.to_string());
+    let until = Instant::now() + if insists { COUNT_FOR } else { QUICKLY };
+    let mut smallest_first: Vec<_> = tables.iter_mut().collect();
+    smallest_first.sort_by_key(|(_, line)| line.disk_bytes);
+    for (id, line) in smallest_first {
+        match timeout_at(until, view.count_rows(*id)).await {
+            Ok(Ok(rows)) => line.rows = Some(rows),
+            Ok(Err(RequestError::TableDropped { .. } | RequestError::MemoryTable { .. })) => {}
+            Ok(Err(error)) if insists => return Err(error.into()),
+            Ok(Err(_)) | Err(_) => break,
         }
     }
-    answer(&tables.into_values().collect::<Vec<_>>())
-}
-
-async fn count_rows(view: &View<'_>, table: TableId) -> Answer<u64> {
-    scan::count(view.scan_for_command(ScanRequest::keys(table, Bytes::new(), None)).await?).await
+    // Some remains of such a table stay on disk until the next compaction.
+    let is_purged =
+        |line: &TableLine| line.name.is_none() && line.rows == Some(0) && purged.contains(&line.id);
+    match only {
+        Some(id) => answer(&tables.get(&id)),
+        None => answer(&tables.into_values().filter(|line| !is_purged(line)).collect::<Vec<_>>()),
+    }
 }
 
 /// Frees what can be freed. Answers 202 if that takes longer than a request may.
@@ -134,7 +161,7 @@ pub(crate) async fn reclaim_progress(view: &View<'_>, table: TableId) -> Answer 
     answer(&body(table, view.schema().retain(table), peers))
 }
 
-fn answer(body: &impl Serialize) -> Answer {
+pub(crate) fn answer(body: &impl Serialize) -> Answer {
     let text = serde_json::to_string(body).map_err(|e| Problem::new(Kind::Internal, e.to_string()))?;
     Ok(whole(JSON, text + "\n"))
 }

@@ -117,6 +117,7 @@ fn parse(table: TableId, raw: &RawParams<'_>, headers: &RequestHeaders<'_>) -> A
         ("limit", raw.limit),
         ("keys", raw.keys),
         ("count", raw.count),
+        ("reverse", raw.reverse),
     ];
     if let Some((name, _)) = strangers.iter().find(|(_, value)| value.is_some()) {
         return Err(Problem::bad_request(format!(

@@ -100,10 +100,30 @@ pub(crate) fn unknown_parameter(name: &str, known: &[&str]) -> Box<Problem> {
     ))
 }
 
+/// The value of the only parameter that a request may have.
+pub(crate) fn only_parameter<'a>(query: Option<&'a str>, name: &str) -> Answer<Option<&'a str>> {
+    if let Some((unknown, _)) = pairs(query).find(|pair| pair.0 != name && *pair != ("", "")) {
+        return Err(unknown_parameter(unknown, &[name]));
+    }
+    Ok(pairs(query).find(|pair| pair.0 == name).map(|(_, value)| value))
+}
+
+/// Whether a parameter that needs no value is set. `now=false` must not mean `now`.
+pub(crate) fn flag(name: &str, value: Option<&str>) -> Answer<bool> {
+    match value {
+        None | Some("false" | "0") => Ok(false),
+        Some("" | "true" | "1") => Ok(true),
+        Some(other) => Err(Problem::bad_request(format!(
+            "Bad value for {name}: {}. Leave it out, or use true or false.",
+            clip(other)
+        ))),
+    }
+}
+
 /// The parameters of scans and watches.
-const OF_SCANS: [&str; 14] = [
-    "key", "prefix", "end", "keys", "count", "limit", "time", "since", "until", "pick", "slice", "nslices",
-    "scan", "watch",
+const OF_SCANS: [&str; 15] = [
+    "key", "prefix", "end", "keys", "count", "reverse", "limit", "time", "since", "until", "pick", "slice",
+    "nslices", "scan", "watch",
 ];
 
 /// The query parameters of rows and scans, not decoded. The first of repeated ones counts. Scans
@@ -125,6 +145,7 @@ pub(crate) struct RawParams<'a> {
     pub(crate) prefix: Option<&'a str>,
     pub(crate) keys: Option<&'a str>,
     pub(crate) count: Option<&'a str>,
+    pub(crate) reverse: Option<&'a str>,
     /// The name of the first unknown parameter.
     unknown: Option<&'a str>,
     /// The name of the first unknown parameter without a value.
@@ -150,6 +171,7 @@ impl<'a> RawParams<'a> {
                 "prefix" => &mut params.prefix,
                 "keys" => &mut params.keys,
                 "count" => &mut params.count,
+                "reverse" => &mut params.reverse,
                 "" if value.is_empty() => continue,
                 unknown => {
                     params.unknown.get_or_insert(unknown);
@@ -180,6 +202,7 @@ impl<'a> RawParams<'a> {
             self.prefix,
             self.keys,
             self.count,
+            self.reverse,
         ]
         .iter()
         .any(Option::is_some)

@@ -36,6 +36,8 @@ pub(crate) enum Kind {
     TableExists,
     TransactionAborted,
     MissingTables,
+    MemoryTable,
+    ReadOnlyTable,
     LastCopies,
     HostVotes,
     OtherStore,
@@ -68,7 +70,7 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// All types, in the order of their statuses.
-    pub(crate) const ALL: [Kind; 51] = [
+    pub(crate) const ALL: [Kind; 53] = [
         Kind::BadRequest,
         Kind::FutureTime,
         Kind::InvalidSchema,
@@ -92,6 +94,8 @@ impl Kind {
         Kind::TableExists,
         Kind::TransactionAborted,
         Kind::MissingTables,
+        Kind::MemoryTable,
+        Kind::ReadOnlyTable,
         Kind::LastCopies,
         Kind::HostVotes,
         Kind::OtherStore,
@@ -158,6 +162,8 @@ impl Kind {
             Kind::TableExists => (S::CONFLICT, "table-exists", "The name or the ID is taken"),
             Kind::TransactionAborted => (S::CONFLICT, "transaction-aborted", "The transaction was aborted"),
             Kind::MissingTables => (S::CONFLICT, "missing-tables", "Tables with rows would lose their names"),
+            Kind::MemoryTable => (S::BAD_REQUEST, "memory-table", "The table is kept in memory only"),
+            Kind::ReadOnlyTable => (S::FORBIDDEN, "read-only-table", "The table takes no writes"),
             Kind::LastCopies => (S::CONFLICT, "last-copies", "Rows would be lost"),
             Kind::HostVotes => (S::CONFLICT, "host-votes", "The host may still have a vote"),
             Kind::OtherStore => (S::CONFLICT, "other-store", "The directory is another one"),
@@ -355,6 +361,21 @@ impl From<RequestError> for Box<Problem> {
                 Problem::new(Kind::AccessChanged, format!("{said}. This request wrote nothing. Try again."))
                     .retry_after(Duration::from_secs(1))
             }
+            RequestError::TableDropped { table } => Problem::new(
+                Kind::TableNotFound,
+                format!(
+                    "{said}. This request wrote nothing. `skein table restore {table}` brings it back, and \
+                     `skein table purge {table}` frees its ID."
+                ),
+            ),
+            RequestError::MemoryTable { .. } => Problem::new(
+                Kind::MemoryTable,
+                format!("{said}. Read and write single rows at the present. Nothing changed."),
+            ),
+            RequestError::LargerThanTable { .. } => Problem::new(
+                Kind::TooLarge,
+                format!("{said}. Raise the table's size, or the server's --memory. Nothing changed."),
+            ),
             RequestError::NoAtlas => Problem::new(Kind::NoAtlas, format!("{said}. {NO_ATLAS_NEXT}")),
             RequestError::NotAdmitted { .. } => Problem::new(
                 Kind::NotInCell,

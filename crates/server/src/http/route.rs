@@ -26,6 +26,8 @@ pub(crate) enum Route {
     AdminTable,
     /// All rows of a table.
     TableRows,
+    RestoreTable,
+    PurgeTable,
     /// The disk space of a table's deleted data.
     Reclaim,
     Status,
@@ -90,7 +92,7 @@ impl Route {
                     OPERATE
                 }
             }
-            Route::Schema | Route::Reclaim => {
+            Route::Schema | Route::Reclaim | Route::AdminTable => {
                 if reads {
                     SEE_TABLES
                 } else {
@@ -98,7 +100,7 @@ impl Route {
                 }
             }
             Route::Tables => SEE_TABLES,
-            Route::AdminTable | Route::TableRows => SCHEMA,
+            Route::TableRows | Route::RestoreTable | Route::PurgeTable => SCHEMA,
             Route::Status | Route::Metrics => SEE,
             Route::Drain | Route::Rejoin | Route::Forget => OPERATE,
             Route::Access | Route::Tokens | Route::Audit => ACCESS,
@@ -190,6 +192,8 @@ pub(crate) struct RouteSpec {
 
 const ADMIN_TABLE: &str = "/admin/tables/{table}";
 const TABLE_ROWS: &str = "/admin/tables/{table}/rows";
+const RESTORE_TABLE: &str = "/admin/tables/{table}/restore";
+const PURGE_TABLE: &str = "/admin/tables/{table}/purge";
 const RECLAIM: &str = "/admin/tables/{table}/reclaim";
 const BOTH: &[Port] = &[Port::Data, Port::Admin];
 const DATA: &[Port] = &[Port::Data];
@@ -216,7 +220,7 @@ const fn post(route: Route, paths: &'static [&'static str], ports: &'static [Por
 }
 
 /// All routes.
-pub(crate) static ROUTES: [RouteSpec; 30] = [
+pub(crate) static ROUTES: [RouteSpec; 32] = [
     RouteSpec { route: Route::Table, paths: &["/table/{table}"], ports: DATA, verbs: ROW, allow: ALLOW_ROW },
     RouteSpec { route: Route::Row, paths: &["/{name}/{key}"], ports: DATA, verbs: ROW, allow: ALLOW_ROW },
     RouteSpec {
@@ -248,8 +252,22 @@ pub(crate) static ROUTES: [RouteSpec; 30] = [
         route: Route::AdminTable,
         paths: &[ADMIN_TABLE],
         ports: ADMIN,
-        verbs: &[Verb::Put, Verb::Delete],
-        allow: "PUT, DELETE, OPTIONS",
+        verbs: &[Verb::Get, Verb::Head, Verb::Put, Verb::Patch, Verb::Delete],
+        allow: "GET, HEAD, PUT, PATCH, DELETE, OPTIONS",
+    },
+    RouteSpec {
+        route: Route::RestoreTable,
+        paths: &[RESTORE_TABLE],
+        ports: ADMIN,
+        verbs: POST,
+        allow: ALLOW_POST,
+    },
+    RouteSpec {
+        route: Route::PurgeTable,
+        paths: &[PURGE_TABLE],
+        ports: ADMIN,
+        verbs: POST,
+        allow: ALLOW_POST,
     },
     RouteSpec {
         route: Route::TableRows,
@@ -327,6 +345,8 @@ pub(crate) fn find(port: Port, path: &str) -> Option<Found<'_>> {
     let (pattern, table) = match path.strip_prefix("/admin/tables/") {
         Some(rest) => match rest.rsplit_once('/') {
             Some((table, "reclaim")) => (RECLAIM, table),
+            Some((table, "restore")) => (RESTORE_TABLE, table),
+            Some((table, "purge")) => (PURGE_TABLE, table),
             Some((table, "rows")) => (TABLE_ROWS, table),
             _ => (ADMIN_TABLE, rest),
         },
@@ -432,7 +452,7 @@ impl Label {
             Route::Hosts => Label::Hosts,
             Route::Schema => Label::Schema,
             Route::Tables => Label::Tables,
-            Route::AdminTable => Label::AdminTable,
+            Route::AdminTable | Route::RestoreTable | Route::PurgeTable => Label::AdminTable,
             Route::TableRows => Label::TableRows,
             Route::Reclaim => Label::Reclaim,
             Route::Status => Label::Status,

@@ -140,8 +140,8 @@ impl State {
     }
 }
 
-/// The user that the connection is known to have, perhaps with earlier rights. `None` if it has sent
-/// a new token. Changes nothing.
+/// The user that the connection is known to have, perhaps with earlier rights. `None` if it has
+/// sent a new token. Changes nothing.
 fn recognise(
     conn: &Connection,
     headers: &RequestHeaders<'_>,

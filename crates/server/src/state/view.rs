@@ -13,9 +13,9 @@ use bytes::Bytes;
 use metrics::gauge;
 use skein_cell::catalog::{AccessChange, AuditRecord, Freshness, KeyEntry, KeyExpect, Outcome};
 use skein_cell::{
-    AccessChanged, Alert, Cell, CellStatus, HostWeight, PeerReclaim, PutAtlasError, PutSchemaError,
-    ReadReply, Readiness, RequestError, Scan, ScanRequest, TableError, TableInfo, TablePut, TableWish,
-    TxOutcome, TxStatus, Watch, WatchRequest,
+    AccessChanged, Alert, Cell, CellStatus, DroppedTable, HostWeight, PeerReclaim, PutAtlasError,
+    PutSchemaError, ReadReply, Readiness, RequestError, Scan, ScanRequest, TableError, TableInfo, TablePut,
+    TableWish, TxOutcome, TxStatus, Watch, WatchRequest,
 };
 use skein_model::access::{AccessState, Action, FIRST_ADMIN, Forbidden, NewToken, Principal, TableRef};
 use skein_model::{
@@ -54,6 +54,11 @@ impl<'a> View<'a> {
     /// Refuses what the user has no right to. Looks at the present rights, because the body of a
     /// request may arrive long after its head.
     pub(crate) fn check(&self, action: &Action<'_>) -> Answer<()> {
+        if let Action::Get(TableRef::Table(table), _) | Action::Read { table: TableRef::Table(table), .. } =
+            action
+        {
+            check_not_reserved(*table)?;
+        }
         self.state.present(self.user)?.check(action).map_err(|error| {
             let said = error.to_string();
             Problem::new(
@@ -147,8 +152,8 @@ impl View<'_> {
             vec![RowOp { expect: vec![Expect::VersionIn(vec![reply.time])], lifetime: Some(lifetime), ..op }];
         let (id, author) = (self.draw_tx_id(&ops), reply.info.author);
         let transaction = Transaction { id, id_from_client: false, condition: None, author, ops };
-        match Box::pin(self.state.cell.write(transaction, self.deadline())).await {
-            Ok(TxOutcome::Committed(time)) => ReadReply { read_time: time, time, ..reply },
+        match Box::pin(self.write(transaction)).await {
+            Ok((TxOutcome::Committed(time), _)) => ReadReply { read_time: time, time, ..reply },
             // It was changed meanwhile, or nothing can be written now. The answer is still right.
             _ => reply,
         }
@@ -175,8 +180,32 @@ impl View<'_> {
         self.state.cell.draw_tx_id(ops)
     }
 
-    /// Writes all rows of a transaction, or none.
-    pub(crate) async fn commit(&self, mut transaction: Transaction) -> Answer<TxOutcome> {
+    /// Sends a transaction to the disk or to the memory, as the schema says.
+    async fn write(&self, transaction: Transaction) -> Result<(TxOutcome, Option<Value>), RequestError> {
+        let size = transaction.ops.first().and_then(|op| self.state.catalog.borrow().schema.memory(op.table));
+        match size {
+            Some(size) => Box::pin(self.state.cell.write_in_memory(transaction, size, self.deadline())).await,
+            None => Ok((self.state.cell.write(transaction, self.deadline()).await?, None)),
+        }
+    }
+
+    /// Refuses a table that clients must not change.
+    fn check_writable(&self, table: TableId) -> Answer<()> {
+        check_not_reserved(table)?;
+        let schema = &self.state.catalog.borrow().schema;
+        if !schema.is_read_only(table) {
+            return Ok(());
+        }
+        let name = schema.name_of(table).unwrap_or_default();
+        let detail = format!(
+            "Table {name} takes no writes. Nothing changed. `skein table set {name} --writes yes` allows them."
+        );
+        Err(Problem::new(Kind::ReadOnlyTable, detail))
+    }
+
+    /// Writes all rows of a transaction, or none. For a table in memory, which has no history to
+    /// read it from, also returns the result of a change.
+    pub(crate) async fn commit(&self, mut transaction: Transaction) -> Answer<(TxOutcome, Option<Value>)> {
         let user = self.state.present(self.user)?;
         for op in &transaction.ops {
             let table = TableRef::Table(op.table);
@@ -191,6 +220,10 @@ impl View<'_> {
                     return Err(self.forbidden_row(op, &why));
                 }
             }
+            match op.op {
+                WriteOp::Hold => check_not_reserved(op.table)?,
+                _ => self.check_writable(op.table)?,
+            }
             if get.is_some() {
                 self.audit_read(op.table, &op.key, None);
             }
@@ -199,7 +232,7 @@ impl View<'_> {
         let id = transaction.id.clone();
         transaction.id = stored_id(&user, &id)?;
         transaction.author = user.author();
-        self.state.cell.write(transaction, self.deadline()).await.map_err(|error| error.about(&id).into())
+        self.write(transaction).await.map_err(|error| error.about(&id).into())
     }
 
     #[cold]
@@ -207,9 +240,7 @@ impl View<'_> {
         if !self.user.knows(TableRef::Table(op.table)) {
             return self.forbidden_table();
         }
-        let schema = self.schema();
-        let named = schema.tables().find(|(_, table)| table.id == op.table);
-        let table = named.map_or_else(|| op.table.to_string(), |(name, _)| name.to_owned());
+        let table = self.schema().name_of(op.table).map_or_else(|| op.table.to_string(), str::to_owned);
         let key = String::from_utf8_lossy(&op.key);
         Problem::new(
             Kind::Forbidden,
@@ -352,10 +383,51 @@ impl View<'_> {
         Ok(self.cell_for_user().put_table(name, wish, self.deadline()).await)
     }
 
-    /// Removes a table from the schema.
-    pub(crate) async fn remove_table(&self, name: &str) -> Answer<Result<TableId, TableError>> {
+    /// The cell, for a command that deletes all rows of a table.
+    fn cell_to_delete(&self, table: TableId) -> Answer<Cell> {
         self.check(&Action::Schema)?;
-        Ok(self.cell_for_user().remove_table(name, self.deadline()).await)
+        self.check_writable(table)?;
+        Ok(self.cell_for_user())
+    }
+
+    pub(crate) async fn empty_table(
+        &self,
+        table: TableId,
+        purge: bool,
+    ) -> Answer<Result<TxClock, TableError>> {
+        Ok(self.cell_to_delete(table)?.empty_table(table, purge, self.deadline()).await)
+    }
+
+    pub(crate) async fn drop_table(&self, table: TableId) -> Answer<Result<DroppedTable, TableError>> {
+        Ok(self.cell_to_delete(table)?.drop_table(table, self.deadline()).await)
+    }
+
+    pub(crate) async fn purge_table(&self, table: &DroppedTable) -> Answer<Result<TxClock, TableError>> {
+        Ok(self.cell_to_delete(table.id)?.purge_table(table, self.deadline()).await)
+    }
+
+    pub(crate) async fn restore_table(
+        &self,
+        table: &DroppedTable,
+        name: Option<&str>,
+    ) -> Answer<Result<TxClock, TableError>> {
+        self.check(&Action::Schema)?;
+        Ok(self.cell_for_user().restore_table(table, name, self.deadline()).await)
+    }
+
+    /// The tables that can be restored.
+    pub(crate) async fn dropped_tables(&self, deadline: Instant) -> Result<Vec<DroppedTable>, RequestError> {
+        self.state.cell.dropped_tables(deadline).await
+    }
+
+    /// The number of rows of a table, for a user who may list tables.
+    pub(crate) async fn count_rows(&self, table: TableId) -> Result<u64, RequestError> {
+        self.state
+            .cell
+            .scan(ScanRequest::keys(table, Bytes::new(), None), self.deadline())
+            .await?
+            .count()
+            .await
     }
 
     /// The tables that have rows on this peer.
@@ -539,6 +611,15 @@ impl View<'_> {
         }
         self.state.metrics.render()
     }
+}
+
+fn check_not_reserved(table: TableId) -> Answer<()> {
+    if table.is_reserved() {
+        return Err(Problem::bad_request(format!(
+            "The table ID {table} is reserved for the server. Use one below 0xFFFFFFFF00000000."
+        )));
+    }
+    Ok(())
 }
 
 /// The ID under which the cell knows a transaction of this user. A user can neither repeat nor

@@ -9,7 +9,7 @@ use futures_util::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 use skein_cohort::{Cohort, CutError, CutRequest, CutResponse, Outcome, RequestError, Room, find_cut};
 use skein_model::{
-    GroupId, HostId, Pick, Refusal, Slice, StoreId, TableId, Transaction, TxClock, TxId, Window,
+    GroupId, HostId, Order, Pick, Refusal, Slice, StoreId, TableId, Transaction, TxClock, TxId, Window,
 };
 use skein_raft::{MessageOrder, PeerError, Peers, ReplicaAddr};
 use skein_storage::rows::{ChunkBudget, Rows, ScanPosition, ScanSpec};
@@ -340,7 +340,8 @@ async fn answer(cohort: &Cohort, ask: Ask, deadline: Instant) -> Result<CohortRe
         Ask::Chunk { table, slice, until, history, key, time } => {
             let pick = if history { Pick::Between } else { Pick::Latest };
             let window = Window { pick, since: TxClock::ZERO, until };
-            let spec = ScanSpec { table, window, slice, end: None, keys_only: false };
+            let spec =
+                ScanSpec { table, window, slice, end: None, order: Order::Ascending, keys_only: false };
             let budget = ChunkBudget { rows: 20, bytes: 100_000 };
             let (rows, next) = cohort.scan_chunk(spec, ScanPosition { key, time }, budget, deadline).await?;
             let rows = rows.into_iter().map(|row| (row.key, row.time, row.value.map(|value| value.bytes)));
@@ -448,7 +449,14 @@ pub fn digest(rows: &Rows) -> Result<u64, String> {
     for table in rows.tables().map_err(|error| error.to_string())? {
         hash.update(&table.id.0.to_le_bytes());
         let window = Window { pick: Pick::Between, since: TxClock::ZERO, until: TxClock::MAX };
-        let spec = ScanSpec { table: table.id, window, slice: Slice::ALL, end: None, keys_only: false };
+        let spec = ScanSpec {
+            table: table.id,
+            window,
+            slice: Slice::ALL,
+            end: None,
+            order: Order::Ascending,
+            keys_only: false,
+        };
         let mut from = Some(ScanPosition::START);
         while let Some(position) = from {
             let budget = ChunkBudget { rows: 1000, bytes: 1 << 20 };

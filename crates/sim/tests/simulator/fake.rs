@@ -252,11 +252,12 @@ impl Peer for FakePeer {
     async fn put_atlas(&self, cohorts: &[BTreeSet<HostId>]) -> Result<(), Trouble> {
         let wanted: Vec<Cohort> =
             cohorts.iter().map(|hosts| Cohort::Settled { hosts: hosts.clone() }).collect();
+        // The peer may be killed while it waits, and no other one would settle the atlas.
+        sleep(Duration::from_millis(300)).await;
         let next = self.fake.atlas.borrow().next(&wanted);
         if let Some(next) = next {
             *self.fake.atlas.borrow_mut() = Arc::new(next);
         }
-        sleep(Duration::from_millis(300)).await;
         if self.fake.bug != Bug::NeverSettles {
             let mut atlas = self.fake.atlas.borrow_mut();
             let settle = |cohort: &Cohort| Cohort::Settled { hosts: cohort.target().clone() };

@@ -3,21 +3,12 @@
 use skein_model::planted::Bug;
 use std::process::Command;
 
-/// The seed to start from. A bug that takes a rare event would otherwise need many seeds.
-fn first(bug: Bug) -> u64 {
-    match bug {
-        Bug::SkippedLease => 450,
-        Bug::SkippedCut | Bug::TrustedClock => 10,
-        _ => 1,
-    }
-}
-
 #[test]
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn every_bug_planted_in_the_server_is_caught_within_200_seeds() {
     for bug in Bug::ALL.iter().filter(|bug| !bug.is_in_raft()) {
         let ran = Command::new(env!("CARGO_BIN_EXE_skein-sim"))
-            .args(["--first", &first(*bug).to_string(), "--seeds", "200", "--planted", bug.name()])
+            .args(["--seeds", "200", "--planted", bug.name()])
             .env("RUST_BACKTRACE", "0")
             .output()
             .unwrap();

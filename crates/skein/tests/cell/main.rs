@@ -10,6 +10,7 @@ mod moves;
 mod operations;
 mod peers;
 mod reshard;
+mod tables;
 mod tickets;
 mod tls;
 mod walkthrough;

@@ -208,6 +208,10 @@ fn a_client_adds_counts_reads_together_and_watches_though_a_peer_dies() {
         assert_eq!(highest, 200);
         assert_eq!(client.count(&table, &ScanOptions::prefix("row")).await.unwrap(), 50);
 
+        let mut reverse =
+            client.scan(&table, ScanOptions { reverse: true, ..ScanOptions::default() }).await.unwrap();
+        assert_eq!(reverse.next().await.unwrap().unwrap().key, "sum");
+
         let names = [(table.clone(), "sum".into()), (table.clone(), "none".into())];
         let rows = client.get_many(&names).await.unwrap();
         assert_eq!((rows[0].json::<u32>().unwrap(), &rows[1].value), (Some(200), &None));

@@ -77,13 +77,20 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
         "/admin/drain" | "/admin/rejoin" | "/admin/forget" => &["operate"],
         "/admin/status" | "/metrics" => &["observe"],
         "/admin/tables" | "/admin/treode/tables" => &["observe", "schema"],
-        "/admin/schema" | "/admin/treode/schema" | "/admin/tables/{table}/reclaim" if reads => {
+        "/admin/schema"
+        | "/admin/treode/schema"
+        | "/admin/tables/{table}"
+        | "/admin/tables/{table}/reclaim"
+            if reads =>
+        {
             &["observe", "schema"]
         }
         "/admin/schema"
         | "/admin/treode/schema"
         | "/admin/tables/{table}"
         | "/admin/tables/{table}/rows"
+        | "/admin/tables/{table}/restore"
+        | "/admin/tables/{table}/purge"
         | "/admin/tables/{table}/reclaim" => &["schema"],
         "/admin/access" | "/admin/access/tokens" | "/admin/audit" => &["access"],
         _ => &[],

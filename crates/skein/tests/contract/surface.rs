@@ -27,7 +27,7 @@ const DATA: [(&str, &str); 16] = [
     ("/health/ready", "GET HEAD"),
     ("/openapi.json", "GET HEAD"),
 ];
-const ADMIN: [(&str, &str); 21] = [
+const ADMIN: [(&str, &str); 23] = [
     ("/admin/access", "GET HEAD PUT"),
     ("/admin/audit", "GET HEAD"),
     ("/admin/access/tokens", "GET HEAD POST DELETE"),
@@ -37,7 +37,9 @@ const ADMIN: [(&str, &str); 21] = [
     ("/admin/treode/atlas", "GET HEAD PUT"),
     ("/admin/tables", "GET HEAD"),
     ("/admin/treode/tables", "GET HEAD"),
-    ("/admin/tables/{table}", "PUT DELETE"),
+    ("/admin/tables/{table}", "GET HEAD PUT PATCH DELETE"),
+    ("/admin/tables/{table}/restore", "POST"),
+    ("/admin/tables/{table}/purge", "POST"),
     ("/admin/tables/{table}/rows", "DELETE"),
     ("/admin/tables/{table}/reclaim", "GET HEAD POST"),
     ("/admin/status", "GET HEAD"),
@@ -113,8 +115,20 @@ fn every_method_that_is_listed_is_served_and_no_other() {
                 for method in METHODS {
                     table.put("k", "1");
                     assert_eq!(table.solo.ask("PUT", "/catalog/k", &[], "1").status, 200);
+                    let about = |method, rest| {
+                        table.solo.admin(method, &format!("/admin/tables/{}{rest}", table.name()), &[], "")
+                    };
+                    if method == "POST" && (path.contains("/restore") || path.contains("/purge")) {
+                        about("DELETE", "");
+                    }
                     // The body is not a valid atlas, schema, batch or value, so nothing changes.
                     let reply = ask(addr, method, &path, &[], if method == "GET" { b"" } else { b"{" });
+                    if path.starts_with("/admin/tables/") {
+                        // The table may be dropped or purged now.
+                        about("POST", "/restore");
+                        let id = format!("{{\"id\":\"{}\"}}", table.id());
+                        table.solo.admin("PUT", &format!("/admin/tables/{}", table.name()), &[], &id);
+                    }
                     if methods.contains(&method) {
                         assert!(!matches!(reply.status, 404 | 405 | 500..), "{method} {path}: {reply:?}");
                     } else {

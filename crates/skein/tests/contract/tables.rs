@@ -66,7 +66,7 @@ fn a_range_is_deleted_by_one_request() {
     written(&table.solo.batch(&[], &Value::from(rows).to_string()));
     table.put("b", "1");
     let delete = |query: &str| table.solo.ask("DELETE", &format!("/{}{query}", table.name()), &[], "");
-    problem_saying(&delete(""), 400, "bad-request", "?prefix=");
+    problem_saying(&delete(""), 400, "bad-request", "skein table empty");
     problem_saying(&delete("?prefix=a&limit=5"), 400, "bad-request", "prefix");
     problem_saying(&delete("?prefx=a"), 400, "bad-request", "prefix");
     let path = format!("/{}?prefix=a", table.name());
@@ -115,7 +115,7 @@ fn skein_table_creates_changes_empties_and_drops_tables() {
     }
     let listed = done(&["list", "--count"]);
     assert!(
-        listed.contains("orders") && listed.contains("3 rows") && listed.contains("retain forever"),
+        listed.contains("orders") && listed.contains(" 3 ") && listed.contains("retain forever"),
         "{listed}"
     );
     assert!(listed.contains("expire 30m idle"), "{listed}");
@@ -123,11 +123,69 @@ fn skein_table_creates_changes_empties_and_drops_tables() {
     done(&["rename", "orders", "sales"]);
     assert_eq!(ask(&server.http, "GET", "/sales/1", &[], b"").status, 200);
     assert_eq!(ask(&server.http, "GET", "/orders/1", &[], b"").status, 404);
-    let refused = ask(&server.admin, "DELETE", "/admin/tables/sales", &[], b"");
-    problem_saying(&refused, 409, "missing-tables", "skein table drop");
-    assert!(done(&["empty", "sales", "--yes"]).contains("deleted 3 rows"));
-    written(&ask(&server.http, "PUT", "/sales/1", &[], b"1"));
-    assert!(done(&["drop", "sales", "--yes"]).contains("deleted 1 row and the table"));
-    assert_eq!(ask(&server.http, "GET", "/sales/1", &[], b"").status, 404);
-    assert!(!done(&["list"]).contains("sales"));
+    let get = |path: &str| ask(&server.http, "GET", path, &[], b"");
+    let put = |path: &str| ask(&server.http, "PUT", path, &[], b"1");
+    done(&["set", "sales", "--writes", "no"]);
+    problem_saying(&put("/sales/1"), 403, "read-only-table", "--writes yes");
+    failed(&["empty", "sales", "--yes"], "takes no writes");
+    done(&["set", "sales", "--writes", "default"]);
+    failed(&["set", "sales", "--keep", "memory", "--size", "1m"], "between memory and disk");
+    failed(&["create", "cache", "--keep", "memory"], "size");
+
+    let before = get("/sales/1").number("read-txclock");
+    done(&["empty", "sales", "--yes"]);
+    assert_eq!((get("/sales/1").status, get("/sales").json()), (404, json!([])));
+    assert_eq!(get(&format!("/sales?count&until={before}")).json()["count"], 3);
+    assert_eq!(
+        ask(&server.http, "PUT", "/sales/1", &[("Condition-TxClock", &before.to_string())], b"1").status,
+        412
+    );
+    written(&ask(&server.http, "POST", "/sales/1", &[], b"1"));
+
+    let rows = get("/sales").json();
+    assert!(done(&["drop", "sales", "--yes"]).contains("skein table restore sales"));
+    assert_eq!(get("/sales/1").status, 404);
+    problem_saying(&get("/table/0x77"), 404, "table-not-found", "is dropped");
+    problem_saying(&put("/table/0x77?key=a"), 404, "table-not-found", "is dropped");
+    assert!(done(&["list"]).contains("dropped, and kept until"));
+    done(&["create", "sales"]);
+    failed(&["restore", "sales"], "--as");
+    done(&["restore", "sales", "--as", "old"]);
+    assert_eq!(get("/old").json(), rows);
+    let line = ask(&server.admin, "GET", "/admin/tables/old", &[], b"").json();
+    assert_eq!((&line["rows"], &line["settings"]), (&json!(1), &json!({"retain": "forever"})));
+
+    failed(&["purge", "old", "--yes"], "no dropped table");
+    done(&["drop", "old", "--yes", "--now"]);
+    failed(&["restore", "old"], "no dropped table");
+    assert_eq!(get(&format!("/table/0x77?until={before}")).status, 410);
+    assert!(!done(&["list"]).contains("077"));
+    done(&["create", "again", "--id", "0x77"]);
+    assert_eq!(get("/again").json(), json!([]));
+    written(&put("/again/1"));
+    for path in ["/table/0xFFFFFFFF00000000?key=a", "/table/0xFFFFFFFF00000001?key=a"] {
+        problem_saying(&put(path), 400, "bad-request", "reserved");
+        problem_saying(&get(path), 400, "bad-request", "reserved");
+    }
+}
+
+#[test]
+fn a_reverse_scan_has_the_same_rows_in_the_opposite_order() {
+    let table = Table::new();
+    for key in ["a", "b", "b%00", "b1", "b2", "c"] {
+        table.put(key, "1");
+    }
+    let rows = |reply: &crate::support::wire::Reply| reply.json().as_array().unwrap().clone();
+    for range in ["scan", "prefix=b", "key=b&end=b2", "end=", "key=c&end=a"] {
+        let mut page = table.scan(&format!("{range}&reverse&limit=1"));
+        let mut found = rows(&page);
+        while let Some(link) = page.header("link") {
+            page = table.solo.get(&format!("/table/{}", link[1..].split('>').next().unwrap()));
+            found.extend(rows(&page));
+        }
+        assert_eq!(found, rows(&table.scan(&format!("{range}&reverse"))), "{range}");
+        found.reverse();
+        assert_eq!(found, rows(&table.scan(range)), "{range}");
+    }
+    problem_saying(&table.scan("reverse&pick=between"), 400, "bad-request", "pick");
 }

@@ -126,3 +126,17 @@ fn a_watch_that_makes_no_sense_is_refused_before_it_begins() {
     problem_saying(&ask("since=1"), 410, "history-gone", "since=0");
     problem_saying(&ask("since=0xFFFFFFFFFFFFFFFF"), 400, "future-time", "");
 }
+
+#[test]
+fn a_watcher_sees_the_deletion_of_each_row_when_the_table_is_emptied() {
+    let table = Table::new();
+    table.put("a", "1");
+    table.put("b", "1");
+    let (mut watcher, _) = Watcher::begin(&format!("{}?watch", table.path()), &[]);
+    watcher.rows(0);
+    let emptied = table.solo.admin("DELETE", &format!("/admin/tables/{}/rows", table.name()), &[], "").json();
+    let deletion = |key| json!({"key": key, "time": emptied["time"], "value": null});
+    assert_eq!(watcher.rows(2).0, [deletion("a"), deletion("b")]);
+    table.put("a", "2");
+    assert_eq!(watcher.rows(1).0[0]["value"], 2);
+}

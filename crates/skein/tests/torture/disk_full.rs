@@ -16,6 +16,7 @@ use std::io::{ErrorKind, Write as _};
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
 const DISK_BYTES: u64 = 40 * MIB;
@@ -254,4 +255,29 @@ fn a_start_below_the_reserve_in_a_new_directory_serves_reads() {
     let server = Server::start(&flags, root.path());
     assert_eq!(crate::support::get(&server.http, "/table/0x1?key=a").status, 404);
     assert_eq!(ask(&server.http, "PUT", "/table/0x1?key=a", &[], b"1").status, 507);
+}
+
+#[test]
+fn dropping_a_table_frees_a_full_disk() {
+    use crate::support::wire::ask;
+    let Ok(disk) = SmallDisk::mount() else { return eprintln!("NOT TESTED: no small disk can be mounted") };
+    let server = serve_new(&FLAGS, &disk.path("data"));
+    assert_eq!(ask(&server.admin, "PUT", "/admin/tables/large", &[], b"").status, 201);
+    let mut rng = Rng::of_run(6);
+    let mut put = |path: &str| {
+        let value: Vec<u8> = (0..50_000).map(|_| rng.below(256) as u8).collect();
+        ask(&server.http, "PUT", path, &[("Content-Type", "application/octet-stream")], &value).status
+    };
+    (0..200).for_each(|row| assert_eq!(put(&format!("/large/{row:04}")), 200));
+    let free = || rustix::fs::statvfs(disk.root.path()).map(|it| it.f_bavail * it.f_frsize).unwrap();
+    disk.fill(free() - 4 * MIB);
+    within(|| (put("/large/more") == 507).then_some(()));
+    // The ceiling runs out meanwhile.
+    std::thread::sleep(Duration::from_secs(4));
+    for (method, path) in [("DELETE", "/admin/tables/large"), ("POST", "/admin/tables/large/purge")] {
+        let reply = ask(&server.admin, method, path, &[], b"");
+        assert_eq!(reply.status, 200, "{reply:?}");
+    }
+    within(|| (12 * MIB < free() && put("/table/0x1?key=a") == 200).then_some(()));
+    server.stop();
 }

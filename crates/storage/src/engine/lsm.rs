@@ -18,6 +18,7 @@ mod buffer;
 mod check;
 mod checkpoint;
 mod compaction_pause;
+mod dead_files;
 mod filter;
 mod image;
 mod load;
@@ -29,8 +30,8 @@ mod version_file;
 mod view;
 
 use super::{
-    DropRule, Engine, EngineError, EngineStats, FileSpan, Keyspace, Load, VerifyReport, View, Wait,
-    WriteBatch,
+    DropFilter, DropRule, Engine, EngineError, EngineStats, FileSpan, Keyspace, Load, VerifyReport, View,
+    Wait, WriteBatch,
 };
 use crate::blocking::blocking_here;
 use crate::disk::shown;
@@ -373,6 +374,14 @@ impl LsmShared {
         read_locked(&self.compacting)
     }
 
+    /// Shows readers the tables that a compaction has left, and releases the others.
+    fn follow_compaction(&self, keyspace: Keyspace) {
+        self.images[keyspace.slot()].follow(self.tree(keyspace), &[]);
+        self.see_tables(keyspace);
+        self.release_tables();
+        self.note_runs();
+    }
+
     /// The sequence number below which new tables can omit superseded entries and old lists of
     /// tables can be deleted. Views hold on to the tables that they need.
     fn watermark(&self) -> SeqNo {
@@ -595,14 +604,21 @@ impl Engine for LsmEngine {
             tree.major_compact(table_bytes, shared.watermark())
         };
         shared.core.request_compaction(shared);
-        shared.images[keyspace.slot()].follow(tree, &[]);
-        shared.see_tables(keyspace);
-        shared.release_tables();
-        shared.note_runs();
+        shared.follow_compaction(keyspace);
         if done.is_err() {
             shared.sweep();
         }
         done.map_err(|e| shared.compaction_error(keyspace, e))
+    }
+
+    fn delete_dead_files(
+        &self,
+        keyspace: Keyspace,
+        prefix: &[u8],
+        dead: DropFilter,
+    ) -> Result<(), EngineError> {
+        let done = self.shared.delete_dead_files(keyspace, prefix, &dead);
+        done.map_err(|e| self.shared.compaction_error(keyspace, e))
     }
 
     fn load(&self) -> Result<Box<dyn Load>, EngineError> {

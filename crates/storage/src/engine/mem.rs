@@ -5,7 +5,7 @@ use super::{
     View, WriteBatch, is_empty_range,
 };
 use bytes::Bytes;
-use skein_model::locked;
+use skein_model::{Order, locked};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -249,11 +249,21 @@ impl View for MemView {
         Ok(self.image[keyspace.slot()].get(key).cloned())
     }
 
-    fn range<'a>(&'a self, keyspace: Keyspace, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Range<'a> {
+    fn range_in<'a>(
+        &'a self,
+        order: Order,
+        keyspace: Keyspace,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+    ) -> Range<'a> {
         if is_empty_range(from, to) {
             return Box::new(std::iter::empty());
         }
         let range = self.image[keyspace.slot()].range::<[u8], _>((from, to));
-        Box::new(range.map(|(key, value)| Ok((key.clone(), value.clone()))))
+        let range = range.map(|(key, value)| Ok((key.clone(), value.clone())));
+        match order {
+            Order::Ascending => Box::new(range),
+            Order::Descending => Box::new(range.rev()),
+        }
     }
 }

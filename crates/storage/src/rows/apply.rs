@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 use skein_model::probe::{self, Probe};
-use skein_model::{TableId, TxClock, TxId, Value, VersionInfo, write_locked};
+use skein_model::{Marker, TableId, TxClock, TxId, Value, VersionInfo, write_locked};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::atomic::Ordering;
@@ -135,7 +135,12 @@ impl Rows {
         let of_commits =
             changes.commits.iter().flat_map(|commit| commit.writes.iter().map(|w| (commit.time, w)));
         let others = changes.versions.iter().map(|(time, write)| (*time, write));
+        let mut events = Vec::new();
         for (time, write) in of_commits.chain(others) {
+            if let Some(marker) = Marker::of(write.table, write.key) {
+                events.push((marker, time));
+                continue;
+            }
             let key = codec::put_head_key(write.table, write.key, &mut out);
             let is_it = |row: &usize| rows[*row].key == key;
             let place = by_key.entry(xxh3_64(&key), is_it, |row| xxh3_64(&rows[*row].key));
@@ -201,10 +206,17 @@ impl Rows {
             // these horizons, and readers must know them by then.
             for (table, to) in &changes.horizons {
                 meta.horizons.raise(*table, *to);
-                raises.push((*table, table.map_or(meta.horizons.default, |table| meta.horizons.of(table))));
+                raises.push((
+                    *table,
+                    table.map_or(meta.horizons.default, |table| meta.horizons.tables[&table]),
+                ));
             }
             changes.ceiling.filter(|ceiling| meta.ceiling < *ceiling)
         };
+        let concerns_tables = !events.is_empty() || !raises.is_empty();
+        if concerns_tables {
+            self.put_table_states(&events, changes.position, &mut batch, &mut garbage);
+        }
         for raise in &raises {
             meta::put_horizon(&mut batch, *raise);
         }
@@ -214,6 +226,9 @@ impl Rows {
         inner.retention.note(changes.position, &raises);
         let ends = batch.has(Keyspace::Tx, codec::ENDS);
         inner.engine.write(batch, changes.position)?;
+        if concerns_tables {
+            lock(&inner.unwritten_states).clear();
+        }
         if ends {
             inner.ends.store(true, Ordering::Release);
         }
@@ -324,13 +339,12 @@ fn put_end(
     head: &[u8],
 ) -> Result<(), RowsError> {
     let now = codec::decode_end(head).map_err(|e| RowsError::undecodable(Keyspace::Head, key, e))?;
-    if before != now {
-        if let Some(end) = before {
-            batch.delete(Keyspace::Tx, codec::end_key(end, key));
-        }
-        if let Some(end) = now {
-            batch.push(Keyspace::Tx, codec::end_key(end, key), Bytes::new());
-        }
+    if let Some(end) = before {
+        batch.delete(Keyspace::Tx, codec::end_key(end, key));
+    }
+    if let Some(end) = now {
+        let time = codec::decode_time(head).unwrap_or_default();
+        batch.push(Keyspace::Tx, codec::end_key(end, key), Bytes::copy_from_slice(&time.0.to_le_bytes()));
     }
     Ok(())
 }

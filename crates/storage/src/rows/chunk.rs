@@ -183,7 +183,7 @@ fn is_entry(keyspace: Keyspace, key: &[u8], value: &[u8]) -> bool {
                 && codec::decode_past(value).is_ok()
         }
         Keyspace::Tx if key.first() == Some(&codec::ENDS) => {
-            codec::split_end_key(key).is_some() && value.is_empty()
+            codec::split_end_key(key).is_some() && matches!(value.len(), 0 | 8)
         }
         Keyspace::Tx => key.first() == Some(&1) && TxRecord::decode(value).is_ok(),
         Keyspace::Meta => key.first().is_some_and(|first| *first != ENGINE_KEY),

@@ -9,9 +9,9 @@ use skein_model::{PatchFault, TableId, TxClock, TxId, Value, VersionInfo};
 /// Format of all keys and values here, stored in `Meta`.
 ///
 /// Format 2 added undecided transactions to `Meta`, and given-up attempts to `Tx`. Format 3 added
-/// the rows that the cohort owns. Format 4 added authors and values that expire. Stores of
-/// earlier formats are valid as they are.
-pub const ROWS_FORMAT: u32 = 4;
+/// the rows that the cohort owns. Format 4 added authors and values that expire. Format 5 added the
+/// states of tables. Stores of earlier formats are valid as they are.
+pub const ROWS_FORMAT: u32 = 5;
 
 const STAMP_BYTES: usize = 8;
 /// The first byte of an [`end_key`].
@@ -92,6 +92,11 @@ pub(super) fn decode_end(head: &[u8]) -> Result<Option<TxClock>, DecodeError> {
         }
         _ => Ok(None),
     }
+}
+
+/// The time at the start of a head, or of the value of an [`end_key`].
+pub(super) fn decode_time(encoded: &[u8]) -> Option<TxClock> {
+    split_stamp(encoded).ok().map(|(time, _)| time)
 }
 
 fn split_stamp(encoded: &[u8]) -> Result<(TxClock, &[u8]), DecodeError> {
@@ -233,7 +238,7 @@ pub(super) fn put_tx_key(id: &TxId, out: &mut BytesMut) -> Bytes {
 }
 
 /// `| 02 | end: u64 be | table: u64 be | key |`, in the keyspace `Tx`: the row has a value that
-/// expires then.
+/// expires then. The entry's value is the time of that version.
 pub(super) fn end_key(end: TxClock, head_key: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(9 + head_key.len());
     out.put_u8(ENDS);

@@ -276,8 +276,14 @@ impl Recount {
 
     /// Counts an entry that the compaction keeps.
     pub(super) fn keep(&mut self, key: &[u8], value: &[u8]) {
-        let kept = self.keyspace.and_then(|keyspace| Superseded::of(keyspace, key, value));
-        if let Some(kept) = kept.filter(|kept| kept.at <= self.until) {
+        if let Some(kept) = self.keyspace.and_then(|keyspace| Superseded::of(keyspace, key, value)) {
+            self.add(kept);
+        }
+    }
+
+    /// Counts garbage that the compaction keeps.
+    pub(super) fn add(&mut self, kept: Superseded) {
+        if kept.at <= self.until {
             self.kept.entry((kept.keyspace, kept.table)).or_default().add(kept.at, kept.bytes);
         }
     }
@@ -304,7 +310,7 @@ mod tests {
     }
 
     fn up_to(at: u64) -> Horizons {
-        Horizons { default: TxClock::ZERO, tables: [(T, seconds(at))].into() }
+        Horizons { tables: [(T, seconds(at))].into(), ..Horizons::default() }
     }
 
     #[test]

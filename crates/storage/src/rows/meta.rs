@@ -7,6 +7,7 @@
 //! horizon      | time: u64 le |
 //! horizon/     | table: u64 be | in the key; | time: u64 le |
 //! share        opaque: which rows this cohort owns; absent if it owns all of them
+//! table/       | table: u64 be | in the key; see `TableState::encode`
 //! undecided/   | transaction: ID, big-endian | in the key; opaque: the transaction's record
 //! ```
 //!
@@ -19,7 +20,7 @@ use super::retention::{Horizons, Raise};
 use super::{MetaState, RowsError};
 use crate::engine::{ENGINE_KEY, EngineError, Keyspace, View, WriteBatch};
 use bytes::{BufMut, Bytes, BytesMut};
-use skein_model::{TableId, TxClock, TxId};
+use skein_model::{TableId, TableState, TxClock, TxId};
 use std::ops::Bound;
 
 const FORMAT: &[u8] = b"format";
@@ -28,6 +29,7 @@ const CEILING: &[u8] = b"ceiling";
 const DEFAULT_HORIZON: &[u8] = b"horizon";
 const HORIZON: &[u8] = b"horizon/";
 const OWNERSHIP: &[u8] = b"share";
+const TABLE: &[u8] = b"table/";
 const UNDECIDED: &[u8] = b"undecided/";
 
 /// Reads all state in `Meta`. Also returns whether the next batch has to write the format, because
@@ -61,9 +63,12 @@ pub(super) fn load(view: &dyn View) -> Result<(MetaState, bool), RowsError> {
             CEILING => meta.ceiling = time(&key, &value)?,
             OWNERSHIP => meta.ownership = Some(value),
             DEFAULT_HORIZON => meta.horizons.default = time(&key, &value)?,
+            other if other.starts_with(TABLE) => {
+                let state = TableState::decode(&value).ok_or_else(|| damaged(other))?;
+                meta.horizons.states.insert(table_in(other, TABLE)?, state.into());
+            }
             other => {
-                let table = other.strip_prefix(HORIZON).and_then(|table| table.try_into().ok());
-                let table = TableId(u64::from_be_bytes(table.ok_or_else(|| damaged(other))?));
+                let table = table_in(other, HORIZON)?;
                 meta.horizons.tables.insert(table, time(other, &value)?);
             }
         }
@@ -97,13 +102,22 @@ pub(super) fn put_ownership(batch: &mut WriteBatch, ownership: Bytes) {
 pub(super) fn put_horizon(batch: &mut WriteBatch, (table, time): Raise) {
     let key = match table {
         None => Bytes::from_static(DEFAULT_HORIZON),
-        Some(table) => {
-            let mut key = BytesMut::from(HORIZON);
-            key.put_u64(table.0);
-            key.freeze()
-        }
+        Some(table) => table_key(HORIZON, table),
     };
     batch.push(Keyspace::Meta, key, encode_time(time));
+}
+
+pub(super) fn put_table_state(batch: &mut WriteBatch, table: TableId, state: &TableState) {
+    batch.push(Keyspace::Meta, table_key(TABLE, table), state.encode());
+}
+
+fn table_key(prefix: &[u8], table: TableId) -> Bytes {
+    [prefix, &table.0.to_be_bytes()].concat().into()
+}
+
+fn table_in(key: &[u8], prefix: &[u8]) -> Result<TableId, RowsError> {
+    let table = key.strip_prefix(prefix).and_then(|table| table.try_into().ok());
+    Ok(TableId(u64::from_be_bytes(table.ok_or_else(|| damaged(key))?)))
 }
 
 /// The key of an undecided transaction.
@@ -128,7 +142,9 @@ pub(super) fn undecided(view: &dyn View) -> Result<Vec<(TxId, Bytes)>, RowsError
 
 /// Whether the entry with this key is equal in all replicas that applied the same log entries.
 pub(super) fn is_replicated(key: &[u8]) -> bool {
-    key == CEILING || key == OWNERSHIP || key.starts_with(DEFAULT_HORIZON) || key.starts_with(UNDECIDED)
+    key == CEILING
+        || key == OWNERSHIP
+        || [DEFAULT_HORIZON, TABLE, UNDECIDED].iter().any(|prefix| key.starts_with(prefix))
 }
 
 fn encode_time(time: TxClock) -> Bytes {

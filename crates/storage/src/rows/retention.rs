@@ -1,10 +1,10 @@
 //! Horizons: how far back rows can be read, and therefore what compaction may drop.
 
-use super::codec::{TxRecord, decode_stamp, split_head_key, split_past_key};
-use super::garbage::{Recount, lock};
+use super::codec::{TxRecord, decode_stamp, decode_time, split_end_key, split_head_key, split_past_key};
+use super::garbage::{Recount, Superseded, lock};
 use crate::engine::{DropFilter, Keyspace};
-use skein_model::{TableId, TxClock};
-use std::collections::{HashMap, VecDeque};
+use skein_model::{TableId, TableState, TxClock};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The oldest readable times. They only rise.
@@ -15,12 +15,39 @@ pub struct Horizons {
     pub default: TxClock,
     /// For tables with their own horizon.
     pub tables: HashMap<TableId, TxClock>,
+    /// The tables that were ever emptied, dropped or purged.
+    pub states: BTreeMap<TableId, Arc<TableState>>,
 }
 
 impl Horizons {
     /// The oldest readable time of a table.
     pub fn of(&self, table: TableId) -> TxClock {
-        self.tables.get(&table).copied().unwrap_or(self.default)
+        let horizon = self.tables.get(&table).copied().unwrap_or(self.default);
+        self.states.get(&table).map_or(horizon, |state| horizon.max(state.purged()))
+    }
+
+    /// No readable time sees a version before this time, because the table was emptied then.
+    pub(super) fn floor(&self, table: TableId) -> TxClock {
+        self.states.get(&table).map_or(TxClock::ZERO, |state| state.emptied_by(self.of(table)))
+    }
+
+    /// The table of an entry, and when the entry's version was deleted by emptying that table.
+    pub(super) fn emptied(&self, keyspace: Keyspace, key: &[u8], value: &[u8]) -> Option<(TableId, TxClock)> {
+        if self.states.is_empty() {
+            return None;
+        }
+        let (table, time) = match keyspace {
+            Keyspace::Head => (split_head_key(key)?.0, decode_time(value)?),
+            Keyspace::Past => (split_head_key(key)?.0, split_past_key(key)?.1),
+            Keyspace::Tx => (split_end_key(key)?.1, decode_time(value)?),
+            Keyspace::Meta => return None,
+        };
+        Some((table, self.states.get(&table)?.emptied_after(time)?))
+    }
+
+    /// Whether an entry belongs to a version before the [floor](Horizons::floor) of its table.
+    pub(super) fn is_below_floor(&self, keyspace: Keyspace, key: &[u8], value: &[u8]) -> bool {
+        self.emptied(keyspace, key, value).is_some_and(|(table, emptied)| emptied <= self.of(table))
     }
 
     /// Whether an entry can be dropped that was superseded, deleted or decided at `at`.
@@ -37,7 +64,7 @@ impl Horizons {
         match table {
             None => self.default = to.max(self.default),
             Some(table) => {
-                let to = to.max(self.of(table));
+                let to = to.max(self.tables.get(&table).copied().unwrap_or(self.default));
                 self.tables.insert(table, to);
             }
         }
@@ -48,6 +75,9 @@ impl Horizons {
     /// A superseded version can go when its successor is at or before the horizon, a tombstone when
     /// it is itself. An undecodable entry stays, so that a reader reports it.
     pub(super) fn has_passed(&self, keyspace: Keyspace, key: &[u8], value: &[u8]) -> bool {
+        if self.is_below_floor(keyspace, key, value) {
+            return true;
+        }
         match keyspace {
             Keyspace::Head => match (split_head_key(key), decode_stamp(value)) {
                 (Some((table, _)), Ok((time, live))) => is_forgotten_tombstone(time, live, self.of(table)),
@@ -86,19 +116,34 @@ struct State {
     durable: Arc<Horizons>,
     /// Raises at positions that may not be durable yet, in order of position.
     pending: VecDeque<(u64, Raise)>,
+    /// The same for new states of tables.
+    pending_states: VecDeque<(u64, TableId, Arc<TableState>)>,
     /// Counts what the next compaction of its keyspace keeps.
     recount: Option<Arc<Mutex<Recount>>>,
 }
 
 impl Retention {
     pub(super) fn new(durable: Horizons) -> Retention {
-        let state = State { durable: Arc::new(durable), pending: VecDeque::new(), recount: None };
+        let state = State {
+            durable: Arc::new(durable),
+            pending: VecDeque::new(),
+            pending_states: VecDeque::new(),
+            recount: None,
+        };
         Retention { state: Mutex::new(state) }
     }
 
     /// Records raises that are written at `position`.
     pub(super) fn note(&self, position: u64, raises: &[Raise]) {
         self.lock().pending.extend(raises.iter().map(|raise| (position, *raise)));
+    }
+
+    /// Records the state of a table that is written at `position`.
+    pub(super) fn note_state(&self, position: u64, table: TableId, state: Arc<TableState>) {
+        let pending = &mut self.lock().pending_states;
+        // Compactions may do without the earlier state until the new one is durable.
+        pending.retain(|(_, other, _)| *other != table);
+        pending.push_back((position, table, state));
     }
 
     /// Makes compactions of one keyspace count what they keep. Each compaction restarts the count,
@@ -118,13 +163,23 @@ impl Retention {
                 state.pending.pop_front();
                 Arc::make_mut(&mut state.durable).raise(table, to);
             }
+            while let Some((_, table, new)) = state.pending_states.pop_front_if(|it| it.0 <= durable_position)
+            {
+                Arc::make_mut(&mut state.durable).states.insert(table, new);
+            }
             (state.durable.clone(), state.recount.clone())
         };
         let recount = recount.filter(|recount| lock(recount).restart(keyspace));
         Arc::new(move |key, value| {
             let drops = horizons.has_passed(keyspace, key, value);
             if let (false, Some(recount)) = (drops, &recount) {
-                lock(recount).keep(key, value);
+                match horizons.emptied(keyspace, key, value).filter(|_| keyspace == Keyspace::Head) {
+                    Some((table, at)) => {
+                        let bytes = (key.len() + value.len()) as u64;
+                        lock(recount).add(Superseded { keyspace, table, at, bytes });
+                    }
+                    None => lock(recount).keep(key, value),
+                }
             }
             drops
         })

@@ -9,11 +9,16 @@ use super::retention::is_forgotten_tombstone;
 use super::{Rows, RowsError, Version, decode_head, decode_past, past_at};
 use crate::engine::{Keyspace, Range, View};
 use bytes::Bytes;
-use skein_model::{ContentType, Pick, Slice, TableId, TxClock, Value, VersionInfo, Window};
+use skein_model::{
+    ContentType, Order, Pick, Slice, TableId, TableState, TxClock, Value, VersionInfo, Window,
+};
 use std::ops::Bound;
+use std::sync::Arc;
 
 /// Most entries that one chunk examines before it returns, however few of them it selects.
 const EXAMINED_MAX: usize = 16 << 10;
+/// The same for a chunk that is only counted.
+const EXAMINED_MAX_COUNTED: usize = 256 << 10;
 /// The same for a chunk that is read on a thread that also serves other requests.
 const EXAMINED_MAX_IN_PASSING: usize = 512;
 /// The cost of looking up an older version, counted in examined entries.
@@ -28,14 +33,29 @@ pub struct ScanSpec {
     pub window: Window,
     /// Which rows.
     pub slice: Slice,
-    /// The scan ends before this key.
+    /// The order of keys. [`Order::Descending`] is for [`Pick::Latest`] only.
+    pub order: Order,
+    /// The scan ends before this key; in descending order, after it.
     pub end: Option<Bytes>,
     /// Whether only keys and times are wanted. Then all values are empty.
     pub keys_only: bool,
 }
 
+impl ScanSpec {
+    /// The keys that a scan has yet to read: the lowest one, and the one after the highest.
+    pub fn rest<'a>(&'a self, from: &'a ScanPosition) -> (&'a [u8], Option<&'a [u8]>) {
+        match self.order {
+            Order::Ascending => (&from.key, self.end.as_deref()),
+            Order::Descending => {
+                (self.end.as_deref().unwrap_or_default(), Some(&from.key[..]).filter(|key| !key.is_empty()))
+            }
+        }
+    }
+}
+
 /// Where a scan starts or continues: at `key`, with its newest version at or before `time`. Later
-/// keys have no such bound.
+/// keys have no such bound. A descending scan continues below `key`, or with the highest key if
+/// `key` is empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScanPosition {
     /// The first key.
@@ -81,7 +101,7 @@ impl Rows {
     /// Scans from a position until the budget is used up. Calls `out` for every selected version in
     /// order, and returns where to continue, or `None` at the end.
     ///
-    /// Keys are in ascending order, and the versions of a key newest first. Keys and values share
+    /// Keys are in the given order, and the versions of a key newest first. Keys and values share
     /// the engine's memory. The last row may exceed the byte limit. A chunk may yield nothing
     /// although more chunks follow. After an error, discard what this call passed to `out`. Fails
     /// with [`RowsError::Gone`] if retention no longer covers `until`.
@@ -92,7 +112,17 @@ impl Rows {
         budget: ChunkBudget,
         out: &mut dyn FnMut(ScanRow),
     ) -> Result<Option<ScanPosition>, RowsError> {
-        self.scan_at_most(EXAMINED_MAX, spec, from, budget, out)
+        self.scan_at_most(EXAMINED_MAX, spec, from, budget, Some(out)).map(|(_, next)| next)
+    }
+
+    /// Like [`Rows::scan_chunk`], but returns only the number of versions.
+    pub fn count_chunk(
+        &self,
+        spec: &ScanSpec,
+        from: &ScanPosition,
+    ) -> Result<(u64, Option<ScanPosition>), RowsError> {
+        let budget = ChunkBudget { rows: usize::MAX, bytes: usize::MAX };
+        self.scan_at_most(EXAMINED_MAX_COUNTED, spec, from, budget, None)
     }
 
     /// Whether [`Rows::scan_in_passing`] would now take about as long as looking up a few rows.
@@ -110,7 +140,7 @@ impl Rows {
         budget: ChunkBudget,
         out: &mut dyn FnMut(ScanRow),
     ) -> Result<Option<ScanPosition>, RowsError> {
-        self.scan_at_most(EXAMINED_MAX_IN_PASSING, spec, from, budget, out)
+        self.scan_at_most(EXAMINED_MAX_IN_PASSING, spec, from, budget, Some(out)).map(|(_, next)| next)
     }
 
     fn scan_at_most(
@@ -119,15 +149,17 @@ impl Rows {
         spec: &ScanSpec,
         from: &ScanPosition,
         budget: ChunkBudget,
-        out: &mut dyn FnMut(ScanRow),
-    ) -> Result<Option<ScanPosition>, RowsError> {
+        out: Option<&mut dyn FnMut(ScanRow)>,
+    ) -> Result<(u64, Option<ScanPosition>), RowsError> {
+        let state = self.usable_table(spec.table, spec.window.until)?;
         let horizon = self.check_horizon(spec.table, spec.window.until)?;
         let view = self.engine().view()?;
         let mut chunk = ScanChunk {
             spec,
             horizon,
+            state,
             view: &*view,
-            out,
+            out: out.map(|out| out as _),
             budget,
             rows: 0,
             bytes: 0,
@@ -141,7 +173,7 @@ impl Rows {
         }?;
         // Checked again: if the horizon rose meanwhile, the scan may have missed dropped versions.
         self.check_horizon(spec.table, spec.window.until)?;
-        Ok(next)
+        Ok((chunk.rows as u64, next))
     }
 }
 
@@ -149,7 +181,9 @@ struct ScanChunk<'a> {
     spec: &'a ScanSpec,
     horizon: TxClock,
     view: &'a dyn View,
-    out: &'a mut dyn FnMut(ScanRow),
+    state: Option<Arc<TableState>>,
+    /// `None` if the versions are only counted.
+    out: Option<&'a mut dyn FnMut(ScanRow)>,
     budget: ChunkBudget,
     rows: usize,
     bytes: usize,
@@ -162,52 +196,60 @@ impl<'a> ScanChunk<'a> {
     /// The heads from a position to the end of the scan.
     fn heads(&self, from: &ScanPosition) -> Range<'a> {
         let table = self.spec.table;
-        let first = codec::head_key(table, &from.key);
-        let end = match (&self.spec.end, table.0.checked_add(1)) {
+        let (first, end) = self.spec.rest(from);
+        let first = codec::head_key(table, first);
+        let end = match (end, table.0.checked_add(1)) {
             (Some(end), _) => Some(codec::head_key(table, end)),
             (None, Some(next)) => Some(codec::head_key(TableId(next), &[])),
             (None, None) => None,
         };
         let end = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        self.view.range(Keyspace::Head, Bound::Included(&first), end)
+        self.view.range_in(self.spec.order, Keyspace::Head, Bound::Included(&first), end)
     }
 
     fn latest(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
         let Window { since, until, .. } = self.spec.window;
+        // The table was emptied of all earlier versions.
+        let since = since.max(self.state.as_ref().map_or(TxClock::ZERO, |state| state.emptied_by(until)));
         for head in self.heads(from) {
             let (head_key, head) = head?;
-            let key = row_key(&head_key);
             if self.is_spent() {
+                let key = match self.spec.order {
+                    Order::Ascending => row_key(&head_key),
+                    Order::Descending => [&row_key(&head_key)[..], &[0]].concat().into(),
+                };
                 return Ok(Some(ScanPosition { key, time: self.time_bound(from, &head_key) }));
             }
             self.examined += 1;
-            if !self.spec.slice.contains(self.spec.table, &key) {
+            if !self.spec.slice.contains(self.spec.table, head_key.get(8..).unwrap_or_default()) {
                 continue;
             }
             let at = until.min(self.time_bound(from, &head_key));
-            let (time, live) = codec::decode_stamp(&head)
-                .map_err(|e| RowsError::undecodable(Keyspace::Head, &head_key, e))?;
+            let damaged = |e| RowsError::undecodable(Keyspace::Head, &head_key, e);
+            let (time, live) = codec::decode_stamp(&head).map_err(damaged)?;
             if time <= at {
-                if live && since < time && self.spec.keys_only {
-                    // Most values last, and then nothing else of them matters.
-                    let end = codec::decode_end(&head)
-                        .map_err(|e| RowsError::undecodable(Keyspace::Head, &head_key, e))?;
-                    if end.is_none_or(|end| until < end) {
-                        self.yield_row(
-                            key,
-                            Version { time, value: Some(no_value()), info: VersionInfo::default() },
-                        );
-                    }
-                } else if live && since < time {
-                    let entry = decode_head(&head)
-                        .map_err(|e| RowsError::undecodable(Keyspace::Head, &head_key, e))?;
-                    let version = entry.into_version(time, &head).seen_at(until);
-                    if version.value.is_some() {
-                        self.yield_row(key, version);
-                    }
+                if !live
+                    || time <= since
+                    || codec::decode_end(&head).map_err(damaged)?.is_some_and(|end| end <= until)
+                {
+                    continue;
+                }
+                if self.out.is_none() {
+                    self.rows += 1;
+                } else if self.spec.keys_only {
+                    self.yield_row(
+                        row_key(&head_key),
+                        Version { time, value: Some(no_value()), info: VersionInfo::default() },
+                    );
+                } else {
+                    self.yield_row(
+                        row_key(&head_key),
+                        decode_head(&head).map_err(damaged)?.into_version(time, &head),
+                    );
                 }
                 continue;
             }
+            let key = row_key(&head_key);
             self.examined += LOOK_UP_COUNTS;
             codec::past_prefix(self.spec.table, &key, &mut self.prefix);
             let version = past_at(self.view, &self.prefix, at)?;
@@ -242,16 +284,20 @@ impl<'a> ScanChunk<'a> {
             let entry =
                 decode_head(&head).map_err(|e| RowsError::undecodable(Keyspace::Head, &head_key, e))?;
             let head_time = entry.stamp;
-            if head_time <= at && !is_forgotten_tombstone(head_time, entry.is_live(), self.horizon) {
-                match self.offer(&key, head_time, || entry.into_version(head_time, &head)) {
+            if head_time <= at {
+                match self.offer_stored(&key, entry.into_version(head_time, &head), TxClock::MAX, at) {
                     Offered::More => {}
                     Offered::RowDone => continue,
-                    Offered::Spent => return Ok(Some(ScanPosition { key, time: head_time })),
+                    Offered::Spent(time) => return Ok(Some(ScanPosition { key, time })),
                 }
             }
             loop {
                 let Some((time, version)) = past.next_of(&self.prefix, &mut self.examined)? else { break };
+                let entry = decode_past(&version)
+                    .map_err(|e| RowsError::undecodable(Keyspace::Past, &self.prefix, e))?;
+                let superseded = entry.stamp;
                 if self.examined_max <= self.examined {
+                    let time = self.emptied(time, superseded, at).unwrap_or(time);
                     return Ok(Some(ScanPosition { key, time }));
                 }
                 // While a log is replayed, `Past` may have versions that are as new as the head, or
@@ -259,33 +305,51 @@ impl<'a> ScanChunk<'a> {
                 if at < time || head_time <= time {
                     continue;
                 }
-                let entry = decode_past(&version)
-                    .map_err(|e| RowsError::undecodable(Keyspace::Past, &self.prefix, e))?;
-                if entry.stamp <= self.horizon || is_forgotten_tombstone(time, entry.is_live(), self.horizon)
-                {
-                    continue;
-                }
-                match self.offer(&key, time, || entry.into_version(time, &version)) {
+                match self.offer_stored(&key, entry.into_version(time, &version), superseded, at) {
                     Offered::More => {}
                     Offered::RowDone => break,
-                    Offered::Spent => return Ok(Some(ScanPosition { key, time })),
+                    Offered::Spent(time) => return Ok(Some(ScanPosition { key, time })),
                 }
             }
         }
         Ok(None)
     }
 
+    /// When the table was emptied while the version of this time was the newest of its row, if that
+    /// happened up to `at`.
+    fn emptied(&self, time: TxClock, superseded: TxClock, at: TxClock) -> Option<TxClock> {
+        self.state.as_ref()?.emptied_after(time).filter(|emptied| *emptied < superseded && *emptied <= at)
+    }
+
+    /// Offers a stored version, unless the horizon has passed it. If it ended because its table was
+    /// emptied, a deletion comes first.
+    fn offer_stored(&mut self, key: &Bytes, version: Version, superseded: TxClock, at: TxClock) -> Offered {
+        let live = version.value.is_some();
+        let ended = self.emptied(version.time, superseded, TxClock::MAX).unwrap_or(superseded);
+        if ended <= self.horizon || is_forgotten_tombstone(version.time, live, self.horizon) {
+            return Offered::More;
+        }
+        if live && let Some(emptied) = self.emptied(version.time, superseded, at) {
+            match self.offer(key, Version::deletion(emptied)) {
+                Offered::More => {}
+                stop => return stop,
+            }
+        }
+        self.offer(key, version)
+    }
+
     /// Yields a version at or before `until` if the window selects it. The versions of a row are
     /// offered newest first.
-    fn offer(&mut self, key: &Bytes, time: TxClock, version: impl FnOnce() -> Version) -> Offered {
+    fn offer(&mut self, key: &Bytes, version: Version) -> Offered {
+        let time = version.time;
         let Window { pick, since, .. } = self.spec.window;
         let selected = since < time || pick == Pick::Through;
         if selected {
             // A row may have many versions, so a chunk can end between them.
             if self.is_spent() {
-                return Offered::Spent;
+                return Offered::Spent(time);
             }
-            self.yield_row(key.clone(), version());
+            self.yield_row(key.clone(), version);
         }
         if since < time { Offered::More } else { Offered::RowDone }
     }
@@ -298,7 +362,9 @@ impl<'a> ScanChunk<'a> {
         self.rows += 1;
         self.bytes +=
             key.len() + value.as_ref().map_or(0, |value| value.bytes.len()) + ScanRow::OVERHEAD_BYTES;
-        (self.out)(ScanRow { key, time, value, info });
+        if let Some(out) = &mut self.out {
+            out(ScanRow { key, time, value, info });
+        }
     }
 
     /// Whether to stop before the next entry. Never true before the first one.
@@ -320,8 +386,8 @@ enum Offered {
     More,
     /// The window selects none of the older versions.
     RowDone,
-    /// The version is selected, but belongs to the next chunk.
-    Spent,
+    /// The version of this time is selected, but belongs to the next chunk.
+    Spent(TxClock),
 }
 
 /// Reads superseded versions in order, beginning at some position.

@@ -5,6 +5,7 @@ mod extract;
 mod history;
 mod retention;
 mod scans;
+mod table_events;
 mod transfer;
 mod undecided;
 
@@ -12,7 +13,7 @@ use super::*;
 use crate::engine::{EngineOptions, LsmEngine, MemEngine};
 use proptest::prelude::*;
 use skein_model::access::UserNumber;
-use skein_model::{ContentType, Pick, Slice, Window};
+use skein_model::{ContentType, Order, Pick, Slice, Window};
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -219,6 +220,7 @@ fn assert_same(rows: &Rows, model: &Model, until: TxClock) {
                     window: Window { pick, since, until },
                     slice: Slice::ALL,
                     end: None,
+                    order: Order::Ascending,
                     keys_only: false,
                 };
                 let expected = model.scan(&spec, &ScanPosition::START);
@@ -227,6 +229,15 @@ fn assert_same(rows: &Rows, model: &Model, until: TxClock) {
                     expected,
                     "{spec:?}"
                 );
+                assert_eq!(
+                    rows.count_chunk(&spec, &ScanPosition::START).unwrap(),
+                    (expected.len() as u64, None)
+                );
+                if pick == Pick::Latest {
+                    let spec = ScanSpec { order: Order::Descending, ..spec };
+                    let found = scan(rows, &spec, &ScanPosition::START, ONE_BY_ONE).unwrap();
+                    assert!(found.iter().rev().eq(&expected), "{spec:?}: {found:?}");
+                }
             }
         }
     }

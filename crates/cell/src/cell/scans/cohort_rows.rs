@@ -7,8 +7,8 @@ use crate::peer::routing::routes::Place;
 use crate::rules::wire::{RowRequest, RowResponse};
 use futures_util::future::{BoxFuture, try_join_all};
 use skein_cohort::{Cohort, RequestError};
-use skein_model::locked;
 use skein_model::probe::{self, Probe};
+use skein_model::{Order, locked};
 use skein_storage::rows::{ChunkBudget, ScanPosition, ScanRow, ScanSpec};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -86,7 +86,7 @@ impl CohortRows {
                     probe::reached(Probe::ScanSplit);
                     let share = ChunkBudget { rows: budget.rows, bytes: budget.bytes / places.len().max(1) };
                     let chunks = places.iter().map(|place| self.read_of(place, from.clone(), share));
-                    try_join_all(chunks).await.map(joined)
+                    try_join_all(chunks).await.map(|chunks| joined(self.spec.order, chunks))
                 }
             };
             match read {
@@ -171,18 +171,53 @@ impl CohortRows {
     }
 }
 
+/// Has the leaders count the rows of a scan from a position on. It follows the rows if they move.
+pub(crate) fn count(
+    router: &Router,
+    spec: ScanSpec,
+    mut from: ScanPosition,
+) -> BoxFuture<'_, Result<u64, RequestError>> {
+    Box::pin(async move {
+        let (mut sum, mut pause, mut until) = (0, Backoff::for_rows(), Instant::now() + CHUNK_TIMEOUT);
+        loop {
+            let places = router.places_of(spec.slice)?;
+            let [place] = &places[..] else {
+                let of = |place: &Place| {
+                    count(router, ScanSpec { slice: place.slice, ..spec.clone() }, from.clone())
+                };
+                return Ok(sum + try_join_all(places.iter().map(of)).await?.iter().sum::<u64>());
+            };
+            let want = RowRequest::Count { spec: (&spec).into(), position: (&from).into() };
+            match router.ask(place, want, None, until, None).await {
+                Ok(RowResponse::Counted { rows, next: None }) => return Ok(sum + rows),
+                Ok(RowResponse::Counted { rows, next: Some(next) }) => {
+                    (sum, from, until) = (sum + rows, next.into(), Instant::now() + CHUNK_TIMEOUT)
+                }
+                Ok(other) => return Err(unexpected(&other)),
+                Err(RequestError::Moved { .. }) if Instant::now() < until => {
+                    router.await_news(&mut pause, until).await
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    })
+}
+
 /// Merges chunks of different rows that start at the same position. The result ends where the first
 /// chunk ends, in the order of keys. Later rows are read again.
-fn joined(chunks: Vec<Chunk>) -> Chunk {
-    let next = chunks.iter().filter_map(|(_, next)| next.clone()).min_by(|a, b| a.key.cmp(&b.key));
+fn joined(order: Order, chunks: Vec<Chunk>) -> Chunk {
+    let next =
+        chunks.iter().filter_map(|(_, next)| next.clone()).min_by(|a, b| order.compare(&a.key, &b.key));
     let mut rows = Vec::new();
     for (chunk, own) in chunks {
         // Each key is in one chunk, which may end in the middle of its versions.
         let ends_here = own == next;
-        let before = |row: &ScanRow| next.as_ref().is_none_or(|next| ends_here || row.key < next.key);
+        let before = |row: &ScanRow| {
+            next.as_ref().is_none_or(|next| ends_here || (row.key < next.key) == (order == Order::Ascending))
+        };
         rows.extend(chunk.into_iter().take_while(before));
     }
-    rows.sort_by(|a, b| a.key.cmp(&b.key));
+    rows.sort_by(|a, b| order.compare(&a.key, &b.key));
     (rows, next)
 }
 

@@ -10,6 +10,7 @@
 
 use futures_util::future::BoxFuture;
 use skein_cohort::RequestError;
+use skein_model::Order;
 use skein_storage::rows::{ChunkBudget, ScanPosition, ScanRow};
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -39,12 +40,29 @@ pub(crate) trait RowSource: Send + Sync + 'static {
 pub(crate) struct Merge {
     streams: Vec<Stream>,
     /// The next key of each stream that has rows.
-    heads: BinaryHeap<Reverse<(bytes::Bytes, usize)>>,
+    heads: BinaryHeap<(Rank, usize)>,
+    order: Order,
     /// Streams that have to be read before the next row can be returned.
     empty: Vec<usize>,
     budget: ChunkBudget,
     /// Whether the client asked for more than the first rows. Nothing is read ahead before.
     goes_on: bool,
+}
+
+/// A key that is the greater, the earlier it comes.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    Ascending(Reverse<bytes::Bytes>),
+    Descending(bytes::Bytes),
+}
+
+impl Rank {
+    fn of(order: Order, row: &ScanRow) -> Rank {
+        match order {
+            Order::Ascending => Rank::Ascending(Reverse(row.key.clone())),
+            Order::Descending => Rank::Descending(row.key.clone()),
+        }
+    }
 }
 
 struct Stream {
@@ -74,7 +92,7 @@ impl Drop for Reading {
 
 impl Merge {
     /// Starts at the same position in all sources.
-    pub(crate) fn new(sources: Vec<Box<dyn RowSource>>, from: &ScanPosition) -> Merge {
+    pub(crate) fn new(sources: Vec<Box<dyn RowSource>>, order: Order, from: &ScanPosition) -> Merge {
         let share = HELD_BYTES / (2 * sources.len().max(1));
         let bytes = share.clamp(*CHUNK_BYTES.start(), *CHUNK_BYTES.end());
         let stream = |source| Stream { source, rows: VecDeque::new(), next: NextChunk::From(from.clone()) };
@@ -83,6 +101,7 @@ impl Merge {
             streams: sources.into_iter().map(stream).collect(),
             heads: BinaryHeap::new(),
             budget: ChunkBudget { rows: CHUNK_ROWS, bytes },
+            order,
             goes_on: false,
         }
     }
@@ -96,6 +115,7 @@ impl Merge {
     }
 
     /// The first key of which not all rows were returned, as far as known. `None` at the end.
+    /// For ascending scans only.
     pub(crate) fn position(&self) -> Option<bytes::Bytes> {
         let of_stream = |stream: &Stream| match (stream.rows.front(), &stream.next) {
             (Some(row), _) => Some(row.key.clone()),
@@ -120,14 +140,14 @@ impl Merge {
                 }
                 self.fill(budget).await?;
             }
-            let Some(Reverse((_, at))) = self.heads.pop() else { return Ok(out) };
+            let Some((_, at)) = self.heads.pop() else { return Ok(out) };
             let stream = &mut self.streams[at];
             if let Some(row) = stream.rows.pop_front() {
                 bytes += row_bytes(&row);
                 out.push(row);
             }
             match stream.rows.front() {
-                Some(row) => self.heads.push(Reverse((row.key.clone(), at))),
+                Some(row) => self.heads.push((Rank::of(self.order, row), at)),
                 None if matches!(stream.next, NextChunk::End) => {}
                 None => self.empty.push(at),
             }
@@ -151,7 +171,7 @@ impl Merge {
             let stream = &mut self.streams[at];
             stream.take().await?;
             if let Some(row) = stream.rows.front() {
-                self.heads.push(Reverse((row.key.clone(), at)));
+                self.heads.push((Rank::of(self.order, row), at));
                 self.empty.pop();
                 // The next chunk is read while the client processes this one.
                 if self.goes_on {

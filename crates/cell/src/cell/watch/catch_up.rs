@@ -19,6 +19,7 @@ use crate::cell::scans::merge::{Merge, RowSource};
 use crate::peer::routing::routes::Place;
 use bytes::Bytes;
 use skein_cohort::{Changes, ChangesAt, RequestError};
+use skein_model::Order;
 use skein_model::probe::{self, Probe};
 use skein_model::{Slice, TableId, TxClock};
 use skein_storage::rows::{ChunkBudget, ScanPosition, ScanRow};
@@ -391,7 +392,7 @@ fn merge(
 ) -> Result<Merge, RequestError> {
     let rows = source.history(end, since, until, all)?;
     let rows = rows.into_iter().map(|rows| Box::new(rows) as Box<dyn RowSource>).collect();
-    Ok(Merge::new(rows, &ScanPosition { key, time: TxClock::MAX }))
+    Ok(Merge::new(rows, Order::Ascending, &ScanPosition { key, time: TxClock::MAX }))
 }
 
 /// Takes rows from the front, within the budget.

@@ -9,13 +9,13 @@ use crate::rules::wire::{
     self, HandoffRequest, HandoffResponse, RowCall, RowRequest, RowResponse, failure, service,
 };
 use skein_cohort::two_phase::TxQuery;
-use skein_cohort::{Cohort, Outcome, Read, RequestError};
+use skein_cohort::{Cohort, MemoryTables, Outcome, Read, RequestError};
 use skein_model::probe::{self, Probe};
 use skein_model::{GroupId, HostId, Slice, TableId, TxClock, TxId};
 use skein_storage::rows::{ChunkBudget, ScanPosition, ScanRow, ScanSpec};
 use skein_transport::CallError;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -56,6 +56,7 @@ pub(crate) struct Router {
     catalog: watch::Receiver<Arc<CatalogState>>,
     /// Counts requests that went to another peer.
     forwards: metrics::Counter,
+    memory_tables: Arc<Mutex<MemoryTables>>,
 }
 
 impl Router {
@@ -66,9 +67,16 @@ impl Router {
         seed: u64,
         routes: watch::Receiver<Arc<Routes>>,
         catalog: watch::Receiver<Arc<CatalogState>>,
+        memory_tables_bytes: u64,
     ) -> Router {
+        let memory_tables = Arc::new(Mutex::new(MemoryTables::new(memory_tables_bytes)));
         let forwards = metrics::counter!("skein_forwards_total");
-        Router { me, client, leaders: Arc::new(Leaders::new(seed)), routes, catalog, forwards }
+        Router { me, client, leaders: Arc::new(Leaders::new(seed)), routes, catalog, forwards, memory_tables }
+    }
+
+    /// The tables in memory, with the rows of the cohorts that this peer leads.
+    pub(crate) fn memory_tables(&self) -> &Mutex<MemoryTables> {
+        &self.memory_tables
     }
 
     /// The known leaders.
@@ -215,6 +223,8 @@ impl Router {
         ambiguous: Option<String>,
     ) -> Result<RowResponse, RequestError> {
         let first = AtomicBool::new(ambiguous.is_none());
+        let (only_once, may_be_done) =
+            (matches!(want, RowRequest::WriteInMemory(_)), &AtomicBool::new(ambiguous.is_some()));
         let news = || self.replica(place.group).map(|replica| replica.leader());
         let request =
             RoutedRequest { group: place.group, hosts: &place.hosts, id, deadline, ambiguous, news: &news };
@@ -228,12 +238,18 @@ impl Router {
                     if !place.ahead && !self.routes.borrow().is_at(place) {
                         return Attempt::Moved;
                     }
-                    if host == self.me {
+                    if only_once && may_be_done.swap(true, Ordering::Relaxed) {
+                        let detail = "a write to a table in memory cannot be repeated safely".to_owned();
+                        return Attempt::Final(RequestError::Unreachable { detail });
+                    }
+                    let attempt = if host == self.me {
                         self.ask_here(place, want, again, until).await
                     } else {
                         self.forwards.increment(1);
                         self.ask_there(host, place, want, until).await
-                    }
+                    };
+                    may_be_done.store(matches!(attempt, Attempt::Ambiguous(_)), Ordering::Relaxed);
+                    attempt
                 }
             })
             .await
@@ -250,7 +266,7 @@ impl Router {
         if place.ahead && !cohort.owned().limited {
             return Attempt::Moved;
         }
-        match carry_out(&cohort, self.me, want, again, deadline).await {
+        match carry_out(&cohort, self, want, again, deadline).await {
             Ok(response) => Attempt::Done(response),
             Err(RequestError::Moved { .. }) => Attempt::Moved,
             // The replica closes because its rows belong to another cohort now.
@@ -349,23 +365,43 @@ impl Router {
             return Err(RequestError::Moved { ambiguous: None });
         }
         // The request may be a repetition, be repeated later, or be late.
-        carry_out(&cohort, self.me, ask.want, true, deadline).await
+        carry_out(&cohort, self, ask.want, true, deadline).await
     }
 }
 
 /// Runs a request on a replica.
 async fn carry_out(
     cohort: &Cohort,
-    me: HostId,
+    router: &Router,
     want: RowRequest,
     again: bool,
     deadline: Instant,
 ) -> Result<RowResponse, RequestError> {
     Ok(match want {
-        RowRequest::Handoff(request) => RowResponse::Handoff(hand_over(cohort, me, request, deadline).await?),
+        RowRequest::Handoff(request) => {
+            RowResponse::Handoff(hand_over(cohort, router.me, request, deadline).await?)
+        }
         RowRequest::Read { table, key, at } => {
             let Read { read_time, time, value, info } = cohort.read(table, &key, at, deadline).await?;
             RowResponse::Read { read_time, time, value, info }
+        }
+        RowRequest::ReadInMemory { table, key } => {
+            let Read { read_time, time, value, info } =
+                cohort.read_in_memory(&router.memory_tables, table, &key, deadline).await?;
+            RowResponse::Read { read_time, time, value, info }
+        }
+        RowRequest::WriteInMemory(write) => {
+            let (outcome, changed) = cohort.write_in_memory(&router.memory_tables, &write, deadline).await?;
+            RowResponse::WrittenInMemory(outcome.into(), changed)
+        }
+        RowRequest::Count { spec, position } => {
+            let spec = ScanSpec::from(spec);
+            let (table, window) = (spec.table, spec.window);
+            let (rows, next) = cohort.count_chunk(spec, position.into(), deadline).await?;
+            if window.needs_all() {
+                check_kept(cohort, table, window.since)?;
+            }
+            RowResponse::Counted { rows, next: next.as_ref().map(Into::into) }
         }
         RowRequest::Write(tx) => RowResponse::Written(cohort.write(tx, again, deadline).await?.into()),
         RowRequest::TxStatus(id) => RowResponse::Status(match cohort.tx_status(id, deadline).await? {
@@ -483,6 +519,9 @@ pub(crate) fn attempt(error: RequestError, host: HostId) -> Attempt<RowResponse>
         | RequestError::IdReused { .. }
         | RequestError::TransactionsPending { .. }
         | RequestError::StaleAccess
+        | RequestError::TableDropped { .. }
+        | RequestError::MemoryTable { .. }
+        | RequestError::LargerThanTable { .. }
         | RequestError::StaleHandoff => Attempt::Final(error),
         // No request about rows gets these from a replica.
         RequestError::Members { .. }

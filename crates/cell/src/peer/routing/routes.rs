@@ -10,7 +10,7 @@
 use crate::catalog::CatalogState;
 use crate::rules::wire::RowRequest;
 use skein_cohort::{Cohort, RequestError};
-use skein_model::{GroupId, HostId, Slice, Transaction, row_hash};
+use skein_model::{GroupId, HostId, Slice, TableId, Transaction, row_hash};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -146,16 +146,26 @@ impl Routes {
     pub(crate) fn place_for(&self, want: &RowRequest, slice: Slice) -> Option<Place> {
         match want {
             RowRequest::Write(tx) => self.place(self.part_of(tx)?).ok(),
-            RowRequest::Read { table, key, .. } => self.place_at(row_hash(*table, key)).ok(),
+            RowRequest::WriteInMemory(write) => self.place_at(row_hash(write.op.table, &write.op.key)).ok(),
+            RowRequest::ReadInMemory { table, key } | RowRequest::Read { table, key, .. } => {
+                self.place_at(row_hash(*table, key)).ok()
+            }
             RowRequest::TxStatus(id) | RowRequest::Settled { id, .. } => self.place_at(id.anchor()).ok(),
             RowRequest::Ask { about, .. } => self.place_at(*about).ok(),
-            RowRequest::Chunk { .. } | RowRequest::History { .. } => self.place_of(slice),
+            RowRequest::Chunk { .. } | RowRequest::Count { .. } | RowRequest::History { .. } => {
+                self.place_of(slice)
+            }
             RowRequest::Begin { .. }
             | RowRequest::Promise(..)
             | RowRequest::Cut(_)
             | RowRequest::Changes { .. }
             | RowRequest::Handoff(_) => None,
         }
+    }
+
+    /// Refuses a table that is kept in memory only.
+    pub(crate) fn check_on_disk(&self, table: TableId) -> Result<(), RequestError> {
+        self.state.schema.memory(table).map_or(Ok(()), |_| Err(RequestError::MemoryTable { table }))
     }
 
     /// The place that all rows of `place` are moving to, if they are.

@@ -35,6 +35,9 @@ fn errors() -> Vec<RequestError> {
         RequestError::NotAdmitted { why: detail() },
         RequestError::Catalog { detail: detail() },
         RequestError::StaleAccess,
+        RequestError::TableDropped { table: TableId(1) },
+        RequestError::MemoryTable { table: TableId(1) },
+        RequestError::LargerThanTable { bytes: 2, max: 1 },
     ]
 }
 
@@ -100,8 +103,14 @@ fn wants() -> impl Strategy<Value = RowRequest> {
         (any::<u64>(), bytes(), any::<Option<u8>>(), any::<u32>()).prop_map(|(time, key, end, rows)| {
             let window = Window { pick: Pick::Between, since: TxClock(1), until: TxClock(time) };
             let end = end.map(|end| Bytes::from(vec![end]));
-            let spec =
-                Spec { table: TableId(2), window, slice: Slice::new(1, 4).unwrap(), end, keys_only: true };
+            let spec = Spec {
+                table: TableId(2),
+                window,
+                slice: Slice::new(1, 4).unwrap(),
+                end,
+                order: Order::Ascending,
+                keys_only: true,
+            };
             RowRequest::Chunk { spec, position: Position { key, time: TxClock(time) }, rows, bytes: rows / 2 }
         }),
     ]

@@ -134,7 +134,7 @@ impl Proposer {
             // has to wait again, it is registered again.
             building.admitted.push(tx.id.clone());
         }
-        let room = match self.hold(bytes, request.unlocks()) {
+        let room = match self.hold(bytes, request.may_use_reserve()) {
             Ok(room) => room,
             Err(full) => {
                 let _ = request.reply.send(Reply::Failed(full));
@@ -233,10 +233,10 @@ impl Proposer {
         }
     }
 
-    /// Reserves space on the drive, in the store and in the log. Requests that unlock rows need
-    /// only space in the log.
-    fn hold(&self, bytes: usize, unlocks: bool) -> Result<Reservation, RequestError> {
-        if unlocks {
+    /// Reserves space on the drive, in the store and in the log. Requests that may use the reserve
+    /// need only space in the log.
+    fn hold(&self, bytes: usize, may_use_reserve: bool) -> Result<Reservation, RequestError> {
+        if may_use_reserve {
             return self.log.hold(bytes as u64).map_err(RequestError::from);
         }
         (self.room)().map_err(|detail| RequestError::Full { detail })?;

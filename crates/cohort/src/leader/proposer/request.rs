@@ -5,7 +5,9 @@ use crate::leader::sequencer::{Observed, OwnershipCommand, Sequencer};
 use crate::replica::shared::Reply;
 use crate::rules::ownership::OwnershipStep;
 use crate::rules::two_phase::{Begin, TxQuery, TxRequest};
-use skein_model::{TableId, Transaction, TxClock, TxId, WriteOp};
+use skein_model::table_events::MARKERS;
+use skein_model::{Marker, RowOp, TableId, Transaction, TxClock, TxId, WriteOp};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
@@ -172,8 +174,14 @@ impl Request {
         }
     }
 
-    /// Whether the request ends or decides a transaction that may have locked rows. Such requests
-    /// are small, and may use the last space on the disk.
+    /// Whether the request may use the last space on the disk. It is small, and either ends a
+    /// transaction that may have locked rows, or is an event of a table, which may free space.
+    pub(super) fn may_use_reserve(&self) -> bool {
+        self.unlocks()
+            || self.transaction().is_some_and(|tx| tx.ops.last().is_some_and(|op| op.table == MARKERS))
+    }
+
+    /// Whether the request ends or decides a transaction that may have locked rows.
     pub(super) fn unlocks(&self) -> bool {
         match &self.command {
             // For this request, it is unknown whether the transaction has locked anything.
@@ -188,8 +196,15 @@ impl Request {
 }
 
 /// The rows of a transaction, each with whether it is written.
+///
+/// One more row stands for each table as a whole. A marker writes it, and all other operations hold
+/// it. So later transactions cannot keep a marker waiting for ever.
 pub(super) fn rows_of(tx: &Transaction) -> lock_queue::Rows {
-    tx.ops.iter().map(|op| ((op.table, op.key.clone()), op.op != WriteOp::Hold)).collect()
+    let whole = |op: &RowOp| Marker::of(op.table, &op.key).map_or((op.table, false), |it| (it.table, true));
+    let tables: BTreeSet<(TableId, bool)> = tx.ops.iter().map(whole).collect();
+    let tables =
+        tables.into_iter().map(|(table, writes)| ((MARKERS, table.0.to_be_bytes().to_vec().into()), writes));
+    tx.ops.iter().map(|op| ((op.table, op.key.clone()), op.op != WriteOp::Hold)).chain(tables).collect()
 }
 
 /// An upper limit for the bytes of the transaction in the log.

@@ -4,9 +4,7 @@
 //! A lock is in force from its proposal to the proposal of its release. Every request judged after
 //! a release is in the same entry or a later one, and that entry counts only if the release does.
 
-use super::{
-    Latest, Observed, Plan, ProposedRow, ProposedState, ProposedTx, Sequencer, Stop, Verdict, has_changes,
-};
+use super::{Latest, Observed, Plan, ProposedState, ProposedTx, Sequencer, Stop, Verdict, has_changes};
 use crate::rules::entry::{Intent, Outcome, Step, Write};
 use crate::rules::lock_table::{Lock, PreparedTx};
 use crate::rules::two_phase::{Begin, TxDecision, TxKnowledge, TxQuery, TxRequest, TxState, rule};
@@ -63,7 +61,10 @@ impl Sequencer {
     pub fn keep_current(&self, tx: &Transaction, observed: &mut Observed) {
         // The update is complete only as long as no version after the look-up can have been
         // forgotten.
-        if observed.sequence < self.forgotten || self.applied <= observed.sequence || has_changes(tx) {
+        if observed.sequence < self.forgotten.max(self.table_event)
+            || self.applied <= observed.sequence
+            || has_changes(tx)
+        {
             return;
         }
         for (op, seen) in tx.ops.iter().zip(&mut observed.rows) {
@@ -124,6 +125,9 @@ impl Sequencer {
         if prepare {
             if self.is_blocked(tx) {
                 return Verdict::Blocked;
+            }
+            if observed.sequence < self.table_event {
+                return Verdict::LookAfter { sequence: self.table_event };
             }
             // The transaction may commit a little later than this cohort prepares it.
             plan = match self.plan(&mut issue, tx, observed) {
@@ -337,7 +341,7 @@ impl Sequencer {
             if let Lock::Write { live, lifetime } = lock {
                 let ends = lifetime.filter(|_| *live).map(|lifetime| lifetime.end(time));
                 let latest = Latest { time, live: *live, ends };
-                self.rows.insert(row.clone(), ProposedRow { latest, sequence });
+                self.remember(row.clone(), latest, None);
                 self.open().1.rows.push(row.clone());
             }
         }

@@ -10,7 +10,7 @@ use super::{ProposedState, ProposedTx, Sequencer, Verdict};
 use crate::rules::entry::Outcome;
 use crate::rules::lock_table::PreparedTx;
 use crate::rules::ownership::{ExportState, Ownership, OwnershipStep};
-use skein_model::{Refusal, Slice, TableId, Transaction, TxClock, TxId, row_hash};
+use skein_model::{Marker, Refusal, Slice, TableId, Transaction, TxClock, TxId, row_hash};
 use skein_storage::rows::{TxOutcome, TxRecord};
 
 /// A requested change of the cohort's ownership.
@@ -39,6 +39,12 @@ pub enum OwnershipCommand {
     PauseTransactions(Slice),
 }
 
+/// Whether writing this row changes rows of a slice.
+fn concerns(slice: Slice, table: TableId, key: &[u8]) -> bool {
+    Marker::of(table, key)
+        .map_or_else(|| slice.contains(table, key), |marker| slice.both(marker.slice).is_some())
+}
+
 impl Sequencer {
     /// Starts with this ownership, which the store holds after the last entry before this
     /// leadership.
@@ -55,14 +61,17 @@ impl Sequencer {
             return false;
         }
         (is_anchor && !owned.has(tx.id.anchor()))
-            || tx.ops.iter().any(|op| !owned.has(row_hash(op.table, &op.key)))
+            || tx.ops.iter().any(|op| match Marker::of(op.table, &op.key) {
+                Some(marker) => !owned.covers(marker.slice),
+                None => !owned.has(row_hash(op.table, &op.key)),
+            })
     }
 
     /// Whether the transaction must wait because a freeze or an opening of its rows, or of its
     /// outcome, is pending.
     pub(super) fn is_paused(&self, tx: &Transaction, is_anchor: bool) -> bool {
         let Some(slice) = self.paused else { return false };
-        (is_anchor && slice.has(tx.id.anchor())) || tx.ops.iter().any(|op| slice.contains(op.table, &op.key))
+        (is_anchor && slice.has(tx.id.anchor())) || tx.ops.iter().any(|op| concerns(slice, op.table, &op.key))
     }
 
     /// Allows transactions again that had to wait for a freeze or an opening.
@@ -210,7 +219,7 @@ impl Sequencer {
         let touches = |part: &PreparedTx| {
             let is_anchor = part.attempt.staged.is_some() || part.committed.is_some();
             (is_anchor && slice.has(part.id.anchor()))
-                || part.rows.iter().any(|((table, key), _)| slice.contains(*table, key))
+                || part.rows.iter().any(|((table, key), _)| concerns(slice, *table, key))
         };
         self.locks.iter().filter(|part| touches(part)).count()
     }

@@ -350,3 +350,27 @@ fn the_body_of_a_request_is_let_go_once_it_is_in_an_entry() {
     drop((tx, b.take()));
     assert_eq!(Arc::strong_count(&received), 1, "the sequencer keeps only the key");
 }
+
+#[test]
+fn a_change_never_starts_from_a_result_that_a_put_in_the_same_entry_has_replaced() {
+    let mut bench = Bench::new();
+    let add = || WriteOp::Change(Patch::Add { by: 1, min: None, max: None, at: String::new() });
+    let verdicts = [add(), WriteOp::Update(value("100")), add()].map(|op| {
+        let tx = bench.tx(vec![row("a", op)]);
+        bench.write(&tx, &Observed::default())
+    });
+    assert_eq!(verdicts[2], Verdict::LookAfter { sequence: 1 });
+}
+
+#[test]
+fn a_look_up_from_before_an_event_of_a_table_is_repeated() {
+    use skein_model::{Marker, TableEvent};
+    let mut bench = Bench::new();
+    let marker = Marker { table: T, event: TableEvent::Emptied, slice: Slice::ALL };
+    let event = bench.tx(vec![RowOp::new(MARKERS, marker.key(), WriteOp::Update(Marker::value()))]);
+    committed(&bench.write(&event, &Observed::default()));
+    let put = bench.tx(vec![row("a", WriteOp::Update(value("1")))]);
+    assert_eq!(bench.write(&put, &Observed::default()), Verdict::LookAfter { sequence: 1 });
+    bench.take();
+    committed(&bench.write(&put, &Observed { sequence: 1, ..Observed::default() }));
+}

@@ -24,9 +24,9 @@ use bytes::Bytes;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry as Place;
 use lsm_tree::SeqNo;
-use skein_model::{read_locked, write_locked};
+use skein_model::{Order, read_locked, write_locked};
 use std::cmp::Ordering;
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::{Arc, Mutex, RwLock};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -177,13 +177,24 @@ impl Buffer {
     /// The newest entry of each key between two bounds with a sequence number lower than `below`,
     /// deletions included, in ascending order of keys. Later writes do not appear.
     pub(super) fn range(&self, from: Bound<&[u8]>, to: Bound<&[u8]>, below: SeqNo) -> Entries {
+        self.range_in(Order::Ascending, from, to, below)
+    }
+
+    /// Like [`Buffer::range`], in either order.
+    pub(super) fn range_in(
+        &self,
+        order: Order,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        below: SeqNo,
+    ) -> Entries {
         let (chunks, tail) = {
             let state = read_locked(&self.state);
             let wanted =
                 |e: &&BufferEntry| e.seqno < below && is_after(&e.key, from) && is_before(&e.key, to);
             let mut tail: Vec<BufferEntry> = state.tail.iter().rev().filter(wanted).cloned().collect();
             // A stable sort keeps the newest entry of a key first.
-            tail.sort_by(|a, b| a.key.cmp(&b.key));
+            tail.sort_by(|a, b| order.compare(&a.key, &b.key));
             (state.chunks.clone(), tail)
         };
         let (chunks, runs) = self.runs_over(chunks);
@@ -192,13 +203,17 @@ impl Buffer {
             tail: tail.into_iter().peekable(),
             chunks,
             is_indexed: self.is_indexed,
-            to: owned(to),
+            order,
             below,
             last: None,
         };
         for run in runs {
-            let at = run.partition_point(|at| !is_after(&entry(&entries.chunks, *at).key, from));
-            entries.put_back(Cursor { run, at });
+            let first = run.partition_point(|at| !is_after(&entry(&entries.chunks, *at).key, from));
+            let end = run.partition_point(|at| is_before(&entry(&entries.chunks, *at).key, to));
+            entries.put_back(match order {
+                Order::Ascending => Cursor { run, next: first..end, lower: 0..0 },
+                Order::Descending => Cursor { run, next: 0..0, lower: first..end },
+            });
         }
         entries
     }
@@ -361,10 +376,6 @@ fn is_before(key: &[u8], to: Bound<&[u8]>) -> bool {
     }
 }
 
-fn owned(bound: Bound<&[u8]>) -> Bound<Bytes> {
-    bound.map(Bytes::copy_from_slice)
-}
-
 /// The iterator that [`Buffer::range`] returns. Holds no lock.
 pub(super) struct Entries {
     /// Cursors that have entries left. The last one has the next entry.
@@ -372,7 +383,7 @@ pub(super) struct Entries {
     tail: std::iter::Peekable<std::vec::IntoIter<BufferEntry>>,
     chunks: Arc<Chunks>,
     is_indexed: bool,
-    to: Bound<Bytes>,
+    order: Order,
     below: SeqNo,
     /// The key of the entry returned last.
     last: Option<Bytes>,
@@ -380,20 +391,29 @@ pub(super) struct Entries {
 
 struct Cursor {
     run: Run,
-    at: usize,
+    /// The part of the run that comes next, from its start to its end.
+    next: Range<usize>,
+    /// In descending order: the part with lower keys, which follows key by key.
+    lower: Range<usize>,
 }
 
 impl Entries {
     /// Inserts a cursor in order, unless it has reached the end of its run or of the range. It
     /// mostly goes to the end of the list, because the longest run has most of the entries.
-    fn put_back(&mut self, cursor: Cursor) {
-        let Some(at) = cursor.run.get(cursor.at) else { return };
-        if !is_before(&entry(&self.chunks, *at).key, self.to.as_ref().map(|to| &to[..])) {
-            return;
+    fn put_back(&mut self, mut cursor: Cursor) {
+        let key = |at: &u32| &entry(&self.chunks, *at).key;
+        if cursor.next.is_empty() {
+            let lower = cursor.run.get(cursor.lower.clone()).unwrap_or_default();
+            let Some(last) = lower.last() else { return };
+            // The entries of one key come newest first in either order.
+            let same = lower.iter().rev().take_while(|at| key(at) == key(last)).count();
+            cursor.next = cursor.lower.end - same..cursor.lower.end;
+            cursor.lower.end -= same;
         }
+        let at = &cursor.run[cursor.next.start];
         let comes_first = |other: &Cursor| {
-            let other = other.run[other.at];
-            let keys = entry(&self.chunks, other).key.cmp(&entry(&self.chunks, *at).key);
+            let other = other.run[other.next.start];
+            let keys = self.order.compare(key(&other), key(at));
             // Entries of the same key: the newer one has the higher position.
             keys.then_with(|| at.cmp(&other)) == Ordering::Less
         };
@@ -417,15 +437,17 @@ impl Entries {
     fn advance(&mut self) -> Option<BufferEntry> {
         loop {
             let Some(cursor) = self.cursors.last() else { return self.tail.next() };
-            let at = cursor.run[cursor.at];
+            let at = cursor.run[cursor.next.start];
             // Entries of the tail are newer than those of all chunks.
-            if let Some(newer) = self.tail.next_if(|tail| tail.key <= entry(&self.chunks, at).key) {
+            if let Some(newer) =
+                self.tail.next_if(|tail| self.order.compare(&tail.key, &entry(&self.chunks, at).key).is_le())
+            {
                 return Some(newer);
             }
             let is_known = self.last.as_ref() == Some(&entry(&self.chunks, at).key);
             let found = if is_known { None } else { self.visible(at).cloned() };
             if let Some(mut cursor) = self.cursors.pop() {
-                cursor.at += 1;
+                cursor.next.start += 1;
                 self.put_back(cursor);
             }
             if found.is_some() {

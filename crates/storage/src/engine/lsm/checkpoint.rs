@@ -7,6 +7,7 @@ use crate::blocking::Pauses;
 use crate::disk::shown;
 use crate::engine::{EngineError, Keyspace};
 use lsm_tree::{AbstractTree, InternalValue, Slice, ValueType};
+use skein_model::Order;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -102,8 +103,8 @@ impl LsmShared {
             }
         }
         let mut pauses = Pauses::default();
-        let all = of_buffers(buffers, Bound::Unbounded, Bound::Unbounded, u64::MAX);
-        Merge::new(all).map(move |entry| {
+        let all = of_buffers(buffers, Order::Ascending, Bound::Unbounded, Bound::Unbounded, u64::MAX);
+        Merge::new(Order::Ascending, all).map(move |entry| {
             let entry = entry?;
             pauses.step();
             if keyspace == Keyspace::Head {

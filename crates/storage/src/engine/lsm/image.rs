@@ -12,7 +12,7 @@ use crate::engine::FileSpan;
 use bytes::Bytes;
 use lsm_tree::table::filter::standard_bloom;
 use lsm_tree::{AbstractTree, InternalValue, SeqNo, Table, Tree};
-use skein_model::{read_locked, write_locked};
+use skein_model::{Order, read_locked, write_locked};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, RwLock};
 
@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, RwLock};
 type LookUp = Box<dyn Fn(&[u8]) -> lsm_tree::Result<Option<InternalValue>> + Send + Sync>;
 
 /// The newest entries between two bounds, without deleted keys.
-type Walk = Box<dyn Fn(Bound<&[u8]>, Bound<&[u8]>) -> Source<'static> + Send + Sync>;
+type Walk = Box<dyn Fn(Order, Bound<&[u8]>, Bound<&[u8]>) -> Source<'static> + Send + Sync>;
 
 struct Parts {
     active: Arc<Buffer>,
@@ -60,8 +60,8 @@ impl Tables {
     }
 
     /// The newest values between two bounds. The lower bound must not be above the upper one.
-    pub(super) fn range(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Source<'static> {
-        (self.walk)(from, to)
+    pub(super) fn range(&self, order: Order, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Source<'static> {
+        (self.walk)(order, from, to)
     }
 }
 
@@ -206,12 +206,16 @@ fn tables(tree: &Tree) -> Tables {
         }
         Ok(None)
     };
-    let walk = move |from: Bound<&[u8]>, to: Bound<&[u8]>| -> Source<'static> {
+    let walk = move |order: Order, from: Bound<&[u8]>, to: Bound<&[u8]>| -> Source<'static> {
         let found = Tree::create_internal_range::<&[u8], _>(whole.clone(), &(from, to), SeqNo::MAX, None);
-        Box::new(found.map(|entry| {
+        let found = found.map(|entry| {
             entry
                 .map(|entry| BufferEntry::of_table(Bytes::from(entry.key.user_key), Bytes::from(entry.value)))
-        }))
+        });
+        match order {
+            Order::Ascending => Box::new(found),
+            Order::Descending => Box::new(found.rev()),
+        }
     };
     Tables { version: number, sizes, files, markers, look_up: Box::new(look_up), walk: Box::new(walk) }
 }

@@ -2,15 +2,18 @@
 
 use super::buffer::{Buffer, BufferEntry};
 use lsm_tree::SeqNo;
+use skein_model::Order;
+use std::cmp::Ordering;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// Entries in ascending order of keys, each key once, or the error of a read.
+/// Entries in the order of keys, each key once, or the error of a read.
 pub(super) type Source<'a> = Box<dyn Iterator<Item = lsm_tree::Result<BufferEntry>> + Send + 'a>;
 
 /// Merges sources that are ordered from new to old. If several have the same key, only the entry of
 /// the first one is returned.
 pub(super) struct Merge<'a> {
+    order: Order,
     sources: Vec<Head<'a>>,
 }
 
@@ -21,19 +24,22 @@ struct Head<'a> {
 }
 
 impl<'a> Merge<'a> {
-    pub(super) fn new(sources: impl IntoIterator<Item = Source<'a>>) -> Merge<'a> {
-        Merge { sources: sources.into_iter().map(|rest| Head { next: None, rest }).collect() }
+    pub(super) fn new(order: Order, sources: impl IntoIterator<Item = Source<'a>>) -> Merge<'a> {
+        Merge { order, sources: sources.into_iter().map(|rest| Head { next: None, rest }).collect() }
     }
 }
 
 /// The entries of buffers between two bounds, as sources.
 pub(super) fn of_buffers<'a>(
     buffers: &[Arc<Buffer>],
+    order: Order,
     from: Bound<&[u8]>,
     to: Bound<&[u8]>,
     below: SeqNo,
 ) -> impl Iterator<Item = Source<'a>> {
-    buffers.iter().map(move |buffer| -> Source<'a> { Box::new(buffer.range(from, to, below).map(Ok)) })
+    buffers
+        .iter()
+        .map(move |buffer| -> Source<'a> { Box::new(buffer.range_in(order, from, to, below).map(Ok)) })
 }
 
 impl Iterator for Merge<'_> {
@@ -56,11 +62,12 @@ impl Iterator for Merge<'_> {
         let (first, rest) = self.sources.split_first_mut()?;
         let mut first = &mut first.next;
         for Head { next, .. } in rest {
-            match (&*first, &*next) {
-                (Some(a), Some(b)) if b.key < a.key => first = next,
+            let (Some(a), Some(b)) = (&*first, &*next) else { continue };
+            match self.order.compare(&b.key, &a.key) {
+                Ordering::Less => first = next,
                 // `next` has an older entry of the same key.
-                (Some(a), Some(b)) if b.key == a.key => *next = None,
-                _ => {}
+                Ordering::Equal => *next = None,
+                Ordering::Greater => {}
             }
         }
         first.take().map(Ok)

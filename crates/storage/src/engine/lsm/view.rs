@@ -11,6 +11,7 @@ use super::{LsmShared, lock};
 use crate::engine::{EngineError, Keyspace, Range, View, is_empty_range};
 use bytes::Bytes;
 use lsm_tree::SeqNo;
+use skein_model::Order;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -54,15 +55,23 @@ impl View for LsmView {
         tables.get(key).map_err(|e| self.shared.read_error(keyspace, e))
     }
 
-    fn range<'a>(&'a self, keyspace: Keyspace, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Range<'a> {
+    fn range_in<'a>(
+        &'a self,
+        order: Order,
+        keyspace: Keyspace,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+    ) -> Range<'a> {
         if is_empty_range(from, to) {
             return Box::new(std::iter::empty());
         }
         let (buffers, tables) = &self.parts[keyspace.slot()];
-        let stored = tables.range(from, to);
+        let stored = tables.range(order, from, to);
         let all = match buffers.is_empty() {
             true => stored,
-            false => Box::new(Merge::new(of_buffers(buffers, from, to, self.seqno).chain([stored]))),
+            false => {
+                Box::new(Merge::new(order, of_buffers(buffers, order, from, to, self.seqno).chain([stored])))
+            }
         };
         Box::new(all.filter_map(move |entry| match entry {
             Ok(entry) => entry.value.map(|value| Ok((entry.key, value))),

@@ -59,7 +59,14 @@ fn before_the_horizon_the_answer_is_gone() {
     assert_eq!(rows.read(TABLES[1], KEYS[3], TxClock(15)).unwrap().unwrap().time, TxClock(10));
     for pick in PICKS {
         let window = Window { pick, since: TxClock::ZERO, until: TxClock(14) };
-        let mut spec = ScanSpec { table: TABLES[1], window, slice: Slice::ALL, end: None, keys_only: false };
+        let mut spec = ScanSpec {
+            table: TABLES[1],
+            window,
+            slice: Slice::ALL,
+            end: None,
+            order: Order::Ascending,
+            keys_only: false,
+        };
         assert!(matches!(scan(&rows, &spec, &ScanPosition::START, ALL_AT_ONCE), Err(RowsError::Gone { .. })));
         spec.table = TABLES[0];
         assert!(

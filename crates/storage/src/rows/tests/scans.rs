@@ -2,7 +2,14 @@ use super::*;
 
 fn spec(pick: Pick, since: u64, until: u64) -> ScanSpec {
     let window = Window { pick, since: TxClock(since), until: TxClock(until) };
-    ScanSpec { table: TABLES[1], window, slice: Slice::ALL, end: None, keys_only: false }
+    ScanSpec {
+        table: TABLES[1],
+        window,
+        slice: Slice::ALL,
+        end: None,
+        order: Order::Ascending,
+        keys_only: false,
+    }
 }
 
 fn filled(plan: &[Vec<PlannedWrite>]) -> Rows {

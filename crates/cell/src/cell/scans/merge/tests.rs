@@ -58,7 +58,7 @@ impl RowSource for Fixed {
 
 fn merge(cohorts: Vec<Fixed>) -> Merge {
     let sources = cohorts.into_iter().map(|it| Box::new(it) as Box<dyn RowSource>).collect();
-    Merge::new(sources, &ScanPosition::START)
+    Merge::new(sources, Order::Ascending, &ScanPosition::START)
 }
 
 async fn all(merge: &mut Merge, rows: usize) -> Vec<ScanRow> {

@@ -20,7 +20,10 @@ fn expected(
 }
 
 fn found(buffer: &Buffer, from: Bound<&[u8]>, to: Bound<&[u8]>, below: SeqNo) -> Vec<(Bytes, Option<Bytes>)> {
-    buffer.range(from, to, below).map(|entry| (entry.key, entry.value)).collect()
+    let read = |order| buffer.range_in(order, from, to, below).map(|entry| (entry.key, entry.value));
+    let found: Vec<_> = read(Order::Ascending).collect();
+    assert!(read(Order::Descending).eq(found.iter().rev().cloned()));
+    found
 }
 
 /// Keys that have common prefixes, are prefixes of each other, or differ only in the number of

@@ -62,7 +62,9 @@ fn agree(disk: &dyn View, memory: &dyn View, seed: u64) {
             };
             let some = |view: &dyn View| -> Vec<(Bytes, Bytes)> {
                 let range = view.range(keyspace, bounds.0, bounds.1).take(9);
-                range.collect::<Result<_, _>>().unwrap()
+                let last =
+                    view.range_in(skein_model::Order::Descending, keyspace, bounds.0, bounds.1).take(9);
+                range.chain(last).collect::<Result<_, _>>().unwrap()
             };
             assert_eq!(some(disk), some(memory), "{keyspace} {bounds:?}");
         }

@@ -1,0 +1,208 @@
+//! The rows of tables that are kept in memory only. They live with the leader of their cohort.
+//!
+//! A pure core. One peer has one [`MemoryTables`] for all cohorts that it leads, so that the size
+//! of a table limits what the peer keeps.
+
+use crate::leader::sequencer::Latest;
+use crate::rules::entry::Outcome;
+use crate::rules::error::RequestError;
+use bytes::Bytes;
+use lru::LruCache;
+use serde::{Deserialize, Serialize};
+use skein_model::access::UserNumber;
+use skein_model::{GroupId, Refusal, RowOp, TableId, TxClock, Value, VersionInfo, WriteOp};
+use skein_storage::rows::Version;
+use std::collections::BTreeMap;
+
+/// What a row takes beyond its key and its value: its node, its place in the map, and rounding.
+const ROW_BYTES: u64 = 256;
+
+/// A write of one row of a table in memory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemoryWrite {
+    /// The row, and what to do with it.
+    pub op: RowOp,
+    /// The row must not have changed after this time.
+    pub condition: Option<TxClock>,
+    /// The user that writes.
+    pub author: Option<UserNumber>,
+    /// The size of the table according to the schema, in bytes.
+    pub size: u64,
+}
+
+/// The span in which rows are valid. It ends when the leader changes or the table is emptied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Epoch {
+    pub(crate) group: GroupId,
+    pub(crate) term: u64,
+    pub(crate) emptied: TxClock,
+}
+
+/// All tables in the memory of one peer.
+pub struct MemoryTables {
+    tables: BTreeMap<TableId, MemoryTable>,
+    /// The limit for all tables together.
+    bytes_max: u64,
+    evicted: u64,
+}
+
+struct MemoryTable {
+    /// Rows of earlier epochs are never used again, so they are the first to go.
+    rows: LruCache<Box<[u8]>, (Epoch, Version)>,
+    bytes: u64,
+    /// For each cohort: its epoch, and the latest time at which a missing row may have been
+    /// written.
+    floors: BTreeMap<GroupId, (Epoch, TxClock)>,
+}
+
+impl MemoryTables {
+    /// No rows yet. All tables together keep at most `bytes_max` bytes, whatever their sizes.
+    pub fn new(bytes_max: u64) -> MemoryTables {
+        MemoryTables { tables: BTreeMap::new(), bytes_max, evicted: 0 }
+    }
+
+    /// The memory that the rows take, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.tables.values().map(|table| table.bytes).sum()
+    }
+
+    /// The number of rows that were removed to make room.
+    pub fn evicted(&self) -> u64 {
+        self.evicted
+    }
+
+    /// Shrinks each table to its present size, and forgets those that have none.
+    pub fn resize(&mut self, size: impl Fn(TableId) -> Option<u64>) {
+        self.tables.retain(|id, table| size(*id).map(|size| self.evicted += table.shrink_to(size)).is_some());
+    }
+
+    fn table(&mut self, table: TableId) -> &mut MemoryTable {
+        let empty = || MemoryTable { rows: LruCache::unbounded(), bytes: 0, floors: BTreeMap::new() };
+        self.tables.entry(table).or_insert_with(empty)
+    }
+
+    /// The newest version of a row. A missing row counts as deleted at the latest time at which it
+    /// may have been written. `now` is at or after all times of earlier epochs.
+    pub(crate) fn read(&mut self, epoch: Epoch, table: TableId, key: &[u8], now: TxClock) -> Version {
+        let table = self.table(table);
+        let floor = table.floors.entry(epoch.group).or_insert((epoch, now));
+        if floor.0 != epoch {
+            *floor = (epoch, now);
+        }
+        match table.rows.get(key) {
+            Some((of, version)) if *of == epoch => version.clone().seen_at(now),
+            _ => Version::deletion(floor.1),
+        }
+    }
+
+    /// Writes a row at `time` if its conditions hold. Also returns the result of a change.
+    pub(crate) fn write(
+        &mut self,
+        epoch: Epoch,
+        write: &MemoryWrite,
+        time: TxClock,
+    ) -> Result<(Outcome, Option<Value>), RequestError> {
+        let MemoryWrite { op, condition, author, size } = write;
+        let refused = |refusal| {
+            Ok((if op.or_skip { Outcome::Committed(time) } else { Outcome::Refused(refusal) }, None))
+        };
+        let before = self.read(epoch, op.table, &op.key, time.prev());
+        let latest = Latest { time: before.time, live: before.value.is_some(), ends: None };
+        // The condition zero stands for a row that was never written.
+        match latest.refuses(op, condition.filter(|it| latest.live || *it != TxClock::ZERO), time) {
+            (true, _) => return refused(Refusal::Collision { op: 0 }),
+            (_, true) => return refused(Refusal::Stale { op: 0, latest: latest.time }),
+            _ => {}
+        }
+        let (value, changed) = match &op.op {
+            WriteOp::Hold => return Ok((Outcome::Committed(time), None)),
+            WriteOp::Delete => (None, None),
+            WriteOp::Create(value) | WriteOp::Update(value) => (Some(value.clone()), None),
+            WriteOp::Change(patch) => match patch.apply(before.value.as_ref()) {
+                Ok(value) => (Some(value.clone()), Some(value)),
+                Err(why) => return refused(Refusal::Change { op: 0, why }),
+            },
+        };
+        // The value is copied, because it would otherwise keep the memory of its whole request.
+        let value = value.map(|value| Value { bytes: Bytes::copy_from_slice(&value.bytes), ..value });
+        let info = VersionInfo { author: *author, lifetime: op.lifetime.filter(|_| value.is_some()) };
+        let version = Version { time, value, info };
+        let (bytes, max) = (row_bytes(&op.key, &version), self.bytes_max.min(*size));
+        if max < bytes {
+            return Err(RequestError::LargerThanTable { bytes, max });
+        }
+        let table = self.table(op.table);
+        if let Some((_, old)) = table.rows.pop(&op.key[..]) {
+            table.bytes -= row_bytes(&op.key, &old);
+        }
+        let evicted = table.shrink_to(max - bytes);
+        self.evicted += evicted;
+        while self.bytes_max < self.bytes() + bytes
+            && let Some(largest) = self.tables.values_mut().max_by_key(|table| table.bytes)
+        {
+            self.evicted += largest.shrink_to(largest.bytes - 1);
+        }
+        let table = self.table(op.table);
+        table.rows.put(op.key[..].into(), (epoch, version));
+        table.bytes += bytes;
+        Ok((Outcome::Committed(time), changed))
+    }
+}
+
+impl MemoryTable {
+    /// Removes the least recently used rows until the others fit. Returns their number.
+    fn shrink_to(&mut self, bytes: u64) -> u64 {
+        let mut evicted = 0;
+        while bytes < self.bytes
+            && let Some((key, (epoch, version))) = self.rows.pop_lru()
+        {
+            self.bytes -= row_bytes(&key, &version);
+            self.floors.entry(epoch.group).and_modify(|(_, floor)| *floor = version.time.max(*floor));
+            evicted += 1;
+        }
+        evicted
+    }
+}
+
+fn row_bytes(key: &[u8], version: &Version) -> u64 {
+    ROW_BYTES + (key.len() + version.value.as_ref().map_or(0, |value| value.bytes.len())) as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skein_model::ContentType;
+
+    const EPOCH: Epoch = Epoch { group: GroupId::FIRST, term: 1, emptied: TxClock::ZERO };
+    const ROW: u64 = ROW_BYTES + 2;
+
+    fn put(table: u64, key: &'static str) -> MemoryWrite {
+        let value = Value { content_type: ContentType::Json, bytes: "1".into() };
+        let op = RowOp::new(TableId(table), key.into(), WriteOp::Update(value));
+        MemoryWrite { op, condition: None, author: None, size: 3 * ROW }
+    }
+
+    fn has(tables: &mut MemoryTables, epoch: Epoch, key: &str) -> bool {
+        tables.read(epoch, TableId(1), key.as_bytes(), TxClock(100)).value.is_some()
+    }
+
+    #[test]
+    fn the_rows_used_last_stay_and_an_evicted_write_still_fails_a_condition() {
+        let mut tables = MemoryTables::new(4 * ROW);
+        for (time, key) in (10..).zip(["a", "b", "c", "d"]) {
+            tables.write(EPOCH, &put(1, key), TxClock(time)).unwrap();
+            assert!(has(&mut tables, EPOCH, "a"));
+        }
+        assert_eq!(["a", "b", "c", "d"].map(|key| has(&mut tables, EPOCH, key)), [true, false, true, true]);
+        let late = MemoryWrite { condition: Some(TxClock(10)), ..put(1, "b") };
+        let stale = Outcome::Refused(Refusal::Stale { op: 0, latest: TxClock(11) });
+        assert_eq!(tables.write(EPOCH, &late, TxClock(20)), Ok((stale, None)));
+        // The largest table yields when all together reach the limit.
+        tables.write(EPOCH, &put(2, "x"), TxClock(21)).unwrap();
+        tables.write(EPOCH, &put(2, "y"), TxClock(22)).unwrap();
+        assert_eq!((tables.bytes(), has(&mut tables, EPOCH, "a")), (4 * ROW, false));
+        assert!(!has(&mut tables, Epoch { term: 2, ..EPOCH }, "d"));
+        tables.resize(|table| (table == TableId(2)).then_some(ROW));
+        assert_eq!(tables.bytes(), ROW);
+    }
+}

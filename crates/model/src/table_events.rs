@@ -1,0 +1,201 @@
+//! Events that concern a whole table: it is emptied, dropped, restored or purged.
+//!
+//! An event is an ordinary transaction that writes one *marker* to each cohort, so it has one
+//! commit time. A marker locks the whole table in its cohort. The store keeps no row for it, but
+//! adds the event to the table's [`TableState`]. `docs/internals/tables.md` has the whole picture.
+
+use crate::{ContentType, Slice, TableId, TxClock, Value};
+use bytes::{Buf, BufMut, Bytes};
+
+/// The table to which markers are written.
+pub const MARKERS: TableId = TableId(0xFFFF_FFFF_0000_0000);
+/// The table that keeps the name and the settings of each dropped table, by its ID.
+pub const DROPPED: TableId = TableId(MARKERS.0 + 1);
+
+impl TableId {
+    /// Whether the ID belongs to the server. The very highest ID does not.
+    pub fn is_reserved(self) -> bool {
+        MARKERS <= self && self.0 != u64::MAX
+    }
+}
+
+named! {
+    /// What happens to a table. The order is part of the format of markers.
+    TableEvent {
+        /// All rows are deleted. The past stays readable.
+        Emptied = "emptied",
+        /// The table refuses reads and writes. Its rows stay.
+        Dropped = "dropped",
+        /// A dropped table accepts requests again.
+        Restored = "restored",
+        /// All rows are deleted together with their history. The ID can be used again.
+        Purged = "purged",
+    }
+}
+
+/// An event for the cohort that owns a slice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Marker {
+    /// The table that the event concerns.
+    pub table: TableId,
+    /// The event.
+    pub event: TableEvent,
+    /// A cohort accepts the marker only if it owns this whole slice.
+    pub slice: Slice,
+}
+
+impl Marker {
+    /// The key in [`MARKERS`]. Its placement is chosen so that the key falls into the slice.
+    ///
+    /// `| table u64 be | event u8 | slice u32 be | slices u32 be | placement u32 be |`
+    pub fn key(self) -> Bytes {
+        let mut key = Vec::new();
+        key.put_u64(self.table.0);
+        key.put_u8(self.event as u8);
+        key.put_u32(self.slice.slice());
+        key.put_u32(self.slice.nslices());
+        let length = key.len();
+        for placement in 0..=u32::MAX {
+            key.truncate(length);
+            key.put_u32(placement);
+            if self.slice.contains(MARKERS, &key) {
+                break;
+            }
+        }
+        key.into()
+    }
+
+    /// The value of every marker.
+    pub fn value() -> Value {
+        Value { content_type: ContentType::Json, bytes: Bytes::from_static(b"null") }
+    }
+
+    /// The marker that a row stands for; `None` for an ordinary row.
+    #[inline]
+    pub fn of(table: TableId, mut key: &[u8]) -> Option<Marker> {
+        if table != MARKERS {
+            return None;
+        }
+        let table = TableId(key.try_get_u64().ok()?);
+        let event = *TableEvent::ALL.get(usize::from(key.try_get_u8().ok()?))?;
+        let slice = Slice::try_from((key.try_get_u32().ok()?, key.try_get_u32().ok()?)).ok()?;
+        Some(Marker { table, event, slice })
+    }
+}
+
+/// The events of one table that still matter. Events form a set: recording one twice, or in another
+/// order, gives the same state.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct TableState {
+    /// The times of the latest events of these kinds; zero if there was none.
+    dropped: TxClock,
+    restored: TxClock,
+    purged: TxClock,
+    /// When the table was emptied or purged, in ascending order.
+    emptied: Vec<TxClock>,
+}
+
+impl TableState {
+    /// Adds an event.
+    pub fn record(&mut self, event: TableEvent, time: TxClock) {
+        match event {
+            TableEvent::Dropped => self.dropped = self.dropped.max(time),
+            TableEvent::Restored => self.restored = self.restored.max(time),
+            TableEvent::Purged => {
+                self.purged = self.purged.max(time);
+                self.record(TableEvent::Emptied, time);
+            }
+            TableEvent::Emptied => {
+                if let Err(position) = self.emptied.binary_search(&time) {
+                    self.emptied.insert(position, time);
+                }
+            }
+        }
+    }
+
+    /// Events that lead to this state.
+    pub fn events(&self) -> impl Iterator<Item = (TableEvent, TxClock)> {
+        use TableEvent::*;
+        let latest = [(Dropped, self.dropped), (Restored, self.restored), (Purged, self.purged)];
+        let emptied = self.emptied.iter().map(|time| (Emptied, *time));
+        latest.into_iter().chain(emptied).filter(|(_, time)| *time != TxClock::ZERO)
+    }
+
+    /// When the table was dropped, unless it was restored or purged since.
+    pub fn dropped(&self) -> Option<TxClock> {
+        (self.restored.max(self.purged) < self.dropped).then_some(self.dropped)
+    }
+
+    /// When the table was last purged; zero if never. No earlier time is readable.
+    pub fn purged(&self) -> TxClock {
+        self.purged
+    }
+
+    /// The first time after `time` at which the table was emptied.
+    pub fn emptied_after(&self, time: TxClock) -> Option<TxClock> {
+        self.emptied.get(self.emptied.partition_point(|it| *it <= time)).copied()
+    }
+
+    /// The last time up to `time` at which the table was emptied; zero if there is none.
+    pub fn emptied_by(&self, time: TxClock) -> TxClock {
+        self.emptied[..self.emptied.partition_point(|it| *it <= time)].last().copied().unwrap_or_default()
+    }
+
+    /// Forgets events that change no read at or after `horizon`. Returns whether there were any.
+    pub fn forget_before(&mut self, horizon: TxClock) -> bool {
+        let passed = self.emptied.partition_point(|it| *it <= horizon);
+        self.emptied.drain(..passed.saturating_sub(1));
+        1 < passed
+    }
+
+    /// `| { event u8 | time u64 le } … |`
+    pub fn encode(&self) -> Bytes {
+        let mut out = Vec::new();
+        for (event, time) in self.events() {
+            out.put_u8(event as u8);
+            out.put_u64_le(time.0);
+        }
+        out.into()
+    }
+
+    /// Decodes a state; `None` if it is malformed.
+    pub fn decode(mut encoded: &[u8]) -> Option<TableState> {
+        let mut state = TableState::default();
+        while let Ok(event) = encoded.try_get_u8() {
+            state.record(*TableEvent::ALL.get(usize::from(event))?, TxClock(encoded.try_get_u64_le().ok()?));
+        }
+        Some(state)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn a_marker_falls_into_its_slice() {
+        for number in 0..256 {
+            let slice = Slice::new(number, 256).unwrap();
+            let marker = Marker { table: TableId(7), event: TableEvent::Purged, slice };
+            assert!(slice.contains(MARKERS, &marker.key()));
+            assert_eq!(Marker::of(MARKERS, &marker.key()), Some(marker));
+            assert_eq!(Marker::of(TableId(7), &marker.key()), None);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn the_order_of_events_does_not_matter(events in prop::collection::vec((0..4usize, 1..30u64), 0..12)) {
+            let (mut one, mut other) = (TableState::default(), TableState::default());
+            for (event, time) in &events {
+                one.record(TableEvent::ALL[*event], TxClock(*time));
+            }
+            for (event, time) in events.iter().rev().chain(&events) {
+                other.record(TableEvent::ALL[*event], TxClock(*time));
+            }
+            prop_assert_eq!(&one, &other);
+            prop_assert_eq!(TableState::decode(&one.encode()), Some(other));
+        }
+    }
+}

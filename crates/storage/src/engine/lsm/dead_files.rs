@@ -1,0 +1,70 @@
+//! Deletes table files that hold only dead entries. This frees space on a full drive, where a
+//! compaction has no room for its copies.
+
+use super::{LsmShared, lock};
+use crate::engine::{DropFilter, Keyspace};
+use lsm_tree::{AbstractTree, Table};
+use skein_model::write_locked;
+use std::collections::HashSet;
+
+impl LsmShared {
+    /// See [`Engine::delete_dead_files`](crate::engine::Engine::delete_dead_files).
+    pub(super) fn delete_dead_files(
+        &self,
+        keyspace: Keyspace,
+        prefix: &[u8],
+        dead: &DropFilter,
+    ) -> lsm_tree::Result<()> {
+        let (mut examined, mut dead_files) = (HashSet::new(), HashSet::new());
+        while !self.is_closing() {
+            // The list is read anew for each file, because holding it keeps deleted files on disk.
+            let is_next = |file: &&Table| {
+                let keys = &file.metadata.key_range;
+                keys.min().starts_with(prefix)
+                    && keys.max().starts_with(prefix)
+                    && !examined.contains(&file.id())
+            };
+            let next = self.tree(keyspace).current_version().iter_tables().find(is_next).cloned();
+            let Some(file) = next else { break };
+            examined.insert(file.id());
+            if is_dead(&file, dead)? {
+                dead_files.insert(file.id());
+                self.delete_files(keyspace, &dead_files)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes as many of these files as possible. The tree deletes by key range, so a file stays
+    /// while its range contains one that has to stay.
+    fn delete_files(&self, keyspace: Keyspace, ids: &HashSet<u64>) -> lsm_tree::Result<()> {
+        // No new file may appear within a range between its check and its deletion.
+        let _no_compaction = write_locked(&self.compacting);
+        let _no_checkpoint = lock(&self.checkpoint);
+        let tree = self.tree(keyspace);
+        let version = tree.current_version();
+        let (going, staying): (Vec<_>, Vec<_>) =
+            version.iter_tables().partition(|file| ids.contains(&file.id()));
+        let done = going
+            .iter()
+            .map(|file| &file.metadata.key_range)
+            .filter(|keys| !staying.iter().any(|file| keys.contains_range(&file.metadata.key_range)))
+            .try_for_each(|keys| tree.drop_range(keys.min().clone()..=keys.max().clone()));
+        self.follow_compaction(keyspace);
+        done
+    }
+}
+
+fn is_dead(file: &Table, dead: &DropFilter) -> lsm_tree::Result<bool> {
+    // A deletion marker may hide a value that is not dead.
+    if file.tombstone_count() != 0 {
+        return Ok(false);
+    }
+    for entry in file.scan()? {
+        let entry = entry?;
+        if !dead(&entry.key.user_key, &entry.value) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}

@@ -1,0 +1,114 @@
+//! Tables that were emptied, dropped or purged; see [`skein_model::table_events`].
+//!
+//! Emptying a table touches none of its rows. Readers compare the time of a version with the times
+//! at which its table was emptied, and compactions drop the version once the horizon has passed.
+
+use super::garbage::{Additions, Superseded, lock};
+use super::{Rows, RowsError, meta};
+use crate::engine::{Keyspace, WriteBatch};
+use skein_model::{Marker, TableEvent, TableId, TableState, TxClock, write_locked};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// The assumed size of a table that has no file of its own yet.
+const SMALL_TABLE_BYTES: u64 = 64 << 10;
+
+impl Rows {
+    /// The events of a table; `None` if it had none.
+    pub fn table_state(&self, table: TableId) -> Option<Arc<TableState>> {
+        if !self.inner.has_states.load(Ordering::Acquire) {
+            return None;
+        }
+        self.meta_read().horizons.states.get(&table).cloned()
+    }
+
+    /// All tables that had events.
+    pub fn table_states(&self) -> BTreeMap<TableId, Arc<TableState>> {
+        self.meta_read().horizons.states.clone()
+    }
+
+    /// Like [`Rows::table_state`]. Fails with [`RowsError::Dropped`] if the table is dropped, and
+    /// already was at `at`.
+    pub fn usable_table(&self, table: TableId, at: TxClock) -> Result<Option<Arc<TableState>>, RowsError> {
+        let state = self.table_state(table);
+        match state.as_ref().and_then(|state| state.dropped()) {
+            Some(dropped) if dropped <= at => Err(RowsError::Dropped { table }),
+            _ => Ok(state),
+        }
+    }
+
+    /// Records events, and forgets those that the horizons have passed. The result depends only on
+    /// the events and the horizons, so all replicas agree.
+    pub(super) fn put_table_states(
+        &self,
+        events: &[(Marker, TxClock)],
+        position: u64,
+        batch: &mut WriteBatch,
+        garbage: &mut Additions,
+    ) {
+        let horizons = &mut write_locked(&self.inner.meta).horizons;
+        let mut unwritten = lock(&self.inner.unwritten_states);
+        for (Marker { table, event, .. }, time) in events {
+            self.inner.has_states.store(true, Ordering::Release);
+            let state = Arc::make_mut(horizons.states.entry(*table).or_default());
+            let is_new = state.emptied_by(TxClock::MAX) < *time;
+            if is_new && matches!(event, TableEvent::Emptied | TableEvent::Purged) {
+                let bytes = self.bytes_of_heads(*table);
+                garbage.add(Superseded { keyspace: Keyspace::Head, table: *table, at: *time, bytes });
+            }
+            state.record(*event, *time);
+            unwritten.insert(*table);
+        }
+        let oldest: Vec<TxClock> = horizons.states.keys().map(|table| horizons.of(*table)).collect();
+        for ((table, state), oldest) in horizons.states.iter_mut().zip(oldest) {
+            if Arc::make_mut(state).forget_before(oldest) {
+                unwritten.insert(*table);
+            }
+            if unwritten.contains(table) {
+                meta::put_table_state(batch, *table, state);
+                self.inner.retention.note_state(position, *table, state.clone());
+            }
+        }
+    }
+
+    /// A rough size of the newest versions of a table.
+    fn bytes_of_heads(&self, table: TableId) -> u64 {
+        let prefix = table.0.to_be_bytes();
+        let files = self.engine().files(Keyspace::Head).into_iter();
+        let own = files.filter(|file| file.first.starts_with(&prefix) || file.last.starts_with(&prefix));
+        own.map(|file| file.bytes).sum::<u64>().max(SMALL_TABLE_BYTES)
+    }
+
+    /// Whether [`Rows::delete_dead_files`] has anything to examine.
+    pub fn may_have_dead_files(&self) -> bool {
+        let horizons = &self.meta_read().horizons;
+        let examined = lock(&self.inner.examined_floors);
+        horizons
+            .states
+            .keys()
+            .any(|table| examined.get(table).copied().unwrap_or_default() < horizons.floor(*table))
+    }
+
+    /// Deletes the files that hold only unreadable versions of emptied and purged tables. Unlike
+    /// [`Rows::reclaim`] it needs no room for copies. Blocks while it reads these files.
+    pub fn delete_dead_files(&self) -> Result<(), RowsError> {
+        let horizons = Arc::new(meta::load(&*self.engine().view()?)?.0.horizons);
+        // No crash may take these horizons back once files are gone.
+        self.checkpoint()?;
+        for table in horizons.states.keys() {
+            let floor = horizons.floor(*table);
+            if floor <= lock(&self.inner.examined_floors).get(table).copied().unwrap_or_default() {
+                continue;
+            }
+            for keyspace in [Keyspace::Past, Keyspace::Head] {
+                let horizons = horizons.clone();
+                let dead =
+                    Arc::new(move |key: &[u8], value: &[u8]| horizons.is_below_floor(keyspace, key, value));
+                self.engine().delete_dead_files(keyspace, &table.0.to_be_bytes(), dead)?;
+            }
+            lock(&self.inner.examined_floors).insert(*table, floor);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,77 @@
+use super::*;
+use skein_model::table_events::MARKERS;
+use skein_model::{Marker, TableEvent};
+
+fn event(rows: &Rows, position: u64, event: TableEvent, time: TxClock) {
+    let key = Marker { table: TABLES[1], event, slice: Slice::ALL }.key();
+    let mut changes = Changes::at(position, Bytes::new());
+    changes
+        .versions
+        .push((time, Write { table: MARKERS, key: &key, value: None, info: VersionInfo::default() }));
+    rows.apply(changes).unwrap();
+}
+
+proptest! {
+    #![proptest_config(few_cases(48))]
+
+    #[test]
+    fn emptying_a_table_looks_like_deleting_each_row(plan in plan(30), emptied: u32, horizon in 0..300u64) {
+        let engine = Arc::new(MemEngine::new());
+        let (rows, mut model) = (Rows::open(engine.clone()).unwrap(), Model::default());
+        for (index, writes) in plan.iter().enumerate() {
+            // The versions at these times have no author.
+            if index % 4 == 2 && emptied >> index & 1 == 1 {
+                let is_live = |key: &usize| model.read(TABLES[1], KEYS[*key], TxClock::MAX).is_some_and(|it| it.value.is_some());
+                let deletions: Vec<_> = (0..KEYS.len()).filter(is_live).map(|key| ((1, key), None)).collect();
+                model.apply(index, &deletions);
+                event(&rows, index as u64 + 1, TableEvent::Emptied, time_of(index));
+            } else {
+                model.apply(index, writes);
+                apply(&rows, index as u64 + 1, &[(index, writes.clone())]).unwrap();
+            }
+        }
+        let until = time_of(plan.len());
+        assert_same(&rows, &model, until);
+        let window = Window { pick: Pick::Between, since: TxClock::ZERO, until };
+        let spec = ScanSpec { table: TABLES[1], window, slice: Slice::ALL, end: None, order: Order::Ascending, keys_only: false };
+        prop_assert_eq!(scan(&rows, &spec, &ScanPosition::START, ONE_BY_ONE).unwrap(), model.scan(&spec, &ScanPosition::START));
+
+        rows.apply(Changes { horizons: vec![(None, TxClock(horizon))], ..Changes::at(100, Bytes::new()) }).unwrap();
+        model.raise(None, TxClock(horizon));
+        assert_same(&rows, &model, until);
+        let digest = rows.digest().unwrap();
+        reclaim(&rows);
+        let rows = Rows::open(Arc::new(engine.crash())).unwrap();
+        assert_same(&rows, &model, until);
+        prop_assert_eq!(rows.digest().unwrap(), digest);
+    }
+}
+
+#[test]
+fn a_purge_deletes_the_files_of_old_rows_and_no_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let rows = on_disk(dir.path());
+    let file = |index: usize, written: &[(usize, usize)]| {
+        apply(&rows, index as u64, &[(index, written.iter().map(|row| (*row, Some(1))).collect())]).unwrap();
+        rows.checkpoint().unwrap();
+    };
+    file(1, &[(1, 0), (1, 1)]);
+    file(2, &[(1, 2), (1, 4)]);
+    file(3, &[(1, 5), (2, 0)]);
+    event(&rows, 4, TableEvent::Dropped, time_of(4));
+    assert!(matches!(rows.read(TABLES[1], KEYS[0], time_of(4)), Err(RowsError::Dropped { .. })));
+    assert!(!rows.may_have_dead_files());
+    event(&rows, 5, TableEvent::Purged, time_of(5));
+    // This file lies within the keys of the second one.
+    file(6, &[(1, 3)]);
+    assert!(rows.may_have_dead_files());
+    rows.delete_dead_files().unwrap();
+    assert!(!rows.may_have_dead_files());
+    drop(rows);
+    let rows = on_disk(dir.path());
+    assert_eq!(rows.engine().files(Keyspace::Head).len(), 3);
+    let has =
+        |(table, key): (usize, usize)| rows.read(TABLES[table], KEYS[key], TxClock::MAX).unwrap().is_some();
+    assert_eq!([(1, 0), (1, 2), (1, 3), (1, 5), (2, 0)].map(has), [false, false, true, false, true]);
+    assert!(matches!(rows.read(TABLES[1], KEYS[0], time_of(3)), Err(RowsError::Gone { .. })));
+}

@@ -46,3 +46,19 @@ groups:
         annotations:
           summary: "a replica is {{ $value }} entries behind {{ $labels.instance }}"
           description: "Its peer is down, or slower than the writes. Look at its disk."
+
+      - alert: SkeinBackupLate
+        expr: skein_backup_restorable_lag_seconds > 60
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: "the writes of the last {{ $value }} s are not backed up"
+          description: "skein backup status says why."
+
+      - alert: SkeinBackupUnverified
+        expr: time() - max(skein_backup_last_verified_seconds) > 8 * 86400
+        for: 6h
+        labels: { severity: ticket }
+        annotations:
+          summary: "no backup was read back for more than a week"
+          description: "skein backup status says why. skein backup verify --read checks by hand."

@@ -6,12 +6,14 @@
 #![forbid(unsafe_code)]
 
 mod bytes_of;
+mod backup;
 mod chunks;
 mod flock;
 mod flock_wire;
 mod log;
 mod log_image;
 
+pub use backup::backup;
 pub use chunks::chunks;
 pub use flock::flock_handle;
 pub use flock_wire::{flock_broadcast, flock_facts, flock_health, flock_membership, flock_query};
@@ -33,7 +35,7 @@ use std::str::from_utf8;
 pub type Target = fn(&[u8]);
 
 /// All of them by name; the name is also that of the directory with its seeds.
-pub const TARGETS: [(&str, Target); 27] = [
+pub const TARGETS: [(&str, Target); 28] = [
     ("schema", schema),
     ("access", access),
     ("atlas", atlas),
@@ -61,6 +63,7 @@ pub const TARGETS: [(&str, Target); 27] = [
     ("catalog_messages", catalog_messages),
     ("flock_memory", flock_memory),
     ("chunks", chunks),
+    ("backup", backup),
 ];
 
 /// A schema text: it reads again as the same schema, or its errors can be printed.

@@ -12,6 +12,7 @@
 //! * [`handle`](Catalog): the catalog as one peer sees it.
 
 pub mod audit;
+pub mod backups;
 mod bootstrap;
 pub mod command;
 pub mod content;

@@ -2,6 +2,7 @@
 
 mod access;
 mod administration;
+mod backups;
 mod decommission;
 mod follower_reads;
 mod health;
@@ -15,6 +16,7 @@ mod tables;
 mod watch;
 pub use access::AccessChanged;
 pub use administration::{PutAtlasError, PutSchemaError};
+pub use backups::{BackupStatus, RestoreError, restore};
 pub use health::Displaced;
 pub use scans::Scan;
 pub use tables::{TableError, TablePut, TableWish};

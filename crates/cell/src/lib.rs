@@ -24,10 +24,11 @@ mod peer;
 mod rules;
 mod tasks;
 
+pub use catalog::backups::BackupSchedule;
 pub use catalog::supervisor;
 pub use cell::{
-    AccessChanged, Cell, Displaced, PutAtlasError, PutSchemaError, Scan, TableError, TablePut, TableWish,
-    Watch, WatchEvent, WatchRequest,
+    AccessChanged, BackupStatus, Cell, Displaced, PutAtlasError, PutSchemaError, RestoreError, Scan,
+    TableError, TablePut, TableWish, Watch, WatchEvent, WatchRequest, restore,
 };
 pub use peer::memory::{MemoryBudget, Permit};
 pub use peer::options::{CellOptions, OpenError, OwnerCheck};

@@ -44,6 +44,10 @@ named! {
         SurvivingRow = "surviving-row",
         /// A cohort that takes over rows does not learn that their table was emptied.
         LostTableEvent = "lost-table-event",
+        /// A scan of recent changes skips entries that it needs.
+        SkippedChanges = "skipped-changes",
+        /// An increment of a backup lacks the deletions.
+        ForgottenDeletion = "forgotten-deletion",
         /// Each peer trusts its own wall clock, also for retention.
         TrustedClock = "trusted-clock",
         /// A leader commits an entry of an earlier term as soon as a majority has it (figure 8 of

@@ -7,7 +7,7 @@
 //! table staff { id : 0x4; audit : reads; };   # the log names each reader
 //! table login { id : 0x5; expire : 30m idle; };   # rows expire; see `Lifetime`
 //! table thumb { id : 0x6; keep : memory; size : 256MiB; };
-//! table y2020 { id : 0x7; writes : no; };
+//! table y2020 { id : 0x7; writes : no; backup : no; };
 //! ```
 //!
 //! The retention can also be `yesterday`, the default. White space is free. `resource "regex";` is
@@ -122,6 +122,8 @@ pub struct TableSchema {
     pub memory: Option<u64>,
     /// Whether clients must not write its rows.
     pub read_only: bool,
+    /// Whether backups have its rows.
+    pub backed_up: bool,
 }
 
 /// An accepted schema: its text, verbatim, and the parsed tables. The default is the empty schema.
@@ -185,6 +187,16 @@ impl Schema {
     /// Whether clients must not write a table's rows.
     pub fn is_read_only(&self, id: TableId) -> bool {
         self.special.get(&id).is_some_and(|table| table.read_only)
+    }
+
+    /// Whether backups have a table's rows.
+    pub fn is_backed_up(&self, id: TableId) -> bool {
+        self.by_id.get(&id).is_none_or(|table| table.backed_up)
+    }
+
+    /// Whether a table has a name.
+    pub fn has(&self, id: TableId) -> bool {
+        self.by_id.contains_key(&id)
     }
 
     /// The name of a table. Searches all tables.

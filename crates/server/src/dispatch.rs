@@ -6,8 +6,8 @@ use crate::connection::Handler;
 use crate::connection::limits::Connection;
 use crate::handlers::row::RowName;
 use crate::handlers::{
-    access, admin, atlas, audit, batch, batch_read, catalog_keys, delete_range, flock, health, openapi, row,
-    scan, schema, status, table, table_names, tables, tx_status, watch, welcome,
+    access, admin, atlas, audit, backups, batch, batch_read, catalog_keys, delete_range, flock, health,
+    openapi, rewind, row, scan, schema, status, table, table_names, tables, tx_status, watch, welcome,
 };
 use crate::http::body::Body;
 use crate::http::conditions::Conditions;
@@ -339,6 +339,14 @@ async fn other(
         }
         (Route::AdminTable, Verb::Delete) => table::drop(view, found.table, query).await,
         (Route::AdminTable, _) => table::put(view, verb == Verb::Patch, found.table, headers, body).await,
+        (Route::Backups, Verb::Post) => backups::source(view, headers, body).await,
+        (Route::Backups, _) => backups::status(view).await,
+        (Route::BackupSchedule, Verb::Put) => backups::put_schedule(view, headers, body).await,
+        (Route::BackupSchedule, _) => backups::schedule(view),
+        (Route::Rewind, _) => rewind::rewind(view, table::newest_id(view, found.table).await?, query).await,
+        (Route::TableRows, Verb::Put) => {
+            rewind::replace(view, table::newest_id(view, found.table).await?, headers, body).await
+        }
         (Route::TableRows, _) => table::empty(view, found.table, query).await,
         (Route::RestoreTable, _) => table::restore(view, found.table, query).await,
         (Route::PurgeTable, _) => table::purge(view, found.table).await,

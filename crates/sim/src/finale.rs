@@ -72,6 +72,9 @@ pub async fn conclude<P: Peer>(shared: Rc<Shared>, peer: Rc<P>) {
         }
         left -= 1;
     }
+    if let Err(error) = Box::pin(super::backups::check_backups(&shared)).await {
+        shared.break_with(format!("at the end: {error}"));
+    }
     loop {
         waiting("the sums of the counters, and the table with events".into());
         match check_counters(&shared, &*peer, soon).await.and(check_tables(&shared, &*peer, soon).await) {

@@ -21,6 +21,7 @@
 //!   the same result.
 #![forbid(unsafe_code)]
 
+mod backups;
 pub mod cohorts;
 pub mod console;
 pub mod derived;

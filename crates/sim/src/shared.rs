@@ -90,6 +90,8 @@ pub struct Shared {
     pub tables: RefCell<Tables>,
     /// The leader that was cut off last, and when, in ms.
     pub isolated: Cell<Option<(usize, u64)>>,
+    /// The target of backups.
+    pub backups: skein_backup::Target,
     /// The event counts.
     pub tally: RefCell<Tally>,
     /// The machines.
@@ -147,6 +149,7 @@ impl Shared {
             counters: RefCell::default(),
             tables: RefCell::default(),
             isolated: Cell::default(),
+            backups: skein_backup::Target::in_memory(),
             tally: RefCell::default(),
             machines: RefCell::new(machines),
             orders: RefCell::new(vec![VecDeque::new(); plan.peers]),

@@ -146,6 +146,11 @@ pub trait Peer: 'static {
         std::future::ready(None)
     }
 
+    /// The peer as the source of backups, if it can be one.
+    fn source(&self) -> Option<&dyn skein_backup::source::Source> {
+        None
+    }
+
     /// The atlas that this peer uses.
     fn atlas(&self) -> Arc<Atlas>;
 

@@ -42,7 +42,7 @@ pub struct Tables {
     open: BTreeMap<TxId, Deed>,
     committed: Vec<(TxClock, Deed)>,
     /// The results of scans, with their times.
-    seen: Vec<(TxClock, Contents)>,
+    pub(super) seen: Vec<(TxClock, Contents)>,
     /// The time of the latest event that was acknowledged.
     last_event: TxClock,
     /// The number of additions that were sent to the counter in memory, and their times.

@@ -248,6 +248,10 @@ impl Peer for WholePeer {
         }
     }
 
+    fn source(&self) -> Option<&dyn skein_backup::source::Source> {
+        Some(&self.cell)
+    }
+
     fn atlas(&self) -> Arc<Atlas> {
         self.cell.atlas()
     }

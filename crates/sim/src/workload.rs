@@ -96,7 +96,7 @@ impl<P: Peer> Client<P> {
     }
 
     async fn step(&mut self) {
-        match self.rng.below(if P::OVER_COHORTS { 115 } else { 100 }) {
+        match self.rng.below(if P::OVER_COHORTS { 118 } else { 100 }) {
             0..=24 => self.read(When::Present).await,
             25..=28 => {
                 let at = self.lately();
@@ -123,6 +123,7 @@ impl<P: Peer> Client<P> {
             95 | 96 => self.count().await,
             97 => self.lease().await,
             98 | 99 => self.key().await,
+            100..=102 => self.back_up().await,
             _ => self.use_tables().await,
         }
     }

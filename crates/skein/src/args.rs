@@ -1,6 +1,7 @@
 //! The command line. Every setting is an `Option`, so that [`crate::config`] can tell a flag that
 //! was not given from a default.
 
+pub mod backups;
 mod security;
 
 pub use security::{AuditArgs, CertArgs, CertVerb, TicketsArgs, UserArgs, UserVerb};
@@ -41,6 +42,15 @@ pub enum Command {
     /// Write a table of a running server as JSON Lines, as it is now or as it was at a given time
     #[command(after_help = EXPORT_HELP)]
     Export(ExportArgs),
+    /// Back up a cell to a directory or to S3; list, verify and prune backups
+    #[command(after_help = backups::BACKUP_HELP)]
+    Backup(backups::BackupArgs),
+    /// Restore a cell into a new directory, or one table into a running cell
+    #[command(after_help = backups::RESTORE_HELP)]
+    Restore(backups::RestoreArgs),
+    /// Give the rows of a table the values that they had at a time; needs no backup
+    #[command(after_help = "Example:\n  skein rewind --table orders --to '2026-12-24 01:59:00'")]
+    Rewind(backups::RewindArgs),
     /// Report the health of a cell: its peers, cohorts, moves and catalog
     #[command(
         after_help = "Examples:\n  skein status --admin-url http://127.0.0.1:9990\n  skein status --check >/dev/null || echo unhealthy"
@@ -204,6 +214,9 @@ pub struct ServeArgs {
     /// cell. A directory that has joined already needs no ticket
     #[arg(long, value_name = "FILE", conflicts_with = "solo")]
     pub join: Option<PathBuf>,
+    /// If the directory is new, first restore the latest moment of the backups in TARGET
+    #[arg(long, value_name = "TARGET", conflicts_with_all = ["join", "cell", "host"])]
+    pub restore_from: Option<String>,
     /// IDs for `--init`. Without `--init` they must match those of the directory.
     #[command(flatten)]
     pub ids: IdArgs,
@@ -295,6 +308,12 @@ pub struct Settings {
     #[arg(long, value_name = "BOOL", env = "SKEIN_CONFIRM_READS", value_parser = clap::builder::FalseyValueParser::new(),
         num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub confirm_reads: Option<bool>,
+    /// Back the cell up all the time, to a directory or to s3://BUCKET/PREFIX
+    #[arg(long, value_name = "TARGET", env = "SKEIN_BACKUP_TO")]
+    pub backup_to: Option<String>,
+    /// Encrypt these backups with the key in FILE, from `skein backup key`
+    #[arg(long, value_name = "FILE", env = "SKEIN_BACKUP_KEY_FILE")]
+    pub backup_key_file: Option<PathBuf>,
     /// Log requests that take longer than this, at level info [default: 1s]
     #[arg(long, value_name = "TIME", env = "SKEIN_SLOW_REQUEST")]
     pub slow_request: Option<Span>,
@@ -649,6 +668,9 @@ pub struct TableSettingArgs {
     /// Whether clients may write rows: yes or no
     #[arg(long, value_name = "YES|NO")]
     pub writes: Option<String>,
+    /// Whether backups have its rows: yes or no
+    #[arg(long, value_name = "YES|NO")]
+    pub backup: Option<String>,
 }
 
 /// Arguments of `skein drain`.

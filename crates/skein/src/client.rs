@@ -24,7 +24,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// gives up.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Largest response that is buffered. Responses are schemas and problem documents, never tables.
-const ANSWER_BYTES_MAX: usize = 4 << 20;
+const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// Address of a server, and the token for it.
 #[derive(Debug, Clone)]
@@ -155,12 +155,18 @@ pub struct Call {
     path: String,
     headers: Vec<(&'static str, String)>,
     body: Bytes,
+    patience: Duration,
 }
 
 impl Call {
     /// A request without a body. `path` must be percent-encoded.
     pub fn new(method: Method, path: impl Into<String>) -> Call {
-        Call { method, path: path.into(), headers: Vec::new(), body: Bytes::new() }
+        Call { method, path: path.into(), headers: Vec::new(), body: Bytes::new(), patience: ANSWER_TIMEOUT }
+    }
+
+    /// Waits longer for the answer, because the server may have to pass a whole table first.
+    pub fn slow(self) -> Call {
+        Call { patience: Duration::from_secs(3600), ..self }
     }
 
     /// Adds a header. `name` must be lower-case.
@@ -189,6 +195,11 @@ impl Connection {
         Connection { target, sender: None }
     }
 
+    /// The server, for further connections.
+    pub fn into_target(self) -> Target {
+        self.target
+    }
+
     /// Sends a request and reads the complete response. Never repeats a request.
     pub async fn call(&mut self, call: Call) -> Result<Answer, ClientError> {
         let response = self.start(call).await?;
@@ -214,6 +225,7 @@ impl Connection {
 
     /// Sends a request and returns the response as soon as its headers are there. The body streams.
     pub async fn start(&mut self, call: Call) -> Result<Response<Incoming>, ClientError> {
+        let patience = call.patience;
         let request = self.request(call)?;
         let still_open = match &mut self.sender {
             Some(sender) => sender.ready().await.is_ok(),
@@ -229,7 +241,7 @@ impl Connection {
                 self.sender.insert(sender)
             }
         };
-        match timeout(ANSWER_TIMEOUT, sender.send_request(request)).await {
+        match timeout(patience, sender.send_request(request)).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(source)) => {
                 self.sender = None;

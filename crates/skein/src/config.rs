@@ -71,6 +71,10 @@ pub struct Config {
     pub request_timeout: Span,
     /// Whether each read confirms leadership with a majority instead of relying on the lease.
     pub confirm_reads: bool,
+    /// Where the server backs the cell up to.
+    pub backup_to: Option<String>,
+    /// The key for these backups.
+    pub backup_key_file: Option<PathBuf>,
     /// Requests that take longer than this are logged.
     pub slow_request: Span,
     /// Memory budget of the whole process: caches, write buffers and requests in flight.
@@ -115,6 +119,8 @@ impl Default for Config {
             share_admin_addr: None,
             request_timeout: Span(Duration::from_secs(5)),
             confirm_reads: false,
+            backup_to: None,
+            backup_key_file: None,
             slow_request: Span(Duration::from_secs(1)),
             memory: Memory::Percent(25),
             disk_reserve: Bytes(256 << 20),
@@ -186,6 +192,10 @@ pub struct CheckedConfig {
     pub request_timeout: Duration,
     /// See [`Config::confirm_reads`].
     pub confirm_reads: bool,
+    /// Where the server backs the cell up to.
+    pub backup_to: Option<String>,
+    /// The key for these backups.
+    pub backup_key_file: Option<PathBuf>,
     /// Requests that take longer than this are logged.
     pub slow_request: Duration,
     /// The memory setting as the user wrote it, for the start message.
@@ -317,6 +327,8 @@ impl Config {
         }
         lay(&settings.request_timeout, &mut self.request_timeout);
         lay(&settings.confirm_reads, &mut self.confirm_reads);
+        self.backup_to = settings.backup_to.clone().or(self.backup_to);
+        self.backup_key_file = settings.backup_key_file.clone().or(self.backup_key_file);
         lay(&settings.slow_request, &mut self.slow_request);
         lay(&settings.memory, &mut self.memory);
         lay(&settings.disk_reserve, &mut self.disk_reserve);
@@ -466,6 +478,8 @@ impl Config {
             admin_addr,
             request_timeout: timeout,
             confirm_reads: self.confirm_reads,
+            backup_to: self.backup_to.clone(),
+            backup_key_file: self.backup_key_file.clone(),
             slow_request: self.slow_request.0,
             memory_setting: self.memory,
             available,

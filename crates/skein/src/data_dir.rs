@@ -36,6 +36,8 @@ const IDENTITY_FILE: &str = "skein.id";
 const IDENTITY_DRAFT: &str = "skein.id.new";
 /// Its format is that of the whole directory.
 const IDENTITY_KIND: Kind = Kind { name: "skein-directory", format: 1, bytes_max: 4096 };
+/// The identity has this name until a restore is complete.
+const RESTORING_FILE: &str = "skein.restoring";
 /// The file that the process using the directory locks.
 pub const LOCK_FILE: &str = "LOCK";
 
@@ -56,6 +58,12 @@ pub struct Identity {
 /// Why a directory cannot be used. The directory is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
+    /// A restore into the directory is running, or was interrupted.
+    #[error("{dir} has an unfinished restore")]
+    Restoring {
+        /// The directory.
+        dir: PathBuf,
+    },
     /// The directory does not exist, or is not a directory.
     #[error("{dir} is not a directory")]
     NotADirectory {
@@ -273,15 +281,48 @@ pub fn initialise(
         Err(other) => return Err(other),
     }
     refuse_foreign(dir)?;
+    let identity = write_identity(dir, IDENTITY_FILE, host, cell)?;
+    lock.take_identity()?;
+    Ok(Initialised::New(identity))
+}
+
+fn write_identity(
+    dir: &Path,
+    file: &str,
+    host: Option<HostId>,
+    cell: Option<CellId>,
+) -> Result<Identity, DataDirError> {
     let identity = Identity {
         host: host.map_or_else(|| draw_id(dir).map(HostId), Ok)?,
         cell: cell.map_or_else(|| draw_id(dir).map(CellId), Ok)?,
         store: draw_id(dir).map(StoreId)?,
         created_seconds: SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |d| d.as_secs()),
     };
-    skein_files::replace(&dir.join(IDENTITY_FILE), IDENTITY_KIND, encode(&identity).as_bytes())?;
-    lock.take_identity()?;
-    Ok(Initialised::New(identity))
+    skein_files::replace(&dir.join(file), IDENTITY_KIND, encode(&identity).as_bytes())?;
+    Ok(identity)
+}
+
+/// Prepares an empty directory for a restore, or removes what an unfinished one has left there. The
+/// caller holds the lock.
+pub fn begin_restore(dir: &Path) -> Result<Identity, DataDirError> {
+    if let Err(DataDirError::Restoring { .. }) = read_identity(dir) {
+        let made = ["log", "cohorts", "catalog", "catalog.learned", "catalog.founding", "marks"];
+        for path in made.map(|name| dir.join(name)).into_iter().filter(|path| path.exists()) {
+            if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) }
+                .map_err(io_error("remove", path))?;
+        }
+    } else {
+        refuse_foreign(dir)?;
+        // From here on, any file in the directory may be one of the restore.
+        File::create(dir.join(RESTORING_FILE)).map_err(io_error("write to", dir))?;
+    }
+    write_identity(dir, RESTORING_FILE, None, None)
+}
+
+/// Makes a restored directory one that can be served.
+pub fn finish_restore(dir: &Path) -> Result<(), DataDirError> {
+    fs::rename(dir.join(RESTORING_FILE), dir.join(IDENTITY_FILE)).map_err(io_error("finish", dir))?;
+    sync_directory(dir)
 }
 
 /// Reads and checks `skein.id`.
@@ -291,6 +332,9 @@ pub fn read_identity(dir: &Path) -> Result<Identity, DataDirError> {
     }
     let path = dir.join(IDENTITY_FILE);
     let Some(body) = skein_files::read(&path, IDENTITY_KIND)? else {
+        if dir.join(RESTORING_FILE).exists() {
+            return Err(DataDirError::Restoring { dir: dir.to_owned() });
+        }
         return Err(DataDirError::NotInitialised { dir: dir.to_owned() });
     };
     decode(&body).map_err(|detail| FileError::Damaged { file: path.display().to_string(), detail }.into())

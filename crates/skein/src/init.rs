@@ -38,6 +38,9 @@ pub fn trouble(what: String, dir: &Path, error: &DataDirError) -> Trouble {
             Exit::WrongDirectory,
             format!("run skein init {dir}, or skein serve --init {dir} to initialise and serve it"),
         ),
+        DataDirError::Restoring { .. } => {
+            (Exit::WrongDirectory, "run the same skein restore again".to_owned())
+        }
         DataDirError::Foreign { .. } => {
             (Exit::WrongDirectory, "choose a directory that is empty or does not exist".to_owned())
         }

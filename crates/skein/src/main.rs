@@ -14,6 +14,7 @@ mod allocator;
 mod args;
 mod atlas;
 mod audit;
+mod backup;
 mod cert;
 mod certificates;
 mod client;
@@ -30,6 +31,7 @@ mod memory;
 mod peers;
 mod plan;
 mod reshard;
+mod restore;
 mod serve;
 mod signals;
 mod spread;
@@ -62,6 +64,9 @@ fn main() -> ExitCode {
             outcome
         }),
         Command::Export(args) => small_runtime().and_then(|runtime| runtime.block_on(export::run(args))),
+        Command::Backup(args) => small_runtime().and_then(|runtime| runtime.block_on(backup::run(args))),
+        Command::Restore(args) => restore::run(&args),
+        Command::Rewind(args) => small_runtime().and_then(|runtime| runtime.block_on(restore::rewind(args))),
         Command::Status(args) => small_runtime().and_then(|runtime| runtime.block_on(status::run(args))),
         Command::Atlas(args) => small_runtime().and_then(|runtime| runtime.block_on(atlas::run(args))),
         Command::Table(args) => small_runtime().and_then(|runtime| runtime.block_on(table::run(args))),
@@ -97,7 +102,11 @@ fn main() -> ExitCode {
 
 /// A single-threaded runtime for the commands that only talk to a server.
 fn small_runtime() -> Result<Runtime, Trouble> {
-    Builder::new_current_thread()
+    runtime(&mut Builder::new_current_thread())
+}
+
+fn runtime(builder: &mut Builder) -> Result<Runtime, Trouble> {
+    builder
         .enable_all()
         .build()
         .map_err(|e| Trouble::new(Exit::Failed, "cannot start").because("start a runtime").because_of(&e))

@@ -5,6 +5,7 @@
 //! starts an orderly shutdown: the server accepts no new requests, finishes those in flight, closes
 //! the cell and exits with 0. A second signal exits at once.
 
+use crate::args::backups::TargetArgs;
 use crate::args::{LogFormat, ServeArgs, Settings};
 use crate::certificates::{Certificates, TLS_DIR};
 use crate::client::Target;
@@ -19,6 +20,7 @@ use crate::signals::Stops;
 use crate::tickets::{Joined, Ticket};
 use crate::trouble::{Exit, Trouble};
 use crate::units::{Bytes, CopyRate};
+use crate::{backup, restore};
 use skein_cell::catalog::OpenCatalogError;
 use skein_cell::catalog::file::FileError;
 use skein_cell::{Cell, CellOptions, Displaced, MemoryBudget, OpenError, Readiness};
@@ -67,6 +69,12 @@ pub fn run(mut args: ServeArgs) -> Result<Exit, Trouble> {
         })
         .and_then(|config| config.overlay(&args.settings).check(Available::detect(Path::new("/"))))
         .map_err(|e| wrong(&e))?;
+    let target =
+        |target: &String| TargetArgs { target: target.clone(), key_file: config.backup_key_file.clone() };
+    if let Some(from) = &args.restore_from {
+        restore::if_new(target(from), &args.dir)?;
+    }
+
     start_log(&config)?;
     let dir = args.dir.clone();
     let refused = |e: DataDirError| init::trouble(format!("cannot serve {}", dir.display()), &dir, &e);
@@ -261,6 +269,7 @@ async fn serve(
     attempt: &Attempt,
 ) -> Result<Exit, Trouble> {
     let cannot = || Trouble::new(Exit::Failed, format!("cannot serve {}", args.dir.display()));
+    let backups = backup::target_of_server(&config, &args.dir)?;
     let certificates = Certificates::load(&config, &args.dir, identity.host)?;
     let https = certificates.https.clone();
     let hangup = certificates.listen();
@@ -371,6 +380,9 @@ async fn serve(
     };
 
     let keeping = tokio::spawn(memory::keep(config.memory, log_cache, cell.clone()));
+    if let Some(target) = backups {
+        tokio::spawn(cell.clone().keep_backed_up(target));
+    }
     let reloading = hangup.map(|hangup| tokio::spawn(certificates.keep(hangup)));
     let loading =
         tokio::spawn(load(args.import.clone(), identity.host, addrs, local_key.text.clone(), stop.clone()));

@@ -96,10 +96,10 @@ pub async fn run(args: TableArgs) -> Result<Exit, Trouble> {
 const FREEING: &str = "the peers are freeing its disk space";
 
 /// The body of a PUT.
-type Wish = BTreeMap<String, Option<String>>;
+pub type Wish = BTreeMap<String, Option<String>>;
 
 fn wish(settings: &TableSettingArgs) -> Wish {
-    let TableSettingArgs { retain, expire, audit, keep, size, writes } = settings;
+    let TableSettingArgs { retain, expire, audit, keep, size, writes, backup } = settings;
     let given = [
         ("retain", retain),
         ("expire", expire),
@@ -107,6 +107,7 @@ fn wish(settings: &TableSettingArgs) -> Wish {
         ("keep", keep),
         ("size", size),
         ("writes", writes),
+        ("backup", backup),
     ]
     .into_iter();
     let value = |value: &String| (value != "default").then(|| value.clone());
@@ -120,11 +121,12 @@ struct TableBody {
 }
 
 /// A request about a table. `rest` follows its path.
-fn about(method: Method, table: &str, rest: &str) -> Call {
+pub fn about(method: Method, table: &str, rest: &str) -> Call {
     Call::new(method, format!("/admin/tables/{}{rest}", path_segment(table)))
 }
 
-fn with_wish(method: Method, table: &str, wish: &Wish) -> Call {
+/// A request that creates or changes a table.
+pub fn with_wish(method: Method, table: &str, wish: &Wish) -> Call {
     about(method, table, "").body(serde_json::to_vec(wish).unwrap_or_default())
 }
 

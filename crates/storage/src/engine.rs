@@ -155,7 +155,16 @@ pub trait Engine: Send + Sync + 'static {
     }
 
     /// A consistent view over all keyspaces. Its files and memory are kept for as long as it lives.
-    fn view(&self) -> Result<Box<dyn View>, EngineError>;
+    fn view(&self) -> Result<Box<dyn View>, EngineError> {
+        self.view_from(0)
+    }
+
+    /// A number that all later writes reach, and no earlier one. Valid until the engine is closed.
+    fn sequence(&self) -> u64;
+
+    /// A view whose ranges have the entries written from this [`Engine::sequence`] on. They may
+    /// lack earlier entries, or have outdated ones of them. It saves reading what has not changed.
+    fn view_from(&self, sequence: u64) -> Result<Box<dyn View>, EngineError>;
 
     /// Makes everything written so far durable, and returns the position reached. Blocks.
     ///
@@ -217,8 +226,8 @@ pub struct FileSpan {
 /// A bulk load in progress. There must be no other writes meanwhile. After a load that failed or
 /// was dropped unfinished, the engine can only be deleted.
 pub trait Load: Send {
-    /// Adds entries: one keyspace after the other, with strictly ascending keys within each, also
-    /// across calls. May block while earlier entries are being written.
+    /// Adds entries. Their keys ascend strictly, also across consecutive calls for one keyspace.
+    /// May block while earlier entries are being written.
     fn add(&mut self, keyspace: Keyspace, entries: Vec<(Bytes, Bytes)>) -> Result<(), EngineError>;
 
     /// Makes all entries visible. They are durable after the next [`Engine::checkpoint`].

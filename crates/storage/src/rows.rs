@@ -16,9 +16,11 @@ mod extract;
 mod garbage;
 mod header;
 mod meta;
+mod refill;
 mod retention;
 mod scan;
 mod table_states;
+mod time_index;
 mod transfer;
 
 pub use apply::{Changes, Commit, Write};
@@ -28,6 +30,7 @@ pub use digest::{Digest, Misdated};
 pub use extract::{Extract, ExtractPosition, Extracted, RawEntry, raw_entries};
 pub use garbage::{Reclaimable, TableHistory};
 pub use header::{VersionHeader, header_bytes, put_header};
+pub use refill::Refill;
 pub use retention::Horizons;
 pub use scan::{ChunkBudget, ScanPosition, ScanRow, ScanSpec};
 pub use transfer::{Export, ExportChunk, ExportPosition, Import, ImportError, Imported};
@@ -190,6 +193,7 @@ struct Inner {
     /// The floors up to which [`Rows::delete_dead_files`] has examined tables.
     examined_floors: Mutex<BTreeMap<TableId, TxClock>>,
     garbage: Mutex<Garbage>,
+    time_index: Mutex<time_index::TimeIndex>,
     /// Held while [`Rows::reclaim`] runs.
     reclaiming: Mutex<()>,
 }
@@ -211,7 +215,10 @@ impl Rows {
         let retention = Arc::new(Retention::new(meta.horizons.clone()));
         let rule = retention.clone();
         engine.set_drop_rule(Arc::new(move |keyspace, position| rule.rule(keyspace, position)));
+        // Versions above the ceiling are those of entries that are replayed next.
+        let latest = if empty || meta.ceiling != TxClock::ZERO { meta.ceiling } else { TxClock::MAX };
         let inner = Inner {
+            time_index: Mutex::new(time_index::TimeIndex::new(latest)),
             engine,
             has_states: AtomicBool::new(!meta.horizons.states.is_empty()),
             unwritten_states: Mutex::default(),

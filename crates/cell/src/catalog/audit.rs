@@ -104,6 +104,7 @@ fn describe(command: &Command, before: &CatalogState) -> Option<(AuditSubject, S
         Command::ChangeAccess { change, .. } => about(AuditSubject::Access, describe_access(change, before)?),
         Command::Join { .. }
         | Command::Present { .. }
+        | Command::Backups(_)
         | Command::Advance { .. }
         | Command::Reshard(_)
         | Command::PutKey { .. }

@@ -137,6 +137,8 @@ pub enum Command {
         /// The key.
         key: PeerKey,
     },
+    /// Changes what the catalog knows about backups.
+    Backups(super::backups::BackupChange),
 }
 
 /// A change of users or tokens.

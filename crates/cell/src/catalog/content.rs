@@ -72,7 +72,15 @@ impl Content {
             return Err(Refusal::NotBootstrapped);
         }
         let state = match command {
-            Command::PutKey { key, value, expect } => return self.keys.put(index, key, value, *expect),
+            Command::PutKey { key, value, expect } => {
+                return self.keys.put(
+                    index.saturating_add(self.state.backups.key_versions_from()),
+                    key,
+                    value,
+                    *expect,
+                );
+            }
+            Command::Backups(change) => super::backups::change(&self.state, change),
             Command::DeleteKey { key, expect } => return self.keys.delete(key, *expect),
             Command::Bootstrap(bootstrap) => Some(first_state(&self.state, index, bootstrap)?),
             Command::PutAtlas { targets, if_version } => put_atlas(&self.state, index, targets, *if_version)?,
@@ -137,6 +145,7 @@ fn first_state(before: &CatalogState, index: u64, bootstrap: &Bootstrap) -> Resu
         resharding: None,
         then: None,
         division: 0,
+        backups: Default::default(),
     };
     use_schema(&mut state, parse_schema(&bootstrap.schema)?);
     for cohort in &bootstrap.cohorts {

@@ -1,5 +1,6 @@
 //! What every peer knows of the cell: the atlas, the schema and the members.
 
+use super::backups::BackupState;
 use super::peer_keys::PeerKeys;
 use super::reshard::Resharding;
 use super::table_ids::TableIds;
@@ -99,6 +100,8 @@ pub struct CatalogState {
     /// The log index of the last change of which rows belong to which cohort; 0 before the first
     /// one. See [`Begin::division`](skein_cohort::two_phase::Begin::division).
     pub division: u64,
+    /// The schedule of backups, and the history that they need.
+    pub backups: BackupState,
 }
 
 impl Default for CatalogState {
@@ -119,6 +122,7 @@ impl Default for CatalogState {
             resharding: None,
             then: None,
             division: 0,
+            backups: BackupState::default(),
         }
     }
 }
@@ -317,6 +321,7 @@ struct Body {
     resharding: Option<Resharding>,
     then: Option<Vec<Cohort>>,
     division: u64,
+    backups: BackupState,
 }
 
 impl From<CatalogState> for Body {
@@ -337,6 +342,7 @@ impl From<CatalogState> for Body {
             resharding: state.resharding,
             then: state.then,
             division: state.division,
+            backups: state.backups,
         }
     }
 }
@@ -362,6 +368,7 @@ impl TryFrom<Body> for CatalogState {
             resharding: body.resharding,
             then: body.then,
             division: body.division,
+            backups: body.backups,
         };
         state.check()?;
         Ok(state)

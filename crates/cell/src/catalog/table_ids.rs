@@ -48,6 +48,11 @@ impl TableIds {
         }
     }
 
+    /// Whether the ID counts as used.
+    pub fn has(&self, TableId(id): TableId) -> bool {
+        self.0.range(..=id).next_back().is_some_and(|(_, last)| id <= *last)
+    }
+
     /// The lowest ID from `from` on that is free for a new table. `None` if there is none.
     pub fn unused_from(&self, TableId(from): TableId) -> Option<TableId> {
         let from = from.max(FIRST);

@@ -250,6 +250,17 @@ impl Scan {
         self.rest.spec.window.until
     }
 
+    /// All remaining versions, for small tables.
+    pub(crate) async fn collect(mut self) -> Result<Vec<ScanRow>, RequestError> {
+        let mut rows = Vec::new();
+        loop {
+            match self.next(1000, usize::MAX).await? {
+                more if more.is_empty() => return Ok(rows),
+                more => rows.extend(more),
+            }
+        }
+    }
+
     /// The number of versions of the whole scan. The leaders count them, so no row travels.
     pub async fn count(self) -> Result<u64, RequestError> {
         cohort_rows::count(&self.rest.router, self.rest.spec, self.rest.start).await

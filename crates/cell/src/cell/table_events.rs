@@ -4,14 +4,15 @@
 //! was interrupted can be repeated.
 
 use crate::cell::Cell;
-use crate::cell::tables::{TableError, TableWish};
+use crate::cell::administration::PutSchemaError;
+use crate::cell::tables::TableError;
 use crate::rules::api::{ScanRequest, TxOutcome};
 use crate::rules::table_events::DroppedTable;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use skein_cohort::RequestError;
 use skein_model::table_events::DROPPED;
-use skein_model::{RowOp, Slice, TableEvent, TableId, Transaction, TxClock, TxId, WriteOp};
+use skein_model::{RowOp, Slice, TableEvent, TableId, Transaction, TxClock, TxId, WriteOp, is_table_name};
 use tokio::time::Instant;
 
 impl Cell {
@@ -37,8 +38,16 @@ impl Cell {
             Some(time) => DroppedTable { time, ..kept },
             None => self.dropped_table(table, deadline).await?.ok_or(TableError::Overtaken { id: table })?,
         };
-        self.remove_name(table, deadline).await?;
-        Ok(dropped)
+        loop {
+            // A restore that commits after this check changes the schema's version afterwards.
+            let state = self.peer.catalog.read_linearizable(deadline).await?;
+            let is_dropped = self.dropped_table(table, deadline).await?.is_some();
+            let Some(name) = state.schema.name_of(table).filter(|_| is_dropped) else { return Ok(dropped) };
+            let without = state.schema.without_table(name).map_err(PutSchemaError::from)?;
+            if self.replace_schema(&without, state.schema_version, deadline).await? {
+                return Ok(dropped);
+            }
+        }
     }
 
     /// Returns a dropped table to use, under its old name unless there is a `name`.
@@ -48,16 +57,52 @@ impl Cell {
         name: Option<&str>,
         deadline: Instant,
     ) -> Result<TxClock, TableError> {
-        self.refresh(deadline).await?;
-        let old_name = table.name.as_deref().filter(|_| self.schema().name_of(table.id).is_none());
-        if let Some(name) = name.or(old_name) {
-            let settings = table.settings.iter().map(|(field, value)| (field.clone(), Some(value.clone())));
-            let wish = TableWish { id: Some(table.id), settings: settings.collect(), ..TableWish::default() };
-            self.put_table(name, &wish, deadline).await?;
+        let name = name.or(table.name.as_deref());
+        self.return_name(table, name, deadline).await?;
+        let time = self.commit_event(table, TableEvent::Restored, deadline).await?;
+        let time = time.ok_or(TableError::Overtaken { id: table.id })?;
+        // The drop may still be running, and about to remove the name.
+        self.return_name(table, name, deadline).await.map(|()| time)
+    }
+
+    /// Puts a dropped table into the schema, unless it is there. Always makes a new version of it.
+    async fn return_name(
+        &self,
+        table: &DroppedTable,
+        name: Option<&str>,
+        deadline: Instant,
+    ) -> Result<(), TableError> {
+        let Some(name) = name else { return Ok(()) };
+        if !is_table_name(name) {
+            return Err(TableError::Name { name: name.to_owned() });
         }
-        self.commit_event(table, TableEvent::Restored, deadline)
-            .await?
-            .ok_or(TableError::Overtaken { id: table.id })
+        let settings =
+            table.settings.iter().map(|(field, value)| (field.clone(), Some(value.clone()))).collect();
+        loop {
+            let state = self.peer.catalog.read_linearizable(deadline).await?;
+            let schema = match (state.schema.name_of(table.id), state.schema.table(name)) {
+                (Some(_), _) => (*state.schema).clone(),
+                (None, Some(other)) => {
+                    return Err(TableError::Exists { name: name.to_owned(), id: other.id });
+                }
+                (None, None) => {
+                    state.schema.with_table(name, table.id, &settings).map_err(PutSchemaError::from)?
+                }
+            };
+            if self.replace_schema(&schema, state.schema_version, deadline).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Refuses a dropped table. Cohorts still serve its past, because a running backup needs it.
+    pub async fn check_not_dropped(&self, table: TableId, deadline: Instant) -> Result<(), RequestError> {
+        let state = self.peer.catalog_state();
+        let has_lost_its_name = !state.schema.has(table) && state.table_ids.has(table);
+        if has_lost_its_name && Box::pin(self.dropped_table(table, deadline)).await?.is_some() {
+            return Err(RequestError::TableDropped { table });
+        }
+        Ok(())
     }
 
     /// Deletes the rows of a dropped table for good.
@@ -74,14 +119,7 @@ impl Cell {
         let read = |slice| async move {
             let request =
                 ScanRequest { slice, keys_only: false, ..ScanRequest::keys(DROPPED, Bytes::new(), None) };
-            let mut scan = self.scan(request, deadline).await?;
-            let mut rows = Vec::new();
-            loop {
-                match scan.next(1000, usize::MAX).await? {
-                    more if more.is_empty() => return Ok::<_, RequestError>(rows),
-                    more => rows.extend(more),
-                }
-            }
+            self.scan(request, deadline).await?.collect().await
         };
         let mut rows =
             try_join_all((0..).map_while(|slice| Slice::new(slice, slices).ok()).map(read)).await?.concat();
@@ -104,7 +142,7 @@ impl Cell {
         Ok(fits.then(|| dropped.unwrap_or_else(|| self.in_use(table)).transaction(id, event, slices)))
     }
 
-    async fn dropped_table(
+    pub(super) async fn dropped_table(
         &self,
         table: TableId,
         deadline: Instant,

@@ -77,6 +77,9 @@ impl Cell {
                 }
             };
             let changed = changed.map_err(PutSchemaError::from)?;
+            if known.is_none() && wish.id.is_some() {
+                self.check_id(id, changed.memory(id).is_some(), deadline).await?;
+            }
             let changed = match &wish.name {
                 Some(new) if new != name => match schema.table(new) {
                     Some(other) => return Err(TableError::Exists { name: new.clone(), id: other.id }),
@@ -95,20 +98,19 @@ impl Cell {
         }
     }
 
-    /// Removes a table from the schema, if it is there.
-    pub(super) async fn remove_name(&self, table: TableId, deadline: Instant) -> Result<(), TableError> {
-        loop {
-            let state = self.peer.catalog.read_linearizable(deadline).await?;
-            let Some(name) = state.schema.name_of(table) else { return Ok(()) };
-            let without = state.schema.without_table(name).map_err(PutSchemaError::from)?;
-            if self.replace_schema(&without, state.schema_version, deadline).await? {
-                return Ok(());
-            }
+    /// Refuses an ID whose rows a new table would hide, or could not use.
+    async fn check_id(&self, id: TableId, in_memory: bool, deadline: Instant) -> Result<(), TableError> {
+        if self.dropped_table(id, deadline).await?.is_some() {
+            return Err(TableError::IdInUse { id, by: "a dropped table; restore or purge that first" });
         }
+        if in_memory && self.has_versions(id, deadline).await? {
+            return Err(TableError::IdInUse { id, by: "rows on disk; choose another ID" });
+        }
+        Ok(())
     }
 
     /// Returns false if another change came first.
-    async fn replace_schema(
+    pub(super) async fn replace_schema(
         &self,
         schema: &Schema,
         version: u64,
@@ -196,6 +198,14 @@ pub enum TableError {
         id: TableId,
         /// The name of that table.
         name: String,
+    },
+    /// The ID has no name, but is not free.
+    #[error("ID {id} belongs to {by}")]
+    IdInUse {
+        /// The ID.
+        id: TableId,
+        /// What has it, and the way out.
+        by: &'static str,
     },
     /// Another request came first.
     #[error("another request has restored or purged table {id} meanwhile")]

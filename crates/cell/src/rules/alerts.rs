@@ -36,11 +36,15 @@ pub enum AlertKind {
     /// A replica on this peer has lost data and is rebuilt from the others, or it does not receive
     /// the rows that it lacks.
     ReplicaRebuilding,
+    /// Backups to a target fail, or are more than a minute behind.
+    BackupLate,
+    /// Backups are damaged, or cannot be checked or pruned.
+    BackupUnverified,
 }
 
 impl AlertKind {
     /// Every kind. Metrics report 0 for those without an alert.
-    pub const ALL: [AlertKind; 14] = [
+    pub const ALL: [AlertKind; 16] = [
         AlertKind::NotServing,
         AlertKind::NoMajority,
         AlertKind::PeerDown,
@@ -55,6 +59,8 @@ impl AlertKind {
         AlertKind::NoRoomToReclaim,
         AlertKind::DiskSlow,
         AlertKind::ReplicaRebuilding,
+        AlertKind::BackupLate,
+        AlertKind::BackupUnverified,
     ];
 
     /// The name in metrics, in JSON and in alert rules.
@@ -74,6 +80,8 @@ impl AlertKind {
             AlertKind::NoRoomToReclaim => "no-room-to-reclaim",
             AlertKind::DiskSlow => "disk-slow",
             AlertKind::ReplicaRebuilding => "replica-rebuilding",
+            AlertKind::BackupLate => "backup-late",
+            AlertKind::BackupUnverified => "backup-unverified",
         }
     }
 
@@ -98,6 +106,8 @@ impl AlertKind {
             | AlertKind::DiskFull
             | AlertKind::ClockOff
             | AlertKind::TimesAhead
+            | AlertKind::BackupLate
+            | AlertKind::BackupUnverified
             | AlertKind::NoRoomToReclaim
             | AlertKind::DiskSlow
             | AlertKind::ReplicaRebuilding => false,

@@ -249,6 +249,8 @@ pub(crate) enum RowRequest {
     },
     /// Writes one row of a table in memory. It must not be sent again if it may have arrived.
     WriteInMemory(Box<MemoryWrite>),
+    /// Lists the tables that may have rows of a slice at a promised time.
+    Tables(TxClock, Slice),
 }
 
 impl RowRequest {
@@ -449,6 +451,8 @@ pub(crate) enum RowResponse {
     },
     /// To [`RowRequest::WriteInMemory`], with the result of a change.
     WrittenInMemory(TxOutcome, Option<Value>),
+    /// To [`RowRequest::Tables`].
+    Tables(Vec<TableId>),
 }
 
 impl From<Changes> for RowResponse {

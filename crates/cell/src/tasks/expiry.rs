@@ -22,10 +22,10 @@ const START_AGAIN: Duration = Duration::from_secs(30);
 pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) {
     let mut rounds = Periodic::new(cell, PERIOD, stopping);
     let mut reached: BTreeMap<GroupId, ExpiredRow> = BTreeMap::new();
-    let mut began = Instant::now();
+    let mut start_again = Instant::now() + START_AGAIN;
     while let Some(peer) = rounds.next().await {
-        if START_AGAIN < began.elapsed() {
-            began = Instant::now();
+        let began = Instant::now();
+        if start_again <= began {
             reached.clear();
         }
         peer.resize_memory_tables();
@@ -43,6 +43,10 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
             if rounds.stopping() {
                 return;
             }
+        }
+        if start_again <= began {
+            // The rows of emptied and dropped tables stay in the list for long, and may be many.
+            start_again = began + START_AGAIN.max(100 * began.elapsed());
         }
     }
 }
@@ -71,6 +75,7 @@ impl PeerState {
                 return Ok(from);
             }
             from = done.last;
+            tokio::task::yield_now().await;
         }
     }
 }

@@ -4,6 +4,7 @@
 //! Each replica then frees the space by itself; see `tasks/reclaim.rs`.
 
 use crate::peer::state::PeerState;
+use crate::rules::alerts::AlertKind;
 use crate::rules::api::TxOutcome;
 use crate::rules::retention::Ages;
 use crate::rules::table_events::DroppedTable;
@@ -37,6 +38,7 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: wat
         // A resharding is identified by the version in which it began.
         let over = if state.resharding.is_none() { state.version } else { 0 };
         let (clock, now) = (peer.clocks.settled(), Instant::now());
+        let pinned = peer.pinned_history();
         drop(peer);
         ages.retain(|group, _| cohorts.iter().any(|(it, _)| it == group));
         for (group, cohort) in cohorts {
@@ -58,7 +60,13 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: wat
                     _ => ages.oldest_readable(retain, clock, now),
                 };
                 let deadline = Instant::now() + RAISE_WITHIN;
-                let raised = cohort.raise_horizons(&tables, &oldest, over, deadline).await;
+                let unless_pinned = |table: Option<TableId>, retain| match table
+                    .is_none_or(|it| state.schema.is_backed_up(it))
+                {
+                    true => oldest(retain).min(pinned),
+                    false => oldest(retain),
+                };
+                let raised = cohort.raise_horizons(&tables, &unless_pinned, over, deadline).await;
                 match raised.and(purge_old_tables(&cell, &cohort, &oldest, deadline).await) {
                     // If another replica leads now, it raises the horizons.
                     Ok(_) | Err(RequestError::NotLeader { .. }) => {}
@@ -71,6 +79,22 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: wat
                 }
             }
         }
+    }
+}
+
+impl PeerState {
+    /// The oldest time that backups need. Their pins do not count while disk space is short.
+    fn pinned_history(&self) -> TxClock {
+        let pinned = self.catalog_state().backups.pinned(self.now());
+        if pinned.is_some()
+            && !self.disk_space.has_room_for(self.drives.stats().disk_bytes.iter().sum::<u64>() / 4)
+        {
+            let why = "disk space is short, so history is no longer kept for backups; they may have gaps";
+            self.alerts.raise(AlertKind::BackupLate, "history", why);
+            return TxClock::MAX;
+        }
+        self.alerts.clear(AlertKind::BackupLate, "history");
+        pinned.unwrap_or(TxClock::MAX)
     }
 }
 

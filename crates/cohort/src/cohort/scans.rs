@@ -152,6 +152,28 @@ impl Cohort {
         self.with_chunk(spec, from, deadline, count).await
     }
 
+    /// The tables that may have rows of a slice at a promised time.
+    pub async fn tables_at(
+        &self,
+        at: TxClock,
+        slice: Slice,
+        deadline: Instant,
+    ) -> Result<Vec<TableId>, RequestError> {
+        self.check_opened(|owned| owned.covers(slice))?;
+        let (_, rows) = self.read_time(At::Promised(at), deadline).await?;
+        // The locks come first, because a transaction leaves them only after it has reached the
+        // store.
+        let mut tables: Vec<TableId> = self.inner.shared.locks().written_tables().collect();
+        let listed = rows.clone();
+        tables
+            .extend(in_turn(&self.inner.shared, move || listed.tables()).await?.iter().map(|table| table.id));
+        tables.extend(
+            rows.table_states().iter().filter(|(_, state)| at < state.purged()).map(|(table, _)| table),
+        );
+        self.check_owned(|owned| owned.covers(slice))?;
+        Ok(tables)
+    }
+
     /// Calls `read` once the rows are complete up to the scan's time, and keeps their history.
     async fn with_chunk<T, F>(
         &self,

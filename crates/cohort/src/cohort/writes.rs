@@ -92,7 +92,7 @@ impl Cohort {
     ) -> Result<(), RequestError> {
         let look_up = |op: &RowOp| {
             let latest = rows.latest(op.table, &op.key).map_err(|e| self.rows_error(e))?;
-            let time = latest_possible(rows, latest.time, op, tx.condition);
+            let time = latest_possible(rows, latest.time, latest.live, op, tx.condition);
             Ok(Latest { time, live: latest.live, ends: latest.ends })
         };
         if !has_changes(tx) {
@@ -110,7 +110,11 @@ impl Cohort {
             let (time, live) =
                 newest.as_ref().map_or_else(Default::default, |it| (it.time, it.value.is_some()));
             let ends = newest.as_ref().and_then(|version| version.info.ends(time));
-            observed.rows.push(Latest { time: latest_possible(rows, time, op, tx.condition), live, ends });
+            observed.rows.push(Latest {
+                time: latest_possible(rows, time, live, op, tx.condition),
+                live,
+                ends,
+            });
             let value = newest.and_then(|version| version.value);
             if let Some(value) = value.as_ref().filter(|value| is_slow(patch, value)) {
                 observed.results.insert(position, patch.apply(Some(value)));
@@ -172,10 +176,10 @@ impl Cohort {
         }
     }
 
-    /// Raises the oldest readable times to the values that `oldest` returns for each retention. A
-    /// horizon rises in steps of [`Retain::step_micros`], or earlier if that frees space. Returns
-    /// whether any rose. A cohort that had no leader before forgets at once everything before its
-    /// own beginning, which frees nothing.
+    /// Raises the oldest readable times to the values that `oldest` returns for each table and
+    /// retention. A horizon rises in steps of [`Retain::step_micros`], or earlier if that frees
+    /// space. Returns whether any rose. A cohort that had no leader before forgets at once
+    /// everything before its own beginning, which frees nothing.
     ///
     /// `tables` are the tables with their own retention; all others follow the default. A horizon
     /// never falls, and never passes a running scan. A new leader does not know the scans of its
@@ -189,7 +193,7 @@ impl Cohort {
     pub async fn raise_horizons(
         &self,
         tables: &BTreeMap<TableId, Retain>,
-        oldest: &(dyn Fn(Retain) -> TxClock + Send + Sync),
+        oldest: &(dyn Fn(Option<TableId>, Retain) -> TxClock + Send + Sync),
         over: u64,
         deadline: Instant,
     ) -> Result<bool, RequestError> {
@@ -209,11 +213,12 @@ impl Cohort {
         }
         let bootstrapped_at =
             leadership.bootstrapped_at.filter(|_| shared.opened().is_none()).unwrap_or_default();
-        let oldest = |retain: Retain| oldest(retain).max(retain.oldest_readable(bootstrapped_at));
+        let oldest =
+            |table, retain: Retain| oldest(table, retain).max(retain.oldest_readable(bootstrapped_at));
         let horizons = self.inner.shared.pins.intend(Instant::now(), |pinned| {
             let mut horizons = Vec::new();
             for (table, retain) in tables {
-                let wanted = oldest(*retain).min(pinned);
+                let wanted = oldest(Some(*table), *retain).min(pinned);
                 let present = rows.horizon(*table);
                 let step = TxClock(present.0.saturating_add(retain.step_micros()));
                 let pays = step <= wanted || rows.would_free(*table, wanted);
@@ -223,7 +228,7 @@ impl Cohort {
             }
             // The default comes last: a table with a longer retention needs its own horizon before
             // the default rises.
-            let default = oldest(Retain::default()).min(pinned);
+            let default = oldest(None, Retain::default()).min(pinned);
             if rows.default_horizon() < default {
                 horizons.push((None, default));
             }
@@ -300,7 +305,15 @@ pub(super) fn check_tables(rows: &Rows, tx: &Transaction) -> Result<(), RequestE
 /// The time to compare with a condition. Normally this is the time of the row's newest version. If
 /// the row has none, there may have been a tombstone up to the horizon that is already removed. A
 /// client that saw an older version (other than nothing, at time zero) must learn that it is gone.
-fn latest_possible(rows: &Rows, found: TxClock, op: &RowOp, condition: Option<TxClock>) -> TxClock {
+fn latest_possible(
+    rows: &Rows,
+    found: TxClock,
+    live: bool,
+    op: &RowOp,
+    condition: Option<TxClock>,
+) -> TxClock {
+    // Readers do not see such a deletion either, whether or not a compaction has removed it.
+    let found = if !live && found <= rows.horizon(op.table) { TxClock::ZERO } else { found };
     let not_after = |expect: &Expect| match expect {
         Expect::NotAfter(time) => Some(*time),
         Expect::Live

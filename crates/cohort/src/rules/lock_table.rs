@@ -288,6 +288,11 @@ impl AppliedLocks {
         of_row.into_iter().chain(self.tables.get(&table)).max_by_key(|(time, _)| *time)
     }
 
+    /// The tables in which prepared transactions are going to write rows.
+    pub(crate) fn written_tables(&self) -> impl Iterator<Item = TableId> {
+        self.writes.keys().copied()
+    }
+
     /// Whether a read of the row at this time has to wait.
     pub(crate) fn hinders(&self, table: TableId, key: &[u8], at: TxClock) -> bool {
         self.writer(table, key).is_some_and(|(time, _)| *time <= at)

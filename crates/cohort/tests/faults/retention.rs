@@ -54,7 +54,7 @@ fn oldest(error: RequestError) -> TxClock {
 /// Raises horizons according to the machine's clock.
 async fn raise(machine: &Machine, cohort: &Cohort, tables: &BTreeMap<TableId, Retain>) -> bool {
     let now = TxClock(machine.wall.load(Ordering::SeqCst));
-    cohort.raise_horizons(tables, &|retain| retain.oldest_readable(now), u64::MAX, soon()).await.unwrap()
+    cohort.raise_horizons(tables, &|_, retain| retain.oldest_readable(now), u64::MAX, soon()).await.unwrap()
 }
 
 /// Raises the default horizon as far as possible, and removes the history before it.

@@ -116,6 +116,17 @@ impl AccessState {
         name.map_or_else(|| format!("#{number}").into(), |name| (&**name).into())
     }
 
+    /// The names of all users that there ever were, in the order of their numbers.
+    pub fn authors(&self) -> Vec<String> {
+        self.names.iter().map(|name| name.to_string()).collect()
+    }
+
+    /// The state of a restored cell: it has no users, but knows the authors of its versions.
+    pub fn with_authors(authors: &[String]) -> AccessState {
+        let names: Vec<Arc<str>> = authors.iter().map(|name| name.as_str().into()).collect();
+        AccessState { numbers: Arc::new(numbers(&names)), names: Arc::new(names), ..AccessState::default() }
+    }
+
     /// All tokens that were neither revoked nor removed after they expired.
     pub fn tokens(&self) -> impl Iterator<Item = (TokenId, &TokenRecord)> {
         self.tokens.iter().map(|(id, token)| (*id, token))

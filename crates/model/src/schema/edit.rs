@@ -12,7 +12,7 @@ use std::ops::Range;
 pub type TableSettings = BTreeMap<String, Option<String>>;
 
 /// The settings of a table.
-const FIELDS: [&str; 6] = ["retain", "audit", "expire", "keep", "size", "writes"];
+const FIELDS: [&str; 7] = ["retain", "audit", "expire", "keep", "size", "writes", "backup"];
 
 /// Where a text has a table.
 struct Place<'a> {

@@ -29,7 +29,7 @@ pub enum SchemaFault {
     /// A table has an unknown field.
     #[error(
         "Unknown field, expected\nid : <long> ;\nor\nretain : <duration> ;\nor\nexpire : <duration> ;\nor\naudit : reads ;\nor\n\
-         keep : memory ; size : <bytes> ;\nor\nwrites : no ;\nbut found"
+         keep : memory ; size : <bytes> ;\nor\nwrites : no ;\nor\nbackup : no ;\nbut found"
     )]
     Field,
     /// `keep` or `size` is wrong, or one is there without the other.
@@ -37,9 +37,9 @@ pub enum SchemaFault {
         "A table in memory needs both\nkeep : memory ; size : <bytes> ;\nwith a size such as 256MiB, but found"
     )]
     Memory,
-    /// The field `writes` is neither `yes` nor `no`.
-    #[error("Writes field improper, expected\nwrites : no ;\nor yes, but found")]
-    Writes,
+    /// The field `writes` or `backup` is neither `yes` nor `no`.
+    #[error("Expected yes or no, but found")]
+    YesOrNo,
     /// The ID belongs to the server.
     #[error("The IDs from 0xFFFFFFFF00000000 on are reserved for the server, but found")]
     ReservedId,

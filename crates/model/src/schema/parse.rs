@@ -72,6 +72,7 @@ impl SchemaParser<'_> {
         let mut retain = Field::Absent;
         let mut audit = Field::Absent;
         let mut expire = Field::Absent;
+        let mut backup = Field::Absent;
         let (mut keep, mut size, mut writes) = (Field::Absent, Field::Absent, Field::Absent);
         while self.cursor.at_field(&clause)? {
             if self.cursor.is_word("id") {
@@ -88,6 +89,9 @@ impl SchemaParser<'_> {
                 size = self.field("size", size, |it| {
                     it.one_word("size", |word| parse_bytes(word).filter(|bytes| *bytes != 0))
                 });
+            } else if self.cursor.is_word("backup") {
+                backup = self
+                    .field("backup", backup, |it| it.one_word("backup", |word| either(word, "yes", "no")));
             } else if self.cursor.is_word("writes") {
                 writes = self
                     .field("writes", writes, |it| it.one_word("writes", |word| either(word, "yes", "no")));
@@ -110,9 +114,12 @@ impl SchemaParser<'_> {
             let audits_reads = audit == Field::Given(());
             let expire = if let Field::Given(expire) = expire { expire } else { None };
             let memory = if let Field::Given(size) = size { Some(size) } else { None };
+            let backed_up = memory.is_none() && backup != Field::Given(false);
             let read_only = writes == Field::Given(false);
-            self.tables
-                .insert(name.to_owned(), TableSchema { id, retain, audits_reads, expire, memory, read_only });
+            self.tables.insert(
+                name.to_owned(),
+                TableSchema { id, retain, audits_reads, expire, memory, read_only, backed_up },
+            );
         }
         Some(())
     }
@@ -232,7 +239,7 @@ pub(super) fn improper(field: &str) -> SchemaFault {
         "audit" => SchemaFault::Audit,
         "expire" => SchemaFault::Expire,
         "keep" | "size" => SchemaFault::Memory,
-        "writes" => SchemaFault::Writes,
+        "writes" | "backup" => SchemaFault::YesOrNo,
         _ => SchemaFault::Retain,
     }
 }

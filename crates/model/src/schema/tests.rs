@@ -74,6 +74,7 @@ fn tables_are_found_by_name_and_retentions_by_id() {
             retain: Retain::SinceYesterday,
             memory: None,
             read_only: false,
+            backed_up: true,
             audits_reads: false,
             expire: None
         })
@@ -86,6 +87,7 @@ fn tables_are_found_by_name_and_retentions_by_id() {
             retain: week,
             memory: None,
             read_only: false,
+            backed_up: true,
             audits_reads: false,
             expire: None
         })
@@ -416,7 +418,7 @@ proptest! {
             }
             let (written, retain) = written(name, *id, style);
             text.push_str(&written);
-            expected.push((name.as_str(), TableSchema { id: TableId(*id), retain, memory: None, read_only: false, audits_reads: false, expire: None }));
+            expected.push((name.as_str(), TableSchema { id: TableId(*id), retain, memory: None, read_only: false, backed_up: true, audits_reads: false, expire: None }));
         }
         let read = Schema::parse(&text);
         prop_assert!(read.is_ok(), "{}\n{:?}", text, read);

@@ -245,6 +245,19 @@ fn facts(route: Route, verb: Verb) -> Facts {
             parameters: vec!["now"],
             ..plain("Drop a table. It can be restored for a while.", json, None)
         },
+        (Route::Backups, Verb::Post) => {
+            plain("For skein backup create: a part of a backup.", "application/octet-stream", None)
+        }
+        (Route::Backups, _) => plain("The state of each target of scheduled backups.", json, None),
+        (Route::BackupSchedule, Verb::Put) => {
+            Facts { body: Some((json, "Value")), ..plain("Replace the schedule of backups.", json, None) }
+        }
+        (Route::BackupSchedule, _) => plain("The schedule of backups.", json, None),
+        (Route::Rewind, _) => Facts {
+            parameters: vec!["to", "scanKey"],
+            ..plain("Give the rows the values that they had at a time.", json, None)
+        },
+        (Route::TableRows, Verb::Put) => plain("For skein restore: the rows of a range.", json, None),
         (Route::TableRows, _) => {
             Facts { parameters: vec!["now"], ..plain("Delete all rows of a table at one time.", json, None) }
         }
@@ -372,6 +385,7 @@ fn parameters() -> Value {
         "count": parameter("count", "query", "Answer only how many there are. Needs no value."),
         "reverse": parameter("reverse", "query", "The highest key first. Needs no value."),
         "now": parameter("now", "query", "Delete the history, too, and free the space. Needs no value."),
+        "to": parameter("to", "query", "A time in the past, in microseconds since 1970."),
         "as": parameter("as", "query", "Another name for the table."),
         "prefix": parameter("prefix", "query", "Only keys that begin so."),
         "look": parameter("look", "query", "Of any value: only look, and abort nothing."),

@@ -59,9 +59,14 @@ pub(crate) async fn get(
     at: Option<TxClock>,
     age: Option<Duration>,
     condition: Option<TxClock>,
-    conditions: Conditions,
+    mut conditions: Conditions,
 ) -> Answer {
     row.check()?;
+    // A copy from a time that a restore has undone is newer than the row, and yet outdated.
+    let condition = condition.filter(|time| !view.is_undone(*time));
+    conditions
+        .modified_since
+        .take_if(|seconds| view.is_undone(TxClock(seconds.saturating_add(1).saturating_mul(1_000_000))));
     let reply = match age.filter(|_| at.is_none()) {
         // Rare. Boxed, it takes no room in the future that each connection has.
         Some(age) => Box::pin(view.read_recent_row(row.table, row.key.clone(), age)).await?,

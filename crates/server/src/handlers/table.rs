@@ -78,7 +78,14 @@ fn name(segment: &str) -> Answer<String> {
 /// Drops the table and, with the parameter `now`, purges it.
 pub(crate) async fn drop(view: &View<'_>, table: &str, query: Option<&str>) -> Answer {
     let now = flag("now", only_parameter(query, "now")?)?;
-    let dropped = view.drop_table(newest_id(view, table).await?).await??;
+    let dropped = match newest_id(view, table).await {
+        Ok(id) => view.drop_table(id).await??,
+        // The request may repeat one that was interrupted.
+        Err(unknown) if unknown.kind == Kind::TableNotFound => {
+            find_dropped(view, table).await.or(Err(unknown))?
+        }
+        Err(problem) => return Err(problem),
+    };
     if now {
         return purged(view, &dropped).await;
     }
@@ -121,7 +128,7 @@ fn event(id: TableId, name: Option<&str>, time: TxClock) -> TableEventBody {
 }
 
 /// The table in a path. An outdated name must not lead to the deletion of another table's rows.
-async fn newest_id(view: &View<'_>, segment: &str) -> Answer<TableId> {
+pub(crate) async fn newest_id(view: &View<'_>, segment: &str) -> Answer<TableId> {
     view.refresh_catalog(view.deadline()).await?;
     table_names::in_path(view, segment, true).await
 }
@@ -161,9 +168,10 @@ impl From<TableError> for Box<Problem> {
         let said = format!("{error}. Nothing changed.");
         match error {
             TableError::Name { .. } => Problem::new(Kind::InvalidSchema, said),
-            TableError::Exists { .. } | TableError::IdTaken { .. } | TableError::NoId => {
-                Problem::new(Kind::TableExists, said)
-            }
+            TableError::Exists { .. }
+            | TableError::IdTaken { .. }
+            | TableError::NoId
+            | TableError::IdInUse { .. } => Problem::new(Kind::TableExists, said),
             TableError::Missing { .. } => Problem::new(Kind::TableNotFound, said),
             TableError::Overtaken { .. } => Problem::new(Kind::TableNotFound, format!("{error}.")),
             TableError::Rows(error) => error.into(),

@@ -68,6 +68,17 @@ pub struct TableEventBody {
     pub restorable_until: Option<u64>,
 }
 
+/// The answer when rows were returned to an earlier state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RewindBody {
+    /// The number of rows that were written or deleted.
+    pub rows: u64,
+    /// A time before all these writes.
+    pub before: u64,
+    /// If the request ended early: the parameter `key` of the next one, percent-encoded.
+    pub next: Option<String>,
+}
+
 /// A table in the list.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -28,6 +28,9 @@ pub(crate) enum Route {
     TableRows,
     RestoreTable,
     PurgeTable,
+    Rewind,
+    Backups,
+    BackupSchedule,
     /// The disk space of a table's deleted data.
     Reclaim,
     Status,
@@ -100,7 +103,11 @@ impl Route {
                 }
             }
             Route::Tables => SEE_TABLES,
-            Route::TableRows | Route::RestoreTable | Route::PurgeTable => SCHEMA,
+            Route::TableRows | Route::RestoreTable | Route::PurgeTable | Route::Rewind => SCHEMA,
+            Route::Backups | Route::BackupSchedule if reads => {
+                Needs::OneOf(&[Action::Observe, Action::Backup])
+            }
+            Route::Backups | Route::BackupSchedule => Needs::OneOf(&[Action::Backup]),
             Route::Status | Route::Metrics => SEE,
             Route::Drain | Route::Rejoin | Route::Forget => OPERATE,
             Route::Access | Route::Tokens | Route::Audit => ACCESS,
@@ -194,6 +201,7 @@ const ADMIN_TABLE: &str = "/admin/tables/{table}";
 const TABLE_ROWS: &str = "/admin/tables/{table}/rows";
 const RESTORE_TABLE: &str = "/admin/tables/{table}/restore";
 const PURGE_TABLE: &str = "/admin/tables/{table}/purge";
+const REWIND: &str = "/admin/tables/{table}/rewind";
 const RECLAIM: &str = "/admin/tables/{table}/reclaim";
 const BOTH: &[Port] = &[Port::Data, Port::Admin];
 const DATA: &[Port] = &[Port::Data];
@@ -220,7 +228,7 @@ const fn post(route: Route, paths: &'static [&'static str], ports: &'static [Por
 }
 
 /// All routes.
-pub(crate) static ROUTES: [RouteSpec; 32] = [
+pub(crate) static ROUTES: [RouteSpec; 35] = [
     RouteSpec { route: Route::Table, paths: &["/table/{table}"], ports: DATA, verbs: ROW, allow: ALLOW_ROW },
     RouteSpec { route: Route::Row, paths: &["/{name}/{key}"], ports: DATA, verbs: ROW, allow: ALLOW_ROW },
     RouteSpec {
@@ -273,9 +281,18 @@ pub(crate) static ROUTES: [RouteSpec; 32] = [
         route: Route::TableRows,
         paths: &[TABLE_ROWS],
         ports: ADMIN,
-        verbs: &[Verb::Delete],
-        allow: "DELETE, OPTIONS",
+        verbs: &[Verb::Put, Verb::Delete],
+        allow: "PUT, DELETE, OPTIONS",
     },
+    RouteSpec { route: Route::Rewind, paths: &[REWIND], ports: ADMIN, verbs: POST, allow: ALLOW_POST },
+    RouteSpec {
+        route: Route::Backups,
+        paths: &["/admin/backups"],
+        ports: ADMIN,
+        verbs: &[Verb::Get, Verb::Head, Verb::Post],
+        allow: "GET, HEAD, POST, OPTIONS",
+    },
+    read_put(Route::BackupSchedule, &["/admin/backup-schedule"], ADMIN),
     RouteSpec {
         route: Route::Reclaim,
         paths: &[RECLAIM],
@@ -347,6 +364,7 @@ pub(crate) fn find(port: Port, path: &str) -> Option<Found<'_>> {
             Some((table, "reclaim")) => (RECLAIM, table),
             Some((table, "restore")) => (RESTORE_TABLE, table),
             Some((table, "purge")) => (PURGE_TABLE, table),
+            Some((table, "rewind")) => (REWIND, table),
             Some((table, "rows")) => (TABLE_ROWS, table),
             _ => (ADMIN_TABLE, rest),
         },
@@ -385,6 +403,7 @@ pub(crate) enum Label {
     Tables,
     AdminTable,
     TableRows,
+    Backups,
     Reclaim,
     Status,
     Catalog,
@@ -406,7 +425,7 @@ pub(crate) enum Label {
 
 impl Label {
     /// All labels. `ALL[label as usize]` is the label.
-    pub(crate) const ALL: [Label; 30] = [
+    pub(crate) const ALL: [Label; 31] = [
         Label::Row,
         Label::Scan,
         Label::Watch,
@@ -420,6 +439,7 @@ impl Label {
         Label::Tables,
         Label::AdminTable,
         Label::TableRows,
+        Label::Backups,
         Label::Reclaim,
         Label::Status,
         Label::Catalog,
@@ -453,7 +473,8 @@ impl Label {
             Route::Schema => Label::Schema,
             Route::Tables => Label::Tables,
             Route::AdminTable | Route::RestoreTable | Route::PurgeTable => Label::AdminTable,
-            Route::TableRows => Label::TableRows,
+            Route::TableRows | Route::Rewind => Label::TableRows,
+            Route::Backups | Route::BackupSchedule => Label::Backups,
             Route::Reclaim => Label::Reclaim,
             Route::Status => Label::Status,
             Route::Catalog => Label::Catalog,
@@ -488,6 +509,7 @@ impl Label {
             Label::Tables => "tables",
             Label::AdminTable => "table",
             Label::TableRows => "table-rows",
+            Label::Backups => "backups",
             Label::Reclaim => "reclaim",
             Label::Status => "status",
             Label::Catalog => "catalog",

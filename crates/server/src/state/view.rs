@@ -3,6 +3,8 @@
 //! Handlers get a [`View`] and nothing else, so each access to the cell passes one of its methods.
 //! A method is named for what the request does, not for how the cell does it.
 
+mod backups;
+
 use crate::config::ServerConfig;
 use crate::http::headers::clip;
 use crate::http::problem::{Answer, Kind, Problem};
@@ -112,6 +114,9 @@ impl View<'_> {
     ) -> Answer<ReadReply> {
         self.check(&Action::Get(TableRef::Table(table), &key))?;
         self.audit_read(table, &key, None);
+        if at.is_some() {
+            self.state.cell.check_not_dropped(table, self.deadline()).await?;
+        }
         let reply = self.state.cell.read(table, key.clone(), at, self.deadline()).await?;
         match reply.info.lifetime {
             // Rare. Boxed, it takes no room in the future that each connection has.
@@ -220,10 +225,7 @@ impl View<'_> {
                     return Err(self.forbidden_row(op, &why));
                 }
             }
-            match op.op {
-                WriteOp::Hold => check_not_reserved(op.table)?,
-                _ => self.check_writable(op.table)?,
-            }
+            check_not_reserved(op.table)?;
             if get.is_some() {
                 self.audit_read(op.table, &op.key, None);
             }
@@ -232,6 +234,13 @@ impl View<'_> {
         let id = transaction.id.clone();
         transaction.id = stored_id(&user, &id)?;
         transaction.author = user.author();
+        let mut written = transaction.ops.iter().filter(|op| op.op != WriteOp::Hold);
+        if let Err(refusal) = written.try_for_each(|op| self.check_writable(op.table)) {
+            // The request may repeat one that was written before the table was closed.
+            let known = Box::pin(self.state.cell.tx_look(transaction.id.clone(), self.deadline())).await;
+            known.map_err(|error| error.about(&id))?.ok_or(refusal)?;
+        }
+        self.distrust_undone_times(&mut transaction);
         self.write(transaction).await.map_err(|error| error.about(&id).into())
     }
 
@@ -298,14 +307,14 @@ impl View<'_> {
     }
 
     pub(crate) async fn scan(&self, request: ScanRequest) -> Answer<Scan> {
-        self.check_range(request.table, &request.key, request.end.as_deref())?;
+        self.check_range(request.table, &request.key, request.end.as_deref()).await?;
         Ok(self.state.cell.scan(request, self.deadline()).await?)
     }
 
-    fn check_range(&self, table: TableId, start: &[u8], end: Option<&[u8]>) -> Answer<()> {
+    async fn check_range(&self, table: TableId, start: &[u8], end: Option<&[u8]>) -> Answer<()> {
         self.check(&Action::Read { table: TableRef::Table(table), start, end })?;
         self.audit_read(table, start, Some(end));
-        Ok(())
+        Ok(self.state.cell.check_not_dropped(table, self.deadline()).await?)
     }
 
     /// Logs who reads a row, or with `end` a range, if the schema wants that for the table.
@@ -332,12 +341,12 @@ impl View<'_> {
 
     /// Scans rows as they were at most `age` ago.
     pub(crate) async fn scan_recent(&self, request: ScanRequest, age: Duration) -> Answer<Scan> {
-        self.check_range(request.table, &request.key, request.end.as_deref())?;
+        self.check_range(request.table, &request.key, request.end.as_deref()).await?;
         Ok(self.state.cell.scan_recent(request, age, self.deadline()).await?)
     }
 
     pub(crate) async fn watch(&self, request: WatchRequest) -> Answer<Watch> {
-        self.check_range(request.table, &request.key, request.end.as_deref())?;
+        self.check_range(request.table, &request.key, request.end.as_deref()).await?;
         Ok(self.state.cell.watch(request, self.deadline()).await?)
     }
 

@@ -6,10 +6,12 @@
 mod support;
 
 mod addresses;
+mod backups;
 mod moves;
 mod operations;
 mod peers;
 mod reshard;
+mod s3;
 mod tables;
 mod tickets;
 mod tls;

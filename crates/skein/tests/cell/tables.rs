@@ -5,9 +5,9 @@ use crate::support::shared::{etag, problem, written};
 use crate::support::within;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-const HOSTS: [&str; 3] = ["0x0000000000000001", "0x0000000000000002", "0x0000000000000003"];
+pub const HOSTS: [&str; 3] = ["0x0000000000000001", "0x0000000000000002", "0x0000000000000003"];
 
-fn three_peers(ground: &Ground) -> Vec<Peer> {
+pub fn three_peers(ground: &Ground) -> Vec<Peer> {
     let first = ground.start(HOSTS[0], None);
     let others = [ground.start(HOSTS[1], Some(&first)), ground.start(HOSTS[2], Some(&first))];
     let peers: Vec<Peer> = [first].into_iter().chain(others).collect();
@@ -15,14 +15,14 @@ fn three_peers(ground: &Ground) -> Vec<Peer> {
     peers
 }
 
-fn reshard(peers: &[Peer], cohorts: usize) {
+pub fn reshard(peers: &[Peer], cohorts: usize) {
     let atlas = vec![&HOSTS[..]; cohorts];
     peers[0].put_atlas(&atlas);
     wait_for_atlas(&peers.iter().collect::<Vec<_>>(), &settled(&atlas));
 }
 
 /// Removes the peer that leads the first cohort.
-fn take_leader(peers: &mut Vec<Peer>) -> Peer {
+pub fn take_leader(peers: &mut Vec<Peer>) -> Peer {
     let leader =
         within(|| peers[0].status()["cohorts"][0]["leader"].as_str()?.parse::<skein_model::HostId>().ok());
     peers.remove(peers.iter().position(|peer| peer.host.parse() == Ok(leader)).unwrap())
@@ -67,7 +67,7 @@ fn a_table_in_memory_keeps_the_rows_used_last_until_its_leader_changes() {
         ((1..100).all(counts) && peers[1].get("/cache/99").status == 200).then_some(())
     });
     assert_eq!(peers[2].get("/cache/1").status, 404);
-    problem(&peers[0].put("/cache/large", &"1".repeat(9000)), 413, "too-large");
+    problem(&peers[0].ask("PUT", "/cache/large", &[], &"1".repeat(9000)), 413, "too-large");
     let batch = r#"[{"op":"delete","table":"0x1","key":"a"},{"op":"delete","table":"cache","key":"a"}]"#;
     for refused in [
         peers[0].get("/cache"),

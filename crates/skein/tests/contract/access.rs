@@ -75,6 +75,8 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
         "/admin/ping" | "/openapi.json" | "/health/live" | "/health/ready" => return None,
         "/atlas" | "/admin/atlas" | "/admin/treode/atlas" if !reads => &["operate"],
         "/admin/drain" | "/admin/rejoin" | "/admin/forget" => &["operate"],
+        "/admin/backups" | "/admin/backup-schedule" if reads => &["observe", "backup"],
+        "/admin/backups" | "/admin/backup-schedule" => &["backup"],
         "/admin/status" | "/metrics" => &["observe"],
         "/admin/tables" | "/admin/treode/tables" => &["observe", "schema"],
         "/admin/schema"
@@ -89,6 +91,7 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
         | "/admin/treode/schema"
         | "/admin/tables/{table}"
         | "/admin/tables/{table}/rows"
+        | "/admin/tables/{table}/rewind"
         | "/admin/tables/{table}/restore"
         | "/admin/tables/{table}/purge"
         | "/admin/tables/{table}/reclaim" => &["schema"],

@@ -27,7 +27,7 @@ const DATA: [(&str, &str); 16] = [
     ("/health/ready", "GET HEAD"),
     ("/openapi.json", "GET HEAD"),
 ];
-const ADMIN: [(&str, &str); 23] = [
+const ADMIN: [(&str, &str); 26] = [
     ("/admin/access", "GET HEAD PUT"),
     ("/admin/audit", "GET HEAD"),
     ("/admin/access/tokens", "GET HEAD POST DELETE"),
@@ -40,7 +40,10 @@ const ADMIN: [(&str, &str); 23] = [
     ("/admin/tables/{table}", "GET HEAD PUT PATCH DELETE"),
     ("/admin/tables/{table}/restore", "POST"),
     ("/admin/tables/{table}/purge", "POST"),
-    ("/admin/tables/{table}/rows", "DELETE"),
+    ("/admin/tables/{table}/rows", "PUT DELETE"),
+    ("/admin/tables/{table}/rewind", "POST"),
+    ("/admin/backups", "GET HEAD POST"),
+    ("/admin/backup-schedule", "GET HEAD PUT"),
     ("/admin/tables/{table}/reclaim", "GET HEAD POST"),
     ("/admin/status", "GET HEAD"),
     ("/admin/drain", "POST"),

@@ -125,7 +125,10 @@ fn skein_table_creates_changes_empties_and_drops_tables() {
     assert_eq!(ask(&server.http, "GET", "/orders/1", &[], b"").status, 404);
     let get = |path: &str| ask(&server.http, "GET", path, &[], b"");
     let put = |path: &str| ask(&server.http, "PUT", path, &[], b"1");
+    let repeat = || written(&ask(&server.http, "PUT", "/sales/1", &[("Transaction-ID", "7")], b"1"));
+    let first = repeat();
     done(&["set", "sales", "--writes", "no"]);
+    assert_eq!(repeat(), first);
     problem_saying(&put("/sales/1"), 403, "read-only-table", "--writes yes");
     failed(&["empty", "sales", "--yes"], "takes no writes");
     done(&["set", "sales", "--writes", "default"]);
@@ -148,6 +151,8 @@ fn skein_table_creates_changes_empties_and_drops_tables() {
     problem_saying(&get("/table/0x77"), 404, "table-not-found", "is dropped");
     problem_saying(&put("/table/0x77?key=a"), 404, "table-not-found", "is dropped");
     assert!(done(&["list"]).contains("dropped, and kept until"));
+    problem_saying(&get(&format!("/table/0x77?until={before}")), 404, "table-not-found", "is dropped");
+    failed(&["create", "other", "--id", "0x77"], "a dropped table");
     done(&["create", "sales"]);
     failed(&["restore", "sales"], "--as");
     done(&["restore", "sales", "--as", "old"]);
@@ -156,13 +161,25 @@ fn skein_table_creates_changes_empties_and_drops_tables() {
     assert_eq!((&line["rows"], &line["settings"]), (&json!(1), &json!({"retain": "forever"})));
 
     failed(&["purge", "old", "--yes"], "no dropped table");
+    for _ in 0..10 {
+        // A restore overtakes the end of the drop.
+        std::thread::scope(|scope| {
+            scope.spawn(|| ask(&server.admin, "DELETE", "/admin/tables/old", &[], b""));
+            assert!(
+                (0..10_000)
+                    .any(|_| ask(&server.admin, "POST", "/admin/tables/old/restore", &[], b"").status == 200)
+            );
+        });
+        assert_eq!(get("/old").json(), rows);
+    }
+    done(&["drop", "old", "--yes"]);
     done(&["drop", "old", "--yes", "--now"]);
     failed(&["restore", "old"], "no dropped table");
     assert_eq!(get(&format!("/table/0x77?until={before}")).status, 410);
     assert!(!done(&["list"]).contains("077"));
     done(&["create", "again", "--id", "0x77"]);
     assert_eq!(get("/again").json(), json!([]));
-    written(&put("/again/1"));
+    written(&ask(&server.http, "PUT", "/again/1", &[("Condition-TxClock", "0")], b"1"));
     for path in ["/table/0xFFFFFFFF00000000?key=a", "/table/0xFFFFFFFF00000001?key=a"] {
         problem_saying(&put(path), 400, "bad-request", "reserved");
         problem_saying(&get(path), 400, "bad-request", "reserved");

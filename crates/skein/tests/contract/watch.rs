@@ -139,4 +139,6 @@ fn a_watcher_sees_the_deletion_of_each_row_when_the_table_is_emptied() {
     assert_eq!(watcher.rows(2).0, [deletion("a"), deletion("b")]);
     table.put("a", "2");
     assert_eq!(watcher.rows(1).0[0]["value"], 2);
+    table.solo.admin("DELETE", &format!("/admin/tables/{}", table.name()), &[], "");
+    assert!((0..100).any(|_| watcher.json().to_string().contains("is dropped")));
 }

@@ -575,8 +575,12 @@ impl Engine for LsmEngine {
         is_still && keyspaces.iter().all(|keyspace| shared.images[keyspace.slot()].ranges_are_quick())
     }
 
-    fn view(&self) -> Result<Box<dyn View>, EngineError> {
-        Ok(Box::new(LsmView::of(&self.shared)))
+    fn sequence(&self) -> u64 {
+        self.shared.sequence.get()
+    }
+
+    fn view_from(&self, sequence: u64) -> Result<Box<dyn View>, EngineError> {
+        Ok(Box::new(LsmView::of(&self.shared, sequence)))
     }
 
     fn checkpoint(&self) -> Result<u64, EngineError> {

@@ -50,6 +50,8 @@ pub struct MemEngine {
 struct MemState {
     volatile: MemImage,
     volatile_position: u64,
+    /// The position at which each key was last written since the engine was opened.
+    written: [BTreeMap<Bytes, u64>; 4],
     durable: MemImage,
     durable_position: u64,
     rule: Option<DropRule>,
@@ -129,6 +131,7 @@ impl Engine for MemEngine {
             if entries.is_empty() {
                 continue;
             }
+            state.written[keyspace.slot()].extend(entries.iter().map(|(key, _)| (key.clone(), position)));
             let map = Arc::make_mut(&mut state.volatile[keyspace.slot()]);
             for (key, value) in entries {
                 match value {
@@ -145,8 +148,20 @@ impl Engine for MemEngine {
         Ok(self.lock().volatile[keyspace.slot()].get(key).cloned())
     }
 
-    fn view(&self) -> Result<Box<dyn View>, EngineError> {
-        Ok(Box::new(MemView { image: self.lock().volatile.clone() }))
+    fn sequence(&self) -> u64 {
+        self.lock().volatile_position + 1
+    }
+
+    fn view_from(&self, sequence: u64) -> Result<Box<dyn View>, EngineError> {
+        let state = self.lock();
+        let mut image = state.volatile.clone();
+        for slot in [Keyspace::Head.slot(), Keyspace::Past.slot()].into_iter().filter(|_| sequence != 0) {
+            let recent = state.written[slot].iter().filter(|(_, position)| sequence <= **position);
+            image[slot] = Arc::new(
+                recent.filter_map(|(key, _)| Some((key.clone(), image[slot].get(key)?.clone()))).collect(),
+            );
+        }
+        Ok(Box::new(MemView { image }))
     }
 
     fn checkpoint(&self) -> Result<u64, EngineError> {

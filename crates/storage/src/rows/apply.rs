@@ -136,6 +136,7 @@ impl Rows {
             changes.commits.iter().flat_map(|commit| commit.writes.iter().map(|w| (commit.time, w)));
         let others = changes.versions.iter().map(|(time, write)| (*time, write));
         let mut events = Vec::new();
+        let (mut latest, mut replays) = (None, false);
         for (time, write) in of_commits.chain(others) {
             if let Some(marker) = Marker::of(write.table, write.key) {
                 events.push((marker, time));
@@ -154,6 +155,8 @@ impl Rows {
                 }
             };
             let version = codec::encode_version(time, write.value, &write.info, &mut out);
+            latest = latest.max(Some(time));
+            replays |= rows[row].head.as_ref().is_some_and(|(head, _)| time <= *head);
             rows[row].place(time, version, write, &mut past, &mut out)?;
         }
         for commit in &changes.commits {
@@ -224,6 +227,15 @@ impl Rows {
             meta::put_ceiling(&mut batch, ceiling);
         }
         inner.retention.note(changes.position, &raises);
+        if replays || changes.ownership.is_some() || !changes.raw.is_empty() {
+            // Imported versions lie below the ceiling by the time at which their slice opens.
+            let ceiling = ceiling.unwrap_or_else(|| self.meta_read().ceiling);
+            let heads = changes.raw.iter().filter(|entry| entry.keyspace == Keyspace::Head);
+            let times = heads.filter_map(|head| codec::decode_time(&head.value)).chain(latest);
+            lock(&inner.time_index).reset(times.fold(ceiling, TxClock::max));
+        } else if let Some(latest) = latest {
+            lock(&inner.time_index).add(latest, || inner.engine.sequence());
+        }
         let ends = batch.has(Keyspace::Tx, codec::ENDS);
         inner.engine.write(batch, changes.position)?;
         if concerns_tables {
@@ -344,7 +356,7 @@ fn put_end(
     }
     if let Some(end) = now {
         let time = codec::decode_time(head).unwrap_or_default();
-        batch.push(Keyspace::Tx, codec::end_key(end, key), Bytes::copy_from_slice(&time.0.to_le_bytes()));
+        batch.push(Keyspace::Tx, codec::end_key(end, key), meta::encode_time(time));
     }
     Ok(())
 }

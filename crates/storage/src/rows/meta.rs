@@ -147,7 +147,7 @@ pub(super) fn is_replicated(key: &[u8]) -> bool {
         || [DEFAULT_HORIZON, TABLE, UNDECIDED].iter().any(|prefix| key.starts_with(prefix))
 }
 
-fn encode_time(time: TxClock) -> Bytes {
+pub(super) fn encode_time(time: TxClock) -> Bytes {
     Bytes::copy_from_slice(&time.0.to_le_bytes())
 }
 

@@ -153,7 +153,12 @@ impl Rows {
     ) -> Result<(u64, Option<ScanPosition>), RowsError> {
         let state = self.usable_table(spec.table, spec.window.until)?;
         let horizon = self.check_horizon(spec.table, spec.window.until)?;
-        let view = self.engine().view()?;
+        // Emptying a table deletes rows that were not written for long.
+        let Window { pick, since, .. } = spec.window;
+        let only_changes =
+            pick == Pick::Between && state.as_ref().is_none_or(|it| it.emptied_after(since).is_none());
+        let first = if only_changes { super::lock(&self.inner.time_index).first_after(since) } else { 0 };
+        let view = self.engine().view_from(first)?;
         let mut chunk = ScanChunk {
             spec,
             horizon,

@@ -238,7 +238,9 @@ impl Following {
                     }
                 }
                 Ok(Changes::Forgotten { .. }) => return Ok(Followed::Forgotten),
-                Err(error @ RequestError::Gone { .. }) => return Err(error),
+                Err(error @ (RequestError::Gone { .. } | RequestError::TableDropped { .. })) => {
+                    return Err(error);
+                }
                 Err(error) => {
                     *place = source.router.place_again(place)?;
                     if TIMEOUT < self.silent.get_or_insert_with(Instant::now).elapsed() {

@@ -69,7 +69,9 @@ impl Pull {
             if leading || (at.whole() <= closed && shows(&replica, closed, FRESH)) {
                 match replica.changes(&watched, at.clone(), budget, Instant::now() + hold).await {
                     Ok(changes) => return Ok(changes),
-                    Err(error @ RequestError::Gone { .. }) => return Err(error),
+                    Err(error @ (RequestError::Gone { .. } | RequestError::TableDropped { .. })) => {
+                        return Err(error);
+                    }
                     // Another replica may succeed.
                     Err(_) => {}
                 }
@@ -163,7 +165,9 @@ impl Live {
                 Ok(())
             }
             Ok(Changes::Forgotten { .. }) => Err(Moved::Forgotten),
-            Err(error @ RequestError::Gone { .. }) => Err(Moved::Failed(error)),
+            Err(error @ (RequestError::Gone { .. } | RequestError::TableDropped { .. })) => {
+                Err(Moved::Failed(error))
+            }
             Err(error) => {
                 if let Err(error) = self.pull.router.place_again(&stream.place) {
                     return Err(Moved::Failed(error));

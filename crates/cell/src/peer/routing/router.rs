@@ -419,6 +419,7 @@ async fn carry_out(
             cohort.settled(id, at_once, deadline).await?;
             RowResponse::Noted
         }
+        RowRequest::Tables(at, slice) => RowResponse::Tables(cohort.tables_at(at, slice, deadline).await?),
         RowRequest::Cut(ask) => RowResponse::Cut(cohort.cut(ask, deadline).await?),
         RowRequest::Promise(at, about) => RowResponse::Promised(cohort.promise(at, about, deadline).await?),
         RowRequest::Chunk { spec, position, rows, bytes } => {

@@ -157,6 +157,7 @@ impl Routes {
             }
             RowRequest::Begin { .. }
             | RowRequest::Promise(..)
+            | RowRequest::Tables(..)
             | RowRequest::Cut(_)
             | RowRequest::Changes { .. }
             | RowRequest::Handoff(_) => None,

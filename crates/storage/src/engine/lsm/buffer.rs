@@ -57,8 +57,8 @@ pub(super) struct BufferEntry {
 
 impl BufferEntry {
     /// An entry read from a table, which is older than any in memory.
-    pub(super) fn of_table(key: Bytes, value: Bytes) -> BufferEntry {
-        BufferEntry { key, value: Some(value), seqno: 0, previous: NONE }
+    pub(super) fn of_table(key: Bytes, value: Option<Bytes>) -> BufferEntry {
+        BufferEntry { key, value, seqno: 0, previous: NONE }
     }
 }
 
@@ -119,6 +119,12 @@ impl Buffer {
         state.tail.is_empty() && state.chunks.is_empty()
     }
 
+    /// Whether there is an entry with this sequence number or a later one.
+    pub(super) fn reaches(&self, seqno: SeqNo) -> bool {
+        let state = read_locked(&self.state);
+        state.tail.last().or_else(|| state.chunks.last()?.last()).is_some_and(|last| seqno <= last.seqno)
+    }
+
     /// Selects the latest entries that take at most `bytes` of memory, roughly. Returns the
     /// sequence number with which they begin, and how many of the bytes remain.
     pub(super) fn latest(&self, bytes: u64) -> (SeqNo, u64) {
@@ -177,17 +183,18 @@ impl Buffer {
     /// The newest entry of each key between two bounds with a sequence number lower than `below`,
     /// deletions included, in ascending order of keys. Later writes do not appear.
     pub(super) fn range(&self, from: Bound<&[u8]>, to: Bound<&[u8]>, below: SeqNo) -> Entries {
-        self.range_in(Order::Ascending, from, to, below)
+        self.range_in(Order::Ascending, from, to, 0..below)
     }
 
-    /// Like [`Buffer::range`], in either order.
+    /// Like [`Buffer::range`], in either order. It may lack entries before the start of `seqnos`.
     pub(super) fn range_in(
         &self,
         order: Order,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-        below: SeqNo,
+        seqnos: Range<SeqNo>,
     ) -> Entries {
+        let below = seqnos.end;
         let (chunks, tail) = {
             let state = read_locked(&self.state);
             let wanted =
@@ -207,7 +214,13 @@ impl Buffer {
             below,
             last: None,
         };
-        for run in runs {
+        let old = entries
+            .chunks
+            .partition_point(|chunk| chunk.last().is_some_and(|last| last.seqno < seqnos.start));
+        for mut run in runs {
+            if old != 0 {
+                run = Arc::new(run.iter().copied().filter(|at| old * CHUNK <= *at as usize).collect());
+            }
             let first = run.partition_point(|at| !is_after(&entry(&entries.chunks, *at).key, from));
             let end = run.partition_point(|at| is_before(&entry(&entries.chunks, *at).key, to));
             entries.put_back(match order {

@@ -103,7 +103,7 @@ impl LsmShared {
             }
         }
         let mut pauses = Pauses::default();
-        let all = of_buffers(buffers, Order::Ascending, Bound::Unbounded, Bound::Unbounded, u64::MAX);
+        let all = of_buffers(buffers, Order::Ascending, Bound::Unbounded, Bound::Unbounded, 0..u64::MAX);
         Merge::new(Order::Ascending, all).map(move |entry| {
             let entry = entry?;
             pauses.step();

@@ -50,6 +50,8 @@ pub(super) struct Tables {
     markers: u64,
     look_up: LookUp,
     walk: Walk,
+    /// The sorted runs, from new to old.
+    runs: Vec<Vec<Table>>,
 }
 
 impl Tables {
@@ -57,6 +59,28 @@ impl Tables {
     pub(super) fn get(&self, key: &[u8]) -> lsm_tree::Result<Option<Bytes>> {
         let found = (self.look_up)(key)?;
         Ok(found.filter(|entry| !entry.is_tombstone()).map(|entry| Bytes::from(entry.value)))
+    }
+
+    /// Like [`Tables::range`], with deletions, in the tables that have an entry from `first` on.
+    pub(super) fn recent(&self, first: SeqNo, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Source<'static> {
+        let of_run = |run: &Vec<Table>| -> Source<'static> {
+            let is_wanted = |table: &&Table| {
+                first <= table.get_highest_seqno()
+                    && table.metadata.key_range.overlaps_with_bounds(&(from, to))
+            };
+            let tables: Vec<Table> = run.iter().filter(is_wanted).cloned().collect();
+            let bounds = (from.map(lsm_tree::Slice::from), to.map(lsm_tree::Slice::from));
+            let entries = tables
+                .into_iter()
+                .flat_map(move |table| table.range(bounds.clone()))
+                .map(|entry| entry.map(of_table));
+            // A table may have several entries of a key, the newest first.
+            let mut last = None;
+            Box::new(entries.filter(move |entry| {
+                entry.as_ref().map_or(true, |it| last.replace(it.key.clone()).as_ref() != Some(&it.key))
+            }))
+        };
+        Box::new(super::merge::Merge::new(Order::Ascending, self.runs.iter().map(of_run)))
     }
 
     /// The newest values between two bounds. The lower bound must not be above the upper one.
@@ -175,6 +199,11 @@ impl Image {
     }
 }
 
+fn of_table(entry: InternalValue) -> BufferEntry {
+    let is_value = !entry.is_tombstone();
+    BufferEntry::of_table(Bytes::from(entry.key.user_key), is_value.then(|| Bytes::from(entry.value)))
+}
+
 fn tables(tree: &Tree) -> Tables {
     // If the tree changes between these two calls, they differ. That change then updates the image
     // again.
@@ -187,6 +216,7 @@ fn tables(tree: &Tree) -> Tables {
         bytes: table.metadata.file_size,
     };
     let files = version.iter_tables().map(span).collect();
+    let runs = version.iter_levels().flat_map(|level| level.iter()).map(|run| run.to_vec()).collect();
     let sizes = Sizes {
         disk_bytes: tree.disk_space(),
         entries: tree.approximate_len() as u64,
@@ -208,14 +238,11 @@ fn tables(tree: &Tree) -> Tables {
     };
     let walk = move |order: Order, from: Bound<&[u8]>, to: Bound<&[u8]>| -> Source<'static> {
         let found = Tree::create_internal_range::<&[u8], _>(whole.clone(), &(from, to), SeqNo::MAX, None);
-        let found = found.map(|entry| {
-            entry
-                .map(|entry| BufferEntry::of_table(Bytes::from(entry.key.user_key), Bytes::from(entry.value)))
-        });
+        let found = found.map(|entry| entry.map(of_table));
         match order {
             Order::Ascending => Box::new(found),
             Order::Descending => Box::new(found.rev()),
         }
     };
-    Tables { version: number, sizes, files, markers, look_up: Box::new(look_up), walk: Box::new(walk) }
+    Tables { version: number, sizes, files, markers, runs, look_up: Box::new(look_up), walk: Box::new(walk) }
 }

@@ -35,11 +35,11 @@ pub(super) fn of_buffers<'a>(
     order: Order,
     from: Bound<&[u8]>,
     to: Bound<&[u8]>,
-    below: SeqNo,
+    seqnos: std::ops::Range<SeqNo>,
 ) -> impl Iterator<Item = Source<'a>> {
-    buffers
-        .iter()
-        .map(move |buffer| -> Source<'a> { Box::new(buffer.range_in(order, from, to, below).map(Ok)) })
+    buffers.iter().map(move |buffer| -> Source<'a> {
+        Box::new(buffer.range_in(order, from, to, seqnos.clone()).map(Ok))
+    })
 }
 
 impl Iterator for Merge<'_> {

@@ -19,13 +19,15 @@ use std::sync::atomic::Ordering;
 pub(super) struct LsmView {
     shared: Arc<LsmShared>,
     seqno: SeqNo,
+    /// Ranges may lack entries below this sequence number.
+    first: SeqNo,
     /// By [`Keyspace::slot`]: non-empty buffers, newest first, and the tables.
     parts: [(Vec<Arc<Buffer>>, Arc<Tables>); 4],
 }
 
 impl LsmView {
     /// A view of the present state.
-    pub(super) fn of(shared: &Arc<LsmShared>) -> LsmView {
+    pub(super) fn of(shared: &Arc<LsmShared>, first: SeqNo) -> LsmView {
         // No buffer is frozen while this lock is held. So everything in tables was written before
         // the sequence number is read.
         let mut views = lock(&shared.views);
@@ -35,8 +37,8 @@ impl LsmView {
         drop(views);
         // Checked after reading the sequence number, because a batch below it may just have been
         // written.
-        parts.iter_mut().for_each(|(buffers, _)| buffers.retain(|buffer| !buffer.is_empty()));
-        LsmView { shared: shared.clone(), seqno, parts }
+        parts.iter_mut().for_each(|(buffers, _)| buffers.retain(|buffer| buffer.reaches(first)));
+        LsmView { shared: shared.clone(), seqno, first, parts }
     }
 }
 
@@ -66,12 +68,16 @@ impl View for LsmView {
             return Box::new(std::iter::empty());
         }
         let (buffers, tables) = &self.parts[keyspace.slot()];
-        let stored = tables.range(order, from, to);
+        let stored = match order {
+            Order::Ascending if self.first != 0 => tables.recent(self.first, from, to),
+            _ => tables.range(order, from, to),
+        };
         let all = match buffers.is_empty() {
             true => stored,
-            false => {
-                Box::new(Merge::new(order, of_buffers(buffers, order, from, to, self.seqno).chain([stored])))
-            }
+            false => Box::new(Merge::new(
+                order,
+                of_buffers(buffers, order, from, to, self.first..self.seqno).chain([stored]),
+            )),
         };
         Box::new(all.filter_map(move |entry| match entry {
             Ok(entry) => entry.value.map(|value| Ok((entry.key, value))),

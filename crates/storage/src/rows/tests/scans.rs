@@ -131,3 +131,43 @@ fn a_row_with_very_many_versions_is_read_in_parts() {
     assert!(chunk(&early).0 < versions);
     assert_eq!(scan(&rows, &early, &ScanPosition::START, ALL_AT_ONCE).unwrap().len(), versions + 1);
 }
+
+#[test]
+fn a_scan_of_changes_skips_older_files_and_misses_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let (rows, mut model) = (on_disk(dir.path()), Model::default());
+    // The transactions are a second apart.
+    let index = |step: usize| step * 100_000;
+    for step in 1..40 {
+        let writes = vec![
+            ((1, step * step % KEYS.len()), (step % 5 != 0).then_some(step as u8)),
+            ((1, step / 6), Some(1)),
+        ];
+        model.apply(index(step), &writes);
+        apply(&rows, step as u64, &[(index(step), writes)]).unwrap();
+        match step {
+            17 => reclaim(&rows),
+            _ if step % 3 == 0 => _ = rows.checkpoint().unwrap(),
+            _ => {}
+        }
+        for (since, until) in (0..=step).flat_map(|since| [(since, step), (since, since + 2)]) {
+            let window =
+                Window { pick: Pick::Between, since: time_of(index(since)), until: time_of(index(until)) };
+            let spec = ScanSpec {
+                table: TABLES[1],
+                window,
+                slice: Slice::ALL,
+                end: None,
+                order: Order::Ascending,
+                keys_only: false,
+            };
+            assert_eq!(
+                scan(&rows, &spec, &ScanPosition::START, ALL_AT_ONCE).unwrap(),
+                model.scan(&spec, &ScanPosition::START)
+            );
+        }
+    }
+    let first = lock(&rows.inner.time_index).first_after(time_of(index(38)));
+    let view = rows.engine().view_from(first).unwrap();
+    assert!(view.range(Keyspace::Head, Bound::Unbounded, Bound::Unbounded).count() < KEYS.len());
+}

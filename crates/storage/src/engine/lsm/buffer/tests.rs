@@ -20,7 +20,7 @@ fn expected(
 }
 
 fn found(buffer: &Buffer, from: Bound<&[u8]>, to: Bound<&[u8]>, below: SeqNo) -> Vec<(Bytes, Option<Bytes>)> {
-    let read = |order| buffer.range_in(order, from, to, below).map(|entry| (entry.key, entry.value));
+    let read = |order| buffer.range_in(order, from, to, 0..below).map(|entry| (entry.key, entry.value));
     let found: Vec<_> = read(Order::Ascending).collect();
     assert!(read(Order::Descending).eq(found.iter().rev().cloned()));
     found

@@ -1,0 +1,277 @@
+//! Writes backups.
+
+use crate::manifest::Segment;
+use crate::source::{CATALOG_KEYS, Cut, Page, Request, Response, Source, SourceError};
+use crate::target::patiently;
+use crate::{BackupError, BackupId, Coverage, Kind, Manifest, Repository, TablePart, Target, Timeline};
+use bytes::Bytes;
+use futures_util::future::join;
+use skein_model::planted::{self, Bug};
+use skein_model::{Pick, TableId, TxClock, Window};
+use std::time::Duration;
+
+/// A run ends when it has this many bytes.
+const RUN_BYTES: usize = 4 << 20;
+/// A new full backup follows after this many increments.
+const CHAIN_MAX: usize = 64;
+/// How long the history stays pinned for a job that has died.
+const PIN_LASTS: Duration = Duration::from_secs(3600);
+
+/// Receives the number of versions that were handled since the last call.
+pub type Progress<'a> = &'a (dyn Fn(u64) + Sync);
+
+/// Writes backups of a cell to a target.
+#[derive(Clone, Copy)]
+pub struct Job<'a> {
+    /// The cell.
+    pub source: &'a dyn Source,
+    /// The target.
+    pub target: &'a Target,
+    /// Draws numbers that never repeat.
+    pub random: &'a (dyn Fn() -> u64 + Sync),
+    /// How long a running backup waits for a cell or a target that does not answer.
+    pub patience: Duration,
+    /// See [`Progress`].
+    pub progress: Progress<'a>,
+}
+
+impl Job<'_> {
+    /// Backs up the present, and keeps its history pinned meanwhile. See [`Job::back_up`].
+    pub async fn run(&self, full: bool) -> Result<Vec<Manifest>, BackupError> {
+        let holder = (self.random)();
+        // An increment needs whatever history there still is.
+        let pin = |lasting| self.source.ask(Request::Pin { holder, time: TxClock::ZERO, lasting });
+        pin(PIN_LASTS).await?;
+        let mut work = Box::pin(async { self.back_up(&self.cut().await?, full).await });
+        let done = loop {
+            match tokio::time::timeout(PIN_LASTS / 6, &mut work).await {
+                Ok(done) => break done,
+                // If the pin ends too early, the job notices that history is gone.
+                Err(_) => _ = pin(PIN_LASTS).await,
+            }
+        };
+        // Otherwise the pin ends by itself.
+        let _ = pin(Duration::ZERO).await;
+        done
+    }
+
+    /// Finds a consistent cut of the present.
+    pub async fn cut(&self) -> Result<Cut, BackupError> {
+        match self.ask(Request::Cut).await? {
+            Response::Cut(cut) => Ok(cut),
+            _ => Err(odd_answer()),
+        }
+    }
+
+    /// Backs up the cell as of a cut, and returns what was written.
+    ///
+    /// That is an increment, if the target has a sound backup to continue. A full backup of the
+    /// same time follows if there is none, if the increments have outgrown theirs, or with `full`.
+    pub async fn back_up(&self, cut: &Cut, full: bool) -> Result<Vec<Manifest>, BackupError> {
+        let repository = self.target.of(&cut.cell);
+        let timeline = repository.timeline().await?;
+        let chain = match timeline.without_archive().rfind(|id| id.until <= cut.time) {
+            Some(parent) => repository.sound_chain(&timeline, parent).await,
+            None => Ok(Vec::new()),
+        };
+        let chain = unless_damaged(chain)?;
+        unless_damaged(self.newest(&repository, &timeline).await)?;
+        let mut written = Vec::new();
+        if let Some(parent) = chain.first() {
+            self.check_is_ours(parent).await?;
+            if parent.id.until < cut.time {
+                written.push(self.publish(self.copy(cut, Kind::Increment, Some(parent)).await?).await?);
+            }
+        }
+        let is_outgrown = chain.split_last().is_none_or(|(full, increments)| {
+            CHAIN_MAX <= increments.len()
+                || full.stored_bytes() < 2 * increments.iter().map(Manifest::stored_bytes).sum::<u64>()
+        });
+        if (full || is_outgrown) && written.iter().all(|backup| backup.id.kind != Kind::Full) {
+            written.push(self.publish(self.copy(cut, Kind::Full, None).await?).await?);
+        }
+        Ok(written)
+    }
+
+    /// The backup that the archive of a cell can continue, if there is a sound one.
+    pub async fn resume(&self, cell: &str) -> Result<Option<Manifest>, BackupError> {
+        let repository = self.target.of(cell);
+        let timeline = repository.timeline().await?;
+        let Some(newest) = unless_damaged(self.newest(&repository, &timeline).await)? else {
+            return Ok(None);
+        };
+        unless_damaged(repository.sound_chain(&timeline, newest.id).await.map(|_| Some(newest)))
+    }
+
+    /// The newest backup, if there is one. Fails if another cell wrote it.
+    async fn newest(
+        &self,
+        repository: &Repository,
+        timeline: &Timeline,
+    ) -> Result<Option<Manifest>, BackupError> {
+        let Some(id) = timeline.all().last() else { return Ok(None) };
+        let newest = repository.manifest(*id).await?;
+        self.check_is_ours(&newest).await.map(|()| Some(newest))
+    }
+
+    /// Archives the changes after `parent` and up to a cut. If there are none, it writes nothing,
+    /// unless `always`.
+    pub async fn archive(
+        &self,
+        parent: &Manifest,
+        cut: &Cut,
+        always: bool,
+    ) -> Result<Option<Manifest>, BackupError> {
+        if cut.time <= parent.id.until {
+            return Ok(None);
+        }
+        let manifest = self.copy(cut, Kind::Archive, Some(parent)).await?;
+        let is_news = !manifest.runs.is_empty()
+            || manifest.id.coverage != Coverage::Exact
+            || manifest.tables.iter().any(|table| table.whole);
+        if is_news || always { self.publish(manifest).await.map(Some) } else { Ok(None) }
+    }
+
+    async fn check_is_ours(&self, backup: &Manifest) -> Result<(), BackupError> {
+        if backup.remembered && self.ask(Request::Remembers(backup.id.number)).await? != Response::Yes(true) {
+            return Err(BackupError::Foreign(backup.id.to_string()));
+        }
+        Ok(())
+    }
+
+    /// Writes the runs of a backup.
+    async fn copy(&self, cut: &Cut, kind: Kind, parent: Option<&Manifest>) -> Result<Manifest, BackupError> {
+        let (until, since, number) =
+            (cut.time, parent.map_or(cut.time, |parent| parent.id.until), (self.random)());
+        let mut runs = Runs {
+            job: *self,
+            repository: self.target.of(&cut.cell),
+            number,
+            urgent: kind == Kind::Archive,
+            open: Vec::new(),
+            sizes: Vec::new(),
+        };
+        let latest = Window { pick: Pick::Latest, since: TxClock::ZERO, until };
+        let (mut tables, mut without_history) = (Vec::new(), 0);
+        for table in &cut.tables {
+            let pick = match parent.map(|parent| parent.table(*table)) {
+                Some(Some(_)) if planted::is(Bug::ForgottenDeletion) => Some(Pick::Latest),
+                Some(Some(_)) => Some(Pick::Between),
+                Some(None) => Some(Pick::Through),
+                None => None,
+            };
+            let mut part = match pick {
+                Some(pick) => runs.add(*table, Window { pick, since, until }).await,
+                None => Err(SourceError::Gone.into()),
+            };
+            if part == Err(SourceError::Gone.into()) {
+                // Deletions may be forgotten, so only the whole table is right.
+                part = runs.add(*table, latest).await.inspect(|_| without_history += 1);
+            }
+            if part != Err(SourceError::Dropped.into()) {
+                tables.push(part?);
+            }
+        }
+        let is_full = parent.is_none()
+            || kind == Kind::Increment && without_history != 0 && without_history == tables.len();
+        let has_gone = |old: &TablePart| {
+            old.id != CATALOG_KEYS && tables.binary_search_by_key(&old.id, |it| it.id).is_err()
+        };
+        let coverage = match parent {
+            Some(parent) if without_history == 0 && !parent.tables.iter().any(has_gone) => {
+                if parent.cut.schema == cut.schema { Coverage::Exact } else { Coverage::Rows }
+            }
+            _ => Coverage::End,
+        };
+        if kind != Kind::Archive {
+            tables.push(runs.add(CATALOG_KEYS, latest).await?);
+            tables.sort_by_key(|table| table.id);
+        }
+        runs.close_from(1).await?;
+        let (kind, since) = if is_full { (Kind::Full, until) } else { (kind, since) };
+        let id = BackupId { until, kind, since, coverage, number };
+        if let Some(parent) = parent.filter(|_| !is_full) {
+            // The target may have been emptied or replaced.
+            let file = runs.repository.manifest_file(parent.id);
+            patiently(self.patience, || runs.repository.size(&file)).await?;
+        }
+        Ok(Manifest { id, cut: cut.clone(), tables, runs: runs.sizes, remembered: false })
+    }
+
+    /// Writes the manifest, with which the backup exists.
+    async fn publish(&self, mut manifest: Manifest) -> Result<Manifest, BackupError> {
+        let repository = self.target.of(&manifest.cut.cell);
+        manifest.remembered =
+            self.ask(Request::Remember(manifest.id.number, true)).await? == Response::Yes(true);
+        if !manifest.runs.is_empty() {
+            // A prune takes the runs of a job that was silent for a day as abandoned.
+            let first = repository.run(manifest.id.number, 0).file;
+            patiently(self.patience, || repository.size(&first)).await?;
+        }
+        patiently(self.patience, || repository.put_manifest(&manifest)).await?;
+        Ok(manifest)
+    }
+
+    async fn ask(&self, request: Request) -> Result<Response, BackupError> {
+        patiently(self.patience, || async { Ok(self.source.ask(request.clone()).await?) }).await
+    }
+}
+
+/// A damaged backup counts as none, so that a full one follows.
+fn unless_damaged<T: Default>(result: Result<T, BackupError>) -> Result<T, BackupError> {
+    if let Err(BackupError::Damaged { .. }) = result { Ok(T::default()) } else { result }
+}
+
+fn odd_answer() -> BackupError {
+    SourceError::Refused("the server's answer does not fit the request".into()).into()
+}
+
+/// The runs of a backup that is being written.
+struct Runs<'a> {
+    job: Job<'a>,
+    repository: Repository,
+    number: u64,
+    urgent: bool,
+    open: Vec<u8>,
+    sizes: Vec<u64>,
+}
+
+impl Runs<'_> {
+    /// Copies the versions of a table.
+    async fn add(&mut self, table: TableId, window: Window) -> Result<TablePart, BackupError> {
+        let whole = window.since == TxClock::ZERO || window.pick == Pick::Through;
+        let mut part = TablePart { id: table, whole, digest: Default::default(), segments: Vec::new() };
+        let (job, mut position) = (self.job, Some((Bytes::new(), TxClock::MAX)));
+        while let Some(from) = position {
+            // The cell reads the next page while the target takes the last one.
+            let request = Request::Rows { table, window, from, urgent: self.urgent };
+            let (page, closed) = join(job.ask(request), self.close_from(RUN_BYTES)).await;
+            let Response::Rows(Page { blocks, digest, last_key, next }) = closed.and(page)? else {
+                return Err(odd_answer());
+            };
+            if !blocks.is_empty() {
+                let (run, start) = (self.sizes.len(), self.open.len() as u64);
+                let framing = self.repository.run(self.number, run);
+                blocks.iter().for_each(|block| framing.put(&mut self.open, block));
+                part.segments.push(Segment { run, bytes: start..self.open.len() as u64, last_key });
+            }
+            part.digest += digest;
+            (job.progress)(digest.versions);
+            position = next;
+        }
+        Ok(part)
+    }
+
+    /// Writes the open run if it has at least this many bytes.
+    async fn close_from(&mut self, bytes: usize) -> Result<(), BackupError> {
+        if bytes <= self.open.len() {
+            let (file, run) = (
+                self.repository.run(self.number, self.sizes.len()).file,
+                Bytes::from(std::mem::take(&mut self.open)),
+            );
+            patiently(self.job.patience, || self.repository.put(&file, run.clone())).await?;
+            self.sizes.push(run.len() as u64);
+        }
+        Ok(())
+    }
+}

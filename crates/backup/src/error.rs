@@ -1,0 +1,47 @@
+//! The one error of backups.
+
+use crate::source::SourceError;
+
+/// Why a job failed. Existing backups are unchanged.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BackupError {
+    /// The address of the target or the key is wrong. The text names the way out.
+    #[error("{0}")]
+    Config(String),
+    /// The target did not answer, or refused.
+    #[error("the target {target} failed: {why}")]
+    Target {
+        /// Its address.
+        target: String,
+        /// Its answer.
+        why: String,
+        /// Whether the same request may succeed soon.
+        passing: bool,
+    },
+    /// A file of a backup is missing, or not as it was written.
+    #[error("{file} is damaged: {why}")]
+    Damaged {
+        /// Its name within the target.
+        file: String,
+        /// What is wrong.
+        why: String,
+    },
+    /// No backup has the requested moment.
+    #[error("{0}")]
+    NoSuchMoment(String),
+    /// The cell did not answer, or refused.
+    #[error(transparent)]
+    Source(#[from] SourceError),
+    /// Continuing another cell's backups would mix two histories.
+    #[error(
+        "this cell did not write the backup {0}, so it is a copy of another directory, or a copy of it \
+         writes to the same target; give it a target of its own"
+    )]
+    Foreign(String),
+}
+
+impl BackupError {
+    pub(crate) fn damaged(file: &str, why: impl ToString) -> BackupError {
+        BackupError::Damaged { file: file.to_owned(), why: why.to_string() }
+    }
+}

@@ -1,0 +1,126 @@
+//! Frames: pieces of a file that are checked, and decrypted, each by itself.
+//!
+//! ```text
+//! | length u32 le | xxh3-64 of the payload, seeded by the file's name and the offset | payload |
+//! ```
+//!
+//! With a key, the payload is encrypted with AES-256-GCM. Each file has a key of its own, derived
+//! from its name by HKDF, and the frame's offset is the nonce. So no name may be used twice.
+
+use crate::BackupError;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::{Buf, BufMut, Bytes};
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use ring::hkdf::{HKDF_SHA256, Salt};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+const HEADER_BYTES: usize = 12;
+const KEY_PREFIX: &str = "skein-backup-key ";
+
+/// The secret with which backups are encrypted: 32 random bytes.
+#[derive(Clone)]
+pub struct Key(pub [u8; 32]);
+
+impl Key {
+    /// Parses the text of a key file.
+    pub fn parse(text: &str) -> Option<Key> {
+        Some(Key(BASE64_STANDARD.decode(text.trim().strip_prefix(KEY_PREFIX)?).ok()?.try_into().ok()?))
+    }
+
+    /// The text of a key file.
+    pub fn text(&self) -> String {
+        format!("{KEY_PREFIX}{}\n", BASE64_STANDARD.encode(self.0))
+    }
+
+    /// Names the key without revealing it.
+    pub fn fingerprint(&self) -> String {
+        format!("{:016x}", ring::digest::digest(&ring::digest::SHA256, &self.0).as_ref().get_u64())
+    }
+}
+
+/// Writes and reads the frames of one file.
+pub(crate) struct Framing {
+    pub(crate) file: String,
+    cipher: Option<LessSafeKey>,
+}
+
+impl Framing {
+    pub(crate) fn new(file: String, key: Option<&Key>) -> Framing {
+        let cipher = key.map(|key| {
+            let secret = Salt::new(HKDF_SHA256, file.as_bytes()).extract(&key.0);
+            let derived = secret.expand(&[b"skein-backup"], &AES_256_GCM).expect("HKDF can give 32 bytes");
+            LessSafeKey::new(UnboundKey::from(derived))
+        });
+        Framing { file, cipher }
+    }
+
+    /// Appends a frame to `out`, which is the file so far.
+    pub(crate) fn put(&self, out: &mut Vec<u8>, payload: &[u8]) {
+        let (offset, mut payload) = (out.len() as u64, payload.to_vec());
+        if let Some(cipher) = &self.cipher {
+            cipher
+                .seal_in_place_append_tag(nonce(offset), Aad::empty(), &mut payload)
+                .expect("a frame is far below 64 GiB");
+        }
+        out.put_u32_le(payload.len() as u32);
+        out.put_u64_le(self.checksum(offset, &payload));
+        out.put_slice(&payload);
+    }
+
+    /// How many bytes it takes to go on: the whole frame at the start of `bytes`, or its header.
+    pub(crate) fn length(mut bytes: &[u8]) -> usize {
+        HEADER_BYTES + bytes.try_get_u32_le().unwrap_or(0) as usize
+    }
+
+    /// The payload of a frame that lies at `offset`.
+    pub(crate) fn open(&self, offset: u64, mut frame: Bytes) -> Result<Bytes, BackupError> {
+        let damaged = |why| BackupError::damaged(&self.file, format!("the frame at byte {offset} {why}"));
+        if frame.len() != Framing::length(&frame) {
+            return Err(damaged("has a wrong length"));
+        }
+        frame.advance(4);
+        if frame.get_u64_le() != self.checksum(offset, &frame) {
+            return Err(damaged("has a wrong checksum"));
+        }
+        let Some(cipher) = &self.cipher else { return Ok(frame) };
+        let mut payload = frame.to_vec();
+        let plain = cipher.open_in_place(nonce(offset), Aad::empty(), &mut payload);
+        let length = plain.map_err(|_| damaged("was not written with this key"))?.len();
+        payload.truncate(length);
+        Ok(payload.into())
+    }
+
+    fn checksum(&self, offset: u64, payload: &[u8]) -> u64 {
+        xxh3_64_with_seed(payload, xxh3_64(self.file.as_bytes()) ^ offset)
+    }
+}
+
+fn nonce(offset: u64) -> Nonce {
+    let mut nonce = [0; 12];
+    nonce[4..].copy_from_slice(&offset.to_be_bytes());
+    Nonce::assume_unique_for_key(nonce)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_frame_opens_only_unchanged_and_in_its_place() {
+        for key in [None, Key::parse(&Key([7; 32]).text())] {
+            let (framing, mut file) = (Framing::new("a".into(), key.as_ref()), Vec::new());
+            framing.put(&mut file, b"secret");
+            assert_eq!(file.ends_with(b"secret"), key.is_none());
+            assert_eq!(framing.open(0, file.clone().into()).unwrap(), "secret");
+            assert!(framing.open(1, file.clone().into()).is_err());
+            assert!(Framing::new("b".into(), key.as_ref()).open(0, file.clone().into()).is_err());
+            assert!(Framing::new("a".into(), Some(&Key([8; 32]))).open(0, file.clone().into()).is_err());
+            for bit in 0..8 * file.len() {
+                let mut flipped = file.clone();
+                flipped[bit / 8] ^= 1 << (bit % 8);
+                assert!(framing.open(0, flipped.into()).is_err());
+            }
+        }
+    }
+}

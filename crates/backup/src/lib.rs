@@ -1,0 +1,29 @@
+//! Backups: their formats, the targets that keep them, and the jobs that write, read, check and
+//! prune them. `docs/internals/backups.md` tells how they work.
+//!
+//! The pure modules come first: [`block`], `frame`, `manifest`, `timeline`. Then `target` and
+//! [`source`], which are the two ends of a job. Then the jobs: `create`, `snapshot`, `verify`,
+//! `prune`.
+#![forbid(unsafe_code)]
+
+pub mod block;
+mod create;
+mod error;
+mod frame;
+mod manifest;
+mod prune;
+mod snapshot;
+pub mod source;
+mod target;
+mod timeline;
+mod verify;
+
+pub use create::{Job, Progress};
+pub use error::BackupError;
+pub use frame::Key;
+pub use manifest::{BackupId, Coverage, Kind, Manifest, TablePart, moment};
+pub use prune::Pruned;
+pub use snapshot::{Snapshot, TableReader};
+pub use target::{Repository, Target};
+pub use timeline::{Keep, Timeline};
+pub use verify::{Depth, Verified};

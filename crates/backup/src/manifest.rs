@@ -1,0 +1,191 @@
+//! Manifests. A backup exists if and only if its manifest does, and the manifest's name says which
+//! moments it can restore.
+
+use crate::BackupError;
+use crate::block::{Digest, decompress};
+use crate::frame::{Framing, Key};
+use crate::source::Cut;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use skein_model::{TableId, TxClock};
+use std::fmt;
+use std::time::{Duration, UNIX_EPOCH};
+
+/// The format of manifests, and of the files that they name.
+const FORMAT: u32 = 1;
+const MANIFEST_BYTES_MAX: usize = 1 << 30;
+
+skein_model::named! {
+    /// What a backup holds. Of several that end at one time, a restore prefers the later kind.
+    #[derive(PartialOrd, Ord)]
+    Kind {
+        /// An increment over a few seconds, which a longer one replaces later.
+        Archive = "archive",
+        /// All versions since an earlier backup.
+        Increment = "increment",
+        /// The newest version of each row.
+        Full = "full",
+    }
+}
+
+skein_model::named! {
+    /// Which moments a backup can restore.
+    #[derive(PartialOrd, Ord)]
+    Coverage {
+        /// Every moment since the backup that it continues.
+        Exact = "exact",
+        /// The rows of every such moment, but only the schema of its end.
+        Rows = "rows",
+        /// Only its end.
+        End = "end",
+    }
+}
+
+/// The name of a backup. IDs are ordered by their end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct BackupId {
+    /// The time of the backup, a consistent cut.
+    pub until: TxClock,
+    /// What it holds.
+    pub kind: Kind,
+    /// The time of the backup that it continues; for a full one, its own time.
+    pub since: TxClock,
+    /// Which moments it can restore.
+    pub coverage: Coverage,
+    /// A random number, which also names its runs.
+    pub number: u64,
+}
+
+/// A time as people read it, to the microsecond.
+pub fn moment(time: TxClock) -> String {
+    /// The end of the year 9999.
+    const MICROS_MAX: u64 = 253_402_300_799_999_999;
+    humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(time.0.min(MICROS_MAX))).to_string()
+}
+
+impl fmt::Display for BackupId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Some file systems refuse colons.
+        let (until, micros) = (moment(self.until).replace(':', "-"), self.until.0 - self.since.0);
+        write!(f, "{until}_{}_{micros}_{}_{:016x}", self.kind.name(), self.coverage.name(), self.number)
+    }
+}
+
+impl BackupId {
+    /// Parses a name; `None` if it is not that of a backup.
+    pub fn parse(name: &str) -> Option<BackupId> {
+        let [until, kind, micros, coverage, number] = name.split('_').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let (date, time) = until.split_once('T')?;
+        let until = humantime::parse_rfc3339(&format!("{date}T{}", time.replace('-', ":"))).ok()?;
+        let until = TxClock(until.duration_since(UNIX_EPOCH).ok()?.as_micros() as u64);
+        let since = TxClock(until.0.checked_sub(micros.parse().ok()?)?);
+        let (kind, coverage) = (Kind::by_name(kind)?, Coverage::by_name(coverage)?);
+        let id = BackupId { until, kind, since, coverage, number: u64::from_str_radix(number, 16).ok()? };
+        ((kind == Kind::Full) == (since == until) && id.to_string() == name).then_some(id)
+    }
+}
+
+impl From<BackupId> for String {
+    fn from(id: BackupId) -> String {
+        id.to_string()
+    }
+}
+
+impl TryFrom<String> for BackupId {
+    type Error = &'static str;
+    fn try_from(name: String) -> Result<BackupId, Self::Error> {
+        BackupId::parse(&name).ok_or("not the name of a backup")
+    }
+}
+
+/// The description of one backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// Its name.
+    pub id: BackupId,
+    /// The cell at its time.
+    pub cut: Cut,
+    /// The tables that existed then, in ascending order.
+    pub tables: Vec<TablePart>,
+    /// The size of each of its runs, the files with its blocks.
+    pub runs: Vec<u64>,
+    /// Whether the cell has recorded that it wrote this backup. It cannot on a full disk.
+    pub remembered: bool,
+}
+
+/// What one backup holds of a table.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TablePart {
+    /// The table.
+    pub id: TableId,
+    /// Whether a restore of the table needs no earlier backup.
+    pub whole: bool,
+    /// The digest of the versions.
+    pub digest: Digest,
+    pub(crate) segments: Vec<Segment>,
+}
+
+/// Consecutive frames of one run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Segment {
+    pub(crate) run: usize,
+    pub(crate) bytes: std::ops::Range<u64>,
+    pub(crate) last_key: Bytes,
+}
+
+impl Manifest {
+    /// The size of its runs.
+    pub fn stored_bytes(&self) -> u64 {
+        self.runs.iter().sum()
+    }
+
+    /// What it holds of a table.
+    pub fn table(&self, id: TableId) -> Option<&TablePart> {
+        self.tables.binary_search_by_key(&id, |table| table.id).ok().map(|position| &self.tables[position])
+    }
+
+    /// `skein-backup FORMAT FINGERPRINT\n`, then one frame of compressed JSON.
+    pub(crate) fn encode(&self, file: String, key: Option<&Key>) -> std::io::Result<Vec<u8>> {
+        let mut out = format!("skein-backup {FORMAT} {}\n", fingerprint(key)).into_bytes();
+        Framing::new(file, key).put(&mut out, &zstd::bulk::compress(&serde_json::to_vec(self)?, 1)?);
+        Ok(out)
+    }
+
+    /// Decodes the file of this name.
+    pub fn decode(file: &str, mut bytes: Bytes, key: Option<&Key>) -> Result<Manifest, BackupError> {
+        let line =
+            bytes.split_to(bytes.iter().take(80).position(|byte| *byte == b'\n').map_or(0, |end| end + 1));
+        let words: Vec<&str> = std::str::from_utf8(&line).unwrap_or_default().trim_end().split(' ').collect();
+        match words[..] {
+            ["skein-backup", format, ..] if format.parse().is_ok_and(|format: u32| FORMAT < format) => {
+                return Err(BackupError::Config(format!(
+                    "{file} has format {format}, and this release reads format {FORMAT}; use a later release"
+                )));
+            }
+            ["skein-backup", format, used] if format.parse() == Ok(FORMAT) => check_key(file, used, key)?,
+            _ => return Err(BackupError::damaged(file, "its first line is not that of a manifest")),
+        }
+        let payload = Framing::new(file.to_owned(), key).open(line.len() as u64, bytes)?;
+        let json = decompress(&payload, MANIFEST_BYTES_MAX).unwrap_or_default();
+        serde_json::from_slice(&json).map_err(|error| BackupError::damaged(file, error))
+    }
+}
+
+const NO_KEY: &str = "-";
+
+fn fingerprint(key: Option<&Key>) -> String {
+    key.map_or_else(|| NO_KEY.to_owned(), Key::fingerprint)
+}
+
+fn check_key(file: &str, used: &str, key: Option<&Key>) -> Result<(), BackupError> {
+    let why = match (used, &*fingerprint(key)) {
+        (used, given) if used == given => return Ok(()),
+        (NO_KEY, _) => "is not encrypted; leave the key file out, or use another target".to_owned(),
+        (used, NO_KEY) => format!("is encrypted with the key {used}; name its key file"),
+        (used, given) => format!("is encrypted with the key {used}, and the key file has {given}"),
+    };
+    Err(BackupError::Config(format!("{file} {why}")))
+}

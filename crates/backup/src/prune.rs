@@ -1,0 +1,147 @@
+//! Deletes backups that are no longer needed, and the remains of jobs that died.
+//!
+//! A prune only notes what is unneeded. A prune a day later deletes what was noted and is still
+//! unneeded. So it needs no lock against backups, restores or other prunes that run meanwhile.
+
+use crate::target::AT_ONCE;
+use crate::{BackupError, Keep, Repository};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use serde::Serialize;
+use skein_model::TxClock;
+use std::collections::BTreeSet;
+
+const GRACE_MICROS: u64 = 86_400_000_000;
+
+/// What a prune did.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Pruned {
+    /// The number of deleted files.
+    pub deleted: usize,
+    /// Their size in bytes, without that of manifests.
+    pub freed_bytes: u64,
+    /// The number of unneeded files that a later prune deletes.
+    pub waiting: usize,
+}
+
+impl Repository {
+    /// Prunes the backups. With `at_once`, unneeded backups go without the day's wait.
+    ///
+    /// Deletes nothing while files of the newest backup's chain are missing.
+    pub async fn prune(&self, keep: Keep, now: TxClock, at_once: bool) -> Result<Pruned, BackupError> {
+        // The runs are listed first, so a backup that ends meanwhile does not look abandoned.
+        let runs = self.list("runs").await?;
+        let timeline = self.timeline().await?;
+        let Some(newest) = timeline.all().last() else { return Ok(Pruned::default()) };
+        self.sound_chain(&timeline, *newest).await?;
+        let (mut noted, mut due, mut old_notes) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        for note in self.list("trash").await?.into_keys() {
+            let Some(time) = note.rsplit('/').next().and_then(|time| time.parse::<u64>().ok()) else {
+                continue;
+            };
+            let text = self.get(&note).await?;
+            let files = std::str::from_utf8(&text).unwrap_or_default().lines().map(str::to_owned);
+            if time.saturating_add(GRACE_MICROS) <= now.0 {
+                due.extend(files);
+                old_notes.push(note);
+            } else if time <= now.0 {
+                noted.extend(files);
+            }
+        }
+
+        let kept = timeline.kept(keep);
+        let stays = |id: &_| kept.contains(id) || !(at_once || due.contains(&self.manifest_file(*id)));
+        let staying = timeline.with_chains(timeline.all().iter().copied().filter(stays));
+        let mut waiting: Vec<String> = staying.difference(&kept).map(|id| self.manifest_file(*id)).collect();
+        let (mut pruned, mut gone) = (Pruned::default(), BTreeSet::new());
+        // The newest goes first, so that every remaining backup is complete at any moment.
+        for id in timeline.all().iter().rev().filter(|id| !staying.contains(id)) {
+            self.delete(&self.manifest_file(*id)).await?;
+            gone.insert(id.number);
+        }
+
+        let needed: BTreeSet<u64> = staying.iter().map(|id| id.number).collect();
+        let unneeded =
+            runs.iter().filter_map(|(file, size)| Some((Repository::number_of_run(file)?, file, *size)));
+        let unneeded: Vec<_> = unneeded.filter(|(number, ..)| !needed.contains(number)).collect();
+        // A job that has written a run within a day may still be running.
+        let running: BTreeSet<u64> =
+            unneeded.iter().filter(|(_, file, _)| !due.contains(*file)).map(|run| run.0).collect();
+        let mut going = Vec::new();
+        for (number, file, size) in unneeded {
+            if running.contains(&number) && !gone.contains(&number) {
+                waiting.push(file.clone());
+            } else {
+                pruned.freed_bytes += size;
+                going.push(file.clone());
+            }
+        }
+        (pruned.deleted, pruned.waiting) = (gone.len() + going.len(), waiting.len());
+        // An old note stays while one of its files waits, or their day would begin again.
+        if !waiting.iter().any(|file| due.contains(file)) {
+            going.extend(old_notes);
+        }
+        let delete = |file: String| async move { self.delete(&file).await };
+        stream::iter(going).map(delete).buffered(AT_ONCE).try_collect::<()>().await?;
+        waiting.retain(|file| !noted.contains(file) && !due.contains(file));
+        if !waiting.is_empty() {
+            self.put(&format!("{}/trash/{now}", self.cell()), waiting.join("\n").into()).await?;
+        }
+        Ok(pruned)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::source::Cut;
+    use crate::{BackupId, Coverage, Depth, Kind, Manifest, Target};
+
+    fn day(number: u64) -> TxClock {
+        TxClock(number * GRACE_MICROS)
+    }
+
+    async fn write(repository: &Repository, kind: Kind, since: u64, number: u64) {
+        let id = BackupId { until: day(number), kind, since: day(since), coverage: Coverage::End, number };
+        let cut = Cut {
+            cell: "c".into(),
+            time: id.until,
+            schema: String::new(),
+            tables: vec![],
+            authors: vec![],
+            cohorts: 1,
+            restored: None,
+        };
+        repository.put(&repository.run(number, 0).file, "x".into()).await.unwrap();
+        repository
+            .put_manifest(&Manifest { id, cut, tables: vec![], runs: vec![1], remembered: true })
+            .await
+            .unwrap();
+    }
+
+    #[tokio::test]
+    async fn files_go_a_day_after_they_were_noted_unless_they_are_needed_again() {
+        let repository = Target::in_memory().of("c");
+        let prune = async |now| {
+            repository.prune("0d".parse().unwrap(), day(now), false).await.map(|it| (it.deleted, it.waiting))
+        };
+        let run =
+            async |number, run| repository.put(&repository.run(number, run).file, "x".into()).await.unwrap();
+        for number in 1..=5 {
+            write(&repository, Kind::Full, number, number).await;
+        }
+        // One job has died, and one is slow.
+        run(98, 0).await;
+        run(99, 0).await;
+        assert_eq!((prune(5).await, prune(5).await), (Ok((0, 4)), Ok((0, 4))));
+        run(99, 1).await;
+        write(&repository, Kind::Increment, 1, 6).await;
+        assert_eq!(prune(6).await, Ok((3, 3)));
+        assert_eq!(prune(7).await, Ok((4, 0)));
+        let verified = repository.verify(Depth::Sizes, &|_| ()).await.unwrap();
+        assert_eq!(verified.sound.all().iter().map(|id| id.number).collect::<Vec<_>>(), [1, 4, 5, 6]);
+        assert!(repository.list("trash").await.unwrap().is_empty());
+        repository.delete(&repository.run(1, 0).file).await.unwrap();
+        assert!(prune(8).await.is_err());
+    }
+}

@@ -1,0 +1,188 @@
+//! Reads the rows of one moment from a chain of backups.
+
+use crate::block::{self, Digest};
+use crate::frame::Framing;
+use crate::manifest::Segment;
+use crate::source::{CATALOG_KEYS, Cut};
+use crate::target::patiently;
+use crate::{BackupError, BackupId, Kind, Manifest, Repository, TablePart};
+use bytes::Bytes;
+use skein_model::{KeyRange, TableId, TxClock};
+use skein_storage::rows::ScanRow;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// How much the readers of all backups of a chain fetch ahead, together.
+const FETCHED_BYTES: usize = 32 << 20;
+/// How long a reader waits for a target that does not answer.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// A cell at one moment.
+pub struct Snapshot {
+    pub(crate) repository: Repository,
+    /// The newest backup first. The last one is full.
+    pub(crate) chain: Vec<Manifest>,
+    /// The moment.
+    pub at: TxClock,
+    /// The latest moment of all backups of the cell.
+    pub newest: TxClock,
+}
+
+impl Repository {
+    /// The cell at a moment, or at the time of its newest backup. Checks that all files are there.
+    pub async fn snapshot(&self, at: Option<TxClock>) -> Result<Snapshot, BackupError> {
+        let timeline = self.timeline().await?;
+        let newest = timeline.all().last().map_or(TxClock::ZERO, |id| id.until);
+        let at = at.unwrap_or(newest);
+        let chain = self.sound_chain(&timeline, timeline.covering(at)?).await?;
+        Ok(Snapshot { repository: self.clone(), chain, at, newest })
+    }
+}
+
+impl Snapshot {
+    /// The cell without its rows, as of the first backup from that moment on.
+    pub fn cut(&self) -> &Cut {
+        &self.chain[0].cut
+    }
+
+    /// The tables, in ascending order.
+    pub fn tables(&self) -> Vec<TableId> {
+        self.chain[0].tables.iter().map(|table| table.id).filter(|table| *table != CATALOG_KEYS).collect()
+    }
+
+    /// Reads a range of a table, or of [`CATALOG_KEYS`].
+    pub fn read(&self, table: TableId, range: KeyRange) -> TableReader {
+        // The keys have no history, so they come from the last backup up to that moment.
+        let is_of_use = |backup: &&Manifest| {
+            table != CATALOG_KEYS || backup.id.kind != Kind::Archive && backup.id.until <= self.at
+        };
+        let mut layers = Vec::new();
+        for backup in self.chain.iter().filter(is_of_use) {
+            let Some(part) = backup.table(table) else { break };
+            layers.push((PartReader::new(&self.repository, backup.id, part, &range.start), VecDeque::new()));
+            if part.whole {
+                break;
+            }
+        }
+        TableReader { layers, at: self.at, range, last_key: None }
+    }
+}
+
+/// The rows of a table at one moment, in the order of their keys.
+pub struct TableReader {
+    /// For each backup that has more: its reader, and its next versions up to that moment.
+    layers: Vec<(PartReader, VecDeque<ScanRow>)>,
+    at: TxClock,
+    range: KeyRange,
+    last_key: Option<Bytes>,
+}
+
+impl TableReader {
+    /// The next rows, each with a value; `None` at the end.
+    pub async fn next(&mut self) -> Result<Option<Vec<ScanRow>>, BackupError> {
+        loop {
+            if self.range.end.is_some() && self.range.end <= self.last_key {
+                return Ok(None);
+            }
+            let ahead = FETCHED_BYTES / self.layers.len().max(1);
+            for (reader, versions) in &mut self.layers {
+                while versions.is_empty()
+                    && let Some(mut block) = reader.next(ahead).await?
+                {
+                    block.retain(|version| version.time <= self.at);
+                    *versions = block.into();
+                }
+            }
+            self.layers.retain(|(_, versions)| !versions.is_empty());
+            // Up to this key, the newest version in each layer is known.
+            let known =
+                self.layers.iter().filter_map(|(_, versions)| versions.back()).map(|last| &last.key).min();
+            let Some(known) = known.cloned() else { return Ok(None) };
+            let mut rows = Vec::new();
+            for (_, versions) in &mut self.layers {
+                rows.extend(versions.drain(..versions.partition_point(|version| version.key <= known)));
+            }
+            rows.sort_by(|a, b| a.key.cmp(&b.key).then(b.time.cmp(&a.time)));
+            rows.dedup_by(|older, newest| older.key == newest.key);
+            // The older versions of a row may continue in the next block.
+            let done = self.last_key.replace(known);
+            let is_live = |row: &ScanRow| {
+                row.value.is_some() && row.info.ends(row.time).is_none_or(|end| self.at < end)
+            };
+            rows.retain(|row| {
+                is_live(row) && done.as_ref() != Some(&row.key) && self.range.contains(&row.key)
+            });
+            if !rows.is_empty() {
+                return Ok(Some(rows));
+            }
+        }
+    }
+}
+
+/// Reads what one backup holds of a table, block by block.
+pub(crate) struct PartReader {
+    repository: Repository,
+    id: BackupId,
+    /// The frames that are not decoded yet.
+    segments: VecDeque<Segment>,
+    /// The beginning of the first segment.
+    fetched: Bytes,
+    digest: Digest,
+    /// The digest at the end, unless segments were skipped.
+    expected: Option<Digest>,
+}
+
+impl PartReader {
+    pub(crate) fn new(repository: &Repository, id: BackupId, part: &TablePart, start: &[u8]) -> PartReader {
+        let segments: VecDeque<Segment> =
+            part.segments.iter().filter(|it| start <= &it.last_key[..]).cloned().collect();
+        let expected = (segments.len() == part.segments.len()).then_some(part.digest);
+        PartReader {
+            repository: repository.clone(),
+            id,
+            segments,
+            fetched: Bytes::new(),
+            digest: Digest::default(),
+            expected,
+        }
+    }
+
+    /// The versions of the next block. Fetches up to `ahead` bytes more.
+    pub(crate) async fn next(&mut self, ahead: usize) -> Result<Option<Vec<ScanRow>>, BackupError> {
+        let Some(Segment { run, bytes: left, .. }) = self.segments.front_mut() else {
+            return match self.expected.is_none_or(|expected| expected == self.digest) {
+                true => Ok(None),
+                false => Err(BackupError::damaged(
+                    &self.repository.manifest_file(self.id),
+                    "its rows have another digest",
+                )),
+            };
+        };
+        let framing = self.repository.run(self.id.number, *run);
+        while self.fetched.len() < Framing::length(&self.fetched) {
+            let wanted = left.start
+                ..left.end.min(left.start.saturating_add((Framing::length(&self.fetched) + ahead) as u64));
+            let more =
+                patiently(PATIENCE, || self.repository.get_range(&framing.file, wanted.clone())).await?;
+            if more.len() <= self.fetched.len() {
+                return Err(BackupError::damaged(
+                    &framing.file,
+                    format!("the frame at byte {} is cut short", left.start),
+                ));
+            }
+            self.fetched = more;
+        }
+        let (offset, frame) = (left.start, self.fetched.split_to(Framing::length(&self.fetched)));
+        left.start += frame.len() as u64;
+        if left.is_empty() {
+            self.segments.pop_front();
+        }
+        let malformed =
+            || BackupError::damaged(&framing.file, format!("the block at byte {offset} is malformed"));
+        let rows = block::decode(&framing.open(offset, frame)?).ok_or_else(malformed)?;
+        self.digest += Digest::of(&rows);
+        // A server that verifies its backups has other work, too.
+        tokio::task::yield_now().await;
+        Ok(Some(rows))
+    }
+}

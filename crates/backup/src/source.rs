@@ -1,0 +1,136 @@
+//! What a job asks of the cell. A server calls its cell directly, and `skein backup` sends the same
+//! requests to the admin port.
+
+use crate::block::Digest;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use skein_model::table_events::MARKERS;
+use skein_model::{TableId, TxClock, Window};
+use std::time::Duration;
+
+/// In backups, the users' keys of the catalog are the rows of this table.
+pub const CATALOG_KEYS: TableId = TableId(MARKERS.0 + 3);
+
+/// A cell that can be backed up.
+pub trait Source: Sync {
+    /// Answers a request. Every request can be repeated.
+    fn ask(&self, request: Request) -> BoxFuture<'_, Result<Response, SourceError>>;
+}
+
+/// A request to a cell.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Request {
+    /// Finds a consistent cut of the present.
+    Cut,
+    /// Reads the next versions of a table.
+    Rows {
+        /// The table.
+        table: TableId,
+        /// The versions.
+        window: Window,
+        /// The first key, and the latest time of its versions.
+        from: (Bytes, TxClock),
+        /// Whether to read at full speed, even if that slows writers down.
+        urgent: bool,
+    },
+    /// Keeps history readable. Replaces the holder's earlier pin.
+    Pin {
+        /// Who needs the history.
+        holder: u64,
+        /// From when on.
+        time: TxClock,
+        /// For how long. Zero removes the pin.
+        lasting: Duration,
+    },
+    /// Records that this cell writes the backup with this number, or with `false` forgets it.
+    Remember(u64, bool),
+    /// Asks whether this cell wrote the backup with this number.
+    Remembers(u64),
+}
+
+/// The answer to a [`Request`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Response {
+    /// To [`Request::Cut`].
+    Cut(Cut),
+    /// To [`Request::Rows`].
+    Rows(Page),
+    /// To all others: whether it is done, or true.
+    Yes(bool),
+}
+
+/// A cell at one time, without its rows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cut {
+    /// The name of the cell's folder in a target.
+    pub cell: String,
+    /// The time. Every write that was acknowledged before the request lies at or before it.
+    pub time: TxClock,
+    /// The text of the schema.
+    pub schema: String,
+    /// The tables to back up, in ascending order.
+    pub tables: Vec<TableId>,
+    /// The names of all users that may be authors of versions, in the order of their numbers.
+    pub authors: Vec<String>,
+    /// The number of cohorts.
+    pub cohorts: usize,
+    /// The cell from which this one was restored, and when.
+    pub restored: Option<(String, TxClock)>,
+}
+
+/// Some megabytes of versions.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Page {
+    /// The versions; see [`crate::block`].
+    pub blocks: Vec<Bytes>,
+    /// Their digest.
+    pub digest: Digest,
+    /// The key of the last one.
+    pub last_key: Bytes,
+    /// Where the next page begins; `None` at the end.
+    pub next: Option<(Bytes, TxClock)>,
+}
+
+/// The rows that a range of keys shall have, for a restore into a running cell.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replacement {
+    /// The first key.
+    pub start: Bytes,
+    /// The key after the range, if it has an end.
+    pub end: Option<Bytes>,
+    /// The rows; see [`crate::block`].
+    pub blocks: Vec<Bytes>,
+}
+
+/// Why a cell gave no answer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum SourceError {
+    /// The table no longer has that history.
+    #[error("a table was purged, or lost its history, while the backup ran; run it again")]
+    Gone,
+    /// The table is dropped.
+    #[error("a table is dropped")]
+    Dropped,
+    /// The request may succeed soon.
+    #[error("{0}")]
+    Unavailable(String),
+    /// Repeating the request would not help.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// The first byte of each message. It changes with their layout.
+const VERSION: u8 = 1;
+
+/// Encodes a message between `skein` and a server.
+pub fn encode(message: &impl Serialize) -> Vec<u8> {
+    // These types have nothing that postcard cannot encode.
+    postcard::to_extend(message, vec![VERSION]).unwrap_or_default()
+}
+
+/// Decodes such a message; `None` if it is malformed, or from another release.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    postcard::from_bytes(bytes.strip_prefix(&[VERSION])?).ok()
+}

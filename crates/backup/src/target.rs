@@ -1,0 +1,268 @@
+//! Where backups are kept: a directory, or S3-compatible storage.
+//!
+//! ```text
+//! CELL/backups/ID       a manifest
+//! CELL/runs/NUMBER-N    the blocks of the backup with this number
+//! CELL/trash/TIME       the files that a prune found unneeded at that time
+//! ```
+//!
+//! Each file is written once, with one request. Nothing depends on locks, conditional requests or
+//! the target's clock.
+
+mod http;
+
+use crate::frame::{Framing, Key};
+use crate::{BackupError, BackupId, Manifest, Timeline};
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use object_store::aws::AmazonS3Builder;
+use object_store::local::LocalFileSystem;
+use object_store::prefix::PrefixStore;
+use object_store::{ObjectStore, ObjectStoreExt, RetryConfig};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// How many small requests run at the same time.
+pub(crate) const AT_ONCE: usize = 16;
+
+/// A place for the backups of any number of cells.
+#[derive(Clone)]
+pub struct Target {
+    store: Arc<dyn ObjectStore>,
+    address: String,
+    key: Option<Key>,
+}
+
+impl Target {
+    /// The target at a path or at `s3://BUCKET/PREFIX`. With `create`, a missing directory is
+    /// created.
+    ///
+    /// S3 takes its endpoint, region and credentials from the `AWS_*` variables or the machine's
+    /// role.
+    pub fn open(address: &str, key: Option<Key>, create: bool) -> Result<Target, BackupError> {
+        let wrong = |why: &dyn std::fmt::Display| {
+            BackupError::Config(format!("cannot use {address} for backups: {why}"))
+        };
+        let (store, address): (Arc<dyn ObjectStore>, _) = match address.split_once("://") {
+            Some((_, rest)) if rest.contains(['@', '?']) => {
+                return Err(BackupError::Config("the address of a target takes no credentials or parameters; set AWS_ACCESS_KEY_ID and the like".into()));
+            }
+            Some(("s3", rest)) => {
+                let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+                let s3 = AmazonS3Builder::from_env()
+                    .with_bucket_name(bucket)
+                    .with_retry(RetryConfig { max_retries: 3, ..RetryConfig::default() })
+                    .with_http_connector(http::Http::new().map_err(|e| wrong(&e))?);
+                (
+                    Arc::new(PrefixStore::new(s3.build().map_err(|e| wrong(&e))?, prefix)),
+                    address.trim_end_matches('/').to_owned(),
+                )
+            }
+            Some(_) => {
+                return Err(wrong(
+                    &"name a directory or s3://BUCKET/PREFIX; AWS_ENDPOINT_URL selects the server",
+                ));
+            }
+            None => {
+                if create {
+                    use std::os::unix::fs::DirBuilderExt;
+                    std::fs::DirBuilder::new()
+                        .recursive(true)
+                        .mode(0o700)
+                        .create(address)
+                        .map_err(|e| wrong(&e))?;
+                }
+                let path = std::fs::canonicalize(address).map_err(|e| wrong(&e))?;
+                let files = LocalFileSystem::new_with_prefix(&path).map_err(|e| wrong(&e))?;
+                (Arc::new(files.with_fsync(true)), path.display().to_string())
+            }
+        };
+        Ok(Target { store, address, key })
+    }
+
+    /// An empty target in memory, for simulations.
+    pub fn in_memory() -> Target {
+        Target { store: Arc::new(object_store::memory::InMemory::new()), address: "memory".into(), key: None }
+    }
+
+    /// Its absolute path, or its URL.
+    pub fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// Whether other machines reach the same target under its address.
+    pub fn is_remote(&self) -> bool {
+        self.address.contains("://")
+    }
+
+    /// The backups of the cell with this [name](crate::source::Cut::cell).
+    pub fn of(&self, cell: &str) -> Repository {
+        Repository { target: self.clone(), cell: cell.to_owned() }
+    }
+
+    /// The backups of the one cell whose name begins with `wanted`. A cell that was restored from
+    /// another one takes its place, unless that one wrote backups afterwards.
+    pub async fn find(&self, wanted: &str) -> Result<Repository, BackupError> {
+        let folders =
+            self.store.list_with_delimiter(None).await.map_err(|e| self.error("", e))?.common_prefixes;
+        let mut cells = BTreeMap::new();
+        for cell in folders
+            .iter()
+            .map(ToString::to_string)
+            .filter(|cell| cell.starts_with("0x") && cell.starts_with(wanted))
+        {
+            if let Some(newest) = self.of(&cell).timeline().await?.all().last() {
+                cells.insert(cell, *newest);
+            }
+        }
+        for (cell, newest) in cells.clone() {
+            if 1 < cells.len()
+                && let Some((from, at)) = self.of(&cell).manifest(newest).await?.cut.restored
+            {
+                cells.retain(|cell, newest| *cell != from || at < newest.until);
+            }
+        }
+        match &cells.into_keys().collect::<Vec<_>>()[..] {
+            [cell] => Ok(self.of(cell)),
+            [] if wanted.is_empty() => {
+                Err(BackupError::NoSuchMoment(format!("{} has no backups", self.address)))
+            }
+            [] => Err(BackupError::NoSuchMoment(format!("{} has no backups of cell {wanted}", self.address))),
+            several => Err(BackupError::Config(format!(
+                "{} has backups of several cells; choose one with --from-cell: {}",
+                self.address,
+                several.join(", ")
+            ))),
+        }
+    }
+
+    fn error(&self, file: &str, error: object_store::Error) -> BackupError {
+        use object_store::Error::{Generic, NotFound};
+        if matches!(error, NotFound { .. }) && !file.is_empty() {
+            return BackupError::damaged(file, "it is missing");
+        }
+        let mut why = error.to_string();
+        let causes = std::iter::successors(std::error::Error::source(&error), |error| error.source());
+        if let Some(cause) = causes.last().map(ToString::to_string).filter(|cause| !why.contains(cause)) {
+            why = format!("{why}: {cause}");
+        }
+        BackupError::Target {
+            target: self.address.clone(),
+            why,
+            passing: self.is_remote() && matches!(error, Generic { .. }),
+        }
+    }
+}
+
+/// The backups of one cell in a target.
+#[derive(Clone)]
+pub struct Repository {
+    target: Target,
+    cell: String,
+}
+
+impl Repository {
+    /// The name of the cell.
+    pub fn cell(&self) -> &str {
+        &self.cell
+    }
+
+    /// Lists the backups.
+    pub async fn timeline(&self) -> Result<Timeline, BackupError> {
+        let files = self.list("backups").await?;
+        Ok(Timeline::of(files.keys().filter_map(|file| BackupId::parse(file.rsplit('/').next()?)).collect()))
+    }
+
+    /// Reads a manifest.
+    pub async fn manifest(&self, id: BackupId) -> Result<Manifest, BackupError> {
+        let file = self.manifest_file(id);
+        Manifest::decode(&file, self.get(&file).await?, self.target.key.as_ref())
+    }
+
+    /// Reads manifests, in the same order.
+    pub async fn manifests(&self, ids: Vec<BackupId>) -> Vec<Result<Manifest, BackupError>> {
+        stream::iter(ids).map(|id| self.manifest(id)).buffered(AT_ONCE).collect().await
+    }
+
+    pub(crate) async fn put_manifest(&self, manifest: &Manifest) -> Result<(), BackupError> {
+        let file = self.manifest_file(manifest.id);
+        let bytes = manifest.encode(file.clone(), self.target.key.as_ref());
+        self.put(&file, bytes.map_err(|error| BackupError::damaged(&file, error))?.into()).await
+    }
+
+    pub(crate) fn manifest_file(&self, id: BackupId) -> String {
+        format!("{}/backups/{id}", self.cell)
+    }
+
+    /// A run of the backup with this number.
+    pub(crate) fn run(&self, number: u64, run: usize) -> Framing {
+        Framing::new(format!("{}/runs/{number:016x}-{run}", self.cell), self.target.key.as_ref())
+    }
+
+    /// The number of the backup to which a run belongs.
+    pub(crate) fn number_of_run(file: &str) -> Option<u64> {
+        u64::from_str_radix(file.rsplit('/').next()?.split_once('-')?.0, 16).ok()
+    }
+
+    /// The files of a folder, with their sizes.
+    pub(crate) async fn list(&self, folder: &str) -> Result<BTreeMap<String, u64>, BackupError> {
+        let files = self.target.store.list(Some(&format!("{}/{folder}", self.cell).into()));
+        files
+            .map_ok(|file| (file.location.to_string(), file.size))
+            .try_collect()
+            .await
+            .map_err(|e| self.target.error("", e))
+    }
+
+    pub(crate) async fn size(&self, file: &str) -> Result<u64, BackupError> {
+        Ok(self.target.store.head(&file.into()).await.map_err(|e| self.target.error(file, e))?.size)
+    }
+
+    pub(crate) async fn get(&self, file: &str) -> Result<Bytes, BackupError> {
+        let read = async { self.target.store.get(&file.into()).await?.bytes().await };
+        read.await.map_err(|e| self.target.error(file, e))
+    }
+
+    pub(crate) async fn get_range(&self, file: &str, range: Range<u64>) -> Result<Bytes, BackupError> {
+        self.target.store.get_range(&file.into(), range).await.map_err(|e| self.target.error(file, e))
+    }
+
+    pub(crate) async fn put(&self, file: &str, bytes: Bytes) -> Result<(), BackupError> {
+        self.target
+            .store
+            .put(&file.into(), bytes.into())
+            .await
+            .map(drop)
+            .map_err(|e| self.target.error("", e))
+    }
+
+    pub(crate) async fn delete(&self, file: &str) -> Result<(), BackupError> {
+        match self.target.store.delete(&file.into()).await {
+            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(self.target.error("", error)),
+        }
+    }
+}
+
+/// Repeats a request for up to `patience` while its error may pass.
+pub(crate) async fn patiently<T, F>(
+    patience: std::time::Duration,
+    request: impl Fn() -> F,
+) -> Result<T, BackupError>
+where
+    F: Future<Output = Result<T, BackupError>>,
+{
+    use crate::source::SourceError::Unavailable;
+    let began = tokio::time::Instant::now();
+    loop {
+        match request().await {
+            Err(BackupError::Target { passing: true, .. } | BackupError::Source(Unavailable(_)))
+                if began.elapsed() < patience =>
+            {
+                tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+            }
+            done => return done,
+        }
+    }
+}

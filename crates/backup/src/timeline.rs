@@ -1,0 +1,240 @@
+//! Which backups restore a moment, and which ones are still needed. Pure: it sees only names.
+
+use crate::BackupError;
+use crate::manifest::{BackupId, Coverage, Kind, moment};
+use serde::{Deserialize, Serialize};
+use skein_model::TxClock;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::str::FromStr;
+
+const DAY_MICROS: u64 = 86_400_000_000;
+/// This many of the newest backups stay in any case.
+const KEPT_MIN: usize = 3;
+
+/// How long backups are kept. Only days, weeks and months that have backups count, so neither a
+/// pause nor a wrong clock makes them all old.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct Keep {
+    /// Every moment of so many days before the newest one.
+    days: u16,
+    /// The last backup of so many weeks, and of so many months.
+    weeks: u16,
+    months: u16,
+}
+
+impl Default for Keep {
+    fn default() -> Keep {
+        Keep { days: 7, weeks: 5, months: 12 }
+    }
+}
+
+impl fmt::Display for Keep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}d,{}w,{}m", self.days, self.weeks, self.months)
+    }
+}
+
+impl FromStr for Keep {
+    type Err = String;
+    fn from_str(text: &str) -> Result<Keep, String> {
+        let wrong = || format!("{text:?} is not a number of days, weeks and months, such as 7d,5w,12m");
+        let mut keep = Keep { days: 0, weeks: 0, months: 0 };
+        for part in text.split(',').map(str::trim) {
+            let field = match part.chars().last() {
+                Some('d') => &mut keep.days,
+                Some('w') => &mut keep.weeks,
+                Some('m') => &mut keep.months,
+                _ => return Err(wrong()),
+            };
+            *field = part[..part.len() - 1].parse().map_err(|_| wrong())?;
+        }
+        Ok(keep)
+    }
+}
+
+impl From<Keep> for String {
+    fn from(keep: Keep) -> String {
+        keep.to_string()
+    }
+}
+
+impl TryFrom<String> for Keep {
+    type Error = String;
+    fn try_from(text: String) -> Result<Keep, String> {
+        text.parse()
+    }
+}
+
+/// The backups of one cell.
+#[derive(Debug, Clone, Default)]
+pub struct Timeline {
+    all: BTreeSet<BackupId>,
+    /// For each time at which a complete chain ends, the best backup to restore it from.
+    ends: BTreeMap<TxClock, BackupId>,
+}
+
+impl Timeline {
+    /// The timeline of these backups.
+    pub fn of(all: BTreeSet<BackupId>) -> Timeline {
+        let mut timeline = Timeline::default();
+        for id in &all {
+            if timeline.is_complete(id) {
+                timeline.ends.insert(id.until, *id);
+            }
+        }
+        Timeline { all, ..timeline }
+    }
+
+    /// All backups, the oldest first.
+    pub fn all(&self) -> &BTreeSet<BackupId> {
+        &self.all
+    }
+
+    /// The full backups and the increments, the oldest first.
+    pub fn without_archive(&self) -> impl DoubleEndedIterator<Item = BackupId> {
+        self.all.iter().copied().filter(|id| id.kind != Kind::Archive)
+    }
+
+    /// Whether all backups exist that this one continues.
+    pub fn is_complete(&self, id: &BackupId) -> bool {
+        id.kind == Kind::Full || self.ends.contains_key(&id.since)
+    }
+
+    /// A backup and those that it continues, the newest first.
+    pub(crate) fn chain(&self, id: BackupId) -> impl Iterator<Item = BackupId> {
+        std::iter::successors(Some(id), |id| {
+            self.ends.get(&id.since).copied().filter(|_| id.kind != Kind::Full)
+        })
+    }
+
+    /// These backups with their chains.
+    pub(crate) fn with_chains(&self, ids: impl IntoIterator<Item = BackupId>) -> BTreeSet<BackupId> {
+        let mut found = BTreeSet::new();
+        for id in ids {
+            // The rest of a chain is known once one of its backups is.
+            self.chain(id).all(|id| found.insert(id));
+        }
+        found
+    }
+
+    /// All backups but the parts of the archive that an increment has replaced.
+    pub(crate) fn in_use(&self) -> Vec<BackupId> {
+        let exact =
+            self.without_archive().filter(|id| id.coverage == Coverage::Exact && self.is_complete(id));
+        let covered = joined(exact.map(|id| (id.since, id.until)).collect());
+        let is_covered =
+            |id: &BackupId| covered.iter().any(|(since, until)| *since <= id.since && id.until <= *until);
+        self.all.iter().copied().filter(|id| id.kind != Kind::Archive || !is_covered(id)).collect()
+    }
+
+    /// The spans in which every moment can be restored, each with its first and its last moment.
+    pub fn spans(&self) -> Vec<(TxClock, TxClock)> {
+        let first = |id: &BackupId| if id.coverage == Coverage::End { id.until } else { id.since };
+        joined(self.all.iter().filter(|id| self.is_complete(id)).map(|id| (first(id), id.until)).collect())
+    }
+
+    /// The backup whose chain restores a moment.
+    pub(crate) fn covering(&self, at: TxClock) -> Result<BackupId, BackupError> {
+        let covers =
+            |id: &BackupId| id.until == at || id.coverage != Coverage::End && id.since <= at && at < id.until;
+        let candidates = self.in_use().into_iter().filter(|id| covers(id) && self.is_complete(id));
+        // The nearest end has the most fitting schema.
+        candidates.min_by_key(|id| (id.until, std::cmp::Reverse(id.kind))).ok_or_else(|| {
+            let spans = self.spans();
+            let before = spans.iter().map(|span| span.1).rfind(|last| *last < at);
+            let after = spans.iter().map(|span| span.0).find(|first| at < *first);
+            let nearest: Vec<String> = before.into_iter().chain(after).map(moment).collect();
+            let nearest = if nearest.is_empty() { "none".to_owned() } else { nearest.join(" and ") };
+            BackupError::NoSuchMoment(format!(
+                "no complete backup has the moment {}; nearest moments: {nearest}",
+                moment(at)
+            ))
+        })
+    }
+
+    /// The backups that have to stay.
+    pub(crate) fn kept(&self, keep: Keep) -> BTreeSet<BackupId> {
+        let newest_first = || self.without_archive().rev().filter(|id| self.is_complete(id));
+        let last_of_each = |period: fn(TxClock) -> String, periods: usize| {
+            let mut last: Vec<BackupId> = newest_first().collect();
+            last.dedup_by_key(|id| period(id.until));
+            last.into_iter().take(periods)
+        };
+        let oldest_day =
+            last_of_each(|time| moment(time)[..10].to_owned(), usize::from(keep.days) + 1).next_back();
+        let from = oldest_day.map_or(0, |id| id.until.0 / DAY_MICROS * DAY_MICROS);
+        let recent = self.in_use().into_iter().filter(|id| from <= id.until.0);
+        let weekly = last_of_each(|time| (time.0 / (7 * DAY_MICROS)).to_string(), keep.weeks.into());
+        let monthly = last_of_each(|time| moment(time)[..7].to_owned(), keep.months.into());
+        self.with_chains(recent.chain(weekly).chain(monthly).chain(newest_first().take(KEPT_MIN)))
+    }
+}
+
+/// Joins spans that touch or overlap.
+fn joined(mut spans: Vec<(TxClock, TxClock)>) -> Vec<(TxClock, TxClock)> {
+    spans.sort_unstable();
+    spans.dedup_by(|next, kept| {
+        let touches = next.0 <= kept.1;
+        if touches {
+            kept.1 = kept.1.max(next.1);
+        }
+        touches
+    });
+    spans
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    const HOUR: u64 = DAY_MICROS / 24;
+
+    fn id(kind: Kind, since: u64, until: u64) -> BackupId {
+        let (since, coverage) =
+            if kind == Kind::Full { (until, Coverage::End) } else { (since, Coverage::Exact) };
+        BackupId { until: TxClock(until * HOUR), kind, since: TxClock(since * HOUR), coverage, number: 7 }
+    }
+
+    #[test]
+    fn a_week_stays_whole_and_then_weeks_and_months_whatever_the_clock_does() {
+        let daily: BTreeSet<BackupId> = (0..500).map(|day| id(Kind::Full, 0, 24 * day)).collect();
+        let kept = Timeline::of(daily).kept(Keep::default());
+        assert!((492..500).all(|day| kept.contains(&id(Kind::Full, 0, 24 * day))));
+        assert!((20..=23).contains(&kept.len()), "{kept:?}");
+        // A leap of a year counts as one day, one week and one month.
+        let leap = kept.iter().copied().chain([id(Kind::Full, 0, 24 * 865)]).collect();
+        assert!(kept.len() - 2 <= Timeline::of(leap).kept(Keep::default()).len());
+    }
+
+    #[test]
+    fn a_missing_backup_breaks_the_later_ones_and_the_error_names_the_nearest_moments() {
+        let ids = [id(Kind::Full, 0, 1), id(Kind::Increment, 2, 3), id(Kind::Full, 0, 4)];
+        let error = Timeline::of(ids.into()).covering(TxClock(3 * HOUR)).unwrap_err().to_string();
+        assert!(error.ends_with("1970-01-01T01:00:00.000000Z and 1970-01-01T04:00:00.000000Z"), "{error}");
+        assert_eq!(ids.map(|id| BackupId::parse(&id.to_string()).unwrap()), ids);
+    }
+
+    proptest! {
+        #[test]
+        fn pruning_keeps_every_recent_moment_and_every_chain(
+            backups in prop::collection::vec((0..3usize, 0..4usize, 1..9u64, 0..3usize), 1..80),
+        ) {
+            let mut ids = vec![id(Kind::Full, 0, 0)];
+            for (kind, back, hours, coverage) in backups {
+                let since = ids[ids.len().saturating_sub(1 + back)].until.0 / HOUR;
+                ids.push(BackupId { coverage: Coverage::ALL[coverage], ..id(Kind::ALL[kind], since, since + hours) });
+            }
+            let before = Timeline::of(ids.into_iter().collect());
+            let after = Timeline::of(before.kept("1d".parse().unwrap()));
+            prop_assert!(after.all.iter().all(|id| after.is_complete(id)));
+            let newest = before.all.last().unwrap().until.0;
+            for at in (newest.saturating_sub(DAY_MICROS)..=newest).step_by(HOUR as usize / 2).map(TxClock) {
+                let listed = before.spans().iter().any(|(first, last)| (*first..=*last).contains(&at));
+                prop_assert_eq!((before.covering(at).is_ok(), after.covering(at).is_ok()), (listed, listed));
+            }
+        }
+    }
+}

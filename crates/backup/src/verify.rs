@@ -1,0 +1,148 @@
+//! Checks backups without restoring them.
+
+use crate::block::Digest;
+use crate::snapshot::PartReader;
+use crate::source::CATALOG_KEYS;
+use crate::{BackupError, BackupId, Kind, Manifest, Progress, Repository, Snapshot, Timeline, moment};
+use skein_model::KeyRange;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How thoroughly backups are checked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Depth {
+    /// The manifests, the chains, and the size of each file.
+    Sizes,
+    /// As [`Depth::Read`] from the newest full backup on, and as [`Depth::Sizes`] before.
+    ReadNewest,
+    /// Every byte. Increments are also compared with the full backup that follows them, which was
+    /// read from the cell independently.
+    Read,
+}
+
+/// The result of a check.
+#[derive(Debug, Clone, Default)]
+pub struct Verified {
+    /// The number of backups that were checked.
+    pub backups: usize,
+    /// The first fault of each damaged backup.
+    pub faults: BTreeMap<BackupId, BackupError>,
+    /// The other backups.
+    pub sound: Timeline,
+}
+
+impl Repository {
+    /// Checks the backups. An error means that the check could not be finished.
+    pub async fn verify(&self, depth: Depth, progress: Progress<'_>) -> Result<Verified, BackupError> {
+        let timeline = self.timeline().await?;
+        let ids = timeline.with_chains(timeline.in_use());
+        let runs = self.list("runs").await?;
+        let newest_full = ids.iter().rfind(|id| id.kind == Kind::Full).map(|id| id.until);
+        let manifests = self.manifests(ids.iter().copied().collect()).await;
+        let any_readable = manifests.iter().any(Result::is_ok);
+        let mut faults = BTreeMap::new();
+        for (id, manifest) in ids.iter().zip(manifests) {
+            let check = async {
+                let manifest = manifest?;
+                self.check_files(&timeline, &manifest, &runs)?;
+                if depth == Depth::Read || depth == Depth::ReadNewest && newest_full <= Some(id.until) {
+                    self.read_all(&manifest, progress).await?;
+                    self.compare_with_full(&timeline, *id, &faults).await?;
+                }
+                Ok(())
+            };
+            match check.await {
+                Err(fault @ BackupError::Damaged { .. }) => _ = faults.insert(*id, fault),
+                // The key fits the others.
+                Err(fault @ BackupError::Config(_)) if any_readable => _ = faults.insert(*id, fault),
+                checked => checked?,
+            }
+        }
+        let is_sound = |id: &BackupId| timeline.chain(*id).all(|id| !faults.contains_key(&id));
+        let sound = Timeline::of(ids.iter().copied().filter(is_sound).collect());
+        Ok(Verified { backups: ids.len(), faults, sound })
+    }
+
+    /// The manifests of a backup's chain, the newest first, if all their files are there.
+    pub(crate) async fn sound_chain(
+        &self,
+        timeline: &Timeline,
+        id: BackupId,
+    ) -> Result<Vec<Manifest>, BackupError> {
+        let runs = self.list("runs").await?;
+        let chain: Vec<Manifest> =
+            self.manifests(timeline.chain(id).collect()).await.into_iter().collect::<Result<_, _>>()?;
+        chain.iter().try_for_each(|manifest| self.check_files(timeline, manifest, &runs))?;
+        Ok(chain)
+    }
+
+    fn check_files(
+        &self,
+        timeline: &Timeline,
+        manifest: &Manifest,
+        runs: &BTreeMap<String, u64>,
+    ) -> Result<(), BackupError> {
+        let id = manifest.id;
+        if !timeline.is_complete(&id) {
+            let why =
+                format!("it continues a backup of {}, which is missing or incomplete", moment(id.since));
+            return Err(BackupError::damaged(&self.manifest_file(id), why));
+        }
+        for (run, expected) in manifest.runs.iter().enumerate() {
+            let file = self.run(id.number, run).file;
+            match runs.get(&file) {
+                Some(size) if size == expected => {}
+                Some(size) => {
+                    return Err(BackupError::damaged(
+                        &file,
+                        format!("it has {size} bytes instead of {expected}"),
+                    ));
+                }
+                None => return Err(BackupError::damaged(&file, "it is missing")),
+            }
+        }
+        Ok(())
+    }
+
+    async fn read_all(&self, manifest: &Manifest, progress: Progress<'_>) -> Result<(), BackupError> {
+        for part in &manifest.tables {
+            let mut reader = PartReader::new(self, manifest.id, part, &[]);
+            while let Some(versions) = reader.next(8 << 20).await? {
+                progress(versions.len() as u64);
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares the rows of an increment's chain with those of a full backup of the same time. This
+    /// reveals changes that an increment has missed. Known `faults` are not reported again.
+    async fn compare_with_full(
+        &self,
+        timeline: &Timeline,
+        id: BackupId,
+        faults: &BTreeMap<BackupId, BackupError>,
+    ) -> Result<(), BackupError> {
+        let full =
+            timeline.all().range(id..).take_while(|it| it.until == id.until).find(|it| it.kind == Kind::Full);
+        let compares = id.kind == Kind::Increment && timeline.chain(id).all(|id| !faults.contains_key(&id));
+        let Some(full) = full.filter(|_| compares) else { return Ok(()) };
+        // A damaged manifest is reported in its own turn.
+        let Ok(full) = self.manifest(*full).await else { return Ok(()) };
+        let chain = self.sound_chain(timeline, id).await?;
+        let snapshot = Snapshot { repository: self.clone(), chain, at: id.until, newest: id.until };
+        let tables: BTreeSet<_> = snapshot.tables().into_iter().collect();
+        for part in full.tables.iter().filter(|part| part.id != CATALOG_KEYS && tables.contains(&part.id)) {
+            let (mut reader, mut digest) = (snapshot.read(part.id, KeyRange::ALL), Digest::default());
+            while let Some(rows) = reader.next().await? {
+                digest += Digest::of(&rows);
+            }
+            if digest != part.digest {
+                let why = format!(
+                    "its chain has other rows of table {} than the full backup of the same time",
+                    part.id
+                );
+                return Err(BackupError::damaged(&self.manifest_file(id), why));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,199 @@
+//! The cell as the source of backups. `docs/internals/backups.md` tells how they work.
+
+mod restore;
+mod scheduler;
+
+pub use restore::{RestoreError, restore};
+pub use scheduler::BackupStatus;
+
+use crate::catalog::backups::{BackupChange, BackupSchedule};
+use crate::catalog::{CatalogError, Command, Freshness};
+use crate::cell::Cell;
+use crate::peer::routing::router::unexpected;
+use crate::rules::api::{ScanRequest, ScanWindow, TxOutcome};
+use crate::rules::wire::{RowRequest, RowResponse};
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join, try_join_all};
+use skein_backup::block;
+use skein_backup::source::{CATALOG_KEYS, Cut, Page, Request, Response, Source, SourceError};
+use skein_cohort::RequestError;
+use skein_model::table_events::MARKERS;
+use skein_model::{Marker, Pick, RowOp, Slice, TableId, Transaction, TxClock, Window, WriteOp};
+use skein_raft::{Load, Throttle};
+use skein_storage::rows::ScanRow;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The table in which the cell notes the backups that it wrote, and the state of each target.
+const BACKUPS: TableId = TableId(MARKERS.0 + 2);
+/// The timeout of one step.
+const WITHIN: Duration = Duration::from_secs(10);
+/// A page ends when it has this many bytes before compression.
+const PAGE_BYTES: u64 = 8 << 20;
+/// How many bytes are read while the previous ones are compressed.
+const CHUNK_BYTES: usize = 256 << 10;
+/// The longest life of a pin.
+const PIN_LASTS_MAX: Duration = Duration::from_secs(3 * 86_400);
+
+fn soon() -> Instant {
+    Instant::now() + WITHIN
+}
+
+impl Source for Cell {
+    fn ask(&self, request: Request) -> BoxFuture<'_, Result<Response, SourceError>> {
+        Box::pin(async move {
+            self.answer_backup(request).await.map_err(|error| match error {
+                RequestError::Gone { .. } => SourceError::Gone,
+                RequestError::TableDropped { .. } => SourceError::Dropped,
+                RequestError::Full { .. }
+                | RequestError::Damaged { .. }
+                | RequestError::MemoryTable { .. } => SourceError::Refused(error.to_string()),
+                _ => SourceError::Unavailable(error.to_string()),
+            })
+        })
+    }
+}
+
+impl Cell {
+    /// Replaces the schedule of backups.
+    pub async fn put_backup_schedule(
+        &self,
+        schedule: BackupSchedule,
+        deadline: Instant,
+    ) -> Result<(), CatalogError> {
+        self.change_backups(BackupChange::Schedule(schedule), deadline).await
+    }
+
+    async fn change_backups(&self, change: BackupChange, deadline: Instant) -> Result<(), CatalogError> {
+        let outcome =
+            self.peer.catalog.change_for(self.requester(), Command::Backups(change), deadline).await?;
+        self.catch_up(outcome, deadline).await;
+        Ok(())
+    }
+
+    async fn answer_backup(&self, request: Request) -> Result<Response, RequestError> {
+        let key = |number: u64| Bytes::from(format!("written/{number:016x}"));
+        Ok(match request {
+            Request::Cut => Response::Cut(self.cut().await?),
+            Request::Rows { table: CATALOG_KEYS, .. } => Response::Rows(self.page_of_keys().await?),
+            Request::Rows { table, window, from, urgent } => {
+                Response::Rows(self.page(table, window, from, urgent).await?)
+            }
+            Request::Pin { holder, time, lasting } => {
+                let now = self.now();
+                let ends = TxClock(now.0.saturating_add(lasting.min(PIN_LASTS_MAX).as_micros() as u64));
+                self.change_backups(BackupChange::Pin { holder, time, ends, now }, soon()).await?;
+                Response::Yes(true)
+            }
+            Request::Remember(number, remembers) => {
+                let op = if remembers { WriteOp::Update(Marker::value()) } else { WriteOp::Delete };
+                Response::Yes(self.note(key(number), op, None).await? == Some(true))
+            }
+            Request::Remembers(number) => {
+                Response::Yes(self.read(BACKUPS, key(number), None, soon()).await?.value.is_some())
+            }
+        })
+    }
+
+    /// Writes a row of [`BACKUPS`]. Returns whether its condition held; `None` on a full disk.
+    async fn note(
+        &self,
+        key: Bytes,
+        op: WriteOp,
+        condition: Option<TxClock>,
+    ) -> Result<Option<bool>, RequestError> {
+        let ops = vec![RowOp::new(BACKUPS, key, op)];
+        let tx =
+            Transaction { id: self.draw_tx_id(&ops), id_from_client: false, condition, author: None, ops };
+        match self.write(tx, soon()).await {
+            Err(RequestError::Full { .. }) => Ok(None),
+            outcome => Ok(Some(matches!(outcome?, TxOutcome::Committed(_)))),
+        }
+    }
+
+    async fn cut(&self) -> Result<Cut, RequestError> {
+        let (router, deadline) = (&self.peer.router, soon());
+        let time = self.scan(ScanRequest::keys(BACKUPS, Bytes::new(), None), deadline).await?.until();
+        // Read afterwards, the catalog knows every table and every author of that time.
+        let state = self.peer.catalog.read_linearizable(deadline).await?;
+        let list = |place: crate::peer::routing::routes::Place| async move {
+            match router.ask(&place, RowRequest::Tables(time, place.slice), None, deadline, None).await? {
+                RowResponse::Tables(tables) => Ok(tables),
+                other => Err(unexpected(&other)),
+            }
+        };
+        let stored = try_join_all(router.places_of(Slice::ALL)?.into_iter().map(list)).await?.concat();
+        let tables: BTreeSet<TableId> =
+            state.schema.tables().map(|(_, table)| table.id).chain(stored).collect();
+        Ok(Cut {
+            cell: format!("{}-{}", self.cell(), state.bootstrap_id.ok_or(RequestError::NoAtlas)?),
+            time,
+            schema: state.schema.text().to_owned(),
+            tables: tables
+                .into_iter()
+                .filter(|id| !id.is_reserved() && state.schema.is_backed_up(*id))
+                .collect(),
+            authors: state.access.authors(),
+            cohorts: state.atlas.cohorts.len(),
+            restored: state.backups.restored.as_ref().map(|restored| (restored.from.clone(), restored.start)),
+        })
+    }
+
+    async fn page(
+        &self,
+        table: TableId,
+        window: Window,
+        (key, time): (Bytes, TxClock),
+        urgent: bool,
+    ) -> Result<Page, RequestError> {
+        let window = ScanWindow { pick: window.pick, since: window.since, until: Some(window.until) };
+        let request = ScanRequest { window, time, keys_only: false, ..ScanRequest::keys(table, key, None) };
+        let (mut scan, mut page) = (self.scan(request, soon()).await?, Page::default());
+        let mut rows = scan.next(usize::MAX, CHUNK_BYTES).await?;
+        while let Some(first) = rows.first() {
+            if PAGE_BYTES <= page.digest.bytes {
+                let time = if window.pick == Pick::Latest { TxClock::MAX } else { first.time };
+                page.next = Some((Bytes::copy_from_slice(&first.key), time));
+                break;
+            }
+            let (added, more) = join(add_to(&mut page, rows), scan.next(usize::MAX, CHUNK_BYTES)).await;
+            let load = Load { bytes: added?, logged: 0, worked: Duration::ZERO };
+            let pause = if urgent { Duration::ZERO } else { self.peer.copy_throttle.charge(load) };
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            }
+            rows = more?;
+        }
+        Ok(page)
+    }
+
+    async fn page_of_keys(&self) -> Result<Page, RequestError> {
+        let (mut page, mut after) = (Page::default(), None::<String>);
+        loop {
+            let keys =
+                self.catalog().list_keys("", after.as_deref(), 1000, Freshness::Linearizable, soon()).await?;
+            let Some((last, _)) = keys.last() else { return Ok(page) };
+            after = Some(last.clone());
+            let rows = keys.into_iter().map(|(key, entry)| ScanRow {
+                key: key.into(),
+                time: TxClock::ZERO,
+                value: Some(entry.value),
+                info: Default::default(),
+            });
+            add_to(&mut page, rows.collect()).await?;
+        }
+    }
+}
+
+/// Compresses versions into a page. Returns their size before compression.
+async fn add_to(page: &mut Page, rows: Vec<ScanRow>) -> Result<usize, RequestError> {
+    page.last_key = rows.last().map(|row| Bytes::copy_from_slice(&row.key)).unwrap_or_default();
+    let encoded =
+        skein_storage::blocking(move || block::encode(&rows)).await.map_err(std::io::Error::from).flatten();
+    let (blocks, digest) =
+        encoded.map_err(|error| RequestError::overloaded(format!("cannot compress rows: {error}")))?;
+    page.blocks.extend(blocks);
+    page.digest += digest;
+    Ok(digest.bytes as usize)
+}

@@ -1,0 +1,84 @@
+//! Backups under faults. Any peer may write one at any time, and may die while it does. At the end,
+//! each restored moment counts as a scan, so the checkers compare it with what clients did.
+
+use super::shared::Shared;
+use super::system::Peer;
+use super::tables::SHELF;
+use super::workload::{Client, TABLE};
+use skein_backup::{BackupError, Coverage, Depth, Job, Keep, Snapshot};
+use skein_check::{Answer, Asked, When};
+use skein_model::{KeyRange, Slice, TableId, TxClock, locked};
+use skein_storage::rows::ScanRow;
+use std::sync::Mutex;
+use std::time::Duration;
+
+/// The client number of restores in the history.
+const RESTORER: u64 = u64::MAX - 1;
+/// A run begins no more backups when it has this many.
+const BACKUPS_MAX: u64 = 25;
+
+impl<P: Peer> Client<P> {
+    /// Writes a backup or a part of the archive, and sometimes prunes.
+    pub(super) async fn back_up(&mut self) {
+        let (choice, number) = (self.rng.below(8), self.rng.draw());
+        let is_due = self.shared.tally.borrow().get("backups") < BACKUPS_MAX.min(self.shared.millis() / 2000);
+        let Some(source) = self.peer.source().filter(|_| is_due) else { return };
+        let (target, rng) = (&self.shared.backups, Mutex::new(self.rng.fork("backup", number)));
+        let job = Job {
+            source,
+            target,
+            random: &|| locked(&rng).draw(),
+            patience: Duration::from_secs(2),
+            progress: &|_| (),
+        };
+        let done = Box::pin(async {
+            // Most go without a pin, so that history runs out.
+            if choice == 0 {
+                return job.run(true).await.map(drop);
+            }
+            let cut = job.cut().await?;
+            match job.resume(&cut.cell).await?.filter(|_| 4 < choice) {
+                Some(newest) => job.archive(&newest, &cut, true).await.map(drop)?,
+                None => job.back_up(&cut, false).await.map(drop)?,
+            }
+            target.of(&cut.cell).prune(Keep::default(), TxClock(self.shared.invoked()), false).await.map(drop)
+        });
+        match done.await {
+            Ok(()) => self.shared.count("backups"),
+            Err(BackupError::Source(_)) => {}
+            Err(error) => self.shared.break_with(format!("a backup failed: {error}")),
+        }
+    }
+}
+
+/// Verifies all backups, and restores the end and the middle of each.
+pub async fn check_backups(shared: &Shared) -> Result<(), BackupError> {
+    let Ok(repository) = shared.backups.find("").await else { return Ok(()) };
+    let verified = repository.verify(Depth::Read, &|_| ()).await?;
+    verified.faults.into_values().try_for_each(Err)?;
+    for id in verified.sound.all() {
+        let middle = (id.coverage != Coverage::End).then(|| TxClock(id.since.0.midpoint(id.until.0)));
+        for until in middle.into_iter().chain([id.until]) {
+            let snapshot = repository.snapshot(Some(until)).await?;
+            let call =
+                shared.begin(RESTORER, Asked::Scan { table: TABLE, slice: Slice::ALL, at: When::At(until) });
+            let rows = restored(&snapshot, TABLE).await?.into_iter();
+            let rows = rows.filter_map(|row| Some((row.key, row.time, row.value?.bytes))).collect();
+            shared.end(RESTORER, call, Answer::Scanned { until, rows, complete: true });
+            if snapshot.tables().contains(&SHELF) {
+                let rows = restored(&snapshot, SHELF).await?.into_iter().map(|row| (row.key, row.time));
+                shared.tables.borrow_mut().seen.push((until, rows.collect()));
+            }
+            shared.count("restores");
+        }
+    }
+    Ok(())
+}
+
+async fn restored(snapshot: &Snapshot, table: TableId) -> Result<Vec<ScanRow>, BackupError> {
+    let (mut reader, mut rows) = (snapshot.read(table, KeyRange::ALL), Vec::new());
+    while let Some(more) = reader.next().await? {
+        rows.extend(more);
+    }
+    Ok(rows)
+}

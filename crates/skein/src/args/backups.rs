@@ -1,0 +1,189 @@
+//! The arguments of `skein backup`, `skein restore` and `skein rewind`.
+
+use super::{AdminArgs, parse_time};
+use crate::units::Span;
+use clap::{Args, Subcommand};
+use skein_backup::Keep;
+use skein_model::TxClock;
+use std::path::PathBuf;
+
+pub(super) const BACKUP_HELP: &str = "\
+Examples:
+  skein backup create ./backups             full the first time, then an increment
+  skein backup list s3://acme/skein         which moments can be restored
+  skein backup verify ./backups --read      read every byte
+
+A server that starts with --backup-to TARGET backs up by itself, every five seconds.
+For s3://, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, and for other servers than
+Amazon's AWS_ENDPOINT_URL.";
+
+pub(super) const RESTORE_HELP: &str = "\
+Examples:
+  skein restore ./backups ./new                              the whole cell; needs no server
+  skein restore ./backups ./new --at '2026-12-24 01:59:00'   as it was then, in UTC
+  skein restore ./backups --table orders --as orders_old     one table, into the running cell";
+
+/// Where backups are.
+#[derive(Debug, Clone, Args)]
+pub struct TargetArgs {
+    /// A directory, or s3://BUCKET/PREFIX
+    pub target: String,
+    /// The key with which the backups are encrypted, from `skein backup key`
+    #[arg(long, value_name = "FILE", env = "SKEIN_BACKUP_KEY_FILE")]
+    pub key_file: Option<PathBuf>,
+}
+
+/// Where the backups of one cell are.
+#[derive(Debug, Clone, Args)]
+pub struct RepositoryArgs {
+    /// The target.
+    #[command(flatten)]
+    pub target: TargetArgs,
+    /// The cell, if the target has backups of several
+    #[arg(long, value_name = "CELL")]
+    pub from_cell: Option<String>,
+}
+
+/// Arguments of `skein backup`.
+#[derive(Debug, Args)]
+pub struct BackupArgs {
+    /// The server to ask.
+    #[command(flatten)]
+    pub admin: AdminArgs,
+    /// Print JSON
+    #[arg(long, global = true)]
+    pub json: bool,
+    /// What to do.
+    #[command(subcommand)]
+    pub verb: BackupVerb,
+}
+
+/// The verbs of `skein backup`.
+#[derive(Debug, Subcommand)]
+pub enum BackupVerb {
+    /// Back up a running cell now. This process writes to the target
+    Create {
+        /// The target.
+        #[command(flatten)]
+        target: TargetArgs,
+        /// Make a full backup, even if an increment would do
+        #[arg(long)]
+        full: bool,
+    },
+    /// List the backups, and the moments that can be restored
+    List(RepositoryArgs),
+    /// Show the tables of one backup
+    Show {
+        /// The backups.
+        #[command(flatten)]
+        repository: RepositoryArgs,
+        /// Its ID in the list [default: the newest]
+        id: Option<String>,
+    },
+    /// Check that the backups are complete; the exit code is 5 if one is damaged
+    Verify {
+        /// The backups.
+        #[command(flatten)]
+        repository: RepositoryArgs,
+        /// Also read every byte, and compare checksums and digests
+        #[arg(long)]
+        read: bool,
+    },
+    /// Note old backups, and delete those that were noted a day ago
+    Prune {
+        /// The backups.
+        #[command(flatten)]
+        repository: RepositoryArgs,
+        /// Keep every moment of so many days, and the last backup of so many weeks and months
+        #[arg(long, default_value_t)]
+        keep: Keep,
+        /// Delete old backups at once. No backup or restore may run meanwhile
+        #[arg(long)]
+        now: bool,
+    },
+    /// Show how far the servers with --backup-to are
+    Status,
+    /// Show or change what the servers with --backup-to do
+    Schedule {
+        /// The time between two increments, such as 1h
+        #[arg(long, value_name = "TIME")]
+        every: Option<Span>,
+        /// Which backups stay, such as 7d,5w,12m; see prune
+        #[arg(long)]
+        keep: Option<Keep>,
+        /// Stop all backups, and the archive
+        #[arg(long, conflicts_with = "resume")]
+        pause: bool,
+        /// Continue after a pause
+        #[arg(long)]
+        resume: bool,
+    },
+    /// Create a key for encrypted backups
+    Key {
+        /// The new file
+        file: PathBuf,
+    },
+}
+
+/// Arguments of `skein restore`.
+#[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("into").args(["dir", "name", "replace"]).required(true))]
+pub struct RestoreArgs {
+    /// The backups.
+    #[command(flatten)]
+    pub repository: RepositoryArgs,
+    /// A new directory for the whole cell
+    #[arg(conflicts_with_all = ["table", "key", "end"])]
+    pub dir: Option<PathBuf>,
+    /// The moment: microseconds since 1970, or a time in UTC [default: the latest]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub at: Option<TxClock>,
+    /// The number of cohorts of the new cell, a power of two [default: as before]
+    #[arg(long, value_name = "N", conflicts_with = "table", value_parser = parse_cohorts)]
+    pub cohorts: Option<usize>,
+    /// Restore only this table, into a running cell: its name at that moment, or its ID
+    #[arg(long)]
+    pub table: Option<String>,
+    /// The name of a new table for its rows. They do not expire there
+    #[arg(long = "as", value_name = "NAME", requires = "table")]
+    pub name: Option<String>,
+    /// Write the differences into the table that has the same name now
+    #[arg(long, requires = "table")]
+    pub replace: bool,
+    /// The first key to restore
+    #[arg(long)]
+    pub key: Option<String>,
+    /// Stop before this key
+    #[arg(long, value_name = "KEY")]
+    pub end: Option<String>,
+    /// The server to ask.
+    #[command(flatten)]
+    pub admin: AdminArgs,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+fn parse_cohorts(text: &str) -> Result<usize, &'static str> {
+    text.parse()
+        .ok()
+        .filter(|cohorts: &usize| cohorts.is_power_of_two() && *cohorts <= 1024)
+        .ok_or("use a power of two up to 1024")
+}
+
+/// Arguments of `skein rewind`.
+#[derive(Debug, Args)]
+pub struct RewindArgs {
+    /// The table: a name from the schema, or an ID such as 0x1
+    #[arg(long)]
+    pub table: String,
+    /// The moment, within the table's retention: microseconds since 1970, or a time in UTC
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub to: TxClock,
+    /// The server to ask.
+    #[command(flatten)]
+    pub admin: AdminArgs,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}

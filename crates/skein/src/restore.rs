@@ -1,0 +1,238 @@
+//! `skein restore` and `skein rewind`.
+
+use crate::args::AdminArgs;
+use crate::args::backups::{RepositoryArgs, RestoreArgs, RewindArgs, TargetArgs};
+use crate::backup::{Report, cannot, counter, find};
+use crate::client::{Call, Connection};
+use crate::data_dir::{self, DataDirError, Lock};
+use crate::status::{connection, parse, request, unreachable};
+use crate::table::{Wish, about, with_wish};
+use crate::trouble::{Exit, Trouble};
+use crate::{console, init};
+use bytes::Bytes;
+use http::{Method, StatusCode};
+use serde_json::json;
+use skein_backup::source::{self, Replacement};
+use skein_backup::{BackupError, Snapshot, block, moment};
+use skein_cell::CellOptions;
+use skein_model::{KeyRange, Schema, TxClock};
+use skein_server::tables::RewindBody;
+use std::path::Path;
+use std::time::Duration;
+use tokio::runtime::Builder;
+
+/// How often a part of a table is sent while the cell is unavailable.
+const TRIES: u32 = 20;
+/// The size of such a part before compression, without its last row.
+const PART_BYTES: usize = 256 << 10;
+
+/// Runs `skein restore`.
+pub fn run(args: &RestoreArgs) -> Result<Exit, Trouble> {
+    let report = match &args.dir {
+        Some(dir) => into_directory(&args.repository, args.at, args.cohorts, dir),
+        None => crate::small_runtime()?.block_on(into_cell(args, args.table.as_deref().unwrap_or_default())),
+    };
+    Ok(report?.print(args.json))
+}
+
+/// For `serve --restore-from`: restores the latest moment, unless the directory has a database.
+pub fn if_new(target: TargetArgs, dir: &Path) -> Result<(), Trouble> {
+    use DataDirError::{NotADirectory, NotInitialised, Restoring};
+    if let Err(NotADirectory { .. } | NotInitialised { .. } | Restoring { .. }) = data_dir::read_identity(dir)
+    {
+        let Report(text, _) = into_directory(&RepositoryArgs { target, from_cell: None }, None, None, dir)?;
+        console::out(text.lines().next().unwrap_or_default());
+    }
+    Ok(())
+}
+
+async fn snapshot(repository: &RepositoryArgs, at: Option<TxClock>) -> Result<Snapshot, Trouble> {
+    async { find(repository).await?.snapshot(at).await }.await.map_err(cannot("restore"))
+}
+
+fn into_directory(
+    repository: &RepositoryArgs,
+    at: Option<TxClock>,
+    cohorts: Option<usize>,
+    dir: &Path,
+) -> Result<Report, Trouble> {
+    let what = format!("cannot restore into {}", dir.display());
+    let refused = |error| init::trouble(what.clone(), dir, &error);
+    let runtime = crate::runtime(&mut Builder::new_multi_thread())?;
+    let snapshot = runtime.block_on(snapshot(repository, at))?;
+    if data_dir::read_identity(dir).is_ok() {
+        return Err(Trouble::new(Exit::WrongDirectory, what)
+            .because("it has a database, and a restore never replaces one")
+            .next("choose a new directory"));
+    }
+    let _lock = data_dir::create_directory(dir).and_then(|()| Lock::take(dir)).map_err(refused)?;
+    let identity = data_dir::begin_restore(dir).map_err(refused)?;
+    let options = CellOptions {
+        store: identity.store,
+        ..CellOptions::new(dir.to_owned(), identity.host, identity.cell)
+    };
+    let (cohorts, rows) = (cohorts.unwrap_or(snapshot.cut().cohorts), counter());
+    let restored = runtime.block_on(skein_cell::restore(options, &snapshot, cohorts, &|more| rows.inc(more)));
+    drop(runtime);
+    restored.map_err(|error| match error.downcast::<BackupError>() {
+        Ok(error) => cannot("restore")(*error),
+        Err(error) => Trouble::new(Exit::Failed, &what)
+            .because_of(&*error)
+            .next("remove the cause, and run the same command again"),
+    })?;
+    data_dir::finish_restore(dir).map_err(refused)?;
+    let text = format!(
+        "restored {} as of {} in {:.1} s\n\
+         it is the new cell {} with the host {}, and has no users\n\
+         next: skein serve --solo {}",
+        console::count(rows.position() as usize, "row"),
+        moment(snapshot.at),
+        rows.elapsed().as_secs_f64(),
+        identity.cell,
+        identity.host,
+        dir.display()
+    );
+    let (cell, host) = (identity.cell.to_string(), identity.host.to_string());
+    Ok(Report(text, json!({"rows": rows.position(), "time": snapshot.at.0, "cell": cell, "host": host})))
+}
+
+async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, Trouble> {
+    let what = &format!("cannot restore table {table}");
+    let failed = |why: String| Trouble::new(Exit::Failed, what).because(why);
+    let snapshot = snapshot(&args.repository, args.at).await?;
+    let schema = Schema::parse(&snapshot.cut().schema).unwrap_or_default();
+    let id = schema
+        .table(table)
+        .map(|table| table.id)
+        .or(table.parse().ok())
+        .filter(|id| snapshot.tables().contains(id));
+    let id = id.ok_or_else(|| {
+        failed(format!("the backups have no such table at {}", moment(snapshot.at)))
+            .next("choose an earlier moment with --at")
+    })?;
+    let mut admin = connection(&args.admin, what)?;
+    // A new table gets its name at the end, so that it appears whole or not at all.
+    let into = args.name.as_ref().map_or(table.to_owned(), |name| format!("{name}$restoring"));
+    if let Some(name) = &args.name {
+        if !skein_model::is_table_name(name) {
+            return Err(
+                failed(format!("{name:?} cannot be a table's name")).next("use letters, digits and _")
+            );
+        }
+        if admin.call(about(Method::GET, name, "")).await.is_ok_and(|answer| answer.status.is_success()) {
+            return Err(
+                failed(format!("the table {name} exists")).next("choose another name, or use --replace")
+            );
+        }
+        let settings = schema.name_of(id).and_then(|name| schema.settings().remove(name)).unwrap_or_default();
+        let kept = settings.into_iter().filter(|(field, _)| field == "audit" || field == "retain");
+        let wish = kept.map(|(field, value)| (field, Some(value))).collect();
+        request(&mut admin, &args.admin, what, with_wish(Method::PUT, &into, &wish)).await?;
+    }
+    let range = KeyRange {
+        start: args.key.clone().unwrap_or_default().into(),
+        end: args.end.clone().map(Bytes::from),
+    };
+    let mut reader = snapshot.read(id, range.clone());
+    // An interrupted restore may have left other rows in the new table.
+    let KeyRange { mut start, end } = if args.replace { range } else { KeyRange::ALL };
+    let (mut changes, rows) = (Changes::default(), counter());
+    let put = |part: &Replacement| about(Method::PUT, &into, "/rows").body(source::encode(part));
+    while let Some(mut found) = reader.next().await.map_err(cannot("restore"))? {
+        found.iter_mut().filter(|_| !args.replace).for_each(|row| row.info.lifetime = None);
+        let mut bytes = 0;
+        let ends_part = |row: &skein_cell::ScanRow| {
+            bytes =
+                bytes % PART_BYTES + row.key.len() + row.value.as_ref().map_or(0, |value| value.bytes.len());
+            PART_BYTES <= bytes
+        };
+        for part in found.split_inclusive(ends_part) {
+            let end: Bytes = [&part[part.len() - 1].key[..], &[0]].concat().into();
+            let blocks = block::encode(part).map_err(|error| failed(error.to_string()))?.0;
+            changes
+                .send(
+                    &mut admin,
+                    &args.admin,
+                    what,
+                    put(&Replacement { start, end: Some(end.clone()), blocks }),
+                )
+                .await?;
+            rows.inc(part.len() as u64);
+            start = end;
+        }
+    }
+    changes.send(&mut admin, &args.admin, what, put(&Replacement { start, end, blocks: Vec::new() })).await?;
+    let Some(name) = &args.name else { return Ok(changes.report(table, snapshot.at)) };
+    let rename = with_wish(Method::PATCH, &into, &Wish::from([("name".to_owned(), Some(name.clone()))]));
+    request(&mut admin, &args.admin, what, rename).await?;
+    let text = format!(
+        "{name}: restored {} of {table} as of {}",
+        console::count(rows.position() as usize, "row"),
+        moment(snapshot.at)
+    );
+    Ok(Report(text, json!({"rows": rows.position(), "time": snapshot.at.0})))
+}
+
+/// Runs `skein rewind`.
+pub async fn rewind(args: RewindArgs) -> Result<Exit, Trouble> {
+    let what = &format!("cannot rewind table {}", args.table);
+    let mut admin = connection(&args.admin, what)?;
+    let (mut changes, mut next, rows) = (Changes::default(), Some(String::new()), counter());
+    while let Some(key) = next {
+        let call = about(Method::POST, &args.table, &format!("/rewind?to={}&key={key}", args.to));
+        next = changes.send(&mut admin, &args.admin, what, call).await?;
+        rows.set_position(changes.rows);
+    }
+    drop(rows);
+    Ok(changes.report(&args.table, args.to).print(args.json))
+}
+
+/// What a series of requests has written.
+#[derive(Default)]
+struct Changes {
+    rows: u64,
+    /// A time before the first write.
+    before: Option<u64>,
+}
+
+impl Changes {
+    /// Sends a request that writes only differences. Returns the key at which it stopped early.
+    async fn send(
+        &mut self,
+        admin: &mut Connection,
+        args: &AdminArgs,
+        what: &str,
+        call: Call,
+    ) -> Result<Option<String>, Trouble> {
+        let mut tries = 1;
+        let body: RewindBody = loop {
+            let answer =
+                admin.call(call.clone().slow()).await.map_err(|error| unreachable(args, what, &error))?;
+            match answer.status {
+                StatusCode::OK => break parse(&answer, what)?,
+                // A first request that failed may have written rows, at a time that is not known.
+                StatusCode::SERVICE_UNAVAILABLE
+                | StatusCode::GATEWAY_TIMEOUT
+                | StatusCode::TOO_MANY_REQUESTS
+                    if self.before.is_some() && tries < TRIES =>
+                {
+                    tries += 1
+                }
+                _ => return Err(Trouble::new(Exit::Failed, what).because(answer.explanation())),
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        };
+        self.rows += body.rows;
+        self.before.get_or_insert(body.before);
+        Ok(body.next)
+    }
+
+    fn report(&self, table: &str, to: TxClock) -> Report {
+        let (rows, before) = (console::count(self.rows as usize, "row"), self.before.unwrap_or_default());
+        let text = format!(
+            "{table}: changed {rows} back to {}\nto undo this:  skein rewind --table {table} --to {before}",
+            moment(to)
+        );
+        Report(text, json!({"rows": self.rows, "time": to.0, "before": before}))
+    }
+}

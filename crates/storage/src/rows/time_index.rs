@@ -1,0 +1,56 @@
+//! Tells from which of the engine's sequence numbers on versions after a time may have been
+//! written. With it, a scan of recent changes takes time in proportion to them, not to the table.
+//!
+//! The index is kept in memory only. A scan since a time before the store was opened reads all.
+
+use skein_model::TxClock;
+use skein_model::planted::{self, Bug};
+
+/// The least distance between two new points, in microseconds.
+const STEP_MICROS: u64 = 100_000;
+/// Beyond this number, the older points are thinned out.
+const POINTS_MAX: usize = 4096;
+
+pub(super) struct TimeIndex {
+    /// All entries below the sequence number are of versions at or before the time. Both ascend.
+    points: Vec<(TxClock, u64)>,
+    /// No version in the store is later.
+    latest: TxClock,
+    /// A version from this time on causes a new point.
+    due: TxClock,
+}
+
+impl TimeIndex {
+    /// For a store without versions after `latest`.
+    pub(super) fn new(latest: TxClock) -> TimeIndex {
+        TimeIndex { points: Vec::new(), latest, due: TxClock::ZERO }
+    }
+
+    /// Call before versions up to `time` are written from `sequence` on.
+    pub(super) fn add(&mut self, time: TxClock, sequence: impl FnOnce() -> u64) {
+        if self.due <= time {
+            self.points.push((self.latest, sequence()));
+            self.due = TxClock(time.0.saturating_add(STEP_MICROS));
+        }
+        self.latest = self.latest.max(time);
+        if POINTS_MAX < self.points.len() {
+            // The distance between the remaining points is about a hundredth of their age.
+            self.points.dedup_by(|next, kept| next.0.0 - kept.0.0 <= (self.latest.0 - next.0.0) / 100);
+        }
+    }
+
+    /// Call when versions up to `time` may be anywhere in the store.
+    pub(super) fn reset(&mut self, time: TxClock) {
+        *self = TimeIndex::new(self.latest.max(time));
+    }
+
+    /// No version after `since` lies below the returned sequence number.
+    pub(super) fn first_after(&self, since: TxClock) -> u64 {
+        if self.latest <= since {
+            return u64::MAX;
+        }
+        let older = self.points.partition_point(|(time, _)| *time <= since)
+            + usize::from(planted::is(Bug::SkippedChanges));
+        self.points.iter().take(older).next_back().map_or(0, |(_, sequence)| *sequence)
+    }
+}

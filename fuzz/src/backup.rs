@@ -1,0 +1,15 @@
+//! What a restore reads from its target, and a server from `skein backup`.
+
+use skein_backup::source::{self, Replacement, Request};
+use skein_backup::{BackupId, Manifest, block};
+
+/// The same bytes as a block, as the contents of one, as a manifest, as its name, and as requests.
+pub fn backup(data: &[u8]) {
+    block::decode(data);
+    block::decode(&zstd::bulk::compress(data, 1).unwrap_or_default());
+    let _ = Manifest::decode("file", data.to_vec().into(), None);
+    if let Some(id) = BackupId::parse(&String::from_utf8_lossy(data)) {
+        assert_eq!(id.to_string().as_bytes(), data);
+    }
+    let _ = (source::decode::<Request>(data), source::decode::<Replacement>(data));
+}

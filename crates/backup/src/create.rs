@@ -129,7 +129,18 @@ impl Job<'_> {
         let is_news = !manifest.runs.is_empty()
             || manifest.id.coverage != Coverage::Exact
             || manifest.tables.iter().any(|table| table.whole);
-        if is_news || always { self.publish(manifest).await.map(Some) } else { Ok(None) }
+        if !is_news && !always {
+            return Ok(None);
+        }
+        // A copy of this cell may continue the same backups.
+        let repository = self.target.of(&cut.cell);
+        let after = if parent.id.kind == Kind::Archive { parent.id.since } else { parent.id.until };
+        for id in repository.ending_after(after).await? {
+            if id != parent.id {
+                self.check_is_ours(&repository.manifest(id).await?).await?;
+            }
+        }
+        self.publish(manifest).await.map(Some)
     }
 
     async fn check_is_ours(&self, backup: &Manifest) -> Result<(), BackupError> {
@@ -152,9 +163,9 @@ impl Job<'_> {
             sizes: Vec::new(),
         };
         let latest = Window { pick: Pick::Latest, since: TxClock::ZERO, until };
-        let (mut tables, mut without_history) = (Vec::new(), 0);
+        let (mut tables, mut without_history, mut has_gap) = (Vec::new(), 0, false);
         for table in &cut.tables {
-            let pick = match parent.map(|parent| parent.table(*table)) {
+            let pick = match parent.map(|parent| parent.table(*table).filter(|old| old.dropped.is_none())) {
                 Some(Some(_)) if planted::is(Bug::ForgottenDeletion) => Some(Pick::Latest),
                 Some(Some(_)) => Some(Pick::Between),
                 Some(None) => Some(Pick::Through),
@@ -164,22 +175,37 @@ impl Job<'_> {
                 Some(pick) => runs.add(*table, Window { pick, since, until }).await,
                 None => Err(SourceError::Gone.into()),
             };
+            if let (Err(BackupError::Source(SourceError::Dropped(dropped))), Some(pick)) =
+                (part.clone(), pick)
+                && since < dropped
+            {
+                // The moment before a drop is a likely one to restore.
+                part = runs.add(*table, Window { pick, since, until: dropped.prev() }).await;
+                part = part.map(|part| TablePart { dropped: Some(dropped), ..part });
+            }
             if part == Err(SourceError::Gone.into()) {
                 // Deletions may be forgotten, so only the whole table is right.
                 part = runs.add(*table, latest).await.inspect(|_| without_history += 1);
             }
-            if part != Err(SourceError::Dropped.into()) {
-                tables.push(part?);
+            match part {
+                Err(BackupError::Source(SourceError::Dropped(dropped))) => has_gap |= since < dropped,
+                part => tables.push(part?),
             }
         }
         let is_full = parent.is_none()
             || kind == Kind::Increment && without_history != 0 && without_history == tables.len();
         let has_gone = |old: &TablePart| {
-            old.id != CATALOG_KEYS && tables.binary_search_by_key(&old.id, |it| it.id).is_err()
+            old.id != CATALOG_KEYS
+                && old.dropped.is_none()
+                && tables.binary_search_by_key(&old.id, |it| it.id).is_err()
         };
         let coverage = match parent {
-            Some(parent) if without_history == 0 && !parent.tables.iter().any(has_gone) => {
-                if parent.cut.schema == cut.schema { Coverage::Exact } else { Coverage::Rows }
+            Some(parent) if without_history == 0 && !has_gap && !parent.tables.iter().any(has_gone) => {
+                if parent.cut.schema_version == cut.schema_version {
+                    Coverage::Exact
+                } else {
+                    Coverage::Rows
+                }
             }
             _ => Coverage::End,
         };
@@ -240,7 +266,8 @@ impl Runs<'_> {
     /// Copies the versions of a table.
     async fn add(&mut self, table: TableId, window: Window) -> Result<TablePart, BackupError> {
         let whole = window.since == TxClock::ZERO || window.pick == Pick::Through;
-        let mut part = TablePart { id: table, whole, digest: Default::default(), segments: Vec::new() };
+        let mut part =
+            TablePart { id: table, whole, dropped: None, digest: Default::default(), segments: Vec::new() };
         let (job, mut position) = (self.job, Some((Bytes::new(), TxClock::MAX)));
         while let Some(from) = position {
             // The cell reads the next page while the target takes the last one.

@@ -34,7 +34,7 @@ skein_model::named! {
     Coverage {
         /// Every moment since the backup that it continues.
         Exact = "exact",
-        /// The rows of every such moment, but only the schema of its end.
+        /// The rows of every such moment, but the schema changed at an unknown one.
         Rows = "rows",
         /// Only its end.
         End = "end",
@@ -123,6 +123,8 @@ pub struct TablePart {
     pub id: TableId,
     /// Whether a restore of the table needs no earlier backup.
     pub whole: bool,
+    /// When it was dropped, if that was within the span of this backup.
+    pub dropped: Option<TxClock>,
     /// The digest of the versions.
     pub digest: Digest,
     pub(crate) segments: Vec<Segment>,

@@ -107,6 +107,7 @@ mod tests {
             cell: "c".into(),
             time: id.until,
             schema: String::new(),
+            schema_version: 0,
             tables: vec![],
             authors: vec![],
             cohorts: 1,

@@ -7,7 +7,7 @@ use crate::source::{CATALOG_KEYS, Cut};
 use crate::target::patiently;
 use crate::{BackupError, BackupId, Kind, Manifest, Repository, TablePart};
 use bytes::Bytes;
-use skein_model::{KeyRange, TableId, TxClock};
+use skein_model::{KeyRange, Schema, TableId, TxClock};
 use skein_storage::rows::ScanRow;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -34,7 +34,10 @@ impl Repository {
         let timeline = self.timeline().await?;
         let newest = timeline.all().last().map_or(TxClock::ZERO, |id| id.until);
         let at = at.unwrap_or(newest);
-        let chain = self.sound_chain(&timeline, timeline.covering(at)?).await?;
+        let covering = timeline
+            .covering(at)
+            .map_err(|error| BackupError::NoSuchMoment(format!("{error}{}", self.about_earlier_cells())))?;
+        let chain = self.sound_chain(&timeline, covering).await?;
         Ok(Snapshot { repository: self.clone(), chain, at, newest })
     }
 }
@@ -47,7 +50,54 @@ impl Snapshot {
 
     /// The tables, in ascending order.
     pub fn tables(&self) -> Vec<TableId> {
-        self.chain[0].tables.iter().map(|table| table.id).filter(|table| *table != CATALOG_KEYS).collect()
+        let exists = |table: &&TablePart| {
+            table.id != CATALOG_KEYS && table.dropped.is_none_or(|dropped| self.at < dropped)
+        };
+        self.chain[0].tables.iter().filter(exists).map(|table| table.id).collect()
+    }
+
+    /// The schemas of the backups before and after that moment.
+    fn schemas(&self) -> Result<[Schema; 2], BackupError> {
+        let after = &self.chain[0];
+        let before = self.chain.get(1).filter(|_| self.at < after.id.until).unwrap_or(after);
+        let parse = |backup: &Manifest| {
+            Schema::parse(&backup.cut.schema)
+                .map_err(|why| BackupError::damaged(&self.repository.manifest_file(backup.id), why))
+        };
+        Ok([parse(before)?, parse(after)?])
+    }
+
+    /// The schema of the last backup up to that moment, with the tables that the next one adds.
+    pub fn schema(&self) -> Result<Schema, BackupError> {
+        let [mut schema, after] = self.schemas()?;
+        let mut settings = after.settings();
+        for (name, table) in after.tables() {
+            if !schema.has(table.id) {
+                let settings =
+                    settings.remove(name).into_iter().flatten().map(|(field, value)| (field, Some(value)));
+                // If its name is taken, the table keeps its rows under its ID.
+                schema = schema.with_table(name, table.id, &settings.collect()).unwrap_or(schema);
+            }
+        }
+        Ok(schema)
+    }
+
+    /// The table that had this name at that moment, or that has this ID.
+    pub fn table(&self, name: &str) -> Result<TableId, BackupError> {
+        let named =
+            self.schemas()?.map(|schema| schema.table(name).map(|table| table.id).or(name.parse().ok()));
+        let mut tables = self.tables();
+        tables.retain(|id| named.contains(&Some(*id)));
+        let at = crate::moment(self.at);
+        Err(BackupError::NoSuchMoment(match tables[..] {
+            [table] => return Ok(table),
+            [] => format!("the backups have no table {name} at {at}; choose another moment with --at"),
+            _ => format!(
+                "around {at} the name {name} passed from {} to {}; name the table by its ID",
+                named[0].unwrap_or(tables[0]),
+                named[1].unwrap_or(tables[1])
+            ),
+        }))
     }
 
     /// Reads a range of a table, or of [`CATALOG_KEYS`].

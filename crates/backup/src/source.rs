@@ -70,6 +70,8 @@ pub struct Cut {
     pub time: TxClock,
     /// The text of the schema.
     pub schema: String,
+    /// The number of its changes.
+    pub schema_version: u64,
     /// The tables to back up, in ascending order.
     pub tables: Vec<TableId>,
     /// The names of all users that may be authors of versions, in the order of their numbers.
@@ -110,9 +112,9 @@ pub enum SourceError {
     /// The table no longer has that history.
     #[error("a table was purged, or lost its history, while the backup ran; run it again")]
     Gone,
-    /// The table is dropped.
+    /// The table was dropped at this time. Its earlier history can be read.
     #[error("a table is dropped")]
-    Dropped,
+    Dropped(TxClock),
     /// The request may succeed soon.
     #[error("{0}")]
     Unavailable(String),

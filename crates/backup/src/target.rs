@@ -32,6 +32,8 @@ pub struct Target {
     store: Arc<dyn ObjectStore>,
     address: String,
     key: Option<Key>,
+    /// The disk on which a directory lies.
+    device: Option<u64>,
 }
 
 impl Target {
@@ -50,6 +52,12 @@ impl Target {
             }
             Some(("s3", rest)) => {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+                check_s3(
+                    bucket,
+                    std::env::vars_os()
+                        .map(|(name, value)| (name.to_string_lossy().into(), value.to_string_lossy().into())),
+                )
+                .map_err(|why| wrong(&why))?;
                 let s3 = AmazonS3Builder::from_env()
                     .with_bucket_name(bucket)
                     .with_retry(RetryConfig { max_retries: 3, ..RetryConfig::default() })
@@ -78,12 +86,17 @@ impl Target {
                 (Arc::new(files.with_fsync(true)), path.display().to_string())
             }
         };
-        Ok(Target { store, address, key })
+        Ok(Target { store, device: device(&address), address, key })
     }
 
     /// An empty target in memory, for simulations.
     pub fn in_memory() -> Target {
-        Target { store: Arc::new(object_store::memory::InMemory::new()), address: "memory".into(), key: None }
+        Target {
+            store: Arc::new(object_store::memory::InMemory::new()),
+            address: "memory".into(),
+            key: None,
+            device: None,
+        }
     }
 
     /// Its absolute path, or its URL.
@@ -98,7 +111,7 @@ impl Target {
 
     /// The backups of the cell with this [name](crate::source::Cut::cell).
     pub fn of(&self, cell: &str) -> Repository {
-        Repository { target: self.clone(), cell: cell.to_owned() }
+        Repository { target: self.clone(), cell: cell.to_owned(), earlier: Vec::new() }
     }
 
     /// The backups of the one cell whose name begins with `wanted`. A cell that was restored from
@@ -116,7 +129,8 @@ impl Target {
                 cells.insert(cell, *newest);
             }
         }
-        for (cell, newest) in cells.clone() {
+        let all = cells.clone();
+        for (cell, newest) in all.clone() {
             if 1 < cells.len()
                 && let Some((from, at)) = self.of(&cell).manifest(newest).await?.cut.restored
             {
@@ -124,7 +138,10 @@ impl Target {
             }
         }
         match &cells.into_keys().collect::<Vec<_>>()[..] {
-            [cell] => Ok(self.of(cell)),
+            [cell] => Ok(Repository {
+                earlier: all.into_keys().filter(|other| other != cell).collect(),
+                ..self.of(cell)
+            }),
             [] if wanted.is_empty() => {
                 Err(BackupError::NoSuchMoment(format!("{} has no backups", self.address)))
             }
@@ -155,11 +172,44 @@ impl Target {
     }
 }
 
+fn device(path: &str) -> Option<u64> {
+    std::fs::metadata(path).ok().map(|found| std::os::unix::fs::MetadataExt::dev(&found))
+}
+
+/// Refuses settings from which no request can be made. `object_store` panics on them.
+fn check_s3(bucket: &str, variables: impl Iterator<Item = (String, String)>) -> Result<(), String> {
+    let is_name = |text: &str| {
+        !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
+    };
+    let is_url = |text: &str| {
+        text.parse::<::http::Uri>().is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https")))
+    };
+    if !is_name(bucket) {
+        return Err(format!("{bucket:?} is not the name of a bucket"));
+    }
+    for (name, value) in variables {
+        let fault = match &*name {
+            "AWS_REGION" | "AWS_DEFAULT_REGION" if !is_name(&value) => "is not the name of a region",
+            "AWS_ENDPOINT" | "AWS_ENDPOINT_URL" | "AWS_ENDPOINT_URL_S3" if !is_url(&value) => {
+                "is not a URL such as https://s3.example:3900"
+            }
+            name if name.starts_with("AWS_") && value.contains(char::is_control) => {
+                "contains a line break or another control character"
+            }
+            _ => continue,
+        };
+        return Err(format!("{name} {fault}"));
+    }
+    Ok(())
+}
+
 /// The backups of one cell in a target.
 #[derive(Clone)]
 pub struct Repository {
     target: Target,
     cell: String,
+    /// The cells in the same target whose place this one has taken.
+    earlier: Vec<String>,
 }
 
 impl Repository {
@@ -172,6 +222,35 @@ impl Repository {
     pub async fn timeline(&self) -> Result<Timeline, BackupError> {
         let files = self.list("backups").await?;
         Ok(Timeline::of(files.keys().filter_map(|file| BackupId::parse(file.rsplit('/').next()?)).collect()))
+    }
+
+    /// The backups that end after a time. S3 lists only these.
+    pub(crate) async fn ending_after(
+        &self,
+        time: skein_model::TxClock,
+    ) -> Result<Vec<BackupId>, BackupError> {
+        let folder = format!("{}/backups", self.cell);
+        let offset = format!("{folder}/{}", crate::moment(time.next()).replace(':', "-"));
+        let files: Vec<_> = self
+            .target
+            .store
+            .list_with_offset(Some(&folder.into()), &offset.into())
+            .try_collect()
+            .await
+            .map_err(|e| self.target.error("", e))?;
+        Ok(files
+            .iter()
+            .filter_map(|file| BackupId::parse(file.location.filename()?))
+            .filter(|id| time < id.until)
+            .collect())
+    }
+
+    /// A line for each cell from which this one was restored, if the target has their backups, too.
+    pub fn about_earlier_cells(&self) -> String {
+        self.earlier
+            .iter()
+            .map(|cell| format!("\nfor the backups from before a restore, add --from-cell {cell}"))
+            .collect()
     }
 
     /// Reads a manifest.
@@ -191,7 +270,8 @@ impl Repository {
         self.put(&file, bytes.map_err(|error| BackupError::damaged(&file, error))?.into()).await
     }
 
-    pub(crate) fn manifest_file(&self, id: BackupId) -> String {
+    /// The name of a manifest within the target.
+    pub fn manifest_file(&self, id: BackupId) -> String {
         format!("{}/backups/{id}", self.cell)
     }
 
@@ -229,6 +309,11 @@ impl Repository {
     }
 
     pub(crate) async fn put(&self, file: &str, bytes: Bytes) -> Result<(), BackupError> {
+        if self.target.device.is_some() && self.target.device != device(&self.target.address) {
+            // Otherwise the directory would be made again, on whatever disk lies below it.
+            let why = "the directory is gone, or on another disk; mount it again, or restart".to_owned();
+            return Err(BackupError::Target { target: self.target.address.clone(), why, passing: false });
+        }
         self.target
             .store
             .put(&file.into(), bytes.into())
@@ -264,5 +349,23 @@ where
             }
             done => return done,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_that_make_no_request_are_named_without_their_value() {
+        let check =
+            |name: &str, value: &str| check_s3("b", [(name.to_owned(), value.to_owned())].into_iter());
+        assert_eq!(check("AWS_ENDPOINT_URL", "http://localhost:3900"), Ok(()));
+        for (name, value) in
+            [("AWS_ACCESS_KEY_ID", "xyz\n"), ("AWS_ENDPOINT_URL", "xyz:1"), ("AWS_REGION", "xyz ")]
+        {
+            assert!(check(name, value).is_err_and(|why| why.contains(name) && !why.contains("xyz")));
+        }
+        assert!(check_s3("b b", std::iter::empty()).is_err());
     }
 }

@@ -121,8 +121,14 @@ impl Timeline {
 
     /// All backups but the parts of the archive that an increment has replaced.
     pub(crate) fn in_use(&self) -> Vec<BackupId> {
-        let exact =
-            self.without_archive().filter(|id| id.coverage == Coverage::Exact && self.is_complete(id));
+        // Where the archive saw a table come or go, an increment may have missed it.
+        let eventful: Vec<_> =
+            self.all.iter().filter(|id| id.kind == Kind::Archive && id.coverage != Coverage::Exact).collect();
+        let is_calm =
+            |id: &BackupId| eventful.iter().all(|part| part.until <= id.since || id.until <= part.since);
+        let exact = self
+            .without_archive()
+            .filter(|id| id.coverage == Coverage::Exact && self.is_complete(id) && is_calm(id));
         let covered = joined(exact.map(|id| (id.since, id.until)).collect());
         let is_covered =
             |id: &BackupId| covered.iter().any(|(since, until)| *since <= id.since && id.until <= *until);

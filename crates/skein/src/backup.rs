@@ -205,7 +205,7 @@ async fn list(args: &RepositoryArgs) -> Result<Report, BackupError> {
     let Report(text, spans) = restorable(&timeline);
     let listed: Value = backups.iter().map(summary).collect();
     Ok(Report(
-        lines(&backups) + &text,
+        lines(&backups) + text.trim_end() + &repository.about_earlier_cells(),
         json!({"cell": repository.cell(), "backups": listed, "restorable": spans}),
     ))
 }
@@ -237,10 +237,9 @@ async fn show(args: &RepositoryArgs, id: Option<&str>) -> Result<Report, BackupE
 
 async fn verify(args: &RepositoryArgs, read: bool, json: bool) -> Result<Exit, BackupError> {
     let rows = counter();
-    let verified = find(args)
-        .await?
-        .verify(if read { Depth::Read } else { Depth::Sizes }, &|more| rows.inc(more))
-        .await?;
+    let repository = find(args).await?;
+    let verified =
+        repository.verify(if read { Depth::Read } else { Depth::Sizes }, &|more| rows.inc(more)).await?;
     drop(rows);
     let faults: Vec<String> = verified.faults.values().map(ToString::to_string).collect();
     let Report(moments, spans) = restorable(&verified.sound);
@@ -250,7 +249,10 @@ async fn verify(args: &RepositoryArgs, read: bool, json: bool) -> Result<Exit, B
         console::count(verified.backups, "backup"),
         faults.len()
     );
-    let text = [&faults[..], &[checked, moments]].concat().join("\n");
+    let advice =
+        |id: &_| format!("to restore without a damaged backup, move {} away", repository.manifest_file(*id));
+    let advice: Vec<String> = verified.faults.keys().map(advice).collect();
+    let text = [&faults[..], &advice, &[checked, moments]].concat().join("\n");
     Report(text, json!({"backups": verified.backups, "faults": faults, "restorable": spans})).print(json);
     Ok(if faults.is_empty() { Exit::Done } else { Exit::Damaged })
 }

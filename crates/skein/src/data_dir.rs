@@ -304,7 +304,7 @@ fn write_identity(
 
 /// Prepares an empty directory for a restore, or removes what an unfinished one has left there. The
 /// caller holds the lock.
-pub fn begin_restore(dir: &Path) -> Result<Identity, DataDirError> {
+pub fn begin_restore(dir: &Path, ids: Option<(HostId, CellId)>) -> Result<Identity, DataDirError> {
     if let Err(DataDirError::Restoring { .. }) = read_identity(dir) {
         let made = ["log", "cohorts", "catalog", "catalog.learned", "catalog.founding", "marks"];
         for path in made.map(|name| dir.join(name)).into_iter().filter(|path| path.exists()) {
@@ -316,7 +316,8 @@ pub fn begin_restore(dir: &Path) -> Result<Identity, DataDirError> {
         // From here on, any file in the directory may be one of the restore.
         File::create(dir.join(RESTORING_FILE)).map_err(io_error("write to", dir))?;
     }
-    write_identity(dir, RESTORING_FILE, None, None)
+    let (host, cell) = ids.unzip();
+    write_identity(dir, RESTORING_FILE, host, cell)
 }
 
 /// Makes a restored directory one that can be served.

@@ -7,6 +7,7 @@ use crate::client::{Call, Connection};
 use crate::data_dir::{self, DataDirError, Lock};
 use crate::status::{connection, parse, request, unreachable};
 use crate::table::{Wish, about, with_wish};
+use crate::tickets::Ticket;
 use crate::trouble::{Exit, Trouble};
 use crate::{console, init};
 use bytes::Bytes;
@@ -15,7 +16,7 @@ use serde_json::json;
 use skein_backup::source::{self, Replacement};
 use skein_backup::{BackupError, Snapshot, block, moment};
 use skein_cell::CellOptions;
-use skein_model::{KeyRange, Schema, TxClock};
+use skein_model::{CellId, HostId, KeyRange, TxClock};
 use skein_server::tables::RewindBody;
 use std::path::Path;
 use std::time::Duration;
@@ -29,7 +30,15 @@ const PART_BYTES: usize = 256 << 10;
 /// Runs `skein restore`.
 pub fn run(args: &RestoreArgs) -> Result<Exit, Trouble> {
     let report = match &args.dir {
-        Some(dir) => into_directory(&args.repository, args.at, args.cohorts, dir),
+        Some(dir) => {
+            let ids = args.join.as_deref().map(|ticket| Ticket::read(ticket)?.ids()).transpose()?;
+            let Report(text, json) = into_directory(&args.repository, args.at, args.cohorts, dir, ids)?;
+            let flag = args
+                .join
+                .as_ref()
+                .map_or("--solo".to_owned(), |ticket| format!("--join {}", ticket.display()));
+            Ok(Report(format!("{text}\nnext: skein serve {flag} {}", dir.display()), json))
+        }
         None => crate::small_runtime()?.block_on(into_cell(args, args.table.as_deref().unwrap_or_default())),
     };
     Ok(report?.print(args.json))
@@ -40,8 +49,7 @@ pub fn if_new(target: TargetArgs, dir: &Path) -> Result<(), Trouble> {
     use DataDirError::{NotADirectory, NotInitialised, Restoring};
     if let Err(NotADirectory { .. } | NotInitialised { .. } | Restoring { .. }) = data_dir::read_identity(dir)
     {
-        let Report(text, _) = into_directory(&RepositoryArgs { target, from_cell: None }, None, None, dir)?;
-        console::out(text.lines().next().unwrap_or_default());
+        into_directory(&RepositoryArgs { target, from_cell: None }, None, None, dir, None)?.print(false);
     }
     Ok(())
 }
@@ -55,6 +63,7 @@ fn into_directory(
     at: Option<TxClock>,
     cohorts: Option<usize>,
     dir: &Path,
+    ids: Option<(HostId, CellId)>,
 ) -> Result<Report, Trouble> {
     let what = format!("cannot restore into {}", dir.display());
     let refused = |error| init::trouble(what.clone(), dir, &error);
@@ -66,7 +75,7 @@ fn into_directory(
             .next("choose a new directory"));
     }
     let _lock = data_dir::create_directory(dir).and_then(|()| Lock::take(dir)).map_err(refused)?;
-    let identity = data_dir::begin_restore(dir).map_err(refused)?;
+    let identity = data_dir::begin_restore(dir, ids).map_err(refused)?;
     let options = CellOptions {
         store: identity.store,
         ..CellOptions::new(dir.to_owned(), identity.host, identity.cell)
@@ -83,14 +92,12 @@ fn into_directory(
     data_dir::finish_restore(dir).map_err(refused)?;
     let text = format!(
         "restored {} as of {} in {:.1} s\n\
-         it is the new cell {} with the host {}, and has no users\n\
-         next: skein serve --solo {}",
+         it is the new cell {} with the host {}, and has no users",
         console::count(rows.position() as usize, "row"),
         moment(snapshot.at),
         rows.elapsed().as_secs_f64(),
         identity.cell,
-        identity.host,
-        dir.display()
+        identity.host
     );
     let (cell, host) = (identity.cell.to_string(), identity.host.to_string());
     Ok(Report(text, json!({"rows": rows.position(), "time": snapshot.at.0, "cell": cell, "host": host})))
@@ -100,16 +107,8 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, Trouble> {
     let what = &format!("cannot restore table {table}");
     let failed = |why: String| Trouble::new(Exit::Failed, what).because(why);
     let snapshot = snapshot(&args.repository, args.at).await?;
-    let schema = Schema::parse(&snapshot.cut().schema).unwrap_or_default();
-    let id = schema
-        .table(table)
-        .map(|table| table.id)
-        .or(table.parse().ok())
-        .filter(|id| snapshot.tables().contains(id));
-    let id = id.ok_or_else(|| {
-        failed(format!("the backups have no such table at {}", moment(snapshot.at)))
-            .next("choose an earlier moment with --at")
-    })?;
+    let (schema, id) =
+        (snapshot.schema().map_err(cannot("restore"))?, snapshot.table(table).map_err(cannot("restore"))?);
     let mut admin = connection(&args.admin, what)?;
     // A new table gets its name at the end, so that it appears whole or not at all.
     let into = args.name.as_ref().map_or(table.to_owned(), |name| format!("{name}$restoring"));

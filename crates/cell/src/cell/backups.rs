@@ -43,9 +43,17 @@ fn soon() -> Instant {
 impl Source for Cell {
     fn ask(&self, request: Request) -> BoxFuture<'_, Result<Response, SourceError>> {
         Box::pin(async move {
-            self.answer_backup(request).await.map_err(|error| match error {
+            let until =
+                if let Request::Rows { window, .. } = &request { window.until } else { TxClock::ZERO };
+            let answer = self.answer_backup(request).await;
+            if let Err(RequestError::TableDropped { table }) = answer
+                && let Ok(Some(dropped)) = self.dropped_table(table, soon()).await
+                && dropped.time <= until
+            {
+                return Err(SourceError::Dropped(dropped.time));
+            }
+            answer.map_err(|error| match error {
                 RequestError::Gone { .. } => SourceError::Gone,
-                RequestError::TableDropped { .. } => SourceError::Dropped,
                 RequestError::Full { .. }
                 | RequestError::Damaged { .. }
                 | RequestError::MemoryTable { .. } => SourceError::Refused(error.to_string()),
@@ -134,6 +142,7 @@ impl Cell {
                 .into_iter()
                 .filter(|id| !id.is_reserved() && state.schema.is_backed_up(*id))
                 .collect(),
+            schema_version: state.schema_version,
             authors: state.access.authors(),
             cohorts: state.atlas.cohorts.len(),
             restored: state.backups.restored.as_ref().map(|restored| (restored.from.clone(), restored.start)),

@@ -168,7 +168,10 @@ impl Cohort {
         tables
             .extend(in_turn(&self.inner.shared, move || listed.tables()).await?.iter().map(|table| table.id));
         tables.extend(
-            rows.table_states().iter().filter(|(_, state)| at < state.purged()).map(|(table, _)| table),
+            rows.table_states()
+                .iter()
+                .filter(|(_, state)| at < state.purged() || state.dropped().is_some())
+                .map(|(table, _)| table),
         );
         self.check_owned(|owned| owned.covers(slice))?;
         Ok(tables)

@@ -141,6 +141,9 @@ pub struct RestoreArgs {
     /// The number of cohorts of the new cell, a power of two [default: as before]
     #[arg(long, value_name = "N", conflicts_with = "table", value_parser = parse_cohorts)]
     pub cohorts: Option<usize>,
+    /// Take the IDs of the new cell and of its first host from this new ticket
+    #[arg(long, value_name = "FILE", conflicts_with = "table")]
+    pub join: Option<PathBuf>,
     /// Restore only this table, into a running cell: its name at that moment, or its ID
     #[arg(long)]
     pub table: Option<String>,

@@ -248,6 +248,59 @@ fn without_history_no_deleted_row_returns_and_a_copy_of_the_cell_is_refused() {
 }
 
 #[test]
+fn the_moment_before_a_drop_or_a_renaming_has_the_tables_of_that_moment() {
+    let ground = Ground::new();
+    let (cell, target) = (solo(&path(&ground, "cell"), &[]), path(&ground, "backups"));
+    let create = |name: &str, id| {
+        cell.command(&["table", "create", name, "--id", id]);
+        written(&cell.put(&format!("/{name}/a"), id))
+    };
+    create("p", "3");
+    create("q", "4");
+    back_up(&cell, &[&target]);
+    let at = create("brief", "2");
+    for words in [["drop", "brief", "--yes"], ["drop", "p", "--yes"], ["rename", "q", "p"]] {
+        cell.command(&[&["table"], &words[..]].concat());
+    }
+    let end = back_up(&cell, &[&target]).1;
+    let (before, after) = (restored(&ground, &target, at, &[]), restored(&ground, &target, end, &[]));
+    assert_eq!(["/table/0x2?key=a", "/p/a", "/q/a"].map(|row| before.get(row).json()), [2, 3, 4]);
+    assert_eq!((after.get("/p/a").json(), rows(&after, None)), (json!(4), json!([])));
+    assert!(
+        ends(1, &["restore", &target, "--table", "p", "--as", "z", "--at", &at.to_string()])
+            .contains("by its ID")
+    );
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_server_replaces_a_damaged_chain_and_notices_its_copy_and_a_vanished_target() {
+    let ground = Ground::new();
+    let [target, dir, copy] = ["backups", "cell", "copy"].map(|name| path(&ground, name));
+    let cell = solo(&dir, &[]);
+    cell.load(10);
+    back_up(&cell, &[&target]);
+    cell.server.stop();
+    let run =
+        files(Path::new(&target)).into_iter().find(|file| file.to_string_lossy().contains("/runs/")).unwrap();
+    std::fs::write(&run, vec![0; run.metadata().unwrap().len() as usize]).unwrap();
+    let cell = solo(&dir, &["--backup-to", &target]);
+    within(|| status(&cell)["verified"].as_u64());
+    assert_eq!(rows(&solo(&path(&ground, "new"), &["--restore-from", &target]), None), rows(&cell, None));
+    cell.server.stop();
+
+    assert!(Command::new("cp").args(["-a", &dir, &copy]).status().unwrap().success());
+    let [cell, copy] = [dir, copy].map(|dir| solo(&dir, &["--backup-to", &target]));
+    let time = written(&cell.put("/table/0x2?key=a", "1"));
+    within(|| (Some(time) <= status(&cell)["restorable"].as_u64()).then_some(()));
+    copy.put("/table/0x2?key=a", "2");
+    within(|| copy.command(&["status"]).contains("did not write").then_some(()));
+    std::fs::remove_dir_all(&target).unwrap();
+    cell.put("/table/0x2?key=a", "3");
+    within(|| cell.command(&["status"]).contains("the directory is gone").then_some(()));
+}
+
+#[test]
 fn a_backup_has_authors_but_neither_users_nor_tokens() {
     let ground = Ground::new();
     let (cell, target) = (solo(&path(&ground, "cell"), &[]), path(&ground, "backups"));

@@ -79,7 +79,7 @@ async fn found(
     cell.put_atlas(vec![Cohort::Settled { hosts: [cell.host()].into() }; cohorts], None, soon()).await?;
     let restored = Restored { from: cut.cell.clone(), at: snapshot.at, start };
     cell.change_backups(BackupChange::Restored(restored, cut.authors.clone()), soon()).await?;
-    cell.put_schema(&cut.schema, None, soon()).await?;
+    cell.put_schema(snapshot.schema()?.text(), None, soon()).await?;
     let mut keys = snapshot.read(CATALOG_KEYS, KeyRange::ALL);
     while let Some(rows) = keys.next().await? {
         for rows in rows.chunks(32) {

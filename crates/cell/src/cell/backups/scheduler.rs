@@ -11,6 +11,7 @@ use crate::rules::alerts::AlertKind;
 use crate::rules::api::ScanRequest;
 use crate::rules::wire;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use metrics::{counter, gauge};
 use serde::{Deserialize, Serialize};
 use skein_backup::source::{Request, Source};
@@ -85,7 +86,11 @@ impl Cell {
         let mut stopping = self.peer.stopping.subscribe();
         tokio::select! {
             () = stopped(&mut stopping) => {}
-            () = scheduler.run() => {}
+            _ = std::panic::AssertUnwindSafe(scheduler.run()).catch_unwind() => {
+                let why = "backups have stopped after an internal error; see the log, and restart";
+                self.peer.alerts.raise(AlertKind::BackupLate, target.address(), why);
+                gauge!("skein_backup_restorable_lag_seconds").set(f64::INFINITY);
+            }
         }
     }
 
@@ -211,8 +216,8 @@ impl Scheduler<'_> {
             let newest = locked(&self.newest).clone();
             if let Some(newest) = newest.filter(|_| !self.schedule().paused) {
                 let archived = self.archive_once(&newest, &mut remembered).await;
-                if let Err(BackupError::Damaged { .. }) = archived {
-                    // Files have vanished from the target, so a new backup is due.
+                if let Err(BackupError::Damaged { .. } | BackupError::Foreign(_)) = archived {
+                    // The target has changed, so it has to be examined again.
                     *locked(&self.newest) = None;
                 }
                 locked(&self.status).archive_trouble = trouble("archive", archived);
@@ -237,7 +242,9 @@ impl Scheduler<'_> {
                 *newest = written;
             }
         }
-        locked(&self.status).restorable = Some(cut.time.0);
+        if !locked(&self.status).needs_full {
+            locked(&self.status).restorable = Some(cut.time.0);
+        }
         if REMEMBERED < remembered.len()
             && let Some(number) = remembered.pop_front()
         {
@@ -248,7 +255,8 @@ impl Scheduler<'_> {
 
     fn is_backup_due(&self, at: TxClock) -> bool {
         let every = u64::from(self.schedule().every_seconds.get()) * 1_000_000;
-        locked(&self.status).backed_up.is_none_or(|last| last + every <= at.0)
+        let status = locked(&self.status);
+        status.needs_full || status.backed_up.is_none_or(|last| last + every <= at.0)
     }
 
     async fn back_up(&self) {
@@ -260,8 +268,12 @@ impl Scheduler<'_> {
             {
                 locked(&self.status).running = true;
                 let trouble = trouble("backup", self.back_up_once(newest).await);
-                pause = if trouble.is_some() { RETRY_MAX.min(pause * 3 / 2) } else { RENEW_EVERY };
                 let mut status = locked(&self.status);
+                pause = if trouble.is_some() || status.needs_full {
+                    RETRY_MAX.min(pause * 3 / 2)
+                } else {
+                    RENEW_EVERY
+                };
                 (status.running, status.backup_trouble) = (false, trouble);
             }
             sleep(pause).await;

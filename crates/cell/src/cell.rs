@@ -3,6 +3,7 @@
 mod access;
 mod administration;
 mod decommission;
+mod drives;
 mod follower_reads;
 mod health;
 mod reclaim;
@@ -150,7 +151,8 @@ impl Cell {
             };
             match read {
                 Ok(read) => return Ok(read.into()),
-                Err(error) => self.unless_elsewhere(error, routes.is_alone(part, self.host()))?,
+                Err(error) => self
+                    .unless_elsewhere(error, routes.is_alone(part, self.host()) && !cohort.is_relocating())?,
             };
         }
         let place = router.place(&routes, part)?;
@@ -210,7 +212,9 @@ impl Cell {
                     Ok(outcome) => return Ok(outcome.into()),
                     Err(RequestError::IdReused { id }) => return Err(RequestError::IdReused { id }),
                     Err(error) => {
-                        let alone = routes.is_alone(part, self.host()) && ambiguous.is_none();
+                        let alone = routes.is_alone(part, self.host())
+                            && !cohort.is_relocating()
+                            && ambiguous.is_none();
                         ambiguous = self.unless_elsewhere(error, alone)?.or(ambiguous);
                     }
                 }
@@ -249,7 +253,8 @@ impl Cell {
         if let Some(cohort) = routes.local(part) {
             match cohort.write_in_memory(router.memory_tables(), &write, deadline).await {
                 Ok((outcome, changed)) => return Ok((outcome.into(), changed)),
-                Err(error) => self.unless_elsewhere(error, routes.is_alone(part, self.host()))?,
+                Err(error) => self
+                    .unless_elsewhere(error, routes.is_alone(part, self.host()) && !cohort.is_relocating())?,
             };
         }
         let (place, want) = (router.place(&routes, part)?, RowRequest::WriteInMemory(Box::new(write)));

@@ -30,10 +30,13 @@ pub use cell::{
     Watch, WatchEvent, WatchRequest,
 };
 pub use peer::memory::{MemoryBudget, Permit};
-pub use peer::options::{CellOptions, OpenError, OwnerCheck};
+pub use peer::options::{CellOptions, LogOpener, OpenError, OwnerCheck};
 pub use rules::alerts::{Alert, AlertKind};
 pub use rules::api::{
     HostWeight, ReadReply, Readiness, ScanRequest, ScanWindow, TableInfo, TxOutcome, TxStatus,
+};
+pub use rules::drives::{
+    DriveChange, DriveChangeError, DriveLabel, DriveState, DriveStatus, DriveTable, Geometry,
 };
 pub use rules::leaders;
 pub use rules::status::{

@@ -10,6 +10,7 @@ pub(crate) mod client;
 pub(crate) mod clocks;
 pub(crate) mod disk_health;
 pub(crate) mod disk_space;
+pub(crate) mod drives;
 pub(crate) mod follower_reads;
 pub(crate) mod gossip;
 pub(crate) mod groups;

@@ -8,6 +8,8 @@ pub(crate) mod clocks;
 pub(crate) mod closed_times;
 pub(crate) mod disk_health;
 pub(crate) mod disk_space;
+pub(crate) mod drive_checks;
+pub(crate) mod drive_moves;
 pub(crate) mod expiry;
 pub(crate) mod handover;
 pub(crate) mod leader_tasks;

@@ -9,6 +9,7 @@ mod membership;
 mod memory_rows;
 pub(crate) mod participant;
 mod reads;
+pub(crate) mod relocation;
 mod scans;
 mod shutdown;
 mod startup;
@@ -30,6 +31,7 @@ use skein_storage::log::GroupLog;
 use skein_storage::rows::{Digest, Rows, Version};
 pub use startup::CohortOptions;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -49,6 +51,7 @@ pub(crate) struct Inner {
     requests: mpsc::Sender<Request>,
     waiting_max: usize,
     queue_max: Duration,
+    relocating: AtomicBool,
     pub(crate) throttle: Option<Arc<dyn Throttle>>,
 }
 

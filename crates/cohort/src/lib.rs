@@ -22,6 +22,7 @@ mod rules;
 pub use cohort::expiry::Expired;
 pub use cohort::handoff::{Attempt, ExportStart, ExportedRows, last_epoch};
 pub use cohort::participant::Undecided;
+pub use cohort::relocation::ReplicaCopy;
 pub use cohort::{Cohort, CohortOptions, Read, Scan, ScanOptions};
 pub use leader::memory_tables::{MemoryTables, MemoryWrite};
 pub use leader::proposer::Room;

@@ -1,7 +1,7 @@
 //! Failpoints: steps at which the simulator stops a task for good, so that it can kill the process
-//! at exactly that moment. The tasks are coordinators of transactions over several cohorts, and
-//! leaders that change their cohort's voters or import rows. Failpoints exist only in builds with
-//! the feature `planted`, like the bugs in [`planted`](crate::planted).
+//! at exactly that moment. The tasks are coordinators of transactions over several cohorts,
+//! leaders that change their cohort's voters or import rows, and moves between drives. Failpoints
+//! exist only in builds with the feature `planted`, like the bugs in [`planted`](crate::planted).
 
 use crate::ids::HostId;
 
@@ -24,6 +24,19 @@ named! {
         Frozen = "leaders lost between seal and opening",
         /// The rows are open at the new cohort, and the catalog does not know.
         Opened = "leaders lost when rows were open",
+        /// A replica's rows are on a second drive, and the replica still runs.
+        RowsCopied = "peers lost when rows were copied to another drive",
+        /// The replica has stopped and its copy is complete. The table names the old drive.
+        LogCopied = "peers lost when a log was copied to another drive",
+        /// The table names the new drive, and the old one still has the replica.
+        DriveSwitched = "peers lost when a replica had switched drives",
+    }
+}
+
+impl Step {
+    /// Whether the step belongs to a move between drives.
+    pub const fn is_between_drives(self) -> bool {
+        matches!(self, Step::RowsCopied | Step::LogCopied | Step::DriveSwitched)
     }
 }
 

@@ -46,6 +46,8 @@ named! {
         LostTableEvent = "lost-table-event",
         /// Each peer trusts its own wall clock, also for retention.
         TrustedClock = "trusted-clock",
+        /// A replica that moves to another drive leaves its newest entries behind.
+        LostLogTail = "lost-log-tail",
         /// A leader commits an entry of an earlier term as soon as a majority has it (figure 8 of
         /// the Raft paper).
         CountedReplicas = "counted-replicas",

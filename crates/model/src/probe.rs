@@ -11,6 +11,8 @@ named! {
         CopyOverOther = "a copy took the place of a log that said something else",
         /// A replica that had lost data was rebuilt from scratch.
         ReplicaRebuilt = "a replica that had lost something was rebuilt",
+        /// A replica moved to another drive of its peer.
+        ReplicaRelocated = "a replica moved to another drive",
         /// A replica's log had no room for new entries.
         LogFull = "a log took nothing of what a replica was to write",
         /// A leader completed a change of voters that removed itself.

@@ -9,6 +9,7 @@ mod lease;
 mod members;
 mod messages;
 mod options;
+mod relocation;
 mod replica_ids;
 mod status;
 mod transfer;
@@ -41,6 +42,7 @@ use tokio::time::Instant;
 pub use copy_throttle::{CopyRate, CopyThrottle};
 pub use members::Reconcile;
 pub use options::{GroupOptions, SuspendClock};
+pub use relocation::{Relocation, RelocationError};
 pub use replica_ids::{LastEntry, RebuildAdvice, ask_to_rebuild, may_remove};
 pub use status::{GroupStatus, MemberStatus};
 

@@ -30,7 +30,7 @@ pub use codec::{place_after, place_rests_on, position_at};
 pub use core::CommitWait;
 pub use group::{
     CopyRate, CopyThrottle, Group, GroupError, GroupOptions, GroupStatus, LastEntry, MemberStatus,
-    RebuildAdvice, Reconcile, SuspendClock, ask_to_rebuild, may_remove,
+    RebuildAdvice, Reconcile, Relocation, RelocationError, SuspendClock, ask_to_rebuild, may_remove,
 };
 pub use machine::{Chunk, CommittedEntry, Machine, MachineError, RestsOn, Staging, View};
 pub use peers::{MessageOrder, NoPeers, PeerError, Peers, ReplicaAddr};

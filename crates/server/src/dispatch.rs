@@ -6,8 +6,8 @@ use crate::connection::Handler;
 use crate::connection::limits::Connection;
 use crate::handlers::row::RowName;
 use crate::handlers::{
-    access, admin, atlas, audit, batch, batch_read, catalog_keys, delete_range, flock, health, openapi, row,
-    scan, schema, status, table, table_names, tables, tx_status, watch, welcome,
+    access, admin, atlas, audit, batch, batch_read, catalog_keys, delete_range, drives, flock, health,
+    openapi, row, scan, schema, status, table, table_names, tables, tx_status, watch, welcome,
 };
 use crate::http::body::Body;
 use crate::http::conditions::Conditions;
@@ -355,6 +355,8 @@ async fn other(
         (Route::CatalogKey, _) => catalog_keys::get(view, found.key, query, headers).await,
         (Route::Catalog, _) => catalog_keys::list(view, path, query).await,
         (Route::Drain, _) => admin::drain(view, query, true),
+        (Route::Drives, Verb::Post) => drives::post(view, path, headers, body).await,
+        (Route::Drives, _) => drives::get(view).await,
         (Route::Rejoin, _) => admin::drain(view, query, false),
         (Route::Forget, _) => admin::forget(view, query).await,
         (Route::Ping, _) => Ok(health::ping()),

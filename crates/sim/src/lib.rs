@@ -24,6 +24,7 @@
 pub mod cohorts;
 pub mod console;
 pub mod derived;
+mod drives;
 pub mod finale;
 pub mod machine;
 pub mod nemesis;

@@ -93,6 +93,8 @@ pub struct Machine {
     pub sync: SyncMicros,
     /// The number of restarts of its process.
     pub starts: u64,
+    /// Until this true time, in µs, an operator replaces its drives.
+    pub drives_change_until: u64,
 }
 
 impl Machine {
@@ -107,7 +109,13 @@ impl Machine {
             clock: Clock::new(now),
             sync: SyncMicros::new(SYNC_MICROS),
             starts: 0,
+            drives_change_until: 0,
         }
+    }
+
+    /// Whether an operator still replaces its drives.
+    pub fn changes_drives(&self) -> bool {
+        self.clock.now.load(Ordering::Relaxed) < self.drives_change_until
     }
 
     /// Its name on the network.
@@ -138,8 +146,10 @@ impl Machine {
     /// A copy replaces its directory. A running process keeps the original open.
     pub fn be_displaced(&mut self) {
         let copy = self.drives.killed();
-        self.drives.log().displace();
-        self.drives.files().displace();
+        for drives in self.drives.further().values().chain([&self.drives]) {
+            drives.log().displace();
+            drives.files().displace();
+        }
         self.drives = copy;
     }
 

@@ -317,7 +317,9 @@ impl<S: System> Nemesis<S> {
                 self.shared.isolated.set(Some((victim, self.shared.millis())));
             }
             Fault::CoordinatorLoss => {
-                failpoint::set(self.rng.pick(Step::ALL).copied());
+                let drives = S::REBUILDS && self.shared.plan.has_several_drives();
+                let steps: Vec<_> = Step::ALL.iter().filter(|it| it.is_between_drives() == drives).collect();
+                failpoint::set(self.rng.pick(&steps).map(|step| **step));
                 // The fault is counted when a task reaches the step.
                 return false;
             }

@@ -139,6 +139,11 @@ impl Plan {
         }
     }
 
+    /// Whether replicas keep moving between the drives of their peers.
+    pub fn has_several_drives(&self) -> bool {
+        self.seed % 4 == 3
+    }
+
     /// Random hosts for a cohort: an odd number of the machines.
     pub fn hosts(rng: &mut Rng, peers: usize) -> BTreeSet<usize> {
         let size = match rng.below(10) {

@@ -136,7 +136,10 @@ impl Shared {
     /// The state at the beginning of a run.
     pub fn new(plan: Plan, trace: Trace) -> Rc<Shared> {
         let now = Arc::new(AtomicU64::new(0));
-        let machines = (0..plan.peers).map(|index| Machine::new(index, now.clone())).collect();
+        let drives_change_until = if plan.has_several_drives() { plan.chaos_millis * 1000 } else { 0 };
+        let machines = (0..plan.peers)
+            .map(|index| Machine { drives_change_until, ..Machine::new(index, now.clone()) })
+            .collect();
         Rc::new(Shared {
             rng: Rng::new(plan.seed),
             trace,

@@ -85,6 +85,7 @@ impl System for Whole {
         let (log, driver) = Log::open_with_manual_driver(machine.drives.log_disk(), options)
             .map_err(super::cohorts::no_start)?;
         tokio::spawn(super::cohorts::run_log(driver, machine.clone()));
+        let owner = machine.clone();
         let clock = machine.clock.clone();
         let others = place.peers.iter().filter(|(host, _)| *host != machine.host);
         let options = CellOptions {
@@ -109,12 +110,21 @@ impl System for Whole {
             network: Arc::new(place.network.clone()),
             drives: Some(Arc::new(machine.drives.clone())),
             log: Some(log.clone()),
+            open_log: Arc::new(move |disk, options| {
+                let options = LogOptions { idle_mark: Duration::from_secs(600), ..options };
+                let (log, driver) = Log::open_with_manual_driver(disk, options)?;
+                tokio::spawn(super::cohorts::run_log(driver, owner.clone()));
+                Ok(log)
+            }),
             seed: Some(place.seed),
             wall: Arc::new(move || clock.read()),
-            ..CellOptions::new(PathBuf::from("simulated"), machine.host, CELL)
+            ..CellOptions::new(PathBuf::from(super::drives::DATA_DIRECTORY), machine.host, CELL)
         };
         let opened = Box::pin(Cell::open(options)).await;
         let cell = opened.map_err(|error| NoStart { damaged: error.is_damage(), why: error.to_string() })?;
+        if machine.changes_drives() {
+            tokio::spawn(super::drives::shuffle(cell.clone(), machine.clone(), place.seed));
+        }
         Ok(Rc::new(WholePeer { cell, log, machine, forgets: place.forgets }))
     }
 
@@ -364,7 +374,8 @@ impl Peer for WholePeer {
             matches!(error, RequestError::Damaged { .. }) && cohort.status().members.len() != 1
         };
         self.cell.replicas().into_iter().find_map(|(group, cohort)| {
-            let error = cohort.failure().filter(|error| !is_rebuilt(&cohort, error))?;
+            let error =
+                cohort.failure().filter(|error| !cohort.is_relocating() && !is_rebuilt(&cohort, error))?;
             Some(format!("{group}: {error}"))
         })
     }

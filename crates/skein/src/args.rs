@@ -75,6 +75,9 @@ pub enum Command {
         after_help = "Example:\n  skein audit\n\nThe cell keeps the last 1,000 changes. The log of each peer has more about each one."
     )]
     Audit(AuditArgs),
+    /// List, attach and drain the drives of one server while it runs
+    #[command(after_help = "Examples:\n  skein drive attach /mnt/c\n  skein drive drain /mnt/b --wait")]
+    Drive(crate::drive::DriveArgs),
     /// Check the directory of a stopped server and report any damage
     #[command(
         after_help = "Example:\n  skein doctor ./data\n\nThe exit code is 0 if the directory is healthy, and 5 if it is damaged."
@@ -448,7 +451,8 @@ fn parse_time(text: &str) -> Result<TxClock, String> {
 /// The admin port to use.
 #[derive(Debug, Clone, Args)]
 pub struct AdminArgs {
-    /// Admin URL of a peer. Any peer of the cell will do, but drain and rejoin act on this one
+    /// Admin URL of a peer. Any peer of the cell will do, but drain, rejoin and drive act on this
+    /// one
     #[arg(
         long,
         visible_alias = "url",

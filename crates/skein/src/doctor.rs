@@ -8,10 +8,12 @@
 use crate::args::DoctorArgs;
 use crate::console;
 use crate::data_dir::{self, DataDirError, Lock};
+use crate::drive;
 use crate::init;
 use crate::serve::{engine_exit, log_exit};
 use crate::trouble::{Exit, Trouble};
 use crate::units::Bytes;
+use skein_cell::DriveTable;
 use skein_cell::catalog::file::{self, FileError};
 use skein_cohort::rows_rest_on;
 use skein_model::{GroupId, StoreId};
@@ -63,7 +65,7 @@ impl Finding {
 
 /// Runs `skein doctor`.
 pub fn run(args: &DoctorArgs) -> Result<Exit, Trouble> {
-    let dir = &args.dir;
+    let dir = &drive::data_directory(&args.dir)?;
     let trouble = |e: &DataDirError| init::trouble(format!("cannot check {}", dir.display()), dir, e);
     let mut store_id = None;
     let identity = match data_dir::read_identity(dir) {
@@ -82,27 +84,16 @@ pub fn run(args: &DoctorArgs) -> Result<Exit, Trouble> {
     };
     let _lock = Lock::take(dir).map_err(|e| trouble(&e))?;
 
-    let (mut store, places) = check_stores(dir);
-    let mut rest_on: BTreeMap<GroupId, RestsOn> = BTreeMap::new();
-    for (group, place) in places.iter().flatten() {
-        rest_on.extend(place.rests_on.map(|last| (*group, last)));
-    }
-    // `check_catalog` reports errors of this file.
-    rest_on.extend(catalog_rests_on(dir).ok().flatten().map(|last| (GroupId::CATALOG, last)));
-    let (mut log, spans) = check_log(&dir.join("log"), store_id, &rest_on);
-    if let (Some(spans), Some(places)) = (&spans, places) {
-        for group in spans.keys().chain(places.keys()).filter(|group| **group != GroupId::CATALOG) {
-            let span = spans.get(group).copied().unwrap_or_default();
-            let place = places.get(group).copied().unwrap_or_default();
-            store.damage.extend(span.purged.and_then(|purged| gap(*group, purged, place.reached)));
-            log.damage.extend(behind(*group, &span, place.rests_on));
-        }
-        store.damage.dedup();
-        log.damage.dedup();
-    }
+    let table = RealDisk::open(dir).map_or(Ok(None), |files| DriveTable::read(&files));
+    let known = table.as_ref().ok().cloned().flatten().unwrap_or_default();
+    let (log, store, spans) = check_drive(dir, store_id, |group| known.drive_of(group) == 0);
     let catalog = check_catalog(dir, spans.unwrap_or_default());
     let mut exit = Exit::Done;
-    let parts = [("identity", identity), ("catalog", catalog), ("log", log), ("store", store)];
+    let mut parts = vec![("identity", identity), ("catalog", catalog), ("log", log), ("store", store)];
+    if let Err(e) = &table {
+        parts.push(("drives", Finding::failed(e, file_exit(e))));
+    }
+    parts.extend(store_id.into_iter().flat_map(|store| check_further_drives(&known, store)));
     for (name, finding) in &parts {
         print(name, finding);
         if !finding.damage.is_empty() {
@@ -126,6 +117,66 @@ pub fn run(args: &DoctorArgs) -> Result<Exit, Trouble> {
         _ => format!("{} could only be checked in part", dir.display()),
     });
     Ok(exit)
+}
+
+fn file_exit(error: &FileError) -> Exit {
+    match error {
+        FileError::Damaged { .. } => Exit::Damaged,
+        FileError::Newer { .. } => Exit::WrongDirectory,
+        _ => Exit::Failed,
+    }
+}
+
+/// Checks the log and the stores of one drive. Groups that it does not `hold` are left over from a
+/// move, and the next start deletes them.
+fn check_drive(
+    dir: &Path,
+    store_id: Option<StoreId>,
+    holds: impl Fn(GroupId) -> bool,
+) -> (Finding, Finding, Option<BTreeMap<GroupId, DoctorSpan>>) {
+    let (mut store, places) = check_stores(dir, &holds);
+    let mut rest_on: BTreeMap<GroupId, RestsOn> = BTreeMap::new();
+    for (group, place) in places.iter().flatten() {
+        rest_on.extend(place.rests_on.map(|last| (*group, last)));
+    }
+    // `check_catalog` reports errors of this file.
+    rest_on.extend(catalog_rests_on(dir).ok().flatten().map(|last| (GroupId::CATALOG, last)));
+    let (mut log, spans) = check_log(&dir.join("log"), store_id, &rest_on);
+    if let (Some(spans), Some(places)) = (&spans, places) {
+        for group in
+            spans.keys().chain(places.keys()).filter(|group| **group != GroupId::CATALOG && holds(**group))
+        {
+            let span = spans.get(group).copied().unwrap_or_default();
+            let place = places.get(group).copied().unwrap_or_default();
+            store.damage.extend(span.purged.and_then(|purged| gap(*group, purged, place.reached)));
+            log.damage.extend(behind(*group, &span, place.rests_on));
+        }
+        store.damage.dedup();
+        log.damage.dedup();
+    }
+    (log, store, spans)
+}
+
+fn check_further_drives(table: &DriveTable, store: StoreId) -> Vec<(&'static str, Finding)> {
+    let mut parts = Vec::new();
+    for (id, path) in table.further() {
+        let path = match table.locate(store, id, drive::files) {
+            Ok(path) => path,
+            Err(why) => {
+                let damage = vec![format!("{}: {why}", path.display())];
+                parts.push(("drive", Finding { damage, ..Finding::default() }));
+                continue;
+            }
+        };
+        let mut found = Finding::note(path.display().to_string());
+        let folders = table.groups_on(id).into_iter().map(|group| format!("cohorts/{:016x}", group.0));
+        let folders = folders.chain(["log".to_owned()]).map(|folder| path.join(folder));
+        let missing = folders.filter(|folder| !folder.read_dir().is_ok_and(|mut it| it.next().is_some()));
+        found.damage.extend(missing.map(|folder| format!("{} is missing or empty", folder.display())));
+        let (log, stores, _) = check_drive(&path, Some(StoreId(id)), |group| table.drive_of(group) == id);
+        parts.extend([("drive", found), ("log", log), ("store", stores)]);
+    }
+    parts
 }
 
 fn print(name: &str, finding: &Finding) {
@@ -157,11 +208,6 @@ fn check_catalog(dir: &Path, spans: BTreeMap<GroupId, DoctorSpan>) -> Finding {
         Ok(files) => files,
         Err(e) => return Finding::failed(&e, Exit::Failed),
     };
-    let exit = |e: &FileError| match e {
-        FileError::Damaged { .. } => Exit::Damaged,
-        FileError::Newer { .. } => Exit::WrongDirectory,
-        _ => Exit::Failed,
-    };
     let mut notes = Vec::new();
     let mut newest = None;
     let (mut reached, mut rests_on) = (0, None);
@@ -185,7 +231,7 @@ fn check_catalog(dir: &Path, spans: BTreeMap<GroupId, DoctorSpan>) -> Finding {
                 let state = &saved.content.state;
                 (state.atlas.clone(), state.schema_version, state.schema.clone())
             }
-            Err(e) => return Finding::failed(&e, exit(&e)),
+            Err(e) => return Finding::failed(&e, file_exit(&e)),
         };
         newest = newest.max(Some((atlas.version, schema_version)));
         notes.push(format!(
@@ -337,9 +383,12 @@ struct StorePlace {
 
 /// Checks all stores. Returns the findings and, if every store could be read, the log position of
 /// each.
-fn check_stores(dir: &Path) -> (Finding, Option<BTreeMap<GroupId, StorePlace>>) {
+fn check_stores(
+    dir: &Path,
+    holds: impl Fn(GroupId) -> bool,
+) -> (Finding, Option<BTreeMap<GroupId, StorePlace>>) {
     let stores = match RealDrives::store_dirs(dir) {
-        Ok(stores) => stores,
+        Ok(stores) => stores.into_iter().filter(|(group, _)| holds(*group)).collect::<Vec<_>>(),
         Err(e) => return (Finding::failed(&e, Exit::Failed), None),
     };
     if stores.is_empty() {

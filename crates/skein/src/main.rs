@@ -21,6 +21,7 @@ mod config;
 mod console;
 mod data_dir;
 mod doctor;
+mod drive;
 mod export;
 mod flock_lab;
 mod import;
@@ -66,6 +67,7 @@ fn main() -> ExitCode {
         Command::Atlas(args) => small_runtime().and_then(|runtime| runtime.block_on(atlas::run(args))),
         Command::Table(args) => small_runtime().and_then(|runtime| runtime.block_on(table::run(args))),
         Command::Drain(args) => small_runtime().and_then(|runtime| runtime.block_on(peers::drain(args))),
+        Command::Drive(args) => small_runtime().and_then(|runtime| runtime.block_on(drive::run(args))),
         Command::Rejoin(args) => small_runtime().and_then(|runtime| runtime.block_on(peers::rejoin(args))),
         Command::Forget(args) => small_runtime().and_then(|runtime| runtime.block_on(peers::forget(args))),
         Command::User(args) => small_runtime().and_then(|runtime| runtime.block_on(users::run(args))),

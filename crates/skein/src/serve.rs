@@ -50,6 +50,7 @@ const LOG_CACHE_BYTES_MAX: u64 = 16 << 20;
 
 /// Runs `skein serve`.
 pub fn run(mut args: ServeArgs) -> Result<Exit, Trouble> {
+    args.dir = crate::drive::data_directory(&args.dir)?;
     let ticket = read_ticket(&args)?;
     if let Some(ticket) = &ticket {
         let (host, cell) = ticket.ids()?;
@@ -620,7 +621,8 @@ fn cannot_open(dir: &Path, error: &OpenError) -> Trouble {
         OpenError::Log(e) => log_exit(e),
         OpenError::Drives(DrivesError::Engine(e)) | OpenError::Rows(RowsError::Engine(e)) => engine_exit(e),
         error if error.is_damage() => Exit::Damaged,
-        OpenError::Catalog(OpenCatalogError::File(FileError::Newer { .. })) => Exit::WrongDirectory,
+        OpenError::Catalog(OpenCatalogError::File(FileError::Newer { .. }))
+        | OpenError::DriveTable(FileError::Newer { .. }) => Exit::WrongDirectory,
         OpenError::NotSolo { .. } | OpenError::Transport(StartError::Tls(_)) => Exit::Config,
         _ => Exit::Failed,
     };

@@ -7,9 +7,11 @@
 //! crash what a real one would.
 
 mod mem;
+mod mounts;
 mod real;
 
 pub use mem::MemDrives;
+pub use mounts::{LABEL_FILE, Mounts};
 pub use real::RealDrives;
 
 use crate::disk::Disk;
@@ -124,6 +126,11 @@ pub trait Drives: Send + Sync + 'static {
 
     /// Checks that the next start will find the stores in use. The error names what is missing.
     fn check_place(&self) -> Result<(), String>;
+
+    /// Opens further drives, whose stores share the memory of these. `None` if there can be none.
+    fn mounts(&self) -> Option<Arc<dyn Mounts>> {
+        None
+    }
 
     /// Free space, in bytes.
     fn free_bytes(&self) -> io::Result<u64>;

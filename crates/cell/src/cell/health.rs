@@ -133,7 +133,9 @@ impl Cell {
             tokio::time::sleep(LOOK_AGAIN_AFTER).await;
         }
         let why = lost.unwrap_or_default();
-        self.peer.log.stop(LogError::Displaced { why: why.clone() });
+        for drive in self.peer.drive_set.working() {
+            drive.log.stop(LogError::Displaced { why: why.clone() });
+        }
         Err(why)
     }
 
@@ -151,10 +153,18 @@ impl Cell {
             let present = alerts.iter().filter(|alert| alert.kind == kind).count();
             metrics::gauge!("skein_alerts", "name" => kind.name()).set(present as f64);
         }
-        let log = peer.log.stats();
-        metrics::gauge!("skein_log_bytes").set(log.bytes_on_disk as f64);
-        metrics::gauge!("skein_log_live_bytes").set(log.live_bytes as f64);
-        metrics::gauge!("skein_log_waiting_seconds").set(peer.log.pace().waiting.as_secs_f64());
+        let drives = peer.drive_set.working();
+        let logs = || drives.iter().map(|drive| drive.log.stats());
+        metrics::gauge!("skein_log_bytes").set(logs().map(|log| log.bytes_on_disk).sum::<u64>() as f64);
+        metrics::gauge!("skein_log_live_bytes").set(logs().map(|log| log.live_bytes).sum::<u64>() as f64);
+        let waiting = drives.iter().map(|drive| drive.log.pace().waiting).max().unwrap_or_default();
+        metrics::gauge!("skein_log_waiting_seconds").set(waiting.as_secs_f64());
+        if let Some(free) = drives.iter().filter_map(|drive| drive.space.free_bytes()).min() {
+            metrics::gauge!("skein_disk_free_bytes").set(free as f64);
+        }
+        metrics::gauge!("skein_drives").set(peer.drive_set.table().drives.len() as f64);
+        let failed = peer.drive_set.failed().len() + usize::from(peer.log.health().is_err());
+        metrics::gauge!("skein_drives_failed").set(failed as f64);
         peer.drives.stats();
         let replicas = peer.groups.all();
         let replay: u64 = replicas.iter().map(|(_, cohort)| cohort.log_bytes_since_checkpoint()).sum();

@@ -77,7 +77,7 @@ impl Cell {
         let alone = match routes.parts(request.slice)[..] {
             // Windows that need complete history are always checked in the merged path.
             [part] if routes.is_alone(part, self.host()) && !window.until(TxClock::MAX).needs_all() => {
-                routes.local(part).filter(|_| order == Order::Ascending)
+                routes.local(part).filter(|it| order == Order::Ascending && !it.is_relocating())
             }
             _ => None,
         };
@@ -89,8 +89,11 @@ impl Cell {
         };
         if let Some(cohort) = alone {
             let began = Instant::now();
+            // The caller tries again.
+            let or_moved =
+                |error| if cohort.is_relocating() { RequestError::Moved { ambiguous: None } } else { error };
             let led = tokio::time::timeout_at(deadline, cohort.leads()).await;
-            led.map_err(|_| RequestError::TimedOut { waited: began.elapsed() })??;
+            led.map_err(|_| RequestError::TimedOut { waited: began.elapsed() })?.map_err(or_moved)?;
             let options = ScanOptions {
                 table: request.table,
                 pick: window.pick,
@@ -102,9 +105,9 @@ impl Cell {
                 slice: request.slice,
                 keys_only,
             };
-            let scan = cohort.scan(options, deadline).await?;
+            let scan = cohort.scan(options, deadline).await.map_err(or_moved)?;
             let until = scan.until();
-            return Ok(Scan { rows: ScanRows::Here(scan), rest: rest(places, until) });
+            return Ok(Scan { rows: ScanRows::Here(scan, cohort.clone()), rest: rest(places, until) });
         }
         // A closed time needs no promise.
         let closed_here = |place: &Place| {
@@ -217,7 +220,7 @@ pub struct Scan {
 
 enum ScanRows {
     /// The only voter for all rows is this peer, or was when the scan started.
-    Here(skein_cohort::Scan),
+    Here(skein_cohort::Scan, skein_cohort::Cohort),
     /// The rows come from the cohorts' leaders.
     Merged(Merge),
 }
@@ -269,11 +272,18 @@ impl Scan {
     pub async fn next(&mut self, rows_max: usize, bytes_max: usize) -> Result<Vec<ScanRow>, RequestError> {
         let budget = ChunkBudget { rows: rows_max, bytes: bytes_max };
         let rest = &self.rest;
+        if let ScanRows::Here(scan, cohort) = &self.rows
+            && let Some(from) = scan.position().filter(|_| cohort.is_relocating())
+        {
+            // The old drive may be removed soon.
+            self.rows = ScanRows::Merged(rest.from(from, &vec![true; rest.places.len()]));
+        }
         match &mut self.rows {
-            ScanRows::Here(scan) => match scan.next(budget).await {
+            ScanRows::Here(scan, cohort) => match scan.next(budget).await {
                 Ok(rows) => Ok(rows),
                 Err(error) => {
-                    let moved = rest.places.iter().any(|at| rest.router.place_again(at).is_err());
+                    let moved = cohort.is_relocating()
+                        || rest.places.iter().any(|at| rest.router.place_again(at).is_err());
                     let Some(from) = scan.position().filter(|_| moved) else { return Err(error) };
                     // The local store may have been deleted after its rows moved to another cohort.
                     let merge = rest.from(from, &vec![true; rest.places.len()]);

@@ -48,7 +48,8 @@ impl Cell {
     /// Returns when a write to the disk takes far too long.
     async fn disk_hangs(&self) {
         let until = Instant::now() + CLOSED_WITHIN;
-        while self.peer.log.pace().waiting < HANGS_AFTER && Instant::now() < until {
+        let drives = self.peer.drive_set.working();
+        while drives.iter().all(|drive| drive.log.pace().waiting < HANGS_AFTER) && Instant::now() < until {
             tokio::time::sleep(LOOK).await;
         }
     }
@@ -72,8 +73,9 @@ impl Cell {
                 tracing::warn!("shutting down during a reclaim of superseded versions, which is harmless");
             }
         }
-        let log = peer.log.clone();
-        if let Err(error) = blocking(move || log.close()).await {
+        peer.drive_set.mark_all().await;
+        let drives = peer.drive_set.working();
+        if let Err(error) = blocking(move || drives.iter().for_each(|it| it.log.close())).await {
             tracing::error!(%error, "close the log");
         }
     }

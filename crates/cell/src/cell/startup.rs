@@ -9,6 +9,7 @@ use crate::peer::client::PeerClient;
 use crate::peer::clocks::Clocks;
 use crate::peer::disk_health::DiskHealth;
 use crate::peer::disk_space::DiskSpace;
+use crate::peer::drives::DriveSet;
 use crate::peer::follower_reads::FollowerReadDemand;
 use crate::peer::gossip::{Gossip, Inbox, Setup, fact};
 use crate::peer::groups::Groups;
@@ -32,7 +33,7 @@ use skein_raft::{CopyThrottle, GroupOptions, ReplicaAddr};
 use skein_storage::blocking;
 use skein_storage::drives::{Drives, RealDrives, ReplicaRecord};
 use skein_storage::engine::EngineOptions;
-use skein_storage::log::{Log, LogOptions};
+use skein_storage::log::Log;
 use skein_transport::{Identity, Transport};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -61,6 +62,7 @@ impl Cell {
         let me = ReplicaAddr { store: options.store, host: options.host };
         let (drives, log) = open_drives(&options).await?;
         let disk_space = DiskSpace::new(drives.log_disk(), options.disk_reserve_bytes);
+        let drive_set = DriveSet::open(&options, drives.clone(), log.clone(), disk_space.clone()).await?;
         let random = Arc::new(Random::new(options.seed));
         let (gossip, inbox) = Gossip::new();
         let hailed =
@@ -94,7 +96,7 @@ impl Cell {
             catalog_refresh: CatalogRefresh::default(),
             drives,
             log,
-            disk_space: disk_space.clone(),
+            drive_set,
             disk_health: DiskHealth::default(),
             random,
             heartbeats_from,
@@ -167,6 +169,8 @@ impl Cell {
             tokio::spawn(tasks::marks::run(weak(), peer.marks.clone(), stopping())),
             tokio::spawn(tasks::leader_tasks::run(weak(), stopping())),
             tokio::spawn(tasks::disk_health::run(weak(), stopping())),
+            tokio::spawn(tasks::drive_checks::run(weak(), stopping())),
+            tokio::spawn(tasks::drive_moves::run(weak(), stopping())),
             tokio::spawn(tasks::log_reclaim::run(weak(), stopping())),
             tokio::spawn(tasks::retention::run(weak(), interval, stopping())),
             tokio::spawn(tasks::reclaim::run(weak(), interval, stopping())),
@@ -258,12 +262,7 @@ impl Cell {
 }
 
 async fn open_drives(options: &CellOptions) -> Result<(Arc<dyn Drives>, Log), OpenError> {
-    let log_options = LogOptions {
-        segment_bytes: options.log_segment_bytes,
-        cache_bytes: options.log_cache_bytes,
-        store: options.store.0,
-        ..LogOptions::default()
-    };
+    let log_options = options.log_options();
     let engine_options = EngineOptions {
         cache_bytes: options.cache_bytes,
         write_buffer_bytes: options.write_buffer_bytes,

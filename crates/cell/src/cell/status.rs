@@ -174,7 +174,7 @@ impl Cell {
                 draining: if is_me { peer.gossip.is_draining() } else { facts.is_some_and(|it| it.draining) },
                 seen: if is_me { Some(state.version) } else { facts.and_then(|it| it.seen) },
                 disk_free_bytes: if is_me {
-                    peer.disk_space.free_bytes()
+                    peer.drive_set.free_bytes()
                 } else {
                     facts.and_then(|it| it.disk_free)
                 },

@@ -26,13 +26,14 @@ impl DiskSpace {
     pub(crate) fn new(disk: Arc<dyn Disk>, reserve: u64) -> Arc<DiskSpace> {
         let space =
             Arc::new(DiskSpace { disk, free: AtomicU64::new(u64::MAX), reserve, full: Mutex::default() });
-        space.look();
+        space.look_within(u64::MAX);
         space
     }
 
-    fn look(&self) {
+    /// Measures the free space, of which at most `left` bytes count.
+    pub(crate) fn look_within(&self, left: u64) {
         // A failed measurement must not stop writes. If the disk is full, the write itself fails.
-        let free = self.disk.free_bytes().unwrap_or(u64::MAX);
+        let free = self.disk.free_bytes().unwrap_or(u64::MAX).min(left);
         self.free.store(free, Ordering::Relaxed);
         let (mut full, now) = (self.full(), Instant::now());
         *full = match *full {
@@ -41,9 +42,6 @@ impl DiskSpace {
             Some((_, last)) if last + FULL_FOR <= now => None,
             full => full,
         };
-        if free != u64::MAX {
-            metrics::gauge!("skein_disk_free_bytes").set(free as f64);
-        }
     }
 
     /// The free space in bytes; `None` if it is unknown.
@@ -92,7 +90,7 @@ impl DiskSpace {
         let mut tick = tokio::time::interval(PERIOD);
         while 1 < Arc::strong_count(&self) {
             tick.tick().await;
-            self.look();
+            self.look_within(u64::MAX);
         }
     }
 }

@@ -52,7 +52,11 @@ impl Groups {
 
     /// Why a replica did not open or has stopped.
     pub(crate) fn failure(&self, group: GroupId) -> Option<String> {
-        let stopped = self.get(group).and_then(|cohort| cohort.failure()).map(|error| error.to_string());
+        let stopped = self
+            .get(group)
+            .filter(|cohort| !cohort.is_relocating())
+            .and_then(|cohort| cohort.failure())
+            .map(|error| error.to_string());
         stopped.or_else(|| self.failed().get(&group).map(|(why, _)| why.to_string()))
     }
 }

@@ -6,9 +6,9 @@ use crate::peer::memory::MemoryBudget;
 use skein_cohort::RequestError;
 use skein_model::{CellId, HostId, StoreId};
 use skein_raft::{CopyRate, Failure, GroupError, SuspendClock, Timing};
-use skein_storage::disk::HeldDir;
+use skein_storage::disk::{Disk, HeldDir};
 use skein_storage::drives::{Drives, DrivesError};
-use skein_storage::log::{Log, LogError};
+use skein_storage::log::{Log, LogError, LogOptions};
 use skein_storage::rows::RowsError;
 use skein_transport::{Network, StartError, Tcp, Tls};
 use std::net::SocketAddr;
@@ -19,6 +19,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 /// Checks whether the directory still belongs to this server. The error says why not. Blocks for a
 /// moment.
 pub type OwnerCheck = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
+
+/// Opens the log of a further drive.
+pub type LogOpener = Arc<dyn Fn(Arc<dyn Disk>, LogOptions) -> Result<Log, LogError> + Send + Sync>;
 
 /// The options of one peer. Create them with [`CellOptions::new`], and change what you need.
 #[derive(Clone)]
@@ -102,6 +105,8 @@ pub struct CellOptions {
     /// A log on those drives whose threads the caller runs. `None` to open one with its own
     /// threads.
     pub log: Option<Log>,
+    /// [`Log::open`], unless the caller runs the logs of further drives itself.
+    pub open_log: LogOpener,
     /// The seed of all random numbers of this peer. `None` uses the system's. Each start needs
     /// another seed, or IDs repeat.
     pub seed: Option<u64>,
@@ -159,6 +164,7 @@ impl CellOptions {
             tls: None,
             drives: None,
             log: None,
+            open_log: Arc::new(Log::open),
             seed: None,
             timing: Timing::default(),
             suspend_clock: None,
@@ -166,6 +172,15 @@ impl CellOptions {
             wall: Arc::new(wall_clock),
             clock_settles_after: Duration::from_secs(3600),
             wait_for_decisions: false,
+        }
+    }
+
+    pub(crate) fn log_options(&self) -> LogOptions {
+        LogOptions {
+            segment_bytes: self.log_segment_bytes,
+            cache_bytes: self.log_cache_bytes,
+            store: self.store.0,
+            ..LogOptions::default()
         }
     }
 }
@@ -176,6 +191,7 @@ impl OpenError {
     pub fn is_damage(&self) -> bool {
         match self {
             OpenError::CatalogGone { .. }
+            | OpenError::DriveTable(FileError::Damaged { .. })
             | OpenError::Cohort(RequestError::Damaged { .. })
             | OpenError::Catalog(
                 OpenCatalogError::File(FileError::Damaged { .. })
@@ -184,6 +200,7 @@ impl OpenError {
             ) => true,
             OpenError::Io { .. }
             | OpenError::Drives(_)
+            | OpenError::DriveTable(_)
             | OpenError::Catalog(_)
             | OpenError::Memory(_)
             | OpenError::Transport(_)
@@ -241,6 +258,9 @@ pub enum OpenError {
     /// The drives, or the engine of a store on them, did not open.
     #[error(transparent)]
     Drives(#[from] DrivesError),
+    /// The table of drives could not be read or written.
+    #[error(transparent)]
+    DriveTable(FileError),
     /// The rows could not be read.
     #[error(transparent)]
     Rows(#[from] RowsError),

@@ -209,7 +209,7 @@ impl PeerState {
     }
 
     async fn save_missing_mark(&self, missing: Mark, why: &str) -> Result<(), String> {
-        let drives = self.drives.clone();
+        let drives = self.drive_set.clone();
         let stored = blocking(move || drives.groups()).await.map_err(|error| error.to_string())?;
         let stored = stored.map_err(|error| error.to_string())?;
         let groups: Vec<GroupId> = stored.into_iter().chain([GroupId::CATALOG]).collect();

@@ -7,7 +7,7 @@ use crate::peer::check_results::CheckResults;
 use crate::peer::client::PeerClient;
 use crate::peer::clocks::Clocks;
 use crate::peer::disk_health::DiskHealth;
-use crate::peer::disk_space::DiskSpace;
+use crate::peer::drives::DriveSet;
 use crate::peer::follower_reads::FollowerReadDemand;
 use crate::peer::gossip::Gossip;
 use crate::peer::groups::Groups;
@@ -42,9 +42,10 @@ pub(crate) struct PeerState {
     pub(crate) catalog: Catalog,
     /// Limits how often this peer asks for a newer catalog.
     pub(crate) catalog_refresh: CatalogRefresh,
+    /// All drives. `drives` and `log` are those of the data directory.
+    pub(crate) drive_set: Arc<DriveSet>,
     pub(crate) drives: Arc<dyn Drives>,
     pub(crate) log: Log,
-    pub(crate) disk_space: Arc<DiskSpace>,
     /// Whether the disk is good enough for this peer to lead.
     pub(crate) disk_health: DiskHealth,
     pub(crate) random: Arc<Random>,

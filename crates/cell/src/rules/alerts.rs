@@ -36,11 +36,15 @@ pub enum AlertKind {
     /// A replica on this peer has lost data and is rebuilt from the others, or it does not receive
     /// the rows that it lacks.
     ReplicaRebuilding,
+    /// A further drive is missing, out of date or broken.
+    DriveFailed,
+    /// A replica cannot be moved from a drive, or its old copy cannot be deleted.
+    DriveStuck,
 }
 
 impl AlertKind {
     /// Every kind. Metrics report 0 for those without an alert.
-    pub const ALL: [AlertKind; 14] = [
+    pub const ALL: [AlertKind; 16] = [
         AlertKind::NotServing,
         AlertKind::NoMajority,
         AlertKind::PeerDown,
@@ -55,6 +59,8 @@ impl AlertKind {
         AlertKind::NoRoomToReclaim,
         AlertKind::DiskSlow,
         AlertKind::ReplicaRebuilding,
+        AlertKind::DriveFailed,
+        AlertKind::DriveStuck,
     ];
 
     /// The name in metrics, in JSON and in alert rules.
@@ -73,6 +79,8 @@ impl AlertKind {
             AlertKind::TimesAhead => "times-ahead",
             AlertKind::NoRoomToReclaim => "no-room-to-reclaim",
             AlertKind::DiskSlow => "disk-slow",
+            AlertKind::DriveFailed => "drive-failed",
+            AlertKind::DriveStuck => "drive-stuck",
             AlertKind::ReplicaRebuilding => "replica-rebuilding",
         }
     }
@@ -100,6 +108,8 @@ impl AlertKind {
             | AlertKind::TimesAhead
             | AlertKind::NoRoomToReclaim
             | AlertKind::DiskSlow
+            | AlertKind::DriveFailed
+            | AlertKind::DriveStuck
             | AlertKind::ReplicaRebuilding => false,
         }
     }

@@ -215,7 +215,7 @@ impl PeerState {
         }
         let leader = self.check_results.leader();
         if leader.is_some_and(|(_, seen)| seen.elapsed() < LEADER_KEPT)
-            || self.groups.all().iter().any(|(_, cohort)| cohort.is_led())
+            || self.groups.all().iter().any(|(_, cohort)| cohort.is_led() || cohort.is_relocating())
         {
             return None;
         }
@@ -269,6 +269,8 @@ impl PeerState {
         // A replica that has stopped, or is new, knows no leader, while the others may have one.
         replicas.retain(|group, led| !self.is_rebuilding(*group) && (*led || self.votes(*group)));
         let failed = state.known_groups().filter(|it| !self.is_rebuilding(it.group));
+        // A failed drive has an alert of its own.
+        let failed = failed.filter(|it| self.drive_set.of(it.group).is_ok());
         let failed = failed.filter_map(|it| Some((it.group, self.groups.failure(it.group)?)));
         Look {
             me,
@@ -278,7 +280,11 @@ impl PeerState {
             not_serving: self.not_serving(),
             failed: failed.collect(),
             log: self.log.health().err().map(|error| error.to_string()),
-            full: self.disk_space.full_for().and_then(|_| self.disk_space.check().err()),
+            full: self
+                .drive_set
+                .in_use()
+                .iter()
+                .find_map(|it| it.space.full_for().and(it.space.check().err())),
             state: state.clone(),
         }
     }

@@ -2,8 +2,8 @@
 //!
 //! A leader commits only what is on its own disk. So the peer hands over, and asks the others to
 //! avoid it, if the drive is full or has failed, if a write to the log hangs, or if writes take
-//! several times as long as on a majority of the other replicas. All cohorts of a peer share one
-//! log, so all of them are handed over at the same time, and none waits for another.
+//! several times as long as on a majority of the other replicas. The worst drive in use counts.
+//! All cohorts are handed over at the same time, and none waits for another.
 //!
 //! If all disks are slow, all leaders stay: a disk is compared by the entries that a majority of
 //! the others has already written. [`Judge`] is pure.
@@ -149,7 +149,10 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
 impl PeerState {
     /// Checks this peer's disk, and tells the others whether to avoid this peer.
     fn check_disk(&self, judge: &mut Judge, reported: &mut bool) {
-        let (now, pace) = (Instant::now(), self.log.pace());
+        let drives = self.drive_set.in_use();
+        let paces = drives.iter().map(|drive| (drive, drive.log.pace()));
+        let slowest = paces.max_by_key(|(_, pace)| (pace.waiting.max(HANGS_AFTER), pace.typical));
+        let (now, Some((slowest, pace))) = (Instant::now(), slowest) else { return };
         let hangs = HANGS_AFTER <= pace.waiting;
         let (mut waits, mut left_behind) = (Vec::new(), false);
         if hangs || Judge::needs_waits(pace) {
@@ -161,7 +164,7 @@ impl PeerState {
         }
         judge.look(now, pace, &waits, left_behind);
 
-        let place = || self.drives.log_disk().describe("");
+        let place = || slowest.stores.log_disk().describe("");
         let waiting =
             hangs.then(|| format!("a write to {} has been running for {:.1?}", place(), pace.waiting));
         let why = match judge.aside {
@@ -182,11 +185,16 @@ impl PeerState {
             None => self.alerts.clear(AlertKind::DiskSlow, me),
         }
         // A failed log accepts nothing until a restart.
-        let bad = judge.aside.is_some() || self.log.health().is_err() || self.disk_space.full_for().is_some();
+        let failed = self.log.health().is_err() || !self.drive_set.stranded().is_empty();
+        let bad = judge.aside.is_some() || failed || self.has_full_drive();
         self.disk_health.set(bad, waiting.map(|waiting| (pace.waiting, waiting)));
         if std::mem::replace(reported, bad) != bad {
             self.gossip.publish(fact::BAD_DISK, bad.then(|| "1".to_owned()));
         }
+    }
+
+    fn has_full_drive(&self) -> bool {
+        self.drive_set.in_use().iter().any(|drive| drive.space.full_for().is_some())
     }
 
     /// Hands over all groups that are better led by another peer, at the same time.
@@ -198,7 +206,7 @@ impl PeerState {
             return;
         }
         let (avoided, preferred) = (self.avoided(), self.preferred());
-        let full = self.disk_space.full_for().is_some();
+        let full = self.has_full_drive();
         let transferees =
             |status: &GroupStatus, suffice: bool, preferred: Option<HostId>| -> Vec<ReplicaAddr> {
                 // If a majority needs this peer's disk, another leader is as slow, and none can be

@@ -14,7 +14,7 @@ pub(crate) async fn run(cell: std::sync::Weak<PeerState>, mut stopping: watch::R
     loop {
         let Some(peer) = cell.upgrade() else { return };
         // Rounded down to 64 MiB, so that not every write causes a message.
-        let free = peer.disk_space.free_bytes().map(|free| (free >> 26 << 26).to_string());
+        let free = peer.drive_set.free_bytes().map(|free| (free >> 26 << 26).to_string());
         peer.gossip.publish(fact::DISK_FREE, free);
         drop(peer);
         tokio::select! {

@@ -1,12 +1,14 @@
 //! Checkpoints quiet groups, so that the log can reuse its segments.
 //!
-//! All groups share one log, which reuses its segments from the oldest on. A single old entry of a
-//! quiet group keeps everything after it. A group checkpoints by itself only after many entries of
-//! its own. So when the log has grown beyond what one busy group needs, this task checkpoints every
-//! group.
+//! The groups of a drive share one log, which reuses its segments from the oldest on. A single old
+//! entry of a quiet group keeps everything after it. A group checkpoints by itself only after many
+//! entries of its own. So when the log has grown beyond what one busy group needs, this task
+//! checkpoints every group.
 
 use crate::peer::state::PeerState;
+use crate::rules::drives::PRIMARY;
 use crate::tasks::periodic::Periodic;
+use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -17,28 +19,33 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// Runs until the peer stops.
 pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) {
     let mut rounds = Periodic::new(cell, PERIOD, stopping);
-    // The size of the log after the last round. Unless it has grown, another round would free
+    // The size of each log after the last round. Unless it has grown, another round would free
     // nothing.
-    let mut left = 0;
+    let mut sizes = BTreeMap::new();
     while let Some(peer) = rounds.next().await {
-        let bytes = peer.log.stats().bytes_on_disk;
-        left = bytes.min(left);
-        let options = &peer.options;
-        if !is_due(bytes, left, options.checkpoint_log_bytes, options.log_segment_bytes) {
-            continue;
-        }
-        if let Err(error) = peer.catalog.group().checkpoint().await {
-            tracing::warn!(%error, "cannot checkpoint the catalog; retrying");
-        }
-        for (group, cohort) in peer.groups.all() {
-            if rounds.stopping() {
-                return;
+        for drive in peer.drive_set.working() {
+            let left = sizes.entry(drive.id).or_insert(0);
+            let bytes = drive.log.stats().bytes_on_disk;
+            *left = bytes.min(*left);
+            let options = &peer.options;
+            if !is_due(bytes, *left, options.checkpoint_log_bytes, options.log_segment_bytes) {
+                continue;
             }
-            if let Err(error) = cohort.checkpoint().await {
-                tracing::debug!(%group, %error, "cannot checkpoint a cohort, so the log cannot shrink; retrying");
+            if drive.id == PRIMARY
+                && let Err(error) = peer.catalog.group().checkpoint().await
+            {
+                tracing::warn!(%error, "cannot checkpoint the catalog; retrying");
             }
+            for (group, cohort) in peer.replicas_on(drive.id) {
+                if rounds.stopping() {
+                    return;
+                }
+                if let Err(error) = cohort.checkpoint().await {
+                    tracing::debug!(%group, %error, "cannot checkpoint a cohort, so the log cannot shrink; retrying");
+                }
+            }
+            *left = drive.log.stats().bytes_on_disk;
         }
-        left = peer.log.stats().bytes_on_disk;
     }
 }
 

@@ -15,7 +15,7 @@
 use crate::peer::rebuilds::RebuildCase;
 use crate::peer::state::PeerState;
 use crate::rules::alerts::AlertKind;
-use skein_cohort::{Cohort, RequestError, remove_replica};
+use skein_cohort::{Cohort, RequestError};
 use skein_model::probe::{self, Probe};
 use skein_model::{GroupId, HostId, ReplicaId};
 use skein_raft::{
@@ -77,9 +77,11 @@ impl PeerState {
 
     /// Takes the next step for each replica that has to be rebuilt, and updates the alerts.
     pub(crate) async fn rebuild_replicas(&self) {
+        let given_up = self.close_stranded().await;
         let unreadable = self.find_lost().await;
         let mut lost = self.marks.lost();
         lost.extend(unreadable);
+        lost.extend(given_up);
         let steps = lost.iter().map(|(group, why)| async move {
             let since = {
                 let mut state = self.rebuilds.state();
@@ -184,7 +186,7 @@ impl PeerState {
         }
     }
 
-    fn others(&self, group: GroupId) -> BTreeSet<ReplicaAddr> {
+    pub(crate) fn others(&self, group: GroupId) -> BTreeSet<ReplicaAddr> {
         let mut others = self.catalog_state().replicas(&self.hosts(group));
         others.remove(&self.me());
         others
@@ -250,7 +252,7 @@ impl PeerState {
             (_, GroupId::CATALOG) => (self.catalog.group().replica_id(), self.catalog.group().last_entry()),
             (Some(cohort), _) => (cohort.replica_id(), cohort.last_entry()),
             (None, _) => {
-                let drives = self.drives.clone();
+                let drives = self.drive_set.clone();
                 let replica_id = blocking(move || drives.replica_record(group))
                     .await
                     .map_err(|error| error.to_string())?;
@@ -279,9 +281,10 @@ impl PeerState {
             (_, Some(cohort)) => {
                 self.groups.close(group);
                 self.publish_routes();
-                cohort.remove().await
+                cohort.halt().await;
+                self.delete_replica(group).await
             }
-            (_, None) => remove_replica(self.drives.clone(), group, &self.log.group(group.0)).await,
+            (_, None) => self.delete_replica(group).await,
         };
         renewed.map(|()| RebuildStep::Renewed).map_err(|error| error.to_string())
     }

@@ -217,11 +217,12 @@ impl PeerState {
     /// Reclaims what is due in one store. Returns whether there was room for all of it.
     async fn reclaim(&self, due: &Due) -> bool {
         let Due { group, cohort, .. } = due;
+        let Ok(drive) = self.drive_set.of(*group) else { return true };
         self.reclaims.change(*group, |it| (it.asked, it.running, it.trouble) = (None, true, None));
         // Compactions remove data only up to horizons that are durable.
         let checkpoint = cohort.checkpoint().await.map_err(|error| error.to_string());
         let before = stats(cohort).await;
-        let (keyspaces, trouble) = with_room(due, &before, &self.disk_space);
+        let (keyspaces, trouble) = with_room(due, &before, &drive.space);
         match &trouble {
             Some(why) => self.alerts.raise(AlertKind::NoRoomToReclaim, group, why),
             None => self.alerts.clear(AlertKind::NoRoomToReclaim, group),

@@ -11,9 +11,10 @@
 //! that it is not made a member again.
 
 use crate::catalog::CatalogState;
+use crate::peer::drives::Drive;
 use crate::peer::state::PeerState;
 use crate::peer::stopping::stopped;
-use skein_cohort::{Cohort, CohortOptions, RequestError, remove_replica};
+use skein_cohort::{Cohort, CohortOptions, RequestError};
 use skein_model::{Atlas, GroupId, ReplicaId};
 use skein_raft::{Peers, ReplicaAddr, may_remove};
 use skein_storage::blocking;
@@ -41,8 +42,10 @@ pub(crate) async fn run(cell: Weak<PeerState>, mut stopping: watch::Receiver<boo
     loop {
         let Some(peer) = cell.upgrade() else { return };
         log_atlas(&peer.catalog_state().atlas, &mut logged);
+        let alone = peer.drive_set.replica_changes.lock().await;
         peer.rebuild_replicas().await;
         peer.follow_catalog(&mut removing).await;
+        drop(alone);
         drop(peer);
         tokio::select! {
             biased;
@@ -114,7 +117,7 @@ impl PeerState {
     async fn kept(&self, state: &CatalogState) -> BTreeSet<GroupId> {
         let known: BTreeSet<GroupId> = state.known_groups().map(|known| known.group).collect();
         let running: BTreeSet<GroupId> = self.groups.open().keys().copied().collect();
-        let drives = self.drives.clone();
+        let drives = self.drive_set.clone();
         if known.is_subset(&running) {
             return BTreeSet::new();
         }
@@ -139,12 +142,13 @@ impl PeerState {
         }
     }
 
-    async fn open_replica(&self, group: GroupId) -> bool {
+    pub(super) async fn open_replica(&self, group: GroupId) -> bool {
         if self.groups.failed().get(&group).is_some_and(|(_, until)| Instant::now() < *until) {
             return false;
         }
-        match Cohort::open(self.cohort_options(group)).await {
-            Ok(cohort) => {
+        match self.open_on_its_drive(group).await {
+            Ok(None) => false,
+            Ok(Some(cohort)) => {
                 if let Some(why) = self.marks.why_lost(group) {
                     cohort.distrust(&why);
                 }
@@ -166,17 +170,23 @@ impl PeerState {
         }
     }
 
-    fn cohort_options(&self, group: GroupId) -> CohortOptions {
-        let (space, options) = (self.disk_space.clone(), &self.options);
-        let me = self.me();
-        let state = self.catalog_state();
-        let known = state.known_groups().find(|known| known.group == group);
+    /// `None` if a new replica has to wait for the next round.
+    async fn open_on_its_drive(&self, group: GroupId) -> Result<Option<Cohort>, RequestError> {
+        let (me, state) = (self.me(), self.catalog_state());
+        let founder =
+            state.known_groups().any(|it| it.group == group && it.founders.get(&me.host) == Some(&me.store));
+        let Some(drive) = self.prepare_drive(group, founder).await? else { return Ok(None) };
+        Cohort::open(self.cohort_options(group, founder, &drive)).await.map(Some)
+    }
+
+    fn cohort_options(&self, group: GroupId, founder: bool, drive: &Drive) -> CohortOptions {
+        let (space, options) = (drive.space.clone(), &self.options);
         CohortOptions {
             group,
-            me,
-            founder: known.is_some_and(|known| known.founders.get(&me.host) == Some(&me.store)),
-            log: self.log.group(group.0),
-            drives: self.drives.clone(),
+            me: self.me(),
+            founder,
+            log: drive.log.group(group.0),
+            drives: drive.stores.clone(),
             peers: Arc::new(self.client.clone()),
             timing: options.timing,
             heartbeats_from: self.heartbeats_from,
@@ -220,7 +230,9 @@ impl PeerState {
                     // A replica that fails this soon is reported to the caller.
                     replica.failure().map_or(Ok(()), Err)?;
                 }
-                None => Cohort::open(self.cohort_options(facts.group)).await.map(drop)?,
+                // The other drives serve their rows, and an alert names these.
+                None if self.drive_set.table().placed.contains_key(&facts.group) => {}
+                None => self.open_on_its_drive(facts.group).await.map(drop)?,
             }
         }
         Ok(())
@@ -234,7 +246,7 @@ impl PeerState {
             return;
         }
         let here: BTreeSet<GroupId> = self.groups.open().keys().copied().collect();
-        let drives = self.drives.clone();
+        let drives = self.drive_set.clone();
         let stored = match blocking(move || drives.groups()).await {
             Ok(Ok(stored)) => stored,
             Ok(Err(error)) => {
@@ -296,7 +308,7 @@ impl PeerState {
         let replica_id = match &open {
             Some(replica) => replica.replica_id(),
             None => {
-                let drives = self.drives.clone();
+                let drives = self.drive_set.clone();
                 let replica_id = blocking(move || drives.replica_record(group))
                     .await
                     .map_err(|error| error.to_string())?;
@@ -329,10 +341,9 @@ impl PeerState {
     async fn remove_replica(&self, group: GroupId) -> Result<(), String> {
         let open = self.groups.open().remove(&group);
         self.publish_routes();
-        let removed = match open {
-            Some(replica) => replica.remove().await,
-            None => remove_replica(self.drives.clone(), group, &self.log.group(group.0)).await,
-        };
-        removed.map_err(|error| error.to_string())
+        if let Some(replica) = open {
+            replica.halt().await;
+        }
+        self.delete_replica(group).await.map_err(|error| error.to_string())
     }
 }

@@ -4,6 +4,7 @@
 
 mod batches;
 mod catalog;
+mod drives;
 mod long_watch;
 mod many;
 mod one;

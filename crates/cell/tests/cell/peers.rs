@@ -319,7 +319,7 @@ impl Peers {
         }
     }
 
-    fn update(cell: &Cell, keys: &[String], text: &str) -> Transaction {
+    pub fn update(cell: &Cell, keys: &[String], text: &str) -> Transaction {
         let value = Value { content_type: ContentType::Json, bytes: Bytes::copy_from_slice(text.as_bytes()) };
         let op = |key: &String| RowOp {
             table: TABLE,

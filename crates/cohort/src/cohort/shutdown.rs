@@ -18,6 +18,15 @@ impl Cohort {
     /// checkpointed. The log stays open, and its owner closes it afterwards. A leader should hand
     /// over first, so that another replica takes over quickly.
     pub async fn close(&self, grace: Duration) {
+        self.finish_requests(grace).await;
+        if let Err(error) = self.checkpoint().await {
+            tracing::warn!(%error, "shutting down without a checkpoint; the next start replays the log");
+        }
+        self.inner.group.close().await;
+    }
+
+    /// Refuses new requests, and waits at most `grace` for those under way.
+    pub(super) async fn finish_requests(&self, grace: Duration) {
         self.inner.shared.begin_shutdown();
         let deadline = Instant::now() + grace;
         let leadership = self.inner.shared.leader_state().leadership;
@@ -36,10 +45,6 @@ impl Cohort {
                 Err(error) => tracing::warn!(%error, "shutting down without waiting for unfinished writes"),
             }
         }
-        if let Err(error) = self.checkpoint().await {
-            tracing::warn!(%error, "shutting down without a checkpoint; the next start replays the log");
-        }
-        self.inner.group.close().await;
     }
 
     /// Stops the replica at once and leaves its data unchanged.

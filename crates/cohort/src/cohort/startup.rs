@@ -146,7 +146,9 @@ impl Cohort {
         };
         tokio::spawn(proposer.run(receiver));
         let CohortOptions { drives, log, waiting_max, queue_max, throttle, .. } = options;
-        let inner = Inner { shared, group, drives, log, id, requests, waiting_max, queue_max, throttle };
+        let relocating = false.into();
+        let inner =
+            Inner { shared, group, drives, log, id, requests, waiting_max, queue_max, relocating, throttle };
         Ok(Cohort { inner: Arc::new(inner) })
     }
 }

@@ -138,7 +138,8 @@ impl<M: Machine> Applier<M> {
     async fn apply(&mut self, entries: &[LogEntry]) -> Result<(), Failure> {
         let Some(LogEntry { id: LogId { leader, .. }, .. }) = entries.first() else { return Ok(()) };
         let mut first = self.place.last.is_none_or(|last| last.leader != *leader);
-        let entries: Vec<CommittedEntry> = entries.iter().map(|entry| self.placed(entry)).collect();
+        let entries: Vec<CommittedEntry> =
+            entries.iter().map(|entry| placed(&mut self.place, entry)).collect();
         let mut rest = &entries[..];
         let mut waits = 0u32;
         while !rest.is_empty() {
@@ -174,21 +175,6 @@ impl<M: Machine> Applier<M> {
         Ok(())
     }
 
-    /// Converts an entry for the machine and advances `self.place` to it.
-    fn placed(&mut self, entry: &LogEntry) -> CommittedEntry {
-        let id = entry.id;
-        let command = match &entry.payload {
-            Payload::Blank => None,
-            Payload::Membership(membership) => {
-                self.place.membership = StoredMembership { at: Some(id), membership: membership.clone() };
-                None
-            }
-            Payload::Command(command) => Some(command.clone()),
-        };
-        (self.place.origin, self.place.last) = (Origin::Applied, Some(id));
-        CommittedEntry { index: id.index, term: id.leader.term, place: encode_place(&self.place), command }
-    }
-
     fn set_full(&self, detail: Option<String>) {
         self.full.send_if_modified(|present| {
             let changes = present.is_some() != detail.is_some();
@@ -221,4 +207,19 @@ impl<M: Machine> Applier<M> {
         let _ = done.send(came);
         Ok(())
     }
+}
+
+/// Converts an entry for the machine and advances `place` to it.
+pub(crate) fn placed(place: &mut Place, entry: &LogEntry) -> CommittedEntry {
+    let id = entry.id;
+    let command = match &entry.payload {
+        Payload::Blank => None,
+        Payload::Membership(membership) => {
+            place.membership = StoredMembership { at: Some(id), membership: membership.clone() };
+            None
+        }
+        Payload::Command(command) => Some(command.clone()),
+    };
+    (place.origin, place.last) = (Origin::Applied, Some(id));
+    CommittedEntry { index: id.index, term: id.leader.term, place: encode_place(place), command }
 }

@@ -95,6 +95,8 @@ pub(crate) struct Engine {
     pub(crate) health: Health,
     state: Mutex<EngineState>,
     role: watch::Sender<Role>,
+    /// The number of copies to other drives. The log is not purged while there is one.
+    pub(crate) log_holds: AtomicU64,
     /// The number of applied entries.
     applied: AtomicU64,
     /// The number of entries that a reader waits for.
@@ -138,6 +140,7 @@ impl Engine {
             role: watch::channel(Role::default()).0,
             applied: AtomicU64::new(applied),
             wanted: AtomicU64::new(0),
+            log_holds: AtomicU64::new(0),
             deadline: Notify::new(),
             committed: Notify::new(),
             changed: Notify::new(),
@@ -444,7 +447,8 @@ impl Engine {
             let Some(last) = state.core.ids().get(index).filter(|last| last.index < self.applied()) else {
                 return;
             };
-            if last.index < state.core.ids().start() || !state.owed.is_empty() {
+            let is_held = 0 < self.log_holds.load(Ordering::SeqCst);
+            if is_held || last.index < state.core.ids().start() || !state.owed.is_empty() {
                 return;
             }
             match self.log.purge(&last, Box::new(|_| ())) {

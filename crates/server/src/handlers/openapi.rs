@@ -308,6 +308,12 @@ fn facts(route: Route, verb: Verb) -> Facts {
             )
         },
         (Route::Drain, _) => plain("Make this peer hand over what it leads.", json, None),
+        (Route::Drives, Verb::Post) => Facts {
+            body: Some((json, "Value")),
+            media: None,
+            ..plain("Attach drives to this peer, or begin to drain them.", json, None)
+        },
+        (Route::Drives, _) => plain("The drives of this peer.", json, None),
         (Route::Rejoin, _) => plain("Let this peer lead again.", json, None),
         (Route::Forget, _) => Facts {
             parameters: vec!["requiredHost"],

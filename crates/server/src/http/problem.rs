@@ -17,6 +17,7 @@ pub(crate) enum Kind {
     FutureTime,
     InvalidSchema,
     InvalidAtlas,
+    InvalidDrives,
     InvalidAccess,
     AtlasUnsupported,
     Unauthenticated,
@@ -39,6 +40,7 @@ pub(crate) enum Kind {
     MemoryTable,
     ReadOnlyTable,
     LastCopies,
+    LastDrive,
     HostVotes,
     OtherStore,
     PeersUnguarded,
@@ -70,11 +72,12 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// All types, in the order of their statuses.
-    pub(crate) const ALL: [Kind; 53] = [
+    pub(crate) const ALL: [Kind; 55] = [
         Kind::BadRequest,
         Kind::FutureTime,
         Kind::InvalidSchema,
         Kind::InvalidAtlas,
+        Kind::InvalidDrives,
         Kind::InvalidAccess,
         Kind::AtlasUnsupported,
         Kind::Unauthenticated,
@@ -97,6 +100,7 @@ impl Kind {
         Kind::MemoryTable,
         Kind::ReadOnlyTable,
         Kind::LastCopies,
+        Kind::LastDrive,
         Kind::HostVotes,
         Kind::OtherStore,
         Kind::PeersUnguarded,
@@ -165,6 +169,8 @@ impl Kind {
             Kind::MemoryTable => (S::BAD_REQUEST, "memory-table", "The table is kept in memory only"),
             Kind::ReadOnlyTable => (S::FORBIDDEN, "read-only-table", "The table takes no writes"),
             Kind::LastCopies => (S::CONFLICT, "last-copies", "Rows would be lost"),
+            Kind::InvalidDrives => (S::BAD_REQUEST, "invalid-drives", "The change of drives is not valid"),
+            Kind::LastDrive => (S::CONFLICT, "last-drive", "Replicas would have no drive"),
             Kind::HostVotes => (S::CONFLICT, "host-votes", "The host may still have a vote"),
             Kind::OtherStore => (S::CONFLICT, "other-store", "The directory is another one"),
             Kind::HistoryGone => (S::GONE, "history-gone", "That history is no longer kept"),

@@ -45,6 +45,8 @@ pub(crate) enum Route {
     Metrics,
     /// The access list.
     Access,
+    /// The drives of this peer.
+    Drives,
     /// The tokens of users.
     Tokens,
     /// The latest changes of the cell by its users.
@@ -102,6 +104,8 @@ impl Route {
             Route::Tables => SEE_TABLES,
             Route::TableRows | Route::RestoreTable | Route::PurgeTable => SCHEMA,
             Route::Status | Route::Metrics => SEE,
+            Route::Drives if reads => Needs::OneOf(&[Action::Observe, Action::Operate]),
+            Route::Drives => OPERATE,
             Route::Drain | Route::Rejoin | Route::Forget => OPERATE,
             Route::Access | Route::Tokens | Route::Audit => ACCESS,
         }
@@ -220,7 +224,7 @@ const fn post(route: Route, paths: &'static [&'static str], ports: &'static [Por
 }
 
 /// All routes.
-pub(crate) static ROUTES: [RouteSpec; 32] = [
+pub(crate) static ROUTES: [RouteSpec; 33] = [
     RouteSpec { route: Route::Table, paths: &["/table/{table}"], ports: DATA, verbs: ROW, allow: ALLOW_ROW },
     RouteSpec { route: Route::Row, paths: &["/{name}/{key}"], ports: DATA, verbs: ROW, allow: ALLOW_ROW },
     RouteSpec {
@@ -285,6 +289,13 @@ pub(crate) static ROUTES: [RouteSpec; 32] = [
     },
     read(Route::Status, &["/admin/status"], ADMIN),
     post(Route::Drain, &["/admin/drain"], ADMIN),
+    RouteSpec {
+        route: Route::Drives,
+        paths: &["/admin/drives", "/admin/treode/drives"],
+        ports: ADMIN,
+        verbs: &[Verb::Get, Verb::Head, Verb::Post],
+        allow: "GET, HEAD, POST, OPTIONS",
+    },
     post(Route::Rejoin, &["/admin/rejoin"], ADMIN),
     post(Route::Forget, &["/admin/forget"], ADMIN),
     read(Route::Ping, &["/admin/ping"], ADMIN),
@@ -398,6 +409,7 @@ pub(crate) enum Label {
     Live,
     Ready,
     Metrics,
+    Drives,
     Access,
     Tokens,
     Audit,
@@ -406,7 +418,7 @@ pub(crate) enum Label {
 
 impl Label {
     /// All labels. `ALL[label as usize]` is the label.
-    pub(crate) const ALL: [Label; 30] = [
+    pub(crate) const ALL: [Label; 31] = [
         Label::Row,
         Label::Scan,
         Label::Watch,
@@ -433,6 +445,7 @@ impl Label {
         Label::Live,
         Label::Ready,
         Label::Metrics,
+        Label::Drives,
         Label::Access,
         Label::Tokens,
         Label::Audit,
@@ -460,6 +473,7 @@ impl Label {
             Route::CatalogKey => Label::CatalogKey,
             Route::Flock => Label::Flock,
             Route::Drain => Label::Drain,
+            Route::Drives => Label::Drives,
             Route::Rejoin => Label::Rejoin,
             Route::Forget => Label::Forget,
             Route::Ping => Label::Ping,
@@ -494,6 +508,7 @@ impl Label {
             Label::CatalogKey => "catalog-key",
             Label::Flock => "flock",
             Label::Drain => "drain",
+            Label::Drives => "drives",
             Label::Rejoin => "rejoin",
             Label::Forget => "forget",
             Label::Ping => "ping",

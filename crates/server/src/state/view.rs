@@ -17,6 +17,7 @@ use skein_cell::{
     PutSchemaError, ReadReply, Readiness, RequestError, Scan, ScanRequest, TableError, TableInfo, TablePut,
     TableWish, TxOutcome, TxStatus, Watch, WatchRequest,
 };
+use skein_cell::{DriveChange, DriveChangeError, DriveStatus};
 use skein_model::access::{AccessState, Action, FIRST_ADMIN, Forbidden, NewToken, Principal, TableRef};
 use skein_model::{
     Atlas, Cohort, Expect, HostId, KeyRange, Lifetime, RowOp, Schema, Slice, TableId, Transaction, TxClock,
@@ -561,6 +562,20 @@ impl View<'_> {
         self.check(&Action::Operate)?;
         self.state.cell.drain(on);
         Ok(())
+    }
+
+    pub(crate) async fn drives(&self) -> Vec<DriveStatus> {
+        self.state.cell.drives().await
+    }
+
+    pub(crate) async fn check_drive_change(&self, change: DriveChange) -> Answer<Vec<String>> {
+        self.check(&Action::Operate)?;
+        Ok(self.state.cell.check_drive_change(change).await)
+    }
+
+    pub(crate) async fn change_drives(&self, change: DriveChange) -> Answer<Result<(), DriveChangeError>> {
+        self.check(&Action::Operate)?;
+        Ok(self.state.cell.change_drives(change).await)
     }
 
     /// Makes the cell forget the directory of a host; false if it knew none.

@@ -74,6 +74,8 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
         _ if method == "options" => return None,
         "/admin/ping" | "/openapi.json" | "/health/live" | "/health/ready" => return None,
         "/atlas" | "/admin/atlas" | "/admin/treode/atlas" if !reads => &["operate"],
+        "/admin/drives" | "/admin/treode/drives" if reads => &["observe", "operate"],
+        "/admin/drives" | "/admin/treode/drives" => &["operate"],
         "/admin/drain" | "/admin/rejoin" | "/admin/forget" => &["operate"],
         "/admin/status" | "/metrics" => &["observe"],
         "/admin/tables" | "/admin/treode/tables" => &["observe", "schema"],

@@ -27,7 +27,7 @@ const DATA: [(&str, &str); 16] = [
     ("/health/ready", "GET HEAD"),
     ("/openapi.json", "GET HEAD"),
 ];
-const ADMIN: [(&str, &str); 23] = [
+const ADMIN: [(&str, &str); 25] = [
     ("/admin/access", "GET HEAD PUT"),
     ("/admin/audit", "GET HEAD"),
     ("/admin/access/tokens", "GET HEAD POST DELETE"),
@@ -44,6 +44,8 @@ const ADMIN: [(&str, &str); 23] = [
     ("/admin/tables/{table}/reclaim", "GET HEAD POST"),
     ("/admin/status", "GET HEAD"),
     ("/admin/drain", "POST"),
+    ("/admin/drives", "GET HEAD POST"),
+    ("/admin/treode/drives", "GET HEAD POST"),
     ("/admin/rejoin", "POST"),
     ("/admin/forget", "POST"),
     ("/admin/ping", "GET HEAD"),
@@ -190,17 +192,9 @@ fn anything_else_is_a_404_that_leads_on() {
             problem_saying(&solo.ask(method, path, &[], "1"), 404, "not-found", "/openapi.json");
         }
     }
-    for path in [
-        "/",
-        "/t1/a",
-        "/t1",
-        "/table/0x1?key=a",
-        "/batch-write",
-        "/atlas",
-        "/admin/",
-        "/admin/drives",
-        "/admin/treode/",
-    ] {
+    for path in
+        ["/", "/t1/a", "/t1", "/table/0x1?key=a", "/batch-write", "/atlas", "/admin/", "/admin/treode/"]
+    {
         problem_saying(&solo.admin("GET", path, &[], ""), 404, "not-found", "admin port");
     }
 }

@@ -7,7 +7,7 @@ use crate::support::{run, said, skein, within};
 use serde_json::{Value, json};
 use std::fs::OpenOptions;
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,14 +35,14 @@ fn faults() -> &'static PathBuf {
 }
 
 /// Three peers whose disks and clocks can be manipulated.
-struct Cell {
-    ground: Ground,
-    peers: Vec<Peer>,
+pub struct Cell {
+    pub ground: Ground,
+    pub peers: Vec<Peer>,
 }
 
 impl Cell {
     /// Starts a cell with this number of cohorts, and waits until each has its preferred leader.
-    fn start(cohorts: usize) -> Cell {
+    pub fn start(cohorts: usize) -> Cell {
         Cell::start_with(cohorts, &[])
     }
 
@@ -78,8 +78,13 @@ impl Cell {
     /// Makes each sync of a peer's disk take this number of milliseconds or, if negative, fail with
     /// this error number.
     fn spoil(&self, peer: &Peer, fault: i64) {
+        self.spoil_below(peer, fault, Path::new("/"));
+    }
+
+    /// Like [`Cell::spoil`], for the files in one directory.
+    pub fn spoil_below(&self, peer: &Peer, fault: i64, dir: &Path) {
         let new = self.ground.path("new");
-        std::fs::write(&new, fault.to_string()).unwrap();
+        std::fs::write(&new, format!("{fault} {}", dir.display())).unwrap();
         std::fs::rename(new, self.ground.path(peer.host).with_extension("disk")).unwrap();
     }
 
@@ -121,7 +126,7 @@ impl Drop for End<'_> {
 
 /// Writes through a peer while `meanwhile` runs, with one writer per row, so that every cohort gets
 /// writes. Returns the longest time that a write took, including retries.
-fn while_writing(peer: &Peer, meanwhile: impl FnOnce()) -> Duration {
+pub fn while_writing(peer: &Peer, meanwhile: impl FnOnce()) -> Duration {
     let done = AtomicBool::new(false);
     thread::scope(|scope| {
         let writers: Vec<_> = (0..ROWS)
@@ -156,14 +161,14 @@ fn steps_aside(host: &str, asked: &Peer) -> Duration {
     within(|| (led(host, asked) == 0).then_some(began.elapsed()))
 }
 
-fn metric(peer: &Peer, name: &str) -> f64 {
+pub fn metric(peer: &Peer, name: &str) -> f64 {
     let reply = ask(&peer.server.admin, "GET", "/metrics", &[], b"");
     let line = reply.text().lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     // A counter that was never incremented does not exist.
     line.map_or(0.0, |value| value.parse().unwrap())
 }
 
-fn ready(peer: &Peer) -> (u16, String) {
+pub fn ready(peer: &Peer) -> (u16, String) {
     let reply = ask(&peer.server.admin, "GET", "/health/ready", &[], b"");
     (reply.status, reply.text().to_owned())
 }

@@ -1,7 +1,8 @@
 /* Simulates a faulty machine for one process. Preloaded by the tests in `disks.rs`.
  *
  * $FAULT_DISK names a file. While it exists, each sync takes the number of milliseconds in it or,
- * if that number is negative, fails with this error number.
+ * if that number is negative, fails with this error number. A path after the number limits that to
+ * the files below it.
  * $FAULT_CLOCK names a file of eight bytes: the number of nanoseconds by which the clocks of this
  * machine are behind, as after a pause. */
 #define _GNU_SOURCE
@@ -9,20 +10,31 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <stdint.h>
+#include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/mman.h>
 #include <time.h>
 #include <unistd.h>
 
-static int disk_fault(void) {
+static int is_below(int file, const char *dir) {
+    char link[32], path[512] = {0};
+    snprintf(link, sizeof link, "/proc/self/fd/%d", file);
+    return readlink(link, path, sizeof path - 1) > 0 && !strncmp(path, dir, strlen(dir));
+}
+
+static int disk_fault(int synced) {
     const char *name = getenv("FAULT_DISK");
     for (long passed = 0; name; passed += 5) {
-        char text[16] = {0};
+        char text[512] = {0};
         int file = open(name, O_RDONLY | O_CLOEXEC);
         if (file < 0)
             return 0;
         ssize_t length = read(file, text, sizeof text - 1);
         close(file);
+        const char *dir = strchr(text, '/');
+        if (dir && !is_below(synced, dir))
+            return 0;
         long fault = length > 0 ? atol(text) : 0;
         if (fault < 0) {
             errno = -fault;
@@ -39,14 +51,14 @@ int fdatasync(int file) {
     static int (*real)(int);
     if (!real)
         real = dlsym(RTLD_NEXT, "fdatasync");
-    return disk_fault() ? -1 : real(file);
+    return disk_fault(file) ? -1 : real(file);
 }
 
 int fsync(int file) {
     static int (*real)(int);
     if (!real)
         real = dlsym(RTLD_NEXT, "fsync");
-    return disk_fault() ? -1 : real(file);
+    return disk_fault(file) ? -1 : real(file);
 }
 
 static const int64_t *missing;

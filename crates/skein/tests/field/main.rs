@@ -17,6 +17,7 @@ mod consensus;
 mod cuts;
 mod directory;
 mod disks;
+mod drives;
 mod http;
 mod imports;
 mod load;

@@ -1,12 +1,13 @@
 //! Drives in memory that can simulate crashes and failures.
 
-use super::{Drives, DrivesError, ReplicaRecord};
+use super::{Drives, DrivesError, Mounts, ReplicaRecord};
 use crate::disk::{Disk, MemDisk};
 use crate::engine::{Engine, EngineStats, Keyspace, MemEngine};
 use skein_model::locked;
 use skein_model::{GroupId, ReplicaId};
 use std::collections::BTreeMap;
 use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -21,6 +22,8 @@ pub struct MemDrives {
     stores: Arc<Mutex<BTreeMap<GroupId, MemStores>>>,
     /// The stores refuse all writes.
     full: Arc<AtomicBool>,
+    /// The further drives of the same machine, which crash together with these.
+    further: Arc<Mutex<BTreeMap<PathBuf, MemDrives>>>,
 }
 
 #[derive(Default)]
@@ -80,12 +83,23 @@ impl MemDrives {
         let flushed = (seed >> 32) as usize % (Keyspace::ALL.len() + 1);
         // Two different seeds, so that the disks do not lose the same sectors.
         self.image(flushed, || (self.log.crash(seed), self.files.crash(!seed)))
+            .with_further(self, |it| it.crash(seed.rotate_left(7)))
     }
 
     /// The drives as another process finds them after this one is killed. All writes to the disks
     /// survive, stores are as their last checkpoint left them, and staged stores are gone.
     pub fn killed(&self) -> MemDrives {
-        self.image(0, || (self.log.killed(), self.files.killed()))
+        self.image(0, || (self.log.killed(), self.files.killed())).with_further(self, MemDrives::killed)
+    }
+
+    /// The further drives by path. Tests remove, swap and replace them.
+    pub fn further(&self) -> MutexGuard<'_, BTreeMap<PathBuf, MemDrives>> {
+        locked(&self.further)
+    }
+
+    fn with_further(self, of: &MemDrives, image: impl Fn(&MemDrives) -> MemDrives) -> MemDrives {
+        *self.further() = of.further().iter().map(|(path, drives)| (path.clone(), image(drives))).collect();
+        self
     }
 
     fn image(&self, flushed: usize, disks: impl Fn() -> (MemDisk, MemDisk)) -> MemDrives {
@@ -104,7 +118,7 @@ impl MemDrives {
             // store still lacks. Then try again.
             if self.durable() == before {
                 let image =
-                    MemDrives { log, files, stores: Arc::new(Mutex::new(stores)), full: Arc::default() };
+                    MemDrives { log, files, stores: Arc::new(Mutex::new(stores)), ..MemDrives::default() };
                 if self.full.load(Ordering::Relaxed) {
                     image.set_full(true);
                 }
@@ -190,7 +204,37 @@ impl Drives for MemDrives {
         Ok(())
     }
 
+    fn mounts(&self) -> Option<Arc<dyn Mounts>> {
+        Some(Arc::new(self.clone()))
+    }
+
     fn free_bytes(&self) -> io::Result<u64> {
         self.log.free_bytes()
+    }
+}
+
+impl Mounts for MemDrives {
+    fn files(&self, path: &Path) -> io::Result<Arc<dyn Disk>> {
+        Ok(self.further().get(path).ok_or(io::ErrorKind::NotFound)?.small_files())
+    }
+
+    fn check_empty(&self, path: &Path) -> io::Result<()> {
+        match self.further().get(path) {
+            Some(drives) if !drives.log.list()?.is_empty() => Err(io::ErrorKind::DirectoryNotEmpty.into()),
+            _ => Ok(()),
+        }
+    }
+
+    fn capacity(&self, _: &Path) -> io::Result<(u64, u64)> {
+        Ok((1 << 40, 1 << 40))
+    }
+
+    fn mount(&self, path: &Path) -> io::Result<Arc<dyn Drives>> {
+        Ok(Arc::new(self.further().entry(path.to_owned()).or_default().clone()))
+    }
+
+    fn erase(&self, path: &Path) -> io::Result<()> {
+        self.further().remove(path);
+        Ok(())
     }
 }

@@ -22,6 +22,7 @@
 //! deleted. The `ended` file stays, so that the group's next replica here knows that it is not the
 //! first. If both files exist, the `life` file belongs to the newer replica.
 
+use super::mounts::{Mounts, RealMounts};
 use super::{Drives, DrivesError, ReplicaRecord};
 use crate::disk::{Disk, HeldDir, RealDisk, shown};
 use crate::engine::{Engine, EngineOptions, EnginePool, EngineStats, StoreRef};
@@ -215,6 +216,10 @@ impl RealDrives {
 
     /// Like [`RealDrives::open`], in a directory that is already open.
     pub fn open_in(dir: Arc<HeldDir>, options: EngineOptions) -> Result<RealDrives, DrivesError> {
+        RealDrives::open_with_pool(dir, EnginePool::new(options)?)
+    }
+
+    pub(super) fn open_with_pool(dir: Arc<HeldDir>, pool: EnginePool) -> Result<RealDrives, DrivesError> {
         let enter = |name: &str| {
             let entered = dir.enter(name).map_err(io_error("open", &dir.path().join(name)));
             entered.map(Arc::new)
@@ -237,7 +242,7 @@ impl RealDrives {
             cohorts: held,
             log: Arc::new(log),
             files: Arc::new(RealDisk::of(dir)),
-            pool: EnginePool::new(options)?,
+            pool,
             stores: Mutex::new(stores),
         })
     }
@@ -481,6 +486,10 @@ impl Drives for RealDrives {
             }
         }
         Ok(())
+    }
+
+    fn mounts(&self) -> Option<Arc<dyn Mounts>> {
+        Some(Arc::new(RealMounts(self.pool.clone())))
     }
 
     fn free_bytes(&self) -> io::Result<u64> {

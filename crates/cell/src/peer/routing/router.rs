@@ -272,7 +272,7 @@ impl Router {
             // The replica closes because its rows belong to another cohort now.
             Err(RequestError::Closing) if !self.routes.borrow().is_at(place) => Attempt::Moved,
             // This peer is the only voter, so no other peer has a better answer.
-            Err(error) if place.hosts == [self.me] => match error {
+            Err(error) if place.hosts == [self.me] && !cohort.is_relocating() => match error {
                 RequestError::NotLeader { .. } => {
                     cohort.failure().map_or(Attempt::Elsewhere(None), Attempt::Final)
                 }

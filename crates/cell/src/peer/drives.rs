@@ -1,0 +1,372 @@
+//! The drives of this peer. Each has its own log and stores; `docs/internals/drives.md` has the
+//! rules.
+
+mod files;
+mod placement;
+
+use crate::peer::disk_space::DiskSpace;
+use crate::peer::options::{CellOptions, LogOpener, OpenError};
+use crate::rules::drives::{DriveLabel, DriveTable, Geometry, PRIMARY};
+use skein_model::{GroupId, StoreId, locked};
+use skein_storage::blocking;
+use skein_storage::drives::{Drives, DrivesError, Mounts, ReplicaRecord};
+use skein_storage::log::{Log, LogError, LogOptions};
+use skein_storage::small_file::FileError;
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// A further drive that does not respond for this long has failed.
+pub(crate) const DEAD_AFTER: Duration = Duration::from_secs(120);
+
+/// An error with its cause.
+pub(crate) fn in_words(error: &dyn Error) -> String {
+    let text = error.to_string();
+    match error.source().map(ToString::to_string) {
+        Some(cause) if !text.contains(&cause) => format!("{text}: {cause}"),
+        _ => text,
+    }
+}
+
+/// An open drive.
+pub(crate) struct Drive {
+    pub(crate) id: u64,
+    pub(crate) path: PathBuf,
+    pub(crate) stores: Arc<dyn Drives>,
+    pub(crate) log: Log,
+    pub(crate) space: Arc<DiskSpace>,
+    /// The size of its file system.
+    total_bytes: u64,
+    /// The log's count of appends at the last mark. Locked while the label is written.
+    marked: Mutex<Option<u64>>,
+}
+
+/// All drives of a peer.
+pub(crate) struct DriveSet {
+    pub(crate) primary: Arc<Drive>,
+    mounts: Option<Arc<dyn Mounts>>,
+    store: StoreId,
+    log_options: LogOptions,
+    open_log: LogOpener,
+    reserve_bytes: u64,
+    table: Mutex<Arc<DriveTable>>,
+    /// Locked while the table is written.
+    writing: Mutex<()>,
+    /// A write of the table has failed, so the file may place a replica elsewhere than `table`.
+    in_doubt: AtomicBool,
+    /// Each further drive, or why it has failed.
+    further: Mutex<BTreeMap<u64, Result<Arc<Drive>, String>>>,
+    /// Held while replicas are opened, removed, or switched to another drive.
+    pub(crate) replica_changes: tokio::sync::Mutex<()>,
+    /// Held while drives are attached, set to drain, or detached.
+    pub(crate) drive_changes: tokio::sync::Mutex<()>,
+    /// The group of which a copy is being made or deleted. It gets no new replica meanwhile.
+    pub(crate) claimed: Mutex<Option<GroupId>>,
+}
+
+impl DriveSet {
+    /// Opens the drives that the data directory lists. A drive that does not open counts as failed.
+    pub(crate) async fn open(
+        options: &CellOptions,
+        stores: Arc<dyn Drives>,
+        log: Log,
+        space: Arc<DiskSpace>,
+    ) -> Result<Arc<DriveSet>, OpenError> {
+        let path = std::path::absolute(&options.dir).unwrap_or_else(|_| options.dir.clone());
+        let mounts = stores.mounts();
+        let total_bytes =
+            mounts.as_ref().and_then(|it| it.capacity(&path).ok()).map_or(0, |(total, _)| total);
+        let found = DriveTable::read(&*stores.small_files()).map_err(OpenError::DriveTable)?;
+        let mut table = found.clone().unwrap_or_default();
+        table.drives.entry(PRIMARY).or_default().path.clone_from(&path);
+        let primary = Drive { id: PRIMARY, path, stores, log, space, total_bytes, marked: Mutex::default() };
+        let set = Arc::new(DriveSet {
+            primary: Arc::new(primary),
+            mounts,
+            store: options.store,
+            log_options: options.log_options(),
+            open_log: options.open_log.clone(),
+            reserve_bytes: options.disk_reserve_bytes,
+            table: Mutex::new(Arc::new(table.clone())),
+            writing: Mutex::default(),
+            in_doubt: AtomicBool::new(false),
+            further: Mutex::default(),
+            replica_changes: tokio::sync::Mutex::default(),
+            drive_changes: tokio::sync::Mutex::default(),
+            claimed: Mutex::default(),
+        });
+        let Some(found) = found else { return Ok(set) };
+        let opening = found.further().into_iter().map(|(id, _)| {
+            let found = found.clone();
+            let opened = tokio::time::timeout(DEAD_AFTER, set.run(move |set| set.reopen(&found, id)));
+            async move { (id, opened.await.unwrap_or_else(|_| Err("it does not respond".to_owned()))) }
+        });
+        for (id, opened) in futures_util::future::join_all(opening).await {
+            if let Ok(drive) = &opened {
+                // Swapping keeps the paths distinct, also if the other drive is missing.
+                let old = std::mem::take(&mut table.drives.entry(id).or_default().path);
+                table
+                    .drives
+                    .values_mut()
+                    .filter(|it| it.path == drive.path)
+                    .for_each(|it| it.path.clone_from(&old));
+                table.drives.entry(id).or_default().path.clone_from(&drive.path);
+            }
+            locked(&set.further).insert(id, opened);
+        }
+        // The last process may have been killed before the table that it wrote was durable.
+        match table.write(&*set.primary.stores.small_files()) {
+            Err(error) if !error.is_full() => return Err(OpenError::DriveTable(error)),
+            _ => *locked(&set.table) = Arc::new(table),
+        }
+        // From here on, a copy that was made while the peer was off is an older copy.
+        set.mark_all().await;
+        Ok(set)
+    }
+
+    /// Runs blocking work on the drives.
+    pub(crate) async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&DriveSet) -> Result<T, String> + Send + 'static,
+    ) -> Result<T, String> {
+        let set = self.clone();
+        blocking(move || work(&set)).await.map_err(|error| error.to_string())?
+    }
+
+    fn mounts(&self) -> Result<&dyn Mounts, String> {
+        self.mounts.as_deref().ok_or_else(|| "this peer's storage has no further drives".to_owned())
+    }
+
+    fn reopen(&self, table: &DriveTable, id: u64) -> Result<Arc<Drive>, String> {
+        let mounts = self.mounts()?;
+        let path = table.locate(self.store, id, |path| mounts.files(path))?;
+        let stores = mounts.mount(&path).map_err(|error| error.to_string())?;
+        // A new log would let the replicas start without their votes.
+        if stores.log_disk().list().map_err(|error| error.to_string())?.is_empty() {
+            return Err("its log is missing".to_owned());
+        }
+        self.with_log(id, path, stores)
+    }
+
+    fn with_log(&self, id: u64, path: PathBuf, stores: Arc<dyn Drives>) -> Result<Arc<Drive>, String> {
+        let (total_bytes, _) = self.mounts()?.capacity(&path).map_err(|error| error.to_string())?;
+        let options = LogOptions { store: id, ..self.log_options.clone() };
+        let log = (self.open_log)(stores.log_disk(), options).map_err(|error| in_words(&error))?;
+        let space = DiskSpace::new(stores.log_disk(), self.reserve_bytes);
+        Ok(Arc::new(Drive { id, path, stores, log, space, total_bytes, marked: Mutex::default() }))
+    }
+
+    fn label_at(&self, path: &Path) -> Option<DriveLabel> {
+        DriveLabel::read(&*self.mounts().ok()?.files(path).ok()?).ok().flatten()
+    }
+
+    fn label(&self, drive: u64, mark: u64) -> DriveLabel {
+        DriveLabel { store: self.store, primary: self.primary.path.clone(), drive, mark }
+    }
+
+    /// Checks that a directory can become a drive, and returns its free bytes. Blocks.
+    pub(crate) fn check_new(&self, path: &Path) -> Result<u64, String> {
+        match self.label_at(path) {
+            None => self.mounts()?.check_empty(path).map_err(|error| error.to_string())?,
+            Some(label) if label.store != self.store => return Err("it is a drive of another peer".into()),
+            Some(label) if self.table().drives.contains_key(&label.drive) => {
+                return Err("it is attached under another path".into());
+            }
+            // An attempt to attach it was interrupted. A drive gets a mark before any replica.
+            Some(label) if label.mark == 0 => {}
+            Some(_) => return Err("it holds the files of a former drive; empty it first".into()),
+        }
+        Ok(self.mounts()?.capacity(path).map_err(|error| error.to_string())?.1)
+    }
+
+    /// Prepares a checked directory as a drive. It is not attached yet. Blocks.
+    pub(crate) fn create(&self, path: &Path, drawn: u64) -> Result<Arc<Drive>, String> {
+        let stores = self.mounts()?.mount(path).map_err(|error| error.to_string())?;
+        let id = self.label_at(path).map_or(drawn.max(1), |label| label.drive);
+        let labelled = self.label(id, 0).write(&*stores.small_files()).map_err(|error| in_words(&error));
+        labelled
+            .and_then(|()| self.with_log(id, path.to_owned(), stores))
+            .inspect_err(|_| self.erase(path, id))
+    }
+
+    /// Puts a drive to use that the table lists.
+    pub(crate) fn add(&self, drive: Arc<Drive>) {
+        locked(&self.further).insert(drive.id, Ok(drive));
+    }
+
+    /// Deletes the files of a drive that the table does not list and whose log is closed. Blocks.
+    pub(crate) fn erase(&self, path: &Path, id: u64) {
+        if self.label_at(path).is_some_and(|label| label.drive == id)
+            && let Ok(Err(error)) = self.mounts().map(|mounts| mounts.erase(path))
+        {
+            tracing::warn!(path = %path.display(), %error, "cannot delete the files of a former drive");
+        }
+    }
+
+    /// Detaches a further drive, if it drains and has no replicas. Blocks.
+    pub(crate) fn detach(&self, id: u64) -> Result<(), String> {
+        let is_empty = |table: &DriveTable| table.is_draining(id) && table.groups_on(id).is_empty();
+        let removed = self.change(|table| if is_empty(table) { table.drives.remove(&id) } else { None })?;
+        let Some(entry) = removed else { return Ok(()) };
+        if let Ok(drive) = self.get(id) {
+            let _no_more_marks = locked(&drive.marked);
+            drive.log.close();
+            self.erase(&drive.path, id);
+        }
+        locked(&self.further).remove(&id);
+        tracing::info!(path = %entry.path.display(), "detached a drive");
+        Ok(())
+    }
+
+    pub(crate) fn table(&self) -> Arc<DriveTable> {
+        locked(&self.table).clone()
+    }
+
+    /// Whether a write of the table is under way.
+    pub(crate) fn is_writing(&self) -> bool {
+        self.writing.try_lock().is_err()
+    }
+
+    /// Changes the table. The change is durable before it is visible. Blocks.
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut DriveTable) -> T) -> Result<T, String> {
+        let _one_at_a_time = locked(&self.writing);
+        let old = self.table();
+        let mut new = DriveTable::clone(&old);
+        let result = change(&mut new);
+        if new == *old && !self.in_doubt.load(Ordering::SeqCst) {
+            return Ok(result);
+        }
+        if let Err(error) = new.write(&*self.primary.stores.small_files()) {
+            self.in_doubt.fetch_or(new.placed != old.placed, Ordering::SeqCst);
+            return Err(in_words(&error));
+        }
+        *locked(&self.table) = Arc::new(new);
+        self.in_doubt.store(false, Ordering::SeqCst);
+        Ok(result)
+    }
+
+    /// Makes sure that the next start places all replicas as [`DriveSet::table`] does. No replica
+    /// may be opened, and no copy deleted, before that.
+    pub(crate) async fn settle(self: &Arc<Self>) -> Result<(), String> {
+        match self.in_doubt.load(Ordering::SeqCst) {
+            true => self.run(|set| set.change(|_| ())).await,
+            false => Ok(()),
+        }
+    }
+
+    /// Raises the mark of a further drive, so that the next start refuses earlier copies of it.
+    /// Unless `always`, does that only if its log has grown. Blocks.
+    pub(crate) fn mark(&self, drive: &Drive, always: bool) -> Result<(), String> {
+        let mut marked = locked(&drive.marked);
+        let appends = Some(drive.log.stats().appends);
+        if drive.id == PRIMARY || *marked == appends && !always {
+            return Ok(());
+        }
+        let mark = self.table().drives.get(&drive.id).ok_or("the drive is detached")?.mark + 1;
+        self.label(drive.id, mark).write(&*drive.stores.small_files()).map_err(|error: FileError| {
+            // ENOMEM, ENFILE and EMFILE are shortages of the process, not faults of the drive.
+let passes = matches!(&error, FileError::Io { source, .. } if matches!(source.raw_os_error(), Some(12 | 23 | 24)));
+if !error.is_full() && !passes {
+                self.fail(drive, in_words(&error));
+            }
+            in_words(&error)
+        })?;
+        self.change(|table| _ = table.drives.entry(drive.id).and_modify(|it| it.mark = mark))?;
+        *marked = appends;
+        Ok(())
+    }
+
+    /// Marks the further drives whose logs have grown.
+    pub(crate) async fn mark_all(self: &Arc<Self>) {
+        for drive in self.working().into_iter().skip(1) {
+            if let Err(error) = self.run(move |set| set.mark(&drive, false)).await {
+                tracing::warn!(error, "cannot mark a drive");
+            }
+        }
+    }
+
+    /// Takes a further drive out of use until the next start. Its log acknowledges nothing more.
+    pub(crate) fn fail(&self, drive: &Drive, why: String) {
+        if !self.table().drives.contains_key(&drive.id) {
+            return;
+        }
+        drive.log.stop(LogError::Displaced { why: why.clone() });
+        let mut further = locked(&self.further);
+        if let Some(slot) = further.get_mut(&drive.id).filter(|slot| slot.is_ok()) {
+            *slot = Err(why);
+        }
+    }
+
+    /// A drive, or why it has failed.
+    pub(crate) fn get(&self, id: u64) -> Result<Arc<Drive>, String> {
+        match id {
+            PRIMARY => Ok(self.primary.clone()),
+            _ => locked(&self.further).get(&id).cloned().unwrap_or_else(|| Err("it is not open".to_owned())),
+        }
+    }
+
+    /// The drive of a group's replica. The error names the failed drive.
+    pub(crate) fn of(&self, group: GroupId) -> Result<Arc<Drive>, String> {
+        let table = self.table();
+        let id = table.drive_of(group);
+        let path = || table.drives.get(&id).map(|it| it.path.clone()).unwrap_or_default();
+        self.get(id).map_err(|why| format!("the drive {} has failed: {why}", path().display()))
+    }
+
+    /// The data directory, and then the further drives that have not failed.
+    pub(crate) fn working(&self) -> Vec<Arc<Drive>> {
+        [self.primary.clone()].into_iter().chain(locked(&self.further).values().flatten().cloned()).collect()
+    }
+
+    /// The further drives that have failed, and why.
+    pub(crate) fn failed(&self) -> BTreeMap<u64, String> {
+        locked(&self.further).iter().filter_map(|(id, it)| Some((*id, it.as_ref().err()?.clone()))).collect()
+    }
+
+    /// The data directory, and the working drives that hold replicas.
+    pub(crate) fn in_use(&self) -> Vec<Arc<Drive>> {
+        let (table, mut drives) = (self.table(), self.working());
+        drives.retain(|drive| drive.id == PRIMARY || !table.groups_on(drive.id).is_empty());
+        drives
+    }
+
+    /// The groups whose drives have failed.
+    pub(crate) fn stranded(&self) -> Vec<GroupId> {
+        self.failed().into_keys().flat_map(|id| self.table().groups_on(id)).collect()
+    }
+
+    /// The stated geometry of a drive, or that of its file system.
+    pub(crate) fn geometry(&self, id: u64) -> Geometry {
+        let stated = self.table().drives.get(&id).and_then(|it| it.geometry);
+        stated.unwrap_or_else(|| Geometry::of(self.get(id).map_or(0, |drive| drive.total_bytes)))
+    }
+
+    /// The free bytes of the drives that take replicas.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        let table = self.table();
+        let taking = self.working().into_iter().filter(|drive| !table.is_draining(drive.id));
+        taking.filter_map(|drive| drive.space.free_bytes()).reduce(u64::saturating_add)
+    }
+
+    /// Like [`Drives::groups`], for all drives, including failed ones.
+    pub(crate) fn groups(&self) -> Result<Vec<GroupId>, DrivesError> {
+        // A replica may move between the calls.
+        let mut groups: Vec<GroupId> = self.table().placed.keys().copied().collect();
+        groups.extend(self.primary.stores.groups()?);
+        groups.extend(self.table().placed.keys());
+        groups.sort();
+        groups.dedup();
+        Ok(groups)
+    }
+
+    /// Like [`Drives::replica_record`], for all drives, including failed ones.
+    pub(crate) fn replica_record(&self, group: GroupId) -> Result<Option<ReplicaRecord>, DrivesError> {
+        match self.table().placed.get(&group) {
+            Some((_, replica_id)) => Ok(Some(ReplicaRecord::Exists(*replica_id))),
+            None => self.primary.stores.replica_record(group),
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Reads and writes the table of drives and their labels. All functions block.
+
+use crate::rules::drives::{DriveLabel, DriveTable, PRIMARY};
+use crate::rules::wire;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use skein_model::StoreId;
+use skein_storage::disk::Disk;
+use skein_storage::drives::LABEL_FILE;
+use skein_storage::small_file::{self, FileError, Kind};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+const TABLE_FILE: &str = "drives";
+const TABLE: Kind = Kind { name: "skein-drives", format: 1, bytes_max: 4 << 20 };
+const LABEL: Kind = Kind { name: "skein-drive", format: 1, bytes_max: 8192 };
+
+fn read<T: DeserializeOwned>(disk: &dyn Disk, name: &str, kind: Kind) -> Result<Option<T>, FileError> {
+    let decoded = small_file::read(disk, name, kind)?.map(|body| wire::decode(kind.name, &body));
+    decoded.transpose().map_err(|e| FileError::Damaged { file: disk.describe(name), detail: e.to_string() })
+}
+
+fn write(disk: &dyn Disk, name: &str, kind: Kind, value: &impl Serialize) -> Result<(), FileError> {
+    let failed = |source| FileError::Io { verb: "write", file: disk.describe(name), source };
+    let body = wire::encode(value).map_err(|error| failed(io::Error::other(error.to_string())))?;
+    small_file::replace(disk, name, kind, &body)?;
+    // If another directory has replaced this one, the next start would not find the file.
+    match disk.open(name).and_then(|file| file.is_in_place()).map_err(failed)? {
+        true => Ok(()),
+        false => Err(failed(io::Error::other("the directory was replaced"))),
+    }
+}
+
+impl DriveLabel {
+    /// The label of a directory, if it is a further drive of a peer.
+    pub fn read(disk: &dyn Disk) -> Result<Option<DriveLabel>, FileError> {
+        read(disk, LABEL_FILE, LABEL)
+    }
+
+    pub(crate) fn write(&self, disk: &dyn Disk) -> Result<(), FileError> {
+        write(disk, LABEL_FILE, LABEL, self)
+    }
+}
+
+impl DriveTable {
+    /// The table in a data directory. `None` if the peer has never had a further drive.
+    pub fn read(disk: &dyn Disk) -> Result<Option<DriveTable>, FileError> {
+        read(disk, TABLE_FILE, TABLE)
+    }
+
+    pub(super) fn write(&self, disk: &dyn Disk) -> Result<(), FileError> {
+        write(disk, TABLE_FILE, TABLE, self)
+    }
+
+    /// The ID and the last known path of each further drive.
+    pub fn further(&self) -> Vec<(u64, PathBuf)> {
+        self.drives.iter().filter(|(id, _)| **id != PRIMARY).map(|(id, it)| (*id, it.path.clone())).collect()
+    }
+
+    /// Finds a drive by its label. It may be at the path of another drive, because mount points get
+    /// swapped. Changes nothing. The error says why the drive must not be used.
+    pub fn locate(
+        &self,
+        store: StoreId,
+        drive: u64,
+        files: impl Fn(&Path) -> io::Result<Arc<dyn Disk>>,
+    ) -> Result<PathBuf, String> {
+        let entry = self.drives.get(&drive).ok_or("it is not attached")?;
+        let at = |path: &PathBuf| -> Result<PathBuf, String> {
+            let disk = files(path).map_err(|error| format!("it is missing: {error}"))?;
+            match DriveLabel::read(&*disk).map_err(|error| super::in_words(&error))? {
+                None => Err(format!("it is missing: the directory has no {LABEL_FILE}")),
+                Some(label) if label.store != store => Err("a drive of another peer is in its place".into()),
+                Some(label) if label.drive != drive => Err("another drive is in its place".into()),
+                Some(label) => label.check_mark(entry.mark).map(|()| path.clone()),
+            }
+        };
+        at(&entry.path).or_else(|why| self.drives.values().find_map(|it| at(&it.path).ok()).ok_or(why))
+    }
+}

@@ -1,0 +1,142 @@
+//! Chooses the drive of a new replica, and finds that of an existing one.
+//!
+//! While a replica runs on a further drive, the data directory records it as removed. So the data
+//! directory never starts a replica under that ID, whatever happens to the drive or the table.
+
+use super::{Drive, DriveSet, in_words};
+use crate::peer::state::PeerState;
+use crate::rules::drives::{DriveShare, PRIMARY};
+use skein_cohort::{Cohort, RequestError, record_replica, remove_replica};
+use skein_model::{GroupId, ReplicaId, locked};
+use skein_storage::drives::ReplicaRecord;
+use std::sync::Arc;
+
+fn disk_failed(detail: String) -> RequestError {
+    RequestError::DiskFailed { detail }
+}
+
+impl Drive {
+    /// Deletes what this drive has of a group.
+    pub(crate) async fn clear(&self, group: GroupId) -> Result<(), RequestError> {
+        remove_replica(self.stores.clone(), group, &self.log.group(group.0)).await
+    }
+}
+
+impl DriveSet {
+    /// Records durably that a replica is on this drive. Blocks.
+    pub(crate) fn place(&self, group: GroupId, drive: u64, replica_id: ReplicaId) -> Result<(), String> {
+        self.change(|table| {
+            match drive {
+                PRIMARY => table.placed.remove(&group),
+                _ if table.drives.contains_key(&drive) => table.placed.insert(group, (drive, replica_id)),
+                _ => return Err("the drive is detached".to_owned()),
+            };
+            Ok(())
+        })?
+    }
+}
+
+impl PeerState {
+    /// The open replicas on a drive.
+    pub(crate) fn replicas_on(&self, drive: u64) -> Vec<(GroupId, Cohort)> {
+        let (table, mut replicas) = (self.drive_set.table(), self.groups.all());
+        replicas.retain(|(group, _)| table.drive_of(*group) == drive);
+        replicas
+    }
+
+    /// The size of the rows of some replicas on disk. Blocks.
+    pub(crate) fn rows_bytes(replicas: &[(GroupId, Cohort)]) -> u64 {
+        replicas.iter().flat_map(|(_, cohort)| cohort.rows().stats().disk_bytes).sum()
+    }
+
+    pub(crate) fn share_of(&self, drive: u64) -> DriveShare {
+        let disk_bytes = self.drive_set.geometry(drive).disk_bytes;
+        DriveShare { replicas: self.replicas_on(drive).len(), disk_bytes }
+    }
+
+    /// The best drive for one more replica of this size.
+    pub(crate) fn drive_for(&self, bytes: u64) -> Option<Arc<Drive>> {
+        let table = self.drive_set.table();
+        let takes = |drive: &Arc<Drive>| {
+            !table.is_draining(drive.id)
+                && drive.log.health().is_ok()
+                && drive.space.has_room_for(bytes.max(1))
+        };
+        self.drive_set.working().into_iter().filter(takes).min_by_key(|it| self.share_of(it.id).density(1))
+    }
+
+    /// The drive on which to open the group's replica. Places a new replica first. `None` if that
+    /// has to wait a moment.
+    pub(crate) async fn prepare_drive(
+        &self,
+        group: GroupId,
+        founder: bool,
+    ) -> Result<Option<Arc<Drive>>, RequestError> {
+        let set = &self.drive_set;
+        set.settle().await.map_err(disk_failed)?;
+        let table = set.table();
+        if 1 < table.drives.len()
+            && !table.placed.contains_key(&group)
+            && !self.place_new(group, founder).await?
+        {
+            return Ok(None);
+        }
+        let drive = set.of(group).map_err(disk_failed)?;
+        let Some((_, replica_id)) = set.table().placed.get(&group).copied() else { return Ok(Some(drive)) };
+        let stores = drive.stores.clone();
+        let found = set.run(move |set| {
+            set.primary
+                .stores
+                .record_removal(group)
+                .and_then(|()| stores.replica_record(group))
+                .map_err(|e| in_words(&e))
+        });
+        if found.await.map_err(disk_failed)? != Some(ReplicaRecord::Exists(replica_id)) {
+            let detail = format!("the drive {} lacks the replica of group {group}", drive.path.display());
+            return Err(RequestError::Damaged { detail });
+        }
+        Ok(Some(drive))
+    }
+
+    /// Places the group's replica, unless the data directory has one. `false` if that has to wait.
+    async fn place_new(&self, group: GroupId, founder: bool) -> Result<bool, RequestError> {
+        let set = &self.drive_set;
+        let found = set.run(move |set| {
+            let Drive { stores, log, .. } = &*set.primary;
+            let has_store = stores.groups().map_err(|e| in_words(&e))?.contains(&group);
+            Ok((
+                stores.replica_record(group).map_err(|e| in_words(&e))?,
+                has_store || log.groups().contains(&group.0),
+            ))
+        });
+        let replica_id = match found.await.map_err(disk_failed)? {
+            (Some(ReplicaRecord::Exists(_)), _) | (None, true) => return Ok(true),
+            _ if *locked(&set.claimed) == Some(group) => return Ok(false),
+            (None, false) if founder => ReplicaId::of_store(self.options.store),
+            _ => ReplicaId(self.random_u64()),
+        };
+        if let Some(drive) = self.drive_for(0).filter(|drive| drive.id != PRIMARY) {
+            drive.clear(group).await?;
+            record_replica(drive.stores.clone(), group, replica_id).await?;
+            let placed = set
+                .run(move |set| set.mark(&drive, true).and_then(|()| set.place(group, drive.id, replica_id)));
+            placed.await.map_err(disk_failed)?;
+        }
+        Ok(true)
+    }
+
+    /// Ends a replica that is not running, also on a failed drive. The caller has made sure that
+    /// the group does not depend on it. `tasks/drive_moves.rs` deletes its files on a further
+    /// drive.
+    pub(crate) async fn delete_replica(&self, group: GroupId) -> Result<(), RequestError> {
+        let set = &self.drive_set;
+        set.primary.clear(group).await?;
+        if set.table().placed.contains_key(&group) {
+            set.run(move |set| set.change(|table| _ = table.placed.remove(&group)))
+                .await
+                .map_err(disk_failed)?;
+            self.groups.failed().remove(&group);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,105 @@
+//! Watches the further drives: finds failures, measures free space, and raises their marks. Each
+//! drive is checked by a task of its own, so a drive that hangs does not hide faults of the others.
+
+use crate::peer::drives::{DEAD_AFTER, Drive, in_words};
+use crate::peer::state::PeerState;
+use crate::rules::alerts::AlertKind;
+use crate::tasks::periodic::Periodic;
+use skein_cohort::RequestError;
+use skein_model::GroupId;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+/// The interval between checks.
+const PERIOD: Duration = Duration::from_millis(250);
+/// A drive gets a mark at every so many checks. An older copy is detected if it lacks a mark.
+const MARK_EVERY: u64 = 4;
+
+/// Runs until the peer stops.
+pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) {
+    let mut rounds = Periodic::new(cell, PERIOD, stopping);
+    let (mut checks, mut running, mut round) = (JoinSet::new(), BTreeMap::new(), 0u64);
+    // Dropping the last handle of a log waits for its disk, so this task keeps one.
+    let mut hung = Vec::new();
+    while let Some(peer) = rounds.next().await {
+        round += 1;
+        while let Some(Ok(id)) = checks.try_join_next() {
+            running.remove(&id);
+        }
+        for drive in peer.drive_set.working().into_iter().skip(1) {
+            let waiting = running.get(&drive.id).map(Instant::elapsed);
+            // A check may also wait for the data directory.
+            let own = waiting.filter(|_| !peer.drive_set.is_writing()).unwrap_or_default();
+            if DEAD_AFTER <= drive.log.pace().waiting.max(own) {
+                peer.drive_set.fail(&drive, format!("it has not responded for {DEAD_AFTER:?}"));
+                hung.push(drive);
+            } else if waiting.is_none() {
+                running.insert(drive.id, Instant::now());
+                checks.spawn(check(peer.clone(), drive, round.is_multiple_of(MARK_EVERY)));
+            }
+        }
+        peer.report_failed_drives();
+    }
+    std::mem::forget(hung);
+    checks.join_all().await;
+}
+
+/// Checks one drive, and returns its ID.
+async fn check(peer: Arc<PeerState>, drive: Arc<Drive>, marks: bool) -> u64 {
+    let (id, replicas) = (drive.id, peer.replicas_on(drive.id));
+    let checked = peer.drive_set.run(move |set| {
+        let found =
+            drive.stores.check_place().and_then(|()| drive.log.check_place().map_err(|e| in_words(&e)));
+        found.inspect_err(|why| set.fail(&drive, why.clone()))?;
+        let stated = set.table().drives.get(&id).and_then(|it| it.geometry);
+        drive.space.look_within(stated.map_or(u64::MAX, |geometry| {
+            geometry
+                .disk_bytes
+                .saturating_sub(drive.log.stats().bytes_on_disk + PeerState::rows_bytes(&replicas))
+        }));
+        if marks { set.mark(&drive, false) } else { Ok(()) }
+    });
+    if let Err(error) = checked.await {
+        // The alerts for failed and full drives report the cause.
+        tracing::debug!(error, "cannot check a drive");
+    }
+    id
+}
+
+impl PeerState {
+    fn report_failed_drives(&self) {
+        let (table, state) = (self.drive_set.table(), self.catalog_state());
+        let alerts = self.drive_set.failed().into_iter().filter_map(|(id, why)| {
+            let path = table.drives.get(&id)?.path.display();
+            let names: Vec<_> = table.groups_on(id).into_iter().map(|it| state.group_name(it)).collect();
+            let names = if names.is_empty() { "no replica".to_owned() } else { names.join(", ") };
+            let next = format!("bring it back and restart the peer, or give it up: skein drive drain {path}");
+            Some((format!("{path} on {}", self.me().host), format!("{why}; it holds {names}; next: {next}")))
+        });
+        self.alerts.set(AlertKind::DriveFailed, alerts.collect());
+    }
+
+    /// Closes the replicas on failed drives. Returns those that the operator has given up, and that
+    /// other hosts can refill.
+    pub(crate) async fn close_stranded(&self) -> BTreeMap<GroupId, String> {
+        let (table, mut given_up) = (self.drive_set.table(), BTreeMap::new());
+        for group in self.drive_set.stranded() {
+            let Err(why) = self.drive_set.of(group) else { continue };
+            if let Some(cohort) = self.groups.get(group) {
+                self.groups.close(group);
+                let error = RequestError::DiskFailed { detail: why.clone() };
+                self.groups.failed().insert(group, (error, Instant::now()));
+                self.publish_routes();
+                cohort.halt().await;
+            }
+            if table.is_draining(table.drive_of(group)) && !self.others(group).is_empty() {
+                given_up.insert(group, why);
+            }
+        }
+        given_up
+    }
+}

@@ -1,0 +1,225 @@
+//! Moves replicas between this peer's drives, one at a time, and detaches drained drives.
+//!
+//! A move copies the rows while the replica runs, stops it, copies the rest of its log and its
+//! vote, and switches with one write of the table of drives. Only the copy that the table names is
+//! ever opened. The other one is deleted, also after a crash.
+
+use crate::peer::drives::{Drive, in_words};
+use crate::peer::state::PeerState;
+use crate::rules::alerts::AlertKind;
+use crate::rules::drives::PRIMARY;
+use crate::tasks::periodic::Periodic;
+use skein_cohort::{Cohort, ReplicaCopy, record_replica};
+use skein_model::failpoint::{self, Step};
+use skein_model::probe::{self, Probe};
+use skein_model::{GroupId, locked};
+use skein_raft::RelocationError;
+use skein_storage::log::GroupState;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// The interval between rounds.
+const PERIOD: Duration = Duration::from_millis(250);
+/// The pause after a round in which something failed.
+const RETRY: Duration = Duration::from_secs(3);
+/// How long requests under way may take before their replica stops.
+const GRACE: Duration = Duration::from_secs(1);
+/// If the rest of the log takes longer, the replica continues on its old drive.
+const FINISH_WITHIN: Duration = Duration::from_secs(10);
+
+/// Runs until the peer stops.
+pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) {
+    let (mut rounds, mut due) = (Periodic::new(cell, PERIOD, stopping), Instant::now());
+    while let Some(peer) = rounds.next().await {
+        if Instant::now() < due {
+            continue;
+        }
+        let stuck = Box::pin(peer.tend_drives()).await;
+        if !stuck.is_empty() {
+            due = Instant::now() + RETRY;
+        }
+        peer.alerts.set(AlertKind::DriveStuck, stuck);
+    }
+}
+
+/// Keeps a group from getting a new replica on this peer, until it is dropped.
+struct GroupClaim<'a>(&'a PeerState);
+
+impl Drop for GroupClaim<'_> {
+    fn drop(&mut self) {
+        *locked(&self.0.drive_set.claimed) = None;
+    }
+}
+
+impl PeerState {
+    /// One round. Returns what failed, by the subject of its alert.
+    async fn tend_drives(&self) -> BTreeMap<String, String> {
+        let (table, mut stuck) = (self.drive_set.table(), BTreeMap::new());
+        if table.drives.len() == 1 && !table.rebalancing {
+            return stuck;
+        }
+        for (id, entry) in &table.drives {
+            if let Err(error) = self.tend_drive(*id).await {
+                let subject = format!("{} on {}", entry.path.display(), self.me().host);
+                stuck.insert(subject, format!("{}; retrying", in_words(&*error)));
+            }
+        }
+        if table.rebalancing && stuck.is_empty() && !*self.stopping.borrow() {
+            // A change during the round may call for more moves. A failed write is repeated.
+            let ended = self.drive_set.run(move |set| {
+                set.change(|now| {
+                    now.rebalancing = now.placed != table.placed || now.further() != table.further()
+                })
+            });
+            let _ = ended.await;
+        }
+        stuck
+    }
+
+    async fn tend_drive(&self, id: u64) -> Result<(), RelocationError> {
+        let set = &self.drive_set;
+        if let Ok(drive) = set.get(id) {
+            let mut result = self.unless_failed(&[id], self.delete_leftovers(&drive)).await;
+            for (group, cohort) in self.replicas_on(id) {
+                if let Err(error) = self.move_if_due(group, cohort, &drive).await {
+                    let name = self.catalog_state().group_name(group);
+                    result = Err(format!("cannot move {name}: {}", in_words(&*error)).into());
+                }
+            }
+            result?;
+        }
+        let table = set.table();
+        if id != PRIMARY && table.is_draining(id) && table.groups_on(id).is_empty() {
+            let _alone = set.drive_changes.lock().await;
+            set.run(move |set| set.detach(id)).await?;
+        }
+        Ok(())
+    }
+
+    /// Gives work up when a further drive that it needs has failed, because it may hang for good.
+    async fn unless_failed<T>(
+        &self,
+        drives: &[u64],
+        work: impl Future<Output = Result<T, RelocationError>>,
+    ) -> Result<T, RelocationError> {
+        let mut work = Box::pin(work);
+        loop {
+            if let Ok(done) = tokio::time::timeout(RETRY, &mut work).await {
+                return done;
+            }
+            drives.iter().try_for_each(|id| self.drive_set.get(*id).map(drop))?;
+        }
+    }
+
+    async fn claim(&self, group: GroupId) -> Result<GroupClaim<'_>, String> {
+        let _alone = self.drive_set.replica_changes.lock().await;
+        self.drive_set.settle().await?;
+        *locked(&self.drive_set.claimed) = Some(group);
+        Ok(GroupClaim(self))
+    }
+
+    /// Deletes the copies on a drive that the table does not name.
+    async fn delete_leftovers(&self, drive: &Drive) -> Result<(), RelocationError> {
+        let stores = drive.stores.clone();
+        let stored = skein_storage::blocking(move || stores.groups()).await??;
+        let has_state = |id: &u64| drive.log.group(*id).state() != GroupState::default();
+        let logged = drive.log.groups().into_iter().filter(has_state).map(GroupId);
+        let is_left = |group: &GroupId| self.drive_set.table().drive_of(*group) != drive.id;
+        for group in stored.into_iter().chain(logged).filter(is_left).collect::<BTreeSet<_>>() {
+            let _claim = self.claim(group).await?;
+            if is_left(&group) {
+                drive.clear(group).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn move_if_due(&self, group: GroupId, cohort: Cohort, from: &Drive) -> Result<(), RelocationError> {
+        let set = &self.drive_set;
+        let is_due =
+            || (set.table().is_draining(from.id) || set.table().rebalancing) && !*self.stopping.borrow();
+        if !is_due() {
+            return Ok(());
+        }
+        let replica = [(group, cohort.clone())];
+        let bytes = set.run(move |_| Ok(PeerState::rows_bytes(&replica))).await?;
+        let to = match (self.drive_for(bytes), set.table().is_draining(from.id)) {
+            (None, true) => {
+                return Err(format!("no other drive has room for {bytes} bytes; attach one").into());
+            }
+            (Some(to), true) if to.id != from.id => to,
+            (Some(to), _) if self.share_of(to.id).density(1) < self.share_of(from.id).density(0) => to,
+            _ => return Ok(()),
+        };
+        let _claim = self.claim(group).await?;
+        // A replica that was removed or replaced meanwhile has stopped.
+        cohort.failure().map_or(Ok(()), Err)?;
+        let wanted = || is_due() && !set.table().is_draining(to.id);
+        let copy = async {
+            to.clear(group).await?;
+            if to.id != PRIMARY {
+                record_replica(to.stores.clone(), group, cohort.replica_id()).await?;
+            }
+            let copy = cohort.copy_to(to.stores.clone(), || wanted() && cohort.failure().is_none()).await?;
+            // Shows that the table can be written, before the replica stops.
+            let marked = to.clone();
+            set.run(move |set| set.mark(&marked, true)).await?;
+            Ok(copy)
+        };
+        let copy = match self.unless_failed(&[to.id], copy).await {
+            _ if !wanted() => return Ok(()),
+            copy => copy?,
+        };
+        failpoint::pass(self.me().host, Step::RowsCopied).await;
+        let pause = self.switch_drive(group, &cohort, &copy, &to).await?;
+        probe::reached(Probe::ReplicaRelocated);
+        metrics::counter!("skein_drive_moves_total").increment(1);
+        tracing::info!(%group, from = %from.path.display(), to = %to.path.display(), ?pause, "moved a replica");
+        // Closing a store may block.
+        skein_storage::blocking(move || drop((copy, cohort))).await?;
+        self.unless_failed(&[from.id], async { Ok(from.clear(group).await?) }).await
+    }
+
+    /// Stops the replica, and opens it on the new drive or, after an error, on the old one. Returns
+    /// the time in between.
+    async fn switch_drive(
+        &self,
+        group: GroupId,
+        cohort: &Cohort,
+        copy: &ReplicaCopy,
+        to: &Arc<Drive>,
+    ) -> Result<Duration, RelocationError> {
+        let (set, replica_id) = (&self.drive_set, cohort.replica_id());
+        let _alone = set.replica_changes.lock().await;
+        cohort.failure().map_or(Ok(()), Err)?;
+        if to.id == PRIMARY {
+            // Only under the lock: this record would bring back a replica that was just deleted.
+            record_replica(to.stores.clone(), group, replica_id).await?;
+        }
+        self.hand_over_now(cohort).await;
+        let stopped = Instant::now();
+        let finish = async {
+            copy.finish(&to.log.group(group.0), GRACE).await?;
+            let marked = to.clone();
+            Ok::<_, RelocationError>(set.run(move |set| set.mark(&marked, true)).await?)
+        };
+        let switch = async {
+            tokio::time::timeout(FINISH_WITHIN, finish).await.map_err(|_| "the new drive is too slow")??;
+            failpoint::pass(self.me().host, Step::LogCopied).await;
+            let id = to.id;
+            set.run(move |set| set.place(group, id, replica_id)).await?;
+            failpoint::pass(self.me().host, Step::DriveSwitched).await;
+            Ok(())
+        };
+        let switched: Result<(), RelocationError> = switch.await;
+        cohort.halt().await;
+        if *self.stopping.borrow() || !self.open_replica(group).await {
+            self.groups.open().remove(&group);
+        }
+        self.publish_routes();
+        switched.map(|()| stopped.elapsed())
+    }
+}

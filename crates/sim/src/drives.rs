@@ -1,0 +1,35 @@
+//! An operator who keeps replacing the drives of a peer, so that faults meet replicas on the move.
+
+use super::machine::Machine;
+use super::rng::Rng;
+use skein_cell::{Cell, DriveChange};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The path of every peer's data directory.
+pub const DATA_DIRECTORY: &str = "/simulated";
+
+/// Attaches, drains and rebalances until the faults end.
+pub async fn shuffle(cell: Cell, machine: Machine, seed: u64) {
+    let mut rng = Rng::new(seed).fork("drives", 0);
+    loop {
+        tokio::time::sleep(Duration::from_millis(rng.between(500, 6000))).await;
+        if !machine.changes_drives() {
+            return;
+        }
+        let drives = cell.drives().await;
+        let mut change = DriveChange { rebalance: rng.one_in(3), ..DriveChange::default() };
+        if drives.len() < 3 {
+            change.attach.push((PathBuf::from(format!("/mnt/{:x}", rng.draw())), None));
+        }
+        for drive in drives {
+            if drive.draining && rng.one_in(2) {
+                change.attach.push((drive.path.into(), None));
+            } else if !drive.draining && 0 < drive.replicas && change.drain.is_empty() {
+                change.drain.push(drive.path.into());
+            }
+        }
+        // A refusal changes nothing.
+        let _ = cell.change_drives(change).await;
+    }
+}

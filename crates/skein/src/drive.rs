@@ -1,0 +1,168 @@
+//! `skein drive`: lists, attaches and drains the drives of a running server.
+
+use crate::args::AdminArgs;
+use crate::client::{Call, Connection};
+use crate::console;
+use crate::data_dir;
+use crate::status::{connection, parse, request};
+use crate::trouble::{Exit, Trouble};
+use crate::units::Bytes;
+use clap::{Args, Subcommand};
+use http::Method;
+use serde_json::{Value, json};
+use skein_cell::{DriveLabel, DriveState, DriveStatus};
+use skein_storage::disk::{Disk, HeldDir, RealDisk};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+const ROUTE: &str = "/admin/drives";
+
+/// Arguments of `skein drive`.
+#[derive(Debug, Args)]
+pub struct DriveArgs {
+    #[command(flatten)]
+    admin: AdminArgs,
+    #[command(subcommand)]
+    verb: DriveVerb,
+}
+
+#[derive(Debug, Subcommand)]
+enum DriveVerb {
+    /// Show the drives of the server
+    List {
+        /// Print JSON instead of text
+        #[arg(long)]
+        json: bool,
+    },
+    /// Add empty directories as drives, or cancel the drain of a drive
+    Attach {
+        /// Absolute paths on the server's machine
+        #[arg(required = true, value_parser = absolute)]
+        paths: Vec<String>,
+        /// Also move existing replicas, until each drive has its share
+        #[arg(long)]
+        rebalance: bool,
+    },
+    /// Move all replicas to the other drives and detach the drive. Other peers refill the replicas
+    /// of a failed drive
+    Drain {
+        /// The path that skein drive list shows
+        #[arg(value_parser = absolute)]
+        path: String,
+        /// Wait until the drive holds no replica
+        #[arg(long)]
+        wait: bool,
+    },
+}
+
+fn absolute(path: &str) -> Result<String, &'static str> {
+    let why = "give an absolute path, because the server has another working directory";
+    Path::new(path).is_absolute().then(|| path.to_owned()).ok_or(why)
+}
+
+/// Runs `skein drive`.
+pub async fn run(DriveArgs { admin: args, verb }: DriveArgs) -> Result<Exit, Trouble> {
+    let what = match verb {
+        DriveVerb::List { .. } => "cannot list the drives",
+        DriveVerb::Attach { .. } => "cannot attach the drive",
+        DriveVerb::Drain { .. } => "cannot drain the drive",
+    };
+    let mut admin = connection(&args, what)?;
+    let post = |body: Value| {
+        Call::new(Method::POST, ROUTE).header("content-type", "application/json").body(body.to_string())
+    };
+    match verb {
+        DriveVerb::List { json } => {
+            let drives = list(&mut admin, &args).await?;
+            console::out(if json { json!(drives).to_string() } else { render(&drives) });
+        }
+        DriveVerb::Attach { paths, rebalance } => {
+            let attach: Value = paths.iter().map(|path| json!({ "path": path })).collect();
+            request(&mut admin, &args, what, post(json!({ "attach": attach, "rebalance": rebalance })))
+                .await?;
+            let next =
+                if rebalance { "; replicas move there in the background" } else { " for new replicas" };
+            console::out(format_args!("attached {}{next}", paths.join(", ")));
+        }
+        DriveVerb::Drain { path, wait } => {
+            // Repeating the command resumes the wait.
+            if !find(&mut admin, &args, &path).await?.is_some_and(|drive| drive.draining) {
+                request(&mut admin, &args, what, post(json!({ "drain": [path] }))).await?;
+            }
+            match wait {
+                true => until_drained(&mut admin, &args, &path).await?,
+                false => console::out(format_args!("draining {path}; skein drive list shows the progress")),
+            }
+        }
+    }
+    Ok(Exit::Done)
+}
+
+async fn list(admin: &mut Connection, args: &AdminArgs) -> Result<Vec<DriveStatus>, Trouble> {
+    let what = "cannot list the drives";
+    parse(&request(admin, args, what, Call::new(Method::GET, ROUTE)).await?, what)
+}
+
+async fn find(admin: &mut Connection, args: &AdminArgs, path: &str) -> Result<Option<DriveStatus>, Trouble> {
+    Ok(list(admin, args).await?.into_iter().find(|drive| Path::new(&drive.path) == Path::new(path)))
+}
+
+async fn until_drained(admin: &mut Connection, args: &AdminArgs, path: &str) -> Result<(), Trouble> {
+    let mut shown = String::new();
+    while let Some(drive) = find(admin, args, path).await? {
+        if !drive.draining {
+            return Err(Trouble::new(Exit::Failed, "the drain was cancelled")
+                .because(format!("{path} was attached again")));
+        }
+        if drive.state == DriveState::Drained {
+            console::out(format_args!("{path} holds no rows; keep it, because it is the data directory"));
+            return Ok(());
+        }
+        let trouble = drive.trouble.map(|why| format!(" ({why})")).unwrap_or_default();
+        let progress = format!("replicas left: {}{trouble}", drive.replicas);
+        if progress != shown {
+            console::out(&progress);
+            shown = progress;
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    console::out(format_args!("{path} is detached and can be removed"));
+    Ok(())
+}
+
+fn render(drives: &[DriveStatus]) -> String {
+    let width = drives.iter().map(|drive| drive.path.chars().count()).fold(4, usize::max);
+    let line = |[path, state, used, free, replicas, leads]: [String; 6]| {
+        format!("{path:<width$}  {state:<8}  {used:>10}  {free:>10}  {replicas:>8}  {leads:>5}")
+    };
+    let mut lines = vec![line(["PATH", "STATE", "USED", "FREE", "REPLICAS", "LEADS"].map(str::to_owned))];
+    for it in drives {
+        let state = format!("{:?}", it.state).to_lowercase();
+        let [used, free] = [it.used_bytes, it.free_bytes].map(|bytes| Bytes(bytes).to_string());
+        lines.push(line([it.path.clone(), state, used, free, it.replicas.to_string(), it.leads.to_string()]));
+    }
+    lines.extend(drives.iter().filter_map(|it| Some(format!("{}: {}", it.path, it.trouble.as_ref()?))));
+    lines.join("\n")
+}
+
+/// The small files of an existing directory.
+pub fn files(dir: &Path) -> std::io::Result<Arc<dyn Disk>> {
+    Ok(Arc::new(RealDisk::of(Arc::new(HeldDir::open(dir)?))))
+}
+
+/// The data directory to which a further drive belongs. Any other path is returned as it is.
+pub fn data_directory(dir: &Path) -> Result<PathBuf, Trouble> {
+    let Some(label) = files(dir).ok().and_then(|files| DriveLabel::read(&*files).ok().flatten()) else {
+        return Ok(dir.to_owned());
+    };
+    if data_dir::read_identity(&label.primary).is_ok_and(|identity| identity.store == label.store) {
+        return Ok(label.primary);
+    }
+    Err(Trouble::new(Exit::WrongDirectory, format!("cannot use {}", dir.display()))
+        .because(format!(
+            "it is a drive of a server whose data directory is no longer at {}",
+            label.primary.display()
+        ))
+        .next("give the path of the data directory, which contains skein.id"))
+}

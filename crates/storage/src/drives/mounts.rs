@@ -1,0 +1,95 @@
+//! The further drives of a peer, which it finds by their paths.
+
+use super::{Drives, RealDrives};
+use crate::disk::{Disk, HeldDir, RealDisk};
+use crate::engine::EnginePool;
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+use std::sync::Arc;
+
+/// The small file that tells to which peer a further drive belongs.
+pub const LABEL_FILE: &str = "skein.drive";
+const FOLDERS: [&str; 2] = ["cohorts", "log"];
+
+/// The directories of a machine. All methods may block.
+pub trait Mounts: Send + Sync + 'static {
+    /// The small files of an existing directory. Changes nothing.
+    fn files(&self, path: &Path) -> io::Result<Arc<dyn Disk>>;
+
+    /// Checks that the directory is empty and writable, or can be created. Changes nothing.
+    fn check_empty(&self, path: &Path) -> io::Result<()>;
+
+    /// The total and the free bytes of the file system that has, or would have, this directory.
+    fn capacity(&self, path: &Path) -> io::Result<(u64, u64)>;
+
+    /// Locks and opens a drive. Creates its directory if that is missing.
+    fn mount(&self, path: &Path) -> io::Result<Arc<dyn Drives>>;
+
+    /// Deletes the stores, the log and the label of a drive. The directory stays.
+    fn erase(&self, path: &Path) -> io::Result<()>;
+}
+
+/// Directories of this machine, whose stores share one pool of memory and threads.
+pub(super) struct RealMounts(pub(super) EnginePool);
+
+/// The directory or, if it is missing, its parent.
+fn existing(path: &Path) -> &Path {
+    path.parent().filter(|_| !path.exists()).unwrap_or(path)
+}
+
+impl Mounts for RealMounts {
+    fn files(&self, path: &Path) -> io::Result<Arc<dyn Disk>> {
+        Ok(Arc::new(RealDisk::of(Arc::new(HeldDir::open(path)?))))
+    }
+
+    fn check_empty(&self, path: &Path) -> io::Result<()> {
+        rustix::fs::access(existing(path), rustix::fs::Access::WRITE_OK)?;
+        let entries = match fs::read_dir(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            entries => entries?,
+        };
+        for entry in entries {
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            // An interrupted attempt may have left these.
+            let is_left = name.strip_suffix(".new") == Some(LABEL_FILE)
+                || FOLDERS.contains(&&*name) && fs::read_dir(path.join(&name))?.next().is_none();
+            if !is_left && name != "lost+found" {
+                return Err(io::Error::other(format!("it is not empty: it contains {name:?}")));
+            }
+        }
+        Ok(())
+    }
+
+    fn capacity(&self, path: &Path) -> io::Result<(u64, u64)> {
+        let stat = rustix::fs::statvfs(existing(path))?;
+        Ok((stat.f_blocks.saturating_mul(stat.f_frsize), stat.f_bavail.saturating_mul(stat.f_frsize)))
+    }
+
+    fn mount(&self, path: &Path) -> io::Result<Arc<dyn Drives>> {
+        let parent = existing(path);
+        if parent != path {
+            DirBuilder::new().mode(0o700).create(path)?;
+            File::open(parent)?.sync_all()?;
+        }
+        let held = HeldDir::open(path)?;
+        if let Err(TryLockError::WouldBlock) = held.try_lock() {
+            return Err(io::Error::other("it is in use"));
+        }
+        match RealDrives::open_with_pool(Arc::new(held), self.0.clone()) {
+            Ok(drives) => Ok(Arc::new(drives)),
+            Err(error) => Err(io::Error::other(match std::error::Error::source(&error) {
+                Some(cause) => format!("{error}: {cause}"),
+                None => error.to_string(),
+            })),
+        }
+    }
+
+    fn erase(&self, path: &Path) -> io::Result<()> {
+        for folder in FOLDERS {
+            fs::remove_dir_all(path.join(folder))?;
+        }
+        self.files(path)?.remove(LABEL_FILE)
+    }
+}

@@ -293,11 +293,19 @@ if !error.is_full() && !passes {
         if !self.table().drives.contains_key(&drive.id) {
             return;
         }
-        drive.log.stop(LogError::Displaced { why: why.clone() });
+        let (file, source) = (drive.path.display().to_string(), Arc::new(std::io::Error::other(why.clone())));
+        drive.log.stop(LogError::Failed { doing: "use", file, source });
         let mut further = locked(&self.further);
         if let Some(slot) = further.get_mut(&drive.id).filter(|slot| slot.is_ok()) {
             *slot = Err(why);
         }
+    }
+
+    /// Like [`DriveSet::fail`], for a drive that does not respond.
+    pub(crate) fn fail_hung(&self, drive: Arc<Drive>) {
+        self.fail(&drive, format!("it has not responded for {DEAD_AFTER:?}"));
+        // Dropping the last handle of a log would wait for its disk.
+        std::mem::forget(drive);
     }
 
     /// A drive, or why it has failed.

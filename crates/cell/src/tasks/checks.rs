@@ -219,7 +219,10 @@ impl PeerState {
         {
             return None;
         }
-        let why = refused.unwrap_or_else(|| "no majority is up, or this peer is cut off".to_owned());
+        let stranded = || self.drive_set.of(*self.drive_set.stranded().first()?).err();
+        let why = refused
+            .or_else(stranded)
+            .unwrap_or_else(|| "no majority is up, or this peer is cut off".to_owned());
         Some(format!("this peer reaches the leader of no cohort: {why}"))
     }
 

@@ -23,8 +23,6 @@ const MARK_EVERY: u64 = 4;
 pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) {
     let mut rounds = Periodic::new(cell, PERIOD, stopping);
     let (mut checks, mut running, mut round) = (JoinSet::new(), BTreeMap::new(), 0u64);
-    // Dropping the last handle of a log waits for its disk, so this task keeps one.
-    let mut hung = Vec::new();
     while let Some(peer) = rounds.next().await {
         round += 1;
         while let Some(Ok(id)) = checks.try_join_next() {
@@ -35,8 +33,7 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
             // A check may also wait for the data directory.
             let own = waiting.filter(|_| !peer.drive_set.is_writing()).unwrap_or_default();
             if DEAD_AFTER <= drive.log.pace().waiting.max(own) {
-                peer.drive_set.fail(&drive, format!("it has not responded for {DEAD_AFTER:?}"));
-                hung.push(drive);
+                peer.drive_set.fail_hung(drive);
             } else if waiting.is_none() {
                 running.insert(drive.id, Instant::now());
                 checks.spawn(check(peer.clone(), drive, round.is_multiple_of(MARK_EVERY)));
@@ -44,7 +41,6 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
         }
         peer.report_failed_drives();
     }
-    std::mem::forget(hung);
     checks.join_all().await;
 }
 

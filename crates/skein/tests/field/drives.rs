@@ -24,7 +24,7 @@ fn follow_the_guide(heading: &str, peer: &Peer, ground: &Ground) -> String {
 #[test]
 fn a_single_server_replaces_a_disk_and_no_request_fails() {
     let ground = Ground::new();
-    let peer = ground.start_with(FIRST, None, &["--solo"]);
+    let peer = ground.start_with(FIRST, None, &["--solo", "--log-segment", "16MiB"]);
     let [a, b, c] = [ground.dir(FIRST), ground.path("b"), ground.path("c")];
     peer.load(10_000);
     let (rows, longest) = thread::scope(|scope| {
@@ -44,7 +44,6 @@ fn a_single_server_replaces_a_disk_and_no_request_fails() {
         (rows, longest)
     });
     assert!(longest < Duration::from_secs(3), "{longest:?}");
-    eprintln!("TMP {rows} {longest:?} {} {}", peer.server.complaints(), peer.command(&["drive", "list"]));
     assert_eq!(b.read_dir().unwrap().count(), 0);
     assert_eq!(metric(&peer, "skein_drive_moves_total"), 2.0);
     peer.server.kill();
@@ -87,7 +86,6 @@ fn a_dead_disk_costs_only_its_own_replicas_and_the_other_peers_refill_them() {
         });
     });
     assert!(longest < Duration::from_secs(5), "{longest:?}");
-    eprintln!("TMP {longest:?} {}", peer.server.complaints());
     assert_eq!((&drives(peer)[1]["replicas"], ready(peer).0), (&json!(2), 200));
 }
 

@@ -88,7 +88,8 @@ impl Mounts for RealMounts {
 
     fn erase(&self, path: &Path) -> io::Result<()> {
         for folder in FOLDERS {
-            fs::remove_dir_all(path.join(folder))?;
+            // An old store may be deleting its own files at the same time.
+            fs::remove_dir_all(path.join(folder)).or_else(|_| fs::remove_dir_all(path.join(folder)))?;
         }
         self.files(path)?.remove(LABEL_FILE)
     }

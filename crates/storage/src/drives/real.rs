@@ -287,7 +287,10 @@ impl RealDrives {
         let held = self.cohorts.clone();
         let delete = Box::new(move || {
             let _held = held;
-            if let Err(error) = delete(&group, generation) {
+            // A drained drive may be erased before its last reader has finished.
+            if let Err(error) = delete(&group, generation)
+                && group.exists()
+            {
                 let cause = std::error::Error::source(&error).map(ToString::to_string);
                 tracing::warn!(%error, cause, "cannot delete an old store; the next start deletes it");
             }

@@ -3,7 +3,7 @@
 //! While a replica runs on a further drive, the data directory records it as removed. So the data
 //! directory never starts a replica under that ID, whatever happens to the drive or the table.
 
-use super::{Drive, DriveSet, in_words};
+use super::{DEAD_AFTER, Drive, DriveSet, in_words};
 use crate::peer::state::PeerState;
 use crate::rules::drives::{DriveShare, PRIMARY};
 use skein_cohort::{Cohort, RequestError, record_replica, remove_replica};
@@ -116,8 +116,16 @@ impl PeerState {
             _ => ReplicaId(self.random_u64()),
         };
         if let Some(drive) = self.drive_for(0).filter(|drive| drive.id != PRIMARY) {
-            drive.clear(group).await?;
-            record_replica(drive.stores.clone(), group, replica_id).await?;
+            let record = async {
+                drive.clear(group).await?;
+                record_replica(drive.stores.clone(), group, replica_id).await
+            };
+            // An idle drive may hang unnoticed, and all changes of replicas wait here.
+            let Ok(recorded) = tokio::time::timeout(DEAD_AFTER, record).await else {
+                set.fail_hung(drive);
+                return Ok(false);
+            };
+            recorded?;
             let placed = set
                 .run(move |set| set.mark(&drive, true).and_then(|()| set.place(group, drive.id, replica_id)));
             placed.await.map_err(disk_failed)?;

@@ -268,7 +268,9 @@ impl Peers {
             let status = self.cell(other).status(soon()).await;
             let rows = status.cohorts[0].replicas.iter().any(|it| it.votes && it.store == store);
             let voters = self.cell(other).catalog().info().voters;
-            if rows && voters.len() == 3 && voters.iter().any(|it| it.store == store) {
+            // During the joint change, the lost directory still counts for the majority.
+            let is_replaced = status.cohorts[0].replicas.len() == 3;
+            if rows && is_replaced && voters.len() == 3 && voters.iter().any(|it| it.store == store) {
                 return;
             }
             assert!(Instant::now() < until, "{host} has no vote; last {status:?}");

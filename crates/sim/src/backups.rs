@@ -32,8 +32,8 @@ impl<P: Peer> Client<P> {
             progress: &|_| (),
         };
         let done = Box::pin(async {
-            // Most go without a pin, so that history runs out.
-            if choice == 0 {
+            // Most runs go without a pin, so that history runs out.
+            if choice == 0 && self.shared.plan.seed.is_multiple_of(3) {
                 return job.run(true).await.map(drop);
             }
             let cut = job.cut().await?;

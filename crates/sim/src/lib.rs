@@ -25,6 +25,7 @@ mod backups;
 pub mod cohorts;
 pub mod console;
 pub mod derived;
+mod drives;
 pub mod finale;
 pub mod machine;
 pub mod nemesis;

@@ -2,6 +2,7 @@
 
 use super::machine::Machine;
 use super::rng::Rng;
+use skein_model::planted::{self, Bug};
 use std::collections::BTreeSet;
 
 skein_model::named! {
@@ -70,6 +71,16 @@ skein_model::named! {
     }
 }
 
+/// The faults without which a planted bug does no harm. A search for it has only these, because it
+/// tests the checkers, and must not depend on lucky seeds.
+fn exposing(bug: Bug) -> Option<&'static [Fault]> {
+    match bug {
+        Bug::TrustedClock => Some(&[Fault::ClockOff, Fault::Schema]),
+        Bug::SkippedLease => Some(&[Fault::IsolatedLeader]),
+        _ => None,
+    }
+}
+
 /// A run, as generated from its seed. Each run leaves out some kinds of faults, so that the others
 /// reach states that the missing ones would prevent (Groce et al., "Swarm Testing", 2012).
 #[derive(Debug, Clone)]
@@ -108,6 +119,10 @@ impl Plan {
         let cohorts = 1usize << rng.below(4);
         let mut atlas: Vec<_> = (0..cohorts).map(|_| Plan::hosts(&mut rng, peers)).collect();
         let mut faults: Vec<Fault> = Fault::ALL.iter().copied().filter(|_| !rng.one_in(3)).collect();
+        if let Some(needed) = Bug::ALL.iter().filter(|bug| planted::is(**bug)).find_map(|bug| exposing(*bug))
+        {
+            faults = needed.to_vec();
+        }
         if faults.is_empty() {
             faults.push(Fault::LeaderLoss);
         }
@@ -137,6 +152,13 @@ impl Plan {
             tick_millis: rng.between(2, 4),
             heal_millis: 180_000,
         }
+    }
+
+    /// Whether replicas keep moving between the drives of their peers.
+    pub fn has_several_drives(&self) -> bool {
+        // Moves restart leaders so often that other planted bugs take longer to show.
+        let seeks_another = Bug::ALL.iter().any(|bug| *bug != Bug::LostLogTail && planted::is(*bug));
+        self.seed % 4 == 3 && !seeks_another
     }
 
     /// Random hosts for a cohort: an odd number of the machines.

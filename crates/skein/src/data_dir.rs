@@ -306,7 +306,7 @@ fn write_identity(
 /// caller holds the lock.
 pub fn begin_restore(dir: &Path, ids: Option<(HostId, CellId)>) -> Result<Identity, DataDirError> {
     if let Err(DataDirError::Restoring { .. }) = read_identity(dir) {
-        let made = ["log", "cohorts", "catalog", "catalog.learned", "catalog.founding", "marks"];
+        let made = ["log", "cohorts", "catalog", "catalog.learned", "catalog.founding", "marks", "drives"];
         for path in made.map(|name| dir.join(name)).into_iter().filter(|path| path.exists()) {
             if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) }
                 .map_err(io_error("remove", path))?;

@@ -40,11 +40,15 @@ pub enum AlertKind {
     BackupLate,
     /// Backups are damaged, or cannot be checked or pruned.
     BackupUnverified,
+    /// A further drive is missing, out of date or broken.
+    DriveFailed,
+    /// A replica cannot be moved from a drive, or its old copy cannot be deleted.
+    DriveStuck,
 }
 
 impl AlertKind {
     /// Every kind. Metrics report 0 for those without an alert.
-    pub const ALL: [AlertKind; 16] = [
+    pub const ALL: [AlertKind; 18] = [
         AlertKind::NotServing,
         AlertKind::NoMajority,
         AlertKind::PeerDown,
@@ -61,6 +65,8 @@ impl AlertKind {
         AlertKind::ReplicaRebuilding,
         AlertKind::BackupLate,
         AlertKind::BackupUnverified,
+        AlertKind::DriveFailed,
+        AlertKind::DriveStuck,
     ];
 
     /// The name in metrics, in JSON and in alert rules.
@@ -79,6 +85,8 @@ impl AlertKind {
             AlertKind::TimesAhead => "times-ahead",
             AlertKind::NoRoomToReclaim => "no-room-to-reclaim",
             AlertKind::DiskSlow => "disk-slow",
+            AlertKind::DriveFailed => "drive-failed",
+            AlertKind::DriveStuck => "drive-stuck",
             AlertKind::ReplicaRebuilding => "replica-rebuilding",
             AlertKind::BackupLate => "backup-late",
             AlertKind::BackupUnverified => "backup-unverified",
@@ -110,6 +118,8 @@ impl AlertKind {
             | AlertKind::BackupUnverified
             | AlertKind::NoRoomToReclaim
             | AlertKind::DiskSlow
+            | AlertKind::DriveFailed
+            | AlertKind::DriveStuck
             | AlertKind::ReplicaRebuilding => false,
         }
     }

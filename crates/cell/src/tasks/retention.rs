@@ -3,6 +3,7 @@
 //!
 //! Each replica then frees the space by itself; see `tasks/reclaim.rs`.
 
+use crate::peer::drives::Drive;
 use crate::peer::state::PeerState;
 use crate::rules::alerts::AlertKind;
 use crate::rules::api::TxOutcome;
@@ -86,9 +87,9 @@ impl PeerState {
     /// The oldest time that backups need. Their pins do not count while disk space is short.
     fn pinned_history(&self) -> TxClock {
         let pinned = self.catalog_state().backups.pinned(self.now());
-        if pinned.is_some()
-            && !self.disk_space.has_room_for(self.drives.stats().disk_bytes.iter().sum::<u64>() / 4)
-        {
+        let has_room =
+            |drive: &Drive| drive.space.has_room_for(drive.stores.stats().disk_bytes.iter().sum::<u64>() / 4);
+        if pinned.is_some() && !self.drive_set.in_use().iter().all(|drive| has_room(drive)) {
             let why = "disk space is short, so history is no longer kept for backups; they may have gaps";
             self.alerts.raise(AlertKind::BackupLate, "history", why);
             return TxClock::MAX;

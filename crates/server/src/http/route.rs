@@ -48,6 +48,8 @@ pub(crate) enum Route {
     Metrics,
     /// The access list.
     Access,
+    /// The drives of this peer.
+    Drives,
     /// The tokens of users.
     Tokens,
     /// The latest changes of the cell by its users.
@@ -109,6 +111,8 @@ impl Route {
             }
             Route::Backups | Route::BackupSchedule => Needs::OneOf(&[Action::Backup]),
             Route::Status | Route::Metrics => SEE,
+            Route::Drives if reads => Needs::OneOf(&[Action::Observe, Action::Operate]),
+            Route::Drives => OPERATE,
             Route::Drain | Route::Rejoin | Route::Forget => OPERATE,
             Route::Access | Route::Tokens | Route::Audit => ACCESS,
         }
@@ -228,7 +232,7 @@ const fn post(route: Route, paths: &'static [&'static str], ports: &'static [Por
 }
 
 /// All routes.
-pub(crate) static ROUTES: [RouteSpec; 35] = [
+pub(crate) static ROUTES: [RouteSpec; 36] = [
     RouteSpec { route: Route::Table, paths: &["/table/{table}"], ports: DATA, verbs: ROW, allow: ALLOW_ROW },
     RouteSpec { route: Route::Row, paths: &["/{name}/{key}"], ports: DATA, verbs: ROW, allow: ALLOW_ROW },
     RouteSpec {
@@ -302,6 +306,13 @@ pub(crate) static ROUTES: [RouteSpec; 35] = [
     },
     read(Route::Status, &["/admin/status"], ADMIN),
     post(Route::Drain, &["/admin/drain"], ADMIN),
+    RouteSpec {
+        route: Route::Drives,
+        paths: &["/admin/drives", "/admin/treode/drives"],
+        ports: ADMIN,
+        verbs: &[Verb::Get, Verb::Head, Verb::Post],
+        allow: "GET, HEAD, POST, OPTIONS",
+    },
     post(Route::Rejoin, &["/admin/rejoin"], ADMIN),
     post(Route::Forget, &["/admin/forget"], ADMIN),
     read(Route::Ping, &["/admin/ping"], ADMIN),
@@ -417,6 +428,7 @@ pub(crate) enum Label {
     Live,
     Ready,
     Metrics,
+    Drives,
     Access,
     Tokens,
     Audit,
@@ -425,7 +437,7 @@ pub(crate) enum Label {
 
 impl Label {
     /// All labels. `ALL[label as usize]` is the label.
-    pub(crate) const ALL: [Label; 31] = [
+    pub(crate) const ALL: [Label; 32] = [
         Label::Row,
         Label::Scan,
         Label::Watch,
@@ -453,6 +465,7 @@ impl Label {
         Label::Live,
         Label::Ready,
         Label::Metrics,
+        Label::Drives,
         Label::Access,
         Label::Tokens,
         Label::Audit,
@@ -481,6 +494,7 @@ impl Label {
             Route::CatalogKey => Label::CatalogKey,
             Route::Flock => Label::Flock,
             Route::Drain => Label::Drain,
+            Route::Drives => Label::Drives,
             Route::Rejoin => Label::Rejoin,
             Route::Forget => Label::Forget,
             Route::Ping => Label::Ping,
@@ -516,6 +530,7 @@ impl Label {
             Label::CatalogKey => "catalog-key",
             Label::Flock => "flock",
             Label::Drain => "drain",
+            Label::Drives => "drives",
             Label::Rejoin => "rejoin",
             Label::Forget => "forget",
             Label::Ping => "ping",

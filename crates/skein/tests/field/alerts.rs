@@ -264,13 +264,33 @@ fn holds(expression: &str, metrics: &str) -> bool {
 }
 
 #[test]
-fn every_alert_rule_that_ships_fires_when_peers_are_killed() {
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn the_rules_about_backups_have_metrics_that_follow_the_target() {
+    let ground = Ground::new();
+    let target = ground.path("backups");
+    let flags = ["--solo", "--backup-to", target.to_str().unwrap()];
+    let peer = ground.start_with(FIRST, None, &flags);
+    let metrics = || ask(&peer.server.admin, "GET", "/metrics", &[], b"").text().to_owned();
+    let rule = |name: &str| rules().into_iter().find(|(it, _)| it == name).unwrap().1;
+    let (late, verified) = (rule("SkeinBackupLate"), "skein_backup_last_verified_seconds");
+    assert!(rule("SkeinBackupUnverified").contains(verified));
+    within(|| holds(&format!("{verified} > 0"), &metrics()).then_some(()));
+    assert!(!holds(&late, &metrics()));
+    std::fs::rename(&target, ground.path("gone")).unwrap();
+    peer.put("/table/0x1?key=a", "1");
+    // The test does not wait for the whole minute.
+    within(|| holds(&late.replace("> 60", "> 12"), &metrics()).then_some(()));
+}
+
+#[test]
+fn the_rules_about_peers_fire_when_peers_are_killed() {
     let ground = Ground::new();
     let nobody = "0xBAD=127.0.0.1:1";
     let [first, second, third] = three(&ground, &["--hail", nobody]);
     let prometheus = Prometheus::start(&ground, &[&first, &second, &third]);
     let metrics = || ask(&first.server.admin, "GET", "/metrics", &[], b"").text().to_owned();
-    let rules = rules();
+    let mut rules = rules();
+    rules.retain(|(name, _)| !name.starts_with("SkeinBackup"));
     assert!(5 < rules.len(), "{rules:?}");
     let fires = |name: &str, expression: &str| match &prometheus {
         Some(prometheus) => prometheus.fires(name),

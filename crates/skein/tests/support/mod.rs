@@ -59,6 +59,8 @@ pub fn said(output: &Output) -> String {
 /// A `skein serve` process on free loopback ports. Killed when dropped.
 pub struct Server {
     process: Process,
+    /// The directory of the ready file. The server still syncs it after the file has appeared.
+    _scratch: tempfile::TempDir,
     lines: Mutex<Receiver<String>>,
     complaints: Arc<Mutex<String>>,
     /// Address of the data port.

@@ -121,6 +121,7 @@ impl Starting {
                     // Null if the server accepts no peers.
                     peer: addresses["peer"].as_str().unwrap_or_default().to_owned(),
                     process: self.process,
+                    _scratch: self.scratch,
                     lines: Mutex::new(self.lines),
                     complaints: self.complaints,
                 })

@@ -3,6 +3,7 @@
 
 use crate::disk::{Disk, Ino, ROOT};
 use crate::rng::Rng;
+use crate::support::within;
 use fuser::{
     BackgroundSession, BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
     Generation, INodeNo, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
@@ -11,6 +12,7 @@ use fuser::{
 use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -62,7 +64,15 @@ impl Mounted {
     /// changes; see [`Disk::lose_power`].
     pub fn lose_power(&mut self, rng: &mut Rng) -> u64 {
         // Unmounting also drops the kernel's cache.
-        self.session.take().map(BackgroundSession::umount_and_join).unwrap().unwrap();
+        if let Err(error) = self.session.take().unwrap().umount_and_join() {
+            // The kernel may hold the files of a process for a moment after it has ended.
+            assert_eq!(error.kind(), io::ErrorKind::ResourceBusy);
+            within(|| {
+                Command::new("umount").arg(self.path()).output().unwrap();
+                let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
+                (!mounts.contains(self.path().to_str().unwrap())).then_some(())
+            });
+        }
         let lost = self.drive.disk().lose_power(rng);
         self.session = Some(mount(&self.drive, self.root.path()).unwrap());
         lost

@@ -47,7 +47,7 @@ fn value(number: u8) -> Value {
 
 /// What is stored of the versions at a time: half of them have an author.
 fn info(time: TxClock) -> VersionInfo {
-    let author = (time.0 / 10).is_multiple_of(2).then_some(UserNumber(time.0 as u32 * 1000));
+    let author = (time.0 / 10).is_multiple_of(2).then_some(UserNumber((time.0 % 1_000_000) as u32 * 1000));
     VersionInfo { author, lifetime: None }
 }
 

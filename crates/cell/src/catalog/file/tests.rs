@@ -54,9 +54,9 @@ fn every_flipped_bit_and_every_cut_is_noticed() {
 
 #[test]
 fn a_newer_format_is_refused_by_its_number() {
-    let newer = Kind { format: 9, ..KIND }.file(b"");
+    let newer = Kind { format: 99, ..KIND }.file(b"");
     let error = parse(&newer, "the catalog").unwrap_err();
-    assert!(error.to_string().contains("format 9"), "{error}");
+    assert!(error.to_string().contains("format 99"), "{error}");
 }
 
 #[test]

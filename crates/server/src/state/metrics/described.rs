@@ -16,6 +16,12 @@ use MetricKind::{Counter, Gauge, Histogram};
 #[rustfmt::skip]
 pub(crate) const METRICS: &[(MetricKind, &str, &str)] = &[
     (Gauge, "skein_alerts", "Present faults, by name. OPERATIONS.md says what to do about each."),
+    (Counter, "skein_backup_bytes_total", "Bytes that this peer wrote to its target for backups."),
+    (Counter, "skein_backup_failures_total", "Failed steps of backups, by step."),
+    (Gauge, "skein_backup_last_success_seconds", "Time of the last increment or full backup, since 1970."),
+    (Gauge, "skein_backup_last_verified_seconds", "When the newest backups were last read back, since 1970."),
+    (Gauge, "skein_backup_restorable_lag_seconds", "Age of the latest moment that can be restored."),
+    (Gauge, "skein_backup_running", "1 while an increment or a full backup runs."),
     (Counter, "skein_batches_over_cohorts_total", "Transactions over several cohorts."),
     (Gauge, "skein_build_info", "Always 1. The label has the release and the commit."),
     (Gauge, "skein_cache_bytes", "Bytes in the caches of the stores."),

@@ -19,6 +19,7 @@ use skein_files::{FileError, Kind};
 use skein_model::number::parse_u64;
 use skein_model::{CellId, HostId, StoreId};
 use skein_storage::disk::HeldDir;
+use skein_storage::drives::IDENTITY_FILE;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
@@ -31,7 +32,6 @@ mod holder;
 pub use holder::Holder;
 use holder::HolderNote;
 
-const IDENTITY_FILE: &str = "skein.id";
 /// What an interrupted init may leave.
 const IDENTITY_DRAFT: &str = "skein.id.new";
 /// Its format is that of the whole directory.

@@ -10,8 +10,9 @@ use crate::units::Bytes;
 use clap::{Args, Subcommand};
 use http::Method;
 use serde_json::{Value, json};
-use skein_cell::{DriveLabel, DriveState, DriveStatus};
+use skein_cell::{DriveLabel, DriveState, DriveStatus, DriveTable};
 use skein_storage::disk::{Disk, HeldDir, RealDisk};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -151,13 +152,41 @@ pub fn files(dir: &Path) -> std::io::Result<Arc<dyn Disk>> {
     Ok(Arc::new(RealDisk::of(Arc::new(HeldDir::open(dir)?))))
 }
 
+fn table_in(dir: &Path) -> Option<DriveTable> {
+    DriveTable::read(&*files(dir).ok()?).ok()?
+}
+
+fn is_same(one: &Path, other: &Path) -> bool {
+    let [one, other] = [one, other].map(|path| path.metadata().ok().map(|it| (it.dev(), it.ino())));
+    one == other
+}
+
+/// Refuses a copy of a data directory that would write to the drives of its original.
+fn refuse_copy(dir: &Path) -> Result<(), Trouble> {
+    let Some(table) = table_in(dir).filter(|table| !table.further().is_empty()) else { return Ok(()) };
+    let Ok(own) = data_dir::read_identity(dir) else { return Ok(()) };
+    let is_original = |old: &&Path| {
+        !is_same(old, dir) && data_dir::read_identity(old).is_ok_and(|it| it.store == own.store)
+    };
+    let Some(original) = table.last_directory().filter(is_original) else { return Ok(()) };
+    Err(Trouble::new(Exit::WrongDirectory, format!("cannot use {}", dir.display()))
+        .because(format!("it is a copy of {}, and would use the same drives", original.display()))
+        .next("to move the server here, rename the original; for a second server, use skein restore"))
+}
+
 /// The data directory to which a further drive belongs. Any other path is returned as it is.
 pub fn data_directory(dir: &Path) -> Result<PathBuf, Trouble> {
     let Some(label) = files(dir).ok().and_then(|files| DriveLabel::read(&*files).ok().flatten()) else {
-        return Ok(dir.to_owned());
+        return refuse_copy(dir).map(|()| dir.to_owned());
     };
     if data_dir::read_identity(&label.primary).is_ok_and(|identity| identity.store == label.store) {
-        return Ok(label.primary);
+        let drives = table_in(&label.primary).unwrap_or_default().further();
+        if drives.iter().any(|(_, path)| is_same(path, dir)) {
+            return Ok(label.primary);
+        }
+        return Err(Trouble::new(Exit::WrongDirectory, format!("cannot use {}", dir.display()))
+            .because(format!("it is a copy or a former drive of {}", label.primary.display()))
+            .next("give the path of the data directory, which contains skein.id"));
     }
     Err(Trouble::new(Exit::WrongDirectory, format!("cannot use {}", dir.display()))
         .because(format!(

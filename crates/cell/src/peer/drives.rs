@@ -6,7 +6,7 @@ mod placement;
 
 use crate::peer::disk_space::DiskSpace;
 use crate::peer::options::{CellOptions, LogOpener, OpenError};
-use crate::rules::drives::{DriveLabel, DriveTable, Geometry, PRIMARY};
+use crate::rules::drives::{DriveLabel, DriveTable, Geometry, OLDER_DIRECTORY, PRIMARY};
 use skein_model::{GroupId, StoreId, locked};
 use skein_storage::blocking;
 use skein_storage::drives::{Drives, DrivesError, Mounts, ReplicaRecord};
@@ -105,6 +105,10 @@ impl DriveSet {
             async move { (id, opened.await.unwrap_or_else(|_| Err("it does not respond".to_owned()))) }
         });
         for (id, opened) in futures_util::future::join_all(opening).await {
+            // The replicas in the data directory may have moved to that drive, and changed there.
+            if opened.as_ref().is_err_and(|why| why == OLDER_DIRECTORY) {
+                return Err(OpenError::OlderThanDrive(table.drives.entry(id).or_default().path.clone()));
+            }
             if let Ok(drive) = &opened {
                 // Swapping keeps the paths distinct, also if the other drive is missing.
                 let old = std::mem::take(&mut table.drives.entry(id).or_default().path);
@@ -268,8 +272,9 @@ impl DriveSet {
         let mark = self.table().drives.get(&drive.id).ok_or("the drive is detached")?.mark + 1;
         self.label(drive.id, mark).write(&*drive.stores.small_files()).map_err(|error: FileError| {
             // ENOMEM, ENFILE and EMFILE are shortages of the process, not faults of the drive.
-let passes = matches!(&error, FileError::Io { source, .. } if matches!(source.raw_os_error(), Some(12 | 23 | 24)));
-if !error.is_full() && !passes {
+            let code = if let FileError::Io { source, .. } = &error { source.raw_os_error() } else { None };
+            let passes = matches!(code, Some(12 | 23 | 24));
+            if !error.is_full() && !passes {
                 self.fail(drive, in_words(&error));
             }
             in_words(&error)

@@ -192,6 +192,7 @@ impl OpenError {
         match self {
             OpenError::CatalogGone { .. }
             | OpenError::DriveTable(FileError::Damaged { .. })
+            | OpenError::OlderThanDrive(_)
             | OpenError::Cohort(RequestError::Damaged { .. })
             | OpenError::Catalog(
                 OpenCatalogError::File(FileError::Damaged { .. })
@@ -261,6 +262,9 @@ pub enum OpenError {
     /// The table of drives could not be read or written.
     #[error(transparent)]
     DriveTable(FileError),
+    /// The data directory was put back to an earlier time, but this drive was not.
+    #[error("the data directory is an older copy than its drive {}; put back both or neither", .0.display())]
+    OlderThanDrive(PathBuf),
     /// The rows could not be read.
     #[error(transparent)]
     Rows(#[from] RowsError),

@@ -88,10 +88,13 @@ impl DriveLabel {
         match self.mark.checked_sub(in_table) {
             Some(0 | 1) => Ok(()),
             None => Err("it is an older copy: the data directory remembers later writes to it".to_owned()),
-            Some(_) => Err("the data directory is an older copy than this drive".to_owned()),
+            Some(_) => Err(OLDER_DIRECTORY.to_owned()),
         }
     }
 }
+
+/// Why a drive is refused whose mark is ahead of the table.
+pub(crate) const OLDER_DIRECTORY: &str = "the data directory is an older copy than this drive";
 
 /// A change of a peer's drives. It is made as a whole or not at all.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

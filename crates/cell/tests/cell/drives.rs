@@ -236,11 +236,6 @@ async fn a_drive_that_is_missing_old_or_foreign_starts_no_replica_and_swapped_on
         stop(cell).await;
     }
 
-    *old.further() = drives.killed().further().clone();
-    let cell = start(&old).await;
-    assert!(cell.replicas().is_empty(), "an older data directory may place replicas wrongly");
-    stop(cell).await;
-
     let swapped = [("/b".into(), further(&drives, "/c")), ("/c".into(), further(&drives, "/b"))];
     drives.further().extend(swapped);
     let cell = start(&drives).await;

@@ -3,9 +3,12 @@
 
 use crate::disks::{Cell, metric, ready, while_writing};
 use crate::peers::{FIRST, Ground, Peer};
+use crate::support::start::try_start;
 use crate::support::wire::ask;
 use crate::support::{Server, get, run, said, within};
 use serde_json::{Value, json};
+use std::path::Path;
+use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -147,4 +150,28 @@ fn a_wrong_request_gets_all_its_errors_and_changes_nothing() {
     let stranger = Server::solo(&ground.path("stranger"));
     let output = run(&["drive", "attach", b.to_str().unwrap(), "--admin-url", &stranger.admin]);
     assert!(said(&output).contains("a drive of another peer"), "{}", said(&output));
+}
+
+#[test]
+fn copies_and_nested_directories_are_refused() {
+    let ground = Ground::new();
+    let [a, b, old, copy, link] = ["a", "b", "old", "copy", "link"].map(|name| ground.path(name));
+    let attach = |server: &Server, path: &Path| {
+        run(&["drive", "attach", path.to_str().unwrap(), "--admin-url", &server.admin])
+    };
+    let refusal = |dir| try_start(&["--solo"], dir).map(drop).unwrap_err().said;
+    let server = Server::solo(&a);
+    assert!(attach(&server, &b).status.success());
+    std::os::unix::fs::symlink(&b, &link).unwrap();
+    assert!(said(&attach(&server, &link.join("cohorts/inner"))).contains("which a server uses"));
+    server.stop();
+
+    for (from, to) in [(&a, &old), (&b, &copy)] {
+        assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+        assert!(refusal(to).contains("it is a copy"));
+    }
+    // Each start raises the mark of the drive. A crash explains a lead of one.
+    (0..2).for_each(|_| Server::solo(&a).kill());
+    std::fs::remove_dir_all(&a).unwrap();
+    assert!(refusal(&old).contains("an older copy than its drive"));
 }

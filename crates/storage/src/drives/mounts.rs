@@ -11,6 +11,8 @@ use std::sync::Arc;
 
 /// The small file that tells to which peer a further drive belongs.
 pub const LABEL_FILE: &str = "skein.drive";
+/// The small file that tells to which peer a data directory belongs.
+pub const IDENTITY_FILE: &str = "skein.id";
 const FOLDERS: [&str; 2] = ["cohorts", "log"];
 
 /// The directories of a machine. All methods may block.
@@ -46,6 +48,11 @@ impl Mounts for RealMounts {
 
     fn check_empty(&self, path: &Path) -> io::Result<()> {
         rustix::fs::access(existing(path), rustix::fs::Access::WRITE_OK)?;
+        // A server deletes folders in its directories, with all that is below them.
+        let is_used = |dir: &&Path| [LABEL_FILE, IDENTITY_FILE].iter().any(|name| dir.join(name).exists());
+        if let Some(dir) = existing(path).canonicalize()?.ancestors().find(is_used) {
+            return Err(io::Error::other(format!("it is part of {}, which a server uses", dir.display())));
+        }
         let entries = match fs::read_dir(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             entries => entries?,

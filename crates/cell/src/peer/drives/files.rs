@@ -58,6 +58,11 @@ impl DriveTable {
         self.drives.iter().filter(|(id, _)| **id != PRIMARY).map(|(id, it)| (*id, it.path.clone())).collect()
     }
 
+    /// The path of the data directory at the last start.
+    pub fn last_directory(&self) -> Option<&Path> {
+        self.drives.get(&PRIMARY).map(|it| it.path.as_path())
+    }
+
     /// Finds a drive by its label. It may be at the path of another drive, because mount points get
     /// swapped. Changes nothing. The error says why the drive must not be used.
     pub fn locate(

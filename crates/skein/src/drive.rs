@@ -11,6 +11,7 @@ use clap::{Args, Subcommand};
 use http::Method;
 use serde_json::{Value, json};
 use skein_cell::{DriveLabel, DriveState, DriveStatus, DriveTable};
+use skein_model::StoreId;
 use skein_storage::disk::{Disk, HeldDir, RealDisk};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -156,6 +157,10 @@ fn table_in(dir: &Path) -> Option<DriveTable> {
     DriveTable::read(&*files(dir).ok()?).ok()?
 }
 
+fn holds_store(dir: &Path, store: StoreId) -> bool {
+    data_dir::read_identity(dir).is_ok_and(|identity| identity.store == store)
+}
+
 fn is_same(one: &Path, other: &Path) -> bool {
     let [one, other] = [one, other].map(|path| path.metadata().ok().map(|it| (it.dev(), it.ino())));
     one == other
@@ -165,9 +170,7 @@ fn is_same(one: &Path, other: &Path) -> bool {
 fn refuse_copy(dir: &Path) -> Result<(), Trouble> {
     let Some(table) = table_in(dir).filter(|table| !table.further().is_empty()) else { return Ok(()) };
     let Ok(own) = data_dir::read_identity(dir) else { return Ok(()) };
-    let is_original = |old: &&Path| {
-        !is_same(old, dir) && data_dir::read_identity(old).is_ok_and(|it| it.store == own.store)
-    };
+    let is_original = |old: &&Path| !is_same(old, dir) && holds_store(old, own.store);
     let Some(original) = table.last_directory().filter(is_original) else { return Ok(()) };
     Err(Trouble::new(Exit::WrongDirectory, format!("cannot use {}", dir.display()))
         .because(format!("it is a copy of {}, and would use the same drives", original.display()))
@@ -179,19 +182,15 @@ pub fn data_directory(dir: &Path) -> Result<PathBuf, Trouble> {
     let Some(label) = files(dir).ok().and_then(|files| DriveLabel::read(&*files).ok().flatten()) else {
         return refuse_copy(dir).map(|()| dir.to_owned());
     };
-    if data_dir::read_identity(&label.primary).is_ok_and(|identity| identity.store == label.store) {
-        let drives = table_in(&label.primary).unwrap_or_default().further();
-        if drives.iter().any(|(_, path)| is_same(path, dir)) {
-            return Ok(label.primary);
-        }
-        return Err(Trouble::new(Exit::WrongDirectory, format!("cannot use {}", dir.display()))
-            .because(format!("it is a copy or a former drive of {}", label.primary.display()))
-            .next("give the path of the data directory, which contains skein.id"));
-    }
+    let drives = || table_in(&label.primary).unwrap_or_default().further();
+    let why = if !holds_store(&label.primary, label.store) {
+        "it is a drive of a server whose data directory is no longer at"
+    } else if !drives().iter().any(|(_, path)| is_same(path, dir)) {
+        "it is a copy or a former drive of"
+    } else {
+        return Ok(label.primary);
+    };
     Err(Trouble::new(Exit::WrongDirectory, format!("cannot use {}", dir.display()))
-        .because(format!(
-            "it is a drive of a server whose data directory is no longer at {}",
-            label.primary.display()
-        ))
+        .because(format!("{why} {}", label.primary.display()))
         .next("give the path of the data directory, which contains skein.id"))
 }

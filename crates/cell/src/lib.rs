@@ -30,6 +30,7 @@ pub use cell::{
     AccessChanged, BackupStatus, Cell, Displaced, PutAtlasError, PutSchemaError, RestoreError, Scan,
     TableError, TablePut, TableWish, Watch, WatchEvent, WatchRequest, restore,
 };
+pub use peer::drives::DirectoryRecovery;
 pub use peer::memory::{MemoryBudget, Permit};
 pub use peer::options::{CellOptions, LogOpener, OpenError, OwnerCheck};
 pub use rules::alerts::{Alert, AlertKind};

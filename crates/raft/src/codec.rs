@@ -297,6 +297,14 @@ pub fn position_at(place: Bytes) -> Result<u64, MachineError> {
     Ok(place.end())
 }
 
+/// The same place for a copy of the machine that continues with an empty log.
+///
+/// Errors: [`MachineError::Damaged`] for bytes that are not a valid place.
+pub fn as_received(place: Bytes) -> Result<Bytes, MachineError> {
+    let place = decode_place(place).map_err(|e| MachineError::Damaged(e.to_string()))?;
+    Ok(encode_place(&Place { origin: Origin::Received, ..place }))
+}
+
 /// The place of a machine that has applied this entry, for tests of machines.
 pub fn place_after(index: u64, term: u64, node: u64) -> Bytes {
     let last = Some(LogId { leader: LeaderId { term, node }, index });

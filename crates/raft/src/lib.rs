@@ -26,7 +26,7 @@ mod shell;
 mod timing;
 mod types;
 
-pub use codec::{place_after, place_rests_on, position_at};
+pub use codec::{as_received, place_after, place_rests_on, position_at};
 pub use core::CommitWait;
 pub use group::{
     CopyRate, CopyThrottle, Group, GroupError, GroupOptions, GroupStatus, LastEntry, MemberStatus,

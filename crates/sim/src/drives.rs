@@ -2,8 +2,9 @@
 
 use super::machine::Machine;
 use super::rng::Rng;
-use skein_cell::{Cell, DriveChange};
-use std::path::PathBuf;
+use skein_cell::{Cell, DirectoryRecovery, DriveChange};
+use skein_storage::drives::{MemDrives, Mounts};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The path of every peer's data directory.
@@ -32,4 +33,15 @@ pub async fn shuffle(cell: Cell, machine: Machine, seed: u64) {
         // A refusal changes nothing.
         let _ = cell.change_drives(change).await;
     }
+}
+
+/// The drives of a stopped machine after its data directory has died, and an operator has made a new
+/// one. `None` if no further drive has a copy of it.
+pub fn recovered(old: &MemDrives) -> Option<MemDrives> {
+    let new = MemDrives::new();
+    new.further().clone_from(&old.further());
+    let paths: Vec<PathBuf> = new.further().keys().cloned().collect();
+    let find = |path: &PathBuf| DirectoryRecovery::find(path, &[], |it| Mounts::files(&new, it)).ok();
+    paths.iter().find_map(find)?.write(&new, Path::new(DATA_DIRECTORY)).ok()?;
+    Some(new)
 }

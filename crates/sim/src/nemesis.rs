@@ -610,8 +610,11 @@ impl<S: System> Nemesis<S> {
         failpoint::set(None);
         let copy = self.amnesia.take().and_then(|it| it.copy);
         self.stop(sim, victim, false);
-        let torn = match copy {
-            Some((_, drives)) => {
+        let dies = self.shared.plan.has_several_drives() && !self.rng.one_in(4);
+        let recovered = dies.then(|| super::drives::recovered(&self.shared.machines.borrow()[victim].drives));
+        let recovered = recovered.flatten().inspect(|_| self.shared.count("data directories recovered"));
+        let torn = match recovered.or(copy.map(|(_, drives)| drives)) {
+            Some(drives) => {
                 // The copy may be from a time when the disk was full.
                 drives.set_full(false);
                 self.shared.machines.borrow_mut()[victim].drives = drives;

@@ -320,6 +320,15 @@ pub fn begin_restore(dir: &Path, ids: Option<(HostId, CellId)>) -> Result<Identi
     write_identity(dir, RESTORING_FILE, host, cell)
 }
 
+/// Like [`begin_restore`], for a directory that takes the place of a lost one, with its IDs.
+pub fn begin_recovery(
+    dir: &Path,
+    (host, cell, store): (HostId, CellId, StoreId),
+) -> Result<(), DataDirError> {
+    let identity = Identity { store, ..begin_restore(dir, Some((host, cell)))? };
+    Ok(skein_files::replace(&dir.join(RESTORING_FILE), IDENTITY_KIND, encode(&identity).as_bytes())?)
+}
+
 /// Makes a restored directory one that can be served.
 pub fn finish_restore(dir: &Path) -> Result<(), DataDirError> {
     fs::rename(dir.join(RESTORING_FILE), dir.join(IDENTITY_FILE)).map_err(io_error("finish", dir))?;

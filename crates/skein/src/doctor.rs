@@ -16,7 +16,7 @@ use crate::units::Bytes;
 use skein_cell::DriveTable;
 use skein_cell::catalog::file::{self, FileError};
 use skein_cohort::rows_rest_on;
-use skein_model::{GroupId, StoreId};
+use skein_model::{GroupId, HostId, StoreId};
 use skein_raft::{RestsOn, place_rests_on};
 use skein_storage::disk::{Disk as _, RealDisk};
 use skein_storage::drives::RealDrives;
@@ -67,13 +67,13 @@ impl Finding {
 pub fn run(args: &DoctorArgs) -> Result<Exit, Trouble> {
     let dir = &drive::data_directory(&args.dir)?;
     let trouble = |e: &DataDirError| init::trouble(format!("cannot check {}", dir.display()), dir, e);
-    let mut store_id = None;
+    let (mut store_id, mut host) = (None, None);
     let identity = match data_dir::read_identity(dir) {
         // Report the damage, and continue with the other checks.
         Err(e @ DataDirError::File(FileError::Damaged { .. })) => Finding::failed(&e, Exit::Damaged),
         Err(e) => return Err(trouble(&e)),
         Ok(identity) => {
-            store_id = Some(identity.store);
+            (store_id, host) = (Some(identity.store), Some(identity.host));
             let created = SystemTime::UNIX_EPOCH + Duration::from_secs(identity.created_seconds);
             let created = humantime::format_rfc3339_seconds(created);
             Finding::note(format!(
@@ -91,7 +91,12 @@ pub fn run(args: &DoctorArgs) -> Result<Exit, Trouble> {
     let mut exit = Exit::Done;
     let mut parts = vec![("identity", identity), ("catalog", catalog), ("log", log), ("store", store)];
     if let Err(e) = &table {
-        parts.push(("drives", Finding::failed(e, file_exit(e))));
+        let mut finding = Finding::failed(e, file_exit(e));
+        finding.notes.push(format!("skein drive recover DRIVE {} writes the file again", dir.display()));
+        parts.push(("drives", finding));
+    } else {
+        let damage = host.map(|host| lost_cohorts(dir, host, &known)).unwrap_or_default();
+        parts.extend((!damage.is_empty()).then(|| ("cohorts", Finding { damage, ..Finding::default() })));
     }
     parts.extend(store_id.into_iter().flat_map(|store| check_further_drives(&known, store)));
     for (name, finding) in &parts {
@@ -155,6 +160,22 @@ fn check_drive(
         log.damage.dedup();
     }
     (log, store, spans)
+}
+
+/// Reports the cohorts that only this host keeps, and whose replica has left the data directory for
+/// no known drive. Other checks report files that cannot be read.
+fn lost_cohorts(dir: &Path, host: HostId, table: &DriveTable) -> Vec<String> {
+    let read = |name| file::read(&RealDisk::open(dir).ok()?, name).ok().flatten();
+    let states = [file::REPLICA, file::LEARNED].into_iter().filter_map(read).map(|it| it.content.state);
+    let Some(state) = states.max_by_key(|it| it.version) else { return Vec::new() };
+    let has_left = |group: GroupId| {
+        let files = dir.join(format!("cohorts/{:016x}", group.0)).read_dir().into_iter().flatten().flatten();
+        let names: Vec<_> = files.map(|it| it.file_name().to_string_lossy().into_owned()).collect();
+        !names.is_empty() && names.iter().all(|name| name.starts_with("ended."))
+    };
+    let only_here = state.known_groups().filter(|it| it.hosts.iter().eq([&host]));
+    let lost = only_here.filter(|it| table.drive_of(it.group) == 0 && has_left(it.group));
+    lost.map(|it| format!("the only replica of group {} was on a drive that is gone", it.group)).collect()
 }
 
 fn check_further_drives(table: &DriveTable, store: StoreId) -> Vec<(&'static str, Finding)> {

@@ -1,4 +1,7 @@
-//! `skein drive`: lists, attaches and drains the drives of a running server.
+//! `skein drive`: lists, attaches and drains the drives of a running server, and recovers the data
+//! directory of a stopped one.
+
+mod recover;
 
 use crate::args::AdminArgs;
 use crate::client::{Call, Connection};
@@ -26,7 +29,17 @@ pub struct DriveArgs {
     #[command(flatten)]
     admin: AdminArgs,
     #[command(subcommand)]
-    verb: DriveVerb,
+    command: DriveCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum DriveCommand {
+    #[command(flatten)]
+    Running(DriveVerb),
+    /// Make a new data directory from the other drives, after its disk has died. The server must be
+    /// stopped
+    #[command(after_help = "Example:\n  skein drive recover /mnt/b /mnt/new")]
+    Recover(recover::RecoverArgs),
 }
 
 #[derive(Debug, Subcommand)]
@@ -64,7 +77,11 @@ fn absolute(path: &str) -> Result<String, &'static str> {
 }
 
 /// Runs `skein drive`.
-pub async fn run(DriveArgs { admin: args, verb }: DriveArgs) -> Result<Exit, Trouble> {
+pub async fn run(DriveArgs { admin: args, command }: DriveArgs) -> Result<Exit, Trouble> {
+    let verb = match command {
+        DriveCommand::Running(verb) => verb,
+        DriveCommand::Recover(args) => return recover::run(&args),
+    };
     let what = match verb {
         DriveVerb::List { .. } => "cannot list the drives",
         DriveVerb::Attach { .. } => "cannot attach the drive",
@@ -153,8 +170,9 @@ pub fn files(dir: &Path) -> std::io::Result<Arc<dyn Disk>> {
     Ok(Arc::new(RealDisk::of(Arc::new(HeldDir::open(dir)?))))
 }
 
+/// `None` if the table cannot be read.
 fn table_in(dir: &Path) -> Option<DriveTable> {
-    DriveTable::read(&*files(dir).ok()?).ok()?
+    DriveTable::read(&*files(dir).ok()?).ok().map(Option::unwrap_or_default)
 }
 
 fn holds_store(dir: &Path, store: StoreId) -> bool {
@@ -182,15 +200,20 @@ pub fn data_directory(dir: &Path) -> Result<PathBuf, Trouble> {
     let Some(label) = files(dir).ok().and_then(|files| DriveLabel::read(&*files).ok().flatten()) else {
         return refuse_copy(dir).map(|()| dir.to_owned());
     };
-    let drives = || table_in(&label.primary).unwrap_or_default().further();
+    // The server reports a table that cannot be read.
+    let lacks = |table: DriveTable| !table.further().iter().any(|(_, path)| is_same(path, dir));
     let why = if !holds_store(&label.primary, label.store) {
         "it is a drive of a server whose data directory is no longer at"
-    } else if !drives().iter().any(|(_, path)| is_same(path, dir)) {
+    } else if table_in(&label.primary).is_some_and(lacks) {
         "it is a copy or a former drive of"
     } else {
         return Ok(label.primary);
     };
     Err(Trouble::new(Exit::WrongDirectory, format!("cannot use {}", dir.display()))
         .because(format!("{why} {}", label.primary.display()))
-        .next("give the path of the data directory, which contains skein.id"))
+        .next(format!(
+            "give the path of the data directory, which contains skein.id; if its disk has died: skein drive \
+             recover {} NEW_DIRECTORY",
+            dir.display()
+        )))
 }

@@ -39,7 +39,7 @@ pub fn trouble(what: String, dir: &Path, error: &DataDirError) -> Trouble {
             format!("run skein init {dir}, or skein serve --init {dir} to initialise and serve it"),
         ),
         DataDirError::Restoring { .. } => {
-            (Exit::WrongDirectory, "run the same skein restore again".to_owned())
+            (Exit::WrongDirectory, "run the same skein restore, or skein drive recover, again".to_owned())
         }
         DataDirError::Foreign { .. } => {
             (Exit::WrongDirectory, "choose a directory that is empty or does not exist".to_owned())

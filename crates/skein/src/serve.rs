@@ -647,6 +647,8 @@ fn cannot_open(dir: &Path, error: &OpenError) -> Trouble {
         });
     }
     match exit {
+        Exit::Damaged if matches!(error, OpenError::DriveTable(_)) => trouble
+            .next(format!("each further drive has a copy of the file: skein drive recover DRIVE {dir}")),
         Exit::Damaged => trouble.next(format!(
             "no request was served; skein doctor {dir} lists all damage. Restore a backup or, if other \
              peers have the same rows, run skein forget HOST and start with an empty directory"

@@ -381,6 +381,31 @@ impl Catalog {
         kept.then(|| machine.look(super::file::encode))
     }
 
+    /// Whether this peer's replica is the only one.
+    fn is_only_replica(&self) -> bool {
+        matches!(&self.inner.group().status().members[..], [only] if only.replica == self.inner.me)
+    }
+
+    /// What a new data directory needs: the whole replica if it is the only one, and otherwise the
+    /// newest known state.
+    pub(crate) fn copy(&self) -> file::Saved {
+        match self.is_only_replica() {
+            true => self.inner.machine.saved(),
+            false => file::learned(&self.inner.known.state()),
+        }
+    }
+
+    /// The version and the log position of [`Catalog::copy`]. `None` while the only replica applies
+    /// its log again after a start, because an earlier copy is newer then.
+    pub(crate) fn copy_position(&self) -> Option<(u64, u64)> {
+        let (known, machine) = (self.inner.known.state().version, &self.inner.machine);
+        if !self.is_only_replica() {
+            return Some((known, 0));
+        }
+        let version = machine.state().borrow().version;
+        (known <= version).then(|| (version, *machine.position().borrow()))
+    }
+
     /// This peer's replica of the catalog's group.
     pub fn group(&self) -> Group<CatalogMachine> {
         self.inner.group()

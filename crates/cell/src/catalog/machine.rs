@@ -61,6 +61,11 @@ impl CatalogMachine {
         look(&self.now().saved.content)
     }
 
+    /// The content with its position in the log.
+    pub(crate) fn saved(&self) -> Saved {
+        self.now().saved.clone()
+    }
+
     /// The state that the replica has reached. The receiver can wait for changes.
     pub(crate) fn state(&self) -> watch::Receiver<Arc<CatalogState>> {
         self.state.subscribe()

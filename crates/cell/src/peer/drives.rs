@@ -3,6 +3,9 @@
 
 mod files;
 mod placement;
+mod recovery;
+
+pub use recovery::DirectoryRecovery;
 
 use crate::peer::disk_space::DiskSpace;
 use crate::peer::options::{CellOptions, LogOpener, OpenError};
@@ -42,6 +45,8 @@ pub(crate) struct Drive {
     total_bytes: u64,
     /// The log's count of appends at the last mark. Locked while the label is written.
     marked: Mutex<Option<u64>>,
+    /// What its file `recovery` contains. Locked while that is written.
+    recovery_copy: Arc<tokio::sync::Mutex<Option<recovery::RecoveryCopy>>>,
 }
 
 /// All drives of a peer.
@@ -82,7 +87,8 @@ impl DriveSet {
         let found = DriveTable::read(&*stores.small_files()).map_err(OpenError::DriveTable)?;
         let mut table = found.clone().unwrap_or_default();
         table.drives.entry(PRIMARY).or_default().path.clone_from(&path);
-        let primary = Drive { id: PRIMARY, path, stores, log, space, total_bytes, marked: Mutex::default() };
+        let (marked, recovery_copy) = Default::default();
+        let primary = Drive { id: PRIMARY, path, stores, log, space, total_bytes, marked, recovery_copy };
         let set = Arc::new(DriveSet {
             primary: Arc::new(primary),
             mounts,
@@ -160,7 +166,8 @@ impl DriveSet {
         let options = LogOptions { store: id, ..self.log_options.clone() };
         let log = (self.open_log)(stores.log_disk(), options).map_err(|error| in_words(&error))?;
         let space = DiskSpace::new(stores.log_disk(), self.reserve_bytes);
-        Ok(Arc::new(Drive { id, path, stores, log, space, total_bytes, marked: Mutex::default() }))
+        let (marked, recovery_copy) = Default::default();
+        Ok(Arc::new(Drive { id, path, stores, log, space, total_bytes, marked, recovery_copy }))
     }
 
     fn label_at(&self, path: &Path) -> Option<DriveLabel> {
@@ -210,14 +217,30 @@ impl DriveSet {
         }
     }
 
-    /// Detaches a further drive, if it drains and has no replicas. Blocks.
-    pub(crate) fn detach(&self, id: u64) -> Result<(), String> {
+    /// Detaches a further drive, if it drains and has no replicas.
+    pub(crate) async fn detach(self: &Arc<Self>, id: u64) -> Result<(), String> {
+        let copy = match self.get(id) {
+            // A write that is under way would leave its file behind.
+            Ok(drive) => {
+                tokio::time::timeout(DEAD_AFTER, drive.recovery_copy.clone().lock_owned()).await.ok()
+            }
+            Err(_) => None,
+        };
+        self.run(move |set| set.remove(id).map(|()| drop(copy))).await
+    }
+
+    /// See [`DriveSet::detach`]. Blocks.
+    fn remove(&self, id: u64) -> Result<(), String> {
         let is_empty = |table: &DriveTable| table.is_draining(id) && table.groups_on(id).is_empty();
         let removed = self.change(|table| if is_empty(table) { table.drives.remove(&id) } else { None })?;
         let Some(entry) = removed else { return Ok(()) };
         if let Ok(drive) = self.get(id) {
             let _no_more_marks = locked(&drive.marked);
             drive.log.close();
+            // The copy exists only if the drive had room for it.
+            for name in [files::RECOVERY_FILE, files::RECOVERY_CATALOG] {
+                let _ = drive.stores.small_files().remove(name);
+            }
             self.erase(&drive.path, id);
         }
         locked(&self.further).remove(&id);
@@ -243,6 +266,7 @@ impl DriveSet {
         if new == *old && !self.in_doubt.load(Ordering::SeqCst) {
             return Ok(result);
         }
+        new.generation += 1;
         if let Err(error) = new.write(&*self.primary.stores.small_files()) {
             self.in_doubt.fetch_or(new.placed != old.placed, Ordering::SeqCst);
             return Err(in_words(&error));
@@ -270,13 +294,8 @@ impl DriveSet {
             return Ok(());
         }
         let mark = self.table().drives.get(&drive.id).ok_or("the drive is detached")?.mark + 1;
-        self.label(drive.id, mark).write(&*drive.stores.small_files()).map_err(|error: FileError| {
-            // ENOMEM, ENFILE and EMFILE are shortages of the process, not faults of the drive.
-            let code = if let FileError::Io { source, .. } = &error { source.raw_os_error() } else { None };
-            let passes = matches!(code, Some(12 | 23 | 24));
-            if !error.is_full() && !passes {
-                self.fail(drive, in_words(&error));
-            }
+        self.label(drive.id, mark).write(&*drive.stores.small_files()).map_err(|error| {
+            self.fail_unless_it_passes(drive, &error);
             in_words(&error)
         })?;
         self.change(|table| _ = table.drives.entry(drive.id).and_modify(|it| it.mark = mark))?;
@@ -303,6 +322,15 @@ impl DriveSet {
         let mut further = locked(&self.further);
         if let Some(slot) = further.get_mut(&drive.id).filter(|slot| slot.is_ok()) {
             *slot = Err(why);
+        }
+    }
+
+    /// Like [`DriveSet::fail`], after a failed write of a small file.
+    fn fail_unless_it_passes(&self, drive: &Drive, error: &FileError) {
+        // ENOMEM, ENFILE and EMFILE are shortages of the process, not faults of the drive.
+        let code = if let FileError::Io { source, .. } = error { source.raw_os_error() } else { None };
+        if !error.is_full() && !matches!(code, Some(12 | 23 | 24)) {
+            self.fail(drive, in_words(error));
         }
     }
 

@@ -36,7 +36,7 @@ const GAP: u64 = 1 << 32;
 
 /// The content of the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct SavedMarks {
+pub(crate) struct SavedMarks {
     /// The number of this peer's newest mark; 0 for none.
     last: u64,
     /// This peer's newest marks, the latest one last.
@@ -50,6 +50,19 @@ struct SavedMarks {
 }
 
 impl SavedMarks {
+    /// Replaces the file. Blocks.
+    pub(crate) fn write(&self, disk: &dyn Disk) -> Result<(), FileError> {
+        let body = wire::encode(self)
+            .map_err(|error| FileError::Damaged { file: disk.describe(NAME), detail: error.to_string() })?;
+        small_file::replace(disk, NAME, KIND, &body)?;
+        // If another directory has replaced this one, the next start would not find the mark.
+        match disk.open(NAME).and_then(|file| file.is_in_place()) {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(failed(disk, "write", io::Error::other("the directory was replaced"))),
+            Err(error) => Err(failed(disk, "write", error)),
+        }
+    }
+
     fn draw(&mut self, id: u64) {
         self.last += 1;
         self.own.push_back(id);
@@ -133,6 +146,11 @@ impl Marks {
         locked(&self.saved)
     }
 
+    /// The content of the file, for a copy on another drive.
+    pub(crate) fn copy(&self) -> SavedMarks {
+        self.saved().clone()
+    }
+
     fn accused(&self) -> MutexGuard<'_, Option<String>> {
         locked(&self.accused)
     }
@@ -143,19 +161,7 @@ impl Marks {
         let mut next = self.saved().clone();
         change(&mut next);
         let disk = self.disk.clone();
-        let write = blocking(move || {
-            let body = wire::encode(&next).map_err(|error| FileError::Damaged {
-                file: disk.describe(NAME),
-                detail: error.to_string(),
-            })?;
-            small_file::replace(&*disk, NAME, KIND, &body)?;
-            // If another directory has replaced this one, the next start would not find the mark.
-            match disk.open(NAME).and_then(|file| file.is_in_place()) {
-                Ok(true) => Ok(()),
-                Ok(false) => Err(failed(&*disk, "write", io::Error::other("the directory was replaced"))),
-                Err(error) => Err(failed(&*disk, "write", error)),
-            }
-        });
+        let write = blocking(move || next.write(&*disk));
         write.await.map_err(|unfinished| failed(&*self.disk, "write", unfinished.into()))??;
         // Marks of other peers may have arrived meanwhile.
         change(&mut self.saved());

@@ -43,6 +43,8 @@ pub struct DriveTable {
     pub(crate) placed: BTreeMap<GroupId, (u64, ReplicaId)>,
     /// Whether replicas move until the drives hold equal shares.
     pub(crate) rebalancing: bool,
+    /// Rises with each change, so that the newest copy of the table can be found.
+    pub(crate) generation: u64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -46,7 +46,7 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
 
 /// Checks one drive, and returns its ID.
 async fn check(peer: Arc<PeerState>, drive: Arc<Drive>, marks: bool) -> u64 {
-    let (id, replicas) = (drive.id, peer.replicas_on(drive.id));
+    let (id, replicas, copied) = (drive.id, peer.replicas_on(drive.id), drive.clone());
     let checked = peer.drive_set.run(move |set| {
         let found =
             drive.stores.check_place().and_then(|()| drive.log.check_place().map_err(|e| in_words(&e)));
@@ -62,6 +62,9 @@ async fn check(peer: Arc<PeerState>, drive: Arc<Drive>, marks: bool) -> u64 {
     if let Err(error) = checked.await {
         // The alerts for failed and full drives report the cause.
         tracing::debug!(error, "cannot check a drive");
+    }
+    if marks && peer.drive_set.get(id).is_ok() {
+        peer.update_recovery_copy(copied).await;
     }
     id
 }

@@ -94,7 +94,7 @@ impl PeerState {
         let table = set.table();
         if id != PRIMARY && table.is_draining(id) && table.groups_on(id).is_empty() {
             let _alone = set.drive_changes.lock().await;
-            set.run(move |set| set.detach(id)).await?;
+            set.detach(id).await?;
         }
         Ok(())
     }

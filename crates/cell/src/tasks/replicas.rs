@@ -232,6 +232,7 @@ impl PeerState {
                 }
                 // The other drives serve their rows, and an alert names these.
                 None if self.drive_set.table().placed.contains_key(&facts.group) => {}
+                None if self.has_lost_the_only_copy(facts.group).await => {}
                 None => self.open_on_its_drive(facts.group).await.map(drop)?,
             }
         }

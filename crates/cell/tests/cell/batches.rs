@@ -1,12 +1,11 @@
 //! Batches over several cohorts are written completely and at one time, or not at all, also when
 //! peers fail.
 
+use crate::peers::value;
 use crate::peers::{Peers, TABLE, hosts, key, soon, whole_table};
 use bytes::Bytes;
 use skein_cell::{Cell, RequestError, TxOutcome, TxStatus};
-use skein_model::{
-    ContentType, Expect, Refusal, RowOp, Transaction, TxClock, TxId, Value, WriteOp, row_hash,
-};
+use skein_model::{Expect, Refusal, RowOp, Transaction, TxClock, TxId, Value, WriteOp, row_hash};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -19,10 +18,6 @@ const ACCOUNTS: usize = 8;
 
 fn op(key: &str, op: WriteOp) -> RowOp {
     RowOp::new(TABLE, Bytes::copy_from_slice(key.as_bytes()), op)
-}
-
-fn value(text: &str) -> Value {
-    Value { content_type: ContentType::Json, bytes: Bytes::copy_from_slice(text.as_bytes()) }
 }
 
 fn update(key: &str, text: &str) -> RowOp {

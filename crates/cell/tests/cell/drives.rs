@@ -1,14 +1,15 @@
 //! A peer with several drives: crashes at every sync of a move, and drives that are not what they
 //! were. Everything runs on one thread, so an image shows all drives at one moment.
 
-use crate::peers::{Peers, TABLE, hosts, key, soon, whole_table};
+use crate::peers::{Peers, TABLE, hosts, key, soon, value, whole_table};
+use skein_cell::catalog::KeyExpect;
 use skein_cell::{
-    AlertKind, Cell, CellOptions, DriveChange, DriveChangeError, DriveState, DriveTable, Readiness,
-    RequestError,
+    AlertKind, Cell, CellOptions, DirectoryRecovery, DriveChange, DriveChangeError, DriveState, DriveTable,
+    Readiness, RequestError,
 };
 use skein_model::{CellId, HostId};
 use skein_storage::disk::Disk;
-use skein_storage::drives::{Drives, MemDrives};
+use skein_storage::drives::{Drives, MemDrives, Mounts};
 use skein_storage::log::{Log, LogError, LogOptions};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -257,4 +258,78 @@ async fn a_full_drive_refuses_only_its_own_writes_and_can_be_drained() {
     assert_rows(&cell, 20).await;
     assert_eq!(writable(&cell).await, 20);
     stop(cell).await;
+}
+
+async fn creates_key(cell: &Cell, key: &str) -> bool {
+    cell.catalog().put_key(key, value("1"), KeyExpect::Absent, soon()).await.is_ok()
+}
+
+/// The drives after the data directory has died, and a new one was made from `/b`.
+fn recover(old: &MemDrives, dead: &[&str]) -> Result<MemDrives, String> {
+    let new = MemDrives::new();
+    new.further().clone_from(&old.further());
+    let dead: Vec<PathBuf> = dead.iter().map(PathBuf::from).collect();
+    let found = DirectoryRecovery::find(Path::new("/b"), &dead, |path| Mounts::files(&new, path))?;
+    found.write(&new, Path::new("/a")).map(|()| new)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_data_directory_costs_only_its_own_replicas() {
+    let drives = MemDrives::new();
+    let cell = spread(&drives).await;
+    assert!(creates_key(&cell, "kept").await);
+    sleep(Duration::from_millis(1500)).await;
+    drives.log().fail_sync_after(0);
+    drives.files().fail_sync_after(0);
+    assert!(!creates_key(&cell, "lost").await);
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(writable(&cell).await, 20, "the other drives continue");
+    let image = drives.killed();
+    stop(cell).await;
+
+    let cell = start(&recover(&image.killed(), &[]).unwrap()).await;
+    assert_rows(&cell, 20).await;
+    assert!(!creates_key(&cell, "kept").await);
+    assert!(creates_key(&cell, "lost").await);
+    assert_eq!((writable(&cell).await, cell.alerts()), (20, vec![]));
+    stop(cell).await;
+
+    image.further().remove(Path::new("/c"));
+    assert!(recover(&image, &[]).err().unwrap().contains("--without /c"));
+    let cell = start(&recover(&image, &["/c"]).unwrap()).await;
+    assert!((1..20).contains(&writable(&cell).await));
+    assert!(matches!(cell.readiness(), Readiness::NotReady(it) if it.contains("a drive that is gone")));
+    assert_eq!(cell.replicas().len(), 1, "the lost replica does not start empty");
+    stop(cell).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_data_directory_that_dies_at_any_sync_of_a_move_is_recovered_with_the_right_copy() {
+    let drives = MemDrives::new();
+    let cell = start(&drives).await;
+    change(&cell, &["/c"], &["/a"]).await.unwrap();
+    until_drained(&cell).await;
+    change(&cell, &["/b"], &[]).await.unwrap();
+    sleep(Duration::from_secs(2)).await;
+    let (written, images) = (Arc::new(AtomicUsize::new(0)), Arc::new(Mutex::new(Vec::new())));
+    let (to, from) = (further(&drives, "/b"), further(&drives, "/c"));
+    for disk in [drives.files(), to.files(), to.log(), from.files()] {
+        let (all, written, images) = (drives.clone(), written.clone(), images.clone());
+        disk.on_sync(move |_| images.lock().unwrap().push((all.crash(7), written.load(SeqCst))));
+    }
+    change(&cell, &[], &["/c"]).await.unwrap();
+    while cell.drives().await[1].replicas == 0 || written.load(SeqCst) % 20 != 0 {
+        put(&cell, written.load(SeqCst)).await.unwrap();
+        written.fetch_add(1, SeqCst);
+    }
+    stop(cell).await;
+    let images = std::mem::take(&mut *images.lock().unwrap());
+    assert!(10 < images.len(), "{}", images.len());
+    for (image, written) in images {
+        // The drained drive may be erased before the other one has learned that it is detached.
+        let gone: &[&str] = if image.further().contains_key(Path::new("/c")) { &[] } else { &["/c"] };
+        let cell = start(&recover(&image, gone).unwrap()).await;
+        assert_rows(&cell, written).await;
+        stop(cell).await;
+    }
 }

@@ -373,3 +373,8 @@ impl Peers {
         }
     }
 }
+
+/// A JSON value.
+pub fn value(text: &str) -> Value {
+    Value { content_type: ContentType::Json, bytes: Bytes::copy_from_slice(text.as_bytes()) }
+}

@@ -63,7 +63,8 @@ pub(crate) fn recover(log: &LogStore, place: &Place) -> Result<Recovered, Failur
     Ok(Recovered {
         // A replica that starts for the first time has made no promise to any leader.
         bound: vote.is_some() || place.last.is_some(),
-        vote: vote.unwrap_or_default(),
+        // A copy of a machine has no log, and must not campaign in a term before its last entry.
+        vote: vote.unwrap_or(crate::types::Vote { term: place.last.map_or(0, |it| it.leader.term), node: 0 }),
         committed: hint.map_or(0, |hint| hint.index + 1).max(applied),
         ids,
         members,

@@ -12,6 +12,9 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
+/// Syncs fail with EROFS, as on a file system that has turned read-only.
+const READ_ONLY: i64 = -30;
+
 fn drives(peer: &Peer) -> Value {
     serde_json::from_str(&peer.command(&["drive", "list", "--json"])).unwrap()
 }
@@ -79,7 +82,7 @@ fn a_dead_disk_costs_only_its_own_replicas_and_the_other_peers_refill_them() {
         within(|| (drives(peer)[1]["replicas"] == 2).then_some(()));
         cell.spoil_below(peer, 3_600_000, &cell.ground.path("b"));
         within(|| ready(peer).1.contains("/b/log/ has been running").then_some(()));
-        cell.spoil_below(peer, -5, &cell.ground.path("b"));
+        cell.spoil_below(peer, READ_ONLY, &cell.ground.path("b"));
         within(|| (metric(peer, "skein_replicas") == 2.0).then_some(()));
         within(|| (metric(peer, "skein_alerts{name=\"drive-failed\"}") == 1.0).then_some(()));
         assert_eq!((metric(peer, "skein_drives_failed"), ready(peer).0), (1.0, 503));
@@ -174,4 +177,72 @@ fn copies_and_nested_directories_are_refused() {
     (0..2).for_each(|_| Server::solo(&a).kill());
     std::fs::remove_dir_all(&a).unwrap();
     assert!(refusal(&old).contains("an older copy than its drive"));
+}
+
+#[test]
+fn a_peer_whose_data_directory_has_died_keeps_the_replicas_on_its_other_drives() {
+    let Cell { ground, mut peers } = Cell::start(2);
+    follow_the_guide("## Drives\n", &peers[0], &ground);
+    within(|| (drives(&peers[0])[1]["replicas"] == 1).then_some(()));
+    peers[1].load(100);
+    let ids = |dir: &Path| -> Vec<_> {
+        let groups = dir.join("cohorts").read_dir().unwrap().map(|it| it.unwrap().path());
+        let files = groups.flat_map(|it| it.read_dir().unwrap()).map(|it| it.unwrap().path());
+        files.filter(|it| it.file_stem().is_some_and(|it| it == "life")).collect()
+    };
+    let kept = ids(&ground.path("b"));
+    // Other peers remember a mark of the directory from its start, and from every ten seconds.
+    peers.remove(0).server.kill();
+    let restarted = ground.start(FIRST, peers.first());
+    within(|| (ready(&restarted).0 == 200).then_some(()));
+    restarted.server.kill();
+    std::fs::remove_dir_all(ground.dir(FIRST)).unwrap();
+
+    let block = include_str!("../../../../docs/OPERATIONS.md").split_once("### If the data directory dies\n");
+    let line = block.unwrap().1.lines().find_map(|it| it.strip_prefix("skein ")).unwrap();
+    let line = line.replace("/mnt/new", ground.dir(FIRST).to_str().unwrap());
+    let line = line.replace("/mnt/", ground.path("").to_str().unwrap());
+    let output = run(&line.split_whitespace().collect::<Vec<_>>());
+    assert!(said(&output).contains("other peers will refill cohort"), "{}", said(&output));
+    let peer = ground.start(FIRST, peers.first());
+    within(|| run(&["status", "--check", "--admin-url", &peer.server.admin]).status.success().then_some(()));
+    within(|| (metric(&peer, "skein_replicas") == 2.0).then_some(()));
+    assert!(ids(&ground.path("b")).contains(&kept[0]));
+    assert_eq!(peer.get("/table/0x2").json().as_array().unwrap().len(), 100);
+}
+
+#[test]
+fn a_single_server_reports_a_lost_table_or_data_directory_and_recovers_it_from_a_drive() {
+    let ground = Ground::new();
+    let [a, b, new] = [ground.dir(FIRST), ground.path("b"), ground.path("new")];
+    let peer = ground.start_with(FIRST, None, &["--solo"]);
+    peer.command(&["table", "create", "kept"]);
+    peer.load(100);
+    follow_the_guide("## Drives\n", &peer, &ground);
+    peer.command(&["drive", "drain", a.to_str().unwrap(), "--wait"]);
+    let recover = |dir: &Path| run(&["drive", "recover", b.to_str().unwrap(), dir.to_str().unwrap()]);
+    let has_all = |dir| {
+        let server = Server::solo(dir);
+        assert_eq!(ask(&server.http, "GET", "/table/0x2", &[], b"").json().as_array().unwrap().len(), 100);
+        assert_eq!(ask(&server.http, "PUT", "/kept/a", &[], b"1").status, 200);
+        server.stop();
+        assert!(run(&["doctor", dir.to_str().unwrap()]).status.success());
+    };
+    assert!(said(&recover(&new)).contains("in use"));
+    peer.server.kill();
+    assert!(said(&recover(&new)).contains("still exists") && !new.exists());
+
+    std::fs::remove_file(a.join("drives")).unwrap();
+    assert!(try_start(&["--solo"], &b).map(drop).unwrap_err().said.contains("skein drive recover"));
+    assert_eq!(run(&["doctor", a.to_str().unwrap()]).status.code(), Some(5));
+    std::fs::remove_file(a.join("has-drives")).unwrap();
+    assert!(said(&run(&["doctor", a.to_str().unwrap()])).contains("a drive that is gone"));
+    assert!(recover(&a).status.success());
+    has_all(&a);
+
+    let old = ground.path("old");
+    std::fs::rename(&a, &old).unwrap();
+    assert!(recover(&new).status.success());
+    has_all(&new);
+    assert!(try_start(&["--solo"], &old).map(drop).unwrap_err().said.contains("an older copy"));
 }

@@ -1,5 +1,6 @@
 //! Reads and writes the table of drives and their labels. All functions block.
 
+use super::recovery::RecoveryCopy;
 use crate::rules::drives::{DriveLabel, DriveTable, PRIMARY};
 use crate::rules::wire;
 use serde::Serialize;
@@ -13,8 +14,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const TABLE_FILE: &str = "drives";
-const TABLE: Kind = Kind { name: "skein-drives", format: 1, bytes_max: 4 << 20 };
+const TABLE: Kind = Kind { name: "skein-drives", format: 2, bytes_max: 4 << 20 };
 const LABEL: Kind = Kind { name: "skein-drive", format: 1, bytes_max: 8192 };
+/// Exists while the table lists further drives, so that the loss of the table is noticed.
+const WITNESS_FILE: &str = "has-drives";
+const WITNESS: Kind = Kind { name: "skein-has-drives", format: 1, bytes_max: 0 };
+pub(super) const RECOVERY_FILE: &str = "recovery";
+pub(super) const RECOVERY_CATALOG: &str = "recovery.catalog";
+const RECOVERY: Kind = Kind { name: "skein-recovery", format: 1, bytes_max: 8 << 20 };
 
 fn read<T: DeserializeOwned>(disk: &dyn Disk, name: &str, kind: Kind) -> Result<Option<T>, FileError> {
     let decoded = small_file::read(disk, name, kind)?.map(|body| wire::decode(kind.name, &body));
@@ -43,14 +50,37 @@ impl DriveLabel {
     }
 }
 
-impl DriveTable {
-    /// The table in a data directory. `None` if the peer has never had a further drive.
-    pub fn read(disk: &dyn Disk) -> Result<Option<DriveTable>, FileError> {
-        read(disk, TABLE_FILE, TABLE)
+impl RecoveryCopy {
+    pub(super) fn read(disk: &dyn Disk) -> Result<Option<RecoveryCopy>, FileError> {
+        read(disk, RECOVERY_FILE, RECOVERY)
     }
 
     pub(super) fn write(&self, disk: &dyn Disk) -> Result<(), FileError> {
-        write(disk, TABLE_FILE, TABLE, self)
+        write(disk, RECOVERY_FILE, RECOVERY, self)
+    }
+}
+
+impl DriveTable {
+    /// The table in a data directory. `None` if the peer has never had a further drive.
+    pub fn read(disk: &dyn Disk) -> Result<Option<DriveTable>, FileError> {
+        match read(disk, TABLE_FILE, TABLE)? {
+            None if disk.open(WITNESS_FILE).is_ok() => {
+                let detail = "it is missing, and this server has further drives".to_owned();
+                Err(FileError::Damaged { file: disk.describe(TABLE_FILE), detail })
+            }
+            table => Ok(table),
+        }
+    }
+
+    pub(super) fn write(&self, disk: &dyn Disk) -> Result<(), FileError> {
+        write(disk, TABLE_FILE, TABLE, self)?;
+        // The table counts from here on. Each later write repeats a step that fails.
+        match (1 < self.drives.len(), disk.open(WITNESS_FILE).is_ok()) {
+            (true, false) => _ = small_file::replace(disk, WITNESS_FILE, WITNESS, &[]),
+            (false, true) => _ = disk.remove(WITNESS_FILE),
+            _ => {}
+        }
+        Ok(())
     }
 
     /// The ID and the last known path of each further drive.

@@ -65,6 +65,17 @@ impl PeerState {
         self.drive_set.working().into_iter().filter(takes).min_by_key(|it| self.share_of(it.id).density(1))
     }
 
+    /// Whether only this host keeps the group, and no drive has its replica any more. A new replica
+    /// would wait for a leader for ever.
+    pub(crate) async fn has_lost_the_only_copy(&self, group: GroupId) -> bool {
+        let (state, me) = (self.catalog_state(), self.me().host);
+        if !state.known_groups().any(|it| it.group == group && it.hosts.iter().eq([&me])) {
+            return false;
+        }
+        let record = self.drive_set.run(move |set| set.replica_record(group).map_err(|e| in_words(&e)));
+        record.await == Ok(Some(ReplicaRecord::Removed))
+    }
+
     /// The drive on which to open the group's replica. Places a new replica first. `None` if that
     /// has to wait a moment.
     pub(crate) async fn prepare_drive(
@@ -74,6 +85,11 @@ impl PeerState {
     ) -> Result<Option<Arc<Drive>>, RequestError> {
         let set = &self.drive_set;
         set.settle().await.map_err(disk_failed)?;
+        if self.has_lost_the_only_copy(group).await {
+            let name = self.catalog_state().group_name(group);
+            let detail = format!("the only replica of {name} was on a drive that is gone; restore a backup");
+            return Err(RequestError::Damaged { detail });
+        }
         let table = set.table();
         if 1 < table.drives.len()
             && !table.placed.contains_key(&group)
@@ -81,6 +97,9 @@ impl PeerState {
         {
             return Ok(None);
         }
+        // A replica that does not open anyway need not wait for the copies.
+        set.of(group).map_err(disk_failed)?;
+        self.update_recovery_copies().await;
         let drive = set.of(group).map_err(disk_failed)?;
         let Some((_, replica_id)) = set.table().placed.get(&group).copied() else { return Ok(Some(drive)) };
         let stores = drive.stores.clone();

@@ -1,14 +1,9 @@
 //! The users' store, through members of the catalog and through other peers.
 
 use super::world::{World, settled, soon, within};
-use bytes::Bytes;
+use crate::peers::value;
 use skein_cell::catalog::{CatalogError, Command, Freshness, KeyExpect, Refusal};
-use skein_model::{ContentType, Value};
 use std::time::Duration;
-
-fn value(text: &str) -> Value {
-    Value { content_type: ContentType::Json, bytes: Bytes::copy_from_slice(text.as_bytes()) }
-}
 
 /// Peers 1, 2 and 3. Only peer 1 keeps the catalog.
 async fn one_member() -> World {

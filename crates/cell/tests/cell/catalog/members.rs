@@ -2,16 +2,12 @@
 //! of any minority.
 
 use super::world::{World, settled, soon, within};
-use bytes::Bytes;
+use crate::peers::value;
 use skein_cell::catalog::{CatalogError, Command, Freshness, KeyExpect, Refusal};
 use skein_cell::supervisor::Report;
-use skein_model::{ContentType, HostId, StoreId, Value};
+use skein_model::{HostId, StoreId};
 use std::collections::BTreeSet;
 use std::time::Duration;
-
-fn value(text: &str) -> Value {
-    Value { content_type: ContentType::Json, bytes: Bytes::copy_from_slice(text.as_bytes()) }
-}
 
 /// Waits until the leader knows exactly these hosts as voters.
 async fn voters(world: &World, hosts: &[u64]) -> u64 {

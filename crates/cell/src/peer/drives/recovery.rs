@@ -1,0 +1,228 @@
+//! Copies of the data directory's small files on each further drive, from which a new data
+//! directory is made when its disk has died.
+//!
+//! A copy is written before a replica opens, so it names the drive on which each replica has run
+//! last. The rest may be a second old. That is safe for the same reason as any older copy of a
+//! directory: peers that know a later mark make this one rebuild all its replicas.
+
+use super::files::{RECOVERY_CATALOG, RECOVERY_FILE};
+use super::{Drive, in_words};
+use crate::catalog::file::{self, Saved};
+use crate::peer::marks::SavedMarks;
+use crate::peer::state::PeerState;
+use crate::rules::drives::{DriveLabel, DriveTable, PRIMARY};
+use serde::{Deserialize, Serialize};
+use skein_model::{CellId, GroupId, HostId, ReplicaId, StoreId};
+use skein_storage::blocking;
+use skein_storage::disk::Disk;
+use skein_storage::drives::{Drives, ReplicaRecord};
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A replica does not wait longer than this for the copy on a drive that hangs.
+const WRITTEN_WITHIN: Duration = Duration::from_secs(2);
+
+/// The content of the file `recovery` on a further drive.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RecoveryCopy {
+    host: HostId,
+    cell: CellId,
+    table: DriveTable,
+    marks: SavedMarks,
+    catalog_replica: ReplicaId,
+    /// The version of the catalog beside this file, and the number of log entries that it includes.
+    catalog_at: (u64, u64),
+}
+
+impl PeerState {
+    /// Brings the copies on all working drives up to date.
+    pub(crate) async fn update_recovery_copies(&self) {
+        let drives = self.drive_set.working().into_iter().skip(1);
+        let updates = drives.map(|it| tokio::time::timeout(WRITTEN_WITHIN, self.update_recovery_copy(it)));
+        futures_util::future::join_all(updates).await;
+    }
+
+    /// Brings the copy on one drive up to date. A full drive keeps its older copy.
+    pub(crate) async fn update_recovery_copy(&self, drive: Arc<Drive>) {
+        let mut written = drive.recovery_copy.clone().lock_owned().await;
+        let set = self.drive_set.clone();
+        let Some(catalog_at) = self.catalog.copy_position() else { return };
+        let copy = RecoveryCopy {
+            host: self.options.host,
+            cell: self.options.cell,
+            table: DriveTable::clone(&set.table()),
+            marks: self.marks.copy(),
+            catalog_replica: self.catalog.group().replica_id(),
+            catalog_at,
+        };
+        if written.as_ref() == Some(&copy) || !copy.table.drives.contains_key(&drive.id) {
+            return;
+        }
+        let is_new = written.as_ref().is_none_or(|it| it.catalog_at != catalog_at);
+        let catalog = is_new.then(|| self.catalog.copy());
+        let write = move || {
+            let disk = drive.stores.small_files();
+            let catalog = catalog.map_or(Ok(()), |it| file::write(&*disk, RECOVERY_CATALOG, &it));
+            match catalog.and_then(|()| copy.write(&*disk)) {
+                Ok(()) => *written = Some(copy),
+                // The alerts for failed and full drives report the cause.
+                Err(error) => set.fail_unless_it_passes(&drive, &error),
+            }
+        };
+        // The work ends early only when the process does.
+        let _ = blocking(write).await;
+    }
+}
+
+/// A further drive that was found.
+struct FoundDrive {
+    path: PathBuf,
+    disk: Arc<dyn Disk>,
+    label: DriveLabel,
+    copy: Option<RecoveryCopy>,
+}
+
+impl FoundDrive {
+    fn at(path: &Path, files: &impl Fn(&Path) -> io::Result<Arc<dyn Disk>>) -> Result<FoundDrive, String> {
+        let disk = files(path).map_err(|error| error.to_string())?;
+        let label = DriveLabel::read(&*disk).map_err(|error| in_words(&error))?;
+        let label = label.ok_or("it is not a further drive of a server")?;
+        let copy = RecoveryCopy::read(&*disk).map_err(|error| in_words(&error))?;
+        Ok(FoundDrive { path: path.to_owned(), disk, label, copy })
+    }
+}
+
+/// What the drives of a stopped peer know of its data directory. All methods block.
+pub struct DirectoryRecovery {
+    store: StoreId,
+    copy: RecoveryCopy,
+    catalog: Saved,
+    drives: Vec<FoundDrive>,
+}
+
+impl DirectoryRecovery {
+    /// Finds all drives, beginning with the one at `path`, and takes their newest copy. The drives
+    /// in `dead` are given up. Changes nothing.
+    ///
+    /// Errors: why a drive cannot be used. It may have the newest copy, or the only one of rows.
+    pub fn find(
+        path: &Path,
+        dead: &[PathBuf],
+        files: impl Fn(&Path) -> io::Result<Arc<dyn Disk>>,
+    ) -> Result<DirectoryRecovery, String> {
+        let first = FoundDrive::at(path, &files).map_err(|why| format!("{}: {why}", path.display()))?;
+        let (store, own) = (first.label.store, first.label.drive);
+        let mut found = BTreeMap::from([(first.path.clone(), Ok(first))]);
+        let (mut copy, disk) = loop {
+            let copies = found.values().flatten().filter_map(|it| Some((it.copy.as_ref()?, &it.disk)));
+            let (copy, disk) = copies
+                .max_by_key(|(copy, _)| (copy.table.generation, copy.catalog_at))
+                .map(|(copy, disk)| (copy.clone(), disk.clone()))
+                .ok_or_else(|| format!("{} has no file {RECOVERY_FILE}", path.display()))?;
+            let mut paths = copy.table.further().into_iter().map(|(_, path)| path);
+            let Some(next) = paths.find(|it| !found.contains_key(it) && !dead.contains(it)) else {
+                break (copy, disk);
+            };
+            let drive = FoundDrive::at(&next, &files).and_then(|it| match it.label.store == store {
+                true => Ok(it),
+                false => Err("a drive of another peer is in its place".to_owned()),
+            });
+            found.insert(next, drive);
+        };
+        if !copy.table.drives.contains_key(&own) {
+            return Err(format!("{} is a former drive", path.display()));
+        }
+        let mut drives = Vec::new();
+        for (id, listed) in copy.table.further() {
+            let at = found.values().flatten().find(|it| it.label.drive == id).map(|it| it.path.clone());
+            let entry = copy.table.drives.entry(id).or_default();
+            let why = match at.and_then(|it| found.remove(&it)?.ok()) {
+                Some(drive) if entry.mark <= drive.label.mark => {
+                    entry.path.clone_from(&drive.path);
+                    entry.mark = drive.label.mark;
+                    drives.push(drive);
+                    continue;
+                }
+                _ if dead.contains(&listed) => {
+                    copy.table.drives.remove(&id);
+                    copy.table.placed.retain(|_, (drive, _)| *drive != id);
+                    continue;
+                }
+                Some(_) => "it is an older copy".to_owned(),
+                None => found.remove(&listed).and_then(Result::err).unwrap_or("it is missing".to_owned()),
+            };
+            let listed = listed.display();
+            return Err(format!("{listed}: {why}; bring it back, or give it up with --without {listed}"));
+        }
+        let catalog = file::read(&*disk, RECOVERY_CATALOG).map_err(|error| in_words(&error))?;
+        let catalog = catalog.ok_or_else(|| format!("{} is missing", disk.describe(RECOVERY_CATALOG)))?;
+        Ok(DirectoryRecovery { store, copy, catalog, drives })
+    }
+
+    /// The IDs of the lost directory.
+    pub fn ids(&self) -> (HostId, CellId, StoreId) {
+        (self.copy.host, self.copy.cell, self.store)
+    }
+
+    /// The last known path of the lost directory.
+    pub fn last_directory(&self) -> Option<&Path> {
+        self.copy.table.last_directory()
+    }
+
+    /// The names of the cohorts whose replicas on this host are lost, each with whether another
+    /// host keeps the cohort.
+    pub fn lost(&self) -> Vec<(String, bool)> {
+        let state = &self.catalog.content.state;
+        let here = state.known_groups().filter(|it| it.hosts.contains(&self.copy.host));
+        let lost = here.filter(|it| !self.copy.table.placed.contains_key(&it.group));
+        lost.map(|it| (state.group_name(it.group), 1 < it.hosts.len())).collect()
+    }
+
+    /// Fills an empty data directory that will be at `path`.
+    pub fn write(mut self, directory: &dyn Drives, path: &Path) -> Result<(), String> {
+        let disk = directory.small_files();
+        // No replica that was in the lost directory may start empty under its old ID.
+        for known in self.catalog.content.state.known_groups() {
+            if known.hosts.contains(&self.copy.host) || known.founders.contains_key(&self.copy.host) {
+                directory.record_removal(known.group).map_err(|error| in_words(&error))?;
+            }
+        }
+        let (name, recorded) = match self.catalog.place.take() {
+            Some(place) => {
+                self.catalog.place = Some(skein_raft::as_received(place).map_err(|error| in_words(&error))?);
+                (file::REPLICA, directory.record_replica(GroupId::CATALOG, self.copy.catalog_replica))
+            }
+            None => (file::LEARNED, directory.record_removal(GroupId::CATALOG)),
+        };
+        recorded.map_err(|error| in_words(&error))?;
+        file::write(&*disk, name, &self.catalog).map_err(|error| in_words(&error))?;
+        self.copy.marks.write(&*disk).map_err(|error| in_words(&error))?;
+        self.write_table(directory, path)
+    }
+
+    /// Writes only the table of drives, to a data directory at `path` that has the other files.
+    pub fn write_table(mut self, directory: &dyn Drives, path: &Path) -> Result<(), String> {
+        let table = &mut self.copy.table;
+        for group in table.placed.keys() {
+            // The next start would delete this one, and it may be the newer one.
+            if let Some(ReplicaRecord::Exists(_)) =
+                directory.replica_record(*group).map_err(|error| in_words(&error))?
+            {
+                let name = self.catalog.content.state.group_name(*group);
+                return Err(format!("{name} was moving, and the drives do not tell which copy counts"));
+            }
+        }
+        for FoundDrive { disk, mut label, .. } in self.drives {
+            // If the old directory returns, it is an older copy than its drives.
+            label.mark += 2;
+            path.clone_into(&mut label.primary);
+            label.write(&*disk).map_err(|error| in_words(&error))?;
+            table.drives.entry(label.drive).or_default().mark = label.mark;
+        }
+        path.clone_into(&mut table.drives.entry(PRIMARY).or_default().path);
+        table.write(&*directory.small_files()).map_err(|error| in_words(&error))
+    }
+}

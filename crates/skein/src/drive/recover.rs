@@ -1,0 +1,88 @@
+//! `skein drive recover`: makes a data directory from the copies on the further drives.
+
+use super::{holds_store, is_same, table_in};
+use crate::console;
+use crate::data_dir::{self, DataDirError, Lock};
+use crate::init;
+use crate::trouble::{Exit, Trouble};
+use clap::Args;
+use skein_cell::DirectoryRecovery;
+use skein_storage::disk::{Disk, HeldDir, RealDisk};
+use skein_storage::drives::RealDrives;
+use skein_storage::engine::EngineOptions;
+use std::fs::TryLockError;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// Arguments of `skein drive recover`.
+#[derive(Debug, Args)]
+pub struct RecoverArgs {
+    /// Any working drive of the server
+    drive: PathBuf,
+    /// The new data directory, or the present one if only its file "drives" is lost
+    dir: PathBuf,
+    /// Give up this drive, because it has died, too
+    #[arg(long, value_name = "PATH")]
+    without: Vec<PathBuf>,
+}
+
+/// The small files of a drive, which stays locked while they are in use.
+fn locked_files(path: &Path) -> io::Result<Arc<dyn Disk>> {
+    let held = HeldDir::open(path)?;
+    match held.try_lock() {
+        Err(TryLockError::WouldBlock) => Err(io::Error::other("it is in use; stop the server first")),
+        _ => Ok(Arc::new(RealDisk::of(Arc::new(held)))),
+    }
+}
+
+fn absolute(path: &Path) -> PathBuf {
+    std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).components().collect()
+}
+
+/// Runs `skein drive recover`.
+pub fn run(args: &RecoverArgs) -> Result<Exit, Trouble> {
+    let dir = absolute(&args.dir);
+    let what = || format!("cannot recover {}", dir.display());
+    let refused = |why: String| Trouble::new(Exit::WrongDirectory, what()).because(why);
+    let unusable = |error: DataDirError| init::trouble(what(), &dir, &error);
+    let without: Vec<PathBuf> = args.without.iter().map(|path| absolute(path)).collect();
+    let found = DirectoryRecovery::find(&absolute(&args.drive), &without, locked_files).map_err(|why| {
+        refused(why).next("nothing changed; repeat the command when all drives can be used")
+    })?;
+    let (host, cell, store) = found.ids();
+    if let Some(old) = found.last_directory().filter(|old| !is_same(old, &dir) && holds_store(old, store)) {
+        return Err(refused(format!("the data directory {} still exists", old.display()))
+            .next("move it with mv; if its disk is dying and that fails, unmount the disk first"));
+    }
+    let exists = holds_store(&dir, store);
+    if exists && table_in(&dir).is_some_and(|table| !table.further().is_empty()) {
+        return Err(refused("it knows its drives".to_owned()).next("start the server, or run skein doctor"));
+    }
+    let lock = data_dir::create_directory(&dir).and_then(|()| Lock::take(&dir)).map_err(unusable)?;
+    if !exists {
+        data_dir::begin_recovery(&dir, (host, cell, store)).map_err(unusable)?;
+    }
+    let failed = || Trouble::new(Exit::Failed, what());
+    let directory = RealDrives::open_in(lock.dir().clone(), EngineOptions::default())
+        .map_err(|error| failed().because_of(&error))?;
+    if exists {
+        found.write_table(&directory, &dir).map_err(|why| failed().because(why))?;
+        console::out(format_args!("{} knows its drives again", dir.display()));
+        return Ok(Exit::Done);
+    }
+    let lost = found.lost();
+    found.write(&directory, &dir).map_err(|why| failed().because(why).next("repeat the command"))?;
+    data_dir::finish_restore(&dir).map_err(unusable)?;
+    console::out(format_args!("recovered {} for host {host} of cell {cell}", dir.display()));
+    for (name, is_elsewhere) in lost {
+        console::out(match is_elsewhere {
+            true => format!("other peers will refill {name}"),
+            false => {
+                format!("the rows of {name} are lost, because it had no other replica; restore a backup")
+            }
+        });
+    }
+    console::out("put its skein.toml and its certificates back, and start the server there");
+    Ok(Exit::Done)
+}

@@ -1,0 +1,104 @@
+//! The arguments of `skein import` and `skein export`.
+
+use super::parse_time;
+use crate::units::Span;
+use clap::{Args, ValueEnum};
+use skein_model::{TableId, TxClock};
+use std::path::PathBuf;
+
+pub(super) const IMPORT_HELP: &str = "\
+Examples:
+  skein import --table fruit --key name fruit.jsonl
+  skein import --table 0x1 --key id --format csv --numbers people.csv
+  skein export --table fruit | skein import --create-table --table copy -
+
+Invalid lines, such as rows without a key, are skipped and reported; all others are imported. If
+several rows have the same key, the last one is kept and the others are reported. In both cases, the
+exit code is 6.
+
+To resume an interrupted import, run the same command again. The import starts over if the file has
+changed, or if the table lacks the rows that were written, for example in another database.";
+
+pub(super) const EXPORT_HELP: &str = "\
+Examples:
+  skein export --table fruit > fruit.jsonl
+  skein export --table fruit --until 2026-01-31T12:00:00Z --out then.jsonl
+
+Each line is {\"key\":…,\"time\":…,\"value\":…}. `skein import` reads this format.";
+
+/// Arguments of `skein import`.
+#[derive(Debug, Clone, Args)]
+pub struct ImportArgs {
+    /// Table to load into: a name from the schema, or an ID such as 0x1
+    #[arg(long)]
+    pub table: String,
+    /// JSON member or CSV column that is the row's key; not needed for the output of `skein export`
+    #[arg(long, value_name = "FIELD", required_if_eq_any([("format", "jsonl"), ("format", "csv")]))]
+    pub key: Option<String>,
+    /// Format of the file [default: detected from its extension and first line]
+    #[arg(long)]
+    pub format: Option<Format>,
+    /// CSV: store fields that are valid JSON numbers as numbers, not as strings
+    #[arg(long)]
+    pub numbers: bool,
+    /// Add the table to the schema if no table has this name, with the given ID or else an unused
+    /// one
+    #[arg(long, value_name = "ID", num_args = 0..=1, require_equals = true)]
+    pub create_table: Option<Option<TableId>>,
+    /// URL of any peer of the cell; the others are found through it
+    #[arg(long, env = "SKEIN_URL", default_value = "http://127.0.0.1:7070")]
+    pub url: String,
+    /// Admin URL of a server, for --create-table
+    #[arg(long, env = "SKEIN_ADMIN_URL", default_value = "http://127.0.0.1:9990")]
+    pub admin_url: String,
+    /// Rows per transaction
+    #[arg(long, value_name = "ROWS", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub batch: u32,
+    /// Number of transactions in flight at the same time
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub parallel: u16,
+    /// How long to retry a transaction while its peers are unreachable or overloaded
+    #[arg(long, value_name = "TIME", default_value = "1m")]
+    pub retry_for: Span,
+    /// File that records the progress [default: FILE.skein-progress; none for standard input]
+    #[arg(long, value_name = "FILE")]
+    pub resume: Option<PathBuf>,
+    /// Resume even if more than a day has passed or rows of the earlier run were deleted; the last
+    /// transactions of that run may be written twice
+    #[arg(long)]
+    pub resume_late: bool,
+    /// File to load, or - for standard input
+    pub file: PathBuf,
+}
+
+/// Format of a file to import.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, serde::Serialize, serde::Deserialize)]
+pub enum Format {
+    /// One JSON object per line; the line is stored as it is, byte for byte
+    Jsonl,
+    /// Comma-separated values with a header; each row becomes a JSON object of strings
+    Csv,
+    /// Lines written by `skein export`, each with key and value
+    Rows,
+}
+
+/// Arguments of `skein export`.
+#[derive(Debug, Args)]
+pub struct ExportArgs {
+    /// Table to export: a name from the schema, or an ID such as 0x1
+    #[arg(long)]
+    pub table: String,
+    /// Export the table as it was at this time: microseconds since 1970, or 2026-01-31T12:00:00Z
+    /// [default: now]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub until: Option<TxClock>,
+    /// Write only the values, one per line
+    #[arg(long)]
+    pub values_only: bool,
+    /// Output file; it changes only when the export is complete [default: standard output]
+    #[arg(long, value_name = "FILE")]
+    pub out: Option<PathBuf>,
+    /// URL of any peer of the cell
+    #[arg(long, env = "SKEIN_URL", default_value = "http://127.0.0.1:7070")]
+    pub url: String,
+}

@@ -1,0 +1,57 @@
+//! The arguments of `skein drain`, `skein rejoin` and `skein forget`.
+
+use super::AdminArgs;
+use crate::units::Span;
+use clap::Args;
+use skein_model::HostId;
+
+pub(super) const DRAIN_HELP: &str = "\
+Example:
+  skein drain --wait --admin-url http://db2:9990 && ssh db2 systemctl restart skein
+
+The peer keeps its rows and continues to serve clients, but other peers lead its cohorts. It stays
+drained, even after a restart, until you run `skein rejoin`.";
+
+pub(super) const FORGET_HELP: &str = "\
+Example:
+  skein forget 0xF47F4AA7602F3857
+
+The cell refuses a host that returns with a different directory, because the writes that the host
+acknowledged may be missing there. If the old directory is lost for good, this command lets the host
+return with an empty one, which is then filled from the other peers. The command fails if a cohort
+would have no majority without the lost directory.";
+
+/// Arguments of `skein drain`.
+#[derive(Debug, Args)]
+pub struct DrainArgs {
+    /// The peer to drain, by its own admin port.
+    #[command(flatten)]
+    pub admin: AdminArgs,
+    /// Wait until the peer leads no cohort
+    #[arg(long)]
+    pub wait: bool,
+    /// With --wait: give up after this time
+    #[arg(long, value_name = "TIME", default_value = "1m")]
+    pub within: Span,
+}
+
+/// Arguments of `skein rejoin`.
+#[derive(Debug, Args)]
+pub struct RejoinArgs {
+    /// The peer that may lead again, by its own admin port.
+    #[command(flatten)]
+    pub admin: AdminArgs,
+}
+
+/// Arguments of `skein forget`.
+#[derive(Debug, Args)]
+pub struct ForgetArgs {
+    /// The server to ask.
+    #[command(flatten)]
+    pub admin: AdminArgs,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    pub yes: bool,
+    /// ID of the host whose directory is lost
+    pub host: HostId,
+}

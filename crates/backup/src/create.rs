@@ -1,7 +1,7 @@
 //! Writes backups.
 
 use crate::manifest::Segment;
-use crate::source::{CATALOG_KEYS, Cut, Page, Request, Response, Source, SourceError};
+use crate::source::{CATALOG_KEYS, Cut, OUTCOMES, Page, Request, Response, Source, SourceError};
 use crate::target::patiently;
 use crate::{BackupError, BackupId, Coverage, Kind, Manifest, Repository, TablePart, Target, Timeline};
 use bytes::Bytes;
@@ -35,6 +35,15 @@ pub struct Job<'a> {
     pub progress: Progress<'a>,
 }
 
+/// What the next backup continues, and whether a full one is due.
+#[derive(Debug, Clone)]
+pub struct Plan {
+    /// The backup that an increment continues; `None` if there is no sound one.
+    pub parent: Option<Manifest>,
+    /// Whether a full backup is written, too.
+    pub full: bool,
+}
+
 impl Job<'_> {
     /// Backs up the present, and keeps its history pinned meanwhile. See [`Job::back_up`].
     pub async fn run(&self, full: bool) -> Result<Vec<Manifest>, BackupError> {
@@ -63,11 +72,8 @@ impl Job<'_> {
         }
     }
 
-    /// Backs up the cell as of a cut, and returns what was written.
-    ///
-    /// That is an increment, if the target has a sound backup to continue. A full backup of the
-    /// same time follows if there is none, if the increments have outgrown theirs, or with `full`.
-    pub async fn back_up(&self, cut: &Cut, full: bool) -> Result<Vec<Manifest>, BackupError> {
+    /// Finds out what [`Job::back_up`] writes. Changes nothing.
+    pub async fn plan(&self, cut: &Cut, full: bool) -> Result<Plan, BackupError> {
         let repository = self.target.of(&cut.cell);
         let timeline = repository.timeline().await?;
         let chain = match timeline.without_archive().rfind(|id| id.until <= cut.time) {
@@ -76,18 +82,27 @@ impl Job<'_> {
         };
         let chain = unless_damaged(chain)?;
         unless_damaged(self.newest(&repository, &timeline).await)?;
-        let mut written = Vec::new();
         if let Some(parent) = chain.first() {
             self.check_is_ours(parent).await?;
-            if parent.id.until < cut.time {
-                written.push(self.publish(self.copy(cut, Kind::Increment, Some(parent)).await?).await?);
-            }
         }
         let is_outgrown = chain.split_last().is_none_or(|(full, increments)| {
             CHAIN_MAX <= increments.len()
                 || full.stored_bytes() < 2 * increments.iter().map(Manifest::stored_bytes).sum::<u64>()
         });
-        if (full || is_outgrown) && written.iter().all(|backup| backup.id.kind != Kind::Full) {
+        Ok(Plan { parent: chain.into_iter().next(), full: full || is_outgrown })
+    }
+
+    /// Backs up the cell as of a cut, and returns what was written.
+    ///
+    /// That is an increment, if the target has a sound backup to continue. A full backup of the
+    /// same time follows if there is none, if the increments have outgrown theirs, or with `full`.
+    pub async fn back_up(&self, cut: &Cut, full: bool) -> Result<Vec<Manifest>, BackupError> {
+        let Plan { parent, full } = self.plan(cut, full).await?;
+        let mut written = Vec::new();
+        if let Some(parent) = parent.filter(|parent| parent.id.until < cut.time) {
+            written.push(self.publish(self.copy(cut, Kind::Increment, Some(&parent)).await?).await?);
+        }
+        if full && written.iter().all(|backup| backup.id.kind != Kind::Full) {
             written.push(self.publish(self.copy(cut, Kind::Full, None).await?).await?);
         }
         Ok(written)
@@ -195,7 +210,7 @@ impl Job<'_> {
         let is_full = parent.is_none()
             || kind == Kind::Increment && without_history != 0 && without_history == tables.len();
         let has_gone = |old: &TablePart| {
-            old.id != CATALOG_KEYS
+            !old.id.is_reserved()
                 && old.dropped.is_none()
                 && tables.binary_search_by_key(&old.id, |it| it.id).is_err()
         };
@@ -211,8 +226,11 @@ impl Job<'_> {
         };
         if kind != Kind::Archive {
             tables.push(runs.add(CATALOG_KEYS, latest).await?);
-            tables.sort_by_key(|table| table.id);
         }
+        // Outcomes never change, so those that the cell has forgotten leave no gap that matters.
+        let continues = !is_full && parent.is_some_and(|parent| parent.table(OUTCOMES).is_some());
+        tables.push(runs.add(OUTCOMES, if continues { Window { since, ..latest } } else { latest }).await?);
+        tables.sort_by_key(|table| table.id);
         runs.close_from(1).await?;
         let (kind, since) = if is_full { (Kind::Full, until) } else { (kind, since) };
         let id = BackupId { until, kind, since, coverage, number };
@@ -283,7 +301,9 @@ impl Runs<'_> {
                 part.segments.push(Segment { run, bytes: start..self.open.len() as u64, last_key });
             }
             part.digest += digest;
-            (job.progress)(digest.versions);
+            if !table.is_reserved() {
+                (job.progress)(digest.versions);
+            }
             position = next;
         }
         Ok(part)

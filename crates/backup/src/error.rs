@@ -5,9 +5,20 @@ use crate::source::SourceError;
 /// Why a job failed. Existing backups are unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
-    /// The address of the target or the key is wrong. The text names the way out.
+    /// The key, the format or the choice of a cell is wrong. The text names the way out.
     #[error("{0}")]
     Config(String),
+    /// The address of the target, or a setting for it, is wrong.
+    #[error("cannot use {target} for backups: {why}")]
+    WrongTarget {
+        /// Its address, unless that may hold a secret.
+        target: String,
+        /// What is wrong.
+        why: String,
+    },
+    /// The target has no backups, or none of the requested cell.
+    #[error("{0}")]
+    NoBackups(String),
     /// The target did not answer, or refused.
     #[error("the target {target} failed: {why}")]
     Target {

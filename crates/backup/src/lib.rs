@@ -18,7 +18,7 @@ mod target;
 mod timeline;
 mod verify;
 
-pub use create::{Job, Progress};
+pub use create::{Job, Plan, Progress};
 pub use error::BackupError;
 pub use frame::Key;
 pub use manifest::{BackupId, Coverage, Kind, Manifest, TablePart, moment};

@@ -5,10 +5,11 @@ use crate::frame::Framing;
 use crate::manifest::Segment;
 use crate::source::{CATALOG_KEYS, Cut};
 use crate::target::patiently;
-use crate::{BackupError, BackupId, Kind, Manifest, Repository, TablePart};
+use crate::{BackupError, BackupId, Coverage, Kind, Manifest, Repository, TablePart};
 use bytes::Bytes;
 use skein_model::{KeyRange, Schema, TableId, TxClock};
 use skein_storage::rows::ScanRow;
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -51,7 +52,7 @@ impl Snapshot {
     /// The tables, in ascending order.
     pub fn tables(&self) -> Vec<TableId> {
         let exists = |table: &&TablePart| {
-            table.id != CATALOG_KEYS && table.dropped.is_none_or(|dropped| self.at < dropped)
+            !table.id.is_reserved() && table.dropped.is_none_or(|dropped| self.at < dropped)
         };
         self.chain[0].tables.iter().filter(exists).map(|table| table.id).collect()
     }
@@ -100,7 +101,17 @@ impl Snapshot {
         }))
     }
 
-    /// Reads a range of a table, or of [`CATALOG_KEYS`].
+    /// The time from which on the chain has every version of a table. With `None`, of a table that
+    /// all its backups continue.
+    pub fn history_since(&self, table: Option<TableId>) -> TxClock {
+        let begins = |backup: &Manifest| match backup.id.coverage {
+            Coverage::End => Some(backup.id.until),
+            _ => backup.table(table?).is_none_or(|part| part.whole).then_some(backup.id.since),
+        };
+        self.chain.iter().find_map(begins).unwrap_or(self.at)
+    }
+
+    /// Reads a range of a table, of [`CATALOG_KEYS`], or of the outcomes of transactions.
     pub fn read(&self, table: TableId, range: KeyRange) -> TableReader {
         // The keys have no history, so they come from the last backup up to that moment.
         let is_of_use = |backup: &&Manifest| {
@@ -114,7 +125,7 @@ impl Snapshot {
                 break;
             }
         }
-        TableReader { layers, at: self.at, range, last_key: None }
+        TableReader { layers, at: self.at, range, last: None }
     }
 }
 
@@ -124,14 +135,33 @@ pub struct TableReader {
     layers: Vec<(PartReader, VecDeque<ScanRow>)>,
     at: TxClock,
     range: KeyRange,
-    last_key: Option<Bytes>,
+    /// The key and the time of the last version that was merged.
+    last: Option<(Bytes, TxClock)>,
 }
 
 impl TableReader {
     /// The next rows, each with a value; `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Vec<ScanRow>>, BackupError> {
+        while let Some(versions) = self.next_versions().await? {
+            let newest = versions
+                .into_iter()
+                .filter(|(row, successor)| successor.is_none() && row.is_live_at(self.at));
+            let rows: Vec<ScanRow> = newest.map(|(row, _)| row).collect();
+            if !rows.is_empty() {
+                return Ok(Some(rows));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The next versions up to that moment, those of a row newest first, and with deletions. Each
+    /// comes with the time of its successor, if it has one. `None` at the end.
+    pub async fn next_versions(&mut self) -> Result<Option<Vec<(ScanRow, Option<TxClock>)>>, BackupError> {
+        fn place(version: &ScanRow) -> (&Bytes, Reverse<TxClock>) {
+            (&version.key, Reverse(version.time))
+        }
         loop {
-            if self.range.end.is_some() && self.range.end <= self.last_key {
+            if self.range.end.as_ref().zip(self.last.as_ref()).is_some_and(|(end, (last, _))| end <= last) {
                 return Ok(None);
             }
             let ahead = FETCHED_BYTES / self.layers.len().max(1);
@@ -144,26 +174,24 @@ impl TableReader {
                 }
             }
             self.layers.retain(|(_, versions)| !versions.is_empty());
-            // Up to this key, the newest version in each layer is known.
-            let known =
-                self.layers.iter().filter_map(|(_, versions)| versions.back()).map(|last| &last.key).min();
-            let Some(known) = known.cloned() else { return Ok(None) };
+            // Up to this version, the content of each layer is known.
+            let known = self.layers.iter().filter_map(|(_, versions)| versions.back()).map(place).min();
+            let Some((key, time)) = known.map(|(key, time)| (key.clone(), time)) else { return Ok(None) };
             let mut rows = Vec::new();
             for (_, versions) in &mut self.layers {
-                rows.extend(versions.drain(..versions.partition_point(|version| version.key <= known)));
+                rows.extend(versions.drain(..versions.partition_point(|it| place(it) <= (&key, time))));
             }
-            rows.sort_by(|a, b| a.key.cmp(&b.key).then(b.time.cmp(&a.time)));
-            rows.dedup_by(|older, newest| older.key == newest.key);
-            // The older versions of a row may continue in the next block.
-            let done = self.last_key.replace(known);
-            let is_live = |row: &ScanRow| {
-                row.value.is_some() && row.info.ends(row.time).is_none_or(|end| self.at < end)
-            };
-            rows.retain(|row| {
-                is_live(row) && done.as_ref() != Some(&row.key) && self.range.contains(&row.key)
-            });
-            if !rows.is_empty() {
-                return Ok(Some(rows));
+            rows.sort_by(|a, b| place(a).cmp(&place(b)));
+            let mut found = Vec::with_capacity(rows.len());
+            for row in rows {
+                let before = self.last.replace((row.key.clone(), row.time));
+                let successor = before.filter(|(key, _)| *key == row.key).map(|(_, time)| time);
+                if successor != Some(row.time) && self.range.contains(&row.key) {
+                    found.push((row, successor));
+                }
+            }
+            if !found.is_empty() {
+                return Ok(Some(found));
             }
         }
     }

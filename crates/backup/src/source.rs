@@ -10,6 +10,8 @@ use skein_model::table_events::MARKERS;
 use skein_model::{TableId, TxClock, Window};
 use std::time::Duration;
 
+pub use skein_storage::rows::OUTCOMES;
+
 /// In backups, the users' keys of the catalog are the rows of this table.
 pub const CATALOG_KEYS: TableId = TableId(MARKERS.0 + 3);
 

@@ -43,12 +43,14 @@ impl Target {
     /// S3 takes its endpoint, region and credentials from the `AWS_*` variables or the machine's
     /// role.
     pub fn open(address: &str, key: Option<Key>, create: bool) -> Result<Target, BackupError> {
-        let wrong = |why: &dyn std::fmt::Display| {
-            BackupError::Config(format!("cannot use {address} for backups: {why}"))
+        let wrong = |why: &dyn std::fmt::Display| BackupError::WrongTarget {
+            target: address.to_owned(),
+            why: why.to_string(),
         };
         let (store, address): (Arc<dyn ObjectStore>, _) = match address.split_once("://") {
             Some((_, rest)) if rest.contains(['@', '?']) => {
-                return Err(BackupError::Config("the address of a target takes no credentials or parameters; set AWS_ACCESS_KEY_ID and the like".into()));
+                let why = "it takes no credentials or parameters".to_owned();
+                return Err(BackupError::WrongTarget { target: "this address".to_owned(), why });
             }
             Some(("s3", rest)) => {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
@@ -68,9 +70,7 @@ impl Target {
                 )
             }
             Some(_) => {
-                return Err(wrong(
-                    &"name a directory or s3://BUCKET/PREFIX; AWS_ENDPOINT_URL selects the server",
-                ));
+                return Err(wrong(&"it is neither a directory nor s3://"));
             }
             None => {
                 if create {
@@ -143,9 +143,9 @@ impl Target {
                 ..self.of(cell)
             }),
             [] if wanted.is_empty() => {
-                Err(BackupError::NoSuchMoment(format!("{} has no backups", self.address)))
+                Err(BackupError::NoBackups(format!("{} has no backups", self.address)))
             }
-            [] => Err(BackupError::NoSuchMoment(format!("{} has no backups of cell {wanted}", self.address))),
+            [] => Err(BackupError::NoBackups(format!("{} has no backups of cell {wanted}", self.address))),
             several => Err(BackupError::Config(format!(
                 "{} has backups of several cells; choose one with --from-cell: {}",
                 self.address,

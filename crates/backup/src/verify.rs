@@ -2,7 +2,6 @@
 
 use crate::block::Digest;
 use crate::snapshot::PartReader;
-use crate::source::CATALOG_KEYS;
 use crate::{BackupError, BackupId, Kind, Manifest, Progress, Repository, Snapshot, Timeline, moment};
 use skein_model::KeyRange;
 use std::collections::{BTreeMap, BTreeSet};
@@ -130,7 +129,7 @@ impl Repository {
         let chain = self.sound_chain(timeline, id).await?;
         let snapshot = Snapshot { repository: self.clone(), chain, at: id.until, newest: id.until };
         let tables: BTreeSet<_> = snapshot.tables().into_iter().collect();
-        for part in full.tables.iter().filter(|part| part.id != CATALOG_KEYS && tables.contains(&part.id)) {
+        for part in full.tables.iter().filter(|part| tables.contains(&part.id)) {
             let (mut reader, mut digest) = (snapshot.read(part.id, KeyRange::ALL), Digest::default());
             while let Some(rows) = reader.next().await? {
                 digest += Digest::of(&rows);

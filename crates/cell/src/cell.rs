@@ -17,7 +17,7 @@ mod tables;
 mod watch;
 pub use access::AccessChanged;
 pub use administration::{PutAtlasError, PutSchemaError};
-pub use backups::{BackupStatus, RestoreError, restore};
+pub use backups::{BackupStatus, RestoreError, RestoreOptions, compare_restored, restore};
 pub use health::Displaced;
 pub use scans::Scan;
 pub use tables::{TableError, TablePut, TableWish};

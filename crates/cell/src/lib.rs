@@ -27,8 +27,9 @@ mod tasks;
 pub use catalog::backups::BackupSchedule;
 pub use catalog::supervisor;
 pub use cell::{
-    AccessChanged, BackupStatus, Cell, Displaced, PutAtlasError, PutSchemaError, RestoreError, Scan,
-    TableError, TablePut, TableWish, Watch, WatchEvent, WatchRequest, restore,
+    AccessChanged, BackupStatus, Cell, Displaced, PutAtlasError, PutSchemaError, RestoreError,
+    RestoreOptions, Scan, TableError, TablePut, TableWish, Watch, WatchEvent, WatchRequest, compare_restored,
+    restore,
 };
 pub use peer::drives::DirectoryRecovery;
 pub use peer::memory::{MemoryBudget, Permit};

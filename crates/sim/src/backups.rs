@@ -7,8 +7,9 @@ use super::tables::SHELF;
 use super::workload::{Client, TABLE};
 use skein_backup::{BackupError, Coverage, Depth, Job, Keep, Snapshot};
 use skein_check::{Answer, Asked, When};
-use skein_model::{KeyRange, Slice, TableId, TxClock, locked};
-use skein_storage::rows::ScanRow;
+use skein_model::{KeyRange, Slice, TableId, TxClock, TxId, locked};
+use skein_storage::rows::{OUTCOMES, ScanRow};
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -69,7 +70,21 @@ pub async fn check_backups(shared: &Shared) -> Result<(), BackupError> {
                 let rows = restored(&snapshot, SHELF).await?.into_iter().map(|row| (row.key, row.time));
                 shared.tables.borrow_mut().seen.push((until, rows.collect()));
             }
+            check_outcomes(shared, &snapshot).await?;
             shared.count("restores");
+        }
+    }
+    Ok(())
+}
+
+/// A restore knows exactly the commits up to its moment.
+async fn check_outcomes(shared: &Shared, snapshot: &Snapshot) -> Result<(), BackupError> {
+    let rows = restored(snapshot, OUTCOMES).await?.into_iter();
+    let outcomes: BTreeMap<_, _> = rows.map(|row| (TxId::from_be_bytes(&row.key), row.time)).collect();
+    for (id, time) in shared.commits.borrow().iter() {
+        let (at, found) = (snapshot.at, outcomes.get(id));
+        if found != (*time <= at).then_some(time) {
+            shared.break_with(format!("{id} committed at {time}, but a restore to {at} has {found:?}"));
         }
     }
     Ok(())

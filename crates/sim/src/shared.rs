@@ -10,7 +10,7 @@ use super::tally::Tally;
 use super::trace::Trace;
 use skein_check::history::CallId;
 use skein_check::{Answer, Asked, Demand, History, Moment, Truth, Watched, linear};
-use skein_model::{Atlas, HostId, Slice, Transaction, TxClock};
+use skein_model::{Atlas, HostId, Slice, Transaction, TxClock, TxId};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -92,6 +92,8 @@ pub struct Shared {
     pub isolated: Cell<Option<(usize, u64)>>,
     /// The target of backups.
     pub backups: skein_backup::Target,
+    /// The acknowledged commits whose ID the client chose.
+    pub commits: RefCell<BTreeMap<TxId, TxClock>>,
     /// The event counts.
     pub tally: RefCell<Tally>,
     /// The machines.
@@ -153,6 +155,7 @@ impl Shared {
             tables: RefCell::default(),
             isolated: Cell::default(),
             backups: skein_backup::Target::in_memory(),
+            commits: RefCell::default(),
             tally: RefCell::default(),
             machines: RefCell::new(machines),
             orders: RefCell::new(vec![VecDeque::new(); plan.peers]),

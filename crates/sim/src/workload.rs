@@ -388,6 +388,9 @@ impl<P: Peer> Client<P> {
         match self.note(call, what, answer) {
             Some(Answer::Committed(time)) => {
                 self.shared.count("commits");
+                if tx.id_from_client {
+                    self.shared.commits.borrow_mut().insert(tx.id.clone(), time);
+                }
                 self.shared.saw_time(time);
                 self.known.extend(changes.into_keys().map(|row| (row, time)));
                 return Some(time);

@@ -6,18 +6,22 @@ use crate::config::CheckedConfig;
 use crate::console;
 use crate::status::{connection, parse, request, size};
 use crate::trouble::{Exit, Trouble};
-use crate::units::{Span, date_and_time};
+use crate::units::{CopyRate, Span, date_and_time};
 use http::Method;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::{Value, json};
-use skein_backup::source::{self, CATALOG_KEYS, Request, Response, Source, SourceError};
-use skein_backup::{BackupError, Depth, Job, Keep, Key, Manifest, Repository, Target, Timeline, moment};
+use skein_backup::source::{self, CATALOG_KEYS, OUTCOMES, Request, Response, Source, SourceError};
+use skein_backup::{
+    BackupError, Depth, Job, Keep, Key, Manifest, Plan, Repository, Target, Timeline, moment,
+};
 use skein_cell::{BackupSchedule, BackupStatus};
-use skein_model::{Schema, TxClock};
+use skein_model::{Schema, TableId, TxClock, locked};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::pin::Pin;
+use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
+use tokio::time::Instant;
 
 /// The result of a command, for people and for programs.
 pub struct Report(pub String, pub Value);
@@ -33,13 +37,15 @@ impl Report {
 /// Runs `skein backup`.
 pub async fn run(args: BackupArgs) -> Result<Exit, Trouble> {
     let report = match &args.verb {
-        BackupVerb::Create { target, full } => create(&args, target, *full).await?,
+        BackupVerb::Create { target, full, rate, dry_run } => {
+            create(&args, target, *full, *rate, *dry_run).await?
+        }
         BackupVerb::List(repository) => list(repository).await.map_err(cannot("list the backups"))?,
         BackupVerb::Show { repository, id } => {
             show(repository, id.as_deref()).await.map_err(cannot("show the backup"))?
         }
-        BackupVerb::Verify { repository, read } => {
-            return verify(repository, *read, args.json).await.map_err(cannot("verify the backups"));
+        BackupVerb::Verify { repository, read, restore } => {
+            return verify(repository, *read || *restore, *restore, args.json).await;
         }
         BackupVerb::Prune { repository, keep, now } => {
             prune(repository, *keep, *now).await.map_err(cannot("prune the backups"))?
@@ -59,6 +65,13 @@ pub fn cannot(what: &str) -> impl Fn(BackupError) -> Trouble {
         let trouble = |exit| Trouble::new(exit, format!("cannot {what}")).because(&error);
         match error {
             BackupError::Config(_) | BackupError::Foreign(_) => trouble(Exit::Config),
+            BackupError::WrongTarget { .. } => trouble(Exit::Config).next(
+                "name a directory that you may use, or s3://BUCKET/PREFIX\n\
+                 S3 takes its server, region and credentials from AWS_ENDPOINT_URL, AWS_REGION,\n\
+                 AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+            ),
+            BackupError::NoBackups(_) => trouble(Exit::Failed)
+                .next("check the target and --from-cell; skein backup create TARGET writes a first backup"),
             BackupError::Damaged { .. } => trouble(Exit::Damaged)
                 .next("skein backup verify TARGET --read lists the moments that can still be restored"),
             BackupError::Target { .. } => trouble(Exit::Failed)
@@ -68,7 +81,7 @@ pub fn cannot(what: &str) -> impl Fn(BackupError) -> Trouble {
     }
 }
 
-fn open(args: &TargetArgs, create: bool) -> Result<Target, BackupError> {
+fn key(args: &TargetArgs) -> Result<Option<Key>, BackupError> {
     let read = |path: &Path| {
         let wrong = |why: &dyn std::fmt::Display| {
             BackupError::Config(format!("cannot use the key file {}: {why}", path.display()))
@@ -76,7 +89,11 @@ fn open(args: &TargetArgs, create: bool) -> Result<Target, BackupError> {
         Key::parse(&std::fs::read_to_string(path).map_err(|error| wrong(&error))?)
             .ok_or_else(|| wrong(&"it is not from `skein backup key`"))
     };
-    Target::open(&args.target, args.key_file.as_deref().map(read).transpose()?, create)
+    args.key_file.as_deref().map(read).transpose()
+}
+
+fn open(args: &TargetArgs, create: bool) -> Result<Target, BackupError> {
+    Target::open(&args.target, key(args)?, create)
 }
 
 /// The backups that the arguments name.
@@ -107,37 +124,75 @@ pub fn counter() -> ProgressBar {
 }
 
 /// A cell behind its admin port.
-struct Remote(tokio::sync::Mutex<Vec<Connection>>, crate::client::Target);
+struct Remote {
+    target: crate::client::Target,
+    /// A pin may be renewed while a page is on its way, so there may be several connections.
+    idle: Mutex<Vec<Connection>>,
+    rate: CopyRate,
+    /// When the rate allows the next page.
+    next_page: Mutex<Instant>,
+}
+
+impl Remote {
+    async fn send(&self, request: &Request) -> Result<Response, SourceError> {
+        let mut admin = locked(&self.idle).pop().unwrap_or_else(|| Connection::new(self.target.clone()));
+        let answer =
+            admin.call(Call::new(Method::POST, "/admin/backups").body(source::encode(request)).slow()).await;
+        locked(&self.idle).push(admin);
+        match answer.map_err(|error| SourceError::Unavailable(error.to_string()))? {
+            answer if answer.status.is_server_error() || answer.status == 429 => {
+                Err(SourceError::Unavailable(answer.explanation()))
+            }
+            answer => source::decode(&answer.body)
+                .unwrap_or_else(|| Err(SourceError::Refused(answer.explanation()))),
+        }
+    }
+}
 
 impl Source for Remote {
     fn ask(
         &self,
-        request: Request,
+        mut request: Request,
     ) -> Pin<Box<dyn Future<Output = Result<Response, SourceError>> + Send + '_>> {
         Box::pin(async move {
-            // A pin may be renewed while a page is on its way.
-            let mut admin = self.0.lock().await.pop().unwrap_or_else(|| Connection::new(self.1.clone()));
-            let answer = admin
-                .call(Call::new(Method::POST, "/admin/backups").body(source::encode(&request)).slow())
-                .await;
-            self.0.lock().await.push(admin);
-            match answer.map_err(|error| SourceError::Unavailable(error.to_string()))? {
-                answer if answer.status.is_server_error() || answer.status == 429 => {
-                    Err(SourceError::Unavailable(answer.explanation()))
-                }
-                answer => source::decode(&answer.body)
-                    .unwrap_or_else(|| Err(SourceError::Refused(answer.explanation()))),
+            if let Request::Rows { urgent, .. } = &mut request {
+                *urgent |= self.rate == CopyRate::Unlimited;
+                let next_page = *locked(&self.next_page);
+                tokio::time::sleep_until(next_page).await;
             }
+            let (began, response) = (Instant::now(), self.send(&request).await?);
+            if let (Response::Rows(page), CopyRate::Bytes(rate)) = (&response, self.rate) {
+                *locked(&self.next_page) =
+                    began + Duration::from_secs_f64(page.digest.bytes as f64 / rate.0 as f64);
+            }
+            Ok(response)
         })
     }
 }
 
-async fn create(args: &BackupArgs, target: &TargetArgs, full: bool) -> Result<Report, Trouble> {
+async fn create(
+    args: &BackupArgs,
+    target: &TargetArgs,
+    full: bool,
+    rate: CopyRate,
+    dry_run: bool,
+) -> Result<Report, Trouble> {
     let what = "cannot back up";
     let mut admin = connection(&args.admin, what)?;
     request(&mut admin, &args.admin, what, Call::new(Method::GET, "/admin/backup-schedule")).await?;
-    let source = Remote(Default::default(), admin.into_target());
-    let (target, rows) = (open(target, true).map_err(cannot("back up"))?, counter());
+    let source = Remote {
+        target: admin.into_target(),
+        idle: Mutex::default(),
+        rate,
+        next_page: Instant::now().into(),
+    };
+    let is_new =
+        !target.target.contains("://") && matches!(Path::new(&target.target).try_exists(), Ok(false));
+    let opened = match dry_run && is_new {
+        true => key(target).map(|_| Target::in_memory()),
+        false => open(target, true),
+    };
+    let (target, rows) = (opened.map_err(cannot("back up"))?, counter());
     let random = || getrandom::u64().expect("the system has random numbers");
     let job = Job {
         source: &source,
@@ -146,6 +201,9 @@ async fn create(args: &BackupArgs, target: &TargetArgs, full: bool) -> Result<Re
         patience: Duration::from_secs(120),
         progress: &|more| rows.inc(more),
     };
+    if dry_run {
+        return plan(job, full).await.map_err(cannot("back up"));
+    }
     let written = job.run(full).await.map_err(cannot("back up"))?;
     let text = format!(
         "backed up to {} in {:.1} s\n{}",
@@ -156,8 +214,38 @@ async fn create(args: &BackupArgs, target: &TargetArgs, full: bool) -> Result<Re
     Ok(Report(text, written.iter().map(summary).collect()))
 }
 
+/// What a job would write.
+async fn plan(job: Job<'_>, full: bool) -> Result<Report, BackupError> {
+    let cut = job.cut().await?;
+    let Plan { parent, full } = job.plan(&cut, full).await?;
+    let (since, schema) = (parent.map(|it| it.id.until), Schema::parse(&cut.schema).unwrap_or_default());
+    let increment = since.map(|since| format!("an increment since {}", moment(since)));
+    let backups: Vec<String> =
+        increment.into_iter().chain(full.then(|| "a full backup".to_owned())).collect();
+    let tables: Vec<String> = cut.tables.iter().map(|table| name_of(&schema, *table)).collect();
+    let left_out: Vec<&str> =
+        schema.tables().filter(|(_, table)| !cut.tables.contains(&table.id)).map(|(name, _)| name).collect();
+    let or_none = |names: String| if names.is_empty() { "none".to_owned() } else { names };
+    let text = format!(
+        "would write {}\ntables:    {}\nleft out:  {}",
+        backups.join(", then "),
+        or_none(tables.join(", ")),
+        or_none(left_out.join(", "))
+    );
+    let since = since.map(|since| since.0);
+    Ok(Report(text, json!({"incrementSince": since, "full": full, "tables": tables, "leftOut": left_out})))
+}
+
 fn versions(backup: &Manifest) -> u64 {
-    backup.tables.iter().filter(|table| table.id != CATALOG_KEYS).map(|table| table.digest.versions).sum()
+    backup.tables.iter().filter(|table| !table.id.is_reserved()).map(|table| table.digest.versions).sum()
+}
+
+fn name_of(schema: &Schema, table: TableId) -> String {
+    match table {
+        CATALOG_KEYS => "/catalog".to_owned(),
+        OUTCOMES => "/tx-status".to_owned(),
+        _ => schema.name_of(table).map_or_else(|| table.to_string(), str::to_owned),
+    }
 }
 
 fn summary(backup: &Manifest) -> Value {
@@ -224,8 +312,7 @@ async fn show(args: &RepositoryArgs, id: Option<&str>) -> Result<Report, BackupE
     let schema = Schema::parse(&backup.cut.schema).unwrap_or_default();
     let mut text = lines(std::slice::from_ref(&backup));
     for table in &backup.tables {
-        let name = schema.name_of(table.id).map_or_else(|| table.id.to_string(), str::to_owned);
-        let name = if table.id == CATALOG_KEYS { "/catalog" } else { &name };
+        let name = name_of(&schema, table.id);
         let (versions, what) = (
             console::count(table.digest.versions as usize, "version"),
             if table.whole { "all rows" } else { "changes" },
@@ -235,11 +322,11 @@ async fn show(args: &RepositoryArgs, id: Option<&str>) -> Result<Report, BackupE
     Ok(Report(text, json!(backup)))
 }
 
-async fn verify(args: &RepositoryArgs, read: bool, json: bool) -> Result<Exit, BackupError> {
-    let rows = counter();
-    let repository = find(args).await?;
-    let verified =
-        repository.verify(if read { Depth::Read } else { Depth::Sizes }, &|more| rows.inc(more)).await?;
+async fn verify(args: &RepositoryArgs, read: bool, restore: bool, json: bool) -> Result<Exit, Trouble> {
+    let (rows, failed) = (counter(), cannot("verify the backups"));
+    let repository = find(args).await.map_err(&failed)?;
+    let depth = if read { Depth::Read } else { Depth::Sizes };
+    let verified = repository.verify(depth, &|more| rows.inc(more)).await.map_err(&failed)?;
     drop(rows);
     let faults: Vec<String> = verified.faults.values().map(ToString::to_string).collect();
     let Report(moments, spans) = restorable(&verified.sound);
@@ -252,8 +339,14 @@ async fn verify(args: &RepositoryArgs, read: bool, json: bool) -> Result<Exit, B
     let advice =
         |id: &_| format!("to restore without a damaged backup, move {} away", repository.manifest_file(*id));
     let advice: Vec<String> = verified.faults.keys().map(advice).collect();
-    let text = [&faults[..], &advice, &[checked, moments]].concat().join("\n");
-    Report(text, json!({"backups": verified.backups, "faults": faults, "restorable": spans})).print(json);
+    let mut text = [&faults[..], &advice, &[checked, moments]].concat().join("\n");
+    let mut report = json!({"backups": verified.backups, "faults": faults, "restorable": spans});
+    if restore && faults.is_empty() {
+        let Report(line, restored) = crate::restore::rehearse(args.clone()).await?;
+        text += &line;
+        report["restored"] = restored;
+    }
+    Report(text, report).print(json);
     Ok(if faults.is_empty() { Exit::Done } else { Exit::Damaged })
 }
 

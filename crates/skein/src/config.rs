@@ -252,6 +252,11 @@ impl CheckedConfig {
     pub fn needs_https(&self) -> bool {
         self.access == Access::Users && !self.behind_proxy
     }
+
+    /// The scheme of the URLs that the server prints.
+    pub fn scheme(&self) -> &'static str {
+        if self.needs_https() { "https" } else { "http" }
+    }
 }
 
 impl Config {

@@ -4,7 +4,7 @@ use crate::args::AdminArgs;
 use crate::args::backups::{RepositoryArgs, RestoreArgs, RewindArgs, TargetArgs};
 use crate::backup::{Report, cannot, counter, find};
 use crate::client::{Call, Connection};
-use crate::data_dir::{self, DataDirError, Lock};
+use crate::data_dir::{self, DataDirError, Identity, Lock};
 use crate::status::{connection, parse, request, unreachable};
 use crate::table::{Wish, about, with_wish};
 use crate::tickets::Ticket;
@@ -15,12 +15,12 @@ use http::{Method, StatusCode};
 use serde_json::json;
 use skein_backup::source::{self, Replacement};
 use skein_backup::{BackupError, Snapshot, block, moment};
-use skein_cell::CellOptions;
+use skein_cell::{CellOptions, RestoreError, RestoreOptions};
 use skein_model::{CellId, HostId, KeyRange, TxClock};
 use skein_server::tables::RewindBody;
 use std::path::Path;
-use std::time::Duration;
-use tokio::runtime::Builder;
+use std::time::{Duration, Instant};
+use tokio::runtime::{Builder, Runtime};
 
 /// How often a part of a table is sent while the cell is unavailable.
 const TRIES: u32 = 20;
@@ -32,7 +32,11 @@ pub fn run(args: &RestoreArgs) -> Result<Exit, Trouble> {
     let report = match &args.dir {
         Some(dir) => {
             let ids = args.join.as_deref().map(|ticket| Ticket::read(ticket)?.ids()).transpose()?;
-            let Report(text, json) = into_directory(&args.repository, args.at, args.cohorts, dir, ids)?;
+            let Report(text, json) = into_directory(
+                &args.repository,
+                Choices { at: args.at, cohorts: args.cohorts, history: args.history, ids },
+                dir,
+            )?;
             let flag = args
                 .join
                 .as_ref()
@@ -49,7 +53,7 @@ pub fn if_new(target: TargetArgs, dir: &Path) -> Result<(), Trouble> {
     use DataDirError::{NotADirectory, NotInitialised, Restoring};
     if let Err(NotADirectory { .. } | NotInitialised { .. } | Restoring { .. }) = data_dir::read_identity(dir)
     {
-        into_directory(&RepositoryArgs { target, from_cell: None }, None, None, dir, None)?.print(false);
+        into_directory(&RepositoryArgs { target, from_cell: None }, Choices::default(), dir)?.print(false);
     }
     Ok(())
 }
@@ -58,49 +62,106 @@ async fn snapshot(repository: &RepositoryArgs, at: Option<TxClock>) -> Result<Sn
     async { find(repository).await?.snapshot(at).await }.await.map_err(cannot("restore"))
 }
 
-fn into_directory(
-    repository: &RepositoryArgs,
+/// How a whole cell is restored. The default is its latest moment, as it was.
+#[derive(Clone, Copy, Default)]
+struct Choices {
     at: Option<TxClock>,
     cohorts: Option<usize>,
-    dir: &Path,
+    history: bool,
     ids: Option<(HostId, CellId)>,
-) -> Result<Report, Trouble> {
+}
+
+fn into_directory(repository: &RepositoryArgs, choices: Choices, dir: &Path) -> Result<Report, Trouble> {
+    let (began, runtime) = (Instant::now(), crate::runtime(&mut Builder::new_multi_thread())?);
+    let snapshot = runtime.block_on(snapshot(repository, choices.at))?;
+    let (identity, rows) = fill(runtime, &snapshot, choices, dir)?;
+    let (cell, host) = (identity.cell.to_string(), identity.host.to_string());
+    let mut text = format!(
+        "restored {} as of {} in {:.1} s\n\
+         it is the new cell {cell} with the host {host}, and has no users",
+        console::count(rows as usize, "row"),
+        moment(snapshot.at),
+        began.elapsed().as_secs_f64(),
+    );
+    let mut report = json!({"rows": rows, "time": snapshot.at.0, "cell": cell, "host": host});
+    if choices.history {
+        let since = snapshot.history_since(None);
+        text += &format!("\nits history begins at {}, and stays as long as retain says", moment(since));
+        report["historySince"] = since.0.into();
+    }
+    Ok(Report(text, report))
+}
+
+/// Restores a snapshot into a directory, and returns the number of its rows. The runtime ends
+/// first, so that no task of the cell still has a file open.
+fn fill(
+    runtime: Runtime,
+    snapshot: &Snapshot,
+    choices: Choices,
+    dir: &Path,
+) -> Result<(Identity, u64), Trouble> {
     let what = format!("cannot restore into {}", dir.display());
     let refused = |error| init::trouble(what.clone(), dir, &error);
-    let runtime = crate::runtime(&mut Builder::new_multi_thread())?;
-    let snapshot = runtime.block_on(snapshot(repository, at))?;
     if data_dir::read_identity(dir).is_ok() {
         return Err(Trouble::new(Exit::WrongDirectory, what)
             .because("it has a database, and a restore never replaces one")
             .next("choose a new directory"));
     }
     let _lock = data_dir::create_directory(dir).and_then(|()| Lock::take(dir)).map_err(refused)?;
-    let identity = data_dir::begin_restore(dir, ids).map_err(refused)?;
-    let options = CellOptions {
-        store: identity.store,
-        ..CellOptions::new(dir.to_owned(), identity.host, identity.cell)
-    };
-    let (cohorts, rows) = (cohorts.unwrap_or(snapshot.cut().cohorts), counter());
-    let restored = runtime.block_on(skein_cell::restore(options, &snapshot, cohorts, &|more| rows.inc(more)));
+    let identity = data_dir::begin_restore(dir, choices.ids).map_err(refused)?;
+    let (cohorts, rows) = (choices.cohorts.unwrap_or(snapshot.cut().cohorts), counter());
+    let shape = RestoreOptions { cohorts, history: choices.history };
+    let restored = runtime
+        .block_on(skein_cell::restore(options(dir, identity), snapshot, shape, &|more| rows.inc(more)));
     drop(runtime);
-    restored.map_err(|error| match error.downcast::<BackupError>() {
-        Ok(error) => cannot("restore")(*error),
-        Err(error) => Trouble::new(Exit::Failed, &what)
-            .because_of(&*error)
-            .next("remove the cause, and run the same command again"),
-    })?;
+    restored.map_err(|error| trouble(&what, error, "remove the cause, and run the same command again"))?;
     data_dir::finish_restore(dir).map_err(refused)?;
-    let text = format!(
-        "restored {} as of {} in {:.1} s\n\
-         it is the new cell {} with the host {}, and has no users",
-        console::count(rows.position() as usize, "row"),
-        moment(snapshot.at),
-        rows.elapsed().as_secs_f64(),
-        identity.cell,
-        identity.host
-    );
-    let (cell, host) = (identity.cell.to_string(), identity.host.to_string());
-    Ok(Report(text, json!({"rows": rows.position(), "time": snapshot.at.0, "cell": cell, "host": host})))
+    Ok((identity, rows.position()))
+}
+
+fn options(dir: &Path, identity: Identity) -> CellOptions {
+    CellOptions { store: identity.store, ..CellOptions::new(dir.to_owned(), identity.host, identity.cell) }
+}
+
+fn trouble(what: &str, error: RestoreError, next: &str) -> Trouble {
+    match error.downcast::<BackupError>() {
+        Ok(error) => cannot("restore")(*error),
+        Err(error) => Trouble::new(Exit::Failed, what).because_of(&*error).next(next),
+    }
+}
+
+/// For `backup verify --restore`: restores the latest moment into a temporary directory, opens it
+/// as a server does, and compares it with the backups.
+pub async fn rehearse(repository: RepositoryArgs) -> Result<Report, Trouble> {
+    let what = "cannot verify the backups by a restore";
+    let work = move || {
+        let scratch = tempfile::Builder::new().prefix("skein-verify-").tempdir().map_err(|error| {
+            Trouble::new(Exit::Failed, what)
+                .because_of(&error)
+                .next("set TMPDIR to a directory with room for the cell")
+        })?;
+        let dir = scratch.path().join("cell");
+        let new_runtime = || crate::runtime(&mut Builder::new_multi_thread());
+        // The target's connections belong to this runtime, so it lasts until the end.
+        let runtime = new_runtime()?;
+        let snapshot = runtime.block_on(snapshot(&repository, None))?;
+        let (identity, rows) = fill(new_runtime()?, &snapshot, Choices::default(), &dir)?;
+        runtime.block_on(skein_cell::compare_restored(options(&dir, identity), &snapshot)).map_err(
+            |error| {
+                trouble(
+                    what,
+                    error,
+                    "check the disk of TMPDIR; if it is sound, keep the backups and report this",
+                )
+            },
+        )?;
+        let (count, at) = (console::count(rows as usize, "row"), moment(snapshot.at));
+        let text = format!("restored {count} as of {at} on trial: all digests are equal");
+        Ok(Report(text, json!({"rows": rows, "time": snapshot.at.0})))
+    };
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| Trouble::new(Exit::Failed, what).because(error))?
 }
 
 async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, Trouble> {

@@ -512,7 +512,7 @@ fn welcome(
     peer: Option<&str>,
 ) -> String {
     let (http, admin) = (local(addrs.http), local(addrs.admin));
-    let scheme = if config.needs_https() { "https" } else { "http" };
+    let scheme = config.scheme();
     let open = match config.access {
         Access::Everybody => "   (open: without users, anyone on the network may change everything)",
         Access::ThisMachine | Access::Users => "",
@@ -544,14 +544,15 @@ fn welcome(
 /// Whether the server already serves rows, and what the user can do next.
 fn first_hint(cell: &Cell, config: &CheckedConfig, addrs: &Addresses) -> String {
     let (http, admin) = (local(addrs.http), local(addrs.admin));
+    let scheme = config.scheme();
     match cell.readiness() {
         Readiness::Ready if config.solo && config.access != Access::Users => {
             format!("ready; try: curl -i -XPUT -d '\"hello\"' 'http://{http}/table/0x1?key=a'")
         }
-        Readiness::Ready => format!("ready; skein status --admin-url http://{admin} shows the cell"),
+        Readiness::Ready => format!("ready; skein status --admin-url {scheme}://{admin} shows the cell"),
         // Normal for a moment after the start.
         Readiness::NotReady(_) if !cell.atlas().is_empty() => format!(
-            "listening, and waiting for the leaders of the cohorts; http://{admin}/health/ready shows \
+            "listening, and waiting for the leaders of the cohorts; {scheme}://{admin}/health/ready shows \
              when rows are served"
         ),
         Readiness::NotReady(why) => format!("listening, but not serving rows yet: {why}"),

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use skein_backup::Keep;
 use skein_model::TxClock;
 use skein_model::access::AccessState;
+use skein_model::limits::SKEW_MAX_MICROS;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -82,6 +83,13 @@ impl BackupState {
     /// Whether a client that saw a row at this time may have seen writes that a restore has undone.
     pub fn is_undone(&self, time: TxClock) -> bool {
         self.restored.as_ref().is_some_and(|restored| restored.at < time && time < restored.start)
+    }
+
+    /// Transactions with an ID that a server drew before this time may be in the restored rows.
+    /// Backups lack their outcomes.
+    pub(crate) fn outcomes_from(&self) -> TxClock {
+        let from = |it: &Restored| it.start.min(TxClock(it.at.0.saturating_add(SKEW_MAX_MICROS)));
+        self.restored.as_ref().map_or(TxClock::ZERO, from)
     }
 
     /// The versions of the users' keys lie above this number, so none of the old cell returns.

@@ -3,7 +3,7 @@
 mod restore;
 mod scheduler;
 
-pub use restore::{RestoreError, restore};
+pub use restore::{RestoreError, RestoreOptions, compare_restored, restore};
 pub use scheduler::BackupStatus;
 
 use crate::catalog::backups::{BackupChange, BackupSchedule};
@@ -20,7 +20,7 @@ use skein_cohort::RequestError;
 use skein_model::table_events::MARKERS;
 use skein_model::{Marker, Pick, RowOp, Slice, TableId, Transaction, TxClock, Window, WriteOp};
 use skein_raft::{Load, Throttle};
-use skein_storage::rows::ScanRow;
+use skein_storage::rows::{OUTCOMES, ScanRow};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -31,6 +31,8 @@ const BACKUPS: TableId = TableId(MARKERS.0 + 2);
 const WITHIN: Duration = Duration::from_secs(10);
 /// A page ends when it has this many bytes before compression.
 const PAGE_BYTES: u64 = 8 << 20;
+/// A page of outcomes ends after this time. Its scan may pass many records that backups leave out.
+const PAGE_WITHIN: Duration = Duration::from_secs(1);
 /// How many bytes are read while the previous ones are compressed.
 const CHUNK_BYTES: usize = 256 << 10;
 /// The longest life of a pin.
@@ -85,6 +87,9 @@ impl Cell {
         Ok(match request {
             Request::Cut => Response::Cut(self.cut().await?),
             Request::Rows { table: CATALOG_KEYS, .. } => Response::Rows(self.page_of_keys().await?),
+            Request::Rows { table: OUTCOMES, window, from, urgent } => {
+                Response::Rows(self.page_of_outcomes(window, from.0, urgent).await?)
+            }
             Request::Rows { table, window, from, urgent } => {
                 Response::Rows(self.page(table, window, from, urgent).await?)
             }
@@ -156,8 +161,7 @@ impl Cell {
         (key, time): (Bytes, TxClock),
         urgent: bool,
     ) -> Result<Page, RequestError> {
-        let window = ScanWindow { pick: window.pick, since: window.since, until: Some(window.until) };
-        let request = ScanRequest { window, time, keys_only: false, ..ScanRequest::keys(table, key, None) };
+        let request = ScanRequest { time, ..scan_of(table, window, key) };
         let (mut scan, mut page) = (self.scan(request, soon()).await?, Page::default());
         let mut rows = scan.next(usize::MAX, CHUNK_BYTES).await?;
         while let Some(first) = rows.first() {
@@ -167,14 +171,40 @@ impl Cell {
                 break;
             }
             let (added, more) = join(add_to(&mut page, rows), scan.next(usize::MAX, CHUNK_BYTES)).await;
-            let load = Load { bytes: added?, logged: 0, worked: Duration::ZERO };
-            let pause = if urgent { Duration::ZERO } else { self.peer.copy_throttle.charge(load) };
-            if !pause.is_zero() {
-                tokio::time::sleep(pause).await;
-            }
+            self.yield_to_writers(added?, urgent).await;
             rows = more?;
         }
         Ok(page)
+    }
+
+    async fn page_of_outcomes(&self, window: Window, key: Bytes, urgent: bool) -> Result<Page, RequestError> {
+        let mut scan = self.scan(scan_of(OUTCOMES, window, key.clone()), soon()).await?;
+        let (mut page, ends) = (Page::default(), Instant::now() + PAGE_WITHIN);
+        loop {
+            if let Ok(rows) = tokio::time::timeout(PAGE_WITHIN, scan.next(usize::MAX, CHUNK_BYTES)).await {
+                let mut rows = rows?;
+                if rows.is_empty() {
+                    return Ok(page);
+                }
+                // Each participant has a record. Readers ignore the repeats that remain.
+                rows.dedup();
+                self.yield_to_writers(add_to(&mut page, rows).await?, urgent).await;
+            }
+            if (PAGE_BYTES <= page.digest.bytes || ends <= Instant::now())
+                && let Some(next) = scan.position().filter(|next| key < *next)
+            {
+                return Ok(Page { next: Some((Bytes::copy_from_slice(&next), TxClock::MAX)), ..page });
+            }
+        }
+    }
+
+    /// Pauses after so many bytes were read, for as long as writers need it.
+    async fn yield_to_writers(&self, bytes: usize, urgent: bool) {
+        let load = Load { bytes, logged: 0, worked: Duration::ZERO };
+        let pause = if urgent { Duration::ZERO } else { self.peer.copy_throttle.charge(load) };
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
     }
 
     async fn page_of_keys(&self) -> Result<Page, RequestError> {
@@ -193,6 +223,11 @@ impl Cell {
             add_to(&mut page, rows.collect()).await?;
         }
     }
+}
+
+fn scan_of(table: TableId, window: Window, key: Bytes) -> ScanRequest {
+    let window = ScanWindow { pick: window.pick, since: window.since, until: Some(window.until) };
+    ScanRequest { window, keys_only: false, ..ScanRequest::keys(table, key, None) }
 }
 
 /// Compresses versions into a page. Returns their size before compression.

@@ -253,6 +253,15 @@ impl Scan {
         self.rest.spec.window.until
     }
 
+    /// The first key of which not all versions were returned, as far as known. `None` at the end.
+    /// For ascending scans only.
+    pub(crate) fn position(&self) -> Option<Bytes> {
+        match &self.rows {
+            ScanRows::Here(scan, _) => scan.position().map(|position| position.key.clone()),
+            ScanRows::Merged(merge) => merge.position(),
+        }
+    }
+
     /// All remaining versions, for small tables.
     pub(crate) async fn collect(mut self) -> Result<Vec<ScanRow>, RequestError> {
         let mut rows = Vec::new();

@@ -154,6 +154,7 @@ impl PeerState {
         // record.
         let ahead = |time: u64| TxClock(time.saturating_add(SKEW_MAX_MICROS));
         let oldest = ahead(Retain::default().oldest_readable(ahead(self.wall())).0);
+        let oldest = oldest.max(self.catalog_state().backups.outcomes_from());
         match id.drawn_at() {
             Some(at) if at < oldest => Err(RequestError::Gone { oldest }),
             _ => Ok(TxStatus::Aborted),

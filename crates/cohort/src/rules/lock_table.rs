@@ -10,6 +10,7 @@ use crate::rules::two_phase::{TxAttempt, TxKnowledge};
 use bytes::Bytes;
 use hashbrown::HashMap;
 use skein_model::{Lifetime, Marker, TableId, TxClock, TxId};
+use skein_storage::rows::OUTCOMES;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -300,6 +301,9 @@ impl AppliedLocks {
 
     /// Whether a scan of these rows at this time has to wait.
     pub(crate) fn hinders_scan(&self, table: TableId, from: &[u8], end: Option<&[u8]>, at: TxClock) -> bool {
+        if table == OUTCOMES {
+            return self.earliest().is_some_and(|time| time <= at);
+        }
         if self.tables.get(&table).is_some_and(|(time, _)| *time <= at) {
             return true;
         }

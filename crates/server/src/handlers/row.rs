@@ -200,7 +200,13 @@ async fn show(view: &View<'_>, row: RowName, member: &str, mut written: Response
     let value = match written.extensions_mut().remove::<skein_model::Value>() {
         Some(value) => Some(value),
         None => {
-            let reply = view.read_row(row.table, row.key, time).await?;
+            let reply = match view.read_row(row.table, row.key.clone(), time).await {
+                // An outcome may outlast the history, as after a restore. The write is still done.
+                Err(problem) if problem.kind == Kind::HistoryGone => {
+                    Box::pin(view.read_row(row.table, row.key, None)).await?
+                }
+                reply => reply?,
+            };
             reply.value.filter(|_| Some(reply.time) == time)
         }
     };

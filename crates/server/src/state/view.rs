@@ -13,6 +13,7 @@ use crate::state::metrics::resident_bytes;
 use crate::state::users::{Authors, LongRead};
 use bytes::Bytes;
 use metrics::gauge;
+use skein_backup::source::OUTCOMES;
 use skein_cell::catalog::{AccessChange, AuditRecord, Freshness, KeyEntry, KeyExpect, Outcome};
 use skein_cell::{
     AccessChanged, Alert, Cell, CellStatus, DroppedTable, HostWeight, PeerReclaim, PutAtlasError,
@@ -116,6 +117,7 @@ impl View<'_> {
         self.check(&Action::Get(TableRef::Table(table), &key))?;
         self.audit_read(table, &key, None);
         if at.is_some() {
+            self.check_not_undone([at])?;
             self.state.cell.check_not_dropped(table, self.deadline()).await?;
         }
         let reply = self.state.cell.read(table, key.clone(), at, self.deadline()).await?;
@@ -309,11 +311,16 @@ impl View<'_> {
 
     pub(crate) async fn scan(&self, request: ScanRequest) -> Answer<Scan> {
         self.check_range(request.table, &request.key, request.end.as_deref()).await?;
+        self.check_not_undone([Some(request.window.since), request.window.until])?;
         Ok(self.state.cell.scan(request, self.deadline()).await?)
     }
 
     async fn check_range(&self, table: TableId, start: &[u8], end: Option<&[u8]>) -> Answer<()> {
         self.check(&Action::Read { table: TableRef::Table(table), start, end })?;
+        if table == OUTCOMES {
+            // They concern the rows of all tables.
+            check_not_reserved(table)?;
+        }
         self.audit_read(table, start, Some(end));
         Ok(self.state.cell.check_not_dropped(table, self.deadline()).await?)
     }
@@ -343,11 +350,13 @@ impl View<'_> {
     /// Scans rows as they were at most `age` ago.
     pub(crate) async fn scan_recent(&self, request: ScanRequest, age: Duration) -> Answer<Scan> {
         self.check_range(request.table, &request.key, request.end.as_deref()).await?;
+        self.check_not_undone([Some(request.window.since), request.window.until])?;
         Ok(self.state.cell.scan_recent(request, age, self.deadline()).await?)
     }
 
     pub(crate) async fn watch(&self, request: WatchRequest) -> Answer<Watch> {
         self.check_range(request.table, &request.key, request.end.as_deref()).await?;
+        self.check_not_undone([request.since])?;
         Ok(self.state.cell.watch(request, self.deadline()).await?)
     }
 

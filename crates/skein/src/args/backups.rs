@@ -1,7 +1,7 @@
 //! The arguments of `skein backup`, `skein restore` and `skein rewind`.
 
 use super::{AdminArgs, parse_time};
-use crate::units::Span;
+use crate::units::{CopyRate, Span};
 use clap::{Args, Subcommand};
 use skein_backup::Keep;
 use skein_model::TxClock;
@@ -69,6 +69,13 @@ pub enum BackupVerb {
         /// Make a full backup, even if an increment would do
         #[arg(long)]
         full: bool,
+        /// How fast the cell reads rows: adaptive (slows down for writers), unlimited, or at most
+        /// so many bytes per second, such as 20MB
+        #[arg(long, value_name = "RATE", default_value = "adaptive")]
+        rate: CopyRate,
+        /// Only tell which backups would be written, with which tables
+        #[arg(long)]
+        dry_run: bool,
     },
     /// List the backups, and the moments that can be restored
     List(RepositoryArgs),
@@ -88,6 +95,10 @@ pub enum BackupVerb {
         /// Also read every byte, and compare checksums and digests
         #[arg(long)]
         read: bool,
+        /// As --read. Then restore the latest moment into a temporary directory below TMPDIR, and
+        /// compare its rows with the backups
+        #[arg(long)]
+        restore: bool,
     },
     /// Note old backups, and delete those that were noted a day ago
     Prune {
@@ -141,6 +152,9 @@ pub struct RestoreArgs {
     /// The number of cohorts of the new cell, a power of two [default: as before]
     #[arg(long, value_name = "N", conflicts_with = "table", value_parser = parse_cohorts)]
     pub cohorts: Option<usize>,
+    /// Keep the versions since the last full backup readable, as long as each table's retain says
+    #[arg(long, conflicts_with = "table")]
+    pub history: bool,
     /// Take the IDs of the new cell and of its first host from this new ticket
     #[arg(long, value_name = "FILE", conflicts_with = "table")]
     pub join: Option<PathBuf>,

@@ -19,7 +19,7 @@ pub fn solo(dir: &str, flags: &[&str]) -> Peer {
 }
 
 /// Runs a command that has to end with this code, and returns its output.
-fn ends(code: i32, words: &[&str]) -> String {
+pub fn ends(code: i32, words: &[&str]) -> String {
     let output = run(words);
     assert_eq!(output.status.code(), Some(code), "{words:?}: {}", said(&output));
     said(&output)
@@ -40,7 +40,7 @@ fn values(peer: &Peer, table: &str) -> Vec<(Value, Value)> {
 }
 
 /// Returns the kinds of the backups that were written, and their time.
-fn back_up(peer: &Peer, words: &[&str]) -> (String, u64) {
+pub fn back_up(peer: &Peer, words: &[&str]) -> (String, u64) {
     let made: Vec<Value> =
         serde_json::from_str(&peer.command(&[&["backup", "--json", "create"], words].concat())).unwrap();
     (
@@ -49,13 +49,13 @@ fn back_up(peer: &Peer, words: &[&str]) -> (String, u64) {
     )
 }
 
-fn restored(ground: &Ground, target: &str, at: u64, flags: &[&str]) -> Peer {
+pub fn restored(ground: &Ground, target: &str, at: u64, flags: &[&str]) -> Peer {
     let dir = path(ground, &at.to_string());
     ends(0, &[&["restore", target, &dir, "--at", &at.to_string()], flags].concat());
     solo(&dir, &[])
 }
 
-fn files(dir: &Path) -> Vec<PathBuf> {
+pub fn files(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
@@ -324,6 +324,11 @@ fn a_backup_has_authors_but_neither_users_nor_tokens() {
     assert!(!ends(0, &["backup", "show", &target, "--json"]).contains(&ann[ann.len() - 20..]));
     let new = solo(&path(&ground, "new"), &["--restore-from", &target]);
     assert_eq!(rows(&new, None)[0]["author"], "ann");
+    // The files of a backup are compressed, but the log of its restore is not.
+    for file in [Path::new(&target), &ground.path("new")].into_iter().flat_map(files) {
+        let bytes = std::fs::read(&file).unwrap_or_default();
+        assert!(!String::from_utf8_lossy(&bytes).contains(&ann[ann.len() - 20..]), "{file:?}");
+    }
     assert!(command(&new, "", &["user", "add", "ann", "--may", "all"]).0);
     assert_eq!(new.ask("GET", "/table/0x2?key=a", &bearer, "").status, 401);
 }

@@ -11,6 +11,7 @@ mod moves;
 mod operations;
 mod peers;
 mod reshard;
+mod restores;
 mod s3;
 mod tables;
 mod tickets;

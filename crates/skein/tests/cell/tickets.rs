@@ -1,6 +1,8 @@
 //! A cell that joins with tickets: mutual TLS between peers, HTTPS for clients, and an
 //! administrator.
 
+use crate::backups::{back_up, ends, path, solo};
+use crate::peers::Ground;
 use crate::support::start::{own_loopback, try_start};
 use crate::support::{Server, run, said, skein, within};
 use skein_client::{Client, Config, Connector, Table, json};
@@ -35,6 +37,33 @@ fn join_flags(ticket: &Path, ip: &str) -> [String; 8] {
         "--admin-addr".to_owned(),
         format!("{ip}:9990"),
     ]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_with_a_ticket_makes_a_locked_cell_with_tls() {
+    let (ground, ip) = (Ground::new(), own_loopback());
+    let [target, acme, dir] = ["backups", "acme", "new"].map(|name| path(&ground, name));
+    let old = solo(&path(&ground, "old"), &[]);
+    old.put("/table/0x2?key=a", "7");
+    back_up(&old, &[&target]);
+    ends(0, &["tickets", &acme, &ip]);
+    let ticket = format!("{acme}/{ip}.ticket");
+    assert!(ends(0, &["restore", &target, &dir, "--join", &ticket]).contains("skein serve --join"));
+    let server = join(Path::new(&ticket), &ip, Path::new(&dir));
+    assert!(server.wait_for_line("  admin").contains("https://"));
+    let hint = std::iter::repeat_with(|| server.wait_for_line("")).find(|line| !line.starts_with(' '));
+    assert!(!hint.unwrap().contains("http://"));
+
+    let stranger = https(&Path::new(&acme).join("ca.pem"), &format!("{ip}:7070"), "GET /table/2?key=a").await;
+    assert!(stranger.unwrap().starts_with("HTTP/1.1 401 "));
+    let env = std::fs::read_to_string(format!("{acme}/admin.env")).unwrap();
+    let variables = env.lines().filter_map(|line| line.strip_prefix("export ")?.split_once('='));
+    let mut export = skein();
+    export
+        .envs(variables.map(|(name, value)| (name, value.trim_matches('\''))))
+        .args(["export", "--table", "0x2"]);
+    let exported = within(|| Some(export.output().unwrap()).filter(|output| output.status.success()));
+    assert!(said(&exported).contains("\"value\":7"), "{}", said(&exported));
 }
 
 #[tokio::test(flavor = "multi_thread")]

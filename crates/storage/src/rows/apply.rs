@@ -136,7 +136,9 @@ impl Rows {
             changes.commits.iter().flat_map(|commit| commit.writes.iter().map(|w| (commit.time, w)));
         let others = changes.versions.iter().map(|(time, write)| (*time, write));
         let mut events = Vec::new();
-        let (mut latest, mut replays) = (None, false);
+        // Backups also look for the records of commits that wrote nothing.
+        let mut latest = changes.commits.last().map(|commit| commit.time);
+        let mut replays = false;
         for (time, write) in of_commits.chain(others) {
             if let Some(marker) = Marker::of(write.table, write.key) {
                 events.push((marker, time));

@@ -1,62 +1,104 @@
 //! Fills an empty engine with restored rows, to replace a store that has none.
 
-use super::{Rows, RowsError, ScanRow, codec, meta};
+use super::{DecodeError, Horizons, Rows, RowsError, ScanRow, TxRecord, codec, meta};
 use crate::engine::{ENGINE_KEY, Engine, Keyspace, Load, WriteBatch};
 use bytes::{Bytes, BytesMut};
-use skein_model::{TableId, TxClock};
+use skein_model::{TableId, TxClock, TxId};
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// How many bytes of rows go to the engine at a time.
-const HEADS_BYTES: usize = 128 << 10;
+/// How many bytes of entries go to the engine at a time.
+const ENTRIES_BYTES: usize = 128 << 10;
 
-/// A store that is being filled. Its methods block.
+/// A store that is being filled: first with outcomes, then with the newest versions, then with
+/// superseded ones. Each kind comes in the order of a scan. Its methods block.
 pub struct Refill {
     engine: Arc<dyn Engine>,
     load: Box<dyn Load>,
+    start: TxClock,
     out: BytesMut,
-    heads: Vec<(Bytes, Bytes)>,
-    heads_bytes: usize,
+    /// The keyspace of `entries`.
+    keyspace: Keyspace,
+    entries: Vec<(Bytes, Bytes)>,
+    entries_bytes: usize,
     /// The entries that say when values expire. They have to be sorted first.
     ends: Vec<(Bytes, Bytes)>,
     ends_max: usize,
 }
 
 impl Refill {
-    /// Begins to fill an empty engine. `stores` is the number of those that are filled side by
-    /// side, and share the memory.
-    pub fn begin(engine: Arc<dyn Engine>, stores: usize) -> Result<Refill, RowsError> {
+    /// Begins to fill an empty engine. Its clock begins at `start`, after all its versions.
+    /// `stores` is the number of those that are filled side by side, and share the memory.
+    pub fn begin(engine: Arc<dyn Engine>, start: TxClock, stores: usize) -> Result<Refill, RowsError> {
         let (load, ends_max) = (engine.load()?, (1 << 20) / stores.max(1));
         Ok(Refill {
             engine,
             load,
+            start,
             out: BytesMut::new(),
-            heads: Vec::new(),
-            heads_bytes: 0,
+            keyspace: Keyspace::Tx,
+            entries: Vec::new(),
+            entries_bytes: 0,
             ends: Vec::new(),
             ends_max,
         })
     }
 
-    /// Adds a row. Tables ascend, and so do the keys within a table.
-    pub fn add(&mut self, table: TableId, row: &ScanRow) -> Result<(), RowsError> {
-        if self.heads.is_empty() {
-            self.out.reserve(HEADS_BYTES);
-        }
+    /// Adds a row of [`OUTCOMES`](super::OUTCOMES). It is kept as long as an outcome of the start.
+    pub fn add_outcome(&mut self, row: &ScanRow) -> Result<(), RowsError> {
+        self.turn_to(Keyspace::Tx)?;
+        let key = codec::put_tx_key(&TxId::from_be_bytes(&row.key), &mut self.out);
+        let record = row.value.as_ref().and_then(|value| TxRecord::of_version(row.time, value, self.start));
+        let record =
+            record.ok_or_else(|| RowsError::undecodable(Keyspace::Tx, &key, DecodeError::Unknown))?;
+        let record = record.put(&mut self.out);
+        self.push(key, record)
+    }
+
+    /// Adds the newest version of a row.
+    pub fn add_head(&mut self, table: TableId, row: &ScanRow) -> Result<(), RowsError> {
+        self.turn_to(Keyspace::Head)?;
         let key = codec::put_head_key(table, &row.key, &mut self.out);
         let version = codec::encode_version(row.time, row.value.as_ref(), &row.info, &mut self.out);
         if let Some(end) = row.info.ends(row.time) {
             self.ends.push((codec::end_key(end, &key), meta::encode_time(row.time)));
         }
-        self.heads_bytes += key.len() + version.len();
-        self.heads.push((key, version));
-        if HEADS_BYTES <= self.heads_bytes { self.flush(self.ends_max) } else { Ok(()) }
+        self.push(key, version)
     }
 
-    /// Hands the rows to the engine, and their ends if there are at least `ends_min`.
+    /// Adds a version that another one superseded at the time `successor`.
+    pub fn add_past(&mut self, table: TableId, row: &ScanRow, successor: TxClock) -> Result<(), RowsError> {
+        self.turn_to(Keyspace::Past)?;
+        let mut prefix = Vec::new();
+        codec::past_prefix(table, &row.key, &mut prefix);
+        let key = codec::put_past_key(&prefix, row.time, &mut self.out);
+        let version = codec::encode_version(successor, row.value.as_ref(), &row.info, &mut self.out);
+        self.push(key, version)
+    }
+
+    /// Prepares for an entry of this keyspace.
+    fn turn_to(&mut self, keyspace: Keyspace) -> Result<(), RowsError> {
+        if self.keyspace != keyspace {
+            self.flush(self.ends_max)?;
+            self.keyspace = keyspace;
+        }
+        if self.entries.is_empty() {
+            self.out.reserve(ENTRIES_BYTES);
+        }
+        Ok(())
+    }
+
+    fn push(&mut self, key: Bytes, value: Bytes) -> Result<(), RowsError> {
+        self.entries_bytes += key.len() + value.len();
+        self.entries.push((key, value));
+        if ENTRIES_BYTES <= self.entries_bytes { self.flush(self.ends_max) } else { Ok(()) }
+    }
+
+    /// Hands the entries to the engine, and the ends if there are at least `ends_min`.
     fn flush(&mut self, ends_min: usize) -> Result<(), RowsError> {
-        if std::mem::take(&mut self.heads_bytes) != 0 {
-            self.load.add(Keyspace::Head, std::mem::take(&mut self.heads))?;
+        if std::mem::take(&mut self.entries_bytes) != 0 {
+            self.load.add(self.keyspace, std::mem::take(&mut self.entries))?;
         }
         if ends_min <= self.ends.len() {
             self.ends.sort_unstable();
@@ -65,9 +107,9 @@ impl Refill {
         Ok(())
     }
 
-    /// Makes the store durable, with the place in the log of the one that it replaces. Its clock
-    /// and its history begin at `start`, which is after all its versions.
-    pub fn finish(mut self, replaced: &Rows, start: TxClock) -> Result<(), RowsError> {
+    /// Makes the store durable, with the place in the log of the one that it replaces. Its history
+    /// begins at the `horizons`.
+    pub fn finish(mut self, replaced: &Rows, horizons: &Horizons) -> Result<(), RowsError> {
         self.flush(1)?;
         self.load.finish()?;
         let (position, state) = (replaced.checkpoint()?, replaced.meta());
@@ -80,9 +122,10 @@ impl Refill {
             let (key, value) = entry?;
             batch.push(Keyspace::Meta, key, value);
         }
-        meta::put_ceiling(&mut batch, state.ceiling.max(start));
-        for table in state.horizons.tables.into_keys().map(Some).chain([None]) {
-            meta::put_horizon(&mut batch, (table, start));
+        meta::put_ceiling(&mut batch, state.ceiling.max(self.start));
+        meta::put_horizon(&mut batch, (None, horizons.default));
+        for table in state.horizons.tables.keys().chain(horizons.tables.keys()).collect::<BTreeSet<_>>() {
+            meta::put_horizon(&mut batch, (Some(*table), horizons.of(*table)));
         }
         self.engine.write(batch, position)?;
         Ok(self.engine.checkpoint().map(drop)?)

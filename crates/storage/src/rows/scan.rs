@@ -6,11 +6,11 @@
 
 use super::codec::{self, DecodeError};
 use super::retention::is_forgotten_tombstone;
-use super::{Rows, RowsError, Version, decode_head, decode_past, past_at};
+use super::{OUTCOMES, Rows, RowsError, TxRecord, Version, decode_head, decode_past, past_at};
 use crate::engine::{Keyspace, Range, View};
 use bytes::Bytes;
 use skein_model::{
-    ContentType, Order, Pick, Slice, TableId, TableState, TxClock, Value, VersionInfo, Window,
+    ContentType, Order, Pick, Slice, TableId, TableState, TxClock, TxId, Value, VersionInfo, Window,
 };
 use std::ops::Bound;
 use std::sync::Arc;
@@ -95,6 +95,11 @@ pub struct ScanRow {
 impl ScanRow {
     /// Bytes that a row counts in a [`ChunkBudget`] beyond its key and value.
     pub const OVERHEAD_BYTES: usize = 32;
+
+    /// Whether the version has a value that has not expired by this time.
+    pub fn is_live_at(&self, at: TxClock) -> bool {
+        self.value.is_some() && self.info.ends(self.time).is_none_or(|end| at < end)
+    }
 }
 
 impl Rows {
@@ -155,8 +160,8 @@ impl Rows {
         let horizon = self.check_horizon(spec.table, spec.window.until)?;
         // Emptying a table deletes rows that were not written for long.
         let Window { pick, since, .. } = spec.window;
-        let only_changes =
-            pick == Pick::Between && state.as_ref().is_none_or(|it| it.emptied_after(since).is_none());
+        let only_changes = (pick == Pick::Between || spec.table == OUTCOMES)
+            && state.as_ref().is_none_or(|it| it.emptied_after(since).is_none());
         let first = if only_changes { super::lock(&self.inner.time_index).first_after(since) } else { 0 };
         let view = self.engine().view_from(first)?;
         let mut chunk = ScanChunk {
@@ -173,6 +178,7 @@ impl Rows {
             prefix: Vec::new(),
         };
         let next = match spec.window.pick {
+            _ if spec.table == OUTCOMES => chunk.outcomes(from),
             Pick::Latest => chunk.latest(from),
             Pick::Between | Pick::Through => chunk.versions(from),
         }?;
@@ -263,6 +269,30 @@ impl<'a> ScanChunk<'a> {
                 && since < version.time
             {
                 self.yield_row(key, version);
+            }
+        }
+        Ok(None)
+    }
+
+    /// The rows of [`OUTCOMES`].
+    fn outcomes(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
+        let Window { since, until, .. } = self.spec.window;
+        let (first, end) = (codec::tx_key(&TxId::from_be_bytes(&from.key)), [codec::ENDS]);
+        let view = self.view;
+        for entry in view.range(Keyspace::Tx, Bound::Included(&first), Bound::Excluded(&end)) {
+            let (key, record) = entry?;
+            if self.is_spent() {
+                return Ok(Some(ScanPosition { key: key.slice(1..), time: TxClock::MAX }));
+            }
+            self.examined += 1;
+            let record =
+                TxRecord::decode(&record).map_err(|e| RowsError::undecodable(Keyspace::Tx, &key, e))?;
+            if let Some(time) = record.backed_up_at()
+                && since < time
+                && time <= until
+                && self.horizon <= record.decided_at
+            {
+                self.yield_row(key.slice(1..), record.version_at(time));
             }
         }
         Ok(None)

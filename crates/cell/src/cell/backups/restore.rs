@@ -10,12 +10,13 @@ use crate::peer::options::CellOptions;
 use crate::rules::api::ScanRequest;
 use bytes::Bytes;
 use futures_util::future::{join, try_join_all};
+use skein_backup::block::Digest;
 use skein_backup::source::CATALOG_KEYS;
-use skein_backup::{Progress, Snapshot};
+use skein_backup::{BackupError, Progress, Snapshot};
 use skein_cohort::clock::CEILING_LEAD_MICROS;
-use skein_model::{Cohort, GroupId, KeyRange, TxClock, row_hash};
+use skein_model::{Cohort, GroupId, KeyRange, TableId, TxClock, TxId, row_hash};
 use skein_storage::blocking;
-use skein_storage::rows::{Refill, Rows};
+use skein_storage::rows::{Horizons, OUTCOMES, Refill, Rows, RowsError, ScanRow};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -23,17 +24,26 @@ use tokio::time::Instant;
 const WITHIN: Duration = Duration::from_secs(60);
 
 /// Why a restore failed. The directory is of no use then. If the backup or its target is the cause,
-/// this is a [`skein_backup::BackupError`].
+/// this is a [`BackupError`].
 pub type RestoreError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Restores a snapshot into the new directory that `options` name. `cohorts` is a power of two.
+/// The shape of a restored cell.
+#[derive(Debug, Clone, Copy)]
+pub struct RestoreOptions {
+    /// The number of its cohorts, a power of two.
+    pub cohorts: usize,
+    /// Whether it gets the superseded versions, too.
+    pub history: bool,
+}
+
+/// Restores a snapshot into the new directory that `options` name.
 pub async fn restore(
     options: CellOptions,
     snapshot: &Snapshot,
-    cohorts: usize,
+    RestoreOptions { cohorts, history }: RestoreOptions,
     progress: Progress<'_>,
 ) -> Result<(), RestoreError> {
-    let cell = Cell::open(CellOptions { solo: false, peer_addr: None, ..options }).await?;
+    let cell = open(options).await?;
     // The old cell's times may have been this far ahead of the wall clock.
     let start = TxClock(cell.peer.wall().max(snapshot.newest.0) + CEILING_LEAD_MICROS);
     let founded = found(&cell, snapshot, cohorts, start).await;
@@ -45,27 +55,127 @@ pub async fn restore(
     }
     let mut stores = Vec::new();
     for (group, _) in &empty {
-        stores.push(Refill::begin(drives.stage(*group)?, cohorts)?);
+        stores.push(Refill::begin(drives.stage(*group)?, start, cohorts)?);
     }
-    for table in snapshot.tables() {
+    // The engine loads one keyspace after the other, so the history takes a second pass.
+    let tables = snapshot.tables();
+    let heads =
+        tables.iter().map(|table| (*table, if history { Pass::Heads } else { Pass::Rows(snapshot.at) }));
+    let past = tables.iter().filter(|_| history).map(|table| (*table, Pass::Past));
+    let passes: Vec<_> = [(OUTCOMES, Pass::Outcomes)].into_iter().chain(heads).chain(past).collect();
+    for (table, pass) in passes {
         let mut reader = snapshot.read(table, KeyRange::ALL);
-        let mut next = reader.next().await?;
-        while let Some(rows) = next {
-            progress(rows.len() as u64);
+        let mut next = reader.next_versions().await?;
+        while let Some(versions) = next {
+            if let Pass::Rows(_) | Pass::Heads = pass {
+                let is_row = |(row, successor): &&(ScanRow, Option<TxClock>)| {
+                    successor.is_none() && row.is_live_at(snapshot.at)
+                };
+                progress(versions.iter().filter(is_row).count() as u64);
+            }
             let add = move || {
-                rows.iter()
-                    .try_for_each(|row| stores[row_hash(table, &row.key) as usize % cohorts].add(table, row))
-                    .map(|()| stores)
+                let added = versions
+                    .iter()
+                    .try_for_each(|(row, successor)| pass.add(&mut stores, table, row, *successor));
+                added.map(|()| stores)
             };
-            let (added, more) = join(blocking(add), reader.next()).await;
+            let (added, more) = join(blocking(add), reader.next_versions()).await;
             (stores, next) = (added??, more?);
         }
     }
+    let horizons = horizons(snapshot, history, start)?;
     for (store, (group, replaced)) in stores.into_iter().zip(empty) {
-        blocking(move || store.finish(&replaced, start)).await??;
+        let horizons = horizons.clone();
+        blocking(move || store.finish(&replaced, &horizons)).await??;
         drives.promote(group)?;
     }
     Ok(())
+}
+
+/// Opens a restored directory, and compares the digest of each table, and that of the outcomes,
+/// with the snapshot's.
+pub async fn compare_restored(options: CellOptions, snapshot: &Snapshot) -> Result<(), RestoreError> {
+    let cell = open(options).await?;
+    let compared = async {
+        for table in snapshot.tables().into_iter().chain([OUTCOMES]) {
+            let request = ScanRequest { keys_only: false, ..ScanRequest::keys(table, Bytes::new(), None) };
+            let mut scan = cell.scan(request, Instant::now() + WITHIN).await?;
+            let (mut found, mut expected) = (Digest::default(), Digest::default());
+            while let rows = scan.next(usize::MAX, super::CHUNK_BYTES).await?
+                && !rows.is_empty()
+            {
+                found += Digest::of(&rows);
+            }
+            let mut reader = snapshot.read(table, KeyRange::ALL);
+            while let Some(mut rows) = reader.next().await? {
+                rows.retain(|row| row.is_live_at(scan.until()));
+                expected += Digest::of(&rows);
+            }
+            if found != expected {
+                let (found, expected) = (found.versions, expected.versions);
+                let why = format!(
+                    "the {found} restored rows of table {table} differ from the {expected} in the backup"
+                );
+                return Err(why.into());
+            }
+        }
+        Ok::<(), RestoreError>(())
+    };
+    let compared = compared.await;
+    cell.shutdown(WITHIN).await;
+    compared
+}
+
+async fn open(options: CellOptions) -> Result<Cell, RestoreError> {
+    Ok(Cell::open(CellOptions { solo: false, peer_addr: None, ..options }).await?)
+}
+
+/// Which versions a pass over a table loads.
+#[derive(Clone, Copy)]
+enum Pass {
+    /// The outcomes of transactions, each into the store of its anchor.
+    Outcomes,
+    /// The rows that have a value at this time.
+    Rows(TxClock),
+    /// The newest version of each row, even if it is a deletion.
+    Heads,
+    /// The superseded versions.
+    Past,
+}
+
+impl Pass {
+    fn add(
+        self,
+        stores: &mut [Refill],
+        table: TableId,
+        row: &ScanRow,
+        successor: Option<TxClock>,
+    ) -> Result<(), RowsError> {
+        let hash = match self {
+            Pass::Outcomes => TxId::from_be_bytes(&row.key).anchor(),
+            _ => row_hash(table, &row.key),
+        };
+        let store = &mut stores[hash as usize % stores.len()];
+        match (self, successor) {
+            (Pass::Outcomes, None) => store.add_outcome(row),
+            (Pass::Rows(at), None) if row.is_live_at(at) => store.add_head(table, row),
+            (Pass::Heads, None) => store.add_head(table, row),
+            (Pass::Past, Some(successor)) => store.add_past(table, row, successor),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The oldest readable times of a restored cell.
+fn horizons(snapshot: &Snapshot, history: bool, start: TxClock) -> Result<Horizons, BackupError> {
+    if !history {
+        return Ok(Horizons { default: start, ..Horizons::default() });
+    }
+    let restored = snapshot.tables();
+    let since = |id| if restored.contains(&id) { snapshot.history_since(Some(id)) } else { start };
+    // Retention raises a table's own horizon only if the schema has the table.
+    let tables = snapshot.schema()?.tables().map(|(_, table)| (table.id, since(table.id))).collect();
+    Ok(Horizons { default: snapshot.history_since(None), tables, ..Horizons::default() })
 }
 
 /// Founds the cell and fills its catalog. Returns the stores of the cohorts, in their order.

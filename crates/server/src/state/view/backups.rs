@@ -1,7 +1,7 @@
 //! Backups and restores, as one request may use them.
 
 use super::View;
-use crate::http::problem::Answer;
+use crate::http::problem::{Answer, Kind, Problem};
 use skein_backup::source::{Request, Response, Source, SourceError};
 use skein_cell::{BackupSchedule, BackupStatus};
 use skein_model::access::Action;
@@ -34,6 +34,18 @@ impl View<'_> {
     /// Whether a client that saw a row at this time may have seen writes that a restore has undone.
     pub(crate) fn is_undone(&self, time: TxClock) -> bool {
         self.state.catalog.borrow().backups.is_undone(time)
+    }
+
+    /// Refuses to read at such times, or from them on.
+    pub(super) fn check_not_undone<const N: usize>(&self, times: [Option<TxClock>; N]) -> Answer<()> {
+        let backups = &self.state.catalog.borrow().backups;
+        let undone = times.into_iter().flatten().find(|time| backups.is_undone(*time));
+        let Some((time, restored)) = undone.zip(backups.restored.as_ref()) else { return Ok(()) };
+        let (at, start) = (restored.at, restored.start);
+        let detail = format!(
+            "The time {time} was undone by a restore to {at}. The history continues at {start}; read the rows again."
+        );
+        Err(Problem::new(Kind::HistoryGone, detail).member("oldest", start.0))
     }
 
     /// Makes conditions on such times fail.

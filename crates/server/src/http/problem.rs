@@ -409,8 +409,8 @@ impl From<RequestError> for Box<Problem> {
                 let problem = Problem::new(
                     Kind::OutcomeUnknown,
                     format!(
-                        "{said}. It may yet be written: GET /tx-status with the header Transaction-ID: {id}, \
-                         or send the same request again with that header."
+                        "{said}. It may yet be written: GET /tx-status with the header Transaction-ID: {id}. \
+                         If the request named that ID itself, it may also be sent again."
                     ),
                 );
                 match HeaderValue::try_from(id.to_string()) {
@@ -443,7 +443,10 @@ impl From<RequestError> for Box<Problem> {
             ),
             RequestError::IdReused { .. } => Problem::new(
                 Kind::TransactionIdReused,
-                format!("{said}. Nothing was written. Choose a new Transaction-ID for a new transaction."),
+                format!(
+                    "{said}. This request wrote nothing. If it repeats a write whose ID the server chose, \
+                     GET /tx-status has the outcome. A new transaction needs a new Transaction-ID."
+                ),
             ),
             RequestError::Damaged { .. } => Problem::new(
                 Kind::Damaged,

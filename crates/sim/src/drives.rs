@@ -35,8 +35,8 @@ pub async fn shuffle(cell: Cell, machine: Machine, seed: u64) {
     }
 }
 
-/// The drives of a stopped machine after its data directory has died, and an operator has made a new
-/// one. `None` if no further drive has a copy of it.
+/// The drives of a stopped machine after its data directory has died, and an operator has made a
+/// new one. `None` if no further drive has a copy of it.
 pub fn recovered(old: &MemDrives) -> Option<MemDrives> {
     let new = MemDrives::new();
     new.further().clone_from(&old.further());

@@ -67,6 +67,8 @@ impl Cell {
         }
         if outcome.changed {
             self.peer.catalog.spread(deadline).await;
+            // A recovered data directory must not bring a revoked token back.
+            self.peer.update_recovery_copies().await;
         }
         let mut routes = self.peer.routes.subscribe();
         let followed = routes.wait_for(|routes| index <= routes.state.version);

@@ -74,6 +74,7 @@ impl Cell {
             }
         }
         peer.drive_set.mark_all().await;
+        peer.update_recovery_copies().await;
         let drives = peer.drive_set.working();
         if let Err(error) = blocking(move || drives.iter().for_each(|it| it.log.close())).await {
             tracing::error!(%error, "close the log");

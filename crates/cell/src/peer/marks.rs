@@ -50,6 +50,13 @@ pub(crate) struct SavedMarks {
 }
 
 impl SavedMarks {
+    /// Whether the directory on this disk is from an earlier time than these marks. Blocks.
+    pub(crate) fn is_ahead_of(&self, disk: &dyn Disk) -> bool {
+        let body = small_file::read(disk, NAME, KIND).ok().flatten();
+        let there = body.and_then(|it| wire::decode::<SavedMarks>("marks", &it).ok());
+        there.is_none_or(|it| it.last < self.last)
+    }
+
     /// Replaces the file. Blocks.
     pub(crate) fn write(&self, disk: &dyn Disk) -> Result<(), FileError> {
         let body = wire::encode(self)

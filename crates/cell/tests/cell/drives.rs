@@ -294,6 +294,9 @@ async fn a_dead_data_directory_costs_only_its_own_replicas() {
     assert_eq!((writable(&cell).await, cell.alerts()), (20, vec![]));
     stop(cell).await;
 
+    assert!(recover(&image, &["/c"]).err().unwrap().contains("not a lost drive"));
+    further(&image, "/c").files().flip_bit("recovery", 300).unwrap();
+    assert!(recover(&image.killed(), &[]).is_ok(), "one readable copy is enough");
     image.further().remove(Path::new("/c"));
     assert!(recover(&image, &[]).err().unwrap().contains("--without /c"));
     let cell = start(&recover(&image, &["/c"]).unwrap()).await;
@@ -327,8 +330,7 @@ async fn a_data_directory_that_dies_at_any_sync_of_a_move_is_recovered_with_the_
     assert!(10 < images.len(), "{}", images.len());
     for (image, written) in images {
         // The drained drive may be erased before the other one has learned that it is detached.
-        let gone: &[&str] = if image.further().contains_key(Path::new("/c")) { &[] } else { &["/c"] };
-        let cell = start(&recover(&image, gone).unwrap()).await;
+        let cell = start(&recover(&image, &[]).or_else(|_| recover(&image, &["/c"])).unwrap()).await;
         assert_rows(&cell, written).await;
         stop(cell).await;
     }

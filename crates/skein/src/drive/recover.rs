@@ -1,6 +1,6 @@
 //! `skein drive recover`: makes a data directory from the copies on the further drives.
 
-use super::{holds_store, is_same, table_in};
+use super::{files, holds_store, is_same, table_in};
 use crate::console;
 use crate::data_dir::{self, DataDirError, Lock};
 use crate::init;
@@ -8,12 +8,13 @@ use crate::trouble::{Exit, Trouble};
 use clap::Args;
 use skein_cell::DirectoryRecovery;
 use skein_storage::disk::{Disk, HeldDir, RealDisk};
-use skein_storage::drives::RealDrives;
+use skein_storage::drives::{LABEL_FILE, RealDrives};
 use skein_storage::engine::EngineOptions;
 use std::fs::TryLockError;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// Arguments of `skein drive recover`.
 #[derive(Debug, Args)]
@@ -25,6 +26,9 @@ pub struct RecoverArgs {
     /// Give up this drive, because it has died, too
     #[arg(long, value_name = "PATH")]
     without: Vec<PathBuf>,
+    /// Continue although rows, or changes of the catalog, are lost
+    #[arg(long)]
+    yes: bool,
 }
 
 /// The small files of a drive, which stays locked while they are in use.
@@ -55,10 +59,29 @@ pub fn run(args: &RecoverArgs) -> Result<Exit, Trouble> {
         return Err(refused(format!("the data directory {} still exists", old.display()))
             .next("move it with mv; if its disk is dying and that fails, unmount the disk first"));
     }
+    let existing = dir.ancestors().find_map(|it| it.canonicalize().ok()).unwrap_or_default();
+    if let Some(drive) = existing.ancestors().find(|it| it.join(LABEL_FILE).exists()) {
+        return Err(refused(format!("it is part of the drive {}", drive.display()))
+            .next("choose a directory beside the drives, not in one"));
+    }
     let exists = holds_store(&dir, store);
     if exists && table_in(&dir).is_some_and(|table| !table.further().is_empty()) {
-        return Err(refused("it knows its drives".to_owned()).next("start the server, or run skein doctor"));
+        return Err(refused("it needs no recovery, or was recovered already".to_owned())
+            .next("start the server; if that fails, skein doctor says why"));
     }
+    let kept = if exists { RealDrives::store_dirs(&dir).unwrap_or_default() } else { Vec::new() };
+    let lost = found.lost(&kept.into_iter().map(|(group, _)| group).collect::<Vec<_>>());
+    let gone = lost.iter().filter(|(_, is_elsewhere)| !is_elsewhere);
+    let mut losses: Vec<_> = gone.map(|(name, _)| format!("the only replica of {name} is lost")).collect();
+    if exists && files(&dir).is_ok_and(|it| found.is_ahead_of(&*it)) {
+        losses.push("the directory is older than its drives, and may lack rows and users".to_owned());
+    }
+    if !losses.is_empty() && !args.yes {
+        return Err(refused(losses.join("; ")).next(
+            "nothing changed; bring the disk back or restore a backup, or add --yes to accept the loss",
+        ));
+    }
+
     let lock = data_dir::create_directory(&dir).and_then(|()| Lock::take(&dir)).map_err(unusable)?;
     if !exists {
         data_dir::begin_recovery(&dir, (host, cell, store)).map_err(unusable)?;
@@ -66,23 +89,27 @@ pub fn run(args: &RecoverArgs) -> Result<Exit, Trouble> {
     let failed = || Trouble::new(Exit::Failed, what());
     let directory = RealDrives::open_in(lock.dir().clone(), EngineOptions::default())
         .map_err(|error| failed().because_of(&error))?;
+    let catalog = found.only_catalog().filter(|_| !exists);
     if exists {
         found.write_table(&directory, &dir).map_err(|why| failed().because(why))?;
-        console::out(format_args!("{} knows its drives again", dir.display()));
-        return Ok(Exit::Done);
+    } else {
+        found.write(&directory, &dir).map_err(|why| failed().because(why).next("repeat the command"))?;
+        data_dir::finish_restore(&dir).map_err(unusable)?;
     }
-    let lost = found.lost();
-    found.write(&directory, &dir).map_err(|why| failed().because(why).next("repeat the command"))?;
-    data_dir::finish_restore(&dir).map_err(unusable)?;
     console::out(format_args!("recovered {} for host {host} of cell {cell}", dir.display()));
-    for (name, is_elsewhere) in lost {
-        console::out(match is_elsewhere {
-            true => format!("other peers will refill {name}"),
-            false => {
-                format!("the rows of {name} are lost, because it had no other replica; restore a backup")
-            }
-        });
+    losses.into_iter().for_each(console::out);
+    for (name, _) in lost.iter().filter(|(_, is_elsewhere)| *is_elsewhere) {
+        console::out(format_args!("other peers will refill {name}"));
     }
-    console::out("put its skein.toml and its certificates back, and start the server there");
+    if let Some((time, has_users)) = catalog {
+        let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_micros(time));
+        let open = if has_users { "" } else { "; it has no users" };
+        console::out(format_args!("the catalog is as of {time}{open}; repeat any later changes"));
+    }
+    if !exists {
+        console::out(
+            "put its skein.toml back, and start the server there; in a cell with tickets, add --join",
+        );
+    }
     Ok(Exit::Done)
 }

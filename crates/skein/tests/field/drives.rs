@@ -225,10 +225,12 @@ fn a_single_server_reports_a_lost_table_or_data_directory_and_recovers_it_from_a
         let server = Server::solo(dir);
         assert_eq!(ask(&server.http, "GET", "/table/0x2", &[], b"").json().as_array().unwrap().len(), 100);
         assert_eq!(ask(&server.http, "PUT", "/kept/a", &[], b"1").status, 200);
+        assert_eq!(ask(&server.http, "PUT", "/last/a", &[], b"1").status, 200);
         server.stop();
         assert!(run(&["doctor", dir.to_str().unwrap()]).status.success());
     };
     assert!(said(&recover(&new)).contains("in use"));
+    peer.command(&["table", "create", "last"]);
     peer.server.kill();
     assert!(said(&recover(&new)).contains("still exists") && !new.exists());
 
@@ -242,7 +244,26 @@ fn a_single_server_reports_a_lost_table_or_data_directory_and_recovers_it_from_a
 
     let old = ground.path("old");
     std::fs::rename(&a, &old).unwrap();
+    assert!(said(&recover(&b.join("inner"))).contains("part of the drive"));
     assert!(recover(&new).status.success());
     has_all(&new);
     assert!(try_start(&["--solo"], &old).map(drop).unwrap_err().said.contains("an older copy"));
+    std::fs::remove_dir_all(&new).unwrap();
+    std::fs::remove_file(old.join("drives")).unwrap();
+    assert!(said(&recover(&old)).contains("older than its drives"));
+}
+
+#[test]
+fn a_recovery_gives_up_rows_only_with_consent() {
+    let ground = Ground::new();
+    let [a, b, old] = [ground.dir(FIRST), ground.path("b"), ground.path("old")];
+    let peer = ground.start_with(FIRST, None, &["--solo"]);
+    peer.load(100);
+    peer.command(&["drive", "attach", b.to_str().unwrap()]);
+    peer.server.stop();
+    std::fs::rename(&a, &old).unwrap();
+    let output = run(&["drive", "recover", b.to_str().unwrap(), a.to_str().unwrap()]);
+    assert!(said(&output).contains("the only replica of cohort 0") && !a.exists(), "{}", said(&output));
+    let server = Server::solo(&old);
+    assert_eq!(ask(&server.http, "GET", "/table/0x2", &[], b"").json().as_array().unwrap().len(), 100);
 }

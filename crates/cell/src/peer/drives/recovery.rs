@@ -35,6 +35,8 @@ pub(super) struct RecoveryCopy {
     catalog_replica: ReplicaId,
     /// The version of the catalog beside this file, and the number of log entries that it includes.
     catalog_at: (u64, u64),
+    /// When it was written, in microseconds since the Unix epoch.
+    time: u64,
 }
 
 impl PeerState {
@@ -50,17 +52,19 @@ impl PeerState {
         let mut written = drive.recovery_copy.clone().lock_owned().await;
         let set = self.drive_set.clone();
         let Some(catalog_at) = self.catalog.copy_position() else { return };
-        let copy = RecoveryCopy {
+        let mut copy = RecoveryCopy {
             host: self.options.host,
             cell: self.options.cell,
             table: DriveTable::clone(&set.table()),
             marks: self.marks.copy(),
             catalog_replica: self.catalog.group().replica_id(),
             catalog_at,
+            time: written.as_ref().map_or(0, |it| it.time),
         };
         if written.as_ref() == Some(&copy) || !copy.table.drives.contains_key(&drive.id) {
             return;
         }
+        copy.time = self.wall();
         let is_new = written.as_ref().is_none_or(|it| it.catalog_at != catalog_at);
         let catalog = is_new.then(|| self.catalog.copy());
         let write = move || {
@@ -82,7 +86,8 @@ struct FoundDrive {
     path: PathBuf,
     disk: Arc<dyn Disk>,
     label: DriveLabel,
-    copy: Option<RecoveryCopy>,
+    /// `None` if a file is missing or damaged. The rows on the drive may still be whole.
+    copy: Option<(RecoveryCopy, Saved)>,
 }
 
 impl FoundDrive {
@@ -90,7 +95,8 @@ impl FoundDrive {
         let disk = files(path).map_err(|error| error.to_string())?;
         let label = DriveLabel::read(&*disk).map_err(|error| in_words(&error))?;
         let label = label.ok_or("it is not a further drive of a server")?;
-        let copy = RecoveryCopy::read(&*disk).map_err(|error| in_words(&error))?;
+        let catalog = file::read(&*disk, RECOVERY_CATALOG).ok().flatten();
+        let copy = RecoveryCopy::read(&*disk).ok().flatten().zip(catalog);
         Ok(FoundDrive { path: path.to_owned(), disk, label, copy })
     }
 }
@@ -116,16 +122,15 @@ impl DirectoryRecovery {
         let first = FoundDrive::at(path, &files).map_err(|why| format!("{}: {why}", path.display()))?;
         let (store, own) = (first.label.store, first.label.drive);
         let mut found = BTreeMap::from([(first.path.clone(), Ok(first))]);
-        let (mut copy, disk) = loop {
-            let copies = found.values().flatten().filter_map(|it| Some((it.copy.as_ref()?, &it.disk)));
-            let (copy, disk) = copies
-                .max_by_key(|(copy, _)| (copy.table.generation, copy.catalog_at))
-                .map(|(copy, disk)| (copy.clone(), disk.clone()))
-                .ok_or_else(|| format!("{} has no file {RECOVERY_FILE}", path.display()))?;
-            let mut paths = copy.table.further().into_iter().map(|(_, path)| path);
-            let Some(next) = paths.find(|it| !found.contains_key(it) && !dead.contains(it)) else {
-                break (copy, disk);
-            };
+        let (mut copy, catalog) = loop {
+            let copies = found.values().flatten().filter_map(|it| it.copy.as_ref());
+            let newest = copies.max_by_key(|(copy, _)| (copy.table.generation, copy.catalog_at));
+            let none =
+                || format!("{} has no readable file {RECOVERY_FILE}; name another drive", path.display());
+            let newest = newest.ok_or_else(none)?;
+            // Another drive may be mounted at the path of a dead one, so all paths are tried.
+            let mut paths = newest.0.table.further().into_iter().map(|(_, path)| path);
+            let Some(next) = paths.find(|it| !found.contains_key(it)) else { break newest.clone() };
             let drive = FoundDrive::at(&next, &files).and_then(|it| match it.label.store == store {
                 true => Ok(it),
                 false => Err("a drive of another peer is in its place".to_owned()),
@@ -135,7 +140,7 @@ impl DirectoryRecovery {
         if !copy.table.drives.contains_key(&own) {
             return Err(format!("{} is a former drive", path.display()));
         }
-        let mut drives = Vec::new();
+        let (mut drives, mut dead) = (Vec::new(), dead.to_vec());
         for (id, listed) in copy.table.further() {
             let at = found.values().flatten().find(|it| it.label.drive == id).map(|it| it.path.clone());
             let entry = copy.table.drives.entry(id).or_default();
@@ -147,6 +152,7 @@ impl DirectoryRecovery {
                     continue;
                 }
                 _ if dead.contains(&listed) => {
+                    dead.retain(|it| *it != listed);
                     copy.table.drives.remove(&id);
                     copy.table.placed.retain(|_, (drive, _)| *drive != id);
                     continue;
@@ -157,8 +163,12 @@ impl DirectoryRecovery {
             let listed = listed.display();
             return Err(format!("{listed}: {why}; bring it back, or give it up with --without {listed}"));
         }
-        let catalog = file::read(&*disk, RECOVERY_CATALOG).map_err(|error| in_words(&error))?;
-        let catalog = catalog.ok_or_else(|| format!("{} is missing", disk.describe(RECOVERY_CATALOG)))?;
+        if let Some(path) = dead.first() {
+            return Err(format!(
+                "{} is not a lost drive of this server; leave --without out",
+                path.display()
+            ));
+        }
         Ok(DirectoryRecovery { store, copy, catalog, drives })
     }
 
@@ -172,12 +182,24 @@ impl DirectoryRecovery {
         self.copy.table.last_directory()
     }
 
+    /// When the copy was written, in microseconds since the Unix epoch, and whether it has users.
+    /// `None` if other peers have the catalog, too.
+    pub fn only_catalog(&self) -> Option<(u64, bool)> {
+        self.catalog.place.as_ref().map(|_| (self.copy.time, self.catalog.content.state.access.has_users()))
+    }
+
+    /// Whether the drives know of a later time than this data directory does.
+    pub fn is_ahead_of(&self, directory: &dyn Disk) -> bool {
+        self.copy.marks.is_ahead_of(directory)
+    }
+
     /// The names of the cohorts whose replicas on this host are lost, each with whether another
-    /// host keeps the cohort.
-    pub fn lost(&self) -> Vec<(String, bool)> {
+    /// host keeps the cohort. `kept` are the groups that the data directory still has.
+    pub fn lost(&self, kept: &[GroupId]) -> Vec<(String, bool)> {
         let state = &self.catalog.content.state;
         let here = state.known_groups().filter(|it| it.hosts.contains(&self.copy.host));
-        let lost = here.filter(|it| !self.copy.table.placed.contains_key(&it.group));
+        let lost =
+            here.filter(|it| !self.copy.table.placed.contains_key(&it.group) && !kept.contains(&it.group));
         lost.map(|it| (state.group_name(it.group), 1 < it.hosts.len())).collect()
     }
 

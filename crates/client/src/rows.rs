@@ -133,8 +133,13 @@ impl Client {
     /// number of clients can do this at the same time without conflicts.
     pub async fn add(&self, table: &Table, key: impl AsRef<[u8]>, by: i64) -> Result<i64, Error> {
         let patch = Patch::Add { by, min: None, max: None, at: String::new() };
-        let (_, answer) = self.change(table, key.as_ref(), &patch).await?;
-        serde_json::from_slice(&answer).map_err(|why| Error::Decode { why: why.to_string() })
+        let (written, answer) = self.change(table, key.as_ref(), &patch).await?;
+        // The answer to a repeat may lack the number. Any other error would deny the write.
+        serde_json::from_slice(&answer).map_err(|_| Error::Unknown {
+            id: written.id,
+            waited: std::time::Duration::ZERO,
+            last: format!("the addition happened at {}, but the answer lacks the new number", written.time),
+        })
     }
 
     /// Changes a part of a value: adds within bounds, merges, patches or appends. Errors:

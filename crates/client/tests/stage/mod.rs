@@ -25,7 +25,7 @@ impl Asked {
 #[derive(Debug, Clone)]
 pub struct Reply {
     status: u16,
-    headers: Vec<(&'static str, String)>,
+    headers: Vec<(String, String)>,
     body: Vec<u8>,
     /// The connection closes after this many bytes of the body, or before the answer begins.
     cut: Option<Option<usize>>,
@@ -37,7 +37,7 @@ impl Reply {
     }
 
     pub fn ok(body: &str) -> Reply {
-        Reply { body: body.into(), ..Reply::status(200) }
+        Reply::status(200).body(body)
     }
 
     pub fn problem(status: u16, kind: &str) -> Reply {
@@ -50,12 +50,16 @@ impl Reply {
         Reply { cut: Some(None), ..Reply::status(200) }
     }
 
+    pub fn body(self, body: &str) -> Reply {
+        Reply { body: body.into(), ..self }
+    }
+
     pub fn cut_at(self, bytes: usize) -> Reply {
         Reply { cut: Some(Some(bytes)), ..self }
     }
 
-    pub fn header(mut self, name: &'static str, value: impl ToString) -> Reply {
-        self.headers.push((name, value.to_string()));
+    pub fn header(mut self, name: &str, value: impl ToString) -> Reply {
+        self.headers.push((name.to_owned(), value.to_string()));
         self
     }
 }

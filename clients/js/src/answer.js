@@ -1,0 +1,110 @@
+// Answers of peers, and what they mean for the request.
+
+import { Aborted, ChangeRefused, Collision, HistoryGone } from "./errors.js";
+import { Refused, Stale, Unusable } from "./errors.js";
+import { textOf } from "./keys.js";
+
+/** @import { Refusal } from "./errors.js" */
+
+const PROBLEM = "urn:skein:problem:";
+/** A longer `Retry-After` is cut to this. */
+const PAUSE_MAX = 5000;
+
+/** A complete answer. */
+export class Answer {
+  /**
+   * @param {number} status
+   * @param {(name: string) => string | undefined} header
+   * @param {Uint8Array} body
+   */
+  constructor(status, header, body) {
+    this.status = status;
+    this.header = header;
+    this.body = body;
+  }
+
+  /** A header that contains a number. @param {string} name */
+  number(name) {
+    const text = this.header(name) ?? "";
+    return /^\d+$/.test(text) ? Number(text) : undefined;
+  }
+
+  /** A time that the answer to a read must have. @param {string} name */
+  time(name) {
+    const time = this.number(name);
+    if (time === undefined) throw new Unusable(`a peer sent an answer without ${name}`);
+    return time;
+  }
+
+  /** @returns {any} The body as JSON; undefined if it is none. */
+  json() {
+    try {
+      return JSON.parse(textOf(this.body));
+    } catch {
+      return undefined;
+    }
+  }
+
+  /** @returns {Refusal} */
+  refusal() {
+    const problem = Object(this.json());
+    const type = String(problem.type);
+    return {
+      status: this.status,
+      kind: type.startsWith(PROBLEM) ? type.slice(PROBLEM.length) : "",
+      detail: problem.detail ?? textOf(this.body.subarray(0, 300)).trim(),
+      requestId: problem.requestId ?? this.header("x-request-id") ?? "",
+      problem,
+    };
+  }
+
+  /**
+   * - `settled`: conclusive, also for earlier attempts under the same transaction ID.
+   * - `final`: every peer would answer the same. It says nothing about earlier attempts.
+   * - `not-done`: this attempt did nothing, and another may succeed.
+   * - `ambiguous`: a write may have happened.
+   * @returns {"settled" | "final" | "not-done" | "ambiguous"}
+   */
+  verdict() {
+    const { status } = this;
+    if ((status >= 200 && status < 300) || [304, 409, 412, 422].includes(status)) return "settled";
+    if (status === 408 || status === 429) return "not-done";
+    if (status < 500 || status === 501) return "final";
+    if (![503, 504, 507].includes(status)) return "ambiguous";
+    // Without a problem document the answer is from a proxy, which cannot know.
+    const { kind } = this.refusal();
+    if (kind === "" || kind === "outcome-unknown") return "ambiguous";
+    return kind === "disk-full" ? "final" : "not-done";
+  }
+
+  /** The pause that the peer asks for, in milliseconds. */
+  pause() {
+    return Math.min(1000 * (this.number("retry-after") ?? 0), PAUSE_MAX);
+  }
+
+  /** The error that the answer reports. @param {string} [id] The transaction ID of a write. */
+  error(id) {
+    const refusal = this.refusal();
+    const latest = this.number("value-txclock");
+    if (refusal.kind === "stale" && latest !== undefined) return new Stale(refusal, latest);
+    if (refusal.kind === "collision") return new Collision(refusal);
+    if (refusal.kind === "change-refused") return new ChangeRefused(refusal);
+    if (refusal.kind === "transaction-aborted" && id) return new Aborted(refusal, id);
+    if (refusal.kind === "history-gone") return new HistoryGone(refusal);
+    return new Refused(refusal);
+  }
+}
+
+/** Why there is no answer. */
+export class Fault extends Error {
+  /**
+   * @param {string} why
+   * @param {boolean} sent Whether the peer may have received the request.
+   * @param {Error} [lasting] The error for the caller if all peers fail in this way.
+   */
+  constructor(why, sent, lasting) {
+    super(why);
+    this.sent = sent;
+    this.lasting = lasting;
+  }
+}

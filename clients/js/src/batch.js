@@ -1,0 +1,160 @@
+// Batches: several rows written atomically.
+
+import { Invalid } from "./errors.js";
+import { keyBytes, rowMembers, toBase64, utf8 } from "./keys.js";
+import { Binary, conditionOf, contentOf, patchOf, suffixOf, whole } from "./values.js";
+
+/** @import { Key } from "./keys.js" */
+/** @import { CallOptions, Limit, Router, TableName } from "./router.js" */
+/** @import { AddOptions, Conditions, Expiry, Table } from "./table.js" */
+/** @import { Content, RawJson } from "./values.js" */
+
+/**
+ * @typedef {object} Op
+ * @property {string} op
+ * @property {TableName} table
+ * @property {Uint8Array} key
+ * @property {Content} [content]
+ * @property {string | number} [expires]
+ * @property {AddOptions & {by: number | bigint}} [sum]
+ */
+
+const OPS_MAX = 10_000;
+const BYTES_MAX = 32 << 20;
+
+/** @param {Op} operation */
+function encode({ op, table, key, content, expires, sum }) {
+  /** @type {Record<string, unknown>} */
+  const members = { ...rowMembers(table.name, key), op, expiresIn: expires?.toString() };
+  // These members are JSON text already.
+  let raw = "";
+  if (content instanceof Binary) {
+    Object.assign(members, { base64: toBase64(content.bytes), contentType: content.contentType });
+  } else if (content?.text.trim() !== content?.text && (op === "create" || op === "update")) {
+    // The JSON of the batch would lose the white space around the value.
+    const base64 = toBase64(utf8(content?.text ?? ""));
+    Object.assign(members, { base64, contentType: "application/json" });
+  } else if (content) {
+    raw = `,"value":${content.text}`;
+  } else if (sum) {
+    members.at = sum.at;
+    for (const name of /** @type {const} */ (["by", "min", "max"])) {
+      if (sum[name] !== undefined) raw += `,"${name}":${whole(name, sum[name])}`;
+    }
+  }
+  return `${JSON.stringify(members).slice(0, -1)}${raw}}`;
+}
+
+/**
+ * @param {Router} router @param {Op[]} ops @param {number | undefined} condition
+ * @param {Limit} limit @param {string} [id]
+ */
+export async function commit(router, ops, condition, limit, id) {
+  if (ops.length === 0 || ops.length > OPS_MAX) {
+    throw new Invalid(`a batch needs 1 to ${OPS_MAX} operations, but this one has ${ops.length}`);
+  }
+  const body = utf8(`[${ops.map(encode).join(",")}]`);
+  if (body.length > BYTES_MAX) {
+    throw new Invalid(`the batch has ${body.length} bytes; the limit is ${BYTES_MAX}`);
+  }
+  const headers = { "content-type": "application/json", "condition-txclock": condition };
+  const call = { method: "POST", path: "/batch-write", headers, body };
+  const { written } = await router.write(call, router.hashOf(ops[0].table, ops[0].key), limit, id);
+  for (const { op, table, key, content } of ops) {
+    // After a change, only the cell knows the new value.
+    const isKnown = op === "create" || op === "update" || op === "delete";
+    if (isKnown) router.cache.wrote(table.name, key, content, written.time);
+  }
+  return written;
+}
+
+/** Operations on different rows of any tables. The methods work like those of `Table`. */
+export class Batch {
+  #router;
+  /** @type {Op[]} */
+  #ops = [];
+
+  /** Use `db.batch`. @param {Router} router */
+  constructor(router) {
+    this.#router = router;
+  }
+
+  /**
+   * @template T
+   * @param {Table<T>} table @param {Key} key @param {NoInfer<T> | RawJson} value
+   * @param {Expiry} [options]
+   */
+  put(table, key, value, { expires } = {}) {
+    return this.#push("update", table, key, { content: contentOf(value), expires });
+  }
+
+  /**
+   * @template T
+   * @param {Table<T>} table @param {Key} key @param {NoInfer<T> | RawJson} value
+   * @param {Expiry} [options]
+   */
+  create(table, key, value, { expires } = {}) {
+    return this.#push("create", table, key, { content: contentOf(value), expires });
+  }
+
+  /** @param {Table} table @param {Key} key */
+  delete(table, key) {
+    return this.#push("delete", table, key, {});
+  }
+
+  /** Includes a row in `unchanged` without writing it. @param {Table} table @param {Key} key */
+  hold(table, key) {
+    return this.#push("hold", table, key, {});
+  }
+
+  /**
+   * @param {Table} table @param {Key} key @param {number | bigint} by
+   * @param {AddOptions & Expiry} [options]
+   */
+  add(table, key, by, { expires, min, max, at } = {}) {
+    return this.#push("add", table, key, { sum: { by, min, max, at }, expires });
+  }
+
+  /** @param {Table} table @param {Key} key @param {object} patch @param {Expiry} [options] */
+  patch(table, key, patch, { expires } = {}) {
+    return this.#push("merge", table, key, { content: patchOf(patch), expires });
+  }
+
+  /**
+   * @param {Table} table @param {Key} key @param {object[] | RawJson} steps
+   * @param {Expiry} [options]
+   */
+  jsonPatch(table, key, steps, { expires } = {}) {
+    return this.#push("patch", table, key, { content: patchOf(steps), expires });
+  }
+
+  /**
+   * @param {Table} table @param {Key} key @param {Uint8Array | Binary} bytes
+   * @param {Expiry} [options]
+   */
+  append(table, key, bytes, { expires } = {}) {
+    return this.#push("append", table, key, { content: suffixOf(bytes), expires });
+  }
+
+  /**
+   * Writes all operations at one time, or none. `unchanged` applies to all rows that are put,
+   * deleted or held.
+   * @param {CallOptions & Conditions} [options]
+   */
+  async commit(options = {}) {
+    const limit = this.#router.limit(options);
+    return commit(this.#router, [...this.#ops], conditionOf(options), limit, options.id);
+  }
+
+  /** @param {string} op @param {Table} table @param {Key} key @param {Partial<Op>} rest */
+  #push(op, table, key, rest) {
+    this.#ops.push({ ...rest, op, table: checkTable(table), key: keyBytes(key) });
+    return this;
+  }
+}
+
+/** Catches a name where a table belongs. @param {TableName} table */
+export function checkTable(table) {
+  if (typeof table?.path === "string") return table;
+  throw new Invalid(`${String(table)} is not a table; pass the result of db.table(name)`);
+}

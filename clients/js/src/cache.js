@@ -1,0 +1,67 @@
+// A cache of rows, each with the span of time over which it is known to be valid: from its version
+// to its read time. The least recently used row goes first.
+
+import { rowName } from "./keys.js";
+import { Binary } from "./values.js";
+
+/** @import { Content, Version } from "./values.js" */
+
+/** Approximate size of an entry in addition to key and value. */
+const ENTRY_BYTES = 256;
+
+/**
+ * The time from which a row is known to be in this state. Without a version, an older one and its
+ * deletion may have been forgotten, so only the read time is certain.
+ * @param {Version} version
+ */
+export const knownFrom = (version) => version.time || version.readTime;
+
+export class Cache {
+  #bytesMax;
+  #bytes = 0;
+  /** In the order of their last use. @type {Map<string, {version: Version, bytes: number}>} */
+  #rows = new Map();
+
+  /** @param {number} bytesMax */
+  constructor(bytesMax) {
+    this.#bytesMax = bytesMax;
+  }
+
+  /** @param {string} table @param {Uint8Array} key */
+  get(table, key) {
+    if (this.#rows.size === 0) return undefined;
+    const name = rowName(table, key);
+    const entry = this.#rows.get(name);
+    if (entry && this.#rows.delete(name)) this.#rows.set(name, entry);
+    return entry?.version;
+  }
+
+  /** @param {string} table @param {Uint8Array} key @param {Version} version */
+  put(table, key, version) {
+    const { content, time, readTime } = version;
+    const size = content instanceof Binary ? content.bytes.length : 2 * (content?.text.length ?? 0);
+    const bytes = ENTRY_BYTES + 3 * key.length + size;
+    // An older version can stay, because it remains valid for its own span.
+    if (bytes > this.#bytesMax) return;
+    const name = rowName(table, key);
+    const old = this.#rows.get(name);
+    if (old && (time - old.version.time || readTime - old.version.readTime) <= 0) return;
+    this.#rows.delete(name);
+    this.#rows.set(name, { version, bytes });
+    this.#bytes += bytes - (old?.bytes ?? 0);
+    for (const [oldest, entry] of this.#rows) {
+      if (this.#bytes <= this.#bytesMax) break;
+      this.#rows.delete(oldest);
+      this.#bytes -= entry.bytes;
+    }
+  }
+
+  /**
+   * Notes a write of this client, except for bytes: the server has the last word on their type.
+   * @param {string} table @param {Uint8Array} key @param {Content | undefined} content
+   * @param {number} time
+   */
+  wrote(table, key, content, time) {
+    if (!(content instanceof Binary)) this.put(table, key, { content, time, readTime: time });
+  }
+}

@@ -1,0 +1,33 @@
+// The JavaScript client of Skein, over the public HTTP interface (docs/HTTP.md).
+//
+// Read in this order: client, table, router (routing and repeats), pool (connections), batch,
+// transaction, cache, scan, watch.
+
+export { Batch } from "./batch.js";
+export { Client, connect } from "./client.js";
+export {
+  Aborted, ChangeRefused, Collision, Contention, Decode, HistoryGone, Invalid, OutcomeUnknown,
+  Refused, SkeinError, Stale, Unavailable, Unusable, WatchCut, WrongCell,
+} from "./errors.js";
+export { Scan } from "./scan.js";
+export { Table } from "./table.js";
+export { Transaction } from "./transaction.js";
+export { Binary, RawJson } from "./values.js";
+export { Watch } from "./watch.js";
+
+/** @typedef {import("./keys.js").Key} Key */
+/** @typedef {import("./client.js").ConnectOptions} ConnectOptions */
+/** @typedef {import("./router.js").CallOptions} CallOptions */
+/** @typedef {import("./router.js").Written} Written */
+/** @typedef {import("./table.js").WriteOptions} WriteOptions */
+/** @typedef {import("./scan.js").ScanOptions} ScanOptions */
+/** @typedef {import("./watch.js").WatchOptions} WatchOptions */
+/** @typedef {import("./transaction.js").TransactOptions} TransactOptions */
+/**
+ * @template [T=any]
+ * @typedef {import("./values.js").Row<T>} Row
+ */
+/**
+ * @template [T=any]
+ * @typedef {import("./watch.js").Change<T>} Change
+ */

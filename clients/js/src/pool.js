@@ -1,0 +1,206 @@
+// Single attempts at single peers: timeouts, the token, the check of the cell, recent failures.
+
+import { Answer, Fault } from "./answer.js";
+import { Invalid, WrongCell, describe } from "./errors.js";
+import { randomHex } from "./hash.js";
+import { concat, textOf } from "./keys.js";
+import { Topology } from "./topology.js";
+import { headerValue } from "./values.js";
+import { TIMER_MAX, now, onAbort } from "./waiting.js";
+
+/** @import { Call, Greet, Head, Transport } from "./transport.js" */
+
+/** How long an address is avoided after its first failure. It doubles with each further one. */
+const REST_MIN = 100;
+const REST_MAX = 10_000;
+/** Longest path and query that a server accepts. */
+const PATH_BYTES_MAX = 65_534;
+/** Longest line of a scan or watch: the largest value in base64, and its key. */
+const LINE_BYTES_MAX = 32 << 20;
+
+/** @param {Head} head */
+async function complete({ status, header, read }) {
+  const chunks = [];
+  for (let chunk; (chunk = await read()); ) chunks.push(chunk);
+  return new Answer(status, header, concat(chunks));
+}
+
+export class Pool {
+  #transport;
+  #token;
+  #greets;
+  #name = randomHex(4);
+  #number = 0;
+  #closed = false;
+  /** @type {Map<string, {failures: number, until: number}>} */
+  #resting = new Map();
+  /** @type {Set<AbortController>} */
+  #attempts = new Set();
+
+  /**
+   * @param {Transport} transport
+   * @param {string | (() => string | undefined) | undefined} token
+   * @param {boolean} greets Whether peers are asked for their cell.
+   * @param {bigint | undefined} cell
+   */
+  constructor(transport, token, greets, cell) {
+    this.#transport = transport;
+    this.#token = token;
+    this.#greets = greets;
+    this.cell = cell;
+  }
+
+  /** Whether the address has failed recently. @param {string} address */
+  rests(address) {
+    return now() < (this.#resting.get(address)?.until ?? 0);
+  }
+
+  close() {
+    this.#closed = true;
+    for (const attempt of this.#attempts) attempt.abort("the client is closed");
+    this.#transport.close();
+  }
+
+  /** Throws if the work must end. @param {AbortSignal} [signal] */
+  check(signal) {
+    signal?.throwIfAborted();
+    if (this.#closed) throw new Invalid("the client is closed; connect again");
+  }
+
+  /** The topology in an answer of `/flock`. @param {string} address @param {Answer} answer */
+  topologyIn(address, answer) {
+    if (answer.status !== 200) {
+      const error = answer.error();
+      throw new Fault(error.message, false, answer.verdict() === "final" ? error : undefined);
+    }
+    const topology = Topology.parse(answer.json(), new URL(address).protocol);
+    if (!topology) throw new Fault("it does not answer like a peer of Skein", false);
+    this.cell ??= topology.cell;
+    if (this.cell === topology.cell) return topology;
+    const [found, wanted] = [topology.cell, this.cell].map((cell) => `0x${cell.toString(16)}`);
+    const why = `belongs to cell ${found}, but this client to cell ${wanted}`;
+    throw new Fault(`it ${why}`, false, new WrongCell(`${address} ${why}`));
+  }
+
+  /**
+   * Sends a request and reads the whole answer. Throws a `Fault` if there is none.
+   * @param {string} address @param {Call} call @param {number} millis @param {AbortSignal} [signal]
+   */
+  async fetch(address, call, millis, signal) {
+    const attempt = this.#begin(address, call, signal);
+    try {
+      return await attempt.within(millis, async () => complete(await attempt.send()));
+    } finally {
+      attempt.end();
+    }
+  }
+
+  /**
+   * Sends a request and yields the lines of the answer as they arrive. Returns its `Link`.
+   * Throws a `Fault` if another attempt may help.
+   * @param {string} address @param {Call} call
+   * @param {number} millis How long the peer may be silent.
+   * @param {AbortSignal} [signal]
+   * @returns {AsyncGenerator<string[], string | undefined>}
+   */
+  async *lines(address, call, millis, signal) {
+    const attempt = this.#begin(address, call, signal);
+    try {
+      const head = await attempt.within(millis, attempt.send);
+      if (head.status !== 200) {
+        const answer = await attempt.within(millis, () => complete(head));
+        if (["settled", "final"].includes(answer.verdict())) throw answer.error();
+        throw new Fault(`${address}: ${answer.error().message}`, true);
+      }
+      /** The beginning of the next line. @type {Uint8Array[]} */
+      let rest = [];
+      let bytes = 0;
+      for (let chunk; (chunk = await attempt.within(millis, head.read)); ) {
+        const end = chunk.lastIndexOf(10);
+        if (end >= 0) {
+          yield textOf(concat([...rest, chunk.subarray(0, end)])).split("\n");
+          [rest, bytes] = [[], 0];
+        }
+        rest.push(chunk.subarray(end + 1));
+        bytes += chunk.length - end - 1;
+        if (bytes > LINE_BYTES_MAX) throw new Fault(`${address} sent too long a row`, true);
+      }
+      if (bytes > 0) throw new Fault(`${address} ended its answer in the middle of a row`, true);
+      return head.header("link");
+    } finally {
+      attempt.end();
+    }
+  }
+
+  /** @param {string} address @param {Call} call @param {AbortSignal} [signal] */
+  #begin(address, call, signal) {
+    this.check(signal);
+    if (call.path.length > PATH_BYTES_MAX) {
+      const size = `${call.path.length} bytes; the limit is ${PATH_BYTES_MAX}`;
+      throw new Invalid(`percent-encoded, the keys have ${size}`);
+    }
+    const token = (typeof this.#token === "function" ? this.#token() : this.#token)?.trim();
+    const common = {
+      authorization: token ? `Bearer ${headerValue("token", token)}` : undefined,
+      "x-request-id": `${this.#name}-${++this.#number}`,
+    };
+    const controller = new AbortController();
+    const forget = onAbort(signal, () => controller.abort("the caller cancelled the request"));
+    this.#attempts.add(controller);
+
+    /** @type {Greet} */
+    const greet = async (send) => {
+      if (!this.#greets) return;
+      try {
+        const hello = await send({ method: "GET", path: "/flock", headers: common });
+        this.topologyIn(address, await complete(hello));
+      } catch (error) {
+        throw new Fault(describe(error), false, error instanceof Fault ? error.lasting : undefined);
+      }
+    };
+
+    let isWhole = false;
+    return {
+      /** @returns {Promise<Head>} */
+      send: async () => {
+        const whole = { ...call, headers: { ...common, ...call.headers } };
+        const head = await this.#transport.send(address, whole, controller.signal, greet);
+        this.#resting.delete(address);
+        const read = async () => {
+          const chunk = await head.read();
+          isWhole = !chunk;
+          return chunk;
+        };
+        return { ...head, read };
+      },
+      /** @template T @param {number} millis @param {() => Promise<T>} step */
+      within: async (millis, step) => {
+        const giveUp = () => controller.abort("it did not answer in time");
+        const timer = setTimeout(giveUp, Math.min(millis, TIMER_MAX));
+        try {
+          return await step();
+        } catch (error) {
+          if (!signal?.aborted) this.#failed(address);
+          const why = describe(controller.signal.aborted ? controller.signal.reason : error);
+          const { sent = true, lasting } = error instanceof Fault ? error : {};
+          throw new Fault(`${address}: ${why}`, sent, lasting);
+        } finally {
+          clearTimeout(timer);
+        }
+      },
+      end: () => {
+        forget();
+        this.#attempts.delete(controller);
+        if (!isWhole) controller.abort("the answer is no longer needed");
+      },
+    };
+  }
+
+  /** @param {string} address */
+  #failed(address) {
+    this.#transport.forget(address);
+    const failures = this.#resting.get(address)?.failures ?? 0;
+    const until = now() + Math.min(REST_MIN * 2 ** failures, REST_MAX);
+    this.#resting.set(address, { failures: failures + 1, until });
+  }
+}

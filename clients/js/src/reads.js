@@ -1,0 +1,99 @@
+// The reads that tables, transactions, scans and watches share.
+
+import { knownFrom } from "./cache.js";
+import { Unusable, describe } from "./errors.js";
+import { query, rowMembers, spell, textOf, utf8 } from "./keys.js";
+import { afterSeen } from "./router.js";
+import { Binary, RawJson, parseRow, partsOf, rowOf, whole } from "./values.js";
+
+/** @import { Answer } from "./answer.js" */
+/** @import { Limit, Router, TableName } from "./router.js" */
+/** @import { Row, Version } from "./values.js" */
+
+/** @param {Answer} answer */
+function contentIn(answer) {
+  const type = answer.header("content-type") ?? "application/json";
+  if (type === "application/json") return new RawJson(textOf(answer.body));
+  return new Binary(answer.body, type);
+}
+
+/**
+ * Reads a row now, or at a time.
+ * @param {Router} router @param {TableName} table @param {Uint8Array} key
+ * @param {number | undefined} at @param {Limit} limit
+ * @returns {Promise<Version & {expiresIn?: number}>}
+ */
+export async function read(router, table, key, at, limit) {
+  let known = router.cache.get(table.name, key);
+  if (known && at !== undefined && knownFrom(known) <= at && at <= known.readTime) {
+    return { ...known, readTime: at };
+  }
+  if (!known?.content || known.time > (at ?? Infinity)) known = undefined;
+  for (;;) {
+    const headers = { "read-txclock": whole("at", at), "condition-txclock": known?.time };
+    const call = { method: "GET", path: `${table.path}?key=${spell(key)}`, headers };
+    const answer = await router.ask(call, router.hashOf(table, key), limit);
+    let content;
+    if (answer.status === 200) {
+      content = contentIn(answer);
+    } else if (answer.status === 304 && known) {
+      content = known.content;
+      if (answer.number("value-txclock") !== known.time) {
+        // The cached version is newer than the peer's.
+        known = undefined;
+        continue;
+      }
+    } else if (answer.status !== 404 || answer.refusal().kind !== "row-not-found") {
+      throw answer.error();
+    }
+    const [time, readTime] = [answer.time("value-txclock"), answer.time("read-txclock")];
+    const [author, expiresIn] = [answer.header("value-by"), answer.number("expires-in")];
+    const version = { content, time, readTime, ...(author && { author }) };
+    router.cache.put(table.name, key, version);
+    return expiresIn === undefined ? version : { ...version, expiresIn };
+  }
+}
+
+/**
+ * Reads several rows at one time.
+ * @param {Router} router @param {[TableName, Uint8Array][]} rows
+ * @param {number | undefined} at @param {Limit} limit
+ * @returns {Promise<Row[]>}
+ */
+export async function readMany(router, rows, at, limit) {
+  if (rows.length === 0) return [];
+  const body = utf8(JSON.stringify(rows.map(([table, key]) => rowMembers(table.name, key))));
+  const headers = { "content-type": "application/json", "read-txclock": whole("at", at) };
+  const call = { method: "POST", path: "/batch-read", headers, body };
+  const answer = await router.ask(call, router.hashOf(...rows[0]), limit);
+  if (answer.status !== 200) throw answer.error();
+  const readTime = answer.time("read-txclock");
+  try {
+    const parts = partsOf(textOf(answer.body));
+    if (parts.length !== rows.length) throw new Error("it has another number of rows");
+    return parts.map((part, index) => {
+      const found = JSON.parse(part);
+      if (found !== null) return parseRow(part, found, readTime);
+      return rowOf(rows[index][1], { content: undefined, time: 0, readTime });
+    });
+  } catch (error) {
+    throw new Unusable(`a peer sent an invalid list of rows: ${describe(error)}`);
+  }
+}
+
+/**
+ * A time at which all cohorts can be read. It includes every write that was acknowledged before,
+ * and everything that this client has seen.
+ * @param {Router} router @param {TableName} table
+ * @param {Uint8Array} near A key that the user may read.
+ * @param {Limit} limit @param {number} [since]
+ */
+export async function settledTime(router, table, near, limit, since) {
+  const { seen } = router;
+  // The range is empty, because even the first row of a large table can take long to find.
+  const key = near.length > 0 ? near : "x";
+  const path = `${table.path}?${query({ limit: 0, since, key, end: key })}`;
+  const answer = await router.ask({ method: "GET", path }, undefined, limit);
+  if (answer.status !== 200) throw answer.error();
+  return afterSeen(answer.time("read-txclock"), seen);
+}

@@ -1,0 +1,226 @@
+// Scans: one snapshot of a table, streamed in parallel slices. After a broken connection each slice
+// resumes at its last row.
+
+import { Fault } from "./answer.js";
+import { Invalid, Unavailable, describe } from "./errors.js";
+import { bounds, compare, keyBytes, query } from "./keys.js";
+import { settledTime } from "./reads.js";
+import { positive } from "./router.js";
+import { parseRow, whole } from "./values.js";
+import { Backoff, now, onAbort, sleep } from "./waiting.js";
+
+/** @import { Key, Range } from "./keys.js" */
+/** @import { CallOptions, Router, TableName } from "./router.js" */
+/** @import { Row } from "./values.js" */
+
+/**
+ * @typedef {object} Selection
+ * @property {number} [at] The time of the snapshot; by default now.
+ * @property {number} [since] Only versions after this time.
+ * @property {"latest" | "between" | "through"} [pick] `between` returns all versions and deletions
+ *   after `since`. `through` adds the version of each row at `since`.
+ * @property {boolean} [reverse] The highest key comes first. Only for `latest`.
+ * @property {number} [slices] How many streams to read in parallel: a power of two up to 1024. Keys
+ *   are in order only within each slice.
+ * @property {number} [limit] Most rows.
+ * @property {boolean} [keysOnly] Leaves out the values. Only for `latest`.
+ * @property {Record<string, string | number>} [params] Further parameters of the HTTP interface.
+ */
+
+/**
+ * In a scan, `timeout` limits how long a slice may take without returning a row.
+ * @typedef {Range & Selection & CallOptions} ScanOptions
+ */
+
+const SLICES_MAX = 1024;
+
+/**
+ * Yields from all sources as they become ready. Each runs at most one item ahead.
+ * @template T @param {AsyncGenerator<T, void>[]} sources
+ */
+async function* merge(sources) {
+  /** @type {(() => {source: AsyncGenerator<T, void>, step: IteratorResult<T, void>})[]} */
+  const ready = [];
+  let wake = () => {};
+  /** @param {AsyncGenerator<T, void>} source */
+  const pull = (source) =>
+    source.next().then(
+      (step) => ready.push(() => ({ source, step })),
+      (error) => ready.push(() => { throw error; }),
+    ).then(() => wake());
+  sources.forEach(pull);
+  for (let open = sources.length; open > 0; ) {
+    const { source, step } = ready.shift()?.() ?? {};
+    if (!source || !step) {
+      await new Promise((resolve) => (wake = () => resolve(undefined)));
+    } else if (step.done) {
+      open--;
+    } else {
+      pull(source);
+      yield step.value;
+    }
+  }
+}
+
+/**
+ * The rows of one snapshot, for `for await`. Leaving the loop ends the scan. Another loop reads the
+ * same snapshot again.
+ * @template [T=any]
+ */
+export class Scan {
+  #router;
+  #table;
+  #options;
+  #range;
+  #latest;
+
+  /**
+   * Use `table.scan`.
+   * @param {Router} router @param {TableName} table @param {ScanOptions} options
+   */
+  constructor(router, table, options) {
+    const { slices = 1, limit = 1, pick = "latest" } = options;
+    if (!Number.isInteger(Math.log2(slices)) || slices < 1 || slices > SLICES_MAX) {
+      throw new Invalid(`slices must be a power of two from 1 to ${SLICES_MAX}, but is ${slices}`);
+    }
+    positive("limit", whole("limit", limit));
+    this.#latest = pick === "latest";
+    if (!this.#latest && (options.keysOnly || options.reverse)) {
+      throw new Invalid(`keysOnly and reverse do not work with the pick ${pick}`);
+    }
+    this.#router = router;
+    this.#table = table;
+    this.#options = { ...options, since: whole("since", options.since) };
+    this.#range = bounds(options);
+    /** The time of the snapshot, once the loop has begun. @type {number | undefined} */
+    this.time = whole("at", options.at);
+  }
+
+  /** All rows. */
+  async toArray() {
+    const rows = [];
+    for await (const row of this) rows.push(row);
+    return rows;
+  }
+
+  /** @returns {AsyncGenerator<Row<T>, void>} */
+  async *[Symbol.asyncIterator]() {
+    const [router, options] = [this.#router, this.#options];
+    const { signal, slices = 1, since } = options;
+    if (this.time === undefined) {
+      const limit = router.limit(options);
+      const time = await settledTime(router, this.#table, this.#range.start, limit, since);
+      this.time ??= time;
+    }
+    const stop = new AbortController();
+    const forget = onAbort(signal, () => stop.abort(signal?.reason));
+    const sources = Array.from({ length: slices }, (_, slice) => this.#slice(slice, stop.signal));
+    try {
+      let left = options.limit ?? Infinity;
+      for await (const rows of merge(sources)) {
+        for (const row of rows) {
+          signal?.throwIfAborted();
+          yield row;
+          if (--left === 0) return;
+        }
+      }
+    } finally {
+      forget();
+      stop.abort();
+      for (const source of sources) source.return().catch(() => {});
+    }
+  }
+
+  /** @param {number} slice @param {AbortSignal} signal @returns {AsyncGenerator<Row[], void>} */
+  async *#slice(slice, signal) {
+    const router = this.#router;
+    const { slices = 1, timeout = router.timeout, keysOnly } = this.#options;
+    // A peer may have to examine many rows to find one of the slice.
+    const silence = Math.max(router.attemptTimeout, timeout / 2);
+    const headers = { accept: "application/x-ndjson" };
+    let left = this.#options.limit ?? Infinity;
+    /** The last row that was passed on. @type {{key: Key, time: number} | undefined} */
+    let last;
+    /** The query of the next page. @type {string | undefined} */
+    let page;
+    let [tried, backoff, deadline] = [0, new Backoff(), now() + positive("timeout", timeout)];
+    for (;;) {
+      const order = router.order(slices >= router.topology.cohorts.length ? slice : undefined);
+      const address = order[tried++ % order.length];
+      const path = `${this.#table.path}?${page ?? this.#query(slice, last, left)}`;
+      const millis = Math.min(silence, deadline - now());
+      const lines = router.pool.lines(address, { method: "GET", path, headers }, millis, signal);
+      // A resumed scan begins with rows that have been passed on.
+      let repeats = last !== undefined;
+      try {
+        let step;
+        while (!(step = await lines.next()).done) {
+          const rows = [];
+          for (const line of step.value) {
+            const row = parseLine(line, this.#latest ? this.time : undefined, keysOnly);
+            if (repeats && last) repeats = !this.#follows(row, last);
+            if (!repeats) rows.push(row);
+          }
+          if (rows.length === 0) continue;
+          const { key, time } = rows[rows.length - 1];
+          [last, page] = [{ key: key.slice(), time }, undefined];
+          left -= rows.length;
+          yield rows;
+          if (left <= 0) return;
+          // The time that the reader takes does not count.
+          [tried, backoff, deadline] = [0, new Backoff(), now() + timeout];
+        }
+        page = step.value?.match(/\?([^>]*)>; *rel="next"/)?.[1];
+        if (page === undefined) return;
+      } catch (fault) {
+        router.pool.check(signal);
+        if (!(fault instanceof Fault)) throw fault;
+        if (fault.lasting && tried >= order.length) throw fault.lasting;
+        router.suspect();
+        const pause = backoff.next();
+        if (now() + pause >= deadline) {
+          throw new Unavailable(`no peer continued the scan in time; last: ${fault.message}`);
+        }
+        await sleep(pause, signal);
+      } finally {
+        await lines.return(undefined);
+      }
+    }
+  }
+
+  /**
+   * @param {number} slice @param {{key: Key, time: number} | undefined} last @param {number} left
+   */
+  #query(slice, last, left) {
+    const { slices = 1, reverse, since, pick, keysOnly, params } = this.#options;
+    const { start, end } = this.#range;
+    return query({
+      ...params,
+      until: this.time,
+      since,
+      pick,
+      keys: keysOnly ? "" : undefined,
+      limit: left === Infinity ? undefined : left + (last ? 1 : 0),
+      ...(reverse
+        ? { reverse: "", key: start, end: last?.key ?? end }
+        : { key: last?.key ?? start, time: last?.time, end }),
+      ...(slices > 1 && { slice, nslices: slices }),
+    });
+  }
+
+  /** @param {Row} row @param {{key: Key, time: number}} last */
+  #follows(row, last) {
+    const order = compare(keyBytes(row.key), keyBytes(last.key));
+    if (this.#options.reverse) return order < 0;
+    return order > 0 || (order === 0 && row.time < last.time);
+  }
+}
+
+/** @param {string} line @param {number | undefined} readTime @param {boolean} [keysOnly] */
+function parseLine(line, readTime, keysOnly) {
+  try {
+    return parseRow(line, JSON.parse(line), readTime, keysOnly);
+  } catch (error) {
+    throw new Fault(`a peer sent an invalid row: ${describe(error)}`, true);
+  }
+}

@@ -1,0 +1,224 @@
+// Tables, and the reads and writes of their rows.
+
+import { Invalid, OutcomeUnknown, Unusable } from "./errors.js";
+import { bounds, keyBytes, query, rangeOfKey, spell, textOf, utf8 } from "./keys.js";
+import { read, readMany, settledTime } from "./reads.js";
+import { Scan } from "./scan.js";
+import { Binary, conditionOf, contentOf, headerValue } from "./values.js";
+import { patchOf, rowOf, suffixOf, whole } from "./values.js";
+import { Watch } from "./watch.js";
+
+/** @import { Key, Range } from "./keys.js" */
+/** @import { CallOptions, Router } from "./router.js" */
+/** @import { ScanOptions } from "./scan.js" */
+/** @import { Content, RawJson, Row } from "./values.js" */
+/** @import { WatchOptions } from "./watch.js" */
+
+/**
+ * @typedef {object} Conditions
+ * @property {{readTime: number} | number} [unchanged] A row that was read, or a time. If the row
+ *   has changed since, the write throws `Stale`.
+ * @property {string} [id] A transaction ID of your own, such as a UUID. The write takes effect
+ *   once, however often and from wherever it is sent.
+ */
+
+/**
+ * @typedef {object} Expiry
+ * @property {string | number} [expires] How long the value lasts: seconds, or a span such as
+ *   `"30m"`, `"30m idle"` or `"never"`.
+ */
+
+/**
+ * @typedef {object} AddOptions
+ * @property {number | bigint} [min] A smaller result throws `ChangeRefused`.
+ * @property {number | bigint} [max] A greater result throws `ChangeRefused`.
+ * @property {string} [at] A JSON Pointer to the number inside an object, such as `/left`.
+ */
+
+/** @typedef {CallOptions & Conditions & Expiry} WriteOptions */
+/** @typedef {CallOptions & {at?: number}} ReadOptions */
+
+/** @param {string | number | bigint} name @returns {bigint | undefined} */
+function idOf(name) {
+  if (typeof name === "string" && /^[A-Za-z_$][\w$]{0,255}$/.test(name)) return undefined;
+  const isNumber = typeof name !== "number" || Number.isSafeInteger(name);
+  if (isNumber && /^(0|[1-9]\d*|0x[\da-f]+)$/i.test(String(name)) && BigInt(name) < 2n ** 64n) {
+    return BigInt(name);
+  }
+  throw new Invalid(`"${name}" is no table; use a name such as "stock", or an ID such as 0x20`);
+}
+
+/**
+ * A table whose values have the type `T`. The client does not check that type.
+ * @template [T=any]
+ */
+export class Table {
+  #router;
+
+  /** Use `db.table`. @param {Router} router @param {string | number | bigint} name */
+  constructor(router, name) {
+    this.#router = router;
+    /** The ID, if the table was not given by name. @readonly */
+    this.id = idOf(name);
+    /** The name, or the ID in hexadecimal. @readonly */
+    this.name = this.id === undefined ? String(name) : `0x${this.id.toString(16)}`;
+    /** The table's path in the HTTP interface. @readonly */
+    this.path = `/table/${spell(utf8(this.name))}`;
+  }
+
+  /**
+   * Reads a row as it is now, or as it was at the time `at`. A missing row is no error.
+   * @param {Key} key @param {ReadOptions} [options] @returns {Promise<Row<T>>}
+   */
+  async get(key, options = {}) {
+    const [router, bytes] = [this.#router, keyBytes(key)];
+    return rowOf(bytes, await read(router, this, bytes, options.at, router.limit(options)));
+  }
+
+  /**
+   * Reads several rows at one time, and returns them in the order of the keys.
+   * @param {Key[]} keys @param {ReadOptions} [options] @returns {Promise<Row<T>[]>}
+   */
+  async getMany(keys, options = {}) {
+    /** @type {[Table, Uint8Array][]} */
+    const rows = keys.map((key) => [this, keyBytes(key)]);
+    return readMany(this.#router, rows, options.at, this.#router.limit(options));
+  }
+
+  /**
+   * Writes a row, whether or not it has a value.
+   * @param {Key} key @param {T | RawJson} value @param {WriteOptions} [options]
+   */
+  async put(key, value, options = {}) {
+    return this.#replace("PUT", key, contentOf(value), options);
+  }
+
+  /**
+   * Writes a row that has no value, or throws `Collision`.
+   * @param {Key} key @param {T | RawJson} value @param {Omit<WriteOptions, "unchanged">} [options]
+   */
+  async create(key, value, options = {}) {
+    return this.#replace("POST", key, contentOf(value), options);
+  }
+
+  /**
+   * Deletes a row, whether or not it has a value.
+   * @param {Key} key @param {CallOptions & Conditions} [options]
+   */
+  async delete(key, options = {}) {
+    return this.#replace("DELETE", key, undefined, options);
+  }
+
+  /**
+   * Adds to a whole number without conflicts, and returns the new one. A missing row counts as 0.
+   * Pass a bigint to get a bigint, which is exact beyond 53 bits.
+   * @template {number | bigint} N
+   * @param {Key} key @param {N} by @param {WriteOptions & AddOptions} [options]
+   * @returns {Promise<N extends bigint ? bigint : number>}
+   */
+  async add(key, by, options = {}) {
+    const [min, max] = [whole("min", options.min), whole("max", options.max)];
+    const params = { add: whole("the amount", by ?? NaN), min, max, at: options.at };
+    const { written, body } = await this.#write("PATCH", keyBytes(key), params, options);
+    const text = textOf(body).trim();
+    if (!/^-?\d+$/.test(text)) {
+      // The answer to a repeat may lack the number. Any other error would deny the write.
+      const why = `the addition happened at ${written.time}, but the answer lacks the new number`;
+      throw new OutcomeUnknown(written.id, why);
+    }
+    return /** @type {any} */ (typeof by === "bigint" ? BigInt(text) : Number(text));
+  }
+
+  /**
+   * Replaces the members that the patch names, and removes those that are null (RFC 7396).
+   * @param {Key} key @param {object} patch @param {WriteOptions} [options]
+   */
+  async patch(key, patch, options = {}) {
+    const body = new Binary(utf8(patchOf(patch).text), "application/merge-patch+json");
+    return (await this.#write("PATCH", keyBytes(key), {}, options, body)).written;
+  }
+
+  /**
+   * Applies all steps of a JSON Patch (RFC 6902), or throws `ChangeRefused`.
+   * @param {Key} key @param {object[] | RawJson} steps @param {WriteOptions} [options]
+   */
+  async jsonPatch(key, steps, options = {}) {
+    const body = new Binary(utf8(patchOf(steps).text), "application/json-patch+json");
+    return (await this.#write("PATCH", keyBytes(key), {}, options, body)).written;
+  }
+
+  /**
+   * Appends bytes to a value that is not JSON.
+   * @param {Key} key @param {Uint8Array | Binary} bytes @param {WriteOptions} [options]
+   */
+  async append(key, bytes, options = {}) {
+    const body = suffixOf(bytes);
+    return (await this.#write("PATCH", keyBytes(key), { append: "" }, options, body)).written;
+  }
+
+  /** The rows of one snapshot. @param {ScanOptions} [options] @returns {Scan<T>} */
+  scan(options = {}) {
+    return new Scan(this.#router, this, options);
+  }
+
+  /**
+   * The versions of a row, newest first. A deletion does not exist, and looks the same as a
+   * stored `null`.
+   * @param {Key} key
+   * @param {Pick<ScanOptions, "since" | "at" | "limit" | "params"> & CallOptions} [options]
+   */
+  history(key, options = {}) {
+    return this.scan({ ...options, ...rangeOfKey(key), pick: "between" });
+  }
+
+  /** Counts rows. @param {Range & ReadOptions} [options] @returns {Promise<number>} */
+  async count(options = {}) {
+    const { start, end } = bounds(options);
+    const params = query({ count: "", key: start, end, until: whole("at", options.at) });
+    const call = { method: "GET", path: `${this.path}?${params}` };
+    const answer = await this.#router.ask(call, undefined, this.#router.limit(options));
+    if (answer.status !== 200) throw answer.error();
+    const count = answer.json()?.count;
+    if (typeof count !== "number") throw new Unusable("a peer sent an answer without a count");
+    return count;
+  }
+
+  /** A time that includes every acknowledged write. @param {CallOptions} [options] */
+  async now(options = {}) {
+    return settledTime(this.#router, this, new Uint8Array(), this.#router.limit(options));
+  }
+
+  /** Follows all changes, each once. @param {WatchOptions} [options] @returns {Watch<T>} */
+  watch(options = {}) {
+    return new Watch(this.#router, this, options);
+  }
+
+  /**
+   * @param {string} method @param {Key} key @param {Content | undefined} content
+   * @param {WriteOptions} options
+   */
+  async #replace(method, key, content, options) {
+    const bytes = keyBytes(key);
+    const isJson = content && !(content instanceof Binary);
+    const body = isJson ? new Binary(utf8(content.text), "application/json") : content;
+    const { written } = await this.#write(method, bytes, {}, options, body);
+    this.#router.cache.wrote(this.name, bytes, content, written.time);
+    return written;
+  }
+
+  /**
+   * @param {string} method @param {Uint8Array} key @param {Parameters<typeof query>[0]} params
+   * @param {WriteOptions} options @param {Binary} [body]
+   */
+  #write(method, key, params, options, body) {
+    const { expires } = options;
+    const headers = {
+      "content-type": body?.contentType,
+      "condition-txclock": conditionOf(options),
+      "expires-in": expires === undefined ? undefined : headerValue("expiry", expires),
+    };
+    const path = `${this.path}?${query({ key, ...params })}`;
+    const [router, call] = [this.#router, { method, path, headers, body: body?.bytes }];
+    return router.write(call, router.hashOf(this, key), router.limit(options), options.id);
+  }
+}

@@ -1,0 +1,191 @@
+// Values and rows, and their forms on the wire.
+
+import { Decode, Invalid, describe } from "./errors.js";
+import { fromBase64, keyOf } from "./keys.js";
+
+/** @import { Key } from "./keys.js" */
+
+/**
+ * The state of a row at one time.
+ * @template [T=any]
+ * @typedef {object} Row
+ * @property {Key} key A string if the key is UTF-8, else its bytes.
+ * @property {boolean} exists Whether the row has a value.
+ * @property {T | undefined} value Parsed JSON, or a `Binary` for any other media type.
+ * @property {string | undefined} text The JSON as it is stored, with all digits of its numbers.
+ * @property {number} time When the value was written or deleted, in µs since 1970; else 0.
+ * @property {number} readTime The row is known to be in this state up to this time.
+ * @property {string} [author] The user that wrote this version, if the cell has users.
+ * @property {number} [expiresIn] After `get`: the seconds that the value still lasts.
+ * @property {number} [clipped] The full size of a value that the parameter `clip` has shortened.
+ */
+
+/** @typedef {RawJson | Binary} Content */
+
+/**
+ * A row before its value is parsed. Each caller gets its own parsed copy, which it may change.
+ * @typedef {object} Version
+ * @property {Content | undefined} content
+ * @property {number} time
+ * @property {number} readTime
+ * @property {string} [author]
+ */
+
+/** JSON text that is stored as it is, for example to keep numbers of more than 53 bits. */
+export class RawJson {
+  /** @param {string} text */
+  constructor(text) {
+    /** @readonly */
+    this.text = text;
+  }
+}
+
+/** A value with another media type than JSON. */
+export class Binary {
+  /** @param {Uint8Array} bytes @param {string} [contentType] */
+  constructor(bytes, contentType = "application/octet-stream") {
+    /** @readonly */
+    this.bytes = bytes;
+    /** @readonly */
+    this.contentType = contentType;
+  }
+}
+
+/** Refuses what `JSON.stringify` would silently damage. @param {string} _ @param {unknown} part */
+function faithful(_, part) {
+  if (typeof part === "number" && !Number.isFinite(part)) throw new Error(`it contains ${part}`);
+  if (typeof part === "bigint") throw new Error("it contains a bigint; write it as RawJson");
+  if (typeof part !== "object" || part === null) return part;
+  const opaque = [Map, Set, Promise, ArrayBuffer, RawJson, Binary];
+  if (ArrayBuffer.isView(part) || opaque.some((type) => part instanceof type)) {
+    throw new Error(`it contains a ${part.constructor.name}`);
+  }
+  return part;
+}
+
+/** Checks and copies a value that is to be written. @param {unknown} value @returns {Content} */
+export function contentOf(value) {
+  if (value instanceof Uint8Array) return new Binary(new Uint8Array(value));
+  if (value instanceof Binary) {
+    if (!(value.bytes instanceof Uint8Array)) throw new Invalid("a Binary needs a Uint8Array");
+    return new Binary(new Uint8Array(value.bytes), headerValue("content type", value.contentType));
+  }
+  if (typeof value === "bigint") return new RawJson(String(value));
+  try {
+    if (value instanceof RawJson) {
+      // The text becomes part of a batch, where it could otherwise add an operation.
+      JSON.parse(value.text);
+      if (/\p{Surrogate}/u.test(value.text)) throw new Error("it has half of a surrogate pair");
+      return new RawJson(String(value.text));
+    }
+    const text = JSON.stringify(value, faithful);
+    if (text === undefined) throw new Error(`its type is ${typeof value}`);
+    return new RawJson(text);
+  } catch (error) {
+    throw new Invalid(`the value is not JSON: ${describe(error)}`);
+  }
+}
+
+/** As `contentOf`, for JSON only. @param {unknown} patch */
+export function patchOf(patch) {
+  const content = contentOf(patch);
+  if (content instanceof Binary) throw new Invalid("a patch must be JSON; append adds bytes");
+  return content;
+}
+
+/** As `contentOf`, for bytes only. @param {unknown} bytes */
+export function suffixOf(bytes) {
+  const content = contentOf(bytes);
+  if (content instanceof RawJson) throw new Invalid("append takes a Uint8Array or a Binary");
+  return content;
+}
+
+/** @param {string} what @param {string | number} value */
+export function headerValue(what, value) {
+  if (/^[ -~]+$/.test(String(value))) return String(value);
+  throw new Invalid(`the ${what} must consist of printable ASCII characters`);
+}
+
+/**
+ * @template {number | bigint | undefined} N
+ * @param {string} what @param {N} number @returns {N}
+ */
+export function whole(what, number) {
+  if (number === undefined || typeof number === "bigint") return number;
+  if (Number.isSafeInteger(number)) return number;
+  throw new Invalid(`${what} must be a whole number, but is ${String(number)}`);
+}
+
+/**
+ * The time in the condition of a write. It is the row's read time, because a forgotten deletion has
+ * no version.
+ * @param {{unchanged?: {readTime: number} | number}} options
+ */
+export function conditionOf({ unchanged }) {
+  if (unchanged === undefined) return undefined;
+  const time = typeof unchanged === "number" ? unchanged : unchanged?.readTime;
+  if (Number.isSafeInteger(time)) return time;
+  throw new Invalid("unchanged must be a row that was read, or a time");
+}
+
+/** @param {Uint8Array} key @param {Version} version @returns {Row} */
+export function rowOf(key, { content, ...rest }) {
+  const row = { key: keyOf(key), exists: content !== undefined, ...rest };
+  if (!(content instanceof RawJson)) {
+    const value = content && new Binary(content.bytes.slice(), content.contentType);
+    return { ...row, value, text: undefined };
+  }
+  try {
+    return { ...row, value: JSON.parse(content.text), text: content.text };
+  } catch (error) {
+    throw new Decode(`the value is not JSON: ${describe(error)}`);
+  }
+}
+
+/** The texts of the elements or members of a valid JSON array or object. @param {string} json */
+export function partsOf(json) {
+  const parts = [];
+  let [depth, start] = [0, 0];
+  for (let at = 0; at < json.length; at++) {
+    const letter = json[at];
+    if (letter === '"') {
+      for (at++; at < json.length && json[at] !== '"'; at++) if (json[at] === "\\") at++;
+    } else if (letter === "{" || letter === "[") {
+      if (depth++ === 0) start = at + 1;
+    } else if (letter === "," ? depth === 1 : (letter === "}" || letter === "]") && --depth === 0) {
+      parts.push(json.slice(start, at));
+      start = at + 1;
+    }
+  }
+  return parts;
+}
+
+/**
+ * Reads a row of a scan, a watch or a batch.
+ * @param {string} line
+ * @param {any} found The parsed line.
+ * @param {number} [readTime] The time of the snapshot. Without it the line is one of several
+ *   versions, and `null` is a deletion.
+ * @param {boolean} [keysOnly]
+ * @returns {Row}
+ */
+export function parseRow(line, found, readTime, keysOnly = false) {
+  const { time, author, clipped } = found;
+  const key = typeof found.keyBase64 === "string" ? fromBase64(found.keyBase64) : found.key;
+  const hasKey = typeof key === "string" || key instanceof Uint8Array;
+  if (!hasKey || typeof time !== "number" || (found.value === undefined && !keysOnly)) {
+    throw new Error("a row lacks its key, time or value");
+  }
+  const exists = found.value !== null || readTime !== undefined;
+  /** @type {Row} */
+  const row = { key, exists, value: undefined, text: undefined, time, readTime: readTime ?? time };
+  if (found.encoded) {
+    row.value = new Binary(fromBase64(found.value.base64), found.value.contentType);
+  } else if (exists && !keysOnly) {
+    row.value = found.value;
+    row.text = partsOf(line).find((part) => part.startsWith('"value":'))?.slice('"value":'.length);
+  }
+  if (author !== undefined) row.author = author;
+  if (clipped !== undefined) row.clipped = clipped;
+  return row;
+}

@@ -1,0 +1,141 @@
+// Cases against a real server. Node and Chromium run this same file.
+
+/** Compares by JSON, because a browser has no `node:assert`. */
+function same(found, wanted) {
+  const [a, b] = [found, wanted].map((it) => JSON.stringify(it));
+  if (a !== b) throw new Error(`found ${a}, wanted ${b}`);
+}
+
+async function fails(name, work) {
+  const error = await (async () => work())().then(() => undefined, (error) => error);
+  if (error?.name !== name) throw new Error(`wanted ${name}, found ${error?.stack}`);
+  return error;
+}
+
+const keys = async (scan) => (await scan.toArray()).map((row) => row.key);
+const values = (rows) => rows.map((row) => row.value);
+
+/** Each case gets the client's module, a client, and an empty table. */
+export const cases = {
+  async "rows have conditions and a past"({ db, t }) {
+    const missing = await t.get("a");
+    same([missing.exists, missing.value, missing.time], [false, undefined, 0]);
+    const first = await t.put("a", { n: 1 }, { unchanged: missing });
+    same((await fails("Stale", () => t.put("a", 2, { unchanged: missing }))).latest, first.time);
+    await fails("Collision", () => t.create("a", 2));
+    await t.put("a", 2, { unchanged: await t.get("a") });
+    await t.delete("a");
+    same((await t.get("a", { at: first.time })).value, { n: 1 });
+    const history = await t.history("a").toArray();
+    same([history[0].exists, values(history)], [false, [undefined, 2, { n: 1 }]]);
+    await fails("Stale", () => t.put("a", 3, { unchanged: history[1] }));
+    same((await fails("Refused", () => db.table("nothing").get("a"))).kind, "table-not-found");
+  },
+
+  async "keys and values survive exactly"({ skein: { Binary, RawJson }, db, t }) {
+    const text = ' {"n": 12345678901234567890.10, "s": "],\\"value\\":{"}';
+    const odd = Uint8Array.of(0xff, 0);
+    await t.put("\ufeffø &+/", new RawJson(text));
+    await db.batch().put(t, "..", new RawJson(text)).put(t, "null", null).commit();
+    await t.put(odd, new Binary(odd, "image/png"));
+    const names = ["..", "null", "\ufeffø &+/", odd];
+    const single = await Promise.all(names.map((key) => t.get(key)));
+    for (const rows of [single, await t.getMany(names), await t.scan().toArray()]) {
+      same(rows.map((row) => [row.key, row.exists]), names.map((key) => [key, true]));
+      same(rows.map((row) => row.text), [text, "null", text, undefined]);
+      same(rows[3].value, new Binary(odd, "image/png"));
+    }
+    same((await db.getMany([[t, "none"]]))[0].exists, false);
+  },
+
+  async "bad arguments are refused before anything is sent"({ skein: { RawJson }, db, t }) {
+    const smuggled = new RawJson('1},{"table":"1","key":"x","op":"delete"');
+    for (const value of [undefined, NaN, { a: new Map() }, [1n], smuggled]) {
+      await fails("Invalid", () => db.batch().put(t, "a", value).commit());
+    }
+    for (const key of [1, "\ud800", "k".repeat(20_000)]) await fails("Invalid", () => t.get(key));
+    await fails("Invalid", () => t.put("a", 1, { unchanged: {} }));
+    await fails("Invalid", () => t.add("a", 0.5));
+    await fails("Invalid", () => t.scan({ slices: 3 }));
+    await fails("Invalid", () => db.table("a/b"));
+    same(await t.count(), 0);
+  },
+
+  async "parts of values change, alone and in batches"({ db, t }) {
+    same(await t.add("n", 5), 5);
+    await fails("ChangeRefused", () => t.add("n", -6, { min: 0 }));
+    same(String(await t.add("big", 2n ** 60n + 1n)), "1152921504606846977");
+    await t.patch("o", { a: 1, b: 2 });
+    await t.jsonPatch("o", [{ op: "remove", path: "/b" }]);
+    same(await t.add("o", 2, { at: "/a" }), 3);
+    await t.append("log", Uint8Array.of(1));
+    const batch = db.batch().add(t, "n", 1, { max: 6 }).patch(t, "o", { c: 4 });
+    await batch.append(t, "log", Uint8Array.of(2)).jsonPatch(t, "big", []).commit();
+    await fails("ChangeRefused", () => batch.commit());
+    const [n, o, log] = values(await t.getMany(["n", "o", "log"]));
+    same([n, o, [...log.bytes]], [6, { a: 3, c: 4 }, [1, 2]]);
+  },
+
+  async "values expire"({ db, t }) {
+    await t.put("a", 1, { expires: "30m" });
+    await db.transact((tx) => tx.put(t, "b", 1, { expires: 1800 }));
+    for (const key of "ab") same(Math.ceil((await t.get(key)).expiresIn / 100), 18);
+  },
+
+  async "a write under an ID happens once"({ db, t }) {
+    const [id, unused] = [crypto.randomUUID(), crypto.randomUUID()];
+    same([await t.add("n", 1, { id }), await t.add("n", 1, { id })], [1, 1]);
+    same(await db.outcome(id), (await t.get("n")).time);
+    same(await db.outcome(unused), null);
+    await fails("Aborted", () => t.put("n", 9, { id: unused }));
+  },
+
+  async "concurrent transactions lose no update"({ db, t }) {
+    const count = async (tx) => {
+      const rows = await Promise.all([tx.get(t, "a"), tx.get(t, "b")]);
+      for (const row of rows) tx.put(t, row.key, (row.value ?? 0) + 1);
+    };
+    await Promise.all(Array.from({ length: 8 }, () => db.transact(count, { tries: 100 })));
+    await fails("RangeError", () => db.transact((tx) => count(tx).then(() => Array(-1))));
+    same(values(await t.getMany(["a", "b"])), [8, 8]);
+    const ended = await db.transact((tx) => tx);
+    await fails("Invalid", () => ended.put(t, "a", 0));
+  },
+
+  async "a scan is one snapshot in any number of slices"({ db, t }) {
+    const all = Array.from({ length: 1000 }, (_, n) => String(n).padStart(3, "0"));
+    await all.reduce((batch, key) => batch.put(t, key, "ø".repeat(200)), db.batch()).commit();
+    const found = [];
+    for await (const row of t.scan({ slices: 4 })) {
+      same(row.value, "ø".repeat(200));
+      if (found.push(row.key) === 1) await t.delete("999");
+    }
+    same(found.sort(), all);
+    same(await keys(t.scan({ prefix: "01", from: "017" })), ["017", "018", "019"]);
+    const lastTwo = t.scan({ to: "500", reverse: true, limit: 2, keysOnly: true });
+    same(await keys(lastTwo), ["499", "498"]);
+    same((await keys(t.scan({ slices: 8, limit: 5 }))).length, 5);
+    same([await keys(t.scan({ from: "9", to: "1" })), await keys(t.scan({ to: "" }))], [[], []]);
+    same(await t.count({ prefix: "9" }), 99);
+  },
+
+  async "a watch follows its range until it is cancelled"({ db, t }) {
+    const [since, stop, found] = [await t.now(), new AbortController(), []];
+    await db.batch().put(t, "a1", 1).put(t, "b", 2).commit();
+    await fails("AbortError", async () => {
+      for await (const change of t.watch({ since, prefix: "a", signal: stop.signal })) {
+        found.push([change.key, change.exists]);
+        if (change.exists) await t.delete("a1");
+        else setTimeout(() => stop.abort());
+      }
+    });
+    same(found, [["a1", true], ["a1", false]]);
+  },
+
+  async "watches that were left free their connections"({ t }) {
+    await t.put("a", 1);
+    // A browser opens six connections to a server.
+    for (let round = 0; round < 8; round++) for await (const _ of t.watch({ since: 0 })) break;
+    same((await t.get("a", { timeout: 5000 })).value, 1);
+  },
+};

@@ -2,7 +2,7 @@
 
 use crate::args::{AdminArgs, AtlasArgs, AtlasVerb, Wanted};
 use crate::client::{Call, Connection};
-use crate::console;
+use crate::output;
 use crate::plan::{list, needs_consent, plan};
 use crate::reshard;
 use crate::signals::Stops;
@@ -35,7 +35,7 @@ pub async fn run(args: AtlasArgs) -> Result<Exit, Trouble> {
     match args.verb {
         AtlasVerb::Show => {
             let status = fetch(&mut admin, &args.admin, what).await?;
-            console::out(show(&status).trim_end());
+            output::out(show(&status).trim_end());
             Ok(Exit::Done)
         }
         AtlasVerb::Plan { wanted, json } => {
@@ -43,27 +43,27 @@ pub async fn run(args: AtlasArgs) -> Result<Exit, Trouble> {
             let status = fetch(&mut admin, &args.admin, what).await?;
             let Proposal { targets, advice } = given.map_or_else(|| propose(&status, &wanted), Ok)?;
             match json {
-                true => console::out(as_json(&targets)),
-                false => console::out(plan(&status, &targets).trim_end()),
+                true => output::out(as_json(&targets)),
+                false => output::out(plan(&status, &targets).trim_end()),
             }
             // Advice goes to standard error: standard output is JSON that may be redirected to a
             // file.
-            advice.iter().for_each(console::err);
+            advice.iter().for_each(output::err);
             Ok(Exit::Done)
         }
         AtlasVerb::Apply { wanted, yes, detach } => {
             let given = read_wanted(&wanted)?;
             let status = fetch(&mut admin, &args.admin, what).await?;
             let Proposal { targets, advice } = given.map_or_else(|| propose(&status, &wanted), Ok)?;
-            console::out(plan(&status, &targets).trim_end());
-            advice.iter().for_each(console::err);
+            output::out(plan(&status, &targets).trim_end());
+            advice.iter().for_each(output::err);
             if !yes && needs_consent(&status, &targets) && !confirmed()? {
-                console::out("nothing changed");
+                output::out("nothing changed");
                 return Ok(Exit::Done);
             }
             put(&mut admin, &args.admin, &targets, status.atlas_version).await?;
             if detach {
-                console::out("the cell accepted the atlas; skein atlas watch shows the progress");
+                output::out("the cell accepted the atlas; skein atlas watch shows the progress");
                 return Ok(Exit::Done);
             }
             watch(&mut admin, &args.admin).await
@@ -73,17 +73,17 @@ pub async fn run(args: AtlasArgs) -> Result<Exit, Trouble> {
             let status = fetch(&mut admin, &args.admin, what).await?;
             if let Some(change) = &status.resharding {
                 let Some((atlas, said)) = reshard::cancel(change, status.cohorts_next)? else {
-                    console::out(CALLED_OFF);
+                    output::out(CALLED_OFF);
                     return Ok(Exit::Done);
                 };
                 put(&mut admin, &args.admin, &atlas, status.atlas_version).await?;
-                console::out(format_args!("{said}; skein atlas watch shows when all cohorts are settled"));
+                output::out(format_args!("{said}; skein atlas watch shows when all cohorts are settled"));
                 return Ok(Exit::Done);
             }
             let moving = status.cohorts.iter().filter(|cohort| cohort.origin != cohort.target).count();
             if moving == 0 && status.cohorts_next.is_none() {
                 let returning = status.cohorts.iter().any(|cohort| cohort.state == CohortState::Returning);
-                console::out(match returning {
+                output::out(match returning {
                     true => CALLED_OFF,
                     false => "nothing is moving",
                 });
@@ -92,9 +92,9 @@ pub async fn run(args: AtlasArgs) -> Result<Exit, Trouble> {
             let origins: Vec<_> = status.cohorts.iter().map(|cohort| cohort.origin.clone()).collect();
             put(&mut admin, &args.admin, &origins, status.atlas_version).await?;
             let left = status.cohorts.iter().filter(|cohort| cohort.state != CohortState::Settled).count();
-            console::out(format_args!(
+            output::out(format_args!(
                 "cancelled: {} left where the rows are; skein atlas watch shows when all cohorts are settled",
-                console::count(left, "cohort")
+                output::count(left, "cohort")
             ));
             Ok(Exit::Done)
         }
@@ -140,7 +140,7 @@ pub fn confirmed() -> Result<bool, Trouble> {
             .because("standard input is not a terminal")
             .next("add --yes to continue without confirmation"));
     }
-    console::out("continue? [y/N]");
+    output::out("continue? [y/N]");
     let mut answer = String::new();
     io::stdin()
         .read_line(&mut answer)
@@ -210,7 +210,7 @@ async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, Trouble
             biased;
             exit = stops.next() => {
                 board.clear();
-                console::out("the move continues; skein atlas watch shows its progress, skein atlas cancel cancels it");
+                output::out("the move continues; skein atlas watch shows its progress, skein atlas cancel cancels it");
                 return Ok(exit);
             }
             looked = fetch(admin, args, "cannot watch the move") => looked,
@@ -221,14 +221,14 @@ async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, Trouble
                 board.show(&status);
                 if status.cohorts.is_empty() {
                     board.clear();
-                    console::out("there is no atlas yet; create one with skein atlas apply --hosts HOST,…");
+                    output::out("there is no atlas yet; create one with skein atlas apply --hosts HOST,…");
                     return Ok(Exit::Done);
                 }
                 if status.cohorts.iter().all(|cohort| cohort.state == CohortState::Settled)
                     && without_catalog(&status).is_empty()
                 {
                     board.clear();
-                    console::out(format_args!("settled: {}", console::count(status.cohorts.len(), "cohort")));
+                    output::out(format_args!("settled: {}", output::count(status.cohorts.len(), "cohort")));
                     return Ok(Exit::Done);
                 }
             }
@@ -240,7 +240,7 @@ async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, Trouble
             biased;
             exit = stops.next() => {
                 board.clear();
-                console::out("the move continues; skein atlas watch shows its progress, skein atlas cancel cancels it");
+                output::out("the move continues; skein atlas watch shows its progress, skein atlas cancel cancels it");
                 return Ok(exit);
             }
             () = tokio::time::sleep(WATCH_EVERY) => {}
@@ -291,7 +291,7 @@ impl Board {
             let Some(bars) = &self.bars else {
                 let news = self.said.get(&cohort.index) != Some(&line);
                 if news && (changing || self.said.contains_key(&cohort.index)) {
-                    console::out(&line);
+                    output::out(&line);
                     self.said.insert(cohort.index, line);
                 }
                 continue;
@@ -319,7 +319,7 @@ impl Board {
         match &self.bars {
             // An error means that the terminal is gone.
             Some(bars) => drop(bars.println(line)),
-            None => console::out(line),
+            None => output::out(line),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use crate::args::AuditArgs;
 use crate::client::Call;
-use crate::console;
+use crate::output;
 use crate::status::{connection, parse, request};
 use crate::trouble::{Exit, Trouble};
 use crate::units::date_and_time;
@@ -15,13 +15,13 @@ pub async fn run(args: AuditArgs) -> Result<Exit, Trouble> {
     let mut admin = connection(&args.admin, what)?;
     let answer = request(&mut admin, &args.admin, what, Call::new(Method::GET, "/admin/audit")).await?;
     if args.json {
-        console::out(String::from_utf8_lossy(&answer.body));
+        output::out(String::from_utf8_lossy(&answer.body));
         return Ok(Exit::Done);
     }
     let changes: Vec<ChangeBody> = parse(&answer, what)?;
     match changes.is_empty() {
-        true => console::out("no user has changed the atlas, the schema, the access list or the members"),
-        false => changes.iter().for_each(|change| console::out(render(change))),
+        true => output::out("no user has changed the atlas, the schema, the access list or the members"),
+        false => changes.iter().for_each(|change| output::out(render(change))),
     }
     Ok(Exit::Done)
 }

@@ -3,7 +3,7 @@
 use crate::args::backups::{BackupArgs, BackupVerb, RepositoryArgs, TargetArgs};
 use crate::client::{Call, Connection};
 use crate::config::CheckedConfig;
-use crate::console;
+use crate::output;
 use crate::status::{connection, parse, request, size};
 use crate::trouble::{Exit, Trouble};
 use crate::units::{CopyRate, Span, date_and_time};
@@ -29,7 +29,7 @@ pub struct Report(pub String, pub Value);
 impl Report {
     /// Prints one of the two forms.
     pub fn print(self, json: bool) -> Exit {
-        console::out(if json { self.1.to_string() } else { self.0 }.trim_end());
+        output::out(if json { self.1.to_string() } else { self.0 }.trim_end());
         Exit::Done
     }
 }
@@ -314,7 +314,7 @@ async fn show(args: &RepositoryArgs, id: Option<&str>) -> Result<Report, BackupE
     for table in &backup.tables {
         let name = name_of(&schema, table.id);
         let (versions, what) = (
-            console::count(table.digest.versions as usize, "version"),
+            output::count(table.digest.versions as usize, "version"),
             if table.whole { "all rows" } else { "changes" },
         );
         text += &format!("  {name}: {what}, {versions}, {}\n", size(table.digest.bytes));
@@ -333,7 +333,7 @@ async fn verify(args: &RepositoryArgs, read: bool, restore: bool, json: bool) ->
     let checked = format!(
         "{} {}: {} damaged",
         if read { "read" } else { "checked the files of" },
-        console::count(verified.backups, "backup"),
+        output::count(verified.backups, "backup"),
         faults.len()
     );
     let advice =
@@ -357,7 +357,7 @@ fn now() -> u64 {
 async fn prune(args: &RepositoryArgs, keep: Keep, at_once: bool) -> Result<Report, BackupError> {
     let pruned = find(args).await?.prune(keep, TxClock(now()), at_once).await?;
     let mut text =
-        format!("deleted {} with {}", console::count(pruned.deleted, "file"), size(pruned.freed_bytes));
+        format!("deleted {} with {}", output::count(pruned.deleted, "file"), size(pruned.freed_bytes));
     if pruned.waiting != 0 {
         text += &format!("; a prune in a day deletes {} more", pruned.waiting);
     }

@@ -2,7 +2,7 @@
 //! their own.
 
 use crate::args::{CertArgs, CertVerb};
-use crate::console;
+use crate::output;
 use crate::trouble::{Exit, Trouble};
 use skein_model::HostId;
 use skein_transport::cert::{Pem, make_ca, make_peer};
@@ -22,7 +22,7 @@ pub fn run(args: &CertArgs) -> Result<Exit, Trouble> {
         CertVerb::Peer { host, ca, out, name } => peer(*host, ca, out.as_deref().unwrap_or(ca), name),
     }
     .map(|said| {
-        console::out(said);
+        output::out(said);
         Exit::Done
     })
 }

@@ -6,10 +6,10 @@
 //! list names, as any start does.
 
 use crate::args::DoctorArgs;
-use crate::console;
 use crate::data_dir::{self, DataDirError, Lock};
 use crate::drive;
 use crate::init;
+use crate::output;
 use crate::serve::{engine_exit, log_exit};
 use crate::trouble::{Exit, Trouble};
 use crate::units::Bytes;
@@ -109,7 +109,7 @@ pub fn run(args: &DoctorArgs) -> Result<Exit, Trouble> {
             exit = *code;
         }
     }
-    console::out(match exit {
+    output::out(match exit {
         Exit::Done => format!("{} is healthy", dir.display()),
         Exit::Damaged => {
             let count: usize = parts.iter().map(|(_, finding)| finding.damage.len()).sum();
@@ -208,7 +208,7 @@ fn print(name: &str, finding: &Finding) {
         .chain(finding.unread.iter().map(|(text, _)| format!("NOT CHECKED: {text}")))
         .chain(finding.notes.iter().cloned());
     for (at, line) in lines.enumerate() {
-        console::out(format_args!("{:<9} {line}", if at == 0 { name } else { "" }));
+        output::out(format_args!("{:<9} {line}", if at == 0 { name } else { "" }));
     }
 }
 

@@ -5,8 +5,8 @@ mod recover;
 
 use crate::args::AdminArgs;
 use crate::client::{Call, Connection};
-use crate::console;
 use crate::data_dir;
+use crate::output;
 use crate::status::{connection, parse, request};
 use crate::trouble::{Exit, Trouble};
 use crate::units::Bytes;
@@ -94,7 +94,7 @@ pub async fn run(DriveArgs { admin: args, command }: DriveArgs) -> Result<Exit, 
     match verb {
         DriveVerb::List { json } => {
             let drives = list(&mut admin, &args).await?;
-            console::out(if json { json!(drives).to_string() } else { render(&drives) });
+            output::out(if json { json!(drives).to_string() } else { render(&drives) });
         }
         DriveVerb::Attach { paths, rebalance } => {
             let attach: Value = paths.iter().map(|path| json!({ "path": path })).collect();
@@ -102,7 +102,7 @@ pub async fn run(DriveArgs { admin: args, command }: DriveArgs) -> Result<Exit, 
                 .await?;
             let next =
                 if rebalance { "; replicas move there in the background" } else { " for new replicas" };
-            console::out(format_args!("attached {}{next}", paths.join(", ")));
+            output::out(format_args!("attached {}{next}", paths.join(", ")));
         }
         DriveVerb::Drain { path, wait } => {
             // Repeating the command resumes the wait.
@@ -111,7 +111,7 @@ pub async fn run(DriveArgs { admin: args, command }: DriveArgs) -> Result<Exit, 
             }
             match wait {
                 true => until_drained(&mut admin, &args, &path).await?,
-                false => console::out(format_args!("draining {path}; skein drive list shows the progress")),
+                false => output::out(format_args!("draining {path}; skein drive list shows the progress")),
             }
         }
     }
@@ -135,18 +135,18 @@ async fn until_drained(admin: &mut Connection, args: &AdminArgs, path: &str) -> 
                 .because(format!("{path} was attached again")));
         }
         if drive.state == DriveState::Drained {
-            console::out(format_args!("{path} holds no rows; keep it, because it is the data directory"));
+            output::out(format_args!("{path} holds no rows; keep it, because it is the data directory"));
             return Ok(());
         }
         let trouble = drive.trouble.map(|why| format!(" ({why})")).unwrap_or_default();
         let progress = format!("replicas left: {}{trouble}", drive.replicas);
         if progress != shown {
-            console::out(&progress);
+            output::out(&progress);
             shown = progress;
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    console::out(format_args!("{path} is detached and can be removed"));
+    output::out(format_args!("{path} is detached and can be removed"));
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 
 use crate::args::ExportArgs;
 use crate::client::{Answer, Call, Connection, Target, path_segment};
-use crate::console;
+use crate::output;
 use crate::trouble::{Exit, Trouble};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -67,7 +67,7 @@ pub async fn run(args: ExportArgs) -> Result<Exit, Trouble> {
     };
     match outcome {
         Ok(rows) => {
-            console::err(format_args!("exported {rows} rows of {}", args.table));
+            output::err(format_args!("exported {rows} rows of {}", args.table));
             Ok(Exit::Done)
         }
         // The reader of the output closed the pipe, as `head` does. That is not an error, but the

@@ -22,7 +22,7 @@ mod assets;
 mod reply;
 
 use crate::args::FlockLabArgs;
-use crate::console;
+use crate::output;
 use crate::signals::Stops;
 use crate::trouble::{Exit, Trouble};
 use bytes::Bytes;
@@ -77,9 +77,9 @@ pub async fn run(args: FlockLabArgs) -> Result<Exit, Trouble> {
     let warning = warning(addr);
     let local_only = warning.is_none();
     if let Some(warning) = warning {
-        console::err(warning);
+        output::err(warning);
     }
-    console::out(format_args!("flock lab on http://{}/ (press Ctrl-C to stop)", reachable(addr)));
+    output::out(format_args!("flock lab on http://{}/ (press Ctrl-C to stop)", reachable(addr)));
     let lab = Arc::new(Lab {
         sessions: Mutex::new(Sessions::default()),
         turn: Arc::new(Semaphore::new(1)),
@@ -106,7 +106,7 @@ pub async fn run(args: FlockLabArgs) -> Result<Exit, Trouble> {
     // Then the remaining connections are closed. The page repeats its request when a server is
     // back.
     let _ = tokio::time::timeout(GRACE, all_gone).await;
-    console::out("stopped");
+    output::out("stopped");
     Ok(Exit::Done)
 }
 

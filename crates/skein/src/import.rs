@@ -18,7 +18,7 @@ pub mod source;
 
 use crate::args::{Format, ImportArgs};
 use crate::client::{Call, Connection, Target};
-use crate::console;
+use crate::output;
 use crate::signals::Stops;
 use crate::tables;
 use crate::trouble::{Exit, Trouble};
@@ -93,7 +93,7 @@ pub async fn run(args: ImportArgs) -> Result<Exit, Trouble> {
     if let Notes::File(path) = &notes {
         Progress::remove(path).map_err(|e| import.cannot_note(&e))?;
     }
-    console::out(report(&summary, &import.table, started.elapsed()));
+    output::out(report(&summary, &import.table, started.elapsed()));
     Ok(if summary.is_complete() { Exit::Done } else { Exit::BadLines })
 }
 
@@ -300,7 +300,7 @@ impl Import {
                 .next("nothing was imported; check --key, which names the member or column with the row's key, and --format")
         })?;
         if source.format() == Format::Rows && self.format.is_none() && self.key.is_some() {
-            console::err(format_args!(
+            output::err(format_args!(
                 "{} was written by skein export, so --key is ignored and the rows keep their keys and \
                  values; use --format jsonl to import the lines themselves as values",
                 self.file.display()
@@ -314,7 +314,7 @@ impl Import {
         match tables::ensure(&mut admin, &self.table, id).await {
             Ok(table) => {
                 if table.created {
-                    console::err(format_args!(
+                    output::err(format_args!(
                         "added table {} with ID {} to the schema",
                         self.table, table.id
                     ));
@@ -347,7 +347,7 @@ impl Import {
         let rows = earlier.reached.rows;
         let start_over = |why: &str| {
             if rows != 0 {
-                console::err(format_args!(
+                output::err(format_args!(
                     "starting over from the first line, because {why}; the {rows} rows that an earlier \
                      run imported remain"
                 ));
@@ -375,13 +375,13 @@ impl Import {
             }
         };
         match why {
-            Some(why) if self.late => console::err(format_args!("importing only the rest, although {why}")),
+            Some(why) if self.late => output::err(format_args!("importing only the rest, although {why}")),
             Some(why) => return Err(self.trouble(Exit::Failed).because(why).next(notes.choice())),
             None => {}
         }
         let Deal { lanes, batch, .. } = earlier.deal;
         if (lanes, batch) != (self.lanes, self.batch) {
-            console::err(format_args!(
+            output::err(format_args!(
                 "resuming with --parallel {lanes} and --batch {batch}, like the earlier run"
             ));
         }
@@ -467,7 +467,7 @@ impl Import {
                         .checked_div(bytes)
                         .map(|share| format!(", {share}% read"))
                         .unwrap_or_default();
-                    console::err(format_args!(
+                    output::err(format_args!(
                         "{rows} rows imported after {}s{share}",
                         started.elapsed().as_secs()
                     ));

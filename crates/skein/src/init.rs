@@ -1,8 +1,8 @@
 //! `skein init`: prepares a data directory for a server.
 
 use crate::args::InitArgs;
-use crate::console;
 use crate::data_dir::{self, DataDirError, Identity, Initialised, Lock};
+use crate::output;
 use crate::trouble::{Exit, Trouble};
 use skein_files::FileError;
 use std::path::Path;
@@ -14,7 +14,7 @@ pub fn run(args: &InitArgs) -> Result<Exit, Trouble> {
         .and_then(|()| Lock::take(&args.dir))
         .and_then(|mut lock| data_dir::initialise(&args.dir, &mut lock, args.ids.host, args.ids.cell))
         .map_err(|e| trouble(what(), &args.dir, &e))?;
-    console::out(describe(initialised, &args.dir));
+    output::out(describe(initialised, &args.dir));
     Ok(Exit::Done)
 }
 

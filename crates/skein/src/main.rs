@@ -19,7 +19,6 @@ mod cert;
 mod certificates;
 mod client;
 mod config;
-mod console;
 mod data_dir;
 mod doctor;
 mod drive;
@@ -29,6 +28,7 @@ mod import;
 mod init;
 mod local_key;
 mod memory;
+mod output;
 mod peers;
 mod plan;
 mod reshard;
@@ -96,7 +96,7 @@ fn main() -> ExitCode {
     match outcome {
         Ok(exit) => exit.into(),
         Err(trouble) => {
-            console::err(trouble.render().trim_end());
+            output::err(trouble.render().trim_end());
             trouble.exit().into()
         }
     }

@@ -4,7 +4,7 @@
 use crate::args::{DrainArgs, ForgetArgs, RejoinArgs};
 use crate::atlas::confirmed;
 use crate::client::{Answer, Call, Connection};
-use crate::console;
+use crate::output;
 use crate::signals::Stops;
 use crate::status::{connection, fetch, unreachable};
 use crate::trouble::{Exit, Trouble};
@@ -23,7 +23,7 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, Trouble> {
     let answer = admin.call(Call::new(Method::POST, "/admin/drain")).await;
     done(answer.map_err(|e| unreachable(&args.admin, what, &e))?, what)?;
     if !args.wait {
-        console::out(
+        output::out(
             "draining: the peer is handing over its leaderships; skein status shows the progress, skein \
              rejoin ends the drain",
         );
@@ -35,7 +35,7 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, Trouble> {
     loop {
         let held = Held::of(&fetch(&mut admin, &args.admin, what).await?);
         if held.is_nothing() {
-            console::out("drained: the peer leads no cohort, so you can stop it without delaying requests");
+            output::out("drained: the peer leads no cohort, so you can stop it without delaying requests");
             return Ok(Exit::Done);
         }
         if held.only_here() {
@@ -50,13 +50,13 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, Trouble> {
         }
         let text = held.describe();
         if text != said {
-            console::out(&text);
+            output::out(&text);
             said = text;
         }
         tokio::select! {
             biased;
             exit = stops.next() => {
-                console::out("the peer continues to hand over its leaderships; skein rejoin ends the drain");
+                output::out("the peer continues to hand over its leaderships; skein rejoin ends the drain");
                 return Ok(exit);
             }
             () = tokio::time::sleep(LOOK_EVERY) => {}
@@ -70,7 +70,7 @@ pub async fn rejoin(args: RejoinArgs) -> Result<Exit, Trouble> {
     let mut admin = connection(&args.admin, what)?;
     let answer = admin.call(Call::new(Method::POST, "/admin/rejoin")).await;
     done(answer.map_err(|e| unreachable(&args.admin, what, &e))?, what)?;
-    console::out("rejoined: the peer gets its leaderships back within a few seconds");
+    output::out("rejoined: the peer gets its leaderships back within a few seconds");
     Ok(Exit::Done)
 }
 
@@ -92,27 +92,27 @@ pub async fn forget(args: ForgetArgs) -> Result<Exit, Trouble> {
                 .next("to give up its directory anyway, stop the host first"));
         }
         Some(peer) if peer.store.is_none() => {
-            console::out(format_args!("the cell knows no directory of {}; nothing changed", args.host));
+            output::out(format_args!("the cell knows no directory of {}; nothing changed", args.host));
             return Ok(Exit::Done);
         }
-        Some(_) => console::out(format_args!(
+        Some(_) => output::out(format_args!(
             "This will permanently give up the directory of {}. If it still exists, never start a server \
              on it again.",
             args.host
         )),
     }
     if !args.yes && !confirmed()? {
-        console::out("nothing changed");
+        output::out("nothing changed");
         return Ok(Exit::Done);
     }
     if ask_to_forget(&mut admin, &args, &what).await? {
-        console::out(format_args!(
+        output::out(format_args!(
             "forgotten: start {} with an empty directory, and with a new ticket or certificate if it had \
              one; the other peers then fill it",
             args.host
         ));
     } else {
-        console::out(format_args!("the cell knows no directory of {}; nothing changed", args.host));
+        output::out(format_args!("the cell knows no directory of {}; nothing changed", args.host));
     }
     Ok(Exit::Done)
 }

@@ -1,6 +1,6 @@
 //! What a new atlas would move: rows and bytes of each cohort, and its leader before and after.
 
-use crate::console::count;
+use crate::output::count;
 use crate::reshard;
 use crate::spread::held_after;
 use crate::status::size;

@@ -1,7 +1,7 @@
 //! Resharding, as shown to users: what it would move, its progress, and whether it can be
 //! cancelled.
 
-use crate::console::count;
+use crate::output::count;
 use crate::plan::{last_lines, led_by, list};
 use crate::status::size;
 use crate::trouble::{Exit, Trouble};

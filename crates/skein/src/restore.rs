@@ -9,7 +9,7 @@ use crate::status::{connection, parse, request, unreachable};
 use crate::table::{Wish, about, with_wish};
 use crate::tickets::Ticket;
 use crate::trouble::{Exit, Trouble};
-use crate::{console, init};
+use crate::{init, output};
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use serde_json::json;
@@ -79,7 +79,7 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices, dir: &Path) -> 
     let mut text = format!(
         "restored {} as of {} in {:.1} s\n\
          it is the new cell {cell} with the host {host}, and has no users",
-        console::count(rows as usize, "row"),
+        output::count(rows as usize, "row"),
         moment(snapshot.at),
         began.elapsed().as_secs_f64(),
     );
@@ -155,7 +155,7 @@ pub async fn rehearse(repository: RepositoryArgs) -> Result<Report, Trouble> {
                 )
             },
         )?;
-        let (count, at) = (console::count(rows as usize, "row"), moment(snapshot.at));
+        let (count, at) = (output::count(rows as usize, "row"), moment(snapshot.at));
         let text = format!("restored {count} as of {at} on trial: all digests are equal");
         Ok(Report(text, json!({"rows": rows, "time": snapshot.at.0})))
     };
@@ -227,7 +227,7 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, Trouble> {
     request(&mut admin, &args.admin, what, rename).await?;
     let text = format!(
         "{name}: restored {} of {table} as of {}",
-        console::count(rows.position() as usize, "row"),
+        output::count(rows.position() as usize, "row"),
         moment(snapshot.at)
     );
     Ok(Report(text, json!({"rows": rows.position(), "time": snapshot.at.0})))
@@ -288,7 +288,7 @@ impl Changes {
     }
 
     fn report(&self, table: &str, to: TxClock) -> Report {
-        let (rows, before) = (console::count(self.rows as usize, "row"), self.before.unwrap_or_default());
+        let (rows, before) = (output::count(self.rows as usize, "row"), self.before.unwrap_or_default());
         let text = format!(
             "{table}: changed {rows} back to {}\nto undo this:  skein rewind --table {table} --to {before}",
             moment(to)

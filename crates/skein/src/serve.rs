@@ -10,12 +10,12 @@ use crate::args::{LogFormat, ServeArgs, Settings};
 use crate::certificates::{Certificates, TLS_DIR};
 use crate::client::Target;
 use crate::config::{CONFIG_FILE, CheckedConfig, Config};
-use crate::console;
 use crate::data_dir::{self, DataDirError, Identity, Initialised, Lock};
 use crate::import;
 use crate::init;
 use crate::local_key::{self, LocalKey};
 use crate::memory::{self, Available};
+use crate::output;
 use crate::signals::Stops;
 use crate::tickets::{Joined, Ticket};
 use crate::trouble::{Exit, Trouble};
@@ -222,7 +222,7 @@ fn take_identity(args: &ServeArgs, lock: &mut Lock) -> Result<Identity, DataDirE
             if args.config.is_none() {
                 keep_addresses(dir, &args.settings)?;
             }
-            console::out(init::describe(initialised, dir));
+            output::out(init::describe(initialised, dir));
         }
         initialised.identity()
     } else {
@@ -318,7 +318,7 @@ async fn serve(
         opened = Cell::open(options) => opened.map_err(|e| cannot_open(&args.dir, &e))?,
         () = stopped(stop.clone()) => {
             // Recovery may stop anywhere, as in a crash. The next start repeats it.
-            console::out("stopped before it was ready");
+            output::out("stopped before it was ready");
             return Ok(Exit::Done);
         }
     };
@@ -363,12 +363,12 @@ async fn serve(
     };
     let peer = cell.peers().into_iter().find(|peer| peer.is_me).and_then(|peer| peer.peer_addr);
     let addrs = Addresses { http: server.http_addr(), admin: server.admin_addr() };
-    console::out(welcome(&args.dir, identity, &config, &addrs, peer.as_deref()));
-    console::out(first_hint(&cell, &config, &addrs));
+    output::out(welcome(&args.dir, identity, &config, &addrs, peer.as_deref()));
+    output::out(first_hint(&cell, &config, &addrs));
     if config.access == Access::Users && first_admin.is_none() && !cell.access().has_users() {
         let dir = args.dir.display();
         let admin = local(addrs.admin);
-        console::out(format_args!(
+        output::out(format_args!(
             "it has no users yet: SKEIN_DIR={dir} skein user add NAME --may all --admin-url {admin}"
         ));
     }
@@ -413,7 +413,7 @@ async fn serve(
     if let Some(why) = lost {
         drop(ready_file);
         let trouble = lost_directory(&args.dir, &why);
-        console::err(trouble.render().trim_end());
+        output::err(trouble.render().trim_end());
         // Exit at once, as in a crash: an orderly shutdown might write to files of the new owner.
         std::process::exit(trouble.exit().code().into());
     }
@@ -426,7 +426,7 @@ async fn serve(
     let closed = cell.shutdown(GRACE).await;
     drop(ready_file);
     if !closed {
-        console::err(
+        output::err(
             "skein: stopped without closing the log, because the disk does not respond; the next start \
              recovers the log",
         );
@@ -440,7 +440,7 @@ async fn serve(
                 "stop the other process, or give up this directory and create one with a new ID: skein init",
             ));
     }
-    console::out("stopped");
+    output::out("stopped");
     Ok(Exit::Done)
 }
 
@@ -455,10 +455,10 @@ fn lost_directory(dir: &Path, why: &str) -> Trouble {
 /// The first signal starts an orderly shutdown, the second exits at once.
 async fn watch_signals(mut stops: Stops, stopper: watch::Sender<bool>) {
     stops.next().await;
-    console::out("stopping: finishing current requests; a second signal stops at once");
+    output::out("stopping: finishing current requests; a second signal stops at once");
     stopper.send_replace(true);
     let exit = stops.next().await;
-    console::err(
+    output::err(
         "skein: stopped at once, without finishing current requests; the next start recovers the log",
     );
     std::process::exit(exit.code().into());
@@ -606,12 +606,12 @@ async fn load(
             (Err(e), _) | (_, Err(e)) => Err(Trouble::new(Exit::Failed, "cannot import a file").because(e)),
         };
         match outcome {
-            Ok(Some(text)) => console::out(text),
+            Ok(Some(text)) => output::out(text),
             Ok(None) => {
-                console::out(format_args!("{} was already imported into {}", load.file.display(), load.table))
+                output::out(format_args!("{} was already imported into {}", load.file.display(), load.table))
             }
             Err(_) if *stop.borrow() => return,
-            Err(trouble) => console::err(trouble.render().trim_end()),
+            Err(trouble) => output::err(trouble.render().trim_end()),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::args::{AdminArgs, StatusArgs};
 use crate::client::{Answer, Call, Connection, Target};
-use crate::console;
+use crate::output;
 use crate::plan::list;
 use crate::reshard;
 use crate::trouble::{Exit, Trouble};
@@ -21,9 +21,9 @@ pub async fn run(args: StatusArgs) -> Result<Exit, Trouble> {
     let mut admin = connection(&args.admin, what)?;
     let (status, json) = fetch_with_text(&mut admin, &args.admin, what).await?;
     if args.json {
-        console::out(json)
+        output::out(json)
     } else {
-        console::out(render(&status).trim_end())
+        output::out(render(&status).trim_end())
     }
     Ok(if args.check && !faults(&status).is_empty() { Exit::Failed } else { Exit::Done })
 }
@@ -90,7 +90,7 @@ fn faults(status: &CellStatus) -> Vec<String> {
         status.peers.iter().filter(|peer| peer.health == Health::Down).map(|peer| peer.host.to_string()),
     );
     if !down.is_empty() {
-        faults.push(format!("{} down", console::count(down.len(), "peer")));
+        faults.push(format!("{} down", output::count(down.len(), "peer")));
     }
     let leaderless = status.cohorts.iter().filter(|cohort| cohort.leader.is_none());
     let leaderless: Vec<usize> = leaderless.map(|cohort| cohort.index).collect();
@@ -123,7 +123,7 @@ fn numbered(status: &CellStatus, indices: &[usize]) -> String {
             let few: Vec<String> = few.iter().map(usize::to_string).collect();
             format!("{what}s {} and {last}", few.join(", "))
         }
-        many => format!("{} of {}", many.len(), console::count(status.cohorts.len(), what)),
+        many => format!("{} of {}", many.len(), output::count(status.cohorts.len(), what)),
     }
 }
 
@@ -144,7 +144,7 @@ fn render(status: &CellStatus) -> String {
         "cell {}, atlas version {}: {}, {settled} settled",
         status.cell,
         status.atlas_version,
-        console::count(status.cohorts.len(), if status.resharding.is_some() { "slice" } else { "cohort" })
+        output::count(status.cohorts.len(), if status.resharding.is_some() { "slice" } else { "cohort" })
     );
     let _ = writeln!(text, "as seen by {}\n", status.host);
     let mut rows = vec![row(["PEER", "HEALTH", "COHORTS", "LEADS", "FREE", "HTTP", "PEERS", "BUILD"])];
@@ -169,7 +169,7 @@ fn render(status: &CellStatus) -> String {
         let _ = writeln!(text, "{}", reshard::progress(change));
     }
     if let Some(next) = status.cohorts_next {
-        let _ = writeln!(text, "next: an atlas with {}", console::count(next as usize, "cohort"));
+        let _ = writeln!(text, "next: an atlas with {}", output::count(next as usize, "cohort"));
     }
     for cohort in &status.cohorts {
         if let Some(progress) = &cohort.moving {

@@ -3,7 +3,7 @@
 use crate::args::{AdminArgs, TableArgs, TableDeletionArgs, TableSettingArgs, TableVerb};
 use crate::atlas::confirmed;
 use crate::client::{Call, Connection, path_segment};
-use crate::console;
+use crate::output;
 use crate::signals::Stops;
 use crate::status::{connection, parse, request, size};
 use crate::trouble::{Exit, Trouble};
@@ -139,8 +139,8 @@ async fn send<T: DeserializeOwned>(
 ) -> Result<Exit, Trouble> {
     let answer = request(&mut connection(&args.admin, what)?, &args.admin, what, call).await?;
     match args.json {
-        true => console::out(String::from_utf8_lossy(&answer.body).trim_end()),
-        false => console::out(text(parse(&answer, what)?).trim_end()),
+        true => output::out(String::from_utf8_lossy(&answer.body).trim_end()),
+        false => output::out(text(parse(&answer, what)?).trim_end()),
     }
     Ok(Exit::Done)
 }
@@ -148,10 +148,10 @@ async fn send<T: DeserializeOwned>(
 /// Asks whether the rows of a table shall go.
 fn agrees(table: &str, for_good: bool) -> Result<bool, Trouble> {
     let how = if for_good { " and their history. It cannot be undone" } else { "" };
-    console::err(format_args!("This deletes all rows of {table}{how}."));
+    output::err(format_args!("This deletes all rows of {table}{how}."));
     confirmed().inspect(|agrees| {
         if !agrees {
-            console::err("nothing changed")
+            output::err("nothing changed")
         }
     })
 }
@@ -200,22 +200,22 @@ async fn reclaim(args: &AdminArgs, table: &str, json: bool) -> Result<Exit, Trou
         }
         let progress = format!("{table}: freed {} so far", size(body.freed_bytes));
         if !json && progress != said {
-            console::out(&progress);
+            output::out(&progress);
             said = progress;
         }
         method = Method::GET;
         tokio::select! {
             biased;
             exit = stops.next() => {
-                console::err("the peers continue to free disk space");
+                output::err("the peers continue to free disk space");
                 return Ok(exit);
             }
             () = tokio::time::sleep(LOOK_EVERY) => {}
         }
     };
     match json {
-        true => console::out(serde_json::to_string(&body).unwrap_or_default()),
-        false => console::out(outcome(table, &body, SystemTime::now()).trim_end()),
+        true => output::out(serde_json::to_string(&body).unwrap_or_default()),
+        false => output::out(outcome(table, &body, SystemTime::now()).trim_end()),
     }
     Ok(if body.peers.iter().any(|peer| peer.trouble.is_some()) { Exit::Failed } else { Exit::Done })
 }
@@ -232,7 +232,7 @@ async fn ask(
 
 /// Describes the result.
 fn outcome(table: &str, body: &ReclaimBody, now: SystemTime) -> String {
-    let peers = console::count(body.peers.len(), "peer");
+    let peers = output::count(body.peers.len(), "peer");
     let mut text = match body.freed_bytes {
         0 => format!("{table}: nothing to free on {peers}\n"),
         freed => format!("{table}: freed {} on {peers}\n", size(freed)),

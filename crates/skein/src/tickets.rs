@@ -6,9 +6,9 @@ use crate::args::TicketsArgs;
 use crate::cert::{self, keep_pem, read_pem, replace_pem};
 use crate::certificates::{TLS_DIR, names};
 use crate::config::TlsFiles;
-use crate::console;
 use crate::data_dir::read_identity;
 use crate::local_key::draw;
+use crate::output;
 use crate::trouble::{Exit, Trouble};
 use serde::{Deserialize, Serialize};
 use skein_model::access::{AccessToken, SecretHash, TokenId};
@@ -142,10 +142,10 @@ pub fn run(args: &TicketsArgs) -> Result<Exit, Trouble> {
     }
     let shown = dir.display();
     let first = &hosts[0].0;
-    console::out(format_args!(
+    output::out(format_args!(
         "made {}{} in {shown}\nnext:  copy each ticket to its host, and keep ca.key here\n       \
          on each host:  skein serve --join {first}.ticket /var/lib/skein{}",
-        console::count(tickets.len(), "ticket"),
+        output::count(tickets.len(), "ticket"),
         if is_new { ", admin.env, ca.pem and ca.key" } else { "" },
         match is_new {
             true =>

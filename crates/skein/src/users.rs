@@ -2,8 +2,8 @@
 
 use crate::args::{UserArgs, UserVerb};
 use crate::client::{Answer, Call, Connection, path_segment};
-use crate::console;
 use crate::local_key;
+use crate::output;
 use crate::status::{connection, parse, request};
 use crate::trouble::{Exit, Trouble};
 use crate::units::{Span, date_and_time};
@@ -49,17 +49,17 @@ pub async fn run(args: UserArgs) -> Result<Exit, Trouble> {
                 None => format!("user={}", path_segment(&name)),
             };
             let answer = session.call(Call::new(Method::DELETE, format!("{TOKENS}?{query}"))).await?;
-            console::out(in_force(&answer));
+            output::out(in_force(&answer));
             Ok(Exit::Done)
         }
         UserVerb::List => {
             let users = session.users().await?;
-            console::out(render(&users).trim_end());
+            output::out(render(&users).trim_end());
             Ok(Exit::Done)
         }
         UserVerb::Rules { file: None } => {
             let answer = session.call(Call::new(Method::GET, LIST)).await?;
-            console::out(String::from_utf8_lossy(&answer.body).trim_end());
+            output::out(String::from_utf8_lossy(&answer.body).trim_end());
             Ok(Exit::Done)
         }
         UserVerb::Rules { file: Some(file) } => {
@@ -68,7 +68,7 @@ pub async fn run(args: UserArgs) -> Result<Exit, Trouble> {
                 Trouble::new(Exit::Config, &session.what).because(why).because_of(&error)
             })?;
             let answer = session.call(Call::new(Method::PUT, LIST).body(text)).await?;
-            console::out(in_force(&answer));
+            output::out(in_force(&answer));
             Ok(Exit::Done)
         }
     }
@@ -131,8 +131,8 @@ impl Session {
             .map_err(|error| Trouble::new(Exit::Failed, &self.what).because_of(&error))?;
         let answer = self.call(Call::new(Method::POST, TOKENS).body(body)).await?;
         // Scripts take standard output for the token.
-        console::err(in_force(&answer));
-        console::out(token.reveal());
+        output::err(in_force(&answer));
+        output::out(token.reveal());
         Ok(Exit::Done)
     }
 }
@@ -176,7 +176,7 @@ fn render(users: &[UserBody]) -> String {
     let mut out = String::new();
     for UserBody { user, tokens } in users {
         let state =
-            if tokens.is_empty() { "no token".to_owned() } else { console::count(tokens.len(), "token") };
+            if tokens.is_empty() { "no token".to_owned() } else { output::count(tokens.len(), "token") };
         out.push_str(&format!("{user}: {state}\n"));
         for token in tokens {
             let ends = token.ends.map_or("no end".to_owned(), |ends| format!("ends {}", date_and_time(ends)));

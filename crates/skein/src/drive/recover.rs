@@ -1,9 +1,9 @@
 //! `skein drive recover`: makes a data directory from the copies on the further drives.
 
 use super::{files, holds_store, is_same, table_in};
-use crate::console;
 use crate::data_dir::{self, DataDirError, Lock};
 use crate::init;
+use crate::output;
 use crate::trouble::{Exit, Trouble};
 use clap::Args;
 use skein_cell::DirectoryRecovery;
@@ -96,18 +96,18 @@ pub fn run(args: &RecoverArgs) -> Result<Exit, Trouble> {
         found.write(&directory, &dir).map_err(|why| failed().because(why).next("repeat the command"))?;
         data_dir::finish_restore(&dir).map_err(unusable)?;
     }
-    console::out(format_args!("recovered {} for host {host} of cell {cell}", dir.display()));
-    losses.into_iter().for_each(console::out);
+    output::out(format_args!("recovered {} for host {host} of cell {cell}", dir.display()));
+    losses.into_iter().for_each(output::out);
     for (name, _) in lost.iter().filter(|(_, is_elsewhere)| *is_elsewhere) {
-        console::out(format_args!("other peers will refill {name}"));
+        output::out(format_args!("other peers will refill {name}"));
     }
     if let Some((time, has_users)) = catalog {
         let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_micros(time));
         let open = if has_users { "" } else { "; it has no users" };
-        console::out(format_args!("the catalog is as of {time}{open}; repeat any later changes"));
+        output::out(format_args!("the catalog is as of {time}{open}; repeat any later changes"));
     }
     if !exists {
-        console::out(
+        output::out(
             "put its skein.toml back, and start the server there; in a cell with tickets, add --join",
         );
     }

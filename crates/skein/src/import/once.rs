@@ -9,7 +9,7 @@ use super::progress::{Progress, ProgressError};
 use super::{Import, Notes, format_of, report};
 use crate::args::Load;
 use crate::client::{Call, Connection, Target};
-use crate::console;
+use crate::output;
 use crate::trouble::{Exit, Trouble};
 use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
@@ -166,7 +166,7 @@ pub async fn load(
         }
         if let Some(why) = waits_for {
             if !reported && REPORT_AFTER <= started.elapsed() {
-                console::err(format_args!("{} is not imported yet: {why}", load.file.display()));
+                output::err(format_args!("{} is not imported yet: {why}", load.file.display()));
                 reported = true;
             }
             tokio::time::sleep(ASK_EVERY).await;

@@ -134,6 +134,8 @@ struct Plan<'a> {
     /// The number of kinds of domains.
     kinds: usize,
     cohorts: Vec<Cohort>,
+    /// Bytes of one replica of all cohorts.
+    total: f64,
     /// Bytes on each site.
     load: Vec<f64>,
     /// The fair share of each site in bytes.
@@ -165,7 +167,8 @@ impl Plan<'_> {
         share_out(sites, &every_site, 0, replicas as f64, &mut fair);
         fair.iter_mut().for_each(|part| *part = (*part * all).max(f64::MIN_POSITIVE));
         let kinds = sites.iter().map(|site| site.domains.len()).max().unwrap_or(0);
-        let mut plan = Plan { sites, kinds, cohorts, load: vec![0.0; sites.len()], fair, least: Vec::new() };
+        let mut plan =
+            Plan { sites, kinds, cohorts, total: all, load: vec![0.0; sites.len()], fair, least: Vec::new() };
         for cohort in &plan.cohorts {
             cohort.on.iter().for_each(|site| plan.load[*site] += cohort.bytes);
         }
@@ -200,6 +203,11 @@ impl Plan<'_> {
         let off =
             |site: usize, more: f64| (self.load[site] + more - self.fair[site]).powi(2) / self.fair[site];
         off(out, -bytes) - off(out, 0.0) + off(into, bytes) - off(into, 0.0)
+    }
+
+    /// Whether such a change is a gain and not a rounding error, which grows with the bytes.
+    fn helps(&self, change: f64) -> bool {
+        change < -1e-12 * self.total
     }
 
     /// How many additional copies of the cohort an exchange needs.
@@ -281,7 +289,7 @@ impl Plan<'_> {
             if (0..self.sites.len()).all(|site| off(site) <= TOLERANCE) {
                 return;
             }
-            let allowed = |it: &Exchange| self.change(*it) < -1e-9 && self.after(*it) <= self.least;
+            let allowed = |it: &Exchange| self.helps(self.change(*it)) && self.after(*it) <= self.least;
             let steps = (0..self.cohorts.len()).flat_map(|at| self.exchanges(at)).filter(allowed);
             match least_by(steps, |it| (self.copies(*it), self.change(*it))) {
                 Some(best) => self.carry_out(best),
@@ -304,7 +312,7 @@ impl Plan<'_> {
             self.shift(there.out, there.into, bytes)
         };
         let allowed = |trade: &[Exchange; 2]| {
-            change(trade) < -1e-9 && trade.iter().all(|exchange| self.after(*exchange) <= self.least)
+            self.helps(change(trade)) && trade.iter().all(|exchange| self.after(*exchange) <= self.least)
         };
         [fullest, emptiest].into_iter().find_map(|site| {
             let trades = (0..self.sites.len()).flat_map(|other| self.trades(site, other)).filter(allowed);

@@ -26,6 +26,15 @@ fn moved(from: &[BTreeSet<HostId>], to: &[BTreeSet<HostId>]) -> usize {
 }
 
 #[test]
+fn a_new_peer_gets_its_share_whatever_the_size_of_the_cohorts() {
+    for bytes in [1, 1000, 64 << 20, 1 << 40] {
+        let now = vec![Share { hosts: (1..=3).map(HostId).collect(), bytes }; 8];
+        let atlas = spread(&now, &alike(1..=4), 3, 8).unwrap();
+        assert_eq!(held(&atlas).into_values().collect::<Vec<_>>(), [6; 4], "{bytes}");
+    }
+}
+
+#[test]
 fn a_first_atlas_gives_everybody_as_much() {
     let atlas = spread(&[], &alike(1..=4), 3, 16).unwrap();
     assert!(atlas.iter().all(|hosts| hosts.len() == 3));

@@ -5,16 +5,20 @@ mod atlas;
 pub mod backups;
 mod bulk;
 mod peers;
+mod rows;
 mod security;
 mod serve;
 mod table;
+mod tools;
 
 pub use atlas::{AtlasArgs, AtlasVerb, Wanted};
 pub use bulk::{ExportArgs, Format, ImportArgs};
 pub use peers::{DrainArgs, ForgetArgs, RejoinArgs};
+pub use rows::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, WatchArgs};
 pub use security::{AuditArgs, CertArgs, CertVerb, TicketsArgs, UserArgs, UserVerb};
 pub use serve::{InitArgs, Load, LogFormat, ServeArgs, Settings};
 pub use table::{TableArgs, TableDeletionArgs, TableSettingArgs, TableVerb};
+pub use tools::{CompletionsArgs, ConsoleArgs, DemoArgs, ManArgs, Shell};
 
 use crate::trouble::EXIT_CODES;
 use clap::{Args, Parser, Subcommand};
@@ -34,6 +38,12 @@ pub struct Cli {
 /// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
+    /// Try Skein: a cell on this machine with data, load, the web console, and keys that kill peers
+    #[command(after_help = tools::DEMO_HELP)]
+    Demo(DemoArgs),
+    /// Create the directory of a demo, and remove it when standard input ends
+    #[command(hide = true)]
+    DemoSweeper,
     /// Prepare a directory for a server: write its host ID and cell ID
     #[command(
         after_help = "Example:\n  skein init --host 0xF47F4AA7602F3857 --cell 0x3B69376FF6CE2141 ./data"
@@ -42,6 +52,24 @@ pub enum Command {
     /// Serve a directory over HTTP until SIGTERM or SIGINT
     #[command(after_help = serve::SERVE_HELP)]
     Serve(Box<ServeArgs>),
+    /// Open the web console of a cell in a browser
+    #[command(after_help = tools::CONSOLE_HELP)]
+    Console(ConsoleArgs),
+    /// Print the value of a row, as it is now or as it was at a given time
+    #[command(after_help = rows::GET_HELP)]
+    Get(GetArgs),
+    /// Write a row
+    #[command(after_help = rows::PUT_HELP)]
+    Put(PutArgs),
+    /// Delete a row; its history stays
+    #[command(after_help = "Example:\n  skein delete airports OSL")]
+    Delete(DeleteArgs),
+    /// List the versions of a row, the newest first
+    #[command(after_help = "Example:\n  skein history airports OSL --limit 10")]
+    History(HistoryArgs),
+    /// Print the changes of a table or of a row as they happen
+    #[command(after_help = rows::WATCH_HELP)]
+    Watch(WatchArgs),
     /// Load JSON Lines or CSV into a table of a running server
     #[command(after_help = bulk::IMPORT_HELP)]
     Import(ImportArgs),
@@ -107,6 +135,12 @@ pub enum Command {
     /// Simulate the gossip between peers on a web page, step by step
     #[command(after_help = FLOCK_LAB_HELP)]
     FlockLab(FlockLabArgs),
+    /// Print the script with which a shell completes these commands
+    #[command(after_help = tools::COMPLETIONS_HELP)]
+    Completions(CompletionsArgs),
+    /// Write the man pages of these commands to a directory
+    #[command(after_help = "Example:\n  skein man ~/.local/share/man/man1 && man skein-atlas")]
+    Man(ManArgs),
 }
 
 const FLOCK_LAB_HELP: &str = "\

@@ -178,8 +178,8 @@ pub struct CheckedConfig {
     pub peer_addr: Option<SocketAddr>,
     /// Address at which other peers reach this one, if configured.
     pub share_peer_addr: Option<String>,
-    /// Peers to contact first, with their addresses.
-    pub hail: Vec<(HostId, String)>,
+    /// Addresses of the peers to contact first, with their IDs if these were given.
+    pub hail: Vec<(Option<HostId>, String)>,
     /// Files for mutual TLS between peers. `None` disables TLS.
     pub peer_tls: Option<TlsFiles>,
     /// Files for clients that use TLS.
@@ -387,13 +387,13 @@ impl Config {
             ));
         }
         let hail = self.hail.iter().map(|text| parse_hail(text)).collect::<Result<Vec<_>, _>>()?;
-        if let Some((host, addr)) = hail.iter().find(|(_, addr)| !is_this_machine(addr))
+        if let Some((_, addr)) = hail.iter().find(|(_, addr)| !is_this_machine(addr))
             && !self.open
             && peer_addr.is_some_and(|addr| is_loopback(addr.ip()))
             && self.share_peer_addr.is_none()
         {
             return Err(ConfigError::Value(format!(
-                "hail ({host}={addr}) names another machine, which cannot reach this server: it listens on this \
+                "hail ({addr}) names another machine, which cannot reach this server: it listens on this \
                  machine only; make tickets for the hosts with skein tickets, or add --open if you trust the network"
             )));
         }
@@ -504,16 +504,15 @@ fn is_host_and_port(text: &str) -> bool {
     text.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
 }
 
-/// Parses a peer to contact: `ID=host:port`.
-fn parse_hail(text: &str) -> Result<(HostId, String), ConfigError> {
+/// Parses a peer to contact: `host:port` or `ID=host:port`.
+fn parse_hail(text: &str) -> Result<(Option<HostId>, String), ConfigError> {
     let wrong = |why: String| {
         ConfigError::Value(format!(
-            "hail ({text}) is not a valid peer: {why}; write, for example, \
-             0xF47F4AA7602F3857=db1.example.com:6278"
+            "hail ({text}) is not a valid peer: {why}; write, for example, db1.example.com:6278"
         ))
     };
-    let (id, addr) = text.split_once('=').ok_or_else(|| wrong("it has no =".to_owned()))?;
-    let id = id.trim().parse().map_err(|e| wrong(format!("its ID: {e}")))?;
+    let (id, addr) = text.split_once('=').map_or((None, text.trim()), |(id, addr)| (Some(id), addr));
+    let id = id.map(|id| id.trim().parse()).transpose().map_err(|e| wrong(format!("its ID: {e}")))?;
     if !is_host_and_port(addr) {
         return Err(wrong(format!("{addr:?} is not host:port")));
     }

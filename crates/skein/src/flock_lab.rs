@@ -19,9 +19,9 @@
 //! names other than this machine's own are refused, which prevents DNS rebinding.
 
 mod assets;
-mod reply;
 
 use crate::args::FlockLabArgs;
+use crate::local_site::{names_this_machine, problem, with_body};
 use crate::output;
 use crate::signals::Stops;
 use crate::trouble::{Exit, Trouble};
@@ -33,7 +33,6 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use reply::{problem, with_body};
 use skein_flock_sim::lab::{LabError, Question, Sessions, TEXT_BYTES_MAX};
 use skein_model::locked;
 use std::convert::Infallible;
@@ -242,18 +241,6 @@ fn not_allowed(allowed: &'static str) -> Response<Full<Bytes>> {
 fn is_json(content_type: Option<&HeaderValue>) -> bool {
     let text = content_type.and_then(|value| value.to_str().ok()).unwrap_or_default();
     text.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case("application/json")
-}
-
-/// Whether the `Host` header is a loopback name, with any port.
-fn names_this_machine(host: Option<&HeaderValue>) -> bool {
-    let Some(host) = host.and_then(|value| value.to_str().ok()) else { return false };
-    let name = match host.rsplit_once(':') {
-        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
-        _ => host,
-    };
-    let bare = name.trim_start_matches('[').trim_end_matches(']');
-    name.eq_ignore_ascii_case("localhost")
-        || bare.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@
 //!
 //! Read [`args`] for the commands, then [`serve`] for a server from start to stop, [`import`] and
 //! [`export`] for bulk loading and dumps, [`status`], [`atlas`] and [`peers`] for the
-//! administration of a cell, [`flock_lab`] for the gossip simulation, and [`trouble`] for error
-//! messages.
+//! administration of a cell, [`rows`] for single rows, [`demo`] for a cell to play with,
+//! [`flock_lab`] for the gossip simulation, and [`trouble`] for error messages.
 //!
 //! The allocator is mimalloc: a request costs about an eighth less CPU time than with the system's
 //! allocator (`docs/BENCHMARKS.md`). jemalloc saves a little more, but needs make to build.
@@ -18,8 +18,10 @@ mod backup;
 mod cert;
 mod certificates;
 mod client;
+mod completions;
 mod config;
 mod data_dir;
+mod demo;
 mod doctor;
 mod drive;
 mod export;
@@ -27,16 +29,21 @@ mod flock_lab;
 mod import;
 mod init;
 mod local_key;
+mod local_site;
+mod man;
 mod memory;
+mod open_console;
 mod output;
 mod peers;
 mod plan;
 mod reshard;
 mod restore;
+mod rows;
 mod serve;
 mod signals;
 mod spread;
 mod status;
+mod supervisor;
 mod table;
 mod tables;
 mod tickets;
@@ -54,8 +61,28 @@ use trouble::{Exit, Trouble};
 const VERSION: &str = env!("SKEIN_VERSION");
 
 fn main() -> ExitCode {
+    completions::answer_shell();
     let cli = Cli::parse_from(args::modern_spelling(std::env::args_os()));
     let outcome = match cli.command {
+        Command::Demo(args) => small_runtime().and_then(|runtime| {
+            let outcome = runtime.block_on(demo::run(args));
+            // A command that talks to a peer ends by itself now that the peers are gone.
+            runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+            outcome
+        }),
+        Command::DemoSweeper => {
+            small_runtime().and_then(|runtime| runtime.block_on(demo::directory::sweep()))
+        }
+        Command::Console(args) => {
+            small_runtime().and_then(|runtime| runtime.block_on(open_console::run(args)))
+        }
+        Command::Get(args) => small_runtime().and_then(|runtime| runtime.block_on(rows::get(args))),
+        Command::Put(args) => small_runtime().and_then(|runtime| runtime.block_on(rows::put(args))),
+        Command::Delete(args) => small_runtime().and_then(|runtime| runtime.block_on(rows::delete(args))),
+        Command::History(args) => small_runtime().and_then(|runtime| runtime.block_on(rows::history(args))),
+        Command::Watch(args) => small_runtime().and_then(|runtime| runtime.block_on(rows::watch(args))),
+        Command::Completions(args) => completions::run(&args),
+        Command::Man(args) => man::run(&args),
         Command::Init(args) => init::run(&args),
         Command::Serve(args) => serve::run(*args),
         Command::Import(args) => small_runtime().and_then(|runtime| {

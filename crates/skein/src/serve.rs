@@ -17,6 +17,7 @@ use crate::local_key::{self, LocalKey};
 use crate::memory::{self, Available};
 use crate::output;
 use crate::signals::Stops;
+use crate::supervisor::{self, ReadyFile};
 use crate::tickets::{Joined, Ticket};
 use crate::trouble::{Exit, Trouble};
 use crate::units::{Bytes, CopyRate};
@@ -36,7 +37,7 @@ use skein_transport::StartError;
 use std::ffi::OsString;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -52,6 +53,9 @@ const LOG_CACHE_BYTES_MAX: u64 = 16 << 20;
 
 /// Runs `skein serve`.
 pub fn run(mut args: ServeArgs) -> Result<Exit, Trouble> {
+    if let Some(parent) = args.child_of {
+        supervisor::die_with(parent)?;
+    }
     args.dir = crate::drive::data_directory(&args.dir)?;
     let ticket = read_ticket(&args)?;
     if let Some(ticket) = &ticket {
@@ -295,7 +299,12 @@ async fn serve(
     options.solo = config.solo;
     options.peer_addr = config.peer_addr;
     options.share_peer_addr.clone_from(&config.share_peer_addr);
-    options.hail.clone_from(&config.hail);
+    for (host, addr) in config.hail.clone() {
+        match host {
+            Some(host) => options.hail.push((host, addr)),
+            None => options.hail_names.push(addr),
+        }
+    }
     options.tls.clone_from(&certificates.peers);
     options.share_http_addr.clone_from(&share_http_addr);
     options.cache_bytes = config.memory.cache;
@@ -372,7 +381,8 @@ async fn serve(
             "it has no users yet: SKEIN_DIR={dir} skein user add NAME --may all --admin-url {admin}"
         ));
     }
-    let ready_file = match ReadyFile::write(args.ready_file.clone(), &addrs, peer.as_deref()) {
+    let ready_file = match ReadyFile::write(args.ready_file.clone(), addrs.http, addrs.admin, peer.as_deref())
+    {
         Ok(file) => file,
         Err(trouble) => {
             cell.shutdown(GRACE).await;
@@ -380,6 +390,7 @@ async fn serve(
         }
     };
 
+    let notifying = tokio::spawn(supervisor::notify_ready(cell.clone(), config.solo));
     let keeping = tokio::spawn(memory::keep(config.memory, log_cache, cell.clone()));
     if let Some(target) = backups {
         tokio::spawn(cell.clone().keep_backed_up(target));
@@ -405,6 +416,7 @@ async fn serve(
         cell.step_down(HAND_OVER_WITHIN).await;
     };
     server.run(leaving).await;
+    notifying.abort();
     let lost = match displaced.get() {
         Some(Displaced::Directory(why)) => Some(why.clone()),
         // The directory may have been replaced since the last check.
@@ -455,6 +467,7 @@ fn lost_directory(dir: &Path, why: &str) -> Trouble {
 /// The first signal starts an orderly shutdown, the second exits at once.
 async fn watch_signals(mut stops: Stops, stopper: watch::Sender<bool>) {
     stops.next().await;
+    supervisor::notify("STOPPING=1");
     output::out("stopping: finishing current requests; a second signal stops at once");
     stopper.send_replace(true);
     let exit = stops.next().await;
@@ -556,38 +569,6 @@ fn first_hint(cell: &Cell, config: &CheckedConfig, addrs: &Addresses) -> String 
              when rows are served"
         ),
         Readiness::NotReady(why) => format!("listening, but not serving rows yet: {why}"),
-    }
-}
-
-/// The file that tells supervisors that the server is ready. Removed when dropped.
-struct ReadyFile(Option<PathBuf>);
-
-impl ReadyFile {
-    fn write(path: Option<PathBuf>, addrs: &Addresses, peer: Option<&str>) -> Result<ReadyFile, Trouble> {
-        let Some(path) = path else { return Ok(ReadyFile(None)) };
-        let failed = || Trouble::new(Exit::Failed, format!("cannot write the ready file {}", path.display()));
-        if std::fs::metadata(&path).is_ok_and(|old| !old.is_file()) {
-            return Err(failed()
-                .because("it exists and is not a regular file")
-                .next("choose a file that Skein may overwrite, and delete when it stops"));
-        }
-        let text = serde_json::json!({
-            "pid": std::process::id(),
-            "http": addrs.http.to_string(),
-            "admin": addrs.admin.to_string(),
-            "peer": peer,
-        });
-        skein_files::put(&path, format!("{text}\n").as_bytes()).map_err(|e| failed().because_of(&e))?;
-        Ok(ReadyFile(Some(path)))
-    }
-}
-
-impl Drop for ReadyFile {
-    fn drop(&mut self) {
-        if let Some(path) = &self.0 {
-            // The supervisor may have removed the file.
-            let _ = std::fs::remove_file(path);
-        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! `skein user`: manages users, their rights and their tokens.
 
-use crate::args::{UserArgs, UserVerb};
+use crate::args::{AdminArgs, UserArgs, UserVerb};
 use crate::client::{Answer, Call, Connection, path_segment};
 use crate::local_key;
 use crate::output;
@@ -14,11 +14,12 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const LIST: &str = "/admin/access";
-const TOKENS: &str = "/admin/access/tokens";
+/// The path of the users and their tokens.
+pub const TOKENS: &str = "/admin/access/tokens";
 
 /// A connection to a server, for one command.
 struct Session {
-    args: UserArgs,
+    args: AdminArgs,
     admin: Connection,
     what: String,
 }
@@ -33,15 +34,17 @@ pub async fn run(args: UserArgs) -> Result<Exit, Trouble> {
         UserVerb::Rules { .. } => "cannot use the access list".to_owned(),
     };
     let admin = connection(&args.admin, &what)?;
-    let mut session = Session { args, admin, what };
-    match session.args.verb.clone() {
-        UserVerb::Add { name, may, ends } => session.token(name, Some(may), None, ends).await,
+    let mut session = Session { args: args.admin, admin, what };
+    match args.verb {
+        UserVerb::Add { name, may, ends } => {
+            session.token(name, Some(may), None, ends).await.map(print_token)
+        }
         UserVerb::Token { name, replace, overlap, ends } => {
             let replaces = match replace {
                 None => None,
                 Some(id) => Some((session.token_of(&name, id).await?, overlap)),
             };
-            session.token(name, None, replaces, ends).await
+            session.token(name, None, replaces, ends).await.map(print_token)
         }
         UserVerb::Revoke { name, id } => {
             let query = match id {
@@ -76,7 +79,7 @@ pub async fn run(args: UserArgs) -> Result<Exit, Trouble> {
 
 impl Session {
     async fn call(&mut self, call: Call) -> Result<Answer, Trouble> {
-        request(&mut self.admin, &self.args.admin, &self.what, call).await
+        request(&mut self.admin, &self.args, &self.what, call).await
     }
 
     async fn users(&mut self) -> Result<Vec<UserBody>, Trouble> {
@@ -103,14 +106,14 @@ impl Session {
         }
     }
 
-    /// Adds a token, and prints it.
+    /// Adds a token. Returns its text, and the server's answer.
     async fn token(
         &mut self,
         user: String,
         may: Option<String>,
         replaces: Option<(String, Span)>,
         ends: Option<Span>,
-    ) -> Result<Exit, Trouble> {
+    ) -> Result<(String, Answer), Trouble> {
         let token = local_key::draw().map_err(|error| {
             Trouble::new(Exit::Failed, &self.what).because("draw a secret").because_of(&error)
         })?;
@@ -130,11 +133,21 @@ impl Session {
         let body = serde_json::to_vec(&body)
             .map_err(|error| Trouble::new(Exit::Failed, &self.what).because_of(&error))?;
         let answer = self.call(Call::new(Method::POST, TOKENS).body(body)).await?;
-        // Scripts take standard output for the token.
-        output::err(in_force(&answer));
-        output::out(token.reveal());
-        Ok(Exit::Done)
+        Ok((token.reveal(), answer))
     }
+}
+
+fn print_token((token, answer): (String, Answer)) -> Exit {
+    // Scripts take standard output for the token.
+    output::err(in_force(&answer));
+    output::out(token);
+    Exit::Done
+}
+
+/// Makes another token for a user, which ends after this time.
+pub async fn new_token(args: &AdminArgs, what: &str, user: String, ends: Span) -> Result<String, Trouble> {
+    let mut session = Session { args: args.clone(), admin: connection(args, what)?, what: what.to_owned() };
+    Ok(session.token(user, None, None, Some(ends)).await?.0)
 }
 
 /// The time after this span, in microseconds since 1970.

@@ -42,6 +42,21 @@ struct Failed {
     until: Instant,
     why: Unreachable,
     text: String,
+    /// Whether this process itself answered at the address.
+    is_oneself: bool,
+}
+
+/// Why an attempt failed.
+struct DialFailure {
+    why: Unreachable,
+    text: String,
+    is_oneself: bool,
+}
+
+impl DialFailure {
+    fn new(why: Unreachable, text: String) -> DialFailure {
+        DialFailure { why, text, is_oneself: false }
+    }
 }
 
 impl Dial {
@@ -188,6 +203,42 @@ impl Connections {
         }
     }
 
+    /// See `Transport::identify`.
+    pub(crate) async fn identify(
+        self: &Arc<Connections>,
+        addr: SocketAddr,
+        deadline: Instant,
+    ) -> Result<HostId, String> {
+        let me = self.options.identity.host;
+        if addr == self.advertised() {
+            return Ok(me);
+        }
+        let mut changed = self.changed.subscribe();
+        loop {
+            changed.mark_unchanged();
+            {
+                let mut state = self.state();
+                if self.closing() {
+                    return Err("the transport is shutting down".into());
+                }
+                if let Some(host) = state.addrs.get(&addr) {
+                    return Ok(*host);
+                }
+                let dial = state.dial(addr);
+                match &dial.failed {
+                    Some(failed) if failed.is_oneself => return Ok(me),
+                    Some(failed) if !dial.running && Instant::now() < failed.until => {
+                        return Err(failed.text.clone());
+                    }
+                    _ => self.start(dial, addr, None),
+                }
+            }
+            if !matches!(timeout_at(deadline, changed.changed()).await, Ok(Ok(()))) {
+                return Err("no connection in time".into());
+            }
+        }
+    }
+
     fn start(self: &Arc<Connections>, dial: &mut Dial, to: SocketAddr, expected: Option<HostId>) {
         if !std::mem::replace(&mut dial.running, true) {
             let board = self.clone();
@@ -206,7 +257,7 @@ impl Connections {
         };
         let (conn, greeted) = match opened {
             Ok(opened) => opened,
-            Err((why, text)) => return self.failed(to, why, text),
+            Err(failure) => return self.failed(to, failure),
         };
         let (since, before) = (conn.since, conn.failures);
         let in_order = self.run(&conn, greeted).await;
@@ -234,15 +285,20 @@ impl Connections {
         self: &Arc<Connections>,
         to: SocketAddr,
         expected: Option<HostId>,
-    ) -> Result<(Arc<Conn>, Greeted), (Unreachable, String)> {
+    ) -> Result<(Arc<Conn>, Greeted), DialFailure> {
         let timeouts = &self.options.timeouts;
         let io = match timeout(timeouts.connect, self.options.network.connect(to)).await {
             Ok(Ok(io)) => io,
             Ok(Err(error)) if error.kind() == io::ErrorKind::TimedOut => {
-                return Err((Unreachable::TimedOut, error.to_string()));
+                return Err(DialFailure::new(Unreachable::TimedOut, error.to_string()));
             }
-            Ok(Err(error)) => return Err((Unreachable::Refused, error.to_string())),
-            Err(_) => return Err((Unreachable::TimedOut, "no response to the connection attempt".into())),
+            Ok(Err(error)) => return Err(DialFailure::new(Unreachable::Refused, error.to_string())),
+            Err(_) => {
+                return Err(DialFailure::new(
+                    Unreachable::TimedOut,
+                    "no response to the connection attempt".into(),
+                ));
+            }
         };
         let number = self.next_id();
         let refused = match timeout(timeouts.handshake, greet::connect(self, io, number, expected)).await {
@@ -262,16 +318,16 @@ impl Connections {
             Err(_) => {
                 let text = "it did not complete the handshake in time".into();
                 self.refusals.note(By::Us, Reason::Slow, to, "it did not complete the handshake in time");
-                return Err((Unreachable::TimedOut, text));
+                return Err(DialFailure::new(Unreachable::TimedOut, text));
             }
         };
         let Refused { by, reason, text } = refused;
         self.refusals.note(by, reason, to, &text);
-        Err((Unreachable::Refused, text))
+        Err(DialFailure { why: Unreachable::Refused, text, is_oneself: reason == Reason::Oneself })
     }
 
     /// Records a failed attempt and reports the waiting ordered messages as undelivered.
-    fn failed(&self, to: SocketAddr, why: Unreachable, text: String) {
+    fn failed(&self, to: SocketAddr, DialFailure { why, text, is_oneself }: DialFailure) {
         let mut guard = self.state();
         let state = &mut *guard;
         let connected = state.addrs.contains_key(&to);
@@ -282,7 +338,7 @@ impl Connections {
         dial.hung_up = false;
         state.blame(to, before, text, &self.options.timeouts);
         if let Some(failed) = &mut state.dial(to).failed {
-            failed.why = why;
+            (failed.why, failed.is_oneself) = (why, is_oneself);
         }
         // The other end may have connected to this one in the meantime.
         let mut lost = !connected && waited.wanted.is_some();
@@ -306,7 +362,8 @@ impl State {
         let dial = self.dial(to);
         if !dial.running {
             tracing::debug!(addr = %to, times, ?wait, "no connection: {text}");
-            dial.failed = Some(Failed { times, until: Instant::now() + wait, why: Unreachable::Lost, text });
+            let (until, why) = (Instant::now() + wait, Unreachable::Lost);
+            dial.failed = Some(Failed { times, until, why, text, is_oneself: false });
         }
     }
 

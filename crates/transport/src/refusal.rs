@@ -127,6 +127,10 @@ impl Refusals {
             }
             _ => {}
         }
+        // A hailed name often includes the peer's own address.
+        if reason == Reason::Oneself {
+            return;
+        }
         let Some(unlogged) = self.due(by, reason, Instant::now()) else { return };
         let kind = reason.label();
         match by {

@@ -110,6 +110,12 @@ impl Transport {
         }
     }
 
+    /// The host that answers at an address, which may be this one. Opens a connection if there is
+    /// none. The error says why no peer of this cell answers there.
+    pub async fn identify(&self, addr: SocketAddr, deadline: Instant) -> Result<HostId, String> {
+        self.shared.board.identify(addr, deadline).await
+    }
+
     /// The address of a host, if known.
     pub fn address(&self, host: HostId) -> Option<SocketAddr> {
         self.shared.board.state().book.get(&host).copied()

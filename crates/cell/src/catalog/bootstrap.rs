@@ -197,13 +197,17 @@ impl Inner {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let wanted: BTreeSet<HostId> = cohorts.iter().flat_map(Cohort::hosts).collect();
-        let hailed = self.link.hailed();
-        let asked: BTreeSet<HostId> = wanted.union(&hailed).copied().collect();
         type Members = BTreeMap<HostId, StoreId>;
-        let is_lone =
-            |found: &Members| !hailed.is_empty() && hailed.iter().all(|host| !found.contains_key(host));
         let lacks_some = |found: &Members| wanted.iter().any(|host| !found.contains_key(host));
         let members = loop {
+            // In this order, because a host is added to the hailed ones before its name counts as
+            // answered.
+            let hails_unknown = self.link.hails_unknown_hosts();
+            let hailed = self.link.hailed();
+            let asked: BTreeSet<HostId> = wanted.union(&hailed).copied().collect();
+            let is_lone = |found: &Members| {
+                (hails_unknown || !hailed.is_empty()) && hailed.iter().all(|host| !found.contains_key(host))
+            };
             match self.ask_all_hosts(&asked, deadline).await? {
                 // Peers that have just started find each other within moments. A wrong host ID is
                 // reported a little later.

@@ -59,6 +59,11 @@ pub trait CatalogLink: Send + Sync + 'static {
     fn hailed(&self) -> BTreeSet<HostId> {
         BTreeSet::new()
     }
+
+    /// Whether a hailed name stands for hosts whose IDs are not known yet.
+    fn hails_unknown_hosts(&self) -> bool {
+        false
+    }
 }
 
 /// A request to a peer's catalog.

@@ -5,7 +5,7 @@ use crate::cell::Cell;
 use crate::peer::alerts::Alerts;
 use crate::peer::catalog_refresh::CatalogRefresh;
 use crate::peer::check_results::CheckResults;
-use crate::peer::client::PeerClient;
+use crate::peer::client::{HailResults, PeerClient};
 use crate::peer::clocks::Clocks;
 use crate::peer::disk_health::DiskHealth;
 use crate::peer::disk_space::DiskSpace;
@@ -65,9 +65,9 @@ impl Cell {
         let drive_set = DriveSet::open(&options, drives.clone(), log.clone(), disk_space.clone()).await?;
         let random = Arc::new(Random::new(options.seed));
         let (gossip, inbox) = Gossip::new();
-        let hailed =
-            options.hail.iter().map(|(host, _)| *host).filter(|host| *host != options.host).collect();
-        let client = PeerClient::new(me, hailed, gossip.clone());
+        let hosts = options.hail.iter().map(|(host, _)| *host).filter(|host| *host != options.host).collect();
+        let unanswered = options.hail_names.is_empty().then(Default::default);
+        let client = PeerClient::new(me, HailResults { hosts, unanswered }, gossip.clone());
         let heartbeats_from = Instant::now();
         let marks = Arc::new(Marks::open(drives.small_files(), me.store, random.random_u64()).await?);
         let catalog = open_catalog(&options, &drives, &log, &client, &random, heartbeats_from).await?;
@@ -182,6 +182,9 @@ impl Cell {
         ];
         if let Some(gossip) = gossip {
             started.push(gossip);
+            if !peer.options.hail_names.is_empty() {
+                started.push(tokio::spawn(tasks::hailed_names::run(weak(), stopping())));
+            }
             started.push(tokio::spawn(tasks::catalog_spread::run(weak(), stopping())));
             started.push(tokio::spawn(tasks::disk_space::run(weak(), stopping())));
         }
@@ -223,8 +226,10 @@ impl Cell {
                         self.peer.stopping.subscribe(),
                     ));
                 }
+                let hailed = options.hail.iter().map(|(_, name)| name).chain(&options.hail_names);
+                let hailed: Vec<String> = hailed.cloned().collect();
                 let guess = match listen.ip().is_unspecified() {
-                    true => Some(advertised_addr::choose(listen.ip(), &options.hail).await),
+                    true => Some(advertised_addr::choose(listen.ip(), &hailed).await),
                     false => None,
                 };
                 // Port 0 stands for the port on which the peer listens.

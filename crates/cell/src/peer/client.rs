@@ -7,11 +7,11 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
-use skein_model::{GroupId, HostId};
+use skein_model::{GroupId, HostId, locked};
 use skein_raft::{MessageOrder, PeerError, Peers, ReplicaAddr};
 use skein_transport::{CallError, PeerInfo, SendError, Transport};
-use std::collections::BTreeSet;
-use std::sync::{Arc, OnceLock};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use tokio::time::Instant;
 
 /// Sends requests and messages to other peers. Clones share the transport. A cell that stays alone
@@ -19,16 +19,28 @@ use tokio::time::Instant;
 #[derive(Clone)]
 pub(crate) struct PeerClient {
     me: ReplicaAddr,
-    /// The hosts that an operator told this peer to look for.
-    hailed: Arc<BTreeSet<HostId>>,
+    hails: Arc<Mutex<HailResults>>,
     transport: Arc<OnceLock<Transport>>,
     gossip: Gossip,
 }
 
+/// What is known of the peers that an operator told this peer to look for.
+pub(crate) struct HailResults {
+    /// The other hosts that were named by ID, or found behind a name.
+    pub(crate) hosts: BTreeSet<HostId>,
+    /// The names with an address that has not answered, and why. `None` before the first attempt.
+    pub(crate) unanswered: Option<BTreeMap<String, String>>,
+}
+
 impl PeerClient {
-    /// Creates a client without a transport. `hailed` are the hosts that an operator named.
-    pub(crate) fn new(me: ReplicaAddr, hailed: BTreeSet<HostId>, gossip: Gossip) -> PeerClient {
-        PeerClient { me, hailed: Arc::new(hailed), transport: Arc::default(), gossip }
+    /// Creates a client without a transport.
+    pub(crate) fn new(me: ReplicaAddr, hails: HailResults, gossip: Gossip) -> PeerClient {
+        PeerClient { me, hails: Arc::new(Mutex::new(hails)), transport: Arc::default(), gossip }
+    }
+
+    /// What is known of the hailed peers.
+    pub(crate) fn hails(&self) -> MutexGuard<'_, HailResults> {
+        locked(&self.hails)
     }
 
     /// Sets the transport.
@@ -153,6 +165,10 @@ impl CatalogLink for PeerClient {
     }
 
     fn hailed(&self) -> BTreeSet<HostId> {
-        BTreeSet::clone(&self.hailed)
+        self.hails().hosts.clone()
+    }
+
+    fn hails_unknown_hosts(&self) -> bool {
+        self.hails().unanswered.as_ref().is_none_or(|names| !names.is_empty())
     }
 }

@@ -32,6 +32,7 @@ use tokio::time::Instant;
 mod hail;
 mod memory;
 mod view;
+pub(crate) use hail::ADDRS_MAX as HAIL_ADDRS_MAX;
 pub(crate) use memory::fuzz as fuzz_memory;
 pub(crate) use view::{CATALOG_SETTING, DuplicateHost, PeerFacts, View, fact};
 
@@ -272,6 +273,12 @@ impl Gossip {
     /// Passes a received message to the task.
     pub(crate) fn received(&self, from: Peer, bytes: Bytes) {
         self.queue(Event::Received { from, bytes });
+    }
+
+    /// Joins the gossip of a host that was found at this address.
+    pub(crate) async fn hail(&self, host: HostId, addr: SocketAddr) {
+        // Fails only after the task has ended.
+        let _ = self.shared.events.send(Event::Resolved { host, addrs: Ok(vec![addr]) }).await;
     }
 
     /// Changes the address at which other peers reach this one.

@@ -46,6 +46,8 @@ pub struct CellOptions {
     pub share_peer_addr: Option<String>,
     /// Hosts to look for at first, each with an address `host:port`. One running host is enough.
     pub hail: Vec<(HostId, String)>,
+    /// Like `hail`, but without host IDs. A name may have several addresses, also this host's own.
+    pub hail_names: Vec<String>,
     /// The name of this release, for the status pages.
     pub build: String,
     /// Whether this host becomes the cell's only cohort at start.
@@ -139,6 +141,7 @@ impl CellOptions {
             peer_addr: None,
             share_peer_addr: None,
             hail: Vec::new(),
+            hail_names: Vec::new(),
             build: env!("CARGO_PKG_VERSION").into(),
             solo: false,
             share_http_addr: "localhost:7070".into(),

@@ -7,7 +7,6 @@
 use crate::peer::state::PeerState;
 use crate::rules::alerts::AlertKind;
 use crate::tasks::periodic::Periodic;
-use skein_model::HostId;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Weak;
 use std::time::Duration;
@@ -32,7 +31,7 @@ pub(crate) struct AdvertisedAddr {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Reason {
     /// The source address of packets to a hailed peer.
-    Toward(HostId),
+    Toward(IpAddr),
     /// The source address of packets to any other machine.
     Default,
     /// There is no route to another machine.
@@ -78,11 +77,11 @@ pub(crate) async fn look_again(cell: Weak<PeerState>, stopping: watch::Receiver<
 }
 
 /// Chooses the address for a peer that listens on all addresses of the family of `listen`.
-pub(crate) async fn choose(listen: IpAddr, hail: &[(HostId, String)]) -> AdvertisedAddr {
-    let found = hail.iter().map(|(host, name)| async {
+pub(crate) async fn choose(listen: IpAddr, hail: &[String]) -> AdvertisedAddr {
+    let found = hail.iter().map(|name| async {
         // A name that is unknown now is looked up again later.
         let found = tokio::time::timeout(LOOK_UP_WITHIN, tokio::net::lookup_host(name.as_str())).await;
-        found.into_iter().flatten().flatten().map(|addr| (*host, addr.ip())).collect::<Vec<_>>()
+        found.into_iter().flatten().flatten().map(|addr| addr.ip()).collect::<Vec<_>>()
     });
     let hailed = futures_util::future::join_all(found).await.concat();
     choose_by(listen, &hailed, source_toward)
@@ -90,16 +89,12 @@ pub(crate) async fn choose(listen: IpAddr, hail: &[(HostId, String)]) -> Adverti
 
 /// As [`choose`], with the addresses of the hailed hosts, and a function that returns the source
 /// address for a destination.
-fn choose_by(
-    listen: IpAddr,
-    hailed: &[(HostId, IpAddr)],
-    source: impl Fn(IpAddr) -> Option<IpAddr>,
-) -> AdvertisedAddr {
+fn choose_by(listen: IpAddr, hailed: &[IpAddr], source: impl Fn(IpAddr) -> Option<IpAddr>) -> AdvertisedAddr {
     // A peer that listens on IPv4 only cannot be reached by IPv6. One that listens on `::` can be
     // reached by both.
     let fits = |ip: &IpAddr| listen.is_ipv6() || ip.is_ipv4();
-    let ways: Vec<(HostId, IpAddr)> =
-        hailed.iter().filter_map(|(host, to)| Some((*host, source(*to).filter(fits)?))).collect();
+    let ways: Vec<(IpAddr, IpAddr)> =
+        hailed.iter().filter_map(|to| Some((*to, source(*to).filter(fits)?))).collect();
     // An address that other machines can reach is useful to more peers than a loopback address.
     let abroad = ways.iter().find(|(_, ip)| !ip.is_loopback());
     if let Some((host, ip)) = abroad.or_else(|| ways.first()) {
@@ -170,16 +165,16 @@ mod tests {
 
     #[test]
     fn the_way_toward_a_hailed_peer_decides() {
-        let shared = choose_by(ALL, &[(HostId(3), ip("10.0.0.3"))], routes);
-        assert_eq!(shared, AdvertisedAddr { ip: ip("10.0.0.7"), reason: Reason::Toward(HostId(3)) });
+        let shared = choose_by(ALL, &[ip("10.0.0.3")], routes);
+        assert_eq!(shared, AdvertisedAddr { ip: ip("10.0.0.7"), reason: Reason::Toward(ip("10.0.0.3")) });
     }
 
     #[test]
     fn of_several_hailed_one_on_another_machine_counts_more() {
-        let hailed = [(HostId(1), ip("127.0.0.1")), (HostId(2), ip("10.0.0.3"))];
+        let hailed = [ip("127.0.0.1"), ip("10.0.0.3")];
         assert_eq!(choose_by(ALL, &hailed, routes).ip, ip("10.0.0.7"));
         let here = choose_by(ALL, &hailed[..1], routes);
-        assert_eq!(here, AdvertisedAddr { ip: ip("127.0.0.1"), reason: Reason::Toward(HostId(1)) });
+        assert_eq!(here, AdvertisedAddr { ip: ip("127.0.0.1"), reason: Reason::Toward(ip("127.0.0.1")) });
     }
 
     #[test]
@@ -190,7 +185,7 @@ mod tests {
 
     #[test]
     fn an_address_of_the_other_family_is_of_no_use_to_who_does_not_listen_there() {
-        let hailed = [(HostId(1), ip("fd00::1"))];
+        let hailed = [ip("fd00::1")];
         assert_eq!(choose_by(ALL, &hailed, routes).ip, ip("fd00::7"));
         assert_eq!(choose_by(ALL_V4, &hailed, routes).ip, ip("198.51.100.7"));
     }
@@ -198,17 +193,16 @@ mod tests {
     #[test]
     fn a_machine_without_any_way_out_tells_its_own_address_and_says_so() {
         for (listen, expected) in [(ALL_V4, "127.0.0.1"), (ALL, "::1")] {
-            let shared = choose_by(listen, &[(HostId(1), ip("10.0.0.3"))], |_| None);
+            let shared = choose_by(listen, &[ip("10.0.0.3")], |_| None);
             assert_eq!(shared, AdvertisedAddr { ip: ip(expected), reason: Reason::Nowhere });
         }
     }
 
     #[tokio::test]
     async fn the_system_is_asked_for_the_way_to_this_machine_and_a_name_that_is_unknown_is_passed_over() {
-        let hail =
-            [(HostId(1), "no-such-host.invalid:6278".to_owned()), (HostId(2), "127.0.0.1:6278".to_owned())];
+        let hail = ["no-such-host.invalid:6278".to_owned(), "127.0.0.1:6278".to_owned()];
         let shared = choose(ALL_V4, &hail[1..]).await;
-        assert_eq!(shared, AdvertisedAddr { ip: ip("127.0.0.1"), reason: Reason::Toward(HostId(2)) });
-        assert_ne!(choose(ALL_V4, &hail[..1]).await.reason, Reason::Toward(HostId(1)));
+        assert_eq!(shared, AdvertisedAddr { ip: ip("127.0.0.1"), reason: Reason::Toward(ip("127.0.0.1")) });
+        assert_ne!(choose(ALL_V4, &hail[..1]).await.reason, Reason::Toward(ip("127.0.0.1")));
     }
 }

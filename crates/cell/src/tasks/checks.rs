@@ -79,7 +79,12 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
         if !std::mem::replace(&mut served, look.not_serving.is_none()) && served {
             tracing::info!("rows are served");
         }
-        let mut lasting = lasting(faults(&look), &mut since, Instant::now());
+        let mut found = faults(&look);
+        for (name, why) in peer.client.hails().unanswered.iter().flatten() {
+            let detail = format!("was set with --hail, and does not respond: {why}");
+            found.insert((AlertKind::HailUnanswered, name.clone()), detail);
+        }
+        let mut lasting = lasting(found, &mut since, Instant::now());
         for kind in KINDS {
             let present = lasting.extract_if(.., |(it, _), _| *it == kind);
             peer.alerts.set(kind, present.map(|((_, subject), detail)| (subject, detail)).collect());

@@ -18,8 +18,8 @@ Without --solo, a new server serves no rows until an atlas names its host (skein
 
 A cell of three peers, on one machine (more in docs/OPERATIONS.md):
   skein serve --init --cell 0xCE11 --host 1 db1
-  skein serve --init --cell 0xCE11 --host 2 --hail 1=localhost:6278 --peer-addr :6279 --http-addr :7071 --admin-addr :9991 db2
-  skein serve --init --cell 0xCE11 --host 3 --hail 1=localhost:6278 --peer-addr :6280 --http-addr :7072 --admin-addr :9992 db3
+  skein serve --init --cell 0xCE11 --host 2 --hail localhost:6278 --peer-addr :6279 --http-addr :7071 --admin-addr :9991 db2
+  skein serve --init --cell 0xCE11 --host 3 --hail localhost:6278 --peer-addr :6280 --http-addr :7072 --admin-addr :9992 db3
   skein atlas apply --hosts 1,2,3";
 
 /// Arguments of `skein init`.
@@ -72,6 +72,9 @@ pub struct ServeArgs {
     /// Write process ID and addresses to FILE as JSON once the server is ready; removed at exit
     #[arg(long, value_name = "FILE")]
     pub ready_file: Option<PathBuf>,
+    /// End at once when this process, the parent, ends; for `skein demo`
+    #[arg(long, value_name = "PID", hide = true)]
+    pub child_of: Option<i32>,
     /// Directory to serve
     #[arg(env = "SKEIN_DIR")]
     pub dir: PathBuf,
@@ -107,9 +110,9 @@ pub struct Settings {
     /// address that is used to reach the hailed peers]
     #[arg(long, value_name = "ADDR", env = "SKEIN_SHARE_PEER_ADDR")]
     pub share_peer_addr: Option<String>,
-    /// Peers to contact first, as ID=HOST:PORT. One that is running is enough: gossip finds the
-    /// others
-    #[arg(long, value_name = "ID=ADDR", env = "SKEIN_HAIL", value_delimiter = ',')]
+    /// Peers to contact first, as HOST:PORT or ID=HOST:PORT. One that is running is enough: gossip
+    /// finds the others. A name may have several addresses, also this peer's own
+    #[arg(long, value_name = "ADDR", env = "SKEIN_HAIL", value_delimiter = ',')]
     pub hail: Vec<String>,
     /// CA certificate (PEM) that signed the certificates of all peers; turns on mutual TLS between
     /// peers

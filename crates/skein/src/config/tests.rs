@@ -25,7 +25,7 @@ fn a_ticket_is_below_the_file_and_flags() {
     let checked = Config::load(None, dir.path()).unwrap().check(MACHINE).unwrap();
     assert!(checked.http_addr.ip().is_unspecified() && checked.needs_https() && checked.trusts_peers);
     assert_eq!(checked.share_http_addr.as_deref(), Some("db1.example:7070"));
-    assert_eq!(checked.hail, [(HostId(2), "db2.example:7000".to_owned())]);
+    assert_eq!(checked.hail, [(Some(HostId(2)), "db2.example:7000".to_owned())]);
     assert_eq!(checked.peer_addr.unwrap().port(), 7000);
     std::fs::write(dir.path().join("skein.toml"), "http_addr = '127.0.0.4:6070'\npeer_addr = '0.0.0.0:1'")
         .unwrap();
@@ -130,7 +130,7 @@ fn settings_that_cannot_work_are_refused_with_advice() {
         (Config { share_http_addr: Some("db1".into()), ..Config::default() }, "host:port"),
         (Config { share_peer_addr: Some("db1".into()), ..Config::default() }, "host:port"),
         (Config { peer_addr: Some(":7070".into()), ..Config::default() }, ":6278 for peers"),
-        (Config { hail: vec!["db1:6278".into()], ..Config::default() }, "has no ="),
+        (Config { hail: vec!["db1".into()], ..Config::default() }, "host:port"),
         (Config { hail: vec!["0xZ=db1:6278".into()], ..Config::default() }, "its ID"),
         (Config { hail: vec!["0x1=db1".into()], ..Config::default() }, "host:port"),
         (Config { solo: true, hail: vec!["0x1=db1:6278".into()], ..Config::default() }, "remove one of them"),
@@ -150,9 +150,9 @@ fn peers_are_taken_at_the_usual_port_unless_this_host_is_alone() {
     assert_eq!(peer_addr(Config { solo: true, ..Config::default() }), None);
     let asked = Config { solo: true, peer_addr: Some("127.0.0.1:9".into()), ..Config::default() };
     assert_eq!(peer_addr(asked), "127.0.0.1:9".parse().ok());
-    let hail = vec!["0xA=db1:6278".into(), "2=[::1]:9".into()];
+    let hail = vec!["0xA=db1:6278".into(), "[::1]:9".into()];
     let hail = Config { hail, open: true, ..Config::default() };
-    let expected = vec![(HostId(10), "db1:6278".to_owned()), (HostId(2), "[::1]:9".to_owned())];
+    let expected = vec![(Some(HostId(10)), "db1:6278".to_owned()), (None, "[::1]:9".to_owned())];
     assert_eq!(hail.check(MACHINE).unwrap().hail, expected);
 }
 

@@ -7,6 +7,9 @@ mod support;
 
 mod addresses;
 mod backups;
+mod commands;
+mod demo;
+mod hails;
 mod moves;
 mod operations;
 mod peers;

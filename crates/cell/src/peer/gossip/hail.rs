@@ -8,7 +8,7 @@ use tokio::time::Instant;
 /// The delay between two attempts to find missing hosts. A name may have another address by then.
 const PERIOD: Duration = Duration::from_secs(5);
 /// The number of addresses of one name that are tried.
-pub(super) const ADDRS_MAX: usize = 8;
+pub(crate) const ADDRS_MAX: usize = 8;
 
 /// The hailed hosts that are not known yet.
 #[derive(Default)]

@@ -1,4 +1,4 @@
-//! Responses with the headers that all of them share.
+//! What the small web servers of `skein demo` and `skein flock-lab` share.
 
 use bytes::Bytes;
 use http::header::{
@@ -51,4 +51,16 @@ pub fn problem(status: StatusCode, kind: &str, detail: &str) -> Response<Full<By
     // Strings and numbers always serialise.
     let body = serde_json::to_vec(&document).unwrap_or_default();
     with_body(status, "application/problem+json", body.into())
+}
+
+/// Whether the `Host` header is a loopback name, with any port.
+pub fn names_this_machine(host: Option<&HeaderValue>) -> bool {
+    let Some(host) = host.and_then(|value| value.to_str().ok()) else { return false };
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        _ => host,
+    };
+    let bare = name.trim_start_matches('[').trim_end_matches(']');
+    name.eq_ignore_ascii_case("localhost")
+        || bare.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }

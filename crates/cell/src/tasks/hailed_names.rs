@@ -1,0 +1,122 @@
+//! Finds the hosts behind `--hail HOST:PORT`, which names no host ID.
+//!
+//! The task looks each name up and asks every address who answers there. It never ends, because a
+//! name may get its addresses one by one, as in a StatefulSet of Kubernetes. An address that has
+//! answered once is left to gossip.
+
+use crate::peer::gossip::HAIL_ADDRS_MAX;
+use crate::peer::state::PeerState;
+use crate::tasks::periodic::Periodic;
+use futures_util::future::join_all;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Weak;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+/// The interval between attempts while an address has not answered.
+const PERIOD: Duration = Duration::from_secs(1);
+/// The interval between lookups once all addresses have answered.
+const RELAXED: Duration = Duration::from_secs(10);
+/// The timeout for a lookup, and again for a connection.
+const WITHIN: Duration = Duration::from_secs(5);
+
+/// Runs until the peer stops.
+pub(crate) async fn run(cell: Weak<PeerState>, mut stopping: watch::Receiver<bool>) {
+    let mut rounds = Periodic::new(cell, PERIOD, stopping.clone());
+    let (mut answered, mut complete, mut due) = (BTreeSet::new(), BTreeSet::new(), Instant::now());
+    while let Some(peer) = rounds.next().await {
+        if Instant::now() < due {
+            continue;
+        }
+        let tried = peer.options.hail_names.iter().map(|name| peer.hail_name(name, &answered));
+        let tried = tokio::select! {
+            tried = join_all(tried) => tried,
+            _ = stopping.wait_for(|stopping| *stopping) => return,
+        };
+        let mut unanswered = BTreeMap::new();
+        for (name, tried) in peer.options.hail_names.iter().zip(tried) {
+            answered.extend(tried.iter().flatten().filter(|(_, it)| it.is_ok()).map(|(addr, _)| *addr));
+            match tried.and_then(|addrs| verdict(&addrs)) {
+                Ok(()) => drop(complete.insert(name.clone())),
+                // Later failures are those of known peers, which have alerts of their own.
+                Err(_) if complete.contains(name) && peer.catalog_state().is_bootstrapped() => {}
+                Err(why) => drop(unanswered.insert(name.clone(), why)),
+            }
+        }
+        if unanswered.is_empty() {
+            due = Instant::now() + RELAXED;
+        }
+        peer.client.hails().unanswered = Some(unanswered);
+    }
+}
+
+/// An address, and why no peer of this cell answers there.
+type Hailed = (SocketAddr, Result<(), String>);
+
+/// Whether all addresses of a name have answered. The error names those that have not.
+///
+/// A family of addresses counts only if the peers use it: `localhost` has an address of IPv6 even
+/// if they listen on IPv4 alone.
+fn verdict(addrs: &[Hailed]) -> Result<(), String> {
+    let used: BTreeSet<bool> =
+        addrs.iter().filter(|(_, it)| it.is_ok()).map(|(addr, _)| addr.is_ipv4()).collect();
+    let counted = addrs.iter().filter(|(addr, _)| used.is_empty() || used.contains(&addr.is_ipv4()));
+    let failed: Vec<String> =
+        counted.filter_map(|(addr, it)| Some(format!("{addr}: {}", it.as_ref().err()?))).collect();
+    match (addrs, &failed[..]) {
+        ([], _) => Err("the name has no address".to_owned()),
+        (_, []) => Ok(()),
+        _ => Err(failed.join("; ")),
+    }
+}
+
+impl PeerState {
+    /// Looks a name up, and hails its addresses unless they have answered before.
+    async fn hail_name(&self, name: &str, answered: &BTreeSet<SocketAddr>) -> Result<Vec<Hailed>, String> {
+        let found = timeout(WITHIN, tokio::net::lookup_host(name)).await;
+        let found = found.map_err(|_| "the name server does not answer".to_owned())?;
+        let mut addrs: Vec<SocketAddr> = found.map_err(|error| error.to_string())?.collect();
+        // Of a large cell, the same few addresses are hailed in every round.
+        addrs.sort_by_key(|addr| (!answered.contains(addr), *addr));
+        addrs.dedup();
+        let hailed = addrs.into_iter().take(HAIL_ADDRS_MAX).map(|addr| async move {
+            (addr, if answered.contains(&addr) { Ok(()) } else { self.hail_addr(addr).await })
+        });
+        Ok(join_all(hailed).await)
+    }
+
+    async fn hail_addr(&self, addr: SocketAddr) -> Result<(), String> {
+        let transport = self.client.transport().ok_or("this peer has no port for peers")?;
+        let host = match transport.identify(addr, Instant::now() + WITHIN).await {
+            Ok(host) if host == self.me().host => return Ok(()),
+            Ok(host) => host,
+            Err(why) => {
+                // A member that is down has an alert of its own.
+                let (view, state) = (self.gossip.look(), self.catalog_state());
+                let mut peers = view.peers.iter();
+                let member = peers.find(|(host, it)| it.addr == addr && state.members.contains_key(host));
+                *member.ok_or(why)?.0
+            }
+        };
+        self.client.hails().hosts.insert(host);
+        self.gossip.hail(host, addr).await;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_address_of_a_family_in_use_has_to_answer() {
+        let up = |addr: &str| (addr.parse().unwrap(), Ok(()));
+        let down = |addr: &str| (addr.parse().unwrap(), Err("refused".to_owned()));
+        assert_eq!(verdict(&[up("127.0.0.1:1"), down("[::1]:1")]), Ok(()));
+        assert_eq!(verdict(&[up("10.0.0.1:1"), down("10.0.0.2:1")]), Err("10.0.0.2:1: refused".into()));
+        assert!(verdict(&[down("127.0.0.1:1"), down("[::1]:1")]).is_err());
+        assert!(verdict(&[]).is_err());
+    }
+}

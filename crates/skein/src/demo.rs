@@ -1,0 +1,174 @@
+//! `skein demo`: a cell of real processes with data and load, to be broken at a keystroke.
+//!
+//! [`processes`] runs the peers, [`directory`] removes their files, and [`load`] fills and uses the
+//! cell. [`terminal`] and [`site`] take commands from the keyboard and from the web page, and
+//! [`actions`] carries them out. [`site`] also forwards the page's requests to a living peer.
+
+mod actions;
+pub mod directory;
+mod load;
+mod processes;
+mod site;
+mod terminal;
+
+use crate::args::DemoArgs;
+use crate::output;
+use crate::signals::Stops;
+use crate::trouble::{Exit, Trouble};
+use actions::Action;
+use directory::DemoDir;
+use load::Visitors;
+use processes::Processes;
+use serde_json::json;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+
+/// The time limit for each step of the start. It takes a second or two on an idle machine.
+const START_WITHIN: Duration = Duration::from_secs(60);
+/// The interval between two looks at something that is awaited.
+const POLL: Duration = Duration::from_millis(25);
+
+/// A running demo.
+struct Demo {
+    addr: SocketAddr,
+    processes: Arc<Processes>,
+    visitors: Arc<Visitors>,
+    /// Held during an action, so that actions take turns.
+    turn: tokio::sync::Mutex<()>,
+    /// Whether standard output is reserved for JSON.
+    is_json: bool,
+}
+
+/// Runs `skein demo` until Ctrl-C, `q` or SIGTERM.
+pub async fn run(args: DemoArgs) -> Result<Exit, Trouble> {
+    let mut stops = Stops::listen();
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await.map_err(|e| {
+        cannot_start(format!("cannot listen on port {}", args.port))
+            .because_of(&e)
+            .next("end the other demo, or choose another port: --port 7091, or --port 0 for any free one")
+    })?;
+    let dir = match &args.keep {
+        Some(path) => DemoDir::kept(path)?,
+        None => DemoDir::temporary().map_err(|e| {
+            cannot_start("cannot create a temporary directory")
+                .because_of(&e)
+                .next("set TMPDIR, or use --keep DIR")
+        })?,
+    };
+    let processes = Arc::new(Processes::new(dir, args.peers, args.port != 0));
+    let outcome = tokio::select! {
+        outcome = show(&args, listener, processes.clone()) => outcome,
+        _ = stops.next() => Ok(()),
+    };
+    processes.end();
+    outcome.map(|()| Exit::Done)
+}
+
+fn cannot_start(why: impl std::fmt::Display) -> Trouble {
+    Trouble::new(Exit::Failed, "cannot start the demo").because(why)
+}
+
+/// Starts the cell, and follows the keys until one ends the demo.
+async fn show(args: &DemoArgs, listener: TcpListener, processes: Arc<Processes>) -> Result<(), Trouble> {
+    let addr = listener.local_addr().map_err(cannot_start)?;
+    processes.start_all().await.map_err(cannot_start)?;
+    actions::first_atlas(&processes).await.map_err(cannot_start)?;
+    let visitors = Visitors::start(&processes, args.rate).await.map_err(cannot_start)?;
+    let demo = Arc::new(Demo { addr, processes, visitors, turn: Default::default(), is_json: args.json });
+    tokio::spawn(site::serve(listener, demo.clone()));
+    let mut keys = terminal::Keys::listen();
+    demo.say(&demo.welcome(args));
+    if args.json {
+        output::out(demo.describe());
+    }
+    let mut tick = tokio::time::interval(4 * POLL);
+    loop {
+        tokio::select! {
+            _ = tick.tick() => demo.processes.check().iter().for_each(|news| demo.say(news)),
+            key = keys.next() => match Action::ALL.into_iter().find(|action| action.key() == key) {
+                Some(action) => drop(tokio::spawn(demo.clone().act(action, None))),
+                None if key == 'q' => return Ok(()),
+                None if key.is_ascii_graphic() => demo.say(KEYS),
+                None => {}
+            },
+        }
+    }
+}
+
+const KEYS: &str = "keys: k kill  f freeze  r restart  a add a peer  s spread  z rewind  Ctrl-C end";
+
+impl Demo {
+    fn say(&self, text: &str) {
+        if self.is_json { output::err(text) } else { output::out(text) }
+    }
+
+    fn welcome(&self, args: &DemoArgs) -> String {
+        let peers = self.processes.list();
+        let end = if args.keep.is_some() { "stays there" } else { "is deleted at the end" };
+        let flags = match peers.first().map(|peer| peer.addrs) {
+            Some(addrs) if (addrs.rows.port(), addrs.admin.port()) != (7070, 9990) => {
+                format!("export SKEIN_URL=http://{} SKEIN_ADMIN_URL=http://{}; ", addrs.rows, self.addr)
+            }
+            _ => String::new(),
+        };
+        format!(
+            "{} peers, 7,884 airports, {} requests a second; everything is in {} and {end}\n\
+             open http://{}/\n\
+             or try in another terminal: {flags}skein status; skein get airports OSL; skein watch visits\n\
+             {KEYS}",
+            peers.len(),
+            args.rate,
+            self.processes.path().display(),
+            self.addr,
+        )
+    }
+
+    /// The document of `--json` and of `GET /demo`.
+    fn describe(&self) -> serde_json::Value {
+        let peers = self.processes.list().into_iter().map(|peer| {
+            json!({
+                "host": peer.host.to_string(),
+                "state": peer.state().name(),
+                "pid": peer.pid.map(|pid| pid.as_raw_nonzero().get()),
+                "url": format!("http://{}", peer.addrs.rows),
+                "adminUrl": format!("http://{}", peer.addrs.admin),
+            })
+        });
+        let action = |it: Action| json!({ "action": it.name(), "key": it.key(), "label": it.label() });
+        json!({
+            "url": format!("http://{}/", self.addr),
+            "directory": self.processes.path().to_string_lossy(),
+            "serving": self.processes.serving().map(|peer| peer.host.to_string()),
+            "peers": peers.collect::<Vec<_>>(),
+            "load": self.visitors.describe(),
+            "actions": Action::ALL.map(action),
+        })
+    }
+}
+
+/// Repeats a step of the start until it succeeds, or returns its last error.
+async fn patiently<T, F: Future<Output = Result<T, String>>>(
+    mut step: impl FnMut() -> F,
+) -> Result<T, String> {
+    let began = tokio::time::Instant::now();
+    loop {
+        match step().await {
+            Err(_) if began.elapsed() < START_WITHIN => tokio::time::sleep(2 * POLL).await,
+            outcome => return outcome,
+        }
+    }
+}
+
+/// This binary as a child process, without the user's settings. It has a process group of its own,
+/// so that Ctrl-C reaches the demo alone.
+fn this_binary() -> std::io::Result<std::process::Command> {
+    use std::os::unix::process::CommandExt as _;
+    let mut command = std::process::Command::new(std::env::current_exe()?);
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"SKEIN_")) {
+        command.env_remove(name);
+    }
+    command.env_remove(crate::supervisor::NOTIFY_SOCKET).process_group(0);
+    Ok(command)
+}

@@ -1,0 +1,263 @@
+//! The peers of the demo: child processes, and the signals that end, freeze and thaw them.
+//!
+//! The kernel kills a peer when the thread that started it ends (`--child-of`). So peers are
+//! started on the main thread only, where the demo's runtime runs all tasks.
+
+use super::directory::DemoDir;
+use super::{POLL, START_WITHIN, this_binary};
+use crate::memory::BUDGET_BYTES_MIN;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+use skein_model::{HostId, locked};
+use std::fs::{self, File};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use tokio::sync::watch;
+
+/// The most peers of a demo.
+const PEERS_MAX: u8 = 9;
+/// The memory that the first peers share.
+const MEMORY_BYTES: u64 = 768 << 20;
+/// The log files are small, because `/tmp` may be in memory. The largest value still fits.
+const SETTINGS: &str =
+    "--init --cell 0xDE30 --log-segment 24MiB --checkpoint-every 48MiB --disk-reserve 32MiB";
+
+/// What a peer's process is doing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ProcessState {
+    Starting,
+    Running,
+    Frozen,
+    Killed,
+}
+
+impl ProcessState {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            ProcessState::Starting => "starting",
+            ProcessState::Running => "running",
+            ProcessState::Frozen => "frozen",
+            ProcessState::Killed => "killed",
+        }
+    }
+}
+
+/// The addresses of a peer. They stay the same when it restarts.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PeerAddrs {
+    pub(super) rows: SocketAddr,
+    pub(super) admin: SocketAddr,
+    peers: SocketAddr,
+}
+
+/// One peer. Clones share its state.
+#[derive(Clone)]
+pub(super) struct DemoPeer {
+    pub(super) host: HostId,
+    pub(super) addrs: PeerAddrs,
+    /// Set until the process is reaped, so that a signal never reaches another process.
+    pub(super) pid: Option<Pid>,
+    state: watch::Sender<ProcessState>,
+}
+
+impl DemoPeer {
+    pub(super) fn state(&self) -> ProcessState {
+        *self.state.borrow()
+    }
+
+    /// Returns as soon as the peer does not run.
+    pub(super) async fn down(&self) {
+        // This value has the sender, so the channel stays open.
+        let _ = self.state.subscribe().wait_for(|state| *state != ProcessState::Running).await;
+    }
+
+    fn signal(&mut self, signal: Signal, state: ProcessState) {
+        let Some(pid) = self.pid else { return };
+        // Both calls succeed for a child that was not reaped.
+        let _ = kill_process(pid, signal);
+        if state == ProcessState::Killed {
+            let _ = waitpid(self.pid.take(), WaitOptions::empty());
+        }
+        self.state.send_replace(state);
+    }
+}
+
+/// All peers.
+pub(super) struct Processes {
+    dir: DemoDir,
+    /// The number of peers at the start.
+    first: u8,
+    /// Whether peers take the default ports and those after them, as far as these are free.
+    usual_ports: bool,
+    peers: Mutex<Vec<DemoPeer>>,
+    serving: Mutex<Option<HostId>>,
+}
+
+impl Processes {
+    /// Prepares for this many peers, or for all that an earlier demo left in the directory.
+    pub(super) fn new(dir: DemoDir, peers: u8, usual_ports: bool) -> Processes {
+        let kept = (1..=PEERS_MAX).rfind(|number| dir.path.join(format!("peer{number}")).exists());
+        let first = peers.max(kept.unwrap_or_default());
+        Processes { dir, first, usual_ports, peers: Mutex::default(), serving: Mutex::default() }
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.dir.path
+    }
+
+    /// The peer's directory, or a file beside it.
+    fn file(&self, host: HostId, extension: &str) -> PathBuf {
+        self.dir.path.join(format!("peer{}", host.0)).with_extension(extension)
+    }
+
+    pub(super) fn list(&self) -> Vec<DemoPeer> {
+        locked(&self.peers).clone()
+    }
+
+    /// The peer that serves the page. It changes only when that one is down, to the last running
+    /// peer: the first has the ports that other commands use by default.
+    pub(super) fn serving(&self) -> Option<DemoPeer> {
+        let mut serving = locked(&self.serving);
+        let running = self.list().into_iter().filter(|peer| peer.state() == ProcessState::Running);
+        let peer = running.max_by_key(|peer| (Some(peer.host) == *serving, peer.host));
+        *serving = peer.as_ref().map(|peer| peer.host);
+        peer
+    }
+
+    /// Starts the first peers, and waits until they listen.
+    pub(super) async fn start_all(&self) -> Result<(), String> {
+        let hosts = self.add(self.first)?;
+        self.start(&hosts).await
+    }
+
+    /// Finds ports for more peers, without starting them.
+    pub(super) fn add(&self, count: u8) -> Result<Vec<HostId>, String> {
+        let mut peers = locked(&self.peers);
+        let before = peers.len() as u16;
+        if u16::from(PEERS_MAX) < before + u16::from(count) {
+            return Err(format!("a demo has at most {PEERS_MAX} peers"));
+        }
+        // The ports are held until all are chosen, so that they differ.
+        let mut held = Vec::new();
+        let taken: Vec<SocketAddr> =
+            peers.iter().flat_map(|peer| [peer.addrs.rows, peer.addrs.admin, peer.addrs.peers]).collect();
+        let mut free = |usual: u16| -> Result<SocketAddr, String> {
+            let bind = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
+            let mut port = if self.usual_ports { usual } else { 0 };
+            loop {
+                let listener = bind(std::mem::take(&mut port)).or_else(|_| bind(0));
+                let found = listener.and_then(|listener| Ok((listener.local_addr()?, listener)));
+                let (addr, listener) = found.map_err(|e| format!("cannot find a free port: {e}"))?;
+                held.push(listener);
+                // The ports of a killed peer are free, but it needs them again.
+                if !taken.contains(&addr) {
+                    return Ok(addr);
+                }
+            }
+        };
+        for index in before..before + u16::from(count) {
+            let addrs = PeerAddrs { rows: free(7070 + index)?, admin: free(9990 + index)?, peers: free(0)? };
+            let state = watch::Sender::new(ProcessState::Killed);
+            peers.push(DemoPeer { host: HostId(u64::from(index) + 1), addrs, pid: None, state });
+        }
+        Ok(peers[before.into()..].iter().map(|peer| peer.host).collect())
+    }
+
+    /// Starts or thaws these peers, and waits until they listen.
+    pub(super) async fn start(&self, hosts: &[HostId]) -> Result<(), String> {
+        let all = self.list();
+        for peer in locked(&self.peers).iter_mut().filter(|peer| hosts.contains(&peer.host)) {
+            match peer.state() {
+                ProcessState::Frozen => peer.signal(Signal::CONT, ProcessState::Starting),
+                ProcessState::Killed => {
+                    let pid = self.spawn(peer, &all);
+                    peer.pid = Some(pid.map_err(|e| format!("cannot start peer {}: {e}", peer.host.0))?);
+                    peer.state.send_replace(ProcessState::Starting);
+                }
+                ProcessState::Starting | ProcessState::Running => {}
+            }
+        }
+        let began = tokio::time::Instant::now();
+        for peer in all.iter().filter(|peer| hosts.contains(&peer.host)) {
+            while peer.state() == ProcessState::Starting && began.elapsed() < START_WITHIN {
+                tokio::time::sleep(POLL).await;
+                self.check();
+            }
+            if peer.state() != ProcessState::Running {
+                return Err(format!("peer {} did not start:\n{}", peer.host.0, self.last_words(peer.host)));
+            }
+        }
+        Ok(())
+    }
+
+    fn spawn(&self, peer: &DemoPeer, all: &[DemoPeer]) -> io::Result<Pid> {
+        let ready = self.file(peer.host, "ready");
+        // A killed peer leaves the file behind.
+        let _ = fs::remove_file(&ready);
+        let log = File::options().create(true).append(true).open(self.file(peer.host, "log"))?;
+        let memory = (MEMORY_BYTES / u64::from(self.first)).max(BUDGET_BYTES_MIN) >> 20;
+        let PeerAddrs { rows, admin, peers } = peer.addrs;
+        let flags = format!(
+            "serve {SETTINGS} --host {} --memory {memory}MiB --http-addr {rows} --admin-addr {admin} \
+             --peer-addr {peers} --child-of {}",
+            peer.host,
+            std::process::id()
+        );
+        let mut command = this_binary()?;
+        command.args(flags.split(' ')).arg("--ready-file").arg(ready);
+        for other in all.iter().filter(|other| other.host != peer.host) {
+            command.arg(format!("--hail={}={}", other.host, other.addrs.peers));
+        }
+        command.arg("--").arg(self.file(peer.host, ""));
+        let child = command.stdin(self.dir.hold()?).stdout(log.try_clone()?).stderr(log).spawn()?;
+        Ok(Pid::from_child(&child))
+    }
+
+    /// The end of a peer's log.
+    fn last_words(&self, host: HostId) -> String {
+        let log = fs::read_to_string(self.file(host, "log")).unwrap_or_default();
+        let lines: Vec<&str> = log.lines().collect();
+        lines[lines.len().saturating_sub(4)..].join("\n")
+    }
+
+    /// Sends a signal that leads to this state.
+    pub(super) fn signal(&self, host: HostId, signal: Signal, state: ProcessState) {
+        locked(&self.peers).iter_mut().filter(|it| it.host == host).for_each(|it| it.signal(signal, state));
+    }
+
+    /// Updates the states, which signals from other programs change, too. Returns a line for each
+    /// peer that has ended unexpectedly.
+    pub(super) fn check(&self) -> Vec<String> {
+        let mut news = Vec::new();
+        for peer in locked(&self.peers).iter_mut().filter(|peer| peer.pid.is_some()) {
+            let options = WaitOptions::NOHANG | WaitOptions::UNTRACED | WaitOptions::CONTINUED;
+            let state = match (waitpid(peer.pid, options), peer.state()) {
+                (Ok(Some((_, status))), _) if status.stopped() => ProcessState::Frozen,
+                (Ok(Some((_, status))), ProcessState::Frozen) if status.continued() => ProcessState::Starting,
+                (Ok(Some((_, status))), _) if !status.continued() => {
+                    peer.pid = None;
+                    let log = self.file(peer.host, "log");
+                    news.push(format!(
+                        "peer {} has ended; see {}. r restarts it",
+                        peer.host.0,
+                        log.display()
+                    ));
+                    ProcessState::Killed
+                }
+                (_, ProcessState::Starting) if self.file(peer.host, "ready").exists() => {
+                    ProcessState::Running
+                }
+                _ => continue,
+            };
+            peer.state.send_replace(state);
+        }
+        news
+    }
+
+    /// Kills all peers, which loses no acknowledged write, and removes a temporary directory.
+    pub(super) fn end(&self) {
+        locked(&self.peers).iter_mut().for_each(|peer| peer.signal(Signal::KILL, ProcessState::Killed));
+        self.dir.release();
+    }
+}

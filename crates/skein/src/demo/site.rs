@@ -1,0 +1,170 @@
+//! The demo's port.
+//!
+//! | request | response |
+//! | --- | --- |
+//! | `GET /demo` | the peers and their states, the load, and the actions |
+//! | `POST /demo/ACTION`, also with `?host=ID` | `{"message":…}`, or 409 if it is not possible now |
+//! | any other | that of the admin port of a running peer |
+//!
+//! `Host`, `Origin` and `Sec-Fetch-*` reach the peer unchanged, so its checks against other sites
+//! hold at this port, too. When the peer is killed or frozen, its connections are cut at once. A
+//! read without an answer then goes to the next peer. A change does not, because it may have
+//! happened.
+
+use super::Demo;
+use super::actions::{Action, NONE_RUNS};
+use super::processes::DemoPeer;
+use crate::local_site::{names_this_machine, problem, with_body};
+use bytes::Bytes;
+use http::header::{ALLOW, CONNECTION, EXPECT, HOST, HeaderValue, ORIGIN, TRANSFER_ENCODING, UPGRADE};
+use http::{HeaderMap, Method, Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, Either, Full, Limited};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use std::convert::Infallible;
+use std::net::Shutdown;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::sleep;
+
+/// The largest request body: more than a peer accepts.
+const BODY_BYTES_MAX: usize = 64 << 20;
+/// The pause after a failure. In this time the demo notices a peer that another program has killed.
+const PAUSE: Duration = Duration::from_millis(50);
+/// The most attempts to forward one request.
+const ATTEMPTS_MAX: usize = 20;
+
+type OwnResponse = Response<Full<Bytes>>;
+
+/// Serves the port until the demo ends.
+pub(super) async fn serve(listener: TcpListener, demo: Arc<Demo>) {
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            sleep(PAUSE).await;
+            continue;
+        };
+        // If this fails, responses are only slower.
+        let _ = stream.set_nodelay(true);
+        let demo = demo.clone();
+        let service = service_fn(move |request| {
+            let demo = demo.clone();
+            async move { Ok::<_, Infallible>(answer(demo, request).await) }
+        });
+        let mut builder = hyper::server::conn::http1::Builder::new();
+        tokio::spawn(builder.timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service));
+    }
+}
+
+async fn answer(demo: Arc<Demo>, request: Request<Incoming>) -> Response<Either<Full<Bytes>, Incoming>> {
+    let path = request.uri().path();
+    if path == "/demo" || path.starts_with("/demo/") {
+        return own_answer(demo, request.map(drop)).await.map(Either::Left);
+    }
+    forward(&demo, request).await
+}
+
+async fn own_answer(demo: Arc<Demo>, request: Request<()>) -> OwnResponse {
+    if !names_this_machine(request.headers().get(HOST)) {
+        let detail = "The demo runs on this machine only. Use localhost or 127.0.0.1.";
+        return problem(StatusCode::MISDIRECTED_REQUEST, "unknown-host", detail);
+    }
+    if !is_from_this_site(request.headers()) {
+        let detail = "A page of another site sent this request. Nothing changed.";
+        return problem(StatusCode::FORBIDDEN, "cross-site", detail);
+    }
+    let json =
+        |value: serde_json::Value| with_body(StatusCode::OK, "application/json", value.to_string().into());
+    let Some(name) = request.uri().path().strip_prefix("/demo/") else {
+        return if request.method().is_safe() { json(demo.describe()) } else { not_allowed("GET, HEAD") };
+    };
+    let Some(action) = Action::ALL.into_iter().find(|action| action.name() == name) else {
+        let detail = format!("The actions are: {}.", Action::ALL.map(Action::name).join(", "));
+        return problem(StatusCode::NOT_FOUND, "not-found", &detail);
+    };
+    if request.method() != Method::POST {
+        return not_allowed("POST");
+    }
+    let host = match request.uri().query().map(|query| query.strip_prefix("host=")?.parse().ok()) {
+        Some(None) => {
+            let detail = "The only parameter is the ID of a peer, as in ?host=0x2. Nothing changed.";
+            return problem(StatusCode::BAD_REQUEST, "bad-request", detail);
+        }
+        host => host.flatten(),
+    };
+    // In a task of its own, the action ends even if the browser goes away.
+    match tokio::spawn(demo.act(action, host)).await {
+        Ok(Ok(message)) => json(serde_json::json!({ "message": message })),
+        Ok(Err(why)) => problem(StatusCode::CONFLICT, "impossible", &why),
+        Err(error) => problem(StatusCode::INTERNAL_SERVER_ERROR, "internal", &error.to_string()),
+    }
+}
+
+fn not_allowed(allow: &'static str) -> OwnResponse {
+    let mut response =
+        problem(StatusCode::METHOD_NOT_ALLOWED, "method-not-allowed", &format!("Use {allow}."));
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static(allow));
+    response
+}
+
+/// Whether the request comes from the demo's own page, or from no page at all.
+fn is_from_this_site(headers: &HeaderMap) -> bool {
+    let site = headers.get("sec-fetch-site").map(HeaderValue::as_bytes);
+    let host = headers.get(HOST).map(HeaderValue::as_bytes);
+    matches!(site, None | Some(b"same-origin" | b"none"))
+        && headers.get(ORIGIN).is_none_or(|origin| origin.as_bytes().strip_prefix(b"http://") == host)
+}
+
+/// Passes a request to a running peer. The response streams.
+async fn forward(demo: &Demo, request: Request<Incoming>) -> Response<Either<Full<Bytes>, Incoming>> {
+    let refuse = |status, kind, detail: &str| problem(status, kind, detail).map(Either::Left);
+    let (mut head, body) = request.into_parts();
+    let Ok(body) = Limited::new(body, BODY_BYTES_MAX).collect().await.map(|body| body.to_bytes()) else {
+        let detail = "The request body is incomplete or too large. Nothing changed.";
+        return refuse(StatusCode::BAD_REQUEST, "bad-request", detail);
+    };
+    // These describe the connection to the browser.
+    for name in [CONNECTION, EXPECT, TRANSFER_ENCODING, UPGRADE] {
+        head.headers.remove(name);
+    }
+    for _ in 0..ATTEMPTS_MAX {
+        let Some(peer) = demo.processes.serving() else { break };
+        if let Ok(mut sender) = connect(peer).await {
+            match sender.send_request(Request::from_parts(head.clone(), Full::new(body.clone()))).await {
+                Ok(response) => return response.map(Either::Right),
+                Err(_) if head.method.is_safe() => {}
+                Err(_) => {
+                    let detail = "The peer went down before it answered. The change may have happened.";
+                    return refuse(StatusCode::GATEWAY_TIMEOUT, "outcome-unknown", detail);
+                }
+            }
+        }
+        sleep(PAUSE).await;
+    }
+    refuse(
+        StatusCode::SERVICE_UNAVAILABLE,
+        "not-ready",
+        &format!("In the demo, {NONE_RUNS}. Nothing changed."),
+    )
+}
+
+/// Opens a connection for one request, which breaks when the peer goes down.
+async fn connect(peer: DemoPeer) -> std::io::Result<hyper::client::conn::http1::SendRequest<Full<Bytes>>> {
+    let stream = TcpStream::connect(peer.addrs.admin).await?.into_std()?;
+    stream.set_nodelay(true)?;
+    let handle = stream.try_clone()?;
+    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(TcpStream::from_std(stream)?));
+    let (sender, connection) = handshake.await.map_err(std::io::Error::other)?;
+    tokio::spawn(async move {
+        let mut connection = std::pin::pin!(connection);
+        tokio::select! {
+            _ = &mut connection => return,
+            () = peer.down() => {}
+        }
+        // The connection now sees an early end, and passes that error to the request or its body.
+        let _ = handle.shutdown(Shutdown::Both);
+        let _ = connection.await;
+    });
+    Ok(sender)
+}

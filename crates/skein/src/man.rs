@@ -1,0 +1,42 @@
+//! `skein man`: writes the texts of `--help` as man pages, one for each command.
+
+use crate::args::{Cli, ManArgs};
+use crate::output;
+use crate::trouble::{Exit, Trouble};
+use clap::{Command, CommandFactory as _};
+use clap_mangen::Man;
+use std::io::{self, Write as _};
+use std::path::Path;
+
+/// Runs `skein man`.
+pub fn run(args: &ManArgs) -> Result<Exit, Trouble> {
+    let mut command = Cli::command().disable_help_subcommand(true);
+    command.build();
+    let dir = args.dir.display();
+    let pages = std::fs::create_dir_all(&args.dir).and_then(|()| write(&command, &args.dir));
+    let pages = pages
+        .map_err(|e| Trouble::new(Exit::Failed, format!("cannot write man pages to {dir}")).because_of(&e))?;
+    output::out(format_args!("wrote {} to {dir}", output::count(pages, "page")));
+    Ok(Exit::Done)
+}
+
+/// Writes the pages of a command and of those below it, and returns their number.
+fn write(command: &Command, dir: &Path) -> io::Result<usize> {
+    let man = Man::new(command.clone().after_help(None::<&str>))
+        .source(concat!("Skein ", env!("CARGO_PKG_VERSION")))
+        .manual("Skein Manual");
+    let mut page = Vec::new();
+    man.render(&mut page)?;
+    // The library would fill the examples and tables into one paragraph.
+    if let Some(notes) = command.get_after_help() {
+        writeln!(page, ".SH NOTES\n.nf")?;
+        for line in notes.to_string().lines() {
+            let line = line.replace('\\', "\\e").replace('-', "\\-").replace('\'', "\\(aq");
+            writeln!(page, "\\&{line}")?;
+        }
+        writeln!(page, ".fi")?;
+    }
+    std::fs::write(dir.join(man.get_filename()), page)?;
+    let below = command.get_subcommands().filter(|it| !it.is_hide_set()).map(|it| write(it, dir));
+    Ok(1 + below.sum::<io::Result<usize>>()?)
+}

@@ -1,0 +1,111 @@
+//! `skein console`: opens the web console of a peer in a browser.
+//!
+//! A token travels behind `#`, a part of the address that browsers send to no server.
+
+use crate::args::ConsoleArgs;
+use crate::client::{Call, Connection};
+use crate::output;
+use crate::status::{connection, parse, unreachable};
+use crate::trouble::{Exit, Trouble};
+use crate::units::Span;
+use crate::users::{self, TOKENS};
+use http::{Method, StatusCode};
+use skein_model::access::AccessToken;
+use skein_server::access::UserBody;
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+const WHAT: &str = "cannot open the console";
+const TOKEN_LASTS: Span = Span(Duration::from_secs(3600));
+/// A browser that is still running after this time has started.
+const START_WITHIN: Duration = Duration::from_secs(1);
+
+/// Runs `skein console`.
+pub async fn run(args: ConsoleArgs) -> Result<Exit, Trouble> {
+    let mut target = connection(&args.admin, WHAT)?.into_target();
+    let page = format!("{target}/console/");
+    target.token = None;
+    let answer = Connection::new(target).call(Call::new(Method::GET, "/admin/atlas")).await;
+    let answer = answer.map_err(|e| unreachable(&args.admin, WHAT, &e))?;
+    let (address, how) = match answer.status {
+        StatusCode::UNAUTHORIZED => match user_of(&args).await? {
+            Some(user) => {
+                let token = users::new_token(&args.admin, WHAT, user.clone(), TOKEN_LASTS).await?;
+                (format!("{page}#token={token}"), format!(", signed in as {user} for one hour"))
+            }
+            None => {
+                output::err("making a token needs the right access, so the page asks for your own");
+                (page.clone(), String::new())
+            }
+        },
+        status if status.is_client_error() => {
+            return Err(Trouble::new(Exit::Failed, WHAT)
+                .because(answer.explanation())
+                .next("check that --admin-url is the admin port, which is 9990 by default"));
+        }
+        _ => (page.clone(), String::new()),
+    };
+    if !args.print && open_browser(&address) {
+        output::out(format_args!("opened {page} in your browser{how}"));
+    } else {
+        // Scripts take standard output for the address.
+        output::err(format_args!("open this address in a browser{how}:"));
+        output::out(address);
+    }
+    Ok(Exit::Done)
+}
+
+/// The user to sign in. `None` if the caller may not make tokens.
+async fn user_of(args: &ConsoleArgs) -> Result<Option<String>, Trouble> {
+    if args.user.is_some() {
+        return Ok(args.user.clone());
+    }
+    let answer = connection(&args.admin, WHAT)?.call(Call::new(Method::GET, TOKENS)).await;
+    let answer = answer.map_err(|e| unreachable(&args.admin, WHAT, &e))?;
+    if answer.problem_type().is_some_and(|kind| kind.ends_with(":forbidden")) {
+        return Ok(None);
+    }
+    let failed = || Trouble::new(Exit::Failed, WHAT);
+    if !answer.status.is_success() {
+        return Err(failed().because(answer.explanation()));
+    }
+    let users: Vec<UserBody> = parse(&answer, WHAT)?;
+    let own = std::env::var("SKEIN_TOKEN").ok();
+    let own =
+        own.and_then(|text| AccessToken::parse(text.trim().as_bytes()).ok()).map(|it| it.id.to_string());
+    let owner = users.iter().find(|user| user.tokens.iter().any(|token| Some(&token.id) == own.as_ref()));
+    match (owner, &users[..]) {
+        (Some(user), _) | (None, [user]) => Ok(Some(user.user.clone())),
+        (None, []) => {
+            Err(failed().because("the cell has no users yet").next("skein user add NAME --may all"))
+        }
+        (None, _) => {
+            let names: Vec<&str> = users.iter().map(|user| user.user.as_str()).collect();
+            let why = format!("the cell has several users: {}", names.join(", "));
+            Err(failed().because(why).next("choose one with --user"))
+        }
+    }
+}
+
+/// Starts the user's browser. Returns false if there is none, as in a session over SSH.
+fn open_browser(address: &str) -> bool {
+    let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+    let desktop = || set("DISPLAY").or_else(|| set("WAYLAND_DISPLAY")).map(|_| OsString::from("xdg-open"));
+    let Some(program) = set("BROWSER").or_else(desktop) else { return false };
+    let mut command = Command::new(program);
+    command.arg(address).env_remove("SKEIN_TOKEN").process_group(0);
+    let Ok(mut browser) = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
+    else {
+        return false;
+    };
+    let began = Instant::now();
+    while began.elapsed() < START_WITHIN {
+        if let Ok(Some(status)) = browser.try_wait() {
+            return status.success();
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    true
+}

@@ -1,0 +1,253 @@
+//! `skein get`, `put`, `delete`, `history` and `watch`: single rows, through the Rust client.
+
+use crate::args::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, WatchArgs};
+use crate::client::Target;
+use crate::output;
+use crate::trouble::{Exit, Trouble};
+use bytes::Bytes;
+use skein_client::{Client, Config, Error, ScanOptions, ScannedRow, Table, WatchOptions, typed};
+use skein_model::{ContentType, Pick, TableId, TxClock, Value};
+use std::ffi::OsStr;
+use std::io::{self, IsTerminal as _, Read as _, Write as _};
+use std::time::{Duration, UNIX_EPOCH};
+
+/// A wrong address is reported after this time. Requests have the client's usual deadline.
+const CONNECT_WITHIN: Duration = Duration::from_secs(2);
+/// How much of standard input is read: more than any value may have.
+const INPUT_BYTES_MAX: u64 = 64 << 20;
+
+/// One command's connection to a table.
+struct OpenTable {
+    client: Client,
+    table: Table,
+    /// The first line of an error message.
+    what: String,
+}
+
+impl OpenTable {
+    async fn connect(args: &CellTableArgs, what: String) -> Result<OpenTable, Trouble> {
+        let target: Target = args.url.parse().map_err(|e| Trouble::new(Exit::Config, &what).because(e))?;
+        let usual = Config::from_env([target.to_string()]);
+        let deadline = usual.deadline;
+        let config = Config { token: target.token, deadline: CONNECT_WITHIN, ..usual };
+        let client = Client::connect(config).await.map_err(|error| {
+            Trouble::new(Exit::Failed, &what).because_of(&error).next(format!(
+                "check that {} is the row port of a running server; --url selects another one. A cell \
+                 with users needs SKEIN_TOKEN",
+                args.url
+            ))
+        })?;
+        let table = match args.table.parse::<TableId>() {
+            Ok(id) => Table::id(id.0),
+            Err(_) => Table::named(args.table.as_str()),
+        };
+        Ok(OpenTable { client: client.within(deadline), table, what })
+    }
+
+    async fn of_row(verb: &str, row: &RowArgs) -> Result<OpenTable, Trouble> {
+        OpenTable::connect(&row.of, cannot(verb, row)).await
+    }
+
+    fn trouble(&self, error: &Error) -> Trouble {
+        let trouble = Trouble::new(Exit::Failed, &self.what).because_of(error);
+        match error {
+            Error::Unknown { .. } => {
+                trouble.next("the write may still happen; check with skein history before you repeat it")
+            }
+            Error::Stale { .. } => trouble.next("nothing changed; skein history shows the newer version"),
+            Error::Collision(_) => trouble.next("nothing changed; without --create the value is replaced"),
+            Error::Refused(refused) if refused.kind == "table-not-found" => {
+                trouble.next("skein table list shows the tables, and skein table create makes one")
+            }
+            _ => trouble,
+        }
+    }
+
+    /// The value of a version, on one line.
+    async fn show(&self, row: ScannedRow) -> Result<String, Trouble> {
+        let value = match row.value {
+            Some(value) => Some(value),
+            // A scan of versions returns a stored `null` like a deletion.
+            None => match self.client.get_at(&self.table, &row.key, row.time).await {
+                Ok(found) => found.value,
+                Err(Error::HistoryGone(_)) => return Ok("(deleted, or null)".to_owned()),
+                Err(error) => return Err(self.trouble(&error)),
+            },
+        };
+        Ok(value.as_ref().map_or_else(|| "(deleted)".to_owned(), summary))
+    }
+}
+
+fn cannot(verb: &str, row: &RowArgs) -> String {
+    format!("cannot {verb} row {} of {}", printable(row.key.as_encoded_bytes()), row.of.table)
+}
+
+/// Runs `skein get`.
+pub async fn get(args: GetArgs) -> Result<Exit, Trouble> {
+    let open = OpenTable::of_row("read", &args.row).await?;
+    let key = args.row.key.as_encoded_bytes();
+    let row = match args.at {
+        Some(time) => open.client.get_at(&open.table, key, time).await,
+        None => open.client.get(&open.table, key).await,
+    };
+    let row = row.map_err(|e| open.trouble(&e))?;
+    let Some(value) = row.value else {
+        let trouble = Trouble::new(Exit::Failed, open.what);
+        return Err(match args.at {
+            Some(time) => trouble.because(format!("it had no value at {}", exact_time(time))),
+            None => trouble.because("it has no value"),
+        });
+    };
+    // Other values than JSON reach a file or a pipe byte for byte.
+    let is_line = value.content_type == ContentType::Json || io::stdout().is_terminal();
+    let end: &[u8] = if is_line && !value.bytes.ends_with(b"\n") { b"\n" } else { b"" };
+    Ok(if print(&[&value.bytes[..], end].concat())? { Exit::Done } else { Exit::Interrupted })
+}
+
+/// Runs `skein put`.
+pub async fn put(args: PutArgs) -> Result<Exit, Trouble> {
+    let value = value_of(&args)?;
+    let open = OpenTable::of_row("write", &args.row).await?;
+    let (client, table, key) = (&open.client, &open.table, args.row.key.as_encoded_bytes());
+    let written = match args.if_unchanged_since {
+        Some(time) => client.put_if(table, key, value, time).await,
+        None if args.create => client.create(table, key, value).await,
+        None => client.put(table, key, value).await,
+    };
+    output::out(exact_time(written.map_err(|e| open.trouble(&e))?.time));
+    Ok(Exit::Done)
+}
+
+fn value_of(args: &PutArgs) -> Result<Value, Trouble> {
+    let wrong = || Trouble::new(Exit::Failed, cannot("write", &args.row));
+    let mut bytes = args.value.clone().unwrap_or_default().into_encoded_bytes();
+    if args.value.is_none() {
+        if io::stdin().is_terminal() {
+            output::err("type the value, and end it with Ctrl-D");
+        }
+        let read = io::stdin().take(INPUT_BYTES_MAX).read_to_end(&mut bytes);
+        if read.map_err(|e| wrong().because("cannot read standard input").because_of(&e))? as u64
+            == INPUT_BYTES_MAX
+        {
+            return Err(wrong().because("standard input is larger than a value may be"));
+        }
+    }
+    if args.media_type != "application/json" {
+        return Ok(typed(&args.media_type, bytes));
+    }
+    serde_json::from_slice::<serde::de::IgnoredAny>(&bytes).map_err(|e| {
+        wrong()
+            .because(format!("the value is not JSON: {e}"))
+            .next("put a text in quotes, as in '\"hello\"', or name its type: --type text/plain")
+    })?;
+    Ok(Value { content_type: ContentType::Json, bytes: Bytes::copy_from_slice(bytes.trim_ascii()) })
+}
+
+/// Runs `skein delete`.
+pub async fn delete(args: DeleteArgs) -> Result<Exit, Trouble> {
+    let open = OpenTable::of_row("delete", &args.row).await?;
+    let key = args.row.key.as_encoded_bytes();
+    let written = match args.if_unchanged_since {
+        Some(time) => open.client.delete_if(&open.table, key, time).await,
+        None => open.client.delete(&open.table, key).await,
+    };
+    output::out(exact_time(written.map_err(|e| open.trouble(&e))?.time));
+    Ok(Exit::Done)
+}
+
+/// Runs `skein history`.
+pub async fn history(args: HistoryArgs) -> Result<Exit, Trouble> {
+    let open = OpenTable::of_row("show the history of", &args.row).await?;
+    let options = ScanOptions { pick: Pick::Between, ..only(&args.row.key) };
+    let mut scan = open.client.scan(&open.table, options).await.map_err(|e| open.trouble(&e))?;
+    let mut shown = 0;
+    while Some(shown) != args.limit
+        && let Some(row) = scan.next().await
+    {
+        let row = row.map_err(|e| open.trouble(&e))?;
+        if !print(format!("{}  {}\n", exact_time(row.time), open.show(row).await?).as_bytes())? {
+            return Ok(Exit::Interrupted);
+        }
+        shown += 1;
+    }
+    match shown {
+        0 => Err(Trouble::new(Exit::Failed, open.what).because("the table keeps no version of it")),
+        _ => Ok(Exit::Done),
+    }
+}
+
+/// Runs `skein watch`.
+pub async fn watch(args: WatchArgs) -> Result<Exit, Trouble> {
+    let open = OpenTable::connect(&args.of, format!("cannot watch {}", args.of.table)).await?;
+    let ScanOptions { start, end, .. } = match (&args.key, &args.prefix) {
+        (Some(key), _) => only(key),
+        (None, Some(prefix)) => ScanOptions::prefix(prefix.as_encoded_bytes()),
+        (None, None) => ScanOptions::default(),
+    };
+    let watch = open.client.watch(&open.table, WatchOptions { start, end, since: args.since }).await;
+    let mut watch = watch.map_err(|e| open.trouble(&e))?;
+    output::err(format_args!("watching {}; Ctrl-C ends", args.of.table));
+    while let Some(changes) = watch.next().await {
+        for row in changes.map_err(|e| open.trouble(&e))?.rows {
+            let line =
+                format!("{}  {}  {}\n", exact_time(row.time), printable(&row.key), open.show(row).await?);
+            if !print(line.as_bytes())? {
+                return Ok(Exit::Interrupted);
+            }
+        }
+    }
+    Ok(Exit::Done)
+}
+
+/// The range that has this key and no other.
+fn only(key: &OsStr) -> ScanOptions {
+    let key = key.as_encoded_bytes();
+    let (start, end) = (Bytes::copy_from_slice(key), Bytes::from([key, b"\0"].concat()));
+    // No key is longer than the limit, so a key of that length is the only one with its prefix.
+    match key.len() < skein_model::limits::KEY_BYTES_MAX {
+        true => ScanOptions { start, end: Some(end), ..ScanOptions::default() },
+        false => ScanOptions::prefix(key),
+    }
+}
+
+/// Writes to standard output. Returns false if the reader has closed it, as `head` does.
+fn print(bytes: &[u8]) -> Result<bool, Trouble> {
+    let mut out = io::stdout();
+    match out.write_all(bytes).and_then(|()| out.flush()) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
+        Err(error) => Err(Trouble::new(Exit::Failed, "cannot write standard output").because_of(&error)),
+    }
+}
+
+/// A time with all its digits, so that it names exactly one version.
+fn exact_time(time: TxClock) -> String {
+    // RFC 3339 ends with the year 9999.
+    const YEAR_10000: u64 = 253_402_300_800_000_000;
+    match time.0 < YEAR_10000 {
+        true => humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(time.0)).to_string(),
+        false => time.to_string(),
+    }
+}
+
+/// JSON as it is, and any other value by type and size.
+fn summary(value: &Value) -> String {
+    match &value.content_type {
+        ContentType::Json => printable(&value.bytes),
+        ContentType::Other(name) => {
+            format!("({}, {})", printable(name.as_bytes()), output::count(value.bytes.len(), "byte"))
+        }
+    }
+}
+
+/// Stored bytes as text that neither breaks the line nor controls the terminal.
+fn printable(bytes: &[u8]) -> String {
+    let mut text = String::new();
+    for chunk in bytes.utf8_chunks() {
+        for c in chunk.valid().chars() {
+            if c.is_control() { text.extend(c.escape_default()) } else { text.push(c) }
+        }
+        text.extend(chunk.invalid().escape_ascii().map(char::from));
+    }
+    text
+}

@@ -1,0 +1,95 @@
+//! What a server tells the program that started it: a ready file, and notifications for systemd.
+
+use crate::trouble::{Exit, Trouble};
+use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+use skein_cell::{Cell, Readiness};
+use std::io;
+use std::net::SocketAddr;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{self, UnixDatagram};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The variable in which systemd names its socket, for units with `Type=notify`.
+pub const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
+/// The interval between two checks of a server that serves no rows yet.
+const CHECK_EVERY: Duration = Duration::from_millis(20);
+
+/// Sends a state such as `READY=1` to systemd, if it has asked for that (`man sd_notify`).
+pub fn notify(state: &str) {
+    let Some(name) = std::env::var_os(NOTIFY_SOCKET).filter(|name| !name.is_empty()) else { return };
+    let send = || -> io::Result<usize> {
+        let addr = match name.as_encoded_bytes().strip_prefix(b"@") {
+            Some(name) => net::SocketAddr::from_abstract_name(name)?,
+            None => net::SocketAddr::from_pathname(&name)?,
+        };
+        let socket = UnixDatagram::unbound()?;
+        socket.set_write_timeout(Some(Duration::from_secs(1)))?;
+        socket.send_to_addr(state.as_bytes(), &addr)
+    };
+    if let Err(error) = send() {
+        tracing::warn!(%error, "cannot send {state} to {NOTIFY_SOCKET} ({})", name.display());
+    }
+}
+
+/// Tells systemd that the server has started. A solo server first waits until it serves rows.
+///
+/// A peer of a larger cell does not wait: it needs other peers and an atlas, which an operator may
+/// start and apply only after `systemctl start` has returned.
+pub async fn notify_ready(cell: Cell, is_solo: bool) {
+    if std::env::var_os(NOTIFY_SOCKET).is_none() {
+        return;
+    }
+    while is_solo && cell.readiness() != Readiness::Ready {
+        tokio::time::sleep(CHECK_EVERY).await;
+    }
+    notify("READY=1");
+}
+
+/// Makes the kernel kill this process when its parent ends, even if this process is stopped then.
+pub fn die_with(parent: i32) -> Result<(), Trouble> {
+    let cannot = || Trouble::new(Exit::Failed, format!("cannot run as a child of process {parent}"));
+    set_parent_process_death_signal(Some(Signal::KILL)).map_err(|e| cannot().because(e))?;
+    match getppid() == Pid::from_raw(parent.max(0)) {
+        true => Ok(()),
+        false => Err(cannot().because("that process has ended, or did not start this one")),
+    }
+}
+
+/// The file that tells supervisors that the server is ready. Removed when dropped.
+pub struct ReadyFile(Option<PathBuf>);
+
+impl ReadyFile {
+    /// Writes the process ID and the addresses to the file, if there is a path.
+    pub fn write(
+        path: Option<PathBuf>,
+        http: SocketAddr,
+        admin: SocketAddr,
+        peer: Option<&str>,
+    ) -> Result<ReadyFile, Trouble> {
+        let Some(path) = path else { return Ok(ReadyFile(None)) };
+        let failed = || Trouble::new(Exit::Failed, format!("cannot write the ready file {}", path.display()));
+        if std::fs::metadata(&path).is_ok_and(|old| !old.is_file()) {
+            return Err(failed()
+                .because("it exists and is not a regular file")
+                .next("choose a file that Skein may overwrite, and delete when it stops"));
+        }
+        let text = serde_json::json!({
+            "pid": std::process::id(),
+            "http": http.to_string(),
+            "admin": admin.to_string(),
+            "peer": peer,
+        });
+        skein_files::put(&path, format!("{text}\n").as_bytes()).map_err(|e| failed().because_of(&e))?;
+        Ok(ReadyFile(Some(path)))
+    }
+}
+
+impl Drop for ReadyFile {
+    fn drop(&mut self) {
+        if let Some(path) = &self.0 {
+            // The supervisor may have removed the file.
+            let _ = std::fs::remove_file(path);
+        }
+    }
+}

@@ -1,0 +1,56 @@
+"""Client of Skein, a distributed transactional key-value database.
+
+`skeindb.connect` returns a blocking client. `skeindb.aio.connect` returns one for asyncio.
+"""
+
+from .core.batch import Batch
+from .core.values import Blob, Change, Changes, Key, Row, Version, Written
+from .errors import (
+    Aborted,
+    ChangeRefused,
+    Collision,
+    Contention,
+    Decode,
+    Error,
+    HistoryGone,
+    Invalid,
+    OutcomeUnknown,
+    Refused,
+    Stale,
+    Unavailable,
+    Unusable,
+    WrongCell,
+)
+from .sync import Client, Part, Scan, Table, Transaction, Watch, connect
+
+__all__ = [
+    "Aborted",
+    "Batch",
+    "Blob",
+    "Change",
+    "ChangeRefused",
+    "Changes",
+    "Client",
+    "Collision",
+    "Contention",
+    "Decode",
+    "Error",
+    "HistoryGone",
+    "Invalid",
+    "Key",
+    "OutcomeUnknown",
+    "Part",
+    "Refused",
+    "Row",
+    "Scan",
+    "Stale",
+    "Table",
+    "Transaction",
+    "Unavailable",
+    "Unusable",
+    "Version",
+    "Watch",
+    "Written",
+    "WrongCell",
+    "connect",
+]

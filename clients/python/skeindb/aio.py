@@ -1,0 +1,457 @@
+"""The client for asyncio. It has the methods of the blocking client, awaited.
+
+A write that is cancelled may still happen. To find out later, commit it under your own ID.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import os
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import closing
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+
+from .core import batch, requests, rows, streams
+from .core.batch import Batch, MergeOrSteps, Op, Unchanged, op
+from .core.effects import Connect, Receive, Send, Steps
+from .core.peers import IDLE_MAX, Peers
+from .core.settings import settings
+from .core.streams import Pick, Query
+from .core.transaction import Run, Runs
+from .core.values import (
+    Blob,
+    Change,
+    Changes,
+    Expires,
+    Key,
+    Row,
+    TableName,
+    V,
+    Version,
+    Written,
+    key_bytes,
+)
+from .errors import Unavailable
+from .sync import Part, _parts
+
+if TYPE_CHECKING:
+    from uuid import UUID
+
+    import pandas
+    import polars
+    import pyarrow
+
+    from .frames import Values
+
+__all__ = ["Client", "Scan", "Table", "Transaction", "Watch", "connect"]
+
+T = TypeVar("T")
+
+# So many received pieces may wait for their reader. Then the connection pauses.
+_PIECES_MAX = 4
+
+# A forked process shares the parent's selector. Closing a transport would remove it from there.
+_INHERITED: list[asyncio.Transport] = []
+
+
+class _Connection(asyncio.Protocol):
+    transport: asyncio.Transport
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._process = os.getpid()
+        self._pieces: deque[bytes] = deque()
+        self._ended = False
+        self._waiter: asyncio.Future[None] | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+
+    def data_received(self, data: bytes) -> None:
+        self._pieces.append(data)
+        if len(self._pieces) == _PIECES_MAX:
+            self.transport.pause_reading()
+        self._wake()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._ended = True
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._waiter and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    async def receive(self, until: float) -> bytes:
+        if not self._pieces and not self._ended:
+            self._waiter = self._loop.create_future()
+            timer = self._loop.call_later(until - monotonic(), self._wake)
+            try:
+                await self._waiter
+            finally:
+                timer.cancel()
+        if not self._pieces:
+            if self._ended:
+                return b""
+            raise TimeoutError
+        if len(self._pieces) == _PIECES_MAX:
+            self.transport.resume_reading()
+        return self._pieces.popleft()
+
+    def is_idle(self) -> bool:
+        is_quiet = not self._pieces and not self.transport.is_closing()
+        return is_quiet and self._loop is asyncio.get_running_loop()
+
+    def close(self) -> None:
+        if self._process != os.getpid():
+            _INHERITED.append(self.transport)
+        elif not self._loop.is_closed():
+            self.transport.abort()
+
+
+async def _connect(to: Connect) -> _Connection:
+    opening = asyncio.get_running_loop().create_connection(
+        _Connection, to.host, to.port, ssl=to.tls
+    )
+    try:
+        return (await asyncio.wait_for(opening, to.until - monotonic()))[1]
+    except asyncio.TimeoutError:
+        raise TimeoutError from None
+
+
+async def _perform(steps: Steps[T]) -> T:
+    result: object
+    try:
+        effect = next(steps)
+        while True:
+            try:
+                result = None
+                if isinstance(effect, Receive):
+                    result = await effect.link.receive(effect.until)
+                elif isinstance(effect, Send):
+                    effect.link.transport.write(effect.data)
+                elif isinstance(effect, Connect):
+                    result = await _connect(effect)
+                else:
+                    await asyncio.sleep(effect.seconds)
+            except OSError as why:
+                result = why
+            effect = steps.throw(result) if isinstance(result, OSError) else steps.send(result)
+    except StopIteration as end:
+        value: T = end.value
+        return value
+    finally:
+        steps.close()
+
+
+async def connect(
+    contacts: str | Iterable[str] = "localhost:7070",
+    *,
+    token: str | None = None,
+    ca: str | os.PathLike[str] | None = None,
+    cell: int | None = None,
+    timeout: float = 20,
+    attempt_timeout: float = 7,
+    cache_bytes: int = 0,
+) -> Client:
+    """Connects to a cell. `skeindb.connect` describes the arguments."""
+    peers = Peers(settings(contacts, token, ca, cell, timeout, attempt_timeout, cache_bytes))
+    await _perform(requests.hello(peers, monotonic() + timeout))
+    return Client(peers)
+
+
+class Client:
+    """A client of one cell; see `connect`."""
+
+    def __init__(self, peers: Peers) -> None:
+        self._peers = peers
+        self._timeout = peers.settings.timeout
+        self._turns: dict[asyncio.AbstractEventLoop, asyncio.Semaphore] = {}
+
+    async def __aenter__(self) -> Client:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Closes the idle connections."""
+        self._peers.close()
+
+    def _deadline(self) -> float:
+        return monotonic() + self._timeout
+
+    async def _do(self, steps: Callable[..., Steps[T]], *arguments: object) -> T:
+        deadline = self._deadline()
+        return await self._in_turn(steps(self._peers, *arguments, deadline), deadline)
+
+    async def _in_turn(self, steps: Steps[T], deadline: float) -> T:
+        """Limits the concurrent requests, because each of them takes a connection."""
+        loop = asyncio.get_running_loop()
+        turns = self._turns.get(loop)
+        if turns is None:
+            self._turns.clear()
+            turns = self._turns[loop] = asyncio.Semaphore(IDLE_MAX)
+        try:
+            turn = turns.acquire()
+            await (asyncio.wait_for(turn, deadline - monotonic()) if turns.locked() else turn)
+        except asyncio.TimeoutError:
+            raise Unavailable("this client has too many requests in progress") from None
+        try:
+            return await _perform(steps)
+        finally:
+            turns.release()
+
+    def within(self, timeout: float) -> Client:
+        """The same client with another timeout, also for the tables that it returns."""
+        other = copy.copy(self)
+        other._timeout = timeout
+        return other
+
+    def table(self, name: str | int) -> Table[Any]:
+        """The table with this name or ID. Sends no request."""
+        return Table(self, name)
+
+    async def commit(self, batch: Batch, *, id: str | UUID | None = None) -> Written:
+        """Writes a batch. With your own `id` it takes effect once, however often it is sent."""
+        return await self._do(rows.commit, list(batch._ops), None, id)
+
+    async def outcome(self, id: str | UUID) -> int | None:
+        """The time of a write, or `None` if it was not written and never will be.
+
+        The question aborts an undecided write, so the answer never changes.
+        """
+        return await self._do(requests.outcome, id)
+
+    async def transact(
+        self,
+        function: Callable[[Transaction], Awaitable[T]],
+        *,
+        tries: int = 16,
+        max_age: float = 0,
+    ) -> T:
+        """Runs the function, commits its writes, and returns its result.
+
+        If a row that it read has changed, the function runs again, so it should have no other
+        effects. An exception from it ends the transaction without a write. The first run may use
+        cached rows that are `max_age` seconds old. The timeout covers all runs.
+        """
+        runs = Runs(self._peers, self._deadline(), tries, max_age)
+        while True:
+            run = runs.begin()
+            try:
+                result = await function(Transaction(self, run))
+            except Exception:
+                if not await _perform(runs.excuses(run)):
+                    raise
+            else:
+                if await self._in_turn(runs.ends(run), run.deadline):
+                    return result
+
+
+class Transaction:
+    """One run of a transaction. Its reads see one snapshot and its own writes."""
+
+    def __init__(self, client: Client, run: Run) -> None:
+        self._client = client
+        self._run = run
+        self._first = asyncio.Lock()
+
+    async def get(self, table: Table[V], key: Key) -> Row[V]:
+        run = self._run
+        # The first read sets the time of the snapshot. Later ones may overlap.
+        async with self._first:
+            if run.span is None:
+                return Row(*await self._client._in_turn(run.get(table, key), run.deadline))
+        return Row(*await self._client._in_turn(run.get(table, key), run.deadline))
+
+    def put(self, table: Table[V], key: Key, value: V, *, expires: Expires = None) -> None:
+        self._run.write(table, key, "update", value, expires)
+
+    def create(self, table: Table[V], key: Key, value: V, *, expires: Expires = None) -> None:
+        """The transaction raises `Collision` if the row has a value."""
+        self._run.write(table, key, "create", value, expires)
+
+    def delete(self, table: Table[Any], key: Key) -> None:
+        self._run.write(table, key, "delete")
+
+
+class Table(TableName, Generic[V]):
+    """A table whose values have the type `V`. The type is not checked at run time.
+
+    `unchanged` is a row that was read, or a time: a later write of the row causes `Stale`.
+    `expires` is a number of seconds, a `timedelta`, or text such as `30m` or `30m idle`.
+    """
+
+    def __init__(self, client: Client, name: str | int) -> None:
+        super().__init__(name)
+        self._client = client
+
+    async def _write(self, it: Op) -> Written:
+        return await self._client._do(rows.write, it)
+
+    async def get(self, key: Key, *, at: int | None = None) -> Row[V]:
+        """Reads the present, which includes every acknowledged write, or the time `at`."""
+        return Row(*await self._client._do(rows.read, self, key_bytes(key), at))
+
+    async def get_many(self, keys: Iterable[Key], *, at: int | None = None) -> list[Row[V]]:
+        """Reads rows as they are at one time, in the order of the keys."""
+        return [Row(*state) for state in await self._client._do(rows.read_many, self, keys, at)]
+
+    async def put(
+        self, key: Key, value: V, *, unchanged: Unchanged = None, expires: Expires = None
+    ) -> Written:
+        """Writes a row, whether or not it has a value."""
+        return await self._write(op(self, key, "update", value, unchanged, expires))
+
+    async def create(self, key: Key, value: V, *, expires: Expires = None) -> Written:
+        """Raises `Collision` if the row has a value."""
+        return await self._write(op(self, key, "create", value, None, expires))
+
+    async def delete(self, key: Key, *, unchanged: Unchanged = None) -> Written:
+        """Deletes a row, whether or not it has a value."""
+        return await self._write(op(self, key, "delete", None, unchanged))
+
+    async def add(
+        self,
+        key: Key,
+        by: int = 1,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        at: str = "",
+        expires: Expires = None,
+    ) -> int:
+        """Adds to a whole number, or to the member at a JSON Pointer, and returns the sum.
+
+        A missing row counts as 0. A sum beyond `min` or `max` raises `ChangeRefused`.
+        """
+        return await self._client._do(rows.add, batch.add(self, key, by, min, max, at, expires))
+
+    async def patch(self, key: Key, patch: MergeOrSteps, *, expires: Expires = None) -> Written:
+        """Applies a dict as a merge patch (RFC 7396), or a list as a JSON Patch (RFC 6902)."""
+        return await self._write(op(self, key, "patch", patch, None, expires))
+
+    async def append(self, key: Key, data: bytes | Blob, *, expires: Expires = None) -> Written:
+        """Appends to a value that is not JSON."""
+        return await self._write(op(self, key, "append", data, None, expires))
+
+    async def count(
+        self, *, prefix: Key = "", start: Key = "", end: Key | None = None, at: int | None = None
+    ) -> int:
+        """The number of rows that a scan would return."""
+        query = Query(self, *streams.key_range(prefix, start, end), until=at)
+        return await self._client._do(streams.count, query)
+
+    async def scan(
+        self,
+        *,
+        prefix: Key = "",
+        start: Key = "",
+        end: Key | None = None,
+        at: int | None = None,
+        since: int = 0,
+        pick: Pick = "latest",
+        reverse: bool = False,
+        slices: int = 1,
+    ) -> Scan[V]:
+        """One snapshot of the keys from `start` and before `end`, now or at the time `at`.
+
+        `since` leaves out versions at or before that time. `pick="between"` returns all versions,
+        with deletions. `slices`, a power of two, are read in parallel; keys are in order only
+        within a slice.
+        """
+        keys = streams.key_range(prefix, start, end)
+        query = Query(self, *keys, since, at, pick, reverse, slices)
+        return Scan(self._client, await self._client._do(streams.snapshot, query))
+
+    async def history(self, key: Key, *, since: int = 0) -> Scan[V | None]:
+        """The retained versions of a row, the newest first."""
+        query = streams.history(self, key, since)
+        return Scan(self._client, await self._client._do(streams.snapshot, query))
+
+    async def watch(
+        self, *, since: int | None = None, prefix: Key = "", start: Key = "", end: Key | None = None
+    ) -> Watch[V]:
+        """The changes after `since`, by default after this call. With 0, all rows come first."""
+        if since is None:
+            since = await self._client._do(rows.settle, self, 0)
+        query = Query(self, *streams.key_range(prefix, start, end), since)
+        return Watch(streams.Watcher(self._client._peers, query))
+
+
+class Scan(Generic[V]):
+    """A snapshot. Each iteration or conversion reads it anew, and resumes after breaks."""
+
+    def __init__(self, client: Client, query: Query, slices: range | None = None) -> None:
+        assert query.until is not None
+        self.time: int = query.until
+        """The time of the snapshot. A watch can continue from here."""
+        self._client = client
+        self._query = query
+        self._slices = slices or range(query.slices)
+
+    async def _lines(self, bytes_min: int = 1) -> AsyncIterator[bytes]:
+        client = self._client
+        slices = streams.Slices(client._peers, self._query, self._slices, client._timeout)
+        with closing(slices):
+            while lines := await _perform(slices.read(bytes_min)):
+                yield lines
+
+    async def __aiter__(self) -> AsyncIterator[Version[V]]:
+        async for lines in self._lines():
+            for version in streams.versions(lines, self._query):
+                yield version
+
+    async def to_arrow(self, values: Values = None) -> pyarrow.Table:
+        """The columns `key` and `time`, and one for each member of the values; see `frames`."""
+        from . import frames
+
+        with closing(frames.Collector(self._query, values)) as collector:
+            async for lines in self._lines(frames.BLOCK_BYTES):
+                await asyncio.to_thread(collector.add, lines)
+            return await asyncio.to_thread(collector.table)
+
+    async def to_polars(self, values: Values = None) -> polars.DataFrame:
+        from . import frames
+
+        return await asyncio.to_thread(frames.to_polars, await self.to_arrow(values))
+
+    async def to_pandas(self, values: Values = None) -> pandas.DataFrame:
+        from . import frames
+
+        return await asyncio.to_thread(frames.to_pandas, await self.to_arrow(values))
+
+    def parts(self) -> list[Part]:
+        """One part for each slice, to be read in other processes."""
+        return _parts(self._client._peers, self._client._timeout, self._query, self._slices)
+
+
+class Watch(Generic[V]):
+    """The changes of a table, without end. It reconnects by itself, without gaps or repeats."""
+
+    def __init__(self, watcher: streams.Watcher) -> None:
+        self._watcher = watcher
+
+    async def __aenter__(self) -> Watch[V]:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Closes the connection."""
+        self._watcher.close()
+
+    def __aiter__(self) -> Watch[V]:
+        return self
+
+    async def __anext__(self) -> Change[V | None]:
+        return await _perform(self._watcher.change())
+
+    async def batches(self) -> AsyncIterator[Changes[V | None]]:
+        """Whole transactions. An empty batch comes about once a second while nothing changes."""
+        while True:
+            yield await _perform(self._watcher.batch())

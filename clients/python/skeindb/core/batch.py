@@ -1,0 +1,204 @@
+"""Operations on rows, and batches of them."""
+
+from __future__ import annotations
+
+import json
+from binascii import b2a_base64
+from typing import Any, NamedTuple
+
+from ..errors import Invalid
+from .http import Call
+from .values import (
+    JSON,
+    Blob,
+    Expires,
+    Key,
+    Row,
+    TableName,
+    condition,
+    encode,
+    key_bytes,
+    lifetime,
+    quote,
+    to_json,
+    whole,
+)
+
+OPS_MAX = 10_000
+BYTES_MAX = 32 << 20
+
+Unchanged = Row[Any] | int | None
+MergeOrSteps = dict[str, Any] | list[dict[str, Any]]
+
+_METHODS = {"update": "PUT", "create": "POST", "delete": "DELETE"}
+_PATCH_TYPES = {"merge": "application/merge-patch+json", "patch": "application/json-patch+json"}
+
+
+def _base64(data: bytes) -> str:
+    return b2a_base64(data, newline=False).decode()
+
+
+def row_name(table: TableName, key: bytes) -> dict[str, Any]:
+    try:
+        return {"table": table.name, "key": key.decode()}
+    except UnicodeError:
+        return {"table": table.name, "keyBase64": _base64(key)}
+
+
+class Op(NamedTuple):
+    """One operation on one row. `kind` and `numbers` have the names of `/batch-write`."""
+
+    table: TableName
+    key: bytes
+    kind: str
+    raw: Blob | None = None
+    unchanged: int | None = None
+    expires: str | None = None
+    numbers: dict[str, int] | None = None
+    at: str = ""
+
+    def call(self) -> Call:
+        """The operation as a request of its own."""
+        path, headers = f"{self.table._path}?key={quote(self.key)}", ""
+        if self.numbers:
+            for name, number in self.numbers.items():
+                path += f"&{'add' if name == 'by' else name}={number}"
+            path += f"&at={quote(self.at.encode())}"
+        elif self.kind == "append":
+            path += "&append"
+        if self.raw:
+            headers += f"content-type: {_PATCH_TYPES.get(self.kind, self.raw.content_type)}\r\n"
+        if self.unchanged is not None:
+            headers += f"condition-txclock: {self.unchanged}\r\n"
+        if self.expires is not None:
+            headers += f"expires-in: {self.expires}\r\n"
+        body = self.raw.data if self.raw else b""
+        return Call(_METHODS.get(self.kind, "PATCH"), path, headers, body)
+
+    def json(self) -> bytes:
+        """The operation as an element of a batch."""
+        members = {**row_name(self.table, self.key), "op": self.kind}
+        if self.numbers:
+            members.update(self.numbers, at=self.at)
+        if self.unchanged is not None:
+            members["conditionTxClock"] = self.unchanged
+        if self.expires is not None:
+            members["expiresIn"] = self.expires
+        if raw := self.raw:
+            # As a member, a value would lose the white space around it.
+            if raw.content_type == JSON and raw.data == raw.data.strip():
+                return b'%s,"value":%s}' % (to_json(members)[:-1].encode(), raw.data)
+            members.update(base64=_base64(raw.data), contentType=raw.content_type)
+        return to_json(members).encode()
+
+
+def op(
+    table: TableName,
+    key: Key,
+    kind: str,
+    value: object = None,
+    unchanged: Unchanged = None,
+    expires: Expires = None,
+) -> Op:
+    """Checks and encodes the arguments of an operation."""
+    if not isinstance(table, TableName):
+        raise Invalid("table", f"{table!r} is no table; get one from the client's method table")
+    raw = None if kind in ("delete", "hold", "add") else encode(value)
+    if isinstance(value, Blob) and value.content_type == JSON:
+        # A batch includes JSON as it is, so text that is not one value could add operations.
+        try:
+            json.loads(bytes(value.data).decode())
+        except ValueError as why:
+            raise Invalid("value", f"it is not valid JSON: {why}") from None
+    if kind == "append" and raw and raw.content_type == JSON:
+        raise Invalid("value", "only bytes or a Blob can be appended")
+    if kind == "patch":
+        if not isinstance(value, dict | list):
+            raise Invalid("patch", "pass a dict for a merge patch, or a list for a JSON Patch")
+        kind = "merge" if isinstance(value, dict) else "patch"
+    since = None if unchanged is None else condition(unchanged)
+    return Op(
+        table, key_bytes(key), kind, raw, since, None if expires is None else lifetime(expires)
+    )
+
+
+def add(
+    table: TableName, key: Key, by: int, min: int | None, max: int | None, at: str, expires: Expires
+) -> Op:
+    numbers = {"by": whole("by", by, -(1 << 63))}
+    for name, bound in ("min", min), ("max", max):
+        if bound is not None:
+            numbers[name] = whole(name, bound, -(1 << 63))
+    return op(table, key, "add", expires=expires)._replace(numbers=numbers, at=at)
+
+
+def body(ops: list[Op]) -> bytes:
+    if OPS_MAX < len(ops):
+        raise Invalid("batch", f"it has {len(ops)} operations; the limit is {OPS_MAX}")
+    text = b"[%s]" % b",".join(it.json() for it in ops)
+    if BYTES_MAX < len(text):
+        raise Invalid("batch", f"it has {len(text)} bytes; the limit is {BYTES_MAX}")
+    return text
+
+
+class Batch:
+    """Operations on different rows of any tables. `Client.commit` writes all of them or none.
+
+    The methods take the arguments of those of a table, and return the batch.
+    """
+
+    def __init__(self) -> None:
+        self._ops: list[Op] = []
+
+    def __len__(self) -> int:
+        return len(self._ops)
+
+    def _with(self, it: Op) -> Batch:
+        self._ops.append(it)
+        return self
+
+    def put(
+        self,
+        table: TableName,
+        key: Key,
+        value: object,
+        *,
+        unchanged: Unchanged = None,
+        expires: Expires = None,
+    ) -> Batch:
+        return self._with(op(table, key, "update", value, unchanged, expires))
+
+    def create(
+        self, table: TableName, key: Key, value: object, *, expires: Expires = None
+    ) -> Batch:
+        return self._with(op(table, key, "create", value, None, expires))
+
+    def delete(self, table: TableName, key: Key, *, unchanged: Unchanged = None) -> Batch:
+        return self._with(op(table, key, "delete", None, unchanged))
+
+    def hold(self, table: TableName, key: Key, *, unchanged: Row[Any] | int) -> Batch:
+        """Requires that a row is unchanged, and does not write it."""
+        return self._with(op(table, key, "hold", None, condition(unchanged)))
+
+    def add(
+        self,
+        table: TableName,
+        key: Key,
+        by: int = 1,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        at: str = "",
+        expires: Expires = None,
+    ) -> Batch:
+        return self._with(add(table, key, by, min, max, at, expires))
+
+    def patch(
+        self, table: TableName, key: Key, patch: MergeOrSteps, *, expires: Expires = None
+    ) -> Batch:
+        return self._with(op(table, key, "patch", patch, None, expires))
+
+    def append(
+        self, table: TableName, key: Key, data: bytes | Blob, *, expires: Expires = None
+    ) -> Batch:
+        return self._with(op(table, key, "append", data, None, expires))

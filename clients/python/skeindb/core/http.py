@@ -1,0 +1,193 @@
+"""As much of HTTP/1.1 as Skein and proxies in front of it speak, and the meaning of answers."""
+
+from __future__ import annotations
+
+import json
+from enum import Enum
+from typing import Any, NamedTuple
+
+from ..errors import (
+    Aborted,
+    ChangeRefused,
+    Collision,
+    Error,
+    HistoryGone,
+    Invalid,
+    Refused,
+    Stale,
+    Unusable,
+)
+from .effects import Link, Receive, Steps
+
+PATH_BYTES_MAX = 65_534
+HEAD_BYTES_MAX = 128 << 10
+ANSWER_BYTES_MAX = 256 << 20
+RETRY_AFTER_MAX = 5
+
+_REFUSALS = {"collision": Collision, "change-refused": ChangeRefused, "history-gone": HistoryGone}
+
+
+class Call(NamedTuple):
+    """A request without its destination. Each line of `headers` ends with CR LF."""
+
+    method: str
+    path: str
+    headers: str = ""
+    body: bytes = b""
+
+    def message(self, more: str) -> bytes:
+        if PATH_BYTES_MAX < len(self.path):
+            why = f"percent-encoded, they have {len(self.path)} bytes"
+            raise Invalid("keys", f"{why}; the limit is {PATH_BYTES_MAX}")
+        if self.method != "GET":
+            more += f"content-length: {len(self.body)}\r\n"
+        head = f"{self.method} {self.path} HTTP/1.1\r\n{more}{self.headers}\r\n"
+        return head.encode() + self.body
+
+
+class Verdict(Enum):
+    SETTLED = "conclusive, also for earlier attempts under the same ID"
+    FINAL = "every peer would refuse; an earlier attempt may have been executed"
+    NOT_DONE = "not executed; it may succeed later or at another peer"
+    AMBIGUOUS = "a write may have been executed"
+
+
+class Answer(NamedTuple):
+    status: int
+    headers: dict[str, str]
+    body: bytes = b""
+
+    def number(self, name: str) -> int | None:
+        text = self.headers.get(name, "")
+        return int(text) if text.isdecimal() and len(text) <= 20 else None
+
+    def time(self, name: str) -> int:
+        time = self.number(name)
+        if time is None:
+            raise Unusable(f"a peer sent an answer without the header {name}")
+        return time
+
+    def pause(self) -> float:
+        return min(self.number("retry-after") or 0, RETRY_AFTER_MAX)
+
+    def refusal(self) -> Refused:
+        try:
+            problem: dict[str, Any] = {**json.loads(self.body)}
+        except (ValueError, TypeError):
+            problem = {}
+        before, _, kind = str(problem.get("type")).partition("urn:skein:problem:")
+        kind = "" if before else kind
+        detail = problem.get("detail") or self.body.decode(errors="replace").strip()[:300]
+        request_id = problem.get("requestId") or self.headers.get("x-request-id", "")
+        error = _REFUSALS.get(kind, Refused)(self.status, kind, detail, request_id)
+        if isinstance(error, HistoryGone):
+            error.oldest = problem.get("oldest")
+        return error
+
+    def error(self, write: str | None = None) -> Error:
+        refusal, latest = self.refusal(), self.number("value-txclock")
+        if refusal.kind == "stale" and latest is not None:
+            return Stale(latest)
+        if refusal.kind == "transaction-aborted" and write is not None:
+            return Aborted(write)
+        return refusal
+
+    def verdict(self) -> Verdict:
+        status = self.status
+        if 200 <= status < 300 or status in (304, 409, 412, 422):
+            return Verdict.SETTLED
+        if status in (408, 429):
+            return Verdict.NOT_DONE
+        if status in (503, 504, 507):
+            kind = self.refusal().kind
+            # Without a problem document, the answer is from a proxy that has timed out.
+            if kind in ("", "outcome-unknown"):
+                return Verdict.AMBIGUOUS
+            return Verdict.FINAL if kind == "disk-full" else Verdict.NOT_DONE
+        return Verdict.AMBIGUOUS if 500 <= status != 501 else Verdict.FINAL
+
+
+class Reader:
+    """Reads one answer. An invalid or incomplete one raises `OSError`, as a broken socket does."""
+
+    def __init__(self, link: Link) -> None:
+        self.link = link
+        self.reusable = False
+        """Whether the answer has ended, and the connection can carry another request."""
+        self._keep_alive = False
+        self._buffer = b""
+        self._left = 0
+        self._chunked = False
+        self._in_chunks = False
+
+    def _fill(self, until: float) -> Steps[None]:
+        data = yield Receive(self.link, until)
+        if not data:
+            raise ConnectionError("the connection was closed before the end of the answer")
+        self._buffer += data
+
+    def _through(self, mark: bytes, until: float) -> Steps[bytes]:
+        while (end := self._buffer.find(mark)) < 0:
+            if HEAD_BYTES_MAX < len(self._buffer):
+                raise ConnectionError("the answer is not HTTP")
+            yield from self._fill(until)
+        found, self._buffer = self._buffer[:end], self._buffer[end + len(mark) :]
+        return found
+
+    def head(self, until: float) -> Steps[Answer]:
+        first, *lines = (
+            (yield from self._through(b"\r\n\r\n", until)).decode("latin-1").split("\r\n")
+        )
+        if not (first.startswith("HTTP/1.") and first[9:12].isdecimal() and "200" <= first[9:12]):
+            raise ConnectionError("the answer is not HTTP")
+        headers = {}
+        for line in lines:
+            name, _, value = line.partition(":")
+            headers[name.lower()] = value.strip()
+        answer = Answer(int(first[9:12]), headers)
+        self._keep_alive = first[7] == "1" and "close" not in headers.get("connection", "").lower()
+        if answer.status not in (204, 304):
+            length = answer.number("content-length")
+            if headers.get("transfer-encoding", "").lower() == "chunked":
+                self._chunked = True
+            elif length is not None:
+                self._left = length
+            else:
+                # A broken connection would look like the end of the body.
+                raise ConnectionError(f"the answer {answer.status} does not tell where it ends")
+        return answer
+
+    def some(self, until: float) -> Steps[bytes]:
+        """The next bytes of the body; none at its end."""
+        if self._chunked and not self._left:
+            if self._in_chunks and (yield from self._through(b"\r\n", until)):
+                raise ConnectionError("a chunk is longer than announced")
+            self._in_chunks = True
+            size = (yield from self._through(b"\r\n", until)).partition(b";")[0].strip()
+            if not size or size.strip(b"0123456789abcdefABCDEF"):
+                raise ConnectionError("a chunk has no valid length")
+            self._left = int(size, 16)
+            if not self._left:
+                self._chunked = False
+                while (yield from self._through(b"\r\n", until)):
+                    pass
+        if not self._left:
+            self.reusable = self._keep_alive and not self._buffer
+            return b""
+        if not self._buffer:
+            yield from self._fill(until)
+        data, self._buffer = self._buffer[: self._left], self._buffer[self._left :]
+        self._left -= len(data)
+        return data
+
+    def rest(self, head: Answer, until: float) -> Steps[Answer]:
+        parts, size = [], 0
+        while data := (yield from self.some(until)):
+            parts.append(data)
+            size += len(data)
+            if ANSWER_BYTES_MAX < size:
+                raise ConnectionError(f"the answer is longer than {ANSWER_BYTES_MAX} bytes")
+        return Answer(head.status, head.headers, b"".join(parts))
+
+    def answer(self, until: float) -> Steps[Answer]:
+        return (yield from self.rest((yield from self.head(until)), until))

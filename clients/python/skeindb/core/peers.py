@@ -1,0 +1,260 @@
+"""The topology of the cell, and the connections to its peers.
+
+Each connection starts with `GET /flock`. The address may belong to another cell by now, and a row
+must not end up in another database.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import threading
+import weakref
+from time import monotonic
+from typing import Any
+
+from ..errors import Refused, WrongCell
+from .cache import Cache
+from .effects import Connect, Link, Send, Steps
+from .hashing import row_hash
+from .http import Answer, Call, Reader, Verdict
+from .settings import Settings, parse_address
+from .values import MALFORMED, TableName
+
+CONNECT_SECONDS = 2.0
+REFRESH_SECONDS = 10.0
+REFRESH_SECONDS_MIN = 0.2
+REFRESH_WAIT_SECONDS = 1.0
+IDLE_MAX = 64
+SPARE_MAX = 64
+SKEW_MICROS_MAX = 300_000_000
+
+_FLOCK = Call("GET", "/flock")
+
+
+class Fault(Exception):
+    """An attempt without an answer."""
+
+    def __init__(self, why: str, sent: bool, refusal: Refused | WrongCell | None = None) -> None:
+        super().__init__(why)
+        self.sent = sent
+        """Whether the peer may have received the request."""
+        self.refusal = refusal
+        """Why the peer does not serve this client at all."""
+
+
+class Topology:
+    """A hint about where to send requests first. Correctness does not depend on it."""
+
+    def __init__(self, flock: dict[str, Any]) -> None:
+        peers = {
+            peer["host"]: address[0]
+            for peer in flock["peers"]
+            if (address := parse_address(peer["httpAddr"] or ""))
+        }
+        self.addresses: list[str] = list(peers.values())
+        self.cohorts: list[list[str]] = [
+            [peers[host] for host in dict.fromkeys([it["leader"], *it["hosts"]]) if host in peers]
+            for it in flock["cohorts"]
+        ] or [[]]
+        """The addresses of each cohort, the leader first."""
+        self.tables = {name: int(id, 16) for name, id in flock.get("tables", {}).items()}
+
+
+class Peers:
+    """What all threads or tasks of one client share."""
+
+    def __init__(self, settings: Settings) -> None:
+        self.settings = settings
+        self.cell = settings.cell
+        self.topology = Topology({"peers": [], "cohorts": []})
+        self.seen = 0
+        """The latest time of any read or write of this client."""
+        self._tls = settings.tls()
+        self._headers = "user-agent: skeindb-python\r\n"
+        if settings.token:
+            self._headers += f"authorization: Bearer {settings.token}\r\n"
+        self._clock = (0, monotonic())
+        self._spare: list[str] = []
+        self._idle: dict[str, list[Link]] = {}
+        self._failures: dict[str, tuple[int, float]] = {}
+        self._refreshed = self._refresh_at = monotonic()
+        self._numbers = itertools.count()
+        self._turns = itertools.count()
+        self.start_process()
+        _CLIENTS.add(self)
+        weakref.finalize(self, _close, self._idle)
+
+    def start_process(self) -> None:
+        """Drops what a forked process must not share: connections, and locks of other threads."""
+        self.close()
+        self.name = os.urandom(4).hex()
+        self.cache = Cache(self.settings.cache_bytes)
+        self._lock = threading.Lock()
+
+    def close(self) -> None:
+        _close(self._idle)
+
+    def saw(self, answer: Answer) -> None:
+        time = max(answer.number("value-txclock") or 0, answer.number("read-txclock") or 0)
+        clock = answer.number("server-txclock") or 0
+        with self._lock:
+            self.seen = max(self.seen, time)
+            if self._clock[0] < clock:
+                self._clock = (clock, monotonic())
+
+    def about_now(self) -> int:
+        clock, at = self._clock
+        return clock + int((monotonic() - at) * 1e6)
+
+    def hash_of(self, table: TableName, key: bytes) -> int | None:
+        id = self.topology.tables.get(table.name) if table._id is None else table._id
+        return None if id is None else row_hash(id, key)
+
+    def holders(self, hash: int | None) -> list[str]:
+        cohorts = self.topology.cohorts
+        return cohorts[(hash or 0) % len(cohorts)] if hash is not None or len(cohorts) == 1 else []
+
+    def order(self, first: list[str]) -> list[str]:
+        """All addresses, the best first. Those that failed recently come last."""
+        others = self.topology.addresses
+        turn = next(self._turns) % max(1, len(others))
+        order = [*first, *others[turn:], *others[:turn], *self.settings.contacts, *self._spare]
+        order = list(dict.fromkeys(order))
+        return sorted(order, key=self._rests) if self._failures else order
+
+    def _rests(self, address: str) -> bool:
+        return monotonic() < self._failures.get(address, (0, 0.0))[1]
+
+    def failed(self, address: str, why: object, sent: bool) -> Fault:
+        count = min(self._failures.get(address, (0, 0.0))[0] + 1, 8)
+        self._failures[address] = (count, monotonic() + min(0.05 * 2**count, 10))
+        _close({address: self._idle.pop(address, [])})
+        return Fault(f"{address}: {str(why) or 'timed out'}", sent)
+
+    def suspect(self) -> None:
+        """Reports that the topology seems to be out of date."""
+        self._refresh_at = self._refreshed + REFRESH_SECONDS_MIN
+
+    def refresh(self, deadline: float) -> Steps[None]:
+        """Fetches the topology if that is due. Requests do this, so the client needs no thread."""
+        now = monotonic()
+        if now < self._refresh_at:
+            return
+        self._refreshed, self._refresh_at = now, now + REFRESH_SECONDS
+        address = self.order([])[0]
+        until = now + min(REFRESH_WAIT_SECONDS, (deadline - now) / 4)
+        try:
+            self._learn(address, (yield from self.fetch(address, _FLOCK, until)))
+        except Fault:
+            self.suspect()
+
+    def _learn(self, address: str, answer: Answer) -> None:
+        """Checks the cell in an answer to `GET /flock`, and uses its topology from now on."""
+        if answer.status != 200:
+            refusal = answer.refusal()
+            fault = self.failed(address, refusal, False)
+            fault.refusal = refusal if answer.verdict() is Verdict.FINAL else None
+            raise fault
+        try:
+            flock = json.loads(answer.body)
+            cell, topology = int(flock["cell"], 16), Topology(flock)
+        except MALFORMED as why:
+            raise self.failed(address, f"it sent no valid topology: {why!r}", False) from None
+        if self.cell is None:
+            self.cell = cell
+        if cell != self.cell:
+            fault = self.failed(address, f"it belongs to cell 0x{cell:X}", False)
+            fault.refusal = WrongCell(address, cell, self.cell)
+            raise fault
+        if topology.addresses != self.topology.addresses:
+            self._spare = list(dict.fromkeys(self.topology.addresses + self._spare))[:SPARE_MAX]
+        self.topology = topology
+        self._refreshed = monotonic()
+        self._refresh_at = self._refreshed + REFRESH_SECONDS
+
+    def _message(self, address: str, call: Call) -> bytes:
+        id = f"{self.name}-{next(self._numbers)}"
+        return call.message(f"host: {address}\r\nx-request-id: {id}\r\n{self._headers}")
+
+    def _open(self, address: str, until: float) -> Steps[Link]:
+        host, _, port = address.rpartition(":")
+        connected = min(until, monotonic() + CONNECT_SECONDS)
+        try:
+            link: Link = yield Connect(host.strip("[]"), int(port), self._tls, connected)
+            try:
+                yield Send(link, self._message(address, _FLOCK), until)
+                reader = Reader(link)
+                self._learn(address, (yield from reader.answer(until)))
+                if not reader.reusable:
+                    raise ConnectionError("it does not keep connections open")
+            except BaseException:
+                link.close()
+                raise
+        except OSError as why:
+            raise self.failed(address, why, False) from None
+        return link
+
+    def _take(self, address: str) -> Link | None:
+        try:
+            while not (link := self._idle[address].pop()).is_idle():
+                link.close()
+        except LookupError:
+            return None
+        return link
+
+    def start(self, address: str, call: Call, until: float) -> Steps[Reader]:
+        """Sends a request. The caller passes the reader to `finish` in any case."""
+        message = self._message(address, call)
+        link = self._take(address) or (yield from self._open(address, until))
+        try:
+            yield Send(link, message, until)
+        except BaseException as why:
+            link.close()
+            if isinstance(why, OSError):
+                raise self.failed(address, why, True) from None
+            raise
+        return Reader(link)
+
+    def finish(self, address: str, reader: Reader) -> None:
+        idle = self._idle.setdefault(address, [])
+        if reader.reusable:
+            self._failures.pop(address, None)
+        if reader.reusable and len(idle) < IDLE_MAX:
+            idle.append(reader.link)
+        else:
+            reader.link.close()
+
+    def fetch(self, address: str, call: Call, until: float) -> Steps[Answer]:
+        reader = yield from self.start(address, call, until)
+        try:
+            return (yield from reader.answer(until))
+        except OSError as why:
+            raise self.failed(address, why, True) from None
+        finally:
+            self.finish(address, reader)
+
+
+def after_seen(time: int, seen: int) -> int:
+    """The later of the two, unless `seen` is so far ahead that no peer would read there."""
+    return max(time, seen) if seen - time < SKEW_MICROS_MAX // 2 else time
+
+
+def _close(idle: dict[str, list[Link]]) -> None:
+    for links in list(idle.values()):
+        try:
+            while True:
+                links.pop().close()
+        except IndexError:
+            pass
+
+
+def _after_fork() -> None:
+    for peers in _CLIENTS:
+        peers.start_process()
+
+
+_CLIENTS: weakref.WeakSet[Peers] = weakref.WeakSet()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)

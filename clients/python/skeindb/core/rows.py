@@ -1,0 +1,167 @@
+"""Reads and writes of rows."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+
+from ..errors import Invalid, OutcomeUnknown, Unusable
+from . import batch, requests
+from .batch import Op
+from .effects import Steps
+from .http import Call
+from .peers import Peers, after_seen
+from .values import (
+    JSON,
+    MALFORMED,
+    Blob,
+    Key,
+    State,
+    TableName,
+    Written,
+    blob_of,
+    key_bytes,
+    quote,
+    to_json,
+    whole,
+)
+
+
+def _reading(at: int | None) -> str:
+    return "" if at is None else f"read-txclock: {whole('at', at)}\r\n"
+
+
+def read(
+    peers: Peers, table: TableName, key: bytes, at: int | None, deadline: float
+) -> Steps[State]:
+    headers = _reading(at)
+    known = peers.cache.get((table.name, key))
+    if known and at is not None and known.known_from <= at <= known.read_time:
+        return known._replace(read_time=at)
+    # A condition saves nothing for a missing row, or for a version after the time of the read.
+    if known and (known.raw is None or at is not None and at < known.time):
+        known = None
+    path, row = f"{table._path}?key={quote(key)}", peers.hash_of(table, key)
+    while True:
+        condition = f"condition-txclock: {known.time}\r\n" if known else ""
+        call = Call("GET", path, headers + condition)
+        answer = yield from requests.run(peers, call, row, deadline)
+        raw: Blob | None
+        if answer.status == 200:
+            raw = Blob(answer.body, answer.headers.get("content-type", JSON))
+        elif answer.status == 304:
+            if not known:
+                raise Unusable("a peer answered 304 to a read without a condition")
+            if answer.number("value-txclock") != known.time:
+                # The cached version is newer than the peer's.
+                known = None
+                continue
+            raw = known.raw
+        elif answer.status == 404 and answer.refusal().kind == "row-not-found":
+            raw = None
+        else:
+            raise answer.error()
+        state = State(raw, answer.time("value-txclock"), answer.time("read-txclock"))
+        peers.cache.put((table.name, key), state)
+        return state
+
+
+def read_many(
+    peers: Peers, table: TableName, keys: Iterable[Key], at: int | None, deadline: float
+) -> Steps[list[State]]:
+    if isinstance(keys, str | bytes):
+        raise Invalid("keys", "this is one key; pass a list of them")
+    wanted = [key_bytes(key) for key in keys]
+    if not wanted:
+        return []
+    names = to_json([batch.row_name(table, key) for key in wanted])
+    call = Call("POST", "/batch-read", _reading(at), names.encode())
+    answer = yield from requests.run(peers, call, peers.hash_of(table, wanted[0]), deadline)
+    if answer.status != 200:
+        raise answer.error()
+    read_time = answer.time("read-txclock")
+    try:
+        states = _states(answer.body.decode(), read_time)
+    except (*MALFORMED, IndexError) as why:
+        raise Unusable(f"a peer sent no valid list of rows: {why!r}") from None
+    if len(states) != len(wanted):
+        raise Unusable(f"a peer sent {len(states)} rows instead of {len(wanted)}")
+    return states
+
+
+def value_text(row: str) -> str:
+    """The JSON of the value in the text of a row, as it was stored.
+
+    The value is the last member unless it is encoded. Inside strings, quotes are escaped.
+    """
+    return row[row.index(',"value":') + 9 : row.rindex("}")]
+
+
+def _states(text: str, read_time: int) -> list[State]:
+    states, at, decoder = [], text.index("["), json.JSONDecoder()
+    while text[at] != "]":
+        start = at + 1
+        while text[start].isspace():
+            start += 1
+        row, at = decoder.raw_decode(text, start)
+        if row is None:
+            states.append(State(None, 0, read_time))
+        elif row.get("encoded"):
+            states.append(State(blob_of(row), row["time"], read_time))
+        else:
+            raw = Blob(value_text(text[start:at]).encode(), JSON)
+            states.append(State(raw, row["time"], read_time))
+        while text[at].isspace():
+            at += 1
+    return states
+
+
+def _remember(peers: Peers, op: Op, time: int) -> None:
+    # Only the cell knows the result of a change, and the final form of another media type.
+    if op.kind in ("update", "create", "delete") and (not op.raw or op.raw.content_type == JSON):
+        peers.cache.put((op.table.name, op.key), State(op.raw, time, time))
+
+
+def write(peers: Peers, op: Op, deadline: float) -> Steps[Written]:
+    row = peers.hash_of(op.table, op.key)
+    written, _ = yield from requests.write(peers, op.call(), row, deadline)
+    _remember(peers, op, written.time)
+    return written
+
+
+def add(peers: Peers, op: Op, deadline: float) -> Steps[int]:
+    row = peers.hash_of(op.table, op.key)
+    written, body = yield from requests.write(peers, op.call(), row, deadline)
+    try:
+        return int(body)
+    except ValueError:
+        # Any other error would claim that nothing was written.
+        why = f"it was written at {written.time}, but the answer with the new number was lost"
+        raise OutcomeUnknown(written.id, why) from None
+
+
+def commit(
+    peers: Peers, ops: list[Op], since: int | None, id: object, deadline: float
+) -> Steps[Written]:
+    if not ops:
+        raise Invalid("batch", "it is empty; add an operation")
+    headers = "" if since is None else f"condition-txclock: {since}\r\n"
+    call = Call("POST", "/batch-write", headers, batch.body(ops))
+    given = None if id is None else requests.check_id(id)
+    row = peers.hash_of(ops[0].table, ops[0].key)
+    written, _ = yield from requests.write(peers, call, row, deadline, given)
+    if peers.cache.bytes_max:
+        for op in ops:
+            _remember(peers, op, written.time)
+    return written
+
+
+def settle(peers: Peers, table: TableName, since: int, deadline: float) -> Steps[int]:
+    """A time for all cohorts that includes every acknowledged write, and all that was seen."""
+    seen = peers.seen
+    # The range is empty, because even the first row of a large table can take long to find.
+    call = Call("GET", f"{table._path}?limit=0&since={since}&key=x&end=x")
+    answer = yield from requests.run(peers, call, None, deadline)
+    if answer.status != 200:
+        raise answer.error()
+    return after_seen(answer.time("read-txclock"), seen)

@@ -1,0 +1,382 @@
+"""Scans and watches: answers of many lines that continue at another peer after a break."""
+
+from __future__ import annotations
+
+import json
+import socket
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from time import monotonic
+from typing import Any, Literal
+
+from ..errors import Invalid, Refused, Unavailable, Unusable
+from . import requests, rows
+from .effects import Sleep, Steps
+from .http import Call, Reader, Verdict
+from .peers import Fault, Peers
+from .values import (
+    MALFORMED,
+    Change,
+    Changes,
+    Key,
+    TableName,
+    Version,
+    key_bytes,
+    quote,
+    version_of,
+    whole,
+)
+
+Pick = Literal["latest", "between", "through"]
+
+SLICES_MAX = 1024
+STREAMS_MAX = 16
+LINE_BYTES_MAX = 32 << 20
+WATCH_SILENCE_SECONDS = 15.0
+
+
+@dataclass(frozen=True)
+class Query:
+    """The rows and versions that a scan or watch selects."""
+
+    table: TableName
+    start: bytes
+    end: bytes | None
+    since: int = 0
+    until: int | None = None
+    pick: Pick = "latest"
+    reverse: bool = False
+    slices: int = 1
+
+    def __post_init__(self) -> None:
+        whole("since", self.since)
+        whole("at", self.until or 0)
+        if self.pick not in ("latest", "between", "through"):
+            raise Invalid("pick", f"{self.pick!r} is none of latest, between and through")
+        if not 0 < whole("slices", self.slices) <= SLICES_MAX or self.slices & self.slices - 1:
+            raise Invalid("slices", f"{self.slices} is not a power of two from 1 to {SLICES_MAX}")
+        if self.reverse and self.pick != "latest":
+            raise Invalid("reverse", "it works only with pick='latest'")
+
+    def path(self, kind: str) -> str:
+        path = f"{self.table._path}?{kind}&key={quote(self.start)}"
+        if self.end is not None:
+            path += f"&end={quote(self.end)}"
+        if self.until is not None:
+            path += f"&until={self.until}"
+        if self.since or kind == "watch":
+            path += f"&since={self.since}"
+        if self.pick != "latest":
+            path += f"&pick={self.pick}"
+        return f"{path}&reverse" if self.reverse else path
+
+
+def key_range(prefix: Key, start: Key, end: Key | None) -> tuple[bytes, bytes | None]:
+    prefix = key_bytes(prefix)
+    ends = [] if end is None else [key_bytes(end)]
+    if stem := prefix.rstrip(b"\xff"):
+        ends.append(stem[:-1] + bytes([stem[-1] + 1]))
+    return max(prefix, key_bytes(start)), min(ends, default=None)
+
+
+def history(table: TableName, key: Key, since: int) -> Query:
+    key = key_bytes(key)
+    return Query(table, key, key + b"\0", since, pick="between")
+
+
+def snapshot(peers: Peers, query: Query, deadline: float) -> Steps[Query]:
+    """Settles the time at which all slices are read."""
+    if query.until is not None:
+        return query
+    return replace(query, until=(yield from rows.settle(peers, query.table, query.since, deadline)))
+
+
+def count(peers: Peers, query: Query, deadline: float) -> Steps[int]:
+    answer = yield from requests.run(peers, Call("GET", query.path("count")), None, deadline)
+    if answer.status != 200:
+        raise answer.error()
+    try:
+        return int(json.loads(answer.body)["count"])
+    except MALFORMED as why:
+        raise Unusable(f"a peer sent no valid count: {why!r}") from None
+
+
+def objects(lines: bytes) -> list[Any]:
+    found: list[Any] = json.loads(b"[%s]" % lines[:-1].replace(b"\n", b","))
+    return found
+
+
+def versions(lines: bytes, query: Query) -> list[Version[Any]]:
+    deletions = query.pick != "latest"
+    try:
+        return [version_of(row, deletions) for row in objects(lines)]
+    except MALFORMED as why:
+        raise Unusable(f"a peer sent an invalid row: {why!r}") from None
+
+
+class Lines:
+    """One attempt to read a stream from one peer."""
+
+    def __init__(self, peers: Peers, address: str, reader: Reader) -> None:
+        self.address = address
+        self._peers = peers
+        self._process = peers.name
+        self._reader: Reader | None = reader
+        self._begun = False
+        self._partial = bytearray()
+
+    @staticmethod
+    def open(peers: Peers, address: str, path: str, until: float) -> Steps[Lines]:
+        call = Call("GET", path, "accept: application/x-ndjson\r\n")
+        return Lines(peers, address, (yield from peers.start(address, call, until)))
+
+    def close(self) -> None:
+        reader, self._reader = self._reader, None
+        if reader:
+            self._peers.finish(self.address, reader)
+
+    __del__ = close
+
+    def read(self, silence: float) -> Steps[bytes]:
+        """Some whole lines; none at the end. After a `Fault`, another attempt may succeed."""
+        try:
+            if not self._reader or self._process != self._peers.name:
+                raise Fault("a read was interrupted, or the process was forked", True)
+            lines = yield from self._read(self._reader, silence)
+        except BaseException as why:
+            # An interrupted read may have lost bytes.
+            self.close()
+            if isinstance(why, OSError):
+                raise self._peers.failed(self.address, why, True) from None
+            raise
+        if not lines:
+            self.close()
+        return lines
+
+    def _read(self, reader: Reader, silence: float) -> Steps[bytes]:
+        if not self._begun:
+            head = yield from reader.head(monotonic() + silence)
+            if head.status != 200:
+                answer = yield from reader.rest(head, monotonic() + silence)
+                if answer.verdict() in (Verdict.SETTLED, Verdict.FINAL):
+                    raise answer.error()
+                raise Fault(f"{self.address}: {answer.refusal()}", True)
+            self._begun = True
+        while data := (yield from reader.some(monotonic() + silence)):
+            if end := data.rfind(b"\n") + 1:
+                lines = b"".join((self._partial, memoryview(data)[:end]))
+                self._partial = bytearray(data[end:])
+                return lines
+            self._partial += data
+            if LINE_BYTES_MAX < len(self._partial):
+                raise ConnectionError("a row exceeds the size limit")
+        if self._partial:
+            raise ConnectionError("the answer ended in the middle of a row")
+        return b""
+
+
+def _position(line: bytes) -> tuple[bytes, int]:
+    version = version_of(json.loads(line), False)
+    return key_bytes(version.key), version.time
+
+
+def _is_local(address: str) -> bool:
+    return address.rpartition(":")[0] in ("localhost", "127.0.0.1", "[::1]", socket.gethostname())
+
+
+class Slice:
+    """One slice of a scan. Only the last line of each piece is parsed, to resume from there."""
+
+    def __init__(self, peers: Peers, query: Query, number: int, timeout: float) -> None:
+        self._peers = peers
+        self._query = query
+        self._number = number
+        self._timeout = timeout
+        self._lines: Lines | None = None
+        self._at: tuple[bytes, int] | None = None
+        self._skipping = False
+        self._progress()
+
+    def _progress(self) -> None:
+        self._patience = self._timeout
+        self._tried = 0
+        self._backoff = requests.Backoff()
+
+    def close(self) -> None:
+        lines, self._lines = self._lines, None
+        if lines:
+            lines.close()
+
+    def _path(self) -> str:
+        query, more = self._query, ""
+        if self._at and query.reverse:
+            query = replace(query, end=self._at[0])
+        elif self._at:
+            query, more = replace(query, start=self._at[0]), f"&time={self._at[1]}"
+        if 1 < query.slices:
+            more += f"&slice={self._number}&nslices={query.slices}"
+        return query.path("scan") + more
+
+    def _is_next(self, line: bytes) -> bool:
+        assert self._at
+        (key, time), (last, last_time) = _position(line), self._at
+        return key < last if self._query.reverse else (last, time) < (key, last_time)
+
+    def _fresh(self, lines: bytes) -> bytes:
+        """Drops the rows that a resumed scan returns again, and notes the last row."""
+        try:
+            while self._skipping and lines:
+                first, _, rest = lines.partition(b"\n")
+                self._skipping = not self._is_next(first)
+                lines = rest if self._skipping else lines
+            if lines:
+                self._at = _position(lines[lines.rfind(b"\n", 0, -1) + 1 :])
+        except MALFORMED as why:
+            raise Fault(f"a peer sent an invalid row: {why!r}", True) from None
+        return lines
+
+    def read(self) -> Steps[bytes | None]:
+        """Some lines, or none if only a request was sent; `None` at the end.
+
+        The timeout counts only the time in here, so a slow consumer does not use it up.
+        """
+        peers = self._peers
+        deadline = monotonic() + self._patience
+        # A peer may have to examine many rows to find one of the slice.
+        silence = min(self._patience, max(peers.settings.attempt_timeout, self._timeout / 2))
+        lines = b""
+        try:
+            if self._lines is None:
+                yield from peers.refresh(deadline)
+                is_held = len(peers.topology.cohorts) <= self._query.slices
+                holders = peers.holders(self._number if is_held else None)
+                order = peers.order(sorted(holders, key=_is_local, reverse=True))
+                address = order[self._tried % len(order)]
+                self._tried += 1
+                self._skipping = self._at is not None
+                until = monotonic() + min(silence, peers.settings.attempt_timeout)
+                self._lines = yield from Lines.open(peers, address, self._path(), until)
+            elif lines := (yield from self._lines.read(silence)):
+                lines = self._fresh(lines)
+            else:
+                return None
+        except Fault as fault:
+            self.close()
+            peers.suspect()
+            lines, pause = b"", self._backoff.next()
+            _check_token(fault)
+            if deadline <= monotonic() + pause:
+                why = f"no peer continued the scan within {self._timeout} s: {fault}"
+                raise Unavailable(why) from None
+            yield Sleep(pause)
+        if lines:
+            self._progress()
+        else:
+            self._patience = deadline - monotonic()
+        return lines
+
+
+def _check_token(fault: Fault) -> None:
+    if isinstance(fault.refusal, Refused) and fault.refusal.status == 401:
+        raise fault.refusal from None
+
+
+class Slices:
+    """Reads slices in turns. The peers produce them in parallel, so the client needs no threads."""
+
+    def __init__(self, peers: Peers, query: Query, numbers: Iterable[int], timeout: float) -> None:
+        self._waiting = deque(Slice(peers, query, number, timeout) for number in numbers)
+        self._open: deque[Slice] = deque()
+
+    def close(self) -> None:
+        for it in self._open:
+            it.close()
+
+    def read(self, bytes_min: int = 1) -> Steps[bytes]:
+        """Whole lines; none at the end."""
+        pieces, size = [], 0
+        while size < bytes_min and (self._open or self._waiting):
+            if self._waiting and len(self._open) < STREAMS_MAX:
+                self._open.appendleft(self._waiting.popleft())
+            lines = yield from self._open[0].read()
+            if lines is None:
+                self._open.popleft()
+            else:
+                self._open.rotate(-1)
+                pieces.append(lines)
+                size += len(lines)
+        return b"".join(pieces)
+
+
+class Watcher:
+    """Passes rows on when a `closed` line follows them, so a break repeats and loses nothing."""
+
+    def __init__(self, peers: Peers, query: Query) -> None:
+        self._peers = peers
+        self._query = query
+        self._lines: Lines | None = None
+        self._tried = 0
+        self._rows: list[Change[Any]] = []
+        self._ready: deque[Changes[Any]] = deque()
+        self._begun: deque[Change[Any]] = deque()
+        """The rest of a batch that is passed on row by row."""
+
+    def close(self) -> None:
+        lines, self._lines, self._rows = self._lines, None, []
+        if lines:
+            lines.close()
+
+    def _take(self, lines: bytes) -> None:
+        try:
+            for row in objects(lines):
+                if "closed" in row:
+                    self._query = replace(self._query, since=row["closed"])
+                    if self._rows:
+                        self._rows[-1].closed = row["closed"]
+                    self._ready.append(Changes(row["closed"], self._rows))
+                    self._rows = []
+                elif "cut" in row:
+                    raise Fault(f"the watch was cut: {row['cut']}", True)
+                else:
+                    it, since = version_of(row, True), self._query.since
+                    self._rows.append(
+                        Change(it.key, it.time, it.value, it.deleted, it.author, since)
+                    )
+        except MALFORMED as why:
+            raise Fault(f"a peer sent an invalid row: {why!r}", True) from None
+
+    def change(self) -> Steps[Change[Any]]:
+        while not self._begun:
+            self._begun.extend((yield from self.batch()).rows)
+        return self._begun.popleft()
+
+    def batch(self) -> Steps[Changes[Any]]:
+        if self._begun:
+            rest, self._begun = list(self._begun), deque()
+            return Changes(rest[-1].closed, rest)
+        peers = self._peers
+        while not self._ready:
+            try:
+                if self._lines is None:
+                    until = monotonic() + WATCH_SILENCE_SECONDS
+                    yield from peers.refresh(until)
+                    # `order` rotates the peers, and puts those that failed last.
+                    order = peers.order([])
+                    address = order[self._tried % len(order) if 3 < self._tried else 0]
+                    self._tried += 1
+                    path = self._query.path("watch")
+                    self._lines = yield from Lines.open(peers, address, path, until)
+                lines = yield from self._lines.read(WATCH_SILENCE_SECONDS)
+                if not lines:
+                    raise Fault("the peer ended the watch", True)
+                self._take(lines)
+            except Fault as fault:
+                self.close()
+                peers.suspect()
+                if self._ready:
+                    break
+                _check_token(fault)
+                yield Sleep(requests.Backoff(0.2).next())
+        self._tried = 0
+        return self._ready.popleft()

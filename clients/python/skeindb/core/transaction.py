@@ -1,0 +1,193 @@
+"""Optimistic transactions: read one snapshot, and write if none of the rows read has changed.
+
+The rows that a run has read were valid together over a span of time: from the latest of their
+versions to the earliest of their read times. The write is conditional on the end of the span, and
+holds every row that was only read. A run that writes nothing reads its rows a second time instead.
+If they have changed, the next run reads at a time that the cell settles for all cohorts.
+"""
+
+from __future__ import annotations
+
+from time import monotonic
+
+from ..errors import Collision, Contention, HistoryGone, Invalid, Stale
+from . import rows
+from .batch import Op, op
+from .cache import Name
+from .effects import Sleep, Steps
+from .peers import Peers, after_seen
+from .requests import Backoff
+from .values import Expires, Key, State, TableName
+
+
+class Run:
+    """One run of a transaction's function. A shell lets only one read be the first."""
+
+    def __init__(self, peers: Peers, deadline: float, max_age: float, settled: bool) -> None:
+        self.peers = peers
+        self.deadline = deadline
+        self.max_age = max_age
+        self.settled = settled
+        self.span: tuple[int, int] | None = None
+        self.reads: dict[Name, tuple[TableName, State]] = {}
+        self.writes: dict[Name, Op] = {}
+        self.overtaken = False
+        self.create_undone = False
+        self.done = False
+
+    def is_torn(self) -> bool:
+        return self.span is not None and self.span[1] < self.span[0]
+
+    def _check_running(self) -> None:
+        if self.done:
+            raise Invalid("transaction", "it has ended; use it only inside its function")
+
+    def get(self, table: TableName, key: Key) -> Steps[State]:
+        self._check_running()
+        key = op(table, key, "hold").key
+        name = (table.name, key)
+        if name in self.writes:
+            return State(self.writes[name].raw, 0, self.span[1] if self.span else 0)
+        if name in self.reads:
+            return self.reads[name][1]
+        state, at = self._recent(name), None
+        if self.span is None:
+            state = state or (yield from self._first(table, key))
+        else:
+            start, at = self.span
+            if not state or min(at, state.read_time) < max(start, state.known_from):
+                try:
+                    state = yield from rows.read(self.peers, table, key, at, self.deadline)
+                except HistoryGone:
+                    self.overtaken = True
+                    raise
+        # If two reads of a row overlap, the first one counts.
+        if name not in self.reads:
+            start, end = self.span or (state.known_from, state.read_time)
+            end = min(end, state.read_time, end if at is None else at)
+            self.span = (max(start, state.known_from), end)
+            self.reads[name] = (table, state)
+        return self.reads[name][1]
+
+    def _recent(self, name: Name) -> State | None:
+        state = self.peers.cache.get(name) if self.max_age else None
+        if state and self.peers.about_now() - self.max_age * 1e6 <= state.read_time:
+            return state
+        return None
+
+    def _first(self, table: TableName, key: bytes) -> Steps[State]:
+        peers = self.peers
+        if self.settled:
+            time = yield from rows.settle(peers, table, 0, self.deadline)
+        else:
+            # This client may have seen rows of another cohort, whose clock is ahead.
+            seen = peers.seen
+            state = yield from rows.read(peers, table, key, None, self.deadline)
+            time = after_seen(state.read_time, seen)
+            if time == state.read_time:
+                return state
+        return (yield from rows.read(peers, table, key, time, self.deadline))
+
+    def write(
+        self, table: TableName, key: Key, kind: str, value: object = None, expires: Expires = None
+    ) -> None:
+        self._check_running()
+        new = op(table, key, kind, value, None, expires)
+        name = (table.name, new.key)
+        before = self.writes[name].kind if name in self.writes else None
+        if (before, kind) == ("create", "delete"):
+            # Nothing is left to write, but the row must not have existed. If it was missing, it is
+            # held. If it existed, the creation stays and fails.
+            if name not in self.reads:
+                self.create_undone = True
+            elif self.reads[name][1].raw is None:
+                del self.writes[name]
+            return
+        if (before, kind) == ("create", "update"):
+            kind = "create"
+        elif (before, kind) == ("delete", "create"):
+            kind = "update"
+        self.writes[name] = new._replace(kind=kind)
+
+    def is_current(self) -> Steps[bool]:
+        """Whether a run that only read has seen every write acknowledged before it began.
+
+        It read at the time of the first row's cohort, and the clock of another one may be ahead.
+        """
+        if self.settled or self.max_age or len(self.reads) < 2:
+            return True
+        for (_, key), (table, then) in list(self.reads.items()):
+            now = yield from rows.read(self.peers, table, key, None, self.deadline)
+            # A deletion may already be discarded, and then has no time.
+            if then.time < now.time or then.raw and not now.raw:
+                return False
+        return True
+
+    def commit(self) -> Steps[bool]:
+        """Writes. Returns `False` if a row has changed, so that another run may succeed."""
+        ops = list(self.writes.values())
+        ops += [
+            Op(table, name[1], "hold")
+            for name, (table, _) in self.reads.items()
+            if name not in self.writes
+        ]
+        end = self.span[1] if self.span else None
+        try:
+            yield from rows.commit(self.peers, ops, end, None, self.deadline)
+        except Stale:
+            return False
+        except Collision:
+            # If all rows to create were read as missing, one of them was written meanwhile.
+            for name, it in self.writes.items():
+                if it.kind == "create" and (name not in self.reads or self.reads[name][1].raw):
+                    raise
+            return False
+        return True
+
+
+class Runs:
+    """Decides whether a transaction runs again."""
+
+    def __init__(self, peers: Peers, deadline: float, tries: int, max_age: float) -> None:
+        self._peers = peers
+        self._deadline = deadline
+        self._tries = tries
+        self._max_age = max_age
+        self._number = 0
+        self._settled = False
+        self._backoff = Backoff(0.004, 0.25)
+
+    def begin(self) -> Run:
+        self._number += 1
+        max_age = self._max_age if self._number == 1 else 0
+        return Run(self._peers, self._deadline, max_age, self._settled)
+
+    def _pause(self) -> Steps[None]:
+        pause = self._backoff.next()
+        if self._tries <= self._number or self._deadline <= monotonic() + pause:
+            raise Contention(self._number)
+        yield Sleep(pause)
+
+    def excuses(self, run: Run) -> Steps[bool]:
+        """After the function has raised an error: whether the error is dropped for another run."""
+        run.done = True
+        if run.is_torn() or run.overtaken and self._number < self._tries:
+            yield from self._pause()
+            return True
+        return False
+
+    def ends(self, run: Run) -> Steps[bool]:
+        """After the function has returned: whether its result stands."""
+        run.done = True
+        if not run.is_torn():
+            if run.create_undone:
+                why = "it deletes a row that it created; read the row before you create it"
+                raise Invalid("transaction", why)
+            if not run.writes:
+                # A run at a settled time cannot conflict, so it is granted beyond `tries`.
+                self._settled = not (yield from run.is_current())
+                return not self._settled
+            if (yield from run.commit()):
+                return True
+        yield from self._pause()
+        return False

@@ -1,0 +1,208 @@
+"""Keys, values and rows, and their forms in requests and answers."""
+
+from __future__ import annotations
+
+import json
+from binascii import a2b_base64
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import cached_property
+from typing import Any, Generic, NamedTuple, TypeVar
+from urllib.parse import quote_from_bytes
+
+from ..errors import Decode, Invalid
+
+V = TypeVar("V")
+Key = str | bytes
+Expires = str | int | timedelta | None
+
+JSON = "application/json"
+OCTETS = "application/octet-stream"
+KEY_BYTES_MAX = 16 << 10
+VALUE_BYTES_MAX = 16 << 20
+
+to_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
+
+
+@dataclass(frozen=True)
+class Blob:
+    """A value with a media type, such as `image/png`. Plain `bytes` need no `Blob`."""
+
+    data: bytes
+    content_type: str
+
+
+class Row(Generic[V]):
+    """The state of a row at one time. Times are microseconds since 1970."""
+
+    def __init__(self, raw: Blob | None, time: int, read_time: int) -> None:
+        self.raw = raw
+        """The value as it is stored."""
+        self.time = time
+        """The time of the write or deletion; 0 if none is known."""
+        self.read_time = read_time
+        """No later write of the row gets a time at or before this one."""
+
+    @property
+    def exists(self) -> bool:
+        """Tells a missing row from one whose value is JSON's `null`."""
+        return self.raw is not None
+
+    @cached_property
+    def value(self) -> V | None:
+        """Decoded JSON, `bytes` or a `Blob`; `None` if the row has no value."""
+        value: V | None = None if self.raw is None else decode(self.raw)
+        return value
+
+    def __repr__(self) -> str:
+        value = f"value={self.value!r}" if self.exists else "exists=False"
+        return f"Row({value}, time={self.time}, read_time={self.read_time})"
+
+
+class State(NamedTuple):
+    """The core's form of a `Row`. It is immutable, so the cache can share it."""
+
+    raw: Blob | None
+    time: int
+    read_time: int
+
+    @property
+    def known_from(self) -> int:
+        # Without a version, an older one and its deletion may have been discarded.
+        return self.time or self.read_time
+
+
+@dataclass(slots=True)
+class Version(Generic[V]):
+    """A version of a row, from a scan. `key` is `bytes` only if it is not UTF-8."""
+
+    key: Key
+    time: int
+    value: V
+    """`None` for a deletion."""
+    deleted: bool
+    """In histories and watches, a stored `null` looks like a deletion."""
+    author: str | None
+
+
+@dataclass(slots=True)
+class Change(Version[V]):
+    """A version of a row, from a watch."""
+
+    closed: int
+    """After this change is handled, a watch with `since=closed` misses nothing. It repeats the
+    changes that arrived together with this one, unless this was the last of them."""
+
+
+@dataclass(frozen=True)
+class Changes(Generic[V]):
+    """All changes up to the time `closed`. Transactions are never divided."""
+
+    closed: int
+    rows: list[Change[V]]
+
+
+@dataclass(frozen=True)
+class Written:
+    """The time of the new versions, and the ID of the transaction."""
+
+    time: int
+    id: str
+
+
+class TableName:
+    """The name or ID of a table."""
+
+    def __init__(self, name: str | int) -> None:
+        self._id: int | None = None
+        if isinstance(name, int) and 0 <= name < 1 << 64:
+            self._id, name = name, f"0x{name:016X}"
+        if not isinstance(name, str) or not 0 < len(name) <= 256:
+            raise Invalid("table", f"{name!r} is neither a name nor an ID of 64 bits")
+        self.name: str = name
+        self._path = f"/table/{quote(key_bytes(name))}"
+
+    def __repr__(self) -> str:
+        return f"Table({self.name!r})"
+
+
+def quote(key: bytes) -> str:
+    return quote_from_bytes(key, "")
+
+
+def key_bytes(key: Key) -> bytes:
+    if isinstance(key, str):
+        try:
+            key = key.encode()
+        except UnicodeError as why:
+            raise Invalid("key", f"{why}; pass it as bytes") from None
+    elif not isinstance(key, bytes):
+        raise Invalid("key", f"it is of type {type(key).__name__}; pass str or bytes")
+    if KEY_BYTES_MAX < len(key):
+        raise Invalid("key", f"it has {len(key)} bytes; the limit is {KEY_BYTES_MAX}")
+    return key
+
+
+def whole(what: str, number: object, least: int = 0) -> int:
+    """Checks a time or a number before it becomes part of a request."""
+    if type(number) is not int or not least <= number < least + (1 << 64):
+        raise Invalid(what, f"{number!r} is not an int of 64 bits")
+    return number
+
+
+def header_text(what: str, text: object) -> str:
+    if not (isinstance(text, str) and text.strip() and text.isascii() and text.isprintable()):
+        raise Invalid(what, "it must be printable ASCII text")
+    return text
+
+
+def lifetime(expires: str | int | timedelta) -> str:
+    if isinstance(expires, timedelta):
+        expires = -(-expires // timedelta(seconds=1))
+    return header_text("expires", str(expires))
+
+
+def condition(unchanged: Row[Any] | int) -> int:
+    # Not the version: a deletion that one replica has forgotten has the version 0 there.
+    return unchanged.read_time if isinstance(unchanged, Row) else whole("unchanged", unchanged)
+
+
+def encode(value: object) -> Blob:
+    if isinstance(value, Blob):
+        if 256 < len(header_text("content type", value.content_type)):
+            raise Invalid("content type", "it is longer than 256 bytes")
+        raw = Blob(bytes(memoryview(value.data)), value.content_type)
+    elif isinstance(value, bytes | bytearray | memoryview):
+        raw = Blob(bytes(value), OCTETS)
+    else:
+        try:
+            raw = Blob(to_json(value).encode(), JSON)
+        except (TypeError, ValueError, RecursionError) as why:
+            raise Invalid("value", f"it has no JSON form: {why}") from None
+    if VALUE_BYTES_MAX < len(raw.data):
+        raise Invalid("value", f"it has {len(raw.data)} bytes; the limit is {VALUE_BYTES_MAX}")
+    return raw
+
+
+def decode(raw: Blob) -> Any:
+    if raw.content_type != JSON:
+        return raw.data if raw.content_type == OCTETS else raw
+    try:
+        return json.loads(raw.data.decode())
+    except ValueError as why:
+        raise Decode(f"cannot decode the value from JSON: {why}") from None
+
+
+# What the functions below raise for an object that is no row.
+MALFORMED = (ValueError, KeyError, TypeError, AttributeError)
+
+
+def blob_of(row: dict[str, Any]) -> Blob:
+    """The value of a row in a scan that is marked as `encoded`."""
+    return Blob(a2b_base64(row["value"]["base64"]), row["value"]["contentType"])
+
+
+def version_of(row: dict[str, Any], deletions: bool) -> Version[Any]:
+    key = row["key"] if "key" in row else a2b_base64(row["keyBase64"])
+    value = decode(blob_of(row)) if row.get("encoded") else row["value"]
+    return Version(key, row["time"] + 0, value, deletions and value is None, row.get("author"))

@@ -1,0 +1,229 @@
+"""Scans as frames of Arrow, polars, pandas and Dask. Arrow parses the server's NDJSON itself.
+
+A frame has the columns `key` and `time`; `author` in a cell with users; and `deleted` if the scan
+shows deletions. Values that are objects get a column for each member, and other values the column
+`value`. A member whose name is taken becomes `value.NAME`. The argument `values` changes that:
+
+| `values` | columns |
+| --- | --- |
+| `None` | inferred from all rows; for Dask and Spark, from the first rows |
+| a `pyarrow.Schema` | these members; others are left out |
+| a `pyarrow.DataType` | `value`, of this type |
+| `"json"` | `value` with the JSON text, for values that have no common type |
+| `"bytes"` | `value` with the stored bytes, and `content_type` |
+"""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+
+try:
+    import pyarrow as pa
+    import pyarrow.json
+except ImportError as why:
+    raise ImportError("frames need pyarrow: pip install 'skeindb[arrow]'") from why
+
+from .core import streams
+from .core.rows import value_text
+from .core.streams import Query
+from .core.values import JSON, blob_of, key_bytes, version_of
+from .errors import Decode
+
+if TYPE_CHECKING:
+    from .sync import Part, Scan
+
+Values: TypeAlias = "pa.Schema | pa.DataType | Literal['json', 'bytes'] | None"
+
+BLOCK_BYTES = 1 << 20
+
+_OWN = ("key", "time", "author", "deleted")
+_HEAD = [
+    ("key", pa.string()),
+    ("keyBase64", pa.string()),
+    ("time", pa.int64()),
+    ("author", pa.string()),
+    ("encoded", pa.bool_()),
+]
+_ADVICE = 'pass their types as `values`, or read them with values="json" or values="bytes"'
+
+
+def _without_times(type: pa.DataType) -> pa.DataType:
+    """Arrow takes text that looks like a date for one, and would drop its time zone."""
+    if pa.types.is_timestamp(type):
+        return pa.string()
+    if pa.types.is_struct(type):
+        return pa.struct([(it.name, _without_times(it.type)) for it in type])
+    return pa.list_(_without_times(type.value_type)) if pa.types.is_list(type) else type
+
+
+def _read(lines: bytes, type: pa.DataType | None, others: str) -> pa.Table:
+    schema = pa.schema(_HEAD if type is None else [*_HEAD, ("value", type)])
+    return pyarrow.json.read_json(
+        pa.BufferReader(lines),
+        pyarrow.json.ReadOptions(use_threads=False, block_size=len(lines) + 1),
+        pyarrow.json.ParseOptions(explicit_schema=schema, unexpected_field_behavior=others),
+    )
+
+
+@dataclass(frozen=True)
+class Layout:
+    """How lines become columns."""
+
+    deletions: bool
+    text: str | None = None
+    """`json` or `bytes` for values that stay unparsed."""
+    type: pa.DataType | None = None
+    sampled: pa.Schema | None = None
+    """The schema of the first rows, if all others have to fit it."""
+
+    @staticmethod
+    def of(query: Query, values: Values) -> Layout:
+        deletions = query.pick != "latest"
+        if isinstance(values, pa.Schema):
+            return Layout(deletions, type=pa.struct(values))
+        if isinstance(values, pa.DataType):
+            return Layout(deletions, type=values)
+        if values not in (None, "json", "bytes"):
+            raise Decode(f"{values!r} is no form of values; {_ADVICE}")
+        return Layout(deletions, text=values)
+
+    def parse(self, lines: bytes) -> pa.Table:
+        """The columns `key`, `time`, `author` and `value`."""
+        try:
+            table = self._parse(lines)
+        except pa.ArrowException as why:
+            raise Decode(f"the values have no common type ({why}); {_ADVICE}") from None
+        if table["keyBase64"].null_count < len(table):
+            keys = [key_bytes(version_of(row, False).key) for row in streams.objects(lines)]
+            table = table.set_column(0, "key", pa.array(keys, pa.binary()))
+        return table.drop_columns(["keyBase64", "encoded"])
+
+    def _parse(self, lines: bytes) -> pa.Table:
+        if not lines:
+            return self._parse(b'{"key":"","time":0,"value":null}\n').slice(0, 0)
+        if self.text:
+            return self._unparsed(_read(lines, None, "ignore"), lines)
+        if self.type is not None:
+            table = _read(lines, self.type, "ignore")
+        else:
+            table = _read(lines, None, "infer")
+            if (type := _without_times(table["value"].type)) != table["value"].type:
+                table = _read(lines, type, "infer")
+        if table["encoded"].null_count < len(table):
+            raise Decode('some values are not JSON; read them with values="bytes"')
+        return table
+
+    def _unparsed(self, table: pa.Table, lines: bytes) -> pa.Table:
+        values: list[bytes | None] = []
+        types: list[str | None] = []
+        for line, encoded in zip(lines.split(b"\n"), table["encoded"].to_pylist(), strict=False):
+            if encoded and self.text == "json":
+                raise Decode('some values are not JSON; read them with values="bytes"')
+            if encoded:
+                blob = blob_of(streams.objects(line + b"\n")[0])
+                values.append(blob.data)
+                types.append(blob.content_type)
+            else:
+                text = value_text(line.decode())
+                is_deleted = self.deletions and text == "null"
+                values.append(None if is_deleted else text.encode())
+                types.append(None if is_deleted else JSON)
+        if self.text == "json":
+            return table.append_column("value", pa.array(values, pa.string()))
+        table = table.append_column("value", pa.array(values, pa.binary()))
+        return table.append_column("content_type", pa.array(types, pa.string()))
+
+    def join(self, tables: list[pa.Table]) -> pa.Table:
+        """Joins parsed blocks, and spreads the members of their values."""
+        tables = tables or [self.parse(b"")]
+        if self.sampled is not None:
+            tables = [self.sampled.empty_table(), *tables]
+        try:
+            table = pa.concat_tables(tables, promote_options="permissive")
+        except pa.ArrowException as why:
+            raise Decode(f"the values have no common type ({why}); {_ADVICE}") from None
+        shown = table.schema if self.sampled is None else self.sampled
+        if not table.schema.equals(shown):
+            found = table.schema.to_string(show_schema_metadata=False)
+            raise Decode(f"later rows have other types than the first ones; {_ADVICE}\n{found}")
+        columns = {"key": table["key"], "time": table["time"]}
+        if self.sampled is not None or table["author"].null_count < len(table):
+            columns["author"] = table["author"]
+        value = table["value"]
+        if self.deletions:
+            columns["deleted"] = value.is_null()
+        if pa.types.is_struct(value.type):
+            names = [field.name for field in value.type]
+            for name, column in zip(names, value.flatten(), strict=True):
+                while name in columns or name in _OWN:
+                    name = f"value.{name}"
+                columns[name] = column
+        else:
+            columns["value"] = value
+        if self.text == "bytes":
+            columns["content_type"] = table["content_type"]
+        return pa.table(columns)
+
+
+class Collector:
+    """Parses blocks in threads while more of them arrive."""
+
+    def __init__(self, query: Query, values: Values) -> None:
+        self._layout = Layout.of(query, values)
+        self._threads = min(os.cpu_count() or 1, 8)
+        self._pool = ThreadPoolExecutor(self._threads, "skeindb")
+        self._pending: deque[Future[pa.Table]] = deque()
+        self._tables: list[pa.Table] = []
+
+    def add(self, lines: bytes) -> None:
+        self._pending.append(self._pool.submit(self._layout.parse, lines))
+        if 2 * self._threads < len(self._pending):
+            self._tables.append(self._pending.popleft().result())
+
+    def table(self) -> pa.Table:
+        return self._layout.join(self._tables + [it.result() for it in self._pending])
+
+    def close(self) -> None:
+        self._pool.shutdown(wait=False, cancel_futures=True)
+
+
+def to_polars(table: pa.Table) -> Any:
+    import polars
+
+    return polars.from_arrow(table, rechunk=False)
+
+
+def to_pandas(table: pa.Table) -> Any:
+    import pandas
+
+    # With NumPy's types, one missing member would turn a column of integers into floats.
+    return table.to_pandas(types_mapper=pandas.ArrowDtype)
+
+
+def sample(scan: Scan[Any], values: Values) -> Layout:
+    """A layout with a fixed schema, which Dask and Spark need before they read."""
+    layout = Layout.of(scan._query, values)
+    return replace(layout, sampled=layout.parse(next(scan._lines(BLOCK_BYTES), b"")).schema)
+
+
+def blocks(layout: Layout, part: Part) -> Iterator[pa.Table]:
+    for lines in part.open()._lines(BLOCK_BYTES):
+        yield layout.join([layout.parse(lines)])
+
+
+def _partition(layout: Layout, part: Part) -> Any:
+    return to_pandas(pa.concat_tables([layout.join([]), *blocks(layout, part)]))
+
+
+def to_dask(scan: Scan[Any], values: Values) -> Any:
+    import dask.dataframe
+
+    layout = sample(scan, values)
+    meta = to_pandas(layout.join([]))
+    return dask.dataframe.from_map(partial(_partition, layout), scan.parts(), meta=meta)

@@ -1,0 +1,431 @@
+"""The blocking client. Threads may share it, and it keeps working after `os.fork`."""
+
+from __future__ import annotations
+
+import copy
+import os
+import socket
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
+from dataclasses import dataclass, replace
+from time import monotonic, sleep
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from .core import batch, requests, rows, streams
+from .core.batch import Batch, MergeOrSteps, Op, Unchanged, op
+from .core.effects import Connect, Receive, Send, Steps
+from .core.peers import Peers
+from .core.settings import Settings, settings
+from .core.streams import Pick, Query
+from .core.transaction import Run, Runs
+from .core.values import (
+    Blob,
+    Change,
+    Changes,
+    Expires,
+    Key,
+    Row,
+    TableName,
+    V,
+    Version,
+    Written,
+    key_bytes,
+)
+
+if TYPE_CHECKING:
+    from uuid import UUID
+
+    import dask.dataframe
+    import pandas
+    import polars
+    import pyarrow
+
+    from .frames import Values
+
+T = TypeVar("T")
+
+_RECEIVE_BYTES = 120 << 10
+
+
+def _left(until: float) -> float:
+    left = until - monotonic()
+    if left <= 0:
+        raise TimeoutError
+    return left
+
+
+class _Socket:
+    def __init__(self, to: Connect) -> None:
+        self._nothing: tuple[type[OSError], ...] = (BlockingIOError,)
+        self.socket = socket.create_connection((to.host, to.port), _left(to.until))
+        try:
+            self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if to.tls:
+                from ssl import SSLWantReadError
+
+                self._nothing += (SSLWantReadError,)
+                self.socket = to.tls.wrap_socket(self.socket, server_hostname=to.host)
+        except BaseException:
+            self.close()
+            raise
+
+    def is_idle(self) -> bool:
+        try:
+            self.socket.setblocking(False)
+            self.socket.recv(1)
+        except OSError as why:
+            return isinstance(why, self._nothing)
+        return False
+
+    def close(self) -> None:
+        self.socket.close()
+
+
+def _perform(steps: Steps[T]) -> T:
+    result: object
+    try:
+        effect = next(steps)
+        while True:
+            try:
+                result = None
+                if isinstance(effect, Receive):
+                    effect.link.socket.settimeout(_left(effect.until))
+                    result = effect.link.socket.recv(_RECEIVE_BYTES)
+                elif isinstance(effect, Send):
+                    effect.link.socket.settimeout(_left(effect.until))
+                    effect.link.socket.sendall(effect.data)
+                elif isinstance(effect, Connect):
+                    result = _Socket(effect)
+                else:
+                    sleep(max(0, effect.seconds))
+            except OSError as why:
+                result = why
+            effect = steps.throw(result) if isinstance(result, OSError) else steps.send(result)
+    except StopIteration as end:
+        value: T = end.value
+        return value
+    finally:
+        steps.close()
+
+
+def connect(
+    contacts: str | Iterable[str] = "localhost:7070",
+    *,
+    token: str | None = None,
+    ca: str | os.PathLike[str] | None = None,
+    cell: int | None = None,
+    timeout: float = 20,
+    attempt_timeout: float = 7,
+    cache_bytes: int = 0,
+) -> Client:
+    """Connects to a cell.
+
+    Args:
+        contacts: Addresses of peers, as a list or with commas. One that answers is enough.
+            With `https://`, the connections to all peers use TLS.
+        token: The token of a user; by default the variable `SKEIN_TOKEN`.
+        ca: The PEM file of the cell's CA; by default `SKEIN_CA`, or else the system's CAs.
+        cell: The ID of the cell; by default that of the first peer that answers.
+        timeout: Seconds for a call, including all repeats.
+        attempt_timeout: Seconds to wait for one peer; more than its `--request-timeout`.
+        cache_bytes: The size of the row cache.
+    """
+    peers = Peers(settings(contacts, token, ca, cell, timeout, attempt_timeout, cache_bytes))
+    _perform(requests.hello(peers, monotonic() + timeout))
+    return Client(peers)
+
+
+class Client:
+    """A client of one cell; see `connect`."""
+
+    def __init__(self, peers: Peers) -> None:
+        self._peers = peers
+        self._timeout = peers.settings.timeout
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Closes the idle connections."""
+        self._peers.close()
+
+    def _deadline(self) -> float:
+        return monotonic() + self._timeout
+
+    def _do(self, steps: Callable[..., Steps[T]], *arguments: object) -> T:
+        return _perform(steps(self._peers, *arguments, self._deadline()))
+
+    def within(self, timeout: float) -> Client:
+        """The same client with another timeout, also for the tables that it returns."""
+        other = copy.copy(self)
+        other._timeout = timeout
+        return other
+
+    def table(self, name: str | int) -> Table[Any]:
+        """The table with this name or ID. Sends no request."""
+        return Table(self, name)
+
+    def commit(self, batch: Batch, *, id: str | UUID | None = None) -> Written:
+        """Writes a batch. With your own `id` it takes effect once, however often it is sent."""
+        return self._do(rows.commit, list(batch._ops), None, id)
+
+    def outcome(self, id: str | UUID) -> int | None:
+        """The time of a write, or `None` if it was not written and never will be.
+
+        The question aborts an undecided write, so the answer never changes.
+        """
+        return self._do(requests.outcome, id)
+
+    def transact(
+        self, function: Callable[[Transaction], T], *, tries: int = 16, max_age: float = 0
+    ) -> T:
+        """Runs the function, commits its writes, and returns its result.
+
+        If a row that it read has changed, the function runs again, so it should have no other
+        effects. An exception from it ends the transaction without a write. The first run may use
+        cached rows that are `max_age` seconds old. The timeout covers all runs.
+        """
+        runs = Runs(self._peers, self._deadline(), tries, max_age)
+        while True:
+            run = runs.begin()
+            try:
+                result = function(Transaction(run))
+            except Exception:
+                if not _perform(runs.excuses(run)):
+                    raise
+            else:
+                if hasattr(result, "__await__"):
+                    raise TypeError("the function is asynchronous; use skeindb.aio.connect")
+                if _perform(runs.ends(run)):
+                    return result
+
+
+class Transaction:
+    """One run of a transaction. Its reads see one snapshot and its own writes."""
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self._lock = threading.Lock()
+
+    def get(self, table: Table[V], key: Key) -> Row[V]:
+        with self._lock:
+            return Row(*_perform(self._run.get(table, key)))
+
+    def put(self, table: Table[V], key: Key, value: V, *, expires: Expires = None) -> None:
+        self._run.write(table, key, "update", value, expires)
+
+    def create(self, table: Table[V], key: Key, value: V, *, expires: Expires = None) -> None:
+        """The transaction raises `Collision` if the row has a value."""
+        self._run.write(table, key, "create", value, expires)
+
+    def delete(self, table: Table[Any], key: Key) -> None:
+        self._run.write(table, key, "delete")
+
+
+class Table(TableName, Generic[V]):
+    """A table whose values have the type `V`. The type is not checked at run time.
+
+    `unchanged` is a row that was read, or a time: a later write of the row causes `Stale`.
+    `expires` is a number of seconds, a `timedelta`, or text such as `30m` or `30m idle`.
+    """
+
+    def __init__(self, client: Client, name: str | int) -> None:
+        super().__init__(name)
+        self._client = client
+
+    def _write(self, it: Op) -> Written:
+        return self._client._do(rows.write, it)
+
+    def get(self, key: Key, *, at: int | None = None) -> Row[V]:
+        """Reads the present, which includes every acknowledged write, or the time `at`."""
+        return Row(*self._client._do(rows.read, self, key_bytes(key), at))
+
+    def get_many(self, keys: Iterable[Key], *, at: int | None = None) -> list[Row[V]]:
+        """Reads rows as they are at one time, in the order of the keys."""
+        return [Row(*state) for state in self._client._do(rows.read_many, self, keys, at)]
+
+    def put(
+        self, key: Key, value: V, *, unchanged: Unchanged = None, expires: Expires = None
+    ) -> Written:
+        """Writes a row, whether or not it has a value."""
+        return self._write(op(self, key, "update", value, unchanged, expires))
+
+    def create(self, key: Key, value: V, *, expires: Expires = None) -> Written:
+        """Raises `Collision` if the row has a value."""
+        return self._write(op(self, key, "create", value, None, expires))
+
+    def delete(self, key: Key, *, unchanged: Unchanged = None) -> Written:
+        """Deletes a row, whether or not it has a value."""
+        return self._write(op(self, key, "delete", None, unchanged))
+
+    def add(
+        self,
+        key: Key,
+        by: int = 1,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        at: str = "",
+        expires: Expires = None,
+    ) -> int:
+        """Adds to a whole number, or to the member at a JSON Pointer, and returns the sum.
+
+        A missing row counts as 0. A sum beyond `min` or `max` raises `ChangeRefused`.
+        """
+        return self._client._do(rows.add, batch.add(self, key, by, min, max, at, expires))
+
+    def patch(self, key: Key, patch: MergeOrSteps, *, expires: Expires = None) -> Written:
+        """Applies a dict as a merge patch (RFC 7396), or a list as a JSON Patch (RFC 6902)."""
+        return self._write(op(self, key, "patch", patch, None, expires))
+
+    def append(self, key: Key, data: bytes | Blob, *, expires: Expires = None) -> Written:
+        """Appends to a value that is not JSON."""
+        return self._write(op(self, key, "append", data, None, expires))
+
+    def count(
+        self, *, prefix: Key = "", start: Key = "", end: Key | None = None, at: int | None = None
+    ) -> int:
+        """The number of rows that a scan would return."""
+        query = Query(self, *streams.key_range(prefix, start, end), until=at)
+        return self._client._do(streams.count, query)
+
+    def scan(
+        self,
+        *,
+        prefix: Key = "",
+        start: Key = "",
+        end: Key | None = None,
+        at: int | None = None,
+        since: int = 0,
+        pick: Pick = "latest",
+        reverse: bool = False,
+        slices: int = 1,
+    ) -> Scan[V]:
+        """One snapshot of the keys from `start` and before `end`, now or at the time `at`.
+
+        `since` leaves out versions at or before that time. `pick="between"` returns all versions,
+        with deletions. `slices`, a power of two, are read in parallel; keys are in order only
+        within a slice.
+        """
+        keys = streams.key_range(prefix, start, end)
+        query = Query(self, *keys, since, at, pick, reverse, slices)
+        return Scan(self._client, self._client._do(streams.snapshot, query))
+
+    def history(self, key: Key, *, since: int = 0) -> Scan[V | None]:
+        """The retained versions of a row, the newest first."""
+        query = streams.history(self, key, since)
+        return Scan(self._client, self._client._do(streams.snapshot, query))
+
+    def watch(
+        self, *, since: int | None = None, prefix: Key = "", start: Key = "", end: Key | None = None
+    ) -> Watch[V]:
+        """The changes after `since`, by default after this call. With 0, all rows come first."""
+        if since is None:
+            since = self._client._do(rows.settle, self, 0)
+        query = Query(self, *streams.key_range(prefix, start, end), since)
+        return Watch(streams.Watcher(self._client._peers, query))
+
+
+class Scan(Generic[V]):
+    """A snapshot. Each iteration or conversion reads it anew, and resumes after breaks."""
+
+    def __init__(self, client: Client, query: Query, slices: range | None = None) -> None:
+        assert query.until is not None
+        self.time: int = query.until
+        """The time of the snapshot. A watch can continue from here."""
+        self._client = client
+        self._query = query
+        self._slices = slices or range(query.slices)
+
+    def _lines(self, bytes_min: int = 1) -> Iterator[bytes]:
+        client = self._client
+        slices = streams.Slices(client._peers, self._query, self._slices, client._timeout)
+        with closing(slices):
+            while lines := _perform(slices.read(bytes_min)):
+                yield lines
+
+    def __iter__(self) -> Iterator[Version[V]]:
+        for lines in self._lines():
+            yield from streams.versions(lines, self._query)
+
+    def to_arrow(self, values: Values = None) -> pyarrow.Table:
+        """The columns `key` and `time`, and one for each member of the values; see `frames`."""
+        from . import frames
+
+        with closing(frames.Collector(self._query, values)) as collector:
+            for lines in self._lines(frames.BLOCK_BYTES):
+                collector.add(lines)
+            return collector.table()
+
+    def to_polars(self, values: Values = None) -> polars.DataFrame:
+        from . import frames
+
+        return frames.to_polars(self.to_arrow(values))
+
+    def to_pandas(self, values: Values = None) -> pandas.DataFrame:
+        from . import frames
+
+        return frames.to_pandas(self.to_arrow(values))
+
+    def to_dask(self, values: Values = None) -> dask.dataframe.DataFrame:
+        """A lazy frame with one partition for each slice."""
+        from . import frames
+
+        return frames.to_dask(self, values)
+
+    def parts(self) -> list[Part]:
+        """One part for each slice, to be read in other processes."""
+        return _parts(self._client._peers, self._client._timeout, self._query, self._slices)
+
+
+@dataclass(frozen=True)
+class Part:
+    """One slice of a snapshot. It can be pickled, and then includes the client's token."""
+
+    _settings: Settings
+    _query: Query
+    number: int
+
+    def open(self) -> Scan[Any]:
+        """Connects to the cell, and returns the rows of this slice."""
+        client = Client(Peers(self._settings))
+        client._do(requests.hello)
+        return Scan(client, self._query, range(self.number, self.number + 1))
+
+
+def _parts(peers: Peers, timeout: float, query: Query, slices: range) -> list[Part]:
+    shared = replace(peers.settings, cell=peers.cell, timeout=timeout, cache_bytes=0)
+    query = replace(query, table=TableName(query.table.name))
+    return [Part(shared, query, number) for number in slices]
+
+
+class Watch(Generic[V]):
+    """The changes of a table, without end. It reconnects by itself, without gaps or repeats."""
+
+    def __init__(self, watcher: streams.Watcher) -> None:
+        self._watcher = watcher
+
+    def __enter__(self) -> Watch[V]:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Closes the connection."""
+        self._watcher.close()
+
+    def __iter__(self) -> Watch[V]:
+        return self
+
+    def __next__(self) -> Change[V | None]:
+        return _perform(self._watcher.change())
+
+    def batches(self) -> Iterator[Changes[V | None]]:
+        """Whole transactions. An empty batch comes about once a second while nothing changes."""
+        while True:
+            yield _perform(self._watcher.batch())

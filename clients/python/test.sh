@@ -1,0 +1,67 @@
+#!/usr/bin/env bash
+# Tests the Python client against the binary in $SKEIN, by default target/debug/skein.
+#
+#   test.sh              style, types, and all tests of the built wheel but Spark and Celery
+#   test.sh --heavy      Spark and Celery; needs Java 17
+#   test.sh --versions   Python 3.10 to 3.14 from conda-forge, with only the wheel and pytest
+#   test.sh --measure    a million rows into polars, against curl; use a release build
+#
+# Further arguments go to pytest. SKEIN_BANK_SECONDS=300 makes the bank run longer.
+set -euo pipefail
+here=$(cd "$(dirname "$0")" && pwd)
+SKEIN=$(realpath "${SKEIN:-$here/../../target/debug/skein}")
+export SKEIN
+[ -x "$SKEIN" ] || { echo "There is no binary at $SKEIN. Build it, or set SKEIN." >&2; exit 1; }
+mode=
+case "${1:-}" in --heavy | --versions | --measure) mode=$1 && shift ;; esac
+
+not_tested() { echo "NOT TESTED: $1" && exit 0; }
+# The pinned tools need 3.11. The package itself does not.
+python3 -c 'import sys, venv; sys.exit(sys.version_info < (3, 11))' ||
+    not_tested "the tests of the Python client need Python 3.11 or later"
+
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+export PYTHONPYCACHEPREFIX=$work/bytecode UV_NATIVE_TLS=1 UV_LINK_MODE=symlink
+unset PYTHONDONTWRITEBYTECODE
+cd "$here"
+python3 -m pip install -q --root-user-action ignore --target "$work/uv" uv==0.13.15 ||
+    not_tested "pip cannot install the tools for the Python client"
+uv() { "$work/uv/bin/uv" -q "$@"; }
+uv build --wheel --python python3 --out-dir "$work/dist"
+# The name proves that the wheel is pure.
+wheel=$(echo "$work"/dist/skeindb-*-py3-none-any.whl)
+options=(-q -p no:cacheprovider --basetemp "$work/tmp")
+
+if [ "$mode" = --versions ]; then
+    command -v micromamba > /dev/null || not_tested "micromamba is missing"
+    for version in 3.10 3.11 3.12 3.13 3.14; do
+        echo "Python $version"
+        micromamba create -q -y -p "$work/$version" -c conda-forge "python=$version" pip
+        "$work/$version/bin/python" -m pip install -q --root-user-action ignore --no-index "$wheel"
+        uv pip install --python "$work/$version" pytest==9.0.2 pytest-xdist==3.8.0
+        SKEIN_BANK_SECONDS=${SKEIN_BANK_SECONDS:-5} \
+            "$work/$version/bin/pytest" "${options[@]}" -n 2 --dist loadfile "$@"
+    done
+    exit
+fi
+
+uv venv --python python3 "$work/venv"
+export VIRTUAL_ENV=$work/venv PATH=$work/venv/bin:$PATH
+uv pip install -r tests/requirements.txt "$wheel"
+case $mode in
+--heavy)
+    command -v java > /dev/null || not_tested "Spark needs Java"
+    uv pip install pyspark==4.3.0 celery==5.7.0
+    pytest "${options[@]}" tests/test_heavy.py "$@"
+    ;;
+--measure)
+    python tests/measure.py
+    ;;
+*)
+    ruff format --no-cache --check
+    ruff check --no-cache
+    mypy --cache-dir "$work/mypy"
+    pytest "${options[@]}" -n 3 --dist loadfile --ignore tests/test_heavy.py "$@"
+    ;;
+esac

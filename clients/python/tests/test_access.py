@@ -1,0 +1,79 @@
+"""Tokens, TLS and the identity of the cell."""
+
+import subprocess
+
+import pytest
+from cell import SKEIN, Peer, eventually
+from shells import Proxy, done, in_both, listed
+
+import skeindb
+
+
+@pytest.fixture
+def start(tmp_path):
+    peers = []
+
+    def start(*flags):
+        peers.append(Peer(tmp_path / f"db{len(peers)}", "--solo", *flags))
+        return peers[-1]
+
+    yield start
+    for peer in peers:
+        peer.kill()
+
+
+@in_both
+async def test_a_token_revoked_between_two_attempts_leaves_the_outcome_unknown(connect, start):
+    peer = start()
+    admin = peer.command("user", "add", "boss", "--may", "all")
+    token = peer.command("user", "add", "web", "--may", "read *; write *", token=admin)
+
+    def cut(request, _):
+        if request.startswith(b"PUT"):
+            peer.command("user", "revoke", "web", token=admin)
+            return 0
+
+    with pytest.raises(skeindb.Refused, match="401"):
+        await connect(peer.http)
+    db = await connect(Proxy(peer.http, cut).http, token=token)
+    with pytest.raises(skeindb.OutcomeUnknown):
+        await done(db.table(1).put("a", 1))
+    with pytest.raises(skeindb.Refused, match="401"):
+        await done(db.table(1).put("b", 1))
+    rows = skeindb.connect(peer.http, token=admin).table(1).scan()
+    assert [(row.key, row.author) for row in rows] == [("a", "web")]
+
+
+@in_both
+async def test_tls_needs_the_cells_ca_and_the_right_name(connect, start, tmp_path, monkeypatch):
+    for arguments in ["ca", "."], ["peer", "1", "--name", "127.0.0.1"]:
+        subprocess.run([SKEIN, "cert", *arguments], cwd=tmp_path, check=True, capture_output=True)
+    cert, key = (next(tmp_path.glob(f"peer-*.{it}")) for it in ("pem", "key"))
+    peer = start("--http-tls-cert", cert, "--http-tls-key", key)
+    monkeypatch.setenv("SKEIN_TOKEN", peer.command("user", "add", "web", "--may", "all"))
+    with pytest.raises(skeindb.Unavailable, match="CERTIFICATE_VERIFY_FAILED"):
+        await connect(f"https://{peer.http}", timeout=1)
+    monkeypatch.setenv("SKEIN_CA", str(tmp_path / "ca.pem"))
+    with pytest.raises(skeindb.Unavailable, match="mismatch"):
+        await connect(f"https://{peer.http.replace('127.0.0.1', 'localhost')}", timeout=1)
+    table = (await connect(f"https://{peer.http}")).table(1)
+    await done(table.put("a", "x" * 300_000))
+    assert [(len(it.value), it.author) for it in await listed(table.scan())] == [(300_000, "web")]
+
+
+@in_both
+async def test_no_row_goes_to_another_cell_at_the_same_address(connect, start):
+    first, second = start(), start()
+    proxy = Proxy(first.http, lambda *_: None)
+    db = await connect(proxy.http)
+    await done(db.table(1).put("a", 1))
+    db.close()
+    proxy.target = second.http
+    with pytest.raises(skeindb.WrongCell):
+        await done(db.table(1).put("a", 2))
+    assert not eventually(lambda: skeindb.connect(second.http).table(1).get("a")).exists
+
+
+def test_the_admin_port_names_the_right_one(solo):
+    with pytest.raises(skeindb.Refused, match="This is the admin port"):
+        skeindb.connect(solo.admin)

@@ -1,0 +1,90 @@
+"""Forks, and the package as a whole."""
+
+import asyncio
+import inspect
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import skeindb
+import skeindb.aio
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+
+
+def forked(function):
+    """Runs a function in a child. The result waits for it, and tells whether it succeeded."""
+    if (child := os.fork()) == 0:
+        try:
+            function()
+            os._exit(0)
+        finally:
+            os._exit(1)
+    return lambda: os.waitpid(child, 0)[1] == 0
+
+
+def test_parent_and_child_use_a_client_and_a_watch_from_before_the_fork(table):
+    watch = table.watch()
+    table.put("first", 0)
+    assert next(watch).key == "first"
+
+    def work(key):
+        assert [table.add(key) for _ in range(50)] == [*range(1, 51)]
+        seen = [next(watch) for _ in range(100)]
+        assert sorted(it.value for it in seen) == sorted([*range(1, 51)] * 2)
+
+    child = forked(lambda: work("child"))
+    work("parent")
+    assert child()
+
+
+def test_an_asynchronous_client_survives_a_fork_and_a_new_event_loop(solo, table):
+    loop = asyncio.new_event_loop()
+    rows = loop.run_until_complete(skeindb.aio.connect(solo.http, timeout=5)).table(table._id)
+    assert forked(lambda: asyncio.run(rows.add("n")))()
+    assert loop.run_until_complete(rows.add("n")) == 2
+    assert asyncio.run(rows.add("n")) == 3
+    assert asyncio.run(rows.add("n")) == 4
+    loop.close()
+
+
+def test_the_import_is_quick_and_needs_only_the_standard_library():
+    code = """
+import sys, time
+before, begun = set(sys.modules), time.process_time()
+import skeindb
+print(time.process_time() - begun)
+print(*{name.split(".")[0] for name in set(sys.modules) - before} - sys.stdlib_module_names)
+"""
+    runs = [
+        subprocess.check_output([sys.executable, "-c", code], text=True).split() for _ in range(3)
+    ]
+    print("seconds for the import:", seconds := min(float(run[0]) for run in runs))
+    assert seconds <= 0.150 and runs[0][1:] == ["skeindb"]
+
+
+def test_both_shells_have_the_same_methods():
+    def methods(it):
+        public = [name for name in vars(it) if not name.startswith("_") and name != "to_dask"]
+        parameters = {name: inspect.signature(getattr(it, name)).parameters for name in public}
+        return {
+            name: [(p.name, p.kind, p.default) for p in it.values()]
+            for name, it in parameters.items()
+        }
+
+    for name in "Client", "Table", "Transaction", "Scan", "Watch":
+        assert methods(getattr(skeindb, name)) == methods(getattr(skeindb.aio, name))
+
+
+def test_the_examples_of_the_readme_run(solo):
+    pytest.importorskip("polars")
+    solo.create_table("stock")
+    readme = (Path(__file__).parents[1] / "README.md").read_text()
+    blocks = [it for it in re.findall(r"```python\n(.*?)```", readme, re.S) if "spark" not in it]
+    assert 5 <= len(blocks)
+    code = "\n".join(blocks).replace("localhost:7070", solo.http)
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)

@@ -17,6 +17,24 @@ const VARIABLE: &str = "SKEIN_COMPLETE";
 /// A cell that is slower offers nothing, so that the shell does not hang.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
+/// Bash splits words at `:` and `=`, so a URL would count as several arguments.
+const BASH_END: &str = r#"_skein() {
+    local word glue= whole=()
+    for word in "${COMP_WORDS[@]:0:COMP_CWORD}"; do
+        if [[ $glue || ($word == : && ${whole[-1]} != --*) ]]; then
+            whole[-1]+=$word
+        elif [[ $word != = ]]; then
+            whole+=("$word")
+        fi
+        [[ $word == : ]] && glue=1 || glue=
+    done
+    local COMP_WORDS=("${whole[@]}" "$2") COMP_CWORD=${#whole[@]}
+    _clap_complete_skein "$@"
+}
+complete -o nospace -o bashdefault -F _skein skein"#;
+/// From a package, zsh loads the script at the first Tab, and expects it to complete.
+const ZSH_END: &str = r#"[[ $funcstack[1] != _skein ]] || _clap_dynamic_completer_skein "$@""#;
+
 /// If a shell asks for completions, prints them and exits.
 pub fn answer_shell() {
     CompleteEnv::with_factory(|| with_candidates(Cli::command())).var(VARIABLE).complete();
@@ -34,9 +52,10 @@ pub fn run(args: &CompletionsArgs) -> Result<Exit, Trouble> {
         .write_registration(VARIABLE, "skein", "skein", "skein", &mut script)
         .map_err(|e| Trouble::new(Exit::Failed, "cannot write the script").because_of(&e))?;
     output::out(String::from_utf8_lossy(&script).trim_end());
-    if matches!(args.shell, Shell::Zsh) {
-        // From a package, zsh loads the file at the first Tab, and expects it to complete.
-        output::out(r#"[[ $funcstack[1] != _skein ]] || _clap_dynamic_completer_skein "$@""#);
+    match args.shell {
+        Shell::Bash => output::out(BASH_END),
+        Shell::Zsh => output::out(ZSH_END),
+        Shell::Fish => {}
     }
     Ok(Exit::Done)
 }
@@ -93,9 +112,9 @@ fn url(flags: &[&str], variable: &str, default: &str) -> String {
     given.or_else(|| std::env::var(variable).ok()).unwrap_or_else(|| default.to_owned())
 }
 
-/// The value of a flag. Bash splits words at `=` and `:`, so the pieces are joined again.
+/// The value of a flag, after a blank or `=`.
 fn value_after(words: &[String], flag: &str) -> Option<String> {
-    let line = words.join(" ").replace(" = ", "=").replace(" : ", ":");
+    let line = words.join(" ");
     let (_, rest) = line.split_once(&format!(" {flag}"))?;
     Some(rest.strip_prefix([' ', '='])?.split(' ').next()?.to_owned())
 }

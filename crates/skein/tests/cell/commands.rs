@@ -115,8 +115,8 @@ fn shells_complete_the_hosts_and_tables_of_the_running_cell() {
     assert_eq!(http(&server.admin, "PUT", "/admin/tables/fruit", &[], "").status, 201);
     let bin = Path::new(env!("CARGO_BIN_EXE_skein")).parent().unwrap();
     let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
-    // Each script does what its shell does at a Tab after the line in $LINE.
-    let bash = r#"source <(skein completions bash); COMP_WORDS=($LINE ""); COMP_CWORD=$((${#COMP_WORDS[@]} - 1))
+    // Each script does what its shell does at a Tab after the line in $LINE. Bash splits URLs.
+    let bash = r#"source <(skein completions bash); COMP_WORDS=(${LINE//:/ : } ""); COMP_CWORD=$((${#COMP_WORDS[@]} - 1))
         $(complete -p skein | sed 's/.*-F //') ""; echo "${COMPREPLY[@]}""#;
     let zsh = r#"compdef() { completer=$1 }; _describe() { print -l ${(P)${@[-1]}} $other }
         source <(skein completions zsh); words=(${=LINE} ""); CURRENT=$#words; $completer; true"#;

@@ -7,6 +7,7 @@ mod decommission;
 mod drives;
 mod follower_reads;
 mod health;
+mod monitoring;
 mod reclaim;
 mod scans;
 mod shutdown;
@@ -24,6 +25,7 @@ pub use tables::{TableError, TablePut, TableWish};
 pub use watch::{Watch, WatchEvent, WatchRequest};
 
 use crate::catalog::{Catalog, Requester};
+use crate::peer::phases::RequestPhase;
 use crate::peer::routing::find_leader::Attempt;
 use crate::peer::routing::router::{attempt, unexpected};
 use crate::peer::state::PeerState;
@@ -205,6 +207,7 @@ impl Cell {
             let routes = router.routes(deadline).await?;
             tx.ops.iter().try_for_each(|op| routes.check_on_disk(op.table))?;
             let Some(part) = routes.part_of(&tx) else {
+                RequestPhase::Transaction.enter(Instant::now());
                 return Box::pin(transactions::run(self.peer.clone(), routes, tx, deadline)).await;
             };
             if let Some(cohort) = routes.local(part)

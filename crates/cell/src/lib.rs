@@ -34,6 +34,7 @@ pub use cell::{
 pub use peer::drives::DirectoryRecovery;
 pub use peer::memory::{MemoryBudget, Permit};
 pub use peer::options::{CellOptions, LogOpener, OpenError, OwnerCheck};
+pub use peer::phases::{PhaseTimes, RequestPhase};
 pub use rules::alerts::{Alert, AlertKind};
 pub use rules::api::{
     HostWeight, ReadReply, Readiness, ScanRequest, ScanWindow, TableInfo, TxOutcome, TxStatus,
@@ -41,6 +42,7 @@ pub use rules::api::{
 pub use rules::drives::{
     DriveChange, DriveChangeError, DriveLabel, DriveState, DriveStatus, DriveTable, Geometry,
 };
+pub use rules::facts::{FactError, FactValue};
 pub use rules::leaders;
 pub use rules::status::{
     CatalogMember, CatalogStatus, CellStatus, CohortState, CohortStatus, CopyStatus, Health, MoveStatus,
@@ -48,5 +50,6 @@ pub use rules::status::{
 };
 pub use rules::table_events::DroppedTable;
 pub use skein_cohort::RequestError;
+pub use skein_flock::query;
 pub use skein_raft::CopyRate;
 pub use skein_storage::rows::ScanRow;

@@ -4,6 +4,7 @@ pub(crate) mod alerts;
 pub(crate) mod api;
 pub(crate) mod coordinator;
 pub(crate) mod drives;
+pub(crate) mod facts;
 pub mod leaders;
 pub(crate) mod progress;
 pub(crate) mod retention;

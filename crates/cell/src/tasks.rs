@@ -11,6 +11,7 @@ pub(crate) mod disk_space;
 pub(crate) mod drive_checks;
 pub(crate) mod drive_moves;
 pub(crate) mod expiry;
+pub(crate) mod facts;
 pub(crate) mod hailed_names;
 pub(crate) mod handover;
 pub(crate) mod leader_tasks;

@@ -1,5 +1,6 @@
 //! Settings of the HTTP server and their defaults.
 
+use crate::recent_log::RecentLog;
 use skein_cell::MemoryBudget;
 use skein_model::access::{SecretHash, TokenId};
 use skein_transport::Https;
@@ -45,8 +46,10 @@ pub struct ServerConfig {
     pub share_http_addr: String,
     /// How long a request waits for a quorum. After that its answer is `timed-out`.
     pub request_timeout: Duration,
-    /// Requests that take at least this long are logged.
+    /// Requests that take at least this long are logged, and listed in `/admin/stats`.
     pub slow_request: Duration,
+    /// The lines that `/admin/log` shows. The subscriber of the process has to record them.
+    pub log: RecentLog,
     /// Memory for request bodies, answers and scans in progress. If the cell has the same budget,
     /// requests of other peers count, too.
     pub memory: MemoryBudget,
@@ -82,6 +85,7 @@ impl Default for ServerConfig {
             share_http_addr: "localhost:7070".to_owned(),
             request_timeout: Duration::from_secs(5),
             slow_request: Duration::from_secs(1),
+            log: RecentLog::default(),
             memory: MemoryBudget::new(64 << 20),
             idle_timeout: Duration::from_secs(120),
             header_timeout: Duration::from_secs(10),

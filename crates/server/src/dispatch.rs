@@ -7,14 +7,14 @@ use crate::connection::limits::Connection;
 use crate::handlers::row::RowName;
 use crate::handlers::{
     access, admin, atlas, audit, backups, batch, batch_read, catalog_keys, delete_range, drives, flock,
-    health, openapi, rewind, row, scan, schema, status, table, table_names, tables, tx_status, watch,
-    welcome,
+    health, monitor, openapi, rewind, row, scan, schema, slow, status, table, table_names, tables, tx_status,
+    watch, welcome,
 };
 use crate::http::body::Body;
 use crate::http::conditions::Conditions;
 use crate::http::headers::{RequestHeaders, SERVER_TX_CLOCK, X_REQUEST_ID, clip, sane_request_id};
 use crate::http::origin;
-use crate::http::params::{Place, RawParams, decoded, key_bytes};
+use crate::http::params::{Place, RawParams, key_bytes};
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::http::reply::{JSON, empty, number_value, whole};
 use crate::http::request_body::{RequestBody, discard};
@@ -26,8 +26,9 @@ use http::header::{ALLOW, EXPECT, HOST, HeaderValue};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use http_body::Body as _;
+use skein_cell::PhaseTimes;
 use skein_model::access::Principal;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -61,11 +62,18 @@ async fn handle(
     let id = sane_request_id(&parts.headers).cloned().unwrap_or_else(|| state.ids.next());
     let verb = Verb::of(&parts.method);
     let mut seen = Seen { label: Label::Unknown, administrator: None };
+    let mut phases = None;
     let answered = match conn.take_fragment() {
         true => Err(Problem::bad_request(
             "The request's target has a bare '#', which ends it for some programs. In a key it is spelled %23. Nothing changed.",
         )),
-        false => answer(state, port, conn, verb, &parts, &mut body, &mut seen).await,
+        false => {
+            // Pinned here, so that this large future is neither copied nor stored twice.
+            let answering = pin!(answer(state, port, conn, verb, &parts, &mut body, &mut seen));
+            let (answered, times) = PhaseTimes::measure(started, answering).await;
+            phases = Some(times);
+            answered
+        }
     };
     let label = seen.label;
     if let Some(user) = seen.administrator {
@@ -97,8 +105,11 @@ async fn handle(
     tracing::debug!(
         id = ?id, method = %parts.method, path = parts.uri.path(), status = response.status().as_u16(), ?took, "answered"
     );
-    if state.config.slow_request <= took && !response.status().is_server_error() && label != Label::Watch {
-        log_slow(state, port, &parts, &id, label, took);
+    if state.config.slow_request <= took && label != Label::Watch {
+        let phases = phases.into_iter().flat_map(|times| times.until(started + took)).collect();
+        let ended =
+            slow::Ended { port, parts: &parts, id: &id, label, status: response.status(), took, phases };
+        slow::note(state, ended);
     }
     response.headers_mut().insert(&X_REQUEST_ID, id);
     state.requests.record(label, verb, response.status(), took);
@@ -162,30 +173,6 @@ fn log_refusal(
     );
 }
 
-/// Logs a slow request with its table, cohort and leader.
-fn log_slow(state: &State, port: Port, parts: &Parts, id: &HeaderValue, label: Label, took: Duration) {
-    let Some(held_back) = state.slow_log.may_log(Instant::now()) else { return };
-    let user = Principal::internal("log");
-    let view = state.view(&user);
-    let path = parts.uri.path();
-    let found = find(port, path).filter(|found| !found.table.is_empty());
-    let table = found.and_then(|found| {
-        let name = decoded("the path", found.table, Place::Path).ok()?;
-        table_names::known(&view, &String::from_utf8_lossy(&name), found.spec.route == Route::Table)
-    });
-    let key = match found.map(|found| (found.spec.route, found.key)) {
-        Some((Route::Row, key)) => key_bytes("the path", key, Place::Path).ok(),
-        Some((Route::Table, _)) => RawParams::parse(parts.uri.query()).key().ok().flatten(),
-        _ => None,
-    };
-    let (cohort, leader) = table.zip(key).and_then(|(table, key)| view.cohort_of(table, &key)).unzip();
-    let leader = leader.flatten().map(|host| host.to_string());
-    tracing::info!(
-        id = ?id, method = %parts.method, route = label.name(), ?took, table = table.map(|table| table.to_string()), cohort, leader, held_back,
-        "a slow request"
-    );
-}
-
 async fn answer(
     state: &State,
     port: Port,
@@ -229,7 +216,7 @@ async fn answer(
             if !rights.iter().any(|right| user.allows(right)) {
                 rights.first().map_or(Ok(()), |right| state.view(&user).check(right))?;
             }
-            seen.administrator = changes.then(|| user.clone());
+            seen.administrator = (changes && found.spec.route.is_audited()).then(|| user.clone());
             user
         }
     };
@@ -358,15 +345,18 @@ async fn other(
             tables::reclaim_progress(view, table_names::in_path(view, found.table, true).await?).await
         }
         (Route::Status, _) => status::status(view).await,
+        (Route::Monitor(route), _) => {
+            monitor::answer(view, (route, verb), found.key, query, headers, body).await
+        }
         (Route::Flock, _) => flock::flock(view, headers).await,
         (Route::CatalogKey, Verb::Put) => catalog_keys::put(view, found.key, headers, body).await,
         (Route::CatalogKey, Verb::Delete) => catalog_keys::delete(view, found.key, headers).await,
         (Route::CatalogKey, _) => catalog_keys::get(view, found.key, query, headers).await,
         (Route::Catalog, _) => catalog_keys::list(view, path, query).await,
-        (Route::Drain, _) => admin::drain(view, query, true),
-        (Route::Drives, Verb::Post) => drives::post(view, path, headers, body).await,
-        (Route::Drives, _) => drives::get(view).await,
-        (Route::Rejoin, _) => admin::drain(view, query, false),
+        (Route::Drain, _) => admin::drain(view, query, true).await,
+        (Route::Drives, Verb::Post) => drives::post(view, path, query, headers, body).await,
+        (Route::Drives, _) => drives::get(view, query).await,
+        (Route::Rejoin, _) => admin::drain(view, query, false).await,
         (Route::Forget, _) => admin::forget(view, query).await,
         (Route::Ping, _) => Ok(health::ping()),
         (Route::Live, _) => Ok(health::live()),

@@ -9,6 +9,8 @@
 //! 5. `connection`: accepts connections, keeps their limits, and reads requests from them;
 //! 6. `http`: headers, conditions, parameters, bodies, problems, JSON and the table of routes.
 //!
+//! [`operating`] has pure functions that the commands of `skein` use, too.
+//!
 //! `docs/HTTP.md` defines the interface. The table that routes requests also builds
 //! `/openapi.json`.
 //!
@@ -25,11 +27,14 @@ mod dispatch;
 pub mod fuzzing;
 mod handlers;
 mod http;
+pub mod operating;
+mod recent_log;
 mod server;
 mod state;
 
 pub use config::{Access, ServerConfig};
 pub use handlers::{access, audit, tables};
+pub use recent_log::RecentLog;
 pub use server::{BindError, Server};
 pub use state::metrics::{MetricsHandle, install_metrics};
 pub use state::users::hash;

@@ -3,6 +3,7 @@
 use crate::config::ServerConfig;
 use crate::connection::accept::accept;
 use crate::connection::limits::TICK;
+use crate::handlers::relay;
 use crate::http::route::Port;
 use crate::state::State;
 use crate::state::metrics::MetricsHandle;
@@ -67,7 +68,10 @@ impl Server {
         let (admin, admin_addr) = listen(config.admin_addr, "the administrator's pages", "--admin-addr")?;
         // The system chose the port where 0 was configured.
         (config.http_addr, config.admin_addr) = (http_addr, admin_addr);
-        Ok(Server { state: Arc::new(State::new(config, cell, metrics)), data, admin, http_addr, admin_addr })
+        let state = Arc::new(State::new(config, cell.clone(), metrics));
+        let weak = Arc::downgrade(&state);
+        cell.answer_servers(move |body| Box::pin(relay::answer(weak.clone(), body)));
+        Ok(Server { state, data, admin, http_addr, admin_addr })
     }
 
     /// The address of the data port. If port 0 was configured, it has the port that the system
@@ -107,6 +111,7 @@ impl Server {
         let admin = accept_all(admin, Port::Admin, admin_stopped);
         let sweeper = tokio::spawn(sweep(state.clone()));
         let issuers = tokio::spawn(state.keep_issuers());
+        let series = tokio::spawn(state.clone().keep_series());
         shutdown.await;
         state.stop();
         let _ = stop_data.send(());
@@ -117,6 +122,7 @@ impl Server {
         state.connections.drain(Port::Admin, TICK).await;
         sweeper.abort();
         issuers.abort();
+        series.abort();
     }
 }
 

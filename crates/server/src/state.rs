@@ -3,6 +3,7 @@
 pub(crate) mod log_limits;
 mod logins;
 pub(crate) mod metrics;
+pub(crate) mod monitor;
 mod rates;
 pub(crate) mod request_ids;
 pub(crate) mod users;
@@ -45,6 +46,7 @@ pub(crate) struct State {
     pub(crate) ids: RequestIds,
     pub(crate) problem_log: ProblemLogLimits,
     pub(crate) slow_log: LogLimit,
+    monitor: monitor::Monitor,
     in_flight: AtomicUsize,
     stopping: watch::Sender<bool>,
     gauges: Gauges,
@@ -81,6 +83,7 @@ impl State {
             ids: RequestIds::new(),
             problem_log: ProblemLogLimits::default(),
             slow_log: LogLimit::default(),
+            monitor: monitor::Monitor::new(),
             in_flight: AtomicUsize::new(0),
             stopping: watch::Sender::new(false),
             gauges,

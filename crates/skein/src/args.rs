@@ -132,6 +132,9 @@ pub enum Command {
         after_help = "Examples:\n  skein bench --workload put --clients 1,64 --duration 10s\n  skein bench --direct --url http://db1:7070,http://db2:7070"
     )]
     Bench(skein_bench::BenchArgs),
+    /// Ask all peers about their facts, such as their free disk space
+    #[command(after_help = crate::flock::HELP)]
+    Flock(crate::flock::FlockArgs),
     /// Simulate the gossip between peers on a web page, step by step
     #[command(after_help = FLOCK_LAB_HELP)]
     FlockLab(FlockLabArgs),

@@ -3,10 +3,7 @@
 use crate::args::{AdminArgs, AtlasArgs, AtlasVerb, Wanted};
 use crate::client::{Call, Connection};
 use crate::output;
-use crate::plan::{list, needs_consent, plan};
-use crate::reshard;
 use crate::signals::Stops;
-use crate::spread::{Proposal, propose};
 use crate::status::{connection, fetch, named, progress_text, unreachable, without_catalog};
 use crate::trouble::{Exit, Trouble};
 use http::Method;
@@ -14,6 +11,9 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use serde_json::json;
 use skein_cell::{CellStatus, CohortState};
 use skein_model::{Atlas, Cohort, HostId};
+use skein_server::operating::{
+    self, Cancellation, PlanError, Proposal, SpreadRequest, atlas_json, cancel, list, needs_consent, plan,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal as _, Read as _};
@@ -23,8 +23,6 @@ use std::time::Duration;
 const WATCH_EVERY: Duration = Duration::from_millis(500);
 /// Upper limit for an atlas file, in bytes.
 const ATLAS_BYTES_MAX: u64 = 1 << 20;
-/// Printed when an earlier command has already cancelled the change.
-const CALLED_OFF: &str = "already cancelled; skein atlas watch shows when all cohorts are settled";
 /// How long a watch continues without an answer from the server.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
@@ -43,7 +41,7 @@ pub async fn run(args: AtlasArgs) -> Result<Exit, Trouble> {
             let status = fetch(&mut admin, &args.admin, what).await?;
             let Proposal { targets, advice } = given.map_or_else(|| propose(&status, &wanted), Ok)?;
             match json {
-                true => output::out(as_json(&targets)),
+                true => output::out(atlas_json(&targets)),
                 false => output::out(plan(&status, &targets).trim_end()),
             }
             // Advice goes to standard error: standard output is JSON that may be redirected to a
@@ -71,31 +69,14 @@ pub async fn run(args: AtlasArgs) -> Result<Exit, Trouble> {
         AtlasVerb::Watch => watch(&mut admin, &args.admin).await,
         AtlasVerb::Cancel => {
             let status = fetch(&mut admin, &args.admin, what).await?;
-            if let Some(change) = &status.resharding {
-                let Some((atlas, said)) = reshard::cancel(change, status.cohorts_next)? else {
-                    output::out(CALLED_OFF);
-                    return Ok(Exit::Done);
-                };
-                put(&mut admin, &args.admin, &atlas, status.atlas_version).await?;
-                output::out(format_args!("{said}; skein atlas watch shows when all cohorts are settled"));
-                return Ok(Exit::Done);
+            let Cancellation { targets, message, is_settling } =
+                cancel(&status).map_err(|e| trouble(Exit::Failed, "cannot cancel the change", e))?;
+            if let Some(targets) = targets {
+                put(&mut admin, &args.admin, &targets, status.atlas_version).await?;
             }
-            let moving = status.cohorts.iter().filter(|cohort| cohort.origin != cohort.target).count();
-            if moving == 0 && status.cohorts_next.is_none() {
-                let returning = status.cohorts.iter().any(|cohort| cohort.state == CohortState::Returning);
-                output::out(match returning {
-                    true => CALLED_OFF,
-                    false => "nothing is moving",
-                });
-                return Ok(Exit::Done);
-            }
-            let origins: Vec<_> = status.cohorts.iter().map(|cohort| cohort.origin.clone()).collect();
-            put(&mut admin, &args.admin, &origins, status.atlas_version).await?;
-            let left = status.cohorts.iter().filter(|cohort| cohort.state != CohortState::Settled).count();
-            output::out(format_args!(
-                "cancelled: {} left where the rows are; skein atlas watch shows when all cohorts are settled",
-                output::count(left, "cohort")
-            ));
+            let next =
+                if is_settling { "; skein atlas watch shows when all cohorts are settled" } else { "" };
+            output::out(format_args!("{message}{next}"));
             Ok(Exit::Done)
         }
     }
@@ -127,10 +108,15 @@ fn read_wanted(wanted: &Wanted) -> Result<Option<Proposal>, Trouble> {
     Ok(Some(Proposal { targets, advice: None }))
 }
 
-/// The body of `PUT /admin/atlas`.
-fn as_json(targets: &[BTreeSet<HostId>]) -> serde_json::Value {
-    let texts = |hosts: &BTreeSet<HostId>| hosts.iter().map(HostId::to_string).collect::<Vec<_>>();
-    json!(targets.iter().map(|hosts| json!({ "hosts": texts(hosts) })).collect::<Vec<_>>())
+/// Proposes an atlas for `--spread`.
+fn propose(status: &CellStatus, wanted: &Wanted) -> Result<Proposal, Trouble> {
+    let request =
+        SpreadRequest { spread: wanted.spread.clone(), replicas: wanted.replicas, cohorts: wanted.cohorts };
+    operating::propose(status, &request).map_err(|e| trouble(Exit::Config, "cannot propose an atlas", e))
+}
+
+fn trouble(exit: Exit, what: &str, error: PlanError) -> Trouble {
+    Trouble::new(exit, what).because(error.because).next(error.next)
 }
 
 /// Asks on the terminal for confirmation.
@@ -158,7 +144,7 @@ async fn put(
     let call = Call::new(Method::PUT, "/admin/atlas")
         .header("if-match", format!("\"{version}\""))
         .header("content-type", "application/json")
-        .body(as_json(targets).to_string());
+        .body(atlas_json(targets).to_string());
     let answer = admin.call(call).await.map_err(|e| {
         unreachable(args, what, &e)
             .next("the change may have been accepted; check with skein atlas show before you run this command again")
@@ -179,7 +165,7 @@ async fn put(
 fn show(status: &CellStatus) -> String {
     let mut text = format!("atlas version {}\n", status.atlas_version);
     if let Some(change) = &status.resharding {
-        let _ = writeln!(text, "{}", reshard::progress(change));
+        let _ = writeln!(text, "{}", operating::progress(change));
     }
     if status.cohorts.is_empty() {
         text.push_str(
@@ -267,7 +253,7 @@ impl Board {
     }
 
     fn show(&mut self, status: &CellStatus) {
-        let number = status.resharding.as_ref().map(reshard::progress);
+        let number = status.resharding.as_ref().map(operating::progress);
         if self.number != number {
             number.iter().for_each(|line| self.say(line));
             self.number = number;

@@ -4,7 +4,7 @@ use crate::args::backups::{BackupArgs, BackupVerb, RepositoryArgs, TargetArgs};
 use crate::client::{Call, Connection};
 use crate::config::CheckedConfig;
 use crate::output;
-use crate::status::{connection, parse, request, size};
+use crate::status::{connection, parse, request};
 use crate::trouble::{Exit, Trouble};
 use crate::units::{CopyRate, Span, date_and_time};
 use http::Method;
@@ -16,6 +16,7 @@ use skein_backup::{
 };
 use skein_cell::{BackupSchedule, BackupStatus};
 use skein_model::{Schema, TableId, TxClock, locked};
+use skein_server::operating::size;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::pin::Pin;

@@ -25,23 +25,22 @@ mod demo;
 mod doctor;
 mod drive;
 mod export;
+mod flock;
 mod flock_lab;
 mod import;
 mod init;
 mod local_key;
 mod local_site;
+mod log;
 mod man;
 mod memory;
 mod open_console;
 mod output;
 mod peers;
-mod plan;
-mod reshard;
 mod restore;
 mod rows;
 mod serve;
 mod signals;
-mod spread;
 mod status;
 mod supervisor;
 mod table;
@@ -113,6 +112,7 @@ fn main() -> ExitCode {
                 .map(|()| Exit::Done)
                 .map_err(|e| Trouble::new(Exit::Failed, "the benchmark failed").because_of(&e))
         }),
+        Command::Flock(args) => small_runtime().and_then(|runtime| runtime.block_on(flock::run(args))),
         Command::FlockLab(args) => small_runtime().and_then(|runtime| {
             let outcome = runtime.block_on(flock_lab::run(args));
             // Do not wait for a simulation that is still running: its result has no reader.

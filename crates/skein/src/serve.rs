@@ -6,7 +6,7 @@
 //! the cell and exits with 0. A second signal exits at once.
 
 use crate::args::backups::TargetArgs;
-use crate::args::{LogFormat, ServeArgs, Settings};
+use crate::args::{ServeArgs, Settings};
 use crate::certificates::{Certificates, TLS_DIR};
 use crate::client::Target;
 use crate::config::{CONFIG_FILE, CheckedConfig, Config};
@@ -80,7 +80,7 @@ pub fn run(mut args: ServeArgs) -> Result<Exit, Trouble> {
         restore::if_new(target(from), &args.dir)?;
     }
 
-    start_log(&config)?;
+    crate::log::start(&config)?;
     let dir = args.dir.clone();
     let refused = |e: DataDirError| init::trouble(format!("cannot serve {}", dir.display()), &dir, &e);
     let had = std::fs::read_dir(&dir).ok().map(|files| files.flatten().map(|it| it.file_name()).collect());
@@ -171,22 +171,6 @@ impl Attempt {
             let _ = std::fs::remove_dir(self.dir.name());
         }
     }
-}
-
-/// Sends log lines to standard error.
-fn start_log(config: &CheckedConfig) -> Result<(), Trouble> {
-    let level = &config.log_level;
-    let filter = tracing_subscriber::EnvFilter::try_new(level).map_err(|e| {
-        Trouble::new(Exit::Config, format!("cannot use the log level {level:?}"))
-            .because(e)
-            .next("use error, warn, info, debug or trace, or directives such as info,skein_server=debug")
-    })?;
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr);
-    match config.log_format {
-        LogFormat::Text => log.with_ansi(io::IsTerminal::is_terminal(&io::stderr())).init(),
-        LogFormat::Json => log.json().init(),
-    }
-    Ok(())
 }
 
 fn take_directory(args: &ServeArgs) -> Result<Lock, DataDirError> {
@@ -359,6 +343,7 @@ async fn serve(
         share_http_addr,
         request_timeout: config.request_timeout,
         slow_request: config.slow_request,
+        log: crate::log::RECENT.clone(),
         memory,
         shutdown_grace: GRACE,
         ..ServerConfig::default()

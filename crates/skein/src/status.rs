@@ -3,16 +3,13 @@
 use crate::args::{AdminArgs, StatusArgs};
 use crate::client::{Answer, Call, Connection, Target};
 use crate::output;
-use crate::plan::list;
-use crate::reshard;
 use crate::trouble::{Exit, Trouble};
 use http::Method;
 use serde::de::DeserializeOwned;
-use skein_cell::{
-    AlertKind, CellStatus, CohortState, CohortStatus, Health, MoveStatus, PeerStatus, ReportedAlert,
-};
+use skein_cell::{CellStatus, CohortState, CohortStatus, MoveStatus, PeerStatus};
 use skein_model::HostId;
-use std::collections::{BTreeMap, BTreeSet};
+use skein_server::operating::{self, diagnose, list, size};
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 /// Runs `skein status`.
@@ -25,7 +22,7 @@ pub async fn run(args: StatusArgs) -> Result<Exit, Trouble> {
     } else {
         output::out(render(&status).trim_end())
     }
-    Ok(if args.check && !faults(&status).is_empty() { Exit::Failed } else { Exit::Done })
+    Ok(if args.check && !diagnose(&status).well { Exit::Failed } else { Exit::Done })
 }
 
 /// Creates a connection to the admin port in the arguments. It is opened on first use.
@@ -80,63 +77,14 @@ async fn fetch_with_text(
     Ok((parse(&answer, what)?, String::from_utf8_lossy(&answer.body).into_owned()))
 }
 
-/// Lists the problems, in a few words each. Empty if the cell is healthy.
-fn faults(status: &CellStatus) -> Vec<String> {
-    let mut faults = Vec::new();
-    let reported = status.alerts.iter().filter(|it| it.alert.kind == AlertKind::PeerDown);
-    // Include peers that are down right now: their alert follows a few seconds later.
-    let mut down: BTreeSet<String> = reported.map(|it| it.alert.subject.clone()).collect();
-    down.extend(
-        status.peers.iter().filter(|peer| peer.health == Health::Down).map(|peer| peer.host.to_string()),
-    );
-    if !down.is_empty() {
-        faults.push(format!("{} down", output::count(down.len(), "peer")));
-    }
-    let leaderless = status.cohorts.iter().filter(|cohort| cohort.leader.is_none());
-    let leaderless: Vec<usize> = leaderless.map(|cohort| cohort.index).collect();
-    if !leaderless.is_empty() && status.atlas_version != 0 {
-        faults.push(format!("{} unavailable", numbered(status, &leaderless)));
-    }
-    if status.catalog.version != 0 && status.catalog.leader.is_none() {
-        faults.push("the catalog unavailable".to_owned());
-    }
-    let mut others: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    let said = [AlertKind::PeerDown, AlertKind::NoMajority];
-    for ReportedAlert { alert, .. } in status.alerts.iter().filter(|it| !said.contains(&it.alert.kind)) {
-        others.entry(alert.kind.name()).or_default().push(&alert.subject);
-    }
-    if status.atlas_version == 0 && !others.contains_key("not-serving") {
-        faults.push("no atlas".to_owned());
-    }
-    faults.extend(others.into_iter().map(|(name, subjects)| format!("{name} ({})", subjects.join(", "))));
-    faults
-}
-
-/// Lists cohorts, or slices during resharding, by position: `cohorts 0, 2 and 3`. Of many, gives
-/// only the number.
-fn numbered(status: &CellStatus, indices: &[usize]) -> String {
-    let what = if status.resharding.is_some() { "slice" } else { "cohort" };
-    match indices {
-        [] => format!("no {what}"),
-        [one] => format!("{what} {one}"),
-        [few @ .., last] if few.len() < 8 => {
-            let few: Vec<String> = few.iter().map(usize::to_string).collect();
-            format!("{what}s {} and {last}", few.join(", "))
-        }
-        many => format!("{} of {}", many.len(), output::count(status.cohorts.len(), what)),
-    }
-}
-
 /// Formats the status for people.
 fn render(status: &CellStatus) -> String {
     let mut text = String::new();
     let settled = status.cohorts.iter().filter(|cohort| cohort.state == CohortState::Settled).count();
+    let diagnosis = diagnose(status);
     // Writing to a String does not fail.
-    let _ = match faults(status) {
-        faults if faults.is_empty() => writeln!(text, "all is well"),
-        faults => writeln!(text, "DEGRADED: {}", faults.join(", ")),
-    };
-    for ReportedAlert { alert, .. } in &status.alerts {
+    let _ = writeln!(text, "{}{}", if diagnosis.well { "" } else { "DEGRADED: " }, diagnosis.summary);
+    for alert in diagnosis.problems.iter().map(|problem| &problem.reported.alert) {
         let _ = writeln!(text, "  {} {}: {}", alert.kind.name(), alert.subject, alert.detail);
     }
     let _ = writeln!(
@@ -150,6 +98,10 @@ fn render(status: &CellStatus) -> String {
     let mut rows = vec![row(["PEER", "HEALTH", "COHORTS", "LEADS", "FREE", "HTTP", "PEERS", "BUILD"])];
     rows.extend(status.peers.iter().map(peer));
     text.push_str(&columns(&rows));
+    for peer in status.peers.iter().filter(|peer| !peer.facts.is_empty()) {
+        let facts = peer.facts.iter().map(|(name, value)| format!("{name} = {}", serde_json::json!(value)));
+        let _ = writeln!(text, "facts of {}: {}", peer.host, facts.collect::<Vec<_>>().join(", "));
+    }
     if !status.cohorts.is_empty() {
         text.push('\n');
         let mut rows = vec![row([
@@ -166,7 +118,7 @@ fn render(status: &CellStatus) -> String {
         text.push_str(&columns(&rows));
     }
     if let Some(change) = &status.resharding {
-        let _ = writeln!(text, "{}", reshard::progress(change));
+        let _ = writeln!(text, "{}", operating::progress(change));
     }
     if let Some(next) = status.cohorts_next {
         let _ = writeln!(text, "next: an atlas with {}", output::count(next as usize, "cohort"));
@@ -297,24 +249,14 @@ pub fn progress_text(progress: &MoveStatus) -> String {
     text
 }
 
-/// Formats a size for people: rounded, unlike [`Bytes`](crate::units::Bytes).
-pub fn size(bytes: u64) -> String {
-    let mut left = bytes as f64;
-    for unit in ["B", "KiB", "MiB", "GiB"] {
-        if left < 1024.0 {
-            return if unit == "B" { format!("{bytes}B") } else { format!("{left:.1}{unit}") };
-        }
-        left /= 1024.0;
-    }
-    format!("{left:.1}TiB")
-}
-
 /// Aligns cells in columns.
-fn columns(rows: &[[String; 8]]) -> String {
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..8).map(width).collect();
+pub fn columns(rows: &[impl AsRef<[String]>]) -> String {
+    let rows = || rows.iter().map(AsRef::<[String]>::as_ref);
+    let width =
+        |column: usize| rows().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();
+    let widths: Vec<usize> = (0..).map_while(width).collect();
     let mut text = String::new();
-    for row in rows {
+    for row in rows() {
         let mut line = String::new();
         for (cell, width) in row.iter().zip(&widths) {
             let _ = write!(line, "{cell:<width$}  ");
@@ -329,7 +271,7 @@ fn columns(rows: &[[String; 8]]) -> String {
 mod tests {
     use super::*;
     use serde_json::json;
-    use skein_cell::Alert;
+    use skein_cell::{Alert, AlertKind, ReportedAlert};
 
     fn status() -> CellStatus {
         serde_json::from_value(json!({
@@ -361,7 +303,7 @@ mod tests {
     fn the_first_line_says_whether_all_is_well_and_what_is_not() {
         let mut status = status();
         status.peers.truncate(1);
-        assert!(render(&status).starts_with("all is well\n"), "{}", render(&status));
+        assert!(render(&status).starts_with("All is well. No peer may fail"), "{}", render(&status));
         status.cohorts[0].leader = None;
         let alert = |(kind, subject): (AlertKind, &str)| ReportedAlert {
             alert: Alert { kind, subject: subject.into(), detail: "why, and what next".into() },
@@ -375,10 +317,8 @@ mod tests {
         ];
         status.alerts = alerts.map(alert).into();
         let text = render(&status);
-        let first = "DEGRADED: 2 peers down, cohort 0 unavailable, disk-full (0x1)\n";
+        let first = "DEGRADED: 2 peers down, cohort 0 unavailable, disk-full (0x1).\n";
         assert!(text.starts_with(first) && text.contains("peer-down 0x3: why, and what next"), "{text}");
-        assert_eq!(numbered(&status, &[0, 3]), "cohorts 0 and 3");
-        assert_eq!(numbered(&status, &[0; 10]), "10 of 1 cohort");
     }
 
     #[test]

@@ -105,6 +105,8 @@ impl Cell {
             client,
             reclaims: Reclaims::default(),
             gossip,
+            facts: Default::default(),
+            server: Default::default(),
             groups: Groups::default(),
             router,
             read_demand: FollowerReadDemand::default(),
@@ -179,6 +181,7 @@ impl Cell {
             tokio::spawn(tasks::checks::run(weak(), stopping())),
             tokio::spawn(tasks::tokens::run(weak(), stopping())),
             tokio::spawn(tasks::expiry::run(weak(), stopping())),
+            tokio::spawn(tasks::facts::run(weak(), stopping())),
         ];
         if let Some(gossip) = gossip {
             started.push(gossip);

@@ -180,6 +180,10 @@ impl Cell {
                 },
                 cohorts: u32::try_from(cohorts).unwrap_or(u32::MAX),
                 leads: u32::try_from(leads).unwrap_or(u32::MAX),
+                facts: match is_me {
+                    true => peer.published_facts(),
+                    false => facts.map(|it| it.published()).unwrap_or_default(),
+                },
             }
         };
         hosts.into_iter().map(peer).collect()

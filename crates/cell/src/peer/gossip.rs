@@ -31,10 +31,13 @@ use tokio::time::Instant;
 
 mod hail;
 mod memory;
+mod publishing;
+mod queries;
 mod view;
+pub(crate) use crate::rules::facts::fact;
 pub(crate) use hail::ADDRS_MAX as HAIL_ADDRS_MAX;
 pub(crate) use memory::fuzz as fuzz_memory;
-pub(crate) use view::{CATALOG_SETTING, DuplicateHost, PeerFacts, View, fact};
+pub(crate) use view::{CATALOG_SETTING, DuplicateHost, PeerFacts, View};
 
 // Gossip messages have no version of their own. The handshake of the connection settles it.
 const FLOCK_OF_TRANSPORT: (u16, u8) = (6, 2);
@@ -91,12 +94,15 @@ enum Event {
     Moved { addr: SocketAddr },
     Resolved { host: HostId, addrs: Result<Vec<SocketAddr>, String> },
     Keep { near: BTreeSet<HostId>, done: oneshot::Sender<()> },
+    Ask(Box<(skein_flock::query::Question, queries::OpenQuery)>),
 }
 
 /// What this peer publishes. The task passes it to the protocol.
 #[derive(Default)]
 struct GossipRequests {
-    facts: BTreeMap<&'static str, Option<Bytes>>,
+    facts: BTreeMap<String, Option<Bytes>>,
+    /// Whether the task has ever taken the facts.
+    is_taken: bool,
     catalog: Option<(u64, Bytes)>,
     draining: Option<bool>,
     /// Whether this peer is about to stop.
@@ -212,6 +218,7 @@ impl Gossip {
             remembering: None,
             keeping: Vec::new(),
             asked_to_keep: Vec::new(),
+            queries: queries::OpenQueries::default(),
             out: Outbox::default(),
         };
         Ok((tokio::spawn(driver.run(inbox.0, setup.stopping)), draining))
@@ -225,49 +232,6 @@ impl Gossip {
     /// The known facts about other peers now.
     pub(crate) fn look(&self) -> Arc<View> {
         self.shared.view.borrow().clone()
-    }
-
-    /// Publishes a fact about this peer, or withdraws it with `None`.
-    pub(crate) fn publish(&self, key: &'static str, value: Option<String>) {
-        self.requests().facts.insert(key, value.map(Bytes::from));
-        self.shared.requested.notify_one();
-    }
-
-    /// Spreads the summary of a catalog, unless a newer one is known.
-    pub(crate) fn announce_catalog(&self, version: u64, summary: Bytes) {
-        let mut requests = self.requests();
-        if requests.catalog.as_ref().is_none_or(|(known, _)| *known < version) {
-            requests.catalog = Some((version, summary));
-            self.shared.requested.notify_one();
-        }
-    }
-
-    /// Sets whether this peer drains. Saves that soon, and tells all peers.
-    pub(crate) fn drain(&self, on: bool) {
-        let leaving = {
-            let mut requests = self.requests();
-            requests.draining = Some(on);
-            requests.leaving
-        };
-        self.publish(fact::DRAIN, (on || leaving).then(|| "1".into()));
-    }
-
-    /// Tells all peers that this one leads nothing from now on, because it is about to stop. The
-    /// next run is not affected.
-    pub(crate) fn leave(&self) {
-        self.requests().leaving = true;
-        self.publish(fact::DRAIN, Some("1".into()));
-    }
-
-    /// Whether this peer drains or is about to stop.
-    pub(crate) fn leads_nothing(&self) -> bool {
-        let requests = self.requests();
-        requests.draining == Some(true) || requests.leaving
-    }
-
-    /// Whether an operator asked this peer to drain.
-    pub(crate) fn is_draining(&self) -> bool {
-        self.requests().draining == Some(true)
     }
 
     /// Passes a received message to the task.
@@ -355,6 +319,7 @@ struct Driver {
     /// Notified when the write that is under way, or the next one, has ended.
     keeping: Vec<oneshot::Sender<()>>,
     asked_to_keep: Vec<oneshot::Sender<()>>,
+    queries: queries::OpenQueries,
     out: Outbox,
 }
 
@@ -459,6 +424,7 @@ impl Driver {
             Event::Received { from, bytes } => self.input(Input::Received { from, bytes: bytes.into() }),
             Event::Unreachable { addr, why } => self.input(Input::Unreachable { addr: addr.into(), why }),
             Event::Report { host, reach } => self.input(Input::Report { host, reach }),
+            Event::Ask(query) => self.ask(*query),
             // The task itself handles these, because they take a while.
             Event::Moved { .. } | Event::Keep { .. } => {}
             Event::Resolved { host, addrs: Ok(addrs) } => {
@@ -498,10 +464,12 @@ impl Driver {
     fn take_requests(&mut self) {
         let (facts, catalog, draining) = {
             let mut requests = locked(&self.shared.requests);
+            requests.is_taken = true;
             (std::mem::take(&mut requests.facts), requests.catalog.clone(), requests.draining)
         };
-        for (key, value) in facts {
-            let key = key.to_owned();
+        // Retractions come first, because they make room.
+        let (published, retracted): (Vec<_>, Vec<_>) = facts.into_iter().partition(|it| it.1.is_some());
+        for (key, value) in retracted.into_iter().chain(published) {
             self.input(match value {
                 Some(value) => Input::Publish { key, value },
                 None => Input::Retract { key },
@@ -524,10 +492,16 @@ impl Driver {
 
     /// Passes an input to the protocol, and carries out its effects.
     fn input(&mut self, input: Input) {
+        self.try_input(input);
+    }
+
+    /// As [`Driver::input`]. Returns whether the protocol took the input.
+    fn try_input(&mut self, input: Input) -> bool {
         let micros = Instant::now().saturating_duration_since(self.began).as_micros();
         let now = Time(u64::try_from(micros).unwrap_or(u64::MAX));
         let mut out = std::mem::take(&mut self.out);
-        if let Err(refused) = self.flock.handle(input, now, &mut self.rng, &mut out) {
+        let taken = self.flock.handle(input, now, &mut self.rng, &mut out);
+        if let Err(refused) = &taken {
             tracing::trace!(%refused, "the flock dropped an input");
         }
         for effect in out.effects.drain(..) {
@@ -541,6 +515,7 @@ impl Driver {
             }
         }
         self.out = out;
+        taken.is_ok()
     }
 
     fn handle_event(&mut self, event: FlockEvent) {
@@ -572,6 +547,7 @@ impl Driver {
                 self.view_changed();
             }
             FlockEvent::Facts(skein_flock::facts::FactsEvent::Quoted { facts }) => self.quoted(&facts),
+            FlockEvent::Answered(answer) => self.answered(*answer),
             FlockEvent::Health(_) => {
                 self.view.look_at_health(&self.flock);
                 self.view_changed();

@@ -49,6 +49,8 @@ pub(crate) trait Services: Send + Sync + 'static {
     fn closed(&self, body: Bytes) -> BoxFuture<'static, Result<Bytes, Failure>>;
     /// Handles a request about a table's deleted data.
     fn reclaim(&self, body: Bytes) -> BoxFuture<'static, Result<Bytes, Failure>>;
+    /// Handles a request for this peer's HTTP server.
+    fn server(&self, body: Bytes) -> BoxFuture<'static, Result<Bytes, Failure>>;
     /// Returns the state of this peer.
     fn status(&self) -> BoxFuture<'static, Result<Bytes, Failure>>;
 }
@@ -203,6 +205,7 @@ impl Handler for PeerServer {
             service::STATUS => services.status(),
             service::CLOSED => services.closed(body),
             service::RECLAIM => services.reclaim(body),
+            service::SERVER => services.server(body),
             other => {
                 let failure = fail(failure::REFUSED, format!("this release has no service {other}"));
                 Box::pin(std::future::ready(Err(failure)))

@@ -172,6 +172,13 @@ impl Services for PeerServices {
         Box::pin(std::future::ready(self.peer().and_then(|peer| peer.reclaim_response(body))))
     }
 
+    fn server(&self, body: Bytes) -> BoxFuture<'static, Result<Bytes, Failure>> {
+        match self.0.upgrade().and_then(|peer| peer.server.get().map(|answer| answer(body))) {
+            Some(answer) => Box::pin(async move { Ok(answer.await) }),
+            None => at_once(fail(failure::NOT_READY, "its HTTP server does not run")),
+        }
+    }
+
     fn status(&self) -> BoxFuture<'static, Result<Bytes, Failure>> {
         let peer = match self.peer() {
             Ok(peer) => peer,

@@ -8,6 +8,7 @@ use crate::peer::client::PeerClient;
 use crate::peer::clocks::Clocks;
 use crate::peer::disk_health::DiskHealth;
 use crate::peer::drives::DriveSet;
+use crate::peer::facts::PublishedFacts;
 use crate::peer::follower_reads::FollowerReadDemand;
 use crate::peer::gossip::Gossip;
 use crate::peer::groups::Groups;
@@ -19,6 +20,8 @@ use crate::peer::reclaims::Reclaims;
 use crate::peer::reports::LeaderReports;
 use crate::peer::routing::router::Router;
 use crate::peer::routing::routes::Routes;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use skein_cohort::Cohort;
 use skein_model::locked;
 use skein_model::{GroupId, HostId, HybridClock, TxClock};
@@ -26,10 +29,13 @@ use skein_raft::{CopyThrottle, ReplicaAddr, Speed};
 use skein_storage::drives::Drives;
 use skein_storage::log::Log;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
+
+/// Answers a request of another peer's HTTP server.
+pub(crate) type ServerHandler = Box<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
 
 /// Everything that the parts of a peer share. `cell/startup.rs` creates it.
 pub(crate) struct PeerState {
@@ -60,6 +66,9 @@ pub(crate) struct PeerState {
     pub(crate) client: PeerClient,
     pub(crate) reclaims: Reclaims,
     pub(crate) gossip: Gossip,
+    pub(crate) facts: PublishedFacts,
+    /// Set when the HTTP server starts.
+    pub(crate) server: OnceLock<ServerHandler>,
     pub(crate) groups: Groups,
     pub(crate) router: Router,
     /// The cohorts of which clients read here although another peer leads.

@@ -5,12 +5,13 @@
 //! also travel between peers, in a binary form.
 
 use crate::rules::alerts::Alert;
+use crate::rules::facts::FactValue;
 use serde::{Deserialize, Serialize};
 use skein_model::{CellId, Cohort, GroupId, HostId, StoreId, TxClock};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The whole cell, as one peer sees it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CellStatus {
     /// The cell.
@@ -78,7 +79,7 @@ impl Health {
 }
 
 /// One peer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PeerStatus {
     /// The peer.
@@ -107,6 +108,9 @@ pub struct PeerStatus {
     pub cohorts: u32,
     /// The number of those that it leads, as far as known here.
     pub leads: u32,
+    /// The facts that other programs have published on it.
+    #[serde(default)]
+    pub facts: BTreeMap<String, FactValue>,
 }
 
 /// A change of the number of cohorts.

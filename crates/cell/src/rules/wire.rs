@@ -11,6 +11,7 @@
 //! service CLOSED   request: postcard of Vec<GroupId>; answer: postcard of Vec<Option<Closed>>, in the same order
 //! service RECLAIM  request: postcard of AskReclaim; answer: postcard of PeerReclaim
 //! service MARK     one-way message: postcard of number and ID: (u64, u64)
+//! service SERVER   request and answer: JSON that the HTTP server defines
 //! ```
 
 use crate::rules::alerts::Alert;
@@ -48,6 +49,8 @@ pub(crate) mod service {
     pub(crate) const RECLAIM: u8 = 8;
     /// The newest mark of a peer's directory. Has no answer.
     pub(crate) const MARK: u8 = 9;
+    /// Requests that the HTTP server of a peer passes on to that of another one.
+    pub(crate) const SERVER: u8 = 10;
 }
 
 /// The largest number of rows in one chunk of a scan.

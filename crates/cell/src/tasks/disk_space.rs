@@ -3,6 +3,7 @@
 use crate::peer::gossip::fact;
 use crate::peer::state::PeerState;
 use crate::peer::stopping::stopped;
+use skein_flock::query::Value;
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -14,8 +15,8 @@ pub(crate) async fn run(cell: std::sync::Weak<PeerState>, mut stopping: watch::R
     loop {
         let Some(peer) = cell.upgrade() else { return };
         // Rounded down to 64 MiB, so that not every write causes a message.
-        let free = peer.drive_set.free_bytes().map(|free| (free >> 26 << 26).to_string());
-        peer.gossip.publish(fact::DISK_FREE, free);
+        let free = peer.drive_set.free_bytes().and_then(|free| i64::try_from(free >> 26 << 26).ok());
+        peer.gossip.publish_bytes(fact::DISK_FREE, free.map(|free| Value::int(free).to_bytes()));
         drop(peer);
         tokio::select! {
             biased;

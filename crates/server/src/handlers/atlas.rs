@@ -11,7 +11,7 @@ use crate::state::view::View;
 use bytes::BytesMut;
 use http::StatusCode;
 use skein_cell::{HostWeight, PutAtlasError};
-use skein_model::Atlas;
+use skein_model::{Atlas, Cohort};
 use std::fmt::Write as _;
 
 pub(crate) fn get(view: &View<'_>, headers: &RequestHeaders<'_>) -> Answer {
@@ -25,12 +25,16 @@ pub(crate) async fn put(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mu
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let targets = Atlas::parse_targets(&body)
         .map_err(|why| Problem::new(Kind::InvalidAtlas, format!("{why} Nothing changed.")))?;
+    let version = apply(view, targets, if_version).await?;
+    let mut response = empty(StatusCode::OK);
+    put_version_tag(&mut response, version);
+    Ok(response)
+}
+
+/// Sets the target atlas, and returns its version.
+pub(crate) async fn apply(view: &View<'_>, targets: Vec<Cohort>, if_version: Option<u64>) -> Answer<u64> {
     match view.put_atlas(targets, if_version).await? {
-        Ok(version) => {
-            let mut response = empty(StatusCode::OK);
-            put_version_tag(&mut response, version);
-            Ok(response)
-        }
+        Ok(version) => Ok(version),
         Err(PutAtlasError::Atlas(why)) => {
             Err(Problem::new(Kind::InvalidAtlas, format!("{why} Nothing changed.")))
         }

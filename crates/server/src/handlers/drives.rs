@@ -1,34 +1,58 @@
-//! `/admin/drives`: lists, attaches and drains the drives of this peer.
+//! `/admin/drives`: lists, attaches and drains the drives of a peer.
 
+use crate::handlers::relay::{self, PeerRequest};
 use crate::http::headers::{RequestHeaders, clip};
+use crate::http::params::only_parameter;
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::http::reply::{JSON, empty, whole};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::state::view::View;
+use bytes::Bytes;
 use http::StatusCode;
 use serde_json::{Map, Value, json};
 use skein_cell::{DriveChange, DriveChangeError, Geometry};
 use std::path::PathBuf;
 
-pub(crate) async fn get(view: &View<'_>) -> Answer {
-    Ok(whole(JSON, json!(view.drives().await).to_string()))
+pub(crate) async fn get(view: &View<'_>, query: Option<&str>) -> Answer {
+    let host = relay::host_or_own(view, only_parameter(query, "host")?)?;
+    Ok(whole(JSON, relay::ask::<Value>(view, host, PeerRequest::Drives).await?.to_string()))
 }
 
 pub(crate) async fn post(
     view: &View<'_>,
     path: &str,
+    query: Option<&str>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer {
+    let host = relay::host_or_own(view, only_parameter(query, "host")?)?;
     let limit = BodyLimit { what: "A change of drives", bytes_max: 64 << 10 };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let value = serde_json::from_slice(&body)
         .map_err(|why| Problem::bad_request(format!("The body is not JSON: {why}. Nothing changed.")))?;
+    let Err(problem) = relay::ask::<()>(view, host, PeerRequest::ChangeDrives(value)).await else {
+        return Ok(empty(StatusCode::OK));
+    };
+    let Some(errors) = errors(&problem).filter(|_| path.starts_with("/admin/treode/")) else {
+        return Err(problem);
+    };
+    let mut response = whole(JSON, errors);
+    *response.status_mut() = problem.kind.status();
+    Ok(response)
+}
+
+/// The list of errors in a refusal of [`change`], as JSON.
+pub(crate) fn errors(problem: &Problem) -> Option<Bytes> {
+    problem.members.iter().find(|(name, _)| *name == "errors").map(|(_, errors)| errors.clone())
+}
+
+/// Changes the drives of this peer.
+pub(crate) async fn change(view: &View<'_>, value: &Value) -> Answer<()> {
     let mut parser = DrivesParser::default();
-    let change = parser.change(&value);
+    let change = parser.change(value);
     let (kind, messages) = if parser.errors.is_empty() {
         match view.change_drives(change).await? {
-            Ok(()) => return Ok(empty(StatusCode::OK)),
+            Ok(()) => return Ok(()),
             Err(DriveChangeError::Invalid(errors)) => (Kind::InvalidDrives, errors),
             Err(DriveChangeError::NoPlace(why)) => (Kind::LastDrive, vec![why]),
             Err(DriveChangeError::Disk(why)) => {
@@ -40,11 +64,6 @@ pub(crate) async fn post(
         (Kind::InvalidDrives, [parser.errors, view.check_drive_change(change).await?].concat())
     };
     let errors = Value::from_iter(messages.iter().map(|it| json!({ "message": it }))).to_string();
-    if path.starts_with("/admin/treode/") {
-        let mut response = whole(JSON, errors);
-        *response.status_mut() = kind.status();
-        return Ok(response);
-    }
     let sentences: Vec<&str> = messages.iter().map(|it| it.trim_end_matches(['.', ' '])).collect();
     let mut problem = Problem::new(kind, format!("{}. Nothing changed.", sentences.join(". ")));
     problem.members.push(("errors", errors.into()));

@@ -1,7 +1,7 @@
 //! `/openapi.json`, built from the table of routes, so that it lists exactly what is served.
 
 use crate::http::problem::Kind;
-use crate::http::route::{Port, ROUTES, Route, RouteSpec, Verb};
+use crate::http::route::{MonitorRoute, Port, ROUTES, Route, RouteSpec, Verb};
 use serde_json::{Map, Value, json};
 
 /// The OpenAPI document of a port, as JSON text.
@@ -32,7 +32,7 @@ pub(crate) fn document(port: Port) -> String {
 
 fn path_item(spec: &RouteSpec, path: &str) -> Value {
     let mut item = Map::new();
-    let in_path: Vec<Value> = ["table", "name", "key", "catalogKey"]
+    let in_path: Vec<Value> = ["table", "name", "key", "catalogKey", "fact"]
         .iter()
         .filter(|name| path.contains(&format!("{{{name}}}")))
         .map(|name| reference("parameters", name))
@@ -117,6 +117,7 @@ fn facts(route: Route, verb: Verb) -> Facts {
         media: Some(media),
         schema,
     };
+    let of_a_peer = |facts| Facts { parameters: vec!["host"], ..facts };
     let json = "application/json";
     match (route, verb) {
         (_, Verb::Options) => Facts {
@@ -320,14 +321,16 @@ fn facts(route: Route, verb: Verb) -> Facts {
                 None,
             )
         },
-        (Route::Drain, _) => plain("Make this peer hand over what it leads.", json, None),
+        (Route::Monitor(route), _) => monitor(route, verb),
+        (Route::Drain, _) => of_a_peer(plain("Make a peer hand over what it leads.", json, None)),
         (Route::Drives, Verb::Post) => Facts {
+            parameters: vec!["host"],
             body: Some((json, "Value")),
             media: None,
-            ..plain("Attach drives to this peer, or begin to drain them.", json, None)
+            ..plain("Attach drives to a peer, or begin to drain them.", json, None)
         },
-        (Route::Drives, _) => plain("The drives of this peer.", json, None),
-        (Route::Rejoin, _) => plain("Let this peer lead again.", json, None),
+        (Route::Drives, _) => of_a_peer(plain("The drives of a peer.", json, None)),
+        (Route::Rejoin, _) => of_a_peer(plain("Let a peer lead again.", json, None)),
         (Route::Forget, _) => Facts {
             parameters: vec!["requiredHost"],
             ..plain(
@@ -367,6 +370,22 @@ fn facts(route: Route, verb: Verb) -> Facts {
         (Route::Tokens, _) => plain("The users and their tokens, without secrets.", json, None),
         (Route::Metrics, _) => plain("Metrics for Prometheus.", "text/plain", Some("Text")),
     }
+}
+
+fn monitor(route: MonitorRoute, verb: Verb) -> Facts {
+    let (json, text) = (Some(("application/json", "Value")), Some(("text/plain", "Text")));
+    let (summary, parameters, body) = match route {
+        MonitorRoute::Stats => ("Statistics by category, or the categories.", vec!["of", "host"], None),
+        MonitorRoute::Series => ("The main figures over time.", vec!["span", "of", "host"], None),
+        MonitorRoute::Log => ("The last lines of a peer's log.", vec!["afterTime", "host"], None),
+        MonitorRoute::Query => ("Ask all peers about their facts.", vec![], text),
+        MonitorRoute::Fact if verb == Verb::Put => ("Publish a fact of this host.", vec!["Expires-In"], json),
+        MonitorRoute::Fact => ("Retract a fact of this host.", vec![], None),
+        MonitorRoute::Plan => ("What another atlas would move. Changes nothing.", vec![], json),
+        MonitorRoute::Cancel => ("Leave the rows that are moving where they are.", vec![], None),
+    };
+    let answers = vec![(if route == MonitorRoute::Fact { 204 } else { 200 }, "Done.")];
+    Facts { summary, parameters, body, answers, media: Some("application/json"), schema: None }
 }
 
 fn parameters() -> Value {
@@ -421,6 +440,12 @@ fn parameters() -> Value {
         "Transaction-ID": parameter("Transaction-ID", "header", "A hexadecimal number or UUID that names the transaction."),
         "requiredTransaction-ID": parameter("Transaction-ID", "header", "Which transaction is meant."),
     });
+    all["fact"] = parameter("fact", "path", "The fact's name, such as temperature.");
+    all["host"] = parameter("host", "query", "The peer that is meant, if not this one.");
+    all["of"] = parameter("of", "query", "The names of categories or series, separated by commas.");
+    all["span"] = parameter("span", "query", "1h or 24h.");
+    all["afterTime"] = parameter("after", "query", "Only lines after this time.");
+    all["Expires-In"] = parameter("Expires-In", "header", "How long it lasts, such as 60 or 5m.");
     all["requiredTransaction-ID"]["required"] = true.into();
     all["rowKey"]["required"] = true.into();
     all["requiredHost"]["required"] = true.into();

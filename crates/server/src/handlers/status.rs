@@ -3,10 +3,21 @@
 
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::http::reply::{JSON, whole};
+use crate::operating::{Diagnosis, diagnose};
 use crate::state::view::View;
+use skein_cell::CellStatus;
+
+#[derive(serde::Serialize)]
+struct StatusBody {
+    #[serde(flatten)]
+    diagnosis: Diagnosis,
+    #[serde(flatten)]
+    status: CellStatus,
+}
 
 pub(crate) async fn status(view: &View<'_>) -> Answer {
-    let body = serde_json::to_vec(&view.status().await);
+    let status = view.status().await;
+    let body = serde_json::to_vec(&StatusBody { diagnosis: diagnose(&status), status });
     // Strings, numbers and lists of them always have a JSON form.
     let body = body.map_err(|error| Problem::new(Kind::Internal, format!("write the status: {error}")))?;
     Ok(whole(JSON, body))

@@ -102,10 +102,18 @@ pub(crate) fn unknown_parameter(name: &str, known: &[&str]) -> Box<Problem> {
 
 /// The value of the only parameter that a request may have.
 pub(crate) fn only_parameter<'a>(query: Option<&'a str>, name: &str) -> Answer<Option<&'a str>> {
-    if let Some((unknown, _)) = pairs(query).find(|pair| pair.0 != name && *pair != ("", "")) {
-        return Err(unknown_parameter(unknown, &[name]));
+    parameters(query, [name]).map(|[value]| value)
+}
+
+/// The values of the only parameters that a request may have, not decoded.
+pub(crate) fn parameters<'a, const N: usize>(
+    query: Option<&'a str>,
+    names: [&str; N],
+) -> Answer<[Option<&'a str>; N]> {
+    if let Some((unknown, _)) = pairs(query).find(|pair| !names.contains(&pair.0) && *pair != ("", "")) {
+        return Err(unknown_parameter(unknown, &names));
     }
-    Ok(pairs(query).find(|pair| pair.0 == name).map(|(_, value)| value))
+    Ok(names.map(|name| pairs(query).find(|pair| pair.0 == name).map(|(_, value)| value)))
 }
 
 /// Whether a parameter that needs no value is set. `now=false` must not mean `now`.

@@ -42,6 +42,7 @@ pub(crate) enum Kind {
     LastCopies,
     LastDrive,
     HostVotes,
+    TooLate,
     OtherStore,
     PeersUnguarded,
     HistoryGone,
@@ -63,6 +64,7 @@ pub(crate) enum Kind {
     ShuttingDown,
     NoAtlas,
     NotHere,
+    PeerUnreachable,
     OutcomeUnknown,
     TimedOut,
     DiskFull,
@@ -72,7 +74,7 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// All types, in the order of their statuses.
-    pub(crate) const ALL: [Kind; 55] = [
+    pub(crate) const ALL: [Kind; 57] = [
         Kind::BadRequest,
         Kind::FutureTime,
         Kind::InvalidSchema,
@@ -102,6 +104,7 @@ impl Kind {
         Kind::LastCopies,
         Kind::LastDrive,
         Kind::HostVotes,
+        Kind::TooLate,
         Kind::OtherStore,
         Kind::PeersUnguarded,
         Kind::HistoryGone,
@@ -124,6 +127,7 @@ impl Kind {
         Kind::ShuttingDown,
         Kind::NoAtlas,
         Kind::NotHere,
+        Kind::PeerUnreachable,
         Kind::OutcomeUnknown,
         Kind::TimedOut,
         Kind::DiskFull,
@@ -172,6 +176,7 @@ impl Kind {
             Kind::InvalidDrives => (S::BAD_REQUEST, "invalid-drives", "The change of drives is not valid"),
             Kind::LastDrive => (S::CONFLICT, "last-drive", "Replicas would have no drive"),
             Kind::HostVotes => (S::CONFLICT, "host-votes", "The host may still have a vote"),
+            Kind::TooLate => (S::CONFLICT, "too-late", "The change cannot be cancelled any more"),
             Kind::OtherStore => (S::CONFLICT, "other-store", "The directory is another one"),
             Kind::HistoryGone => (S::GONE, "history-gone", "That history is no longer kept"),
             Kind::Stale => (S::PRECONDITION_FAILED, "stale", "A condition is not met"),
@@ -199,6 +204,7 @@ impl Kind {
             Kind::ShuttingDown => (S::SERVICE_UNAVAILABLE, "shutting-down", "The server is stopping"),
             Kind::NoAtlas => (S::GATEWAY_TIMEOUT, "no-atlas", "The cell has no atlas"),
             Kind::NotHere => (S::GATEWAY_TIMEOUT, "not-here", "No peer in reach serves this row"),
+            Kind::PeerUnreachable => (S::GATEWAY_TIMEOUT, "peer-unreachable", "The peer did not answer"),
             Kind::OutcomeUnknown => (S::GATEWAY_TIMEOUT, "outcome-unknown", "The outcome is not known yet"),
             Kind::TimedOut => (S::GATEWAY_TIMEOUT, "timed-out", "No quorum answered in time"),
             Kind::DiskFull => (S::INSUFFICIENT_STORAGE, "disk-full", "The disk is full"),

@@ -1,6 +1,9 @@
 //! The table of routes: which paths each port serves, and with which methods. `/openapi.json` is
 //! built from the same table.
 
+mod monitor;
+pub(crate) use monitor::MonitorRoute;
+
 use http::Method;
 use skein_model::access::Action;
 use skein_model::schema::RESERVED_NAMES;
@@ -34,6 +37,7 @@ pub(crate) enum Route {
     /// The disk space of a table's deleted data.
     Reclaim,
     Status,
+    Monitor(MonitorRoute),
     /// All of the users' keys in the catalog.
     Catalog,
     CatalogKey,
@@ -111,6 +115,7 @@ impl Route {
             }
             Route::Backups | Route::BackupSchedule => Needs::OneOf(&[Action::Backup]),
             Route::Status | Route::Metrics => SEE,
+            Route::Monitor(route) => route.needs(),
             Route::Drives if reads => Needs::OneOf(&[Action::Observe, Action::Operate]),
             Route::Drives => OPERATE,
             Route::Drain | Route::Rejoin | Route::Forget => OPERATE,
@@ -129,6 +134,7 @@ impl Route {
                 | Route::Hosts
                 | Route::Tables
                 | Route::Status
+                | Route::Monitor(MonitorRoute::Plan | MonitorRoute::Cancel)
                 | Route::Flock
                 | Route::Access
                 | Route::Tokens
@@ -232,7 +238,7 @@ const fn post(route: Route, paths: &'static [&'static str], ports: &'static [Por
 }
 
 /// All routes.
-pub(crate) static ROUTES: [RouteSpec; 36] = [
+pub(crate) static ROUTES: [RouteSpec; 43] = [
     RouteSpec { route: Route::Table, paths: &["/table/{table}"], ports: DATA, verbs: ROW, allow: ALLOW_ROW },
     RouteSpec { route: Route::Row, paths: &["/{name}/{key}"], ports: DATA, verbs: ROW, allow: ALLOW_ROW },
     RouteSpec {
@@ -305,6 +311,13 @@ pub(crate) static ROUTES: [RouteSpec; 36] = [
         allow: "GET, HEAD, POST, OPTIONS",
     },
     read(Route::Status, &["/admin/status"], ADMIN),
+    monitor::STATS,
+    monitor::SERIES,
+    monitor::LOG,
+    monitor::QUERY,
+    monitor::FACT,
+    monitor::PLAN,
+    monitor::CANCEL,
     post(Route::Drain, &["/admin/drain"], ADMIN),
     RouteSpec {
         route: Route::Drives,
@@ -370,6 +383,10 @@ pub(crate) fn find(port: Port, path: &str) -> Option<Found<'_>> {
         }
     }
     let path = path.strip_suffix('/').unwrap_or(path);
+    if let Some(key) = path.strip_prefix("/admin/facts/").filter(|_| port == Port::Admin) {
+        let spec = ROUTES.iter().find(|spec| spec.route == Route::Monitor(MonitorRoute::Fact))?;
+        return (!key.is_empty() && !key.contains('/')).then_some(Found { spec, table: "", key });
+    }
     let (pattern, table) = match path.strip_prefix("/admin/tables/") {
         Some(rest) => match rest.rsplit_once('/') {
             Some((table, "reclaim")) => (RECLAIM, table),
@@ -489,7 +506,8 @@ impl Label {
             Route::TableRows | Route::Rewind => Label::TableRows,
             Route::Backups | Route::BackupSchedule => Label::Backups,
             Route::Reclaim => Label::Reclaim,
-            Route::Status => Label::Status,
+            Route::Monitor(MonitorRoute::Plan | MonitorRoute::Cancel) => Label::Atlas,
+            Route::Status | Route::Monitor(_) => Label::Status,
             Route::Catalog => Label::Catalog,
             Route::CatalogKey => Label::CatalogKey,
             Route::Flock => Label::Flock,

@@ -87,6 +87,11 @@ pub fn install_metrics() -> MetricsHandle {
         .clone()
 }
 
+/// The names of all metrics, without `skein_`.
+pub(crate) fn metric_names() -> impl Iterator<Item = &'static str> {
+    METRICS.iter().filter_map(|(_, name, _)| name.strip_prefix("skein_"))
+}
+
 fn describe() {
     for (kind, name, help) in METRICS {
         match kind {

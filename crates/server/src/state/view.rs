@@ -4,15 +4,14 @@
 //! A method is named for what the request does, not for how the cell does it.
 
 mod backups;
+mod monitoring;
 
 use crate::config::ServerConfig;
 use crate::http::headers::clip;
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::state::State;
-use crate::state::metrics::resident_bytes;
 use crate::state::users::{Authors, LongRead};
 use bytes::Bytes;
-use metrics::gauge;
 use skein_backup::source::OUTCOMES;
 use skein_cell::catalog::{AccessChange, AuditRecord, Freshness, KeyEntry, KeyExpect, Outcome};
 use skein_cell::{
@@ -20,7 +19,7 @@ use skein_cell::{
     PutSchemaError, ReadReply, Readiness, RequestError, Scan, ScanRequest, TableError, TableInfo, TablePut,
     TableWish, TxOutcome, TxStatus, Watch, WatchRequest,
 };
-use skein_cell::{DriveChange, DriveChangeError, DriveStatus};
+use skein_cell::{DriveChange, DriveChangeError, DriveStatus, RequestPhase};
 use skein_model::access::{AccessState, Action, FIRST_ADMIN, Forbidden, NewToken, Principal, TableRef};
 use skein_model::{
     Atlas, Cohort, Expect, HostId, KeyRange, Lifetime, RowOp, Schema, Slice, TableId, Transaction, TxClock,
@@ -76,9 +75,11 @@ impl<'a> View<'a> {
         &self.state.config
     }
 
-    /// When a call that begins now has waited long enough.
+    /// When a call that begins now has waited long enough. The request is in the cell from now on.
     pub(crate) fn deadline(&self) -> Instant {
-        Instant::now() + self.state.config.request_timeout
+        let now = Instant::now();
+        RequestPhase::Replica.enter(now);
+        now + self.state.config.request_timeout
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
@@ -116,6 +117,7 @@ impl View<'_> {
     ) -> Answer<ReadReply> {
         self.check(&Action::Get(TableRef::Table(table), &key))?;
         self.audit_read(table, &key, None);
+        self.note_access(table, &key, false);
         if at.is_some() {
             self.check_not_undone([at])?;
             self.state.cell.check_not_dropped(table, self.deadline()).await?;
@@ -139,6 +141,7 @@ impl View<'_> {
     ) -> Answer<ReadReply> {
         self.check(&Action::Get(TableRef::Table(table), &key))?;
         self.audit_read(table, &key, None);
+        self.note_access(table, &key, false);
         let reply = self.state.cell.read_recent(table, key.clone(), age, self.deadline()).await?;
         Ok(self.prolonged(table, key, reply).await)
     }
@@ -229,6 +232,7 @@ impl View<'_> {
                 }
             }
             check_not_reserved(op.table)?;
+            self.note_access(op.table, &op.key, op.op != WriteOp::Hold);
             if get.is_some() {
                 self.audit_read(op.table, &op.key, None);
             }
@@ -370,7 +374,10 @@ impl View<'_> {
 impl View<'_> {
     /// Fetches the newest catalog from its leader.
     pub(crate) async fn refresh_catalog(&self, deadline: Instant) -> Result<(), RequestError> {
-        self.state.cell.refresh(deadline).await
+        RequestPhase::Catalog.enter(Instant::now());
+        let refreshed = self.state.cell.refresh(deadline).await;
+        RequestPhase::Receive.enter(Instant::now());
+        refreshed
     }
 
     pub(crate) fn schema(&self) -> Arc<Schema> {
@@ -633,16 +640,6 @@ impl View<'_> {
 
     pub(crate) fn alerts(&self) -> Vec<Alert> {
         self.state.cell.alerts()
-    }
-
-    /// All metrics of the process, in the text format of Prometheus.
-    pub(crate) fn metrics(&self) -> String {
-        self.state.cell.refresh_metrics();
-        self.state.refresh_gauges();
-        if let Some(bytes) = resident_bytes() {
-            gauge!("skein_process_resident_bytes").set(bytes as f64);
-        }
-        self.state.metrics.render()
     }
 }
 

@@ -1,9 +1,9 @@
 //! The arguments of `skein atlas`.
 
 use super::AdminArgs;
-use crate::spread::Over;
 use clap::{Args, Subcommand};
 use skein_model::HostId;
+use skein_server::operating::Over;
 use std::path::PathBuf;
 
 pub(super) const ATLAS_HELP: &str = "\

@@ -10,6 +10,7 @@ mod backups;
 mod commands;
 mod demo;
 mod hails;
+mod monitoring;
 mod moves;
 mod operations;
 mod peers;

@@ -41,7 +41,7 @@ impl Locked {
     }
 
     /// Adds a user with these rights, and returns its token.
-    fn user(&self, name: &str, may: &str) -> String {
+    pub(crate) fn user(&self, name: &str, may: &str) -> String {
         let (done, token, trouble) = self.command(&["add", name, "--may", may]);
         assert!(done, "{trouble}");
         token
@@ -79,7 +79,9 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
         "/admin/drain" | "/admin/rejoin" | "/admin/forget" => &["operate"],
         "/admin/backups" | "/admin/backup-schedule" if reads => &["observe", "backup"],
         "/admin/backups" | "/admin/backup-schedule" => &["backup"],
-        "/admin/status" | "/metrics" => &["observe"],
+        "/admin/status" | "/metrics" | "/admin/stats" | "/admin/series" => &["observe"],
+        "/admin/log" | "/admin/query" => &["observe"],
+        "/admin/facts/{fact}" | "/admin/atlas/plan" | "/admin/atlas/cancel" => &["operate"],
         "/admin/tables" | "/admin/treode/tables" => &["observe", "schema"],
         "/admin/schema"
         | "/admin/treode/schema"
@@ -115,7 +117,7 @@ fn every_route_and_method_asks_for_its_right_and_no_other_opens_it() {
         for (path, item) in document["paths"].as_object().unwrap() {
             for method in item.as_object().unwrap().keys().filter(|name| *name != "parameters") {
                 let target = path.replace("{table}", "orders").replace("{name}", "orders");
-                let target = target.replace("{key}", "a").replace("{catalogKey}", "a");
+                let target = target.replace("{key}", "a").replace("{catalogKey}", "a").replace("{fact}", "a");
                 let target = if path == "/table/{table}" { target + "?key=a" } else { target };
                 let status = |headers: &[(&str, &str)]| {
                     // The body is not valid anywhere, so a request that is let in changes nothing.

@@ -19,6 +19,7 @@ mod expiry;
 mod frames;
 mod history;
 mod logins;
+mod monitoring;
 mod rows;
 mod scans;
 mod schema;

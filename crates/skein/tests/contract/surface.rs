@@ -27,7 +27,7 @@ const DATA: [(&str, &str); 16] = [
     ("/health/ready", "GET HEAD"),
     ("/openapi.json", "GET HEAD"),
 ];
-const ADMIN: [(&str, &str); 28] = [
+const ADMIN: [(&str, &str); 35] = [
     ("/admin/access", "GET HEAD PUT"),
     ("/admin/audit", "GET HEAD"),
     ("/admin/access/tokens", "GET HEAD POST DELETE"),
@@ -46,6 +46,13 @@ const ADMIN: [(&str, &str); 28] = [
     ("/admin/backup-schedule", "GET HEAD PUT"),
     ("/admin/tables/{table}/reclaim", "GET HEAD POST"),
     ("/admin/status", "GET HEAD"),
+    ("/admin/stats", "GET HEAD"),
+    ("/admin/series", "GET HEAD"),
+    ("/admin/log", "GET HEAD"),
+    ("/admin/query", "POST"),
+    ("/admin/facts/{fact}", "PUT DELETE"),
+    ("/admin/atlas/plan", "POST"),
+    ("/admin/atlas/cancel", "POST"),
     ("/admin/drain", "POST"),
     ("/admin/drives", "GET HEAD POST"),
     ("/admin/treode/drives", "GET HEAD POST"),
@@ -68,6 +75,7 @@ fn example(table: &Table, path: &str) -> String {
     path.replace("{table}", &table.id())
         .replace("{name}", &table.name())
         .replace("{key}", "k")
+        .replace("{fact}", "k")
         .replace("{catalogKey}", "k")
 }
 

@@ -48,14 +48,14 @@ fn a_dead_peer_and_a_lost_majority_are_reported_until_they_are_back() {
     let [first, second, third] = three(&ground, &[]);
     first.put("/table/0x1?key=a", "1");
     within(|| (checked(&first.server).0 == 0).then_some(()));
-    assert!(checked(&first.server).1.starts_with("all is well\n"));
+    assert!(checked(&first.server).1.starts_with("All is well. One more peer may fail.\n"));
     assert_eq!(metric(&first, "skein_peers_unhealthy"), 0.0);
 
     third.server.kill();
     within(|| (metric(&first, "skein_peers_unhealthy") == 1.0).then_some(()));
     assert_eq!(metric(&first, "skein_alerts{name=\"peer-down\"}"), 1.0);
     let (code, text) = checked(&first.server);
-    assert!(code == 1 && text.starts_with("DEGRADED: 1 peer down\n"), "{text}");
+    assert!(code == 1 && text.starts_with("DEGRADED: 1 peer down. No further peer may fail.\n"), "{text}");
     let row = |line: &str| line.starts_with(THIRD) && line.contains(" down ");
     assert!(text.lines().any(row), "{text}");
     // Two of three peers serve all rows.

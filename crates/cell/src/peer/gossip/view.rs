@@ -1,6 +1,7 @@
 //! What this peer knows about the others from gossip. All of it may be out of date, so nothing that
 //! must not be wrong may depend on it.
 
+use crate::rules::facts::{FactValue, fact};
 use crate::rules::status::Health;
 use bytes::Bytes;
 use skein_flock::Flock;
@@ -8,31 +9,9 @@ use skein_flock::health::State;
 use skein_model::HostId;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// The keys of the facts that peers publish about themselves. All values are text.
-pub(crate) mod fact {
-    /// The address of its HTTP server, `host:port`.
-    pub(crate) const HTTP: &str = "http";
-    /// Its release.
-    pub(crate) const BUILD: &str = "build";
-    /// The catalog version that it uses, decimal.
-    pub(crate) const SEEN: &str = "seen";
-    /// "1" while it drains or is about to stop.
-    pub(crate) const DRAIN: &str = "drain";
-    /// Free bytes on its drive, decimal.
-    pub(crate) const DISK_FREE: &str = "disk.free";
-    /// "1" while it should lead nothing because of its disk: the disk is full, hangs, has failed,
-    /// or is much slower than those of other peers. Earlier builds know only the first reason, and
-    /// react in the same way.
-    pub(crate) const BAD_DISK: &str = "disk.full";
-    /// "1" while its wall clock is wrong.
-    pub(crate) const CLOCK_OFF: &str = "clock.off";
-    /// The start of the process in microseconds since the Unix epoch, decimal. It distinguishes two
-    /// processes with the same host ID.
-    pub(crate) const BEGAN: &str = "began";
-}
 
 /// The setting with the summary of the newest catalog.
 pub(crate) const CATALOG_SETTING: &str = "catalog";
@@ -56,6 +35,8 @@ pub(crate) struct PeerFacts {
     pub(crate) bad_disk: bool,
     /// Whether its wall clock is wrong.
     pub(crate) clock_off: bool,
+    /// The encoded facts that other programs have published there. Copies of the view share them.
+    published: Arc<BTreeMap<String, Bytes>>,
 }
 
 impl PeerFacts {
@@ -70,7 +51,16 @@ impl PeerFacts {
             disk_free: None,
             bad_disk: false,
             clock_off: false,
+            published: Arc::default(),
         }
+    }
+
+    /// The facts that other programs have published there.
+    pub(crate) fn published(&self) -> BTreeMap<String, FactValue> {
+        self.published
+            .iter()
+            .filter_map(|(name, value)| Some((name.clone(), FactValue::decode(value)?)))
+            .collect()
     }
 }
 
@@ -143,15 +133,21 @@ impl View {
             return;
         };
         let text = |key| record.get(key).and_then(|value| std::str::from_utf8(value).ok());
+        let published = record.facts().filter(|(key, _)| !fact::is_reserved(key));
+        let published = published.map(|(key, value)| (key.to_owned(), Bytes::copy_from_slice(value)));
         let facts = PeerFacts {
             addr: record.addr.into(),
             http: text(fact::HTTP).map(str::to_owned),
             build: text(fact::BUILD).map(str::to_owned),
             draining: text(fact::DRAIN) == Some("1"),
             seen: text(fact::SEEN).and_then(|text| text.parse().ok()),
-            disk_free: text(fact::DISK_FREE).and_then(|text| text.parse().ok()),
+            disk_free: match record.get(fact::DISK_FREE).and_then(FactValue::decode) {
+                Some(FactValue::Int(bytes)) => bytes.try_into().ok(),
+                _ => None,
+            },
             bad_disk: text(fact::BAD_DISK) == Some("1"),
             clock_off: text(fact::CLOCK_OFF) == Some("1"),
+            published: Arc::new(published.collect()),
         };
         self.peers.insert(host, facts);
     }

@@ -2,6 +2,7 @@
 
 use crate::catalog::{CatalogLink as _, CatalogState};
 use crate::peer::client::PeerClient;
+use crate::peer::phases::RequestPhase;
 use crate::peer::routing::find_leader::{Attempt, Leaders, RoutedRequest};
 use crate::peer::routing::routes::{Place, Routes};
 use crate::rules::api::TxStatus;
@@ -119,7 +120,9 @@ impl Router {
     pub(crate) async fn await_news(&self, pause: &mut Backoff, deadline: Instant) {
         let mut changes = self.routes.clone();
         changes.mark_unchanged();
-        let until = deadline.min(Instant::now() + pause.next);
+        let now = Instant::now();
+        RequestPhase::Moving.enter(now);
+        let until = deadline.min(now + pause.next);
         pause.next = pause.most.min(pause.next * 2);
         // The caller looks at the routes again in any case.
         let _ = tokio::time::timeout_at(until, changes.changed()).await;
@@ -243,11 +246,17 @@ impl Router {
                         return Attempt::Final(RequestError::Unreachable { detail });
                     }
                     let attempt = if host == self.me {
+                        if !RequestPhase::Replica.is_current() {
+                            RequestPhase::Replica.enter(Instant::now());
+                        }
                         self.ask_here(place, want, again, until).await
                     } else {
                         self.forwards.increment(1);
                         self.ask_there(host, place, want, until).await
                     };
+                    if !matches!(attempt, Attempt::Done(_) | Attempt::Final(_)) {
+                        RequestPhase::FindLeader.enter(Instant::now());
+                    }
                     may_be_done.store(matches!(attempt, Attempt::Ambiguous(_)), Ordering::Relaxed);
                     attempt
                 }
@@ -289,8 +298,10 @@ impl Router {
         want: RowRequest,
         deadline: Instant,
     ) -> Attempt<RowResponse> {
+        let now = Instant::now();
+        RequestPhase::Forward.enter(now);
         // Leaves time for the answer to arrive, even if it is an error.
-        let timeout = deadline.saturating_duration_since(Instant::now()) / 16 * 15;
+        let timeout = deadline.saturating_duration_since(now) / 16 * 15;
         let body = match wire::encode(&RowCall {
             group: place.group,
             timeout,

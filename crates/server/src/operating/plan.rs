@@ -1,9 +1,7 @@
 //! What a new atlas would move: rows and bytes of each cohort, and its leader before and after.
 
-use crate::output::count;
-use crate::reshard;
-use crate::spread::held_after;
-use crate::status::size;
+use super::spread::held_after;
+use super::{count, list, reshard, size};
 use skein_cell::leaders::preferred_leaders;
 use skein_cell::{CellStatus, CohortStatus, Health, PeerStatus};
 use skein_model::{Atlas, Cohort, HostId};
@@ -65,7 +63,11 @@ pub fn needs_consent(status: &CellStatus, targets: &[BTreeSet<HostId>]) -> bool 
 }
 
 /// Summarises the leaders, the data on each host, and the obstacles.
-pub fn last_lines(status: &CellStatus, targets: &[BTreeSet<HostId>], after: &[Option<HostId>]) -> String {
+pub(super) fn last_lines(
+    status: &CellStatus,
+    targets: &[BTreeSet<HostId>],
+    after: &[Option<HostId>],
+) -> String {
     let before: Vec<Option<HostId>> = status.cohorts.iter().map(|cohort| cohort.leader).collect();
     format!(
         "leads now:   {}\nleads after: {}\nholds after: {}\n{}",
@@ -125,7 +127,7 @@ fn line(
 }
 
 /// Describes the current and the future leader of a cohort.
-pub fn led_by(before: Option<HostId>, after: Option<HostId>) -> String {
+pub(super) fn led_by(before: Option<HostId>, after: Option<HostId>) -> String {
     match (before, after) {
         (Some(before), Some(after)) if before == after => format!("; led by {before} throughout"),
         (Some(before), Some(after)) => format!("; led by {before}, then {after}"),
@@ -136,7 +138,7 @@ pub fn led_by(before: Option<HostId>, after: Option<HostId>) -> String {
 }
 
 /// The leaders after the change. Uses the same function as the peers do, with the current health.
-fn leaders_after(status: &CellStatus, targets: &[BTreeSet<HostId>]) -> Vec<Option<HostId>> {
+pub fn leaders_after(status: &CellStatus, targets: &[BTreeSet<HostId>]) -> Vec<Option<HostId>> {
     let cohorts = targets.iter().map(|hosts| Cohort::Settled { hosts: hosts.clone() }).collect();
     let those = |wanted: fn(&PeerStatus) -> bool| {
         status.peers.iter().filter(|peer| wanted(peer)).map(|peer| peer.host).collect()
@@ -191,12 +193,8 @@ fn obstacles(status: &CellStatus, targets: &[BTreeSet<HostId>]) -> String {
     text
 }
 
-pub fn list(hosts: &BTreeSet<HostId>) -> String {
-    hosts.iter().map(HostId::to_string).collect::<Vec<_>>().join(", ")
-}
-
 #[cfg(test)]
-pub mod tests {
+pub(super) mod tests {
     use super::*;
     use serde_json::json;
 

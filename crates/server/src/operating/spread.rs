@@ -1,13 +1,11 @@
 //! `skein atlas plan --spread`: proposes an atlas for the given peers, by their capacity and their
 //! failure domains.
 
-use crate::args::Wanted;
-use crate::status::size;
-use crate::trouble::{Exit, Trouble};
-use crate::units::Bytes;
+use super::{PlanError, size};
 use skein_cell::{AlertKind, CellStatus, CohortStatus, Health};
 use skein_model::HostId;
 use skein_model::atlas::spread::{Share, Site, SpreadError, resized, spread};
+use skein_model::number::parse_bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
@@ -17,6 +15,8 @@ const BYTES_MIN: u64 = 64 << 20;
 /// Cohorts per peer in a first atlas. Several per peer leave something to redistribute when peers
 /// are added or removed.
 const COHORTS_PER_PEER: usize = 4;
+/// The most cohorts of a proposal. An atlas with more would be too long to apply.
+const COHORTS_MAX: usize = 1 << 14;
 /// Default number of replicas, which tolerates one failure.
 const REPLICAS: usize = 3;
 
@@ -46,11 +46,9 @@ impl FromStr for Over {
         let (host, capacity) = peer.split_once('=').map_or((peer, None), |(host, room)| (host, Some(room)));
         let host =
             host.parse().map_err(|e| format!("{e}; write, for example, 1, 1=2TB or 1=2TB@zone1/rack3"))?;
-        let capacity = capacity
-            .map(str::parse)
-            .transpose()
-            .map_err(|e| format!("the capacity of {host} is invalid: {e}"))?;
-        let capacity = capacity.map(|Bytes(bytes)| bytes);
+        let wrong =
+            |text| format!("the capacity of {host} is invalid: {text:?}; write, for example, 512MiB or 2GB");
+        let capacity = capacity.map(|text| parse_bytes(text).ok_or_else(|| wrong(text))).transpose()?;
         let domains: Vec<String> = domains.split('/').map(str::to_owned).collect();
         if text.contains('@') && domains.iter().any(String::is_empty) {
             return Err(format!(
@@ -60,6 +58,17 @@ impl FromStr for Over {
         let domains = if text.contains('@') { domains } else { Vec::new() };
         Ok(Over::One { host, capacity, domains })
     }
+}
+
+/// What to spread an atlas over.
+#[derive(Debug, Clone)]
+pub struct SpreadRequest {
+    /// The peers.
+    pub spread: Vec<Over>,
+    /// Replicas per cohort. By default as many as now, and at least 3 if there are enough peers.
+    pub replicas: Option<usize>,
+    /// The number of cohorts. By default as many as now, or about four per peer in a first atlas.
+    pub cohorts: Option<usize>,
 }
 
 /// An atlas proposed by `--spread`.
@@ -73,37 +82,44 @@ pub struct Proposal {
 }
 
 /// Proposes the hosts of each cohort.
-pub fn propose(status: &CellStatus, wanted: &Wanted) -> Result<Proposal, Trouble> {
+pub fn propose(status: &CellStatus, wanted: &SpreadRequest) -> Result<Proposal, PlanError> {
     let sites = sites(status, &wanted.spread)?;
     let now = shares(status, BYTES_MIN);
     let unanswered = status.alerts.iter().find(|it| it.alert.kind == AlertKind::HailUnanswered);
     if let Some(missing) = unanswered.filter(|_| now.is_empty() && wanted.spread.contains(&Over::All)) {
         // The first atlas would leave out a host that is about to join, and keep fewer copies.
-        return Err(Trouble::new(Exit::Config, "cannot propose a first atlas for all peers")
-            .because(format!("{} {}", missing.alert.subject, missing.alert.detail))
-            .next("start the missing peer, or name the hosts: --spread 1,2,3"));
+        return Err(PlanError::new(
+            format!("{} {}", missing.alert.subject, missing.alert.detail),
+            "start the missing peer, or name the hosts: --spread 1,2,3",
+        ));
     }
     let cohorts = match (wanted.cohorts, now.len()) {
         (Some(cohorts), _) => cohorts,
         (None, 0) => (sites.len() * COHORTS_PER_PEER).next_power_of_two(),
         (None, now) => status.resharding.as_ref().map_or(now, |change| change.to.len()),
     };
+    if COHORTS_MAX < cohorts {
+        return Err(PlanError::new(
+            format!("{cohorts} cohorts are too many"),
+            format!("use at most {COHORTS_MAX}"),
+        ));
+    }
     // Keep at least the current number of replicas, even when a peer is down, unless the user
     // chooses fewer.
     let present = now.iter().map(|share| share.hosts.len()).max().unwrap_or_default();
     let replicas = wanted.replicas.unwrap_or_else(|| REPLICAS.min(most_replicas(&sites)).max(present));
     let targets = spread(&now, &sites, replicas, cohorts).map_err(|error| {
-        let trouble = Trouble::new(Exit::Config, "cannot propose an atlas").because(&error);
-        match error {
-            SpreadError::TooFewPeers { .. } => trouble.next(format!(
+        let next = match error {
+            SpreadError::TooFewPeers { .. } => format!(
                 "start the missing peers (see skein status), add peers to --spread, or use --replicas {} \
                  to keep fewer copies",
                 most_replicas(&sites)
-            )),
-            SpreadError::EvenReplicas { .. } => trouble.next("use --replicas 1, 3 or 5"),
-            SpreadError::Count { .. } => trouble.next("use --cohorts 4, 8, 16, …"),
-            _ => trouble.next("name each peer once, with a capacity above zero"),
-        }
+            ),
+            SpreadError::EvenReplicas { .. } => "use --replicas 1, 3 or 5".to_owned(),
+            SpreadError::Count { .. } => "use --cohorts 4, 8, 16, …".to_owned(),
+            _ => "name each peer once, with a capacity above zero".to_owned(),
+        };
+        PlanError::new(error, next)
     })?;
     let advice = advice(&now, &sites, replicas, &targets);
     Ok(Proposal { targets, advice })
@@ -144,12 +160,13 @@ fn advice(now: &[Share], sites: &[Site], replicas: usize, targets: &[BTreeSet<Ho
 }
 
 /// Resolves `--spread` to peers with capacity and failure domains.
-fn sites(status: &CellStatus, over: &[Over]) -> Result<Vec<Site>, Trouble> {
+fn sites(status: &CellStatus, over: &[Over]) -> Result<Vec<Site>, PlanError> {
     let text = |over: &Over| matches!(over, Over::One { capacity: Some(_), .. });
     if over.iter().any(text) && !over.iter().all(text) {
-        return Err(Trouble::new(Exit::Config, "cannot propose an atlas")
-            .because("--spread gives a capacity for only some of the peers")
-            .next("give it for all peers, as in 1=2TB,2=1TB, or for none"));
+        return Err(PlanError::new(
+            "--spread gives a capacity for only some of the peers",
+            "give it for all peers, as in 1=2TB,2=1TB, or for none",
+        ));
     }
     let mut sites: Vec<Site> = Vec::new();
     for over in over {
@@ -180,7 +197,7 @@ fn shares(status: &CellStatus, bytes_min: u64) -> Vec<Share> {
 }
 
 /// Describes how many cohorts and bytes each host holds once these targets are reached.
-pub fn held_after(status: &CellStatus, targets: &[BTreeSet<HostId>]) -> String {
+pub(super) fn held_after(status: &CellStatus, targets: &[BTreeSet<HostId>]) -> String {
     let mut held: BTreeMap<HostId, (usize, u64)> = BTreeMap::new();
     for (hosts, share) in targets.iter().zip(resized(&shares(status, 0), targets.len())) {
         for host in hosts {
@@ -215,9 +232,9 @@ mod tests {
         .unwrap()
     }
 
-    fn over(words: &[&str]) -> Wanted {
+    fn over(words: &[&str]) -> SpreadRequest {
         let spread = words.iter().map(|word| word.parse().unwrap()).collect();
-        Wanted { file: None, hosts: Vec::new(), spread, replicas: None, cohorts: None }
+        SpreadRequest { spread, replicas: None, cohorts: None }
     }
 
     #[test]
@@ -279,14 +296,14 @@ mod tests {
     fn the_number_of_replicas_stays_unless_it_is_given() {
         let five = ["0x1", "0x2", "0x3", "0x4", "0x5"];
         let now = status(&[&five], &[]);
-        let sizes = |wanted: &Wanted| {
+        let sizes = |wanted: &SpreadRequest| {
             let atlas = propose(&now, wanted).unwrap().targets;
             atlas.iter().map(BTreeSet::len).collect::<Vec<_>>()
         };
-        assert_eq!(sizes(&Wanted { cohorts: Some(4), ..over(&five) }), [5; 4]);
-        assert_eq!(sizes(&Wanted { replicas: Some(3), ..over(&five) }), [3]);
+        assert_eq!(sizes(&SpreadRequest { cohorts: Some(4), ..over(&five) }), [5; 4]);
+        assert_eq!(sizes(&SpreadRequest { replicas: Some(3), ..over(&five) }), [3]);
         // While a peer is down, the number of replicas stays the same.
-        let text = propose(&now, &over(&five[..4])).unwrap_err().render();
+        let text = propose(&now, &over(&five[..4])).unwrap_err().to_string();
         assert!(text.contains("there are 4") && text.contains("--replicas 3"), "{text}");
         let alone = status(&[&["0x1"]], &[]);
         assert_eq!(propose(&alone, &over(&five[..3])).unwrap().targets[0].len(), 3);
@@ -294,8 +311,8 @@ mod tests {
 
     #[test]
     fn too_few_peers_and_half_told_capacities_are_refused_with_the_way_out() {
-        let wanted = Wanted { replicas: Some(5), ..over(&["0x1", "0x2", "0x3"]) };
-        let text = propose(&status(&[], &[]), &wanted).unwrap_err().render();
+        let wanted = SpreadRequest { replicas: Some(5), ..over(&["0x1", "0x2", "0x3"]) };
+        let text = propose(&status(&[], &[]), &wanted).unwrap_err().to_string();
         assert!(
             text.contains("5 replicas need as many peers, and there are 3") && text.contains("--replicas"),
             "{text}"

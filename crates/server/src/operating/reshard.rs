@@ -1,10 +1,8 @@
 //! Resharding, as shown to users: what it would move, its progress, and whether it can be
 //! cancelled.
 
-use crate::output::count;
-use crate::plan::{last_lines, led_by, list};
-use crate::status::size;
-use crate::trouble::{Exit, Trouble};
+use super::plan::{last_lines, led_by};
+use super::{PlanError, count, list, size};
 use skein_cell::{CellStatus, CohortState, CohortStatus, ReshardStatus};
 use skein_model::HostId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +36,7 @@ pub fn progress(change: &ReshardStatus) -> String {
 /// it is cancelled already.
 ///
 /// Errors: some slices are already active in new cohorts.
-pub fn cancel(change: &ReshardStatus, next: Option<u32>) -> Result<Option<Remedy>, Trouble> {
+pub(super) fn cancel(change: &ReshardStatus, next: Option<u32>) -> Result<Option<Remedy>, PlanError> {
     let ReshardStatus { from, to, slices, moved, cancelled } = change;
     if *moved == 0 {
         let said =
@@ -53,20 +51,22 @@ pub fn cancel(change: &ReshardStatus, next: Option<u32>) -> Result<Option<Remedy
         );
         return Ok(Some((to.clone(), said)));
     }
-    Err(Trouble::new(Exit::Failed, "cannot cancel the change")
-        .because(format!(
-            "the new cohorts already accept writes for {moved} of {}",
-            count(*slices as usize, "slice")
-        ))
-        .next(format!(
+    Err(PlanError::new(
+        format!("the new cohorts already accept writes for {moved} of {}", count(*slices as usize, "slice")),
+        format!(
             "wait until the change is complete (skein atlas watch), then apply an atlas with {}",
             count(from.len(), "cohort")
-        )))
+        ),
+    ))
 }
 
 /// Describes what applying these targets does to the current resharding. Also returns the status as
 /// it will be after that resharding, or `None` if nothing else would change.
-pub fn after(status: &CellStatus, change: &ReshardStatus, targets: &Targets) -> (String, Option<CellStatus>) {
+pub(super) fn after(
+    status: &CellStatus,
+    change: &ReshardStatus,
+    targets: &Targets,
+) -> (String, Option<CellStatus>) {
     let (from, to) = (&change.from, &change.to);
     let now = becomes(from.len(), to.len());
     if to == targets && !change.cancelled {
@@ -103,7 +103,7 @@ pub fn after(status: &CellStatus, change: &ReshardStatus, targets: &Targets) -> 
 }
 
 /// Describes what a different number of cohorts would move, given the future leaders.
-pub fn plan(status: &CellStatus, targets: &Targets, leaders: &[Option<HostId>]) -> String {
+pub(super) fn plan(status: &CellStatus, targets: &Targets, leaders: &[Option<HostId>]) -> String {
     let (old, new) = (status.cohorts.len(), targets.len());
     let parts = old.max(new);
     let mut text = String::new();
@@ -174,8 +174,8 @@ pub fn plan(status: &CellStatus, targets: &Targets, leaders: &[Option<HostId>]) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::plan;
-    use crate::plan::tests::{A, B, C, cohort, status, targets};
+    use crate::operating::plan::plan;
+    use crate::operating::plan::tests::{A, B, C, cohort, status, targets};
     use serde_json::json;
 
     fn change(from: &[&[&str]], to: &[&[&str]], moved: u32) -> ReshardStatus {
@@ -245,7 +245,7 @@ mod tests {
         let off = ReshardStatus { cancelled: true, ..change(&[&[A]], &[&[B], &[B]], 0) };
         assert_eq!(cancel(&off, None).unwrap(), None);
         assert_eq!(cancel(&off, Some(4)).unwrap().unwrap().0, targets(&[&[1]]));
-        let refused = cancel(&change(&[&[A]], &[&[B], &[B]], 1), None).unwrap_err().render();
+        let refused = cancel(&change(&[&[A]], &[&[B], &[B]], 1), None).unwrap_err().to_string();
         assert!(refused.contains("1 of 2 slices") && refused.contains("an atlas with 1 cohort"), "{refused}");
         let (atlas, said) = cancel(&change(&[&[A]], &[&[B], &[B]], 1), Some(4)).unwrap().unwrap();
         assert_eq!(atlas, targets(&[&[2], &[2]]));

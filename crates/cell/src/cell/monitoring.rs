@@ -1,0 +1,88 @@
+//! Facts that other programs publish, queries over the facts of all peers, and requests between
+//! the HTTP servers of peers.
+
+use crate::cell::Cell;
+use crate::rules::facts::{FactError, FactValue, fact};
+use crate::rules::wire::service;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use skein_flock::query::{Answer, Coverage, Question, Tally, Value};
+use skein_model::HostId;
+use skein_transport::CallError;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+impl Cell {
+    /// Publishes a fact about this host, until it has lasted so long, is retracted, or the process
+    /// ends.
+    pub fn publish_fact(
+        &self,
+        name: &str,
+        value: FactValue,
+        lasts: Option<Duration>,
+    ) -> Result<(), FactError> {
+        self.peer.publish_fact(name, value, lasts)
+    }
+
+    /// Retracts a published fact, if it exists.
+    pub fn retract_fact(&self, name: &str) -> Result<(), FactError> {
+        self.peer.retract_fact(name)
+    }
+
+    /// The facts that are published about this host.
+    pub fn facts(&self) -> BTreeMap<String, FactValue> {
+        self.peer.published_facts()
+    }
+
+    /// Asks all peers about their facts. Members of the cell that do not answer count as missing.
+    /// `None` if this peer has too many open queries, or stops.
+    pub async fn query(&self, question: Question) -> Option<Answer> {
+        if self.peer.client.transport().is_none() {
+            return Some(self.answer_alone(question));
+        }
+        let members = self.peer.catalog_state().members.keys().copied().collect();
+        let patience = question.within * 2;
+        tokio::time::timeout(patience, self.peer.gossip.query(question, members)).await.ok().flatten()
+    }
+
+    /// The answer of a peer that has no connections, and so does not gossip.
+    fn answer_alone(&self, question: Question) -> Answer {
+        let peer = &self.peer;
+        let value = |key: &str| match key {
+            fact::HTTP => Some(Value::Text(peer.options.share_http_addr.clone())),
+            fact::BUILD => Some(Value::Text(peer.options.build.clone())),
+            fact::DISK_FREE => Some(Value::int(peer.drive_set.free_bytes()?.try_into().ok()?)),
+            "flock.links" => Some(Value::int(0)),
+            _ => peer.gossip.unsent_fact(key).map(|bytes| Value::from_bytes(&bytes)),
+        };
+        let aggregate = &question.aggregate;
+        let tally = match question.filter.holds(&value) {
+            true => Tally::of(aggregate, self.host(), aggregate.key().and_then(value)),
+            false => Tally::empty(aggregate),
+        };
+        let coverage = Coverage { counted: 1, known: 1, ..Coverage::default() };
+        Answer { ticket: 0, question, tally, coverage, took: Duration::ZERO }
+    }
+
+    /// How long a durable write has lately taken on the slowest drive of this peer.
+    pub fn disk_delay(&self) -> Duration {
+        let drives = self.peer.drive_set.working();
+        let paces = drives.iter().map(|drive| drive.log.pace());
+        paces.map(|pace| pace.waiting.max(pace.typical.unwrap_or_default())).max().unwrap_or_default()
+    }
+
+    /// Sets the function that answers [`Cell::ask_server`] on this peer. Only the first call
+    /// counts. The function must not keep the cell alive.
+    pub fn answer_servers(
+        &self,
+        answer: impl Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync + 'static,
+    ) {
+        let _ = self.peer.server.set(Box::new(answer));
+    }
+
+    /// Sends a request to the HTTP server of another peer. The servers define its form.
+    pub async fn ask_server(&self, host: HostId, body: Bytes, deadline: Instant) -> Result<Bytes, CallError> {
+        self.peer.client.request(host, service::SERVER, body, deadline).await
+    }
+}

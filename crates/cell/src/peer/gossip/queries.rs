@@ -1,0 +1,65 @@
+//! Queries over the facts of all peers.
+
+use super::{Driver, Event, Gossip};
+use skein_flock::Input;
+use skein_flock::query::{Answer, Question};
+use skein_model::HostId;
+use std::collections::{BTreeMap, BTreeSet};
+use tokio::sync::oneshot;
+
+/// A query that waits for its answer.
+pub(super) struct OpenQuery {
+    /// The hosts that the answer has to count, or else report as missing.
+    members: BTreeSet<HostId>,
+    done: oneshot::Sender<Answer>,
+}
+
+/// The open queries of this peer, by ticket.
+#[derive(Default)]
+pub(super) struct OpenQueries {
+    open: BTreeMap<u64, OpenQuery>,
+    tickets: u64,
+}
+
+impl Gossip {
+    /// Asks all peers. `None` if this peer has too many open queries, or stops.
+    pub(crate) async fn query(&self, question: Question, members: BTreeSet<HostId>) -> Option<Answer> {
+        let (done, answer) = oneshot::channel();
+        let event = Event::Ask(Box::new((question, OpenQuery { members, done })));
+        self.shared.events.try_send(event).ok()?;
+        answer.await.ok()
+    }
+}
+
+impl Driver {
+    pub(super) fn ask(&mut self, (question, query): (Question, OpenQuery)) {
+        // Callers that have given up, for example after a change of address has lost their query.
+        self.queries.open.retain(|_, query| !query.done.is_closed());
+        self.queries.tickets += 1;
+        let ticket = self.queries.tickets;
+        self.queries.open.insert(ticket, query);
+        if !self.try_input(Input::Ask { ticket, question }) {
+            self.queries.open.remove(&ticket);
+        }
+    }
+
+    pub(super) fn answered(&mut self, mut answer: Answer) {
+        let Some(OpenQuery { mut members, done }) = self.queries.open.remove(&answer.ticket) else { return };
+        // Gossip drops a peer that has left or stays silent, but it remains a member of the cell.
+        let coverage = &mut answer.coverage;
+        let known = self.flock.facts().hosts().chain([self.flock.me().id]);
+        for host in known.chain(coverage.missing_named.iter().copied()) {
+            members.remove(&host);
+        }
+        // A peer that has just joined may be counted before its facts arrive.
+        let absent = members.len().saturating_sub(coverage.unheard_of);
+        coverage.known += absent;
+        coverage.missing += absent;
+        if coverage.unheard_of == 0 {
+            coverage.missing_named.extend(members);
+            coverage.missing_named.sort_unstable();
+        }
+        // Fails only if the caller has given up.
+        let _ = done.send(answer);
+    }
+}

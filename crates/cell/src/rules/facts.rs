@@ -1,0 +1,123 @@
+//! Facts that other programs publish about a host, and their limits.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use skein_flock::query::{Number, Value};
+use std::collections::BTreeMap;
+
+/// The most facts of one host.
+const FACTS_MAX: usize = 32;
+/// The longest name, in bytes.
+const NAME_BYTES_MAX: usize = 64;
+/// The most bytes of all facts of one host. Gossip carries 4 KiB, which include the peer's own.
+const BYTES_MAX: usize = 3000;
+/// What gossip needs for a fact besides its name and value, at most.
+const OVERHEAD_BYTES: usize = 12;
+
+/// The keys of the facts that peers publish about themselves. All values but one are text.
+pub(crate) mod fact {
+    /// The address of its HTTP server, `host:port`.
+    pub(crate) const HTTP: &str = "http";
+    /// Its release.
+    pub(crate) const BUILD: &str = "build";
+    /// The catalog version that it uses, decimal.
+    pub(crate) const SEEN: &str = "seen";
+    /// "1" while it drains or is about to stop.
+    pub(crate) const DRAIN: &str = "drain";
+    /// Free bytes on its drive, as a number that queries can compare.
+    pub(crate) const DISK_FREE: &str = "disk.free";
+    /// "1" while it should lead nothing because of its disk: the disk is full, hangs, has failed,
+    /// or is much slower than those of other peers. Earlier builds know only the first reason, and
+    /// react in the same way.
+    pub(crate) const BAD_DISK: &str = "disk.full";
+    /// "1" while its wall clock is wrong.
+    pub(crate) const CLOCK_OFF: &str = "clock.off";
+    /// The start of the process in microseconds since the Unix epoch, decimal. It distinguishes two
+    /// processes with the same host ID.
+    pub(crate) const BEGAN: &str = "began";
+
+    /// Whether a key belongs to the peer or to the gossip protocol.
+    pub(crate) fn is_reserved(key: &str) -> bool {
+        [HTTP, BUILD, SEEN, DRAIN, DISK_FREE, BAD_DISK, CLOCK_OFF, BEGAN].contains(&key)
+            || key.starts_with("flock.")
+    }
+}
+
+/// The value of a fact.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum FactValue {
+    /// A whole number.
+    Int(i64),
+    /// Another finite number.
+    Float(f64),
+    /// One line of text.
+    Text(String),
+    /// A count for each label.
+    Counters(BTreeMap<String, u64>),
+}
+
+impl FactValue {
+    /// Decodes a fact from gossip. `None` for an unknown format.
+    pub(crate) fn decode(bytes: &[u8]) -> Option<FactValue> {
+        match Value::from_fact(bytes) {
+            Value::Number(Number::Int(number)) => Some(FactValue::Int(number)),
+            Value::Number(Number::Float(number)) => Some(FactValue::Float(number)),
+            Value::Text(text) => Some(FactValue::Text(text)),
+            Value::Counters(counts) => Some(FactValue::Counters(counts.into_iter().collect())),
+            Value::Opaque(_) => None,
+        }
+    }
+
+    /// The bytes for gossip.
+    pub(crate) fn encode(self) -> Result<Bytes, FactError> {
+        let is_line = |text: &String| !text.contains(char::is_control);
+        let value = match self {
+            FactValue::Int(number) => Some(Value::int(number)),
+            FactValue::Float(number) => Number::float(number).map(Value::Number),
+            FactValue::Text(text) => is_line(&text).then_some(Value::Text(text)),
+            FactValue::Counters(counts) if counts.keys().all(is_line) => Value::counters(counts),
+            FactValue::Counters(_) => None,
+        };
+        value.map(|value| value.to_bytes()).ok_or(FactError::Value)
+    }
+}
+
+/// Why a fact was not published.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum FactError {
+    /// The name has another form.
+    #[error("a name begins with a letter, and has at most {NAME_BYTES_MAX} of a-z, 0-9, '.', '_' and '-'")]
+    Name,
+    /// The peer publishes a fact of this name.
+    #[error("the server publishes this fact itself; choose another name")]
+    Reserved,
+    /// The value has another form.
+    #[error("a value is a finite number, one line of text, or counts for up to 256 labels of up to 64 bytes")]
+    Value,
+    /// The host has its maximum number of facts.
+    #[error("a host has at most {FACTS_MAX} facts; delete one first")]
+    TooMany,
+    /// The facts of the host would be too large.
+    #[error("all facts of a host may take {BYTES_MAX} bytes; shorten the value, or delete a fact first")]
+    TooLarge,
+}
+
+/// Checks that other programs may use a name.
+pub(crate) fn check_name(name: &str) -> Result<(), FactError> {
+    let is_allowed = |c: char| matches!(c, 'a'..='z' | '0'..='9' | '.' | '_' | '-');
+    let begins_well = name.starts_with(|c: char| c.is_ascii_lowercase());
+    if !begins_well || NAME_BYTES_MAX < name.len() || !name.chars().all(is_allowed) {
+        return Err(FactError::Name);
+    }
+    if fact::is_reserved(name) { Err(FactError::Reserved) } else { Ok(()) }
+}
+
+/// Checks that these names and encoded values fit on one host.
+pub(crate) fn check_room<'a>(facts: impl Iterator<Item = (&'a str, &'a Bytes)>) -> Result<(), FactError> {
+    let sizes: Vec<usize> = facts.map(|(name, value)| name.len() + value.len() + OVERHEAD_BYTES).collect();
+    if FACTS_MAX < sizes.len() {
+        return Err(FactError::TooMany);
+    }
+    if BYTES_MAX < sizes.iter().sum() { Err(FactError::TooLarge) } else { Ok(()) }
+}

@@ -1,0 +1,78 @@
+//! `POST /admin/atlas/plan` and `POST /admin/atlas/cancel`: what `skein atlas` does, for programs.
+
+use crate::handlers::atlas;
+use crate::http::headers::RequestHeaders;
+use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::request_body::{BodyLimit, RequestBody, read_body};
+use crate::http::versions::FACT_BYTES_MAX;
+use crate::operating::{self, Proposal, SpreadRequest};
+use crate::state::view::View;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+use skein_cell::CellStatus;
+use skein_model::{Atlas, Cohort};
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PlanBody {
+    atlas: Option<Box<RawValue>>,
+    #[serde(default)]
+    spread: Vec<String>,
+    replicas: Option<usize>,
+    cohorts: Option<usize>,
+}
+
+fn invalid(why: impl ToString) -> Box<Problem> {
+    Problem::new(Kind::InvalidAtlas, format!("There is no plan: {}.", why.to_string().trim_end_matches('.')))
+}
+
+pub(super) async fn plan(
+    view: &View<'_>,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer<Value> {
+    let limit = BodyLimit { what: "An atlas", bytes_max: FACT_BYTES_MAX };
+    let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    let body = serde_json::from_slice(&body)
+        .map_err(|why| invalid(format!(r#"{why}; send, for example, {{"spread":["all"]}}"#)))?;
+    let status = view.status().await;
+    // Spreading many cohorts takes a while.
+    let planned = tokio::task::spawn_blocking(move || planned(&status, body)).await;
+    planned.map_err(|why| Problem::new(Kind::Internal, format!("Planning failed: {why}")))?
+}
+
+fn planned(status: &CellStatus, PlanBody { atlas, spread, replicas, cohorts }: PlanBody) -> Answer<Value> {
+    let Proposal { targets, advice } = match atlas {
+        Some(atlas) if spread.is_empty() && replicas.or(cohorts).is_none() => {
+            let cohorts = Atlas::parse_targets(atlas.get().as_bytes()).map_err(invalid)?;
+            Proposal { targets: cohorts.iter().map(|cohort| cohort.target().clone()).collect(), advice: None }
+        }
+        None if !spread.is_empty() => {
+            let spread =
+                spread.iter().map(|peer| peer.parse()).collect::<Result<_, String>>().map_err(invalid)?;
+            operating::propose(status, &SpreadRequest { spread, replicas, cohorts }).map_err(invalid)?
+        }
+        _ => return Err(invalid("send either atlas, or spread with optional replicas and cohorts")),
+    };
+    Ok(json!({
+        "atlasVersion": status.atlas_version,
+        "atlas": operating::atlas_json(&targets),
+        "leaders": operating::leaders_after(status, &targets),
+        "text": operating::plan(status, &targets),
+        "advice": advice,
+        "needsConsent": operating::needs_consent(status, &targets),
+    }))
+}
+
+pub(super) async fn cancel(view: &View<'_>) -> Answer<Value> {
+    let status = view.status().await;
+    let cancellation = operating::cancel(&status)
+        .map_err(|why| Problem::new(Kind::TooLate, format!("The change cannot be cancelled: {why}.")))?;
+    let cancelled = cancellation.targets.is_some();
+    if let Some(targets) = cancellation.targets {
+        let cohorts = targets.into_iter().map(|hosts| Cohort::Settled { hosts }).collect();
+        atlas::apply(view, cohorts, Some(status.atlas_version)).await?;
+    }
+    Ok(json!({ "cancelled": cancelled, "message": cancellation.message }))
+}

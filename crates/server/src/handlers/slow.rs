@@ -1,0 +1,73 @@
+//! Notes a slow request: in the log, and for `/admin/stats?of=slow`.
+
+use crate::handlers::table_names;
+use crate::http::params::{Place, RawParams, decoded, key_bytes};
+use crate::http::route::{Label, Port, Route, find};
+use crate::recent_log::wall_micros;
+use crate::state::State;
+use crate::state::monitor::SeenRow;
+use crate::state::monitor::slow::{SlowRequest, explain_phases};
+use http::request::Parts;
+use http::{HeaderValue, StatusCode};
+use skein_cell::RequestPhase;
+use skein_model::access::Principal;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A request whose answer is ready.
+pub(crate) struct Ended<'a> {
+    pub(crate) port: Port,
+    pub(crate) parts: &'a Parts,
+    pub(crate) id: &'a HeaderValue,
+    pub(crate) label: Label,
+    pub(crate) status: StatusCode,
+    pub(crate) took: Duration,
+    pub(crate) phases: Vec<(RequestPhase, Duration)>,
+}
+
+#[cold]
+pub(crate) fn note(state: &State, Ended { port, parts, id, label, status, took, phases }: Ended<'_>) {
+    let user = Principal::internal("log");
+    let view = state.view(&user);
+    let found = find(port, parts.uri.path()).filter(|found| !found.table.is_empty());
+    let table = found.and_then(|found| {
+        let name = decoded("the path", found.table, Place::Path).ok()?;
+        table_names::known(&view, &String::from_utf8_lossy(&name), found.spec.route == Route::Table)
+    });
+    let key = match found.filter(|_| label == Label::Row).map(|found| (found.spec.route, found.key)) {
+        Some((Route::Row, key)) => key_bytes("the path", key, Place::Path).ok(),
+        Some((Route::Table, _)) => RawParams::parse(parts.uri.query()).key().ok().flatten(),
+        _ => None,
+    };
+    let row = table.zip(key);
+    let (cohort, leader) = row.as_ref().and_then(|(table, key)| view.cohort_of(*table, key)).unzip();
+    let leader = leader.flatten();
+    // A failure of the server has a line of its own.
+    if !status.is_server_error()
+        && let Some(held_back) = state.slow_log.may_log(Instant::now())
+    {
+        tracing::info!(
+            id = ?id, method = %parts.method, route = label.name(), ?took, table = table.map(|table| table.to_string()),
+            cohort, leader = leader.map(|host| host.to_string()), held_back, "a slow request"
+        );
+    }
+    // Other requests may wait on purpose, and those of strangers must not fill the list.
+    if (label.is_about_rows() || label == Label::BatchRead) && status != StatusCode::UNAUTHORIZED {
+        let (phases, why) = explain_phases(&phases, view.disk_delay());
+        view.monitor().slow.push(SlowRequest {
+            time: wall_micros(),
+            host: view.host(),
+            request_id: id.to_str().unwrap_or_default().to_owned(),
+            method: parts.method.as_str().chars().take(16).collect(),
+            route: label.name().to_owned(),
+            status: status.as_u16(),
+            table,
+            row: row.map(|(table, key)| SeenRow::new(table, &key)),
+            cohort,
+            leader,
+            seconds: took.as_secs_f64(),
+            phases,
+            why,
+        });
+    }
+}

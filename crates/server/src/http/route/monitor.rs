@@ -1,0 +1,49 @@
+//! The routes that the console and monitoring programs use.
+
+use super::{ADMIN, Needs, Route, RouteSpec, Verb, post, read};
+use skein_model::access::Action;
+
+/// A route for monitoring or planning.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MonitorRoute {
+    Stats,
+    Series,
+    Log,
+    Query,
+    /// One published fact of this host.
+    Fact,
+    Plan,
+    Cancel,
+}
+
+impl MonitorRoute {
+    pub(super) fn needs(self) -> Needs {
+        match self {
+            Self::Stats | Self::Series | Self::Log | Self::Query => Needs::OneOf(&[Action::Observe]),
+            Self::Fact | Self::Plan | Self::Cancel => Needs::OneOf(&[Action::Operate]),
+        }
+    }
+}
+
+impl Route {
+    /// Whether the audit log records its POST, PUT and DELETE. Plans and queries change nothing,
+    /// and programs repeat their facts every few seconds.
+    pub(crate) fn is_audited(self) -> bool {
+        !matches!(self, Route::Monitor(route) if route != MonitorRoute::Cancel)
+    }
+}
+
+pub(super) const STATS: RouteSpec = read(Route::Monitor(MonitorRoute::Stats), &["/admin/stats"], ADMIN);
+pub(super) const SERIES: RouteSpec = read(Route::Monitor(MonitorRoute::Series), &["/admin/series"], ADMIN);
+pub(super) const LOG: RouteSpec = read(Route::Monitor(MonitorRoute::Log), &["/admin/log"], ADMIN);
+pub(super) const QUERY: RouteSpec = post(Route::Monitor(MonitorRoute::Query), &["/admin/query"], ADMIN);
+pub(super) const PLAN: RouteSpec = post(Route::Monitor(MonitorRoute::Plan), &["/admin/atlas/plan"], ADMIN);
+pub(super) const CANCEL: RouteSpec =
+    post(Route::Monitor(MonitorRoute::Cancel), &["/admin/atlas/cancel"], ADMIN);
+pub(super) const FACT: RouteSpec = RouteSpec {
+    route: Route::Monitor(MonitorRoute::Fact),
+    paths: &["/admin/facts/{fact}"],
+    ports: ADMIN,
+    verbs: &[Verb::Put, Verb::Delete],
+    allow: "PUT, DELETE, OPTIONS",
+};

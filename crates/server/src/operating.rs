@@ -1,0 +1,62 @@
+//! What a status means to an operator, and what another atlas would change. These are pure
+//! functions of a [`CellStatus`](skein_cell::CellStatus). The HTTP interface and the commands of
+//! `skein` share them, so both give the same figures in the same words.
+
+mod cancel;
+mod plan;
+mod reshard;
+mod spread;
+mod verdict;
+
+pub use cancel::{Cancellation, cancel};
+pub use plan::{leaders_after, needs_consent, plan};
+pub use reshard::progress;
+pub use spread::{Over, Proposal, SpreadRequest, propose};
+pub use verdict::{CellProblem, Diagnosis, diagnose, explain};
+
+use serde_json::{Value, json};
+use skein_model::HostId;
+use std::collections::BTreeSet;
+
+/// Why an atlas cannot be proposed, or a change cannot be cancelled.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{because}; {next}")]
+pub struct PlanError {
+    /// The reason.
+    pub because: String,
+    /// The way out.
+    pub next: String,
+}
+
+impl PlanError {
+    fn new(because: impl ToString, next: impl Into<String>) -> PlanError {
+        PlanError { because: because.to_string(), next: next.into() }
+    }
+}
+
+/// The body of a `PUT /admin/atlas` with these hosts for each cohort.
+pub fn atlas_json(targets: &[BTreeSet<HostId>]) -> Value {
+    targets.iter().map(|hosts| json!({ "hosts": hosts })).collect()
+}
+
+/// A number with its noun: `1 cohort`, `2 cohorts`.
+pub fn count(number: usize, what: &str) -> String {
+    format!("{number} {what}{}", if number == 1 { "" } else { "s" })
+}
+
+/// The hosts, separated by commas.
+pub fn list(hosts: &BTreeSet<HostId>) -> String {
+    hosts.iter().map(HostId::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// A number of bytes, rounded for people.
+pub fn size(bytes: u64) -> String {
+    let mut left = bytes as f64;
+    for unit in ["B", "KiB", "MiB", "GiB"] {
+        if left < 1024.0 {
+            return if unit == "B" { format!("{bytes}B") } else { format!("{left:.1}{unit}") };
+        }
+        left /= 1024.0;
+    }
+    format!("{left:.1}TiB")
+}

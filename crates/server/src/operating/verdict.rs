@@ -1,0 +1,234 @@
+//! Whether a cell is well, what to do if it is not, and how many peers may fail.
+
+use super::count;
+use serde::Serialize;
+use skein_cell::{Alert, AlertKind, CellStatus, Health, ReportedAlert};
+use skein_model::HostId;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The verdict on a status.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Diagnosis {
+    /// Whether there is no problem.
+    pub well: bool,
+    /// One line for people.
+    pub summary: String,
+    /// How many further peers may fail while every cohort and the catalog keep a majority. `None`
+    /// without an atlas.
+    pub may_fail: Option<usize>,
+    /// The alerts, and the faults whose alerts are still to come.
+    pub problems: Vec<CellProblem>,
+}
+
+/// An alert with its explanation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct CellProblem {
+    /// The alert.
+    #[serde(flatten)]
+    pub reported: ReportedAlert,
+    /// What alerts of this kind mean.
+    pub meaning: &'static str,
+    /// What to do about them.
+    pub action: &'static str,
+}
+
+/// Judges a status.
+pub fn diagnose(status: &CellStatus) -> Diagnosis {
+    let alerts = with_coming_alerts(status);
+    let may_fail = may_fail(status, &alerts);
+    let faults = faults(status, &alerts);
+    let verdict = if faults.is_empty() { "All is well".to_owned() } else { faults.join(", ") };
+    let is_unavailable = alerts.iter().any(|it| it.alert.kind == AlertKind::NoMajority);
+    let margin = match may_fail.filter(|_| !is_unavailable) {
+        None => String::new(),
+        Some(0) if faults.is_empty() => " No peer may fail: that takes three replicas.".to_owned(),
+        Some(0) => " No further peer may fail.".to_owned(),
+        Some(1) => " One more peer may fail.".to_owned(),
+        Some(peers) => format!(" {peers} more peers may fail."),
+    };
+    let problem = |reported: ReportedAlert| {
+        let (meaning, action) = explain(reported.alert.kind);
+        CellProblem { reported, meaning, action }
+    };
+    let problems = alerts.into_iter().map(problem).collect();
+    Diagnosis { well: faults.is_empty(), summary: format!("{verdict}.{margin}"), may_fail, problems }
+}
+
+/// Adds the faults that the status shows already. Their alerts follow a few seconds later.
+fn with_coming_alerts(status: &CellStatus) -> Vec<ReportedAlert> {
+    let mut alerts = status.alerts.clone();
+    let mut add = |kind, subject: String, detail: &str| {
+        // Only the alerts about peers are sure to have the same subjects as here.
+        let is_same = |it: &Alert| it.kind == kind && (kind != AlertKind::PeerDown || it.subject == subject);
+        if !status.alerts.iter().any(|it| is_same(&it.alert)) {
+            let alert = Alert { kind, subject, detail: detail.to_owned() };
+            alerts.push(ReportedAlert { alert, reported_by: status.host });
+        }
+    };
+    for peer in status.peers.iter().filter(|peer| peer.health == Health::Down) {
+        add(AlertKind::PeerDown, peer.host.to_string(), "it cannot be reached");
+    }
+    for index in leaderless(status) {
+        add(AlertKind::NoMajority, numbered(status, &[index]), "it has no leader at the moment");
+    }
+    if lacks_catalog(status) {
+        add(AlertKind::NoMajority, "the catalog".to_owned(), "it has no leader at the moment");
+    }
+    if status.atlas_version == 0 {
+        add(AlertKind::NotServing, status.host.to_string(), "there is no atlas; apply one");
+    }
+    alerts
+}
+
+fn leaderless(status: &CellStatus) -> Vec<usize> {
+    status.cohorts.iter().filter(|cohort| cohort.leader.is_none()).map(|cohort| cohort.index).collect()
+}
+
+fn lacks_catalog(status: &CellStatus) -> bool {
+    status.catalog.version != 0 && status.catalog.leader.is_none()
+}
+
+/// The least number of working voters beyond a majority. In doubt, a voter does not count.
+fn may_fail(status: &CellStatus, alerts: &[ReportedAlert]) -> Option<usize> {
+    if status.cohorts.is_empty() {
+        return None;
+    }
+    if lacks_catalog(status) || !leaderless(status).is_empty() {
+        return Some(0);
+    }
+    let is_about = |host: HostId, it: &ReportedAlert| match it.alert.kind {
+        AlertKind::PeerDown | AlertKind::HostMissing => it.alert.subject == host.to_string(),
+        AlertKind::ReplicaFailed
+        | AlertKind::ReplicaRebuilding
+        | AlertKind::LogFailed
+        | AlertKind::DiskFull
+        | AlertKind::DriveFailed => it.reported_by == host,
+        _ => false,
+    };
+    let healthy = status.peers.iter().filter(|peer| peer.health == Health::Healthy).map(|peer| peer.host);
+    let working: BTreeSet<HostId> =
+        healthy.filter(|host| !alerts.iter().any(|it| is_about(*host, it))).collect();
+    let spare = |voters: BTreeSet<HostId>, copying: BTreeSet<HostId>| {
+        let live = voters.iter().filter(|host| working.contains(host) && !copying.contains(host));
+        live.count().saturating_sub(voters.len() / 2 + 1)
+    };
+    let cohorts = status.cohorts.iter().map(|cohort| {
+        let voters = cohort.replicas.iter().filter(|it| it.votes).map(|it| it.host);
+        let copying = cohort.replicas.iter().filter(|it| it.copy.is_some()).map(|it| it.host);
+        let voters = if cohort.replicas.is_empty() { cohort.origin.clone() } else { voters.collect() };
+        spare(voters, copying.collect())
+    });
+    let members = status.catalog.members.iter().filter(|it| it.votes != Some(false)).map(|it| it.host);
+    cohorts.chain([spare(members.collect(), BTreeSet::new())]).min()
+}
+
+/// Lists the problems, in a few words each. Empty if and only if there is no alert.
+fn faults(status: &CellStatus, alerts: &[ReportedAlert]) -> Vec<String> {
+    let mut subjects: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for ReportedAlert { alert, .. } in alerts {
+        subjects.entry(alert.kind.name()).or_default().push(&alert.subject);
+    }
+    let mut faults = Vec::new();
+    if let Some(down) = subjects.remove(AlertKind::PeerDown.name()) {
+        faults.push(format!("{} down", count(down.len(), "peer")));
+    }
+    let leaderless = leaderless(status);
+    let cohorts = (!leaderless.is_empty()).then(|| numbered(status, &leaderless));
+    for unavailable in cohorts.into_iter().chain(lacks_catalog(status).then(|| "the catalog".to_owned())) {
+        faults.push(format!("{unavailable} unavailable"));
+        subjects.remove(AlertKind::NoMajority.name());
+    }
+    faults.extend(subjects.into_iter().map(|(name, subjects)| format!("{name} ({})", subjects.join(", "))));
+    faults
+}
+
+/// Lists cohorts, or slices during resharding, by position: `cohorts 0, 2 and 3`. Of many, gives
+/// only the number.
+fn numbered(status: &CellStatus, indices: &[usize]) -> String {
+    let what = if status.resharding.is_some() { "slice" } else { "cohort" };
+    match indices {
+        [one] => format!("{what} {one}"),
+        [few @ .., last] if few.len() < 8 => {
+            let few: Vec<String> = few.iter().map(usize::to_string).collect();
+            format!("{what}s {} and {last}", few.join(", "))
+        }
+        many => format!("{} of {}", many.len(), count(status.cohorts.len(), what)),
+    }
+}
+
+/// What an alert means, and what to do. A test compares this with the table in
+/// `docs/OPERATIONS.md`.
+pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
+    match kind {
+        AlertKind::NotServing => (
+            "this peer reaches no leader, or there is no atlas",
+            "the text says which; check its network and the other peers",
+        ),
+        AlertKind::NoMajority => (
+            "fewer than a majority of a cohort's peers are up; its rows cannot be written, and none are lost",
+            "bring one of the peers back",
+        ),
+        AlertKind::PeerDown => (
+            "the process, machine or network of a peer is down",
+            "start it again; if it is gone for good, replace it, or `skein forget` it if it held no rows",
+        ),
+        AlertKind::HostMissing => (
+            "the atlas names a host that has not joined, or was forgotten",
+            "start it with an empty directory, or apply an atlas without it",
+        ),
+        AlertKind::HailUnanswered => (
+            "an address given to `--hail` does not answer",
+            "correct or remove the address, or start that peer",
+        ),
+        AlertKind::AddressUnresolved => (
+            "the name in `--share-peer-addr` has no address yet",
+            "nothing, if it will soon have one; else correct it",
+        ),
+        AlertKind::ReplicaFailed => (
+            "the disk failed, or data is damaged that no other peer has, or that was damaged again soon after it was repaired",
+            "stop the peer, run `skein doctor DIR`, then replace its directory",
+        ),
+        AlertKind::ReplicaRebuilding => (
+            "a replica lacks data that it had acknowledged, and is rebuilt from the others; or a new replica has waited 30 s for its rows, because there is no leader or copying fails",
+            "nothing, if the text gives no reason; else remove the reason: a peer that is down, a full disk",
+        ),
+        AlertKind::LogFailed => {
+            ("the disk failed to make a write durable", "restart the peer; it then finds out what survived")
+        }
+        AlertKind::DiskFull => (
+            "writes to the cohorts that this peer leads answer 507",
+            "free space; writes resume by themselves",
+        ),
+        AlertKind::DriveFailed => (
+            "a further drive is missing, broken, or an older copy; its replicas do not run",
+            "bring it back and restart the peer, or replace it",
+        ),
+        AlertKind::DriveStuck => (
+            "a replica cannot move to another drive; the alert says why",
+            "attach a drive with room; the peer retries by itself",
+        ),
+        AlertKind::DiskSlow => (
+            "a write to the disk hangs, or takes several times as long as on the other peers; other peers lead meanwhile",
+            "check the drive, and what else uses it",
+        ),
+        AlertKind::ClockOff => {
+            ("the clock of a machine is more than a second off the others", "correct the clock")
+        }
+        AlertKind::TimesAhead => {
+            ("rows have times in the future, because a clock was ahead", "if the clock is right now, wait")
+        }
+        AlertKind::BackupLate => (
+            "backups fail, or are more than a minute behind",
+            "the alert has the target's answer; see Back up",
+        ),
+        AlertKind::BackupUnverified => (
+            "backups are damaged, or cannot be checked or pruned",
+            "`skein backup verify TARGET --read` names the files; delete the manifests of damaged backups to end the alert",
+        ),
+        AlertKind::NoRoomToReclaim => (
+            "freeing space temporarily needs more room than there is",
+            "make room on that drive, or move cohorts to other peers",
+        ),
+    }
+}

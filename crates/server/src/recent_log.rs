@@ -1,0 +1,94 @@
+//! The last lines of the log, for `GET /admin/log`.
+
+use serde::{Deserialize, Serialize};
+use skein_model::locked;
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::sync::{Arc, Mutex};
+use std::time::{SystemTime, UNIX_EPOCH};
+use tracing::field::{Field, Visit};
+use tracing::{Event, Level};
+
+/// The most lines that are kept, and again the most lines of the audit.
+const LINES_MAX: usize = 1000;
+/// The longest message or value, in bytes.
+const TEXT_BYTES_MAX: usize = 1000;
+/// The target of the lines that name users and keys.
+const AUDIT: &str = "audit";
+
+/// This machine's clock, in microseconds since 1970.
+pub(crate) fn wall_micros() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64)
+}
+
+/// One line of the log.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct LogLine {
+    /// Microseconds since 1970. Each line has a later time than the one before.
+    time: u64,
+    level: String,
+    target: String,
+    message: String,
+    fields: BTreeMap<String, String>,
+}
+
+impl Visit for LogLine {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        let end =
+            (0..=value.len().min(TEXT_BYTES_MAX)).rfind(|end| value.is_char_boundary(*end)).unwrap_or(0);
+        let text = format!("{}{}", &value[..end], if end < value.len() { "…" } else { "" });
+        match field.name() {
+            "message" => self.message = text,
+            name => drop(self.fields.insert(name.to_owned(), text)),
+        }
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        self.record_str(field, &format!("{value:?}"));
+    }
+}
+
+/// Audited reads may be many, so they must not displace the other lines.
+#[derive(Debug, Default)]
+struct KeptLines {
+    plain: VecDeque<LogLine>,
+    audit: VecDeque<LogLine>,
+    last_time: u64,
+}
+
+/// The last lines of the process's log. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct RecentLog(Arc<Mutex<KeptLines>>);
+
+impl RecentLog {
+    /// Keeps an event. Those of the levels debug and trace are left out, because they name keys.
+    pub fn record(&self, event: &Event<'_>) {
+        let (level, target) = (event.metadata().level(), event.metadata().target());
+        if Level::INFO < *level {
+            return;
+        }
+        let mut line = LogLine {
+            level: level.as_str().to_ascii_lowercase(),
+            target: target.to_owned(),
+            ..LogLine::default()
+        };
+        event.record(&mut line);
+        let mut kept = locked(&self.0);
+        kept.last_time = wall_micros().max(kept.last_time + 1);
+        line.time = kept.last_time;
+        let lines = if target == AUDIT { &mut kept.audit } else { &mut kept.plain };
+        if lines.len() == LINES_MAX {
+            lines.pop_front();
+        }
+        lines.push_back(line);
+    }
+
+    /// The last lines after a time, the oldest first.
+    pub(crate) fn lines(&self, after: u64, with_audit: bool) -> Vec<LogLine> {
+        let kept = locked(&self.0);
+        let all = kept.plain.iter().chain(kept.audit.iter().filter(|_| with_audit));
+        let mut lines: Vec<&LogLine> = all.filter(|line| after < line.time).collect();
+        lines.sort_by_key(|line| line.time);
+        lines[lines.len().saturating_sub(LINES_MAX)..].iter().map(|line| (*line).clone()).collect()
+    }
+}

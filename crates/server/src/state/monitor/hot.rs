@@ -1,0 +1,215 @@
+//! The hottest rows and the load of each cohort, from a sample of the rows that this server's
+//! clients read and write.
+//!
+//! One access in `n` is sampled and counts `n` times. `n` follows the load, so that a window has a
+//! few thousand samples. Any other access costs one atomic load and one step of a random generator.
+
+use super::SeenRow;
+use serde::{Deserialize, Serialize};
+use skein_model::{TableId, locked};
+use std::cell::Cell;
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
+
+/// The most rows that are reported for each cohort.
+const ROWS_PER_COHORT: usize = 64;
+/// After so many samples in a window, the sample is thinned by half.
+const SAMPLES_PER_STAGE: u32 = 2048;
+/// A row with fewer samples in a thinned window may be any row of an even load.
+const SAMPLES_MIN: u32 = 3;
+
+/// Rows read and written per second.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct RowRates {
+    pub(crate) reads: f64,
+    pub(crate) writes: f64,
+}
+
+impl RowRates {
+    pub(crate) fn total(self) -> f64 {
+        self.reads + self.writes
+    }
+
+    fn add(&mut self, other: RowRates) {
+        self.reads += other.reads;
+        self.writes += other.writes;
+    }
+
+    fn over(self, seconds: f64) -> RowRates {
+        RowRates { reads: self.reads / seconds, writes: self.writes / seconds }
+    }
+}
+
+/// The load of one window.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Load {
+    /// By the position of the cohort.
+    pub(crate) cohorts: BTreeMap<usize, RowRates>,
+    /// Rows with the positions of their cohorts, the hottest first.
+    pub(crate) rows: Vec<(usize, SeenRow, RowRates)>,
+}
+
+impl Load {
+    /// Adds the load of another peer.
+    pub(crate) fn merge(&mut self, other: Load) {
+        for (cohort, rates) in other.cohorts {
+            self.cohorts.entry(cohort).or_default().add(rates);
+        }
+        let mut rows: HashMap<SeenRow, (usize, RowRates)> = HashMap::new();
+        for (cohort, row, rates) in self.rows.drain(..).chain(other.rows) {
+            rows.entry(row).or_insert((cohort, RowRates::default())).1.add(rates);
+        }
+        self.rows = hottest(rows.into_iter().map(|(row, (cohort, rates))| (cohort, row, rates)).collect());
+    }
+}
+
+fn hottest(mut rows: Vec<(usize, SeenRow, RowRates)>) -> Vec<(usize, SeenRow, RowRates)> {
+    rows.sort_unstable_by(|a, b| b.2.total().total_cmp(&a.2.total()).then_with(|| a.1.cmp(&b.1)));
+    let mut taken: HashMap<usize, usize> = HashMap::new();
+    rows.retain(|(cohort, ..)| {
+        *taken.entry(*cohort).and_modify(|it| *it += 1).or_insert(1) <= ROWS_PER_COHORT
+    });
+    rows
+}
+
+/// The samples of the window that is under way. Its rates are still totals.
+#[derive(Default)]
+struct OpenWindow {
+    samples: u32,
+    cohorts: BTreeMap<usize, RowRates>,
+    /// The cohort, the number of samples, and the totals.
+    rows: HashMap<SeenRow, (usize, u32, RowRates)>,
+}
+
+/// Samples accesses to rows.
+pub(crate) struct HotRows {
+    /// `n - 1`, where `n` is a power of two.
+    mask: AtomicU32,
+    open: Mutex<OpenWindow>,
+    finished: Mutex<Arc<Load>>,
+}
+
+/// Xorshift. A counter would miss the rows of a client that repeats a pattern.
+fn draw() -> u32 {
+    thread_local! {
+        static STATE: Cell<u64> = const { Cell::new(0) };
+    }
+    let mut state = STATE.get();
+    if state == 0 {
+        state = RandomState::new().hash_one(0) | 1;
+    }
+    state ^= state << 13;
+    state ^= state >> 7;
+    state ^= state << 17;
+    STATE.set(state);
+    (state >> 32) as u32
+}
+
+impl HotRows {
+    pub(crate) fn new() -> HotRows {
+        HotRows { mask: AtomicU32::new(0), open: Mutex::default(), finished: Mutex::default() }
+    }
+
+    /// Notes an access. `cohort` is called only for samples.
+    #[inline]
+    pub(crate) fn note(
+        &self,
+        table: TableId,
+        key: &[u8],
+        writes: bool,
+        cohort: impl FnOnce() -> Option<usize>,
+    ) {
+        let mask = self.mask.load(Ordering::Relaxed);
+        if draw() & mask == 0
+            && let Some(cohort) = cohort()
+        {
+            self.sample(cohort, SeenRow::new(table, key), writes, f64::from(mask) + 1.0);
+        }
+    }
+
+    #[cold]
+    fn sample(&self, cohort: usize, row: SeenRow, writes: bool, weight: f64) {
+        let (reads, writes) = if writes { (0.0, weight) } else { (weight, 0.0) };
+        let mut open = locked(&self.open);
+        open.cohorts.entry(cohort).or_default().add(RowRates { reads, writes });
+        let (_, samples, totals) = open.rows.entry(row).or_insert((cohort, 0, RowRates::default()));
+        *samples += 1;
+        totals.add(RowRates { reads, writes });
+        open.samples += 1;
+        if open.samples.is_multiple_of(SAMPLES_PER_STAGE) {
+            self.mask.store(self.mask.load(Ordering::Relaxed) << 1 | 1, Ordering::Relaxed);
+        }
+    }
+
+    /// Ends the window, which took so long, and returns its load.
+    pub(crate) fn finish_window(&self, seconds: f64) -> Arc<Load> {
+        let (window, was_thinned) = {
+            let mut open = locked(&self.open);
+            let accesses: f64 = open.cohorts.values().map(|it| it.total()).sum();
+            let one_in = (accesses / f64::from(SAMPLES_PER_STAGE)).ceil().min(f64::from(1u32 << 30)) as u32;
+            let mask = self.mask.swap(one_in.next_power_of_two() - 1, Ordering::Relaxed);
+            (std::mem::take(&mut *open), mask != 0)
+        };
+        let rows =
+            window.rows.into_iter().filter(|(_, (_, samples, _))| !was_thinned || SAMPLES_MIN <= *samples);
+        let load = Arc::new(Load {
+            cohorts: window
+                .cohorts
+                .into_iter()
+                .map(|(cohort, totals)| (cohort, totals.over(seconds)))
+                .collect(),
+            rows: hottest(
+                rows.map(|(row, (cohort, _, totals))| (cohort, row, totals.over(seconds))).collect(),
+            ),
+        });
+        *locked(&self.finished) = load.clone();
+        load
+    }
+
+    /// The load of the last finished window.
+    pub(crate) fn last(&self) -> Load {
+        Load::clone(&locked(&self.finished))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_with_three_tenths_of_the_load_is_first_and_few_accesses_are_sampled() {
+        let hot = HotRows::new();
+        for window in 0..2 {
+            let mut sampled = 0;
+            for access in 0..100_000u32 {
+                let key = if access % 10 < 3 { b"hot!" } else { &access.to_be_bytes() };
+                hot.note(TableId(1), key, access % 2 == 0, || {
+                    sampled += 1;
+                    Some(0)
+                });
+            }
+            let load = hot.finish_window(10.0);
+            assert_eq!(load.rows.len(), 1, "rows that were seen once are not hot");
+            assert_eq!(load.rows[0].1.key, b"hot!");
+            assert!((2200.0..3800.0).contains(&load.rows[0].2.total()), "{load:?}");
+            assert!((8500.0..11_500.0).contains(&load.cohorts[&0].total()), "{load:?}");
+            assert!(sampled < if window == 0 { 14_000 } else { 2500 }, "{sampled}");
+        }
+        assert_eq!(*hot.finish_window(10.0), Load::default());
+    }
+
+    #[test]
+    fn each_cohort_keeps_its_own_hottest_rows_also_when_peers_are_added() {
+        let hot = HotRows::new();
+        for row in 0..200u8 {
+            hot.note(TableId(1), &[row], true, || Some(usize::from(row < 10)));
+        }
+        hot.finish_window(1.0);
+        let mut load = hot.last();
+        load.merge(hot.last());
+        assert_eq!(load.rows.len(), 10 + ROWS_PER_COHORT);
+        assert_eq!((load.rows[0].2.writes, load.cohorts[&0].writes), (2.0, 380.0));
+    }
+}

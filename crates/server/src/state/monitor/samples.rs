@@ -1,0 +1,119 @@
+//! The metrics as numbers. They are read back from the text of `/metrics`, because the registry
+//! offers no other way, and so statistics and series cannot disagree with it.
+
+use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+
+/// One line of `/metrics`.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Sample {
+    labels: BTreeMap<String, String>,
+    pub(crate) value: f64,
+}
+
+impl Sample {
+    /// The value of a label, or an empty text.
+    pub(crate) fn label(&self, name: &str) -> &str {
+        self.labels.get(name).map_or("", String::as_str)
+    }
+}
+
+/// All samples, by the name of their metric without `skein_`.
+#[derive(Debug, Default)]
+pub(crate) struct Samples(BTreeMap<String, Vec<Sample>>);
+
+/// Upper bounds of buckets, each with the number of values up to it.
+pub(crate) type Buckets = Vec<(f64, f64)>;
+
+impl Samples {
+    pub(crate) fn parse(text: &str) -> Samples {
+        let mut samples = Samples::default();
+        for (series, value) in text.lines().filter_map(|line| line.strip_prefix("skein_")?.rsplit_once(' ')) {
+            let Ok(value) = value.parse() else { continue };
+            let (name, labels) = series.split_once('{').unwrap_or((series, ""));
+            // The values of the server's own labels have no quotes.
+            let labels = labels.trim_end_matches("\"}").split("\",").filter_map(|it| it.split_once("=\""));
+            let labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+            samples.0.entry(name.to_owned()).or_default().push(Sample { labels, value });
+        }
+        samples
+    }
+
+    pub(crate) fn of(&self, name: &str) -> &[Sample] {
+        self.0.get(name).map_or(&[], Vec::as_slice)
+    }
+
+    /// The buckets of a histogram's selected samples together, in ascending order.
+    pub(crate) fn buckets(&self, name: &str, selects: impl Fn(&Sample) -> bool) -> Buckets {
+        let mut sums: BTreeMap<&str, f64> = BTreeMap::new();
+        for sample in self.of(&format!("{name}_bucket")).iter().filter(|it| selects(it)) {
+            *sums.entry(sample.label("le")).or_default() += sample.value;
+        }
+        let mut buckets: Buckets =
+            sums.into_iter().filter_map(|(le, sum)| Some((le.parse().ok()?, sum))).collect();
+        buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
+        buckets
+    }
+
+    /// A metric as JSON: its value, or a list of labels and values. A histogram has its count, sum,
+    /// median and 99th percentile in the place of a value. `None` if it has no samples.
+    pub(crate) fn to_json(&self, name: &str) -> Option<Value> {
+        let counts = self.of(&format!("{name}_count"));
+        let is_histogram = !counts.is_empty();
+        let item = |sample: &Sample| {
+            let mut item: Map<String, Value> =
+                sample.labels.iter().map(|(name, value)| (name.clone(), value.as_str().into())).collect();
+            if !is_histogram && item.is_empty() {
+                return number(sample.value);
+            }
+            item.insert(if is_histogram { "count" } else { "value" }.into(), number(sample.value));
+            if is_histogram {
+                let is_same = |other: &Sample| sample.labels.iter().all(|(name, it)| other.label(name) == it);
+                let sum = self.of(&format!("{name}_sum")).iter().find(|it| is_same(it));
+                item.insert("sum".into(), sum.map(|it| it.value).into());
+                let buckets = self.buckets(name, is_same);
+                item.insert("p50".into(), quantile(&buckets, 0.5).into());
+                item.insert("p99".into(), quantile(&buckets, 0.99).into());
+            }
+            Value::Object(item)
+        };
+        match if is_histogram { counts } else { self.of(name) } {
+            [] => None,
+            [one] if one.labels.is_empty() => Some(item(one)),
+            many => Some(many.iter().filter(|it| !is_histogram || 0.0 < it.value).map(item).collect()),
+        }
+    }
+}
+
+/// A number for JSON, without a point if it is whole.
+pub(crate) fn number(value: f64) -> Value {
+    if value.fract() == 0.0 && value.abs() < 9e15 { (value as i64).into() } else { value.into() }
+}
+
+/// Estimates a quantile by interpolation within its bucket. `None` without values.
+pub(crate) fn quantile(buckets: &[(f64, f64)], share: f64) -> Option<f64> {
+    let rank = buckets.last().filter(|(_, all)| 0.0 < *all)?.1 * share;
+    let at = buckets.iter().position(|(_, count)| rank <= *count)?;
+    let (low, below) = at.checked_sub(1).map_or((0.0, 0.0), |before| buckets[before]);
+    let (high, up_to) = buckets[at];
+    Some(if high.is_finite() { low + (high - low) * (rank - below) / (up_to - below) } else { low })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn gauges_labels_and_histograms_become_json() {
+        let samples = Samples::parse(
+            "# HELP skein_a x\nskein_a 2\nskein_b{version=\"0.1 (x)\",port=\"data\"} 0.5\n\
+             skein_c_bucket{le=\"10\"} 4\nskein_c_bucket{le=\"2\"} 0\nskein_c_bucket{le=\"+Inf\"} 5\n\
+             skein_c_sum 99\nskein_c_count 5\n",
+        );
+        assert_eq!(samples.to_json("a"), Some(json!(2)));
+        assert_eq!(samples.to_json("b"), Some(json!([{"version": "0.1 (x)", "port": "data", "value": 0.5}])));
+        assert_eq!(samples.to_json("c"), Some(json!({"count": 5, "sum": 99.0, "p50": 7.0, "p99": 10.0})));
+        assert_eq!(samples.to_json("d"), None);
+    }
+}

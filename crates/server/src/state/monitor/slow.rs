@@ -1,0 +1,110 @@
+//! The latest slow requests for rows, with the phases in which they spent their time.
+
+use super::SeenRow;
+use serde::{Deserialize, Serialize};
+use skein_cell::RequestPhase;
+use skein_model::{HostId, TableId, locked};
+use std::collections::VecDeque;
+use std::sync::Mutex;
+use std::time::Duration;
+
+/// The most requests that are kept.
+pub(crate) const SLOW_REQUESTS_MAX: usize = 200;
+
+/// What a slow request was, and why it was slow.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct SlowRequest {
+    /// When it ended, in microseconds since 1970.
+    pub(crate) time: u64,
+    pub(crate) host: HostId,
+    pub(crate) request_id: String,
+    pub(crate) method: String,
+    pub(crate) route: String,
+    pub(crate) status: u16,
+    pub(crate) table: Option<TableId>,
+    pub(crate) row: Option<SeenRow>,
+    pub(crate) cohort: Option<usize>,
+    pub(crate) leader: Option<HostId>,
+    pub(crate) seconds: f64,
+    pub(crate) phases: Vec<SlowPhase>,
+    pub(crate) why: String,
+}
+
+/// The time of a request in one phase.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct SlowPhase {
+    name: String,
+    seconds: f64,
+}
+
+/// Names the phases of a request, and explains the longest. `disk` is how long writes to this
+/// peer's disk have lately taken.
+pub(crate) fn explain_phases(
+    phases: &[(RequestPhase, Duration)],
+    disk: Duration,
+) -> (Vec<SlowPhase>, String) {
+    let named = phases
+        .iter()
+        .map(|(phase, took)| SlowPhase { name: words(*phase).0.into(), seconds: took.as_secs_f64() });
+    let why = match phases.iter().max_by_key(|(_, took)| *took) {
+        Some((RequestPhase::Replica, took)) if *took < disk * 4 => format!(
+            "The request waited for this peer's replica, whose disk took {} ms for a write. Check the drive, and \
+             what else uses it.",
+            disk.as_millis()
+        ),
+        Some((phase, _)) => words(*phase).1.to_owned(),
+        None => String::new(),
+    };
+    (named.collect(), why)
+}
+
+/// The name of a phase, and what it means if a request spends most of its time there.
+fn words(phase: RequestPhase) -> (&'static str, &'static str) {
+    match phase {
+        RequestPhase::Receive => (
+            "receive",
+            "The request took long to arrive or to be parsed. Check its size, the client and its network.",
+        ),
+        RequestPhase::Catalog => {
+            ("catalog", "The request named a table that this peer did not know, and waited for the catalog.")
+        }
+        RequestPhase::Replica => (
+            "replica",
+            "The request waited for this peer's replica: for a majority of its cohort, for locked rows, in a queue, \
+             or for rows to be read. Writes to the disk were fast.",
+        ),
+        RequestPhase::Forward => (
+            "forward",
+            "The request waited for another peer, which led its cohort. Check that peer's disk and load, and the \
+             network.",
+        ),
+        RequestPhase::FindLeader => (
+            "find-leader",
+            "The cohort had no leader in reach, for example during an election or without a majority.",
+        ),
+        RequestPhase::Moving => ("moving", "The rows were just changing to another cohort."),
+        RequestPhase::Transaction => (
+            "transaction",
+            "The batch waited for several cohorts to prepare it. One of them was slow, or other batches locked its \
+             rows.",
+        ),
+    }
+}
+
+/// The latest slow requests.
+#[derive(Default)]
+pub(crate) struct SlowRequests(Mutex<VecDeque<SlowRequest>>);
+
+impl SlowRequests {
+    pub(crate) fn push(&self, request: SlowRequest) {
+        let mut requests = locked(&self.0);
+        requests.truncate(SLOW_REQUESTS_MAX - 1);
+        requests.push_front(request);
+    }
+
+    /// The newest first.
+    pub(crate) fn list(&self) -> Vec<SlowRequest> {
+        locked(&self.0).iter().cloned().collect()
+    }
+}

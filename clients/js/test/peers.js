@@ -68,6 +68,14 @@ export async function cell(t) {
   const start = (host, ...flags) => new Peer(t, ["--cell", "7", "--host", host, ...flags]).start();
   const first = await start("1");
   const others = await Promise.all(["2", "3"].map((it) => start(it, "--hail", `1=${first.peer}`)));
-  await first.command("atlas", "apply", "--spread", "1,2,3", "--cohorts", "2");
-  return [first, ...others];
+  for (let round = 0; ; round++) {
+    try {
+      await first.command("atlas", "apply", "--spread", "1,2,3", "--cohorts", "2", "--yes");
+      return [first, ...others];
+    } catch (error) {
+      // The first peer refuses the atlas until it has heard of the others.
+      if (round > 100) throw error;
+      await sleep(200);
+    }
+  }
 }

@@ -8,6 +8,7 @@ mod support;
 mod addresses;
 mod backups;
 mod commands;
+mod dashboards;
 mod demo;
 mod hails;
 mod monitoring;

@@ -1,0 +1,141 @@
+# Tests of alerts.yml for `promtool test rules`; test.sh runs them. In each case a fault comes and
+# goes, and its alert fires once. The values are one minute apart.
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+tests:
+  - interval: 1m
+    input_series:
+      - series: 'up{job="skein",instance="db1"}'
+        values: 1 1 0 0 1
+    alert_rule_test:
+      - { eval_time: 2m, alertname: SkeinDown, exp_alerts: [] }
+      - eval_time: 3m
+        alertname: SkeinDown
+        exp_alerts:
+          - exp_labels: { job: skein, instance: db1, severity: page }
+            exp_annotations:
+              summary: "db1 does not answer"
+              description: "Its process, machine or network is gone. Start it again."
+      - { eval_time: 4m, alertname: SkeinDown, exp_alerts: [] }
+    promql_expr_test:
+      - { expr: count(ALERTS), eval_time: 3m, exp_samples: [{ labels: "{}", value: 1 }] }
+
+  - interval: 1m
+    input_series:
+      - series: 'skein_alerts{job="skein",instance="db1",name="not-serving"}'
+        values: 0 0 1 0
+    alert_rule_test:
+      - { eval_time: 1m, alertname: SkeinNotServing, exp_alerts: [] }
+      - eval_time: 2m
+        alertname: SkeinNotServing
+        exp_alerts:
+          - exp_labels: { job: skein, instance: db1, name: not-serving, severity: page }
+            exp_annotations:
+              summary: "db1 serves no rows"
+              description: "It reaches no leader, or there is no atlas. skein status says why."
+      - { eval_time: 3m, alertname: SkeinNotServing, exp_alerts: [] }
+    promql_expr_test:
+      - { expr: count(ALERTS), eval_time: 2m, exp_samples: [{ labels: "{}", value: 1 }] }
+
+  - interval: 1m
+    input_series:
+      - series: 'skein_alerts{job="skein",instance="db1",name="no-majority"}'
+        values: 0 0 2 0
+    alert_rule_test:
+      - { eval_time: 1m, alertname: SkeinNoMajority, exp_alerts: [] }
+      - eval_time: 2m
+        alertname: SkeinNoMajority
+        exp_alerts:
+          - exp_labels: { job: skein, instance: db1, name: no-majority, severity: page }
+            exp_annotations:
+              summary: "2 cohorts have no majority, as db1 sees it"
+              description: "Their rows can neither be read nor written. Bring one of their peers back."
+      - { eval_time: 3m, alertname: SkeinNoMajority, exp_alerts: [] }
+    promql_expr_test:
+      - { expr: count(ALERTS), eval_time: 2m, exp_samples: [{ labels: "{}", value: 1 }] }
+
+  - interval: 1m
+    input_series:
+      - series: 'skein_alerts{job="skein",instance="db1",name="peer-down"}'
+        values: 0 0 2 0
+    alert_rule_test:
+      - { eval_time: 1m, alertname: SkeinPeerDown, exp_alerts: [] }
+      - eval_time: 2m
+        alertname: SkeinPeerDown
+        exp_alerts:
+          - exp_labels: { job: skein, instance: db1, name: peer-down, severity: page }
+            exp_annotations:
+              summary: "db1 cannot reach 2 peers"
+              description: "Start them again, or replace those that do not come back. skein status names them."
+      - { eval_time: 3m, alertname: SkeinPeerDown, exp_alerts: [] }
+    promql_expr_test:
+      - { expr: count(ALERTS), eval_time: 2m, exp_samples: [{ labels: "{}", value: 1 }] }
+
+  - interval: 1m
+    input_series:
+      - series: 'skein_alerts{job="skein",instance="db1",name="disk-full"}'
+        values: 0 0 1 0
+    alert_rule_test:
+      - { eval_time: 1m, alertname: SkeinFault, exp_alerts: [] }
+      - eval_time: 2m
+        alertname: SkeinFault
+        exp_alerts:
+          - exp_labels: { job: skein, instance: db1, name: disk-full, severity: ticket }
+            exp_annotations:
+              summary: "disk-full on db1"
+              description: "skein status has the details, docs/OPERATIONS.md what to do."
+      - { eval_time: 3m, alertname: SkeinFault, exp_alerts: [] }
+    promql_expr_test:
+      - { expr: count(ALERTS), eval_time: 2m, exp_samples: [{ labels: "{}", value: 1 }] }
+
+  - interval: 1m
+    input_series:
+      - series: 'skein_replica_lag_entries{job="skein",instance="db1"}'
+        values: 1000 1001x6 0
+    alert_rule_test:
+      - { eval_time: 5m, alertname: SkeinLag, exp_alerts: [] }
+      - eval_time: 6m
+        alertname: SkeinLag
+        exp_alerts:
+          - exp_labels: { job: skein, instance: db1, severity: ticket }
+            exp_annotations:
+              summary: "a replica is 1001 entries behind db1"
+              description: "Its peer is down, or slower than the writes. Look at its disk."
+      - { eval_time: 8m, alertname: SkeinLag, exp_alerts: [] }
+    promql_expr_test:
+      - { expr: count(ALERTS), eval_time: 6m, exp_samples: [{ labels: "{}", value: 1 }] }
+
+  - interval: 1m
+    input_series:
+      - series: 'skein_backup_restorable_lag_seconds{job="skein",instance="db1"}'
+        values: 60 90x6 5
+    alert_rule_test:
+      - { eval_time: 5m, alertname: SkeinBackupLate, exp_alerts: [] }
+      - eval_time: 6m
+        alertname: SkeinBackupLate
+        exp_alerts:
+          - exp_labels: { job: skein, instance: db1, severity: page }
+            exp_annotations:
+              summary: "the writes of the last 90 s are not backed up"
+              description: "skein backup status says why."
+      - { eval_time: 8m, alertname: SkeinBackupLate, exp_alerts: [] }
+    promql_expr_test:
+      - { expr: count(ALERTS), eval_time: 6m, exp_samples: [{ labels: "{}", value: 1 }] }
+
+  - interval: 1m
+    input_series:
+      - series: 'skein_backup_last_verified_seconds{job="skein",instance="db1"}'
+        # Time begins at 0, so this was a minute less than eight days ago.
+        values: -691140x365 21960
+    alert_rule_test:
+      - { eval_time: 6h1m, alertname: SkeinBackupUnverified, exp_alerts: [] }
+      - eval_time: 6h2m
+        alertname: SkeinBackupUnverified
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: "no backup was read back for more than a week"
+              description: "skein backup status says why. skein backup verify --read checks by hand."
+      - { eval_time: 6h6m, alertname: SkeinBackupUnverified, exp_alerts: [] }
+    promql_expr_test:
+      - { expr: count(ALERTS), eval_time: 6h2m, exp_samples: [{ labels: "{}", value: 1 }] }

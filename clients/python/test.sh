@@ -7,6 +7,7 @@
 #   test.sh --measure    a million rows into polars, against curl; use a release build
 #
 # Further arguments go to pytest. SKEIN_BANK_SECONDS=300 makes the bank run longer.
+# SKEIN_PYTHONS=3.12 chooses the versions.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 SKEIN=$(realpath "${SKEIN:-$here/../../target/debug/skein}")
@@ -35,7 +36,7 @@ options=(-q -p no:cacheprovider --basetemp "$work/tmp")
 
 if [ "$mode" = --versions ]; then
     command -v micromamba > /dev/null || not_tested "micromamba is missing"
-    for version in 3.10 3.11 3.12 3.13 3.14; do
+    for version in ${SKEIN_PYTHONS:-3.10 3.11 3.12 3.13 3.14}; do
         echo "Python $version"
         micromamba create -q -y -p "$work/$version" -c conda-forge "python=$version" pip
         "$work/$version/bin/python" -m pip install -q --root-user-action ignore --no-index "$wheel"

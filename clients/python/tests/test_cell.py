@@ -82,7 +82,7 @@ def test_a_bank_keeps_its_sum_while_peers_are_killed(three):
         workers = [pool.submit(asyncio.run, work(worker)) for worker in range(8)]
         counts, balances = Counter(), Counter({str(number): 100 for number in range(100)})
         try:
-            while time.monotonic() < end:
+            while time.monotonic() < end or counts["kills"] < 2:
                 time.sleep(rng.uniform(0.5, 1.5))
                 peer = rng.choice(three)
                 peer.kill()
@@ -98,7 +98,7 @@ def test_a_bank_keeps_its_sum_while_peers_are_killed(three):
     print(dict(counts))
     # A lost or doubled transfer would keep the sum, but not each balance.
     assert {row.key: row.value for row in db.table(1).scan()} == dict(balances)
-    assert 50 < counts["written"] and 1 < counts["kills"]
+    assert 50 < counts["written"]
 
 
 def test_watches_have_no_gap_and_no_repeat_through_restarts_and_a_resharding(three):

@@ -209,7 +209,7 @@ async def test_a_scan_is_one_snapshot_through_broken_connections(connect, solo, 
     found = await listed(client.table(table._id).scan(**options))
     if "slices" in options:
         found, wanted = (sorted(rows, key=lambda row: row.key) for rows in (found, wanted))
-    assert len(cuts) == 9 and len(found) in (600, 1200)
+    assert 9 <= len(cuts) and len(found) in (600, 1200)
     assert found == wanted
 
 

@@ -62,13 +62,25 @@ def _without_times(type: pa.DataType) -> pa.DataType:
     return pa.list_(_without_times(type.value_type)) if pa.types.is_list(type) else type
 
 
-def _read(lines: bytes, type: pa.DataType | None, others: str) -> pa.Table:
-    schema = pa.schema(_HEAD if type is None else [*_HEAD, ("value", type)])
+def _read(lines: bytes, fields: list[tuple[str, pa.DataType]], others: str) -> pa.Table:
     return pyarrow.json.read_json(
         pa.BufferReader(lines),
         pyarrow.json.ReadOptions(use_threads=False, block_size=len(lines) + 1),
-        pyarrow.json.ParseOptions(explicit_schema=schema, unexpected_field_behavior=others),
+        pyarrow.json.ParseOptions(pa.schema(fields), unexpected_field_behavior=others),
     )
+
+
+def _inferred(lines: bytes) -> pa.Table:
+    # Each declared field that the rows lack costs time, so the rare ones are left out at first.
+    table = _read(lines, _HEAD[:1], "infer")
+    found = dict(zip(table.column_names, table.columns, strict=True))
+    fields = [*_HEAD, ("value", _without_times(found["value"].type))]
+    columns = {
+        name: found[name] if name in found else pa.nulls(len(table), it) for name, it in fields
+    }
+    if any(columns[name].type != it for name, it in fields):
+        return _read(lines, fields, "infer")
+    return pa.table(columns)
 
 
 @dataclass(frozen=True)
@@ -108,13 +120,11 @@ class Layout:
         if not lines:
             return self._parse(b'{"key":"","time":0,"value":null}\n').slice(0, 0)
         if self.text:
-            return self._unparsed(_read(lines, None, "ignore"), lines)
+            return self._unparsed(_read(lines, _HEAD, "ignore"), lines)
         if self.type is not None:
-            table = _read(lines, self.type, "ignore")
+            table = _read(lines, [*_HEAD, ("value", self.type)], "ignore")
         else:
-            table = _read(lines, None, "infer")
-            if (type := _without_times(table["value"].type)) != table["value"].type:
-                table = _read(lines, type, "infer")
+            table = _inferred(lines)
         if table["encoded"].null_count < len(table):
             raise Decode('some values are not JSON; read them with values="bytes"')
         return table

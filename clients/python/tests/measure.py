@@ -1,18 +1,14 @@
-"""Measures a scan into polars against curl, in turns, and the rate of small requests."""
+"""Measures a scan into polars against curl, in turns."""
 
-import asyncio
-import socket
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-import types
 
 from cell import Peer
 
 import skeindb
-import skeindb.aio
 
 ROWS, SLICES, TURNS = 1_000_000, 4, 7
 
@@ -22,7 +18,7 @@ def megabytes(name):
     return int(open("/proc/self/status").read().split(name)[1].split()[0]) * 1024 / 1e6
 before, begun = megabytes("VmRSS:"), time.monotonic()
 frame = skeindb.connect(sys.argv[1]).table(1).scan(slices=int(sys.argv[2])).to_polars()
-print(time.monotonic() - begun, before, megabytes("VmHWM:"), len(frame), time.process_time())
+print(time.monotonic() - begun, before, megabytes("VmHWM:"), len(frame))
 """
 
 
@@ -48,7 +44,7 @@ def scans(address):
     for _ in range(TURNS):
         theirs = curl(address)
         line = subprocess.check_output([sys.executable, "-c", SCAN, address, str(SLICES)])
-        ours, before, peak, rows, _ = map(float, line.split())
+        ours, before, peak, rows = map(float, line.split())
         assert rows == ROWS
         turns.append((theirs / ours, theirs, ours, peak, peak - before))
         print(
@@ -63,47 +59,11 @@ def scans(address):
     return 0.6 <= medians[0] and medians[3] <= 3 * ROWS * 110 / 1e6
 
 
-async def gets(address):
-    """The cost of a get, and of one whose answer is at hand. No transport can be cheaper."""
-    table = (await skeindb.aio.connect(address)).table(1)
-
-    async def cost():
-        async def work():
-            for _ in range(100):
-                await table.get("0000000007")
-
-        begun = time.process_time()
-        await asyncio.gather(*(work() for _ in range(64)))
-        return (time.process_time() - begun) / 6400 * 1e6
-
-    with socket.create_connection(address.split(":")) as link:
-        link.sendall(b"GET /table/1?key=0000000007 HTTP/1.1\r\nhost: localhost\r\n\r\n")
-        answer = link.recv(4096)
-
-    class AtHand:
-        transport = types.SimpleNamespace(write=len)
-
-        async def receive(self, _):
-            await asyncio.sleep(0)
-            return answer
-
-    peers, turns = table._client._peers, []
-    for _ in range(TURNS):
-        real = await cost()
-        peers._take, peers.finish = lambda _: AtHand(), lambda *_: None
-        peers._refresh_at = float("inf")
-        turns.append((real, await cost()))
-        del peers._take, peers.finish
-    medians = map(statistics.median, zip(*turns, strict=True))
-    print("a get of 64 tasks: {:.0f} µs of processor, {:.0f} without IO".format(*medians))
-
-
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as folder:
         peer = Peer(f"{folder}/db", "--solo")
         try:
             is_met = scans(peer.http)
-            asyncio.run(gets(peer.http))
         finally:
             peer.kill()
     sys.exit(0 if is_met else "the scan misses a target: 60 % of curl's rate, 3 times the data")

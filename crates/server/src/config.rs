@@ -44,6 +44,10 @@ pub struct ServerConfig {
     /// `host:port` under which clients reach the data port. Web pages from this host may change
     /// rows.
     pub share_http_addr: String,
+    /// The same for the admin port, if its host has another name.
+    pub share_admin_addr: Option<String>,
+    /// The files of the web console, with their paths below `/console/`.
+    pub console: &'static [(&'static str, &'static [u8])],
     /// How long a request waits for a quorum. After that its answer is `timed-out`.
     pub request_timeout: Duration,
     /// Requests that take at least this long are logged, and listed in `/admin/stats`.
@@ -83,6 +87,8 @@ impl Default for ServerConfig {
             local_key: None,
             first_admin: None,
             share_http_addr: "localhost:7070".to_owned(),
+            share_admin_addr: None,
+            console: &[],
             request_timeout: Duration::from_secs(5),
             slow_request: Duration::from_secs(1),
             log: RecentLog::default(),

@@ -6,9 +6,9 @@ use crate::connection::Handler;
 use crate::connection::limits::Connection;
 use crate::handlers::row::RowName;
 use crate::handlers::{
-    access, admin, atlas, audit, backups, batch, batch_read, catalog_keys, delete_range, drives, flock,
-    health, monitor, openapi, rewind, row, scan, schema, slow, status, table, table_names, tables, tx_status,
-    watch, welcome,
+    access, admin, atlas, audit, backups, batch, batch_read, catalog_keys, console, delete_range, drives,
+    flock, health, monitor, openapi, rewind, row, scan, schema, slow, status, table, table_names, tables,
+    tx_status, watch, welcome,
 };
 use crate::http::body::Body;
 use crate::http::conditions::Conditions;
@@ -188,17 +188,26 @@ async fn answer(
     let headers = RequestHeaders::pick(&parts.headers);
     headers.check()?;
     let changes = matches!(verb, Verb::Put | Verb::Post | Verb::Patch | Verb::Delete);
-    origin::check(&headers, changes, &state.config)?;
+    origin::check(&headers, changes, port, &state.config)?;
     let Some(found) = found else {
         if verb == Verb::Options && path == "*" {
             return Ok(empty(StatusCode::NO_CONTENT));
         }
-        if path == "/" && matches!(verb, Verb::Get | Verb::Head) && welcome::is_wanted(&parts.headers) {
-            let user = state.user(conn, &headers).unwrap_or_else(|_| Principal::without_rights());
-            return Ok(welcome::page(&state.view(&user), port, parts.headers.get(HOST)));
-        }
-        return Err(nothing_here(&state.config, port, path));
+        let is_start = path == "/" && welcome::is_wanted(&parts.headers);
+        let page = match port {
+            _ if !matches!(verb, Verb::Get | Verb::Head) => None,
+            Port::Admin if is_start => Some(console::redirect()),
+            Port::Admin => console::get(&state.config, path, &headers.if_none_match),
+            Port::Data => is_start.then(|| {
+                let user = state.user(conn, &headers).unwrap_or_else(|_| Principal::without_rights());
+                welcome::page(&state.view(&user), parts.headers.get(HOST))
+            }),
+        };
+        return page.ok_or_else(|| nothing_here(&state.config, port, path));
     };
+    if port == Port::Admin && found.spec.route.shows_values() {
+        origin::check_destination(&headers)?;
+    }
     let query = parts.uri.query();
     if changes {
         headers.check_body()?;
@@ -385,8 +394,8 @@ fn nothing_here(config: &ServerConfig, port: Port, path: &str) -> Box<Problem> {
              GET /openapi.json lists everything."
             .to_owned(),
         Port::Admin => format!(
-            "This is the admin port, which serves no rows; they are on port {http}. GET /openapi.json lists what it \
-             serves."
+            "This is the admin port; applications use port {http}. The console is at /console/, and GET /openapi.json \
+             lists the rest."
         ),
     };
     Problem::new(Kind::NotFound, format!("Nothing is served at {:?}. {hint}", clip(path)))

@@ -10,6 +10,7 @@ pub(crate) mod backups;
 pub(crate) mod batch;
 pub(crate) mod batch_read;
 pub(crate) mod catalog_keys;
+pub(crate) mod console;
 pub(crate) mod delete_range;
 pub(crate) mod drives;
 pub(crate) mod flock;

@@ -188,6 +188,8 @@ pub struct CheckedConfig {
     pub client_ca: Option<PathBuf>,
     /// Address at which others reach the row port. `None` if the port is only known after binding.
     pub share_http_addr: Option<String>,
+    /// The name under which browsers reach the admin port, if it was given.
+    pub share_admin_addr: Option<String>,
     /// How long a request waits for a quorum.
     pub request_timeout: Duration,
     /// See [`Config::confirm_reads`].
@@ -473,6 +475,7 @@ impl Config {
             peer_tls,
             https: https.map(|(cert, key)| HttpsFiles { cert, key }),
             client_ca: self.http_tls_client_ca,
+            share_admin_addr: self.share_admin_addr,
             share_http_addr: self.share_http_addr.or_else(|| match &self.joined {
                 // The name in the certificate.
                 Some(joined) => joined.address(http_addr.port()),

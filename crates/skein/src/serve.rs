@@ -341,6 +341,8 @@ async fn serve(
         local_key: Some(local_key.known),
         first_admin,
         share_http_addr,
+        share_admin_addr: config.share_admin_addr.clone(),
+        console: skein_console::FILES,
         request_timeout: config.request_timeout,
         slow_request: config.slow_request,
         log: crate::log::RECENT.clone(),
@@ -519,7 +521,8 @@ fn welcome(
     let of = if config.available.by_cgroup { "this control group's" } else { "this machine's" };
     format!(
         "skein {version}{solo}\n  host       {host}, cell {cell}\n  directory  {dir}\n  rows       {scheme}://{http}{open}\n  \
-         peers      {peers}\n  admin      {scheme}://{admin}\n  memory     {budget} ({setting}; {of} {available})",
+         peers      {peers}\n  admin      {scheme}://{admin}\n  console    {scheme}://{admin}/console/\n  \
+         memory     {budget} ({setting}; {of} {available})",
         version = crate::VERSION,
         peers = match (config.peer_addr, peer) {
             (None, _) => "no connections: this host is the whole cell".to_owned(),

@@ -88,7 +88,7 @@ pub(crate) async fn batch_read(
             None => out.extend_from_slice(b"null"),
             Some(value) => {
                 let row = ScanRow { key, time: reply.time, value: Some(value), info: reply.info };
-                authors.name(&row.info, |author| push_row(&mut out, &row, author, Some(Format::Array)));
+                authors.name(&row.info, |author| push_row(&mut out, &row, author, Some(Format::Array), None));
             }
         }
         if !permit.try_grow(out.len() - before) {

@@ -103,9 +103,9 @@ const READ: [&str; 7] = [
 ];
 const WRITE: [&str; 5] =
     ["Transaction-ID", "Condition-TxClock", "If-Match", "If-None-Match", "If-Unmodified-Since"];
-const SCAN: [&str; 14] = [
+const SCAN: [&str; 15] = [
     "scanKey", "prefix", "keys", "count", "reverse", "time", "end", "since", "until", "pick", "slice",
-    "nslices", "limit", "watch",
+    "nslices", "limit", "watch", "clip",
 ];
 
 fn facts(route: Route, verb: Verb) -> Facts {
@@ -447,6 +447,8 @@ fn parameters() -> Value {
     all["afterTime"] = parameter("after", "query", "Only lines after this time.");
     all["Expires-In"] = parameter("Expires-In", "header", "How long it lasts, such as 60 or 5m.");
     all["requiredTransaction-ID"]["required"] = true.into();
+    all["clip"] =
+        parameter("clip", "query", "Most bytes of each value; clipped is the size of a longer one.");
     all["rowKey"]["required"] = true.into();
     all["requiredHost"]["required"] = true.into();
     all
@@ -480,6 +482,7 @@ fn schemas() -> Value {
                     "key": { "type": "string" },
                     "keyBase64": { "type": "string", "contentEncoding": "base64" },
                     "time": { "type": "integer" },
+                    "clipped": { "type": "integer" },
                     "value": {},
                     "encoded": { "const": true },
                 },

@@ -44,6 +44,8 @@ pub(crate) struct ScanParams {
     pub(crate) order: Order,
     /// Whether the answer has only keys and times.
     pub(crate) keys_only: bool,
+    /// The most bytes of each value in the answer.
+    pub(crate) clip: Option<usize>,
 }
 
 impl ScanParams {
@@ -84,7 +86,8 @@ impl ScanParams {
                 "A scan with reverse shows one version of each row, so it takes neither pick nor time.",
             ));
         }
-        Ok(ScanParams { key, time: from, end, since, until, pick, slice, limit, order, keys_only })
+        let clip = raw.clip_bytes()?;
+        Ok(ScanParams { key, time: from, end, since, until, pick, slice, limit, order, keys_only, clip })
     }
 
     fn request(&self, table: TableId) -> ScanRequest {
@@ -119,6 +122,9 @@ impl ScanParams {
         let _ = write!(link, "&until={until}");
         if self.keys_only {
             link.push_str("&keys");
+        }
+        if let Some(clip) = self.clip {
+            let _ = write!(link, "&clip={clip}");
         }
         if self.pick != Pick::Latest {
             let _ = write!(link, "&pick={}", self.pick.name());
@@ -171,7 +177,7 @@ pub(crate) async fn scan(
         None => view.scan(params.request(table)).await?,
     };
     let until = scan.until();
-    let writer = Writer::new(format, view.authors(), params.keys_only);
+    let writer = Writer { clip: params.clip, ..Writer::new(format, view.authors(), params.keys_only) };
     let mut response = match params.limit {
         _ if counts => whole(JSON, format!("{{\"count\":{}}}\n", scan.count().await?)),
         Some(limit) => page(&params, scan, writer, limit, path, permit).await?,
@@ -255,12 +261,13 @@ struct Writer {
     authors: Authors,
     format: Format,
     keys_only: bool,
+    clip: Option<usize>,
     begun: bool,
 }
 
 impl Writer {
     fn new(format: Format, authors: Authors, keys_only: bool) -> Writer {
-        Writer { out: BytesMut::new(), authors, format, keys_only, begun: false }
+        Writer { out: BytesMut::new(), authors, format, keys_only, clip: None, begun: false }
     }
 
     fn push(&mut self, row: &ScanRow) {
@@ -271,7 +278,7 @@ impl Writer {
         }
         self.begun = true;
         let format = if self.keys_only && row.value.is_some() { None } else { Some(self.format) };
-        self.authors.name(&row.info, |author| push_row(&mut self.out, row, author, format));
+        self.authors.name(&row.info, |author| push_row(&mut self.out, row, author, format, self.clip));
         if self.format == Format::Lines {
             self.out.put_u8(b'\n');
         }
@@ -529,7 +536,7 @@ mod tests {
                 pick: if through { Pick::Through } else { Pick::Latest },
                 slice: Slice::new(slice.into(), 8).unwrap(),
                 limit: Some(limit),
-                order: Order::Ascending, keys_only: through,
+                order: Order::Ascending, keys_only: through, clip: through.then_some(7),
             };
             let link = first.next_link("/t", NOW, &row(&key, time));
             let query = link.split_once('?').unwrap().1.split_once('>').unwrap().0;

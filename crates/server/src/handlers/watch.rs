@@ -58,6 +58,7 @@ pub(crate) async fn watch(
 ) -> Answer {
     let style = if headers.wants_events() { Style::Events } else { Style::Lines };
     let request = parse(table, &raw, headers)?;
+    let clip = raw.clip_bytes()?;
     let permit = view.config().memory.try_reserve_for_answer(WATCH_RESERVED_BYTES).ok_or_else(|| {
         Problem::overloaded(
             "Requests under way hold all the memory that they may. Try again later.",
@@ -71,6 +72,7 @@ pub(crate) async fn watch(
         right,
         authors: view.authors(),
         style,
+        clip,
         stopping: view.watch_stopping(),
         over: false,
         rows: counter!("skein_watch_rows_total"),
@@ -133,6 +135,7 @@ fn parse(table: TableId, raw: &RawParams<'_>, headers: &RequestHeaders<'_>) -> A
 struct Events {
     watch: Watch,
     right: LongRead,
+    clip: Option<usize>,
     authors: Authors,
     style: Style,
     stopping: watch::Receiver<bool>,
@@ -158,7 +161,7 @@ impl Events {
         let text = match event {
             Some(Ok(WatchEvent::Rows(rows))) => {
                 self.rows.increment(rows.len() as u64);
-                rows_text(self.style, &rows, &self.authors)
+                rows_text(self.style, &rows, &self.authors, self.clip)
             }
             Some(Ok(WatchEvent::Closed(time))) => closed_text(self.style, time),
             cut => {
@@ -204,13 +207,13 @@ impl Cut {
     }
 }
 
-fn rows_text(style: Style, rows: &[ScanRow], authors: &Authors) -> Bytes {
+fn rows_text(style: Style, rows: &[ScanRow], authors: &Authors, clip: Option<usize>) -> Bytes {
     let mut out = BytesMut::new();
     for row in rows {
         if style == Style::Events {
             out.extend_from_slice(b"data: ");
         }
-        authors.name(&row.info, |author| push_row(&mut out, row, author, Some(Format::Lines)));
+        authors.name(&row.info, |author| push_row(&mut out, row, author, Some(Format::Lines), clip));
         out.put_u8(b'\n');
         if style == Style::Events {
             out.put_u8(b'\n');
@@ -307,11 +310,11 @@ mod tests {
             info: VersionInfo::default(),
         }];
         assert_eq!(
-            text(rows_text(Style::Lines, &rows, &Authors::default())),
+            text(rows_text(Style::Lines, &rows, &Authors::default(), None)),
             "{\"key\":\"k\",\"time\":5,\"value\":null}\n"
         );
         assert_eq!(
-            text(rows_text(Style::Events, &rows, &Authors::default())),
+            text(rows_text(Style::Events, &rows, &Authors::default(), None)),
             "data: {\"key\":\"k\",\"time\":5,\"value\":null}\n\n"
         );
         assert_eq!(text(closed_text(Style::Lines, TxClock(7))), "{\"closed\":7}\n");

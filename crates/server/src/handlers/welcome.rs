@@ -1,10 +1,9 @@
-//! The page at `/` for browsers: whether the server is well, its tables, and first steps. Other
-//! programs get a 404, as at any unknown path.
+//! The page at `/` of the data port: whether the server is well, its tables, and first steps.
+//! Programs get a 404, as at any unknown path.
 
 use crate::http::body::Body;
 use crate::http::headers::{RequestHeaders, clip};
 use crate::http::reply::whole;
-use crate::http::route::Port;
 use crate::state::view::View;
 use http::Response;
 use http::header::{
@@ -26,7 +25,7 @@ pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
 }
 
 /// The page. `host` is the name by which the browser knows this port.
-pub(crate) fn page(view: &View<'_>, port: Port, host: Option<&HeaderValue>) -> Response<Body> {
+pub(crate) fn page(view: &View<'_>, host: Option<&HeaderValue>) -> Response<Body> {
     let (data, admin) = (view.config().http_addr.port(), view.config().admin_addr.port());
     let host = host.and_then(|host| host.to_str().ok()).unwrap_or("localhost");
     // The name without its port. An IPv6 address has colons of its own.
@@ -34,10 +33,7 @@ pub(crate) fn page(view: &View<'_>, port: Port, host: Option<&HeaderValue>) -> R
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,
     };
-    let rows_at = match port {
-        Port::Data => escaped(clip(host)),
-        Port::Admin => format!("{}:{data}", escaped(clip(name))),
-    };
+    let (rows_at, name) = (escaped(clip(host)), escaped(clip(name)));
     let schema = view.schema();
     let user = view.user();
     let known = schema.tables().filter(|(_, table)| user.knows(TableRef::Table(table.id)));
@@ -68,8 +64,8 @@ pub(crate) fn page(view: &View<'_>, port: Port, host: Option<&HeaderValue>) -> R
         "<!DOCTYPE html><html lang=\"en\"><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width\">\
          <title>Skein</title><style>{STYLE}</style><h1>Skein</h1><p>{status}</p><h2>Tables</h2><ul>{list}</ul><h2>Try it</h2>\
          <pre>curl -X PUT -d '\"world\"' '{row}'\ncurl '{row}'\ncurl '{rows_at}/{scan}?limit=20'</pre>\
-         <p>Rows are on port {data}, administration is on port {admin}. <a href=\"openapi.json\">openapi.json</a> lists what this port \
-         serves; <code>skein status</code> shows the cell.</p></html>\n"
+         <p>Rows are on port {data}, administration and the <a href=\"//{name}:{admin}/console/\">console</a> are on port \
+         {admin}. <a href=\"openapi.json\">openapi.json</a> lists what this port serves; <code>skein status</code> shows the cell.</p></html>\n"
     );
     let mut response = whole("text/html; charset=utf-8", body);
     let headers = response.headers_mut();

@@ -45,6 +45,7 @@ pub(crate) struct RequestHeaders<'a> {
     pub(crate) origin: Option<&'a HeaderValue>,
     pub(crate) fetch_site: Option<&'a HeaderValue>,
     pub(crate) fetch_mode: Option<&'a HeaderValue>,
+    pub(crate) fetch_dest: Option<&'a HeaderValue>,
     pub(crate) forwarded_for: Vec<&'a HeaderValue>,
     pub(crate) content_encoding: Option<&'a HeaderValue>,
     /// The request has a `Content-Range`, so its body is only a part of a value.
@@ -86,6 +87,7 @@ impl<'a> RequestHeaders<'a> {
                 "host" => keep_first(&mut picked.host, value).then_some("Host"),
                 "sec-fetch-site" => keep_first(&mut picked.fetch_site, value).then_some("Sec-Fetch-Site"),
                 "sec-fetch-mode" => keep_first(&mut picked.fetch_mode, value).then_some("Sec-Fetch-Mode"),
+                "sec-fetch-dest" => keep_first(&mut picked.fetch_dest, value).then_some("Sec-Fetch-Dest"),
                 "forwarded" | "x-forwarded-for" | "x-real-ip" => push(&mut picked.forwarded_for, value),
                 "content-encoding" => {
                     keep_first(&mut picked.content_encoding, value).then_some("Content-Encoding")

@@ -95,9 +95,19 @@ impl Format {
 /// `contentType` and `base64`. The member `"encoded":true` beside it tells it from stored JSON of
 /// the same form. [`Format::Lines`] replaces line breaks inside a value by blanks: in well-formed
 /// JSON they can only be white space between tokens. Without a format, `value` is left out.
-pub(crate) fn push_row(out: &mut BytesMut, row: &ScanRow, author: Option<&str>, format: Option<Format>) {
-    let value_len = row.value.as_ref().map_or(4, |v| v.bytes.len());
-    out.reserve(row.key.len() + value_len + 64);
+///
+/// Of a value longer than `clip`, only that many bytes are written, and `clipped` is its size. The
+/// beginning of JSON is not JSON, so it is always encoded.
+pub(crate) fn push_row(
+    out: &mut BytesMut,
+    row: &ScanRow,
+    author: Option<&str>,
+    format: Option<Format>,
+    clip: Option<usize>,
+) {
+    let value_len = row.value.as_ref().map_or(0, |v| v.bytes.len());
+    let shown = clip.map_or(value_len, |clip| clip.min(value_len));
+    out.reserve(row.key.len() + shown + 68);
     match std::str::from_utf8(&row.key) {
         Ok(key) => {
             out.extend_from_slice(b"{\"key\":");
@@ -116,10 +126,21 @@ pub(crate) fn push_row(out: &mut BytesMut, row: &ScanRow, author: Option<&str>, 
         push_string(out, author);
     }
     if let Some(format) = format {
+        if shown < value_len {
+            out.extend_from_slice(b",\"clipped\":");
+            out.extend_from_slice(itoa::Buffer::new().format(value_len).as_bytes());
+        }
         // The value comes last: `skein export` finds its exact bytes by that.
         out.extend_from_slice(b",\"value\":");
         match &row.value {
             None => out.extend_from_slice(b"null"),
+            Some(value) if shown < value_len => {
+                let media_type = match &value.content_type {
+                    ContentType::Json => Format::Array.media_type(),
+                    ContentType::Other(name) => name,
+                };
+                push_encoded(out, media_type, &value.bytes[..shown]);
+            }
             Some(value) => push_value(out, value, format),
         }
     }
@@ -151,14 +172,16 @@ fn push_value(out: &mut BytesMut, value: &Value, format: Format) {
                 }
             }
         }
-        ContentType::Other(name) => {
-            out.extend_from_slice(b"{\"contentType\":");
-            push_string(out, name);
-            out.extend_from_slice(b",\"base64\":\"");
-            push_base64(out, &value.bytes);
-            out.extend_from_slice(b"\"},\"encoded\":true");
-        }
+        ContentType::Other(name) => push_encoded(out, name, &value.bytes),
     }
+}
+
+fn push_encoded(out: &mut BytesMut, media_type: &str, bytes: &[u8]) {
+    out.extend_from_slice(b"{\"contentType\":");
+    push_string(out, media_type);
+    out.extend_from_slice(b",\"base64\":\"");
+    push_base64(out, bytes);
+    out.extend_from_slice(b"\"},\"encoded\":true");
 }
 
 fn push_base64(out: &mut BytesMut, bytes: &[u8]) {
@@ -192,7 +215,7 @@ mod tests {
 
     fn encoded(row: &ScanRow, format: Format) -> String {
         let mut out = BytesMut::new();
-        push_row(&mut out, row, None, Some(format));
+        push_row(&mut out, row, None, Some(format), None);
         String::from_utf8(out.to_vec()).unwrap()
     }
 
@@ -205,7 +228,7 @@ mod tests {
     #[test]
     fn the_author_precedes_the_value() {
         let mut out = BytesMut::new();
-        push_row(&mut out, &row(b"a", Some(("", b"1"))), Some("o\"brien"), Some(Format::Array));
+        push_row(&mut out, &row(b"a", Some(("", b"1"))), Some("o\"brien"), Some(Format::Array), None);
         assert_eq!(out, r#"{"key":"a","time":7,"author":"o\"brien","value":1}"#);
     }
 

@@ -12,13 +12,22 @@
 use crate::config::{Access, ServerConfig};
 use crate::http::headers::{RequestHeaders, clip};
 use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::route::Port;
 use http::header::HeaderValue;
 use std::net::{IpAddr, SocketAddr};
 
 /// Refuses a request that comes from an unexpected place. `changes` tells whether it may change
 /// something.
-pub(crate) fn check(headers: &RequestHeaders<'_>, changes: bool, config: &ServerConfig) -> Answer<()> {
-    let shared = &config.share_http_addr;
+pub(crate) fn check(
+    headers: &RequestHeaders<'_>,
+    changes: bool,
+    port: Port,
+    config: &ServerConfig,
+) -> Answer<()> {
+    let shared = match (port, &config.share_admin_addr) {
+        (Port::Admin, Some(admin)) => admin,
+        _ => &config.share_http_addr,
+    };
     let is_private = config.access == Access::ThisMachine && headers.authorization.is_none();
     if is_private {
         check_host(headers.host, shared)?;
@@ -27,6 +36,19 @@ pub(crate) fn check(headers: &RequestHeaders<'_>, changes: bool, config: &Server
     // A link from another site shows its visitor a value, and nothing to that site.
     let is_link = headers.fetch_mode.is_some_and(|mode| mode == "navigate");
     if changes || (is_private && !is_link) { check_site(headers, shared) } else { Ok(()) }
+}
+
+/// Refuses to give a browser stored values as a page, a script or a style. On the admin port they
+/// would share their origin with the console, and so could use its token.
+pub(crate) fn check_destination(headers: &RequestHeaders<'_>) -> Answer<()> {
+    if headers.fetch_dest.is_none_or(|destination| destination == "empty") {
+        return Ok(());
+    }
+    Err(Problem::new(
+        Kind::CrossSite,
+        "A browser cannot open or embed stored values from the admin port. Open the row in the console at /console/, or use \
+         the data port. Nothing changed.",
+    ))
 }
 
 /// Refuses what a page of another site asks for.
@@ -140,7 +162,7 @@ mod tests {
         let access = if open { Access::Everybody } else { Access::ThisMachine };
         let config =
             ServerConfig { access, share_http_addr: "db.example:7070".to_owned(), ..ServerConfig::default() };
-        check(&RequestHeaders::pick(&map), changes, &config).err().map(|problem| problem.kind)
+        check(&RequestHeaders::pick(&map), changes, Port::Data, &config).err().map(|problem| problem.kind)
     }
 
     fn passes(pairs: &[(&'static str, &'static str)]) -> bool {

@@ -129,9 +129,9 @@ pub(crate) fn flag(name: &str, value: Option<&str>) -> Answer<bool> {
 }
 
 /// The parameters of scans and watches.
-const OF_SCANS: [&str; 15] = [
+const OF_SCANS: [&str; 16] = [
     "key", "prefix", "end", "keys", "count", "reverse", "limit", "time", "since", "until", "pick", "slice",
-    "nslices", "scan", "watch",
+    "nslices", "scan", "watch", "clip",
 ];
 
 /// The query parameters of rows and scans, not decoded. The first of repeated ones counts. Scans
@@ -154,6 +154,7 @@ pub(crate) struct RawParams<'a> {
     pub(crate) keys: Option<&'a str>,
     pub(crate) count: Option<&'a str>,
     pub(crate) reverse: Option<&'a str>,
+    pub(crate) clip: Option<&'a str>,
     /// The name of the first unknown parameter.
     unknown: Option<&'a str>,
     /// The name of the first unknown parameter without a value.
@@ -180,6 +181,7 @@ impl<'a> RawParams<'a> {
                 "keys" => &mut params.keys,
                 "count" => &mut params.count,
                 "reverse" => &mut params.reverse,
+                "clip" => &mut params.clip,
                 "" if value.is_empty() => continue,
                 unknown => {
                     params.unknown.get_or_insert(unknown);
@@ -211,6 +213,7 @@ impl<'a> RawParams<'a> {
             self.keys,
             self.count,
             self.reverse,
+            self.clip,
         ]
         .iter()
         .any(Option::is_some)
@@ -255,6 +258,15 @@ impl<'a> RawParams<'a> {
             ))),
             _ => self.key(),
         }
+    }
+
+    /// The most bytes of each value that the client wants, if it has a limit.
+    pub(crate) fn clip_bytes(&self) -> Answer<Option<usize>> {
+        let Some(raw) = self.clip else { return Ok(None) };
+        let bytes = usize::try_from(integer("clip", raw)?);
+        bytes
+            .map(Some)
+            .map_err(|_| Problem::bad_request("The parameter clip is a number of bytes, 0 or more."))
     }
 
     /// `slice` and `nslices`. Without them, the whole table.

@@ -123,6 +123,11 @@ impl Route {
         }
     }
 
+    /// Whether the answer may be a stored value, or hold some.
+    pub(crate) fn shows_values(self) -> bool {
+        matches!(self, Route::Table | Route::BatchRead | Route::Catalog | Route::CatalogKey)
+    }
+
     /// Whether the answer shows the catalog, so that the peer has to fetch its newest version
     /// first.
     pub(crate) fn shows_the_catalog(self) -> bool {
@@ -239,7 +244,7 @@ const fn post(route: Route, paths: &'static [&'static str], ports: &'static [Por
 
 /// All routes.
 pub(crate) static ROUTES: [RouteSpec; 43] = [
-    RouteSpec { route: Route::Table, paths: &["/table/{table}"], ports: DATA, verbs: ROW, allow: ALLOW_ROW },
+    RouteSpec { route: Route::Table, paths: &["/table/{table}"], ports: BOTH, verbs: ROW, allow: ALLOW_ROW },
     RouteSpec { route: Route::Row, paths: &["/{name}/{key}"], ports: DATA, verbs: ROW, allow: ALLOW_ROW },
     RouteSpec {
         route: Route::Scan,
@@ -251,15 +256,15 @@ pub(crate) static ROUTES: [RouteSpec; 43] = [
     RouteSpec {
         route: Route::CatalogKey,
         paths: &["/catalog/{catalogKey}"],
-        ports: DATA,
+        ports: BOTH,
         verbs: &[Verb::Get, Verb::Head, Verb::Put, Verb::Delete],
         allow: "GET, HEAD, PUT, DELETE, OPTIONS",
     },
-    post(Route::BatchWrite, &["/batch-write"], DATA),
-    post(Route::BatchRead, &["/batch-read"], DATA),
-    read(Route::Catalog, &["/catalog"], DATA),
-    read(Route::Flock, &["/flock"], DATA),
-    read(Route::TxStatus, &["/tx-status"], DATA),
+    post(Route::BatchWrite, &["/batch-write"], BOTH),
+    post(Route::BatchRead, &["/batch-read"], BOTH),
+    read(Route::Catalog, &["/catalog"], BOTH),
+    read(Route::Flock, &["/flock"], BOTH),
+    read(Route::TxStatus, &["/tx-status"], BOTH),
     read_put(Route::Atlas, &["/atlas"], DATA),
     read_put(Route::Atlas, &["/admin/atlas", "/admin/treode/atlas"], ADMIN),
     read(Route::Peers, &["/peers"], DATA),
@@ -364,23 +369,22 @@ pub(crate) fn find(port: Port, path: &str) -> Option<Found<'_>> {
     if first.is_empty() {
         return None;
     }
-    if port == Port::Data {
-        if first == "table" {
-            let table = second.strip_suffix('/').unwrap_or(second);
-            let whole = !table.is_empty() && !table.contains('/');
-            return whole.then_some(Found { spec: spec(Route::Table), table, key: "" });
-        }
-        if first == "catalog" && !second.is_empty() {
-            let whole = !second.contains('/');
-            return whole.then_some(Found { spec: spec(Route::CatalogKey), table: "", key: second });
-        }
-        if !RESERVED_NAMES.contains(&first) {
-            return match second {
-                "" => Some(Found { spec: spec(Route::Scan), table: first, key: "" }),
-                key if key.contains('/') => None,
-                key => Some(Found { spec: spec(Route::Row), table: first, key }),
-            };
-        }
+    if first == "table" {
+        let table = second.strip_suffix('/').unwrap_or(second);
+        let whole = !table.is_empty() && !table.contains('/');
+        return whole.then_some(Found { spec: spec(Route::Table), table, key: "" });
+    }
+    if first == "catalog" && !second.is_empty() {
+        let whole = !second.contains('/');
+        return whole.then_some(Found { spec: spec(Route::CatalogKey), table: "", key: second });
+    }
+    // The admin port has no `/NAME/KEY`, so no table can hide one of its routes.
+    if port == Port::Data && !RESERVED_NAMES.contains(&first) {
+        return match second {
+            "" => Some(Found { spec: spec(Route::Scan), table: first, key: "" }),
+            key if key.contains('/') => None,
+            key => Some(Found { spec: spec(Route::Row), table: first, key }),
+        };
     }
     let path = path.strip_suffix('/').unwrap_or(path);
     if let Some(key) = path.strip_prefix("/admin/facts/").filter(|_| port == Port::Admin) {
@@ -632,7 +636,7 @@ mod tests {
     }
 
     #[test]
-    fn the_admin_port_serves_no_rows() {
+    fn the_admin_port_serves_no_rows_by_name() {
         assert_eq!(admin("/admin/treode/schema"), Some(Route::Schema));
         assert_eq!(admin("/admin/atlas/"), Some(Route::Atlas));
         assert_eq!(admin("/health/ready"), Some(Route::Ready));
@@ -643,7 +647,7 @@ mod tests {
         assert_eq!(admin("/admin/tables/fruit/reclaim/"), Some(Route::Reclaim));
         assert_eq!(admin("/admin/tables//reclaim"), None);
         assert_eq!(admin("/admin/tables/a/b/reclaim"), None);
-        for path in ["/fruit/apple", "/table/0x1", "/atlas", "/batch-write"] {
+        for path in ["/fruit/apple", "/fruit", "/atlas"] {
             assert_eq!(admin(path), None, "{path}");
         }
     }

@@ -138,8 +138,8 @@ pub struct Settings {
     /// machine's name for ":port"]
     #[arg(long, value_name = "ADDR", env = "SKEIN_SHARE_HTTP_ADDR")]
     pub share_http_addr: Option<String>,
-    /// Address at which others reach the admin port; checked, but not sent to other peers yet
-    /// [default: admin-addr, with this machine's name for ":port"]
+    /// Address at which browsers reach the console on the admin port [default: the name in
+    /// share-http-addr]
     #[arg(long, value_name = "ADDR", env = "SKEIN_SHARE_ADMIN_ADDR")]
     pub share_admin_addr: Option<String>,
     /// How long a request waits for a quorum before it fails with 504; at most 10m [default: 5s]

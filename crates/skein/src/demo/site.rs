@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `GET /demo` | the peers and their states, the load, and the actions |
 //! | `POST /demo/ACTION`, also with `?host=ID` | `{"message":…}`, or 409 if it is not possible now |
-//! | any other | that of the admin port of a running peer |
+//! | any other | that of the admin port of a running peer, with `Skein-Demo: 1` for the console |
 //!
 //! `Host`, `Origin` and `Sec-Fetch-*` reach the peer unchanged, so its checks against other sites
 //! hold at this port, too. When the peer is killed or frozen, its connections are cut at once. A
@@ -132,7 +132,10 @@ async fn forward(demo: &Demo, request: Request<Incoming>) -> Response<Either<Ful
         let Some(peer) = demo.processes.serving() else { break };
         if let Ok(mut sender) = connect(peer).await {
             match sender.send_request(Request::from_parts(head.clone(), Full::new(body.clone()))).await {
-                Ok(response) => return response.map(Either::Right),
+                Ok(mut response) => {
+                    response.headers_mut().insert("skein-demo", HeaderValue::from_static("1"));
+                    return response.map(Either::Right);
+                }
                 Err(_) if head.method.is_safe() => {}
                 Err(_) => {
                     let detail = "The peer went down before it answered. The change may have happened.";

@@ -118,7 +118,8 @@ fn every_route_and_method_asks_for_its_right_and_no_other_opens_it() {
             for method in item.as_object().unwrap().keys().filter(|name| *name != "parameters") {
                 let target = path.replace("{table}", "orders").replace("{name}", "orders");
                 let target = target.replace("{key}", "a").replace("{catalogKey}", "a").replace("{fact}", "a");
-                let target = if path == "/table/{table}" { target + "?key=a" } else { target };
+                // By its ID, because the requests before it on the admin port drop `orders`.
+                let target = if path == "/table/{table}" { "/table/0x77?key=a".to_owned() } else { target };
                 let status = |headers: &[(&str, &str)]| {
                     // The body is not valid anywhere, so a request that is let in changes nothing.
                     let body: &[u8] = if matches!(method.as_str(), "put" | "post") { b"{" } else { b"" };

@@ -15,6 +15,7 @@ mod batch;
 mod changes;
 mod clocks;
 mod conditions;
+mod console;
 mod expiry;
 mod frames;
 mod history;

@@ -27,7 +27,14 @@ const DATA: [(&str, &str); 16] = [
     ("/health/ready", "GET HEAD"),
     ("/openapi.json", "GET HEAD"),
 ];
-const ADMIN: [(&str, &str); 35] = [
+const ADMIN: [(&str, &str); 42] = [
+    ("/table/{table}", "GET HEAD PUT POST PATCH DELETE"),
+    ("/batch-write", "POST"),
+    ("/batch-read", "POST"),
+    ("/tx-status", "GET HEAD"),
+    ("/flock", "GET HEAD"),
+    ("/catalog/{catalogKey}", "GET HEAD PUT DELETE"),
+    ("/catalog", "GET HEAD"),
     ("/admin/access", "GET HEAD PUT"),
     ("/admin/audit", "GET HEAD"),
     ("/admin/access/tokens", "GET HEAD POST DELETE"),
@@ -203,9 +210,7 @@ fn anything_else_is_a_404_that_leads_on() {
             problem_saying(&solo.ask(method, path, &[], "1"), 404, "not-found", "/openapi.json");
         }
     }
-    for path in
-        ["/", "/t1/a", "/t1", "/table/0x1?key=a", "/batch-write", "/atlas", "/admin/", "/admin/treode/"]
-    {
+    for path in ["/", "/t1/a", "/t1", "/atlas", "/admin/", "/admin/treode/"] {
         problem_saying(&solo.admin("GET", path, &[], ""), 404, "not-found", "admin port");
     }
 }

@@ -237,12 +237,12 @@ fn mistakes_are_answered_with_what_to_do() {
 fn a_browser_gets_a_page_and_a_program_a_problem() {
     let table = Table::new();
     let accept = [("Accept", "text/html,application/xhtml+xml,*/*;q=0.8")];
+    let page = ask(&table.solo.server.http, "GET", "/", &accept, b"");
+    assert_eq!((page.status, page.said("content-type")), (200, "text/html; charset=utf-8"));
+    for part in ["serves rows", "t1?limit=20", "curl -X PUT", "/console/"] {
+        assert!(page.text().contains(part), "{part} in {}", page.text());
+    }
     for addr in [&table.solo.server.http, &table.solo.server.admin] {
-        let page = ask(addr, "GET", "/", &accept, b"");
-        assert_eq!((page.status, page.said("content-type")), (200, "text/html; charset=utf-8"));
-        for part in ["serves rows", "t1?limit=20", "curl -X PUT"] {
-            assert!(page.text().contains(part), "{part} in {}", page.text());
-        }
         problem(&ask(addr, "GET", "/", &[], b""), 404, "not-found");
     }
     let hostile = [accept[0], ("X-Forwarded-Host", "<script>"), ("Referer", "<script>")];

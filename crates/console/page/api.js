@@ -1,0 +1,113 @@
+// Every request of the console passes `send`, so any 401 leads to the sign-in.
+
+/** @import { Status, TableInfo } from "./types.js" */
+
+/** The admin port, perhaps below the path prefix of a proxy. */
+export const base = new URL("..", location.href);
+
+const READ_TIMEOUT_MS = 10_000;
+const CHANGE_TIMEOUT_MS = 60_000;
+
+export const session = {
+  token: sessionStorage.getItem("token") ?? undefined,
+  /** Whether the server has asked for a valid token. */
+  locked: false,
+  /** Whether `skein demo` forwards the requests. */
+  demo: false,
+  onChange() {},
+};
+
+/** @param {string | undefined} token */
+export function setToken(token) {
+  session.token = token;
+  if (token) sessionStorage.setItem("token", token);
+  else sessionStorage.removeItem("token");
+}
+
+/** A refusal by the server, or the lack of an answer. */
+export class Problem extends Error {
+  /** @param {{type?: string, title: string, detail: string, status?: number, at?: number}} problem */
+  constructor(problem) {
+    super(problem.detail);
+    this.problem = problem;
+    this.status = problem.status;
+    this.kind = problem.type?.split(":").pop();
+  }
+}
+
+/** The last part of the problem's type, for errors of this module and of the client alike.
+ * @param {unknown} error */
+export const kindOf = (error) => /** @type {{kind?: string} | undefined} */ (error)?.kind;
+
+/** Whether the same request may succeed in a moment.
+ * @param {Error} error */
+export const mayPass = (error) => !(error instanceof Problem) || 429 <= (error.status ?? 500);
+
+/** @type {typeof fetch} */
+export async function send(url, init = {}) {
+  const { token } = session;
+  const headers = new Headers(init.headers);
+  if (token) headers.set("Authorization", `Bearer ${token}`);
+  const response = await fetch(url, { ...init, headers, cache: "no-store" });
+  session.demo ||= response.headers.has("Skein-Demo");
+  if (response.status === 401 && token === session.token && !session.locked) {
+    session.locked = true;
+    session.onChange();
+  }
+  return response;
+}
+
+/** Sends a request, and throws a `Problem` unless it succeeds.
+ * @param {string} method
+ * @param {string} path relative to `base`
+ * @param {{body?: string, ifMatch?: string, headers?: Record<string, string>}} [options] */
+export async function request(method, path, { body, ifMatch, headers = {} } = {}) {
+  const reads = method === "GET" || method === "HEAD";
+  const signal = AbortSignal.timeout(reads ? READ_TIMEOUT_MS : CHANGE_TIMEOUT_MS);
+  if (ifMatch) headers = { ...headers, "If-Match": ifMatch };
+  const response = await send(new URL(path, base), { method, body, headers, signal }).catch(() => {
+    const next = reads
+      ? "Check that it runs, or open the console of another peer."
+      : "The change may have happened. Look before you repeat it.";
+    throw new Problem({ title: "No answer", detail: `The peer at ${base.host} does not answer. ${next}` });
+  });
+  if (response.ok) return response;
+  const { status } = response;
+  const problem = await response.json().catch(() => undefined);
+  const detail = `The answer has the status ${status}. It may come from a proxy in front of the peer.`;
+  throw new Problem(problem?.detail ? problem : { title: "The request failed", detail, status });
+}
+
+/** @param {string} path @returns {Promise<any>} */
+export const get = async (path) => (await request("GET", path)).json();
+
+/** @param {string} path @param {string} [body] @returns {Promise<any>} */
+export const post = async (path, body) => (await request("POST", path, { body })).json();
+
+/** @type {Promise<Status> | undefined} */
+let statusUnderWay;
+
+/** The status of the cell. The shell and the page share one request. */
+export function status() {
+  return (statusUnderWay ??= get("admin/status").finally(() => (statusUnderWay = undefined)));
+}
+
+/** The named tables that the user has a right to.
+ * @returns {Promise<TableInfo[]>} */
+export const tableNames = async () =>
+  Object.entries((await get("flock")).tables).map(([name, id]) => ({ name, id }));
+
+/** All tables with their sizes, which may take a second. Without the right to that, their names.
+ * @returns {Promise<TableInfo[]>} */
+export async function tables() {
+  try {
+    return /** @type {TableInfo[]} */ (await get("admin/tables")).filter((table) => !table.dropped);
+  } catch (error) {
+    if (kindOf(error) !== "forbidden") throw error;
+    return tableNames();
+  }
+}
+
+/** Keeps a failure as a value, for a part of a page that may fail by itself.
+ * @template T @param {Promise<T>} promise @returns {Promise<T | Error>} */
+export const attempt = (promise) => promise.catch((/** @type {Error} */ error) => error);

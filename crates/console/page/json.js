@@ -1,0 +1,59 @@
+// JSON as text. Nothing here parses a number, so `12345678901234567890` and `1.10` survive an edit.
+
+const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"?|[{}[\],:]|[^\s"{}[\],:]+/g;
+
+/** @param {string} text */
+const tokens = (text) => text.match(TOKEN) ?? [];
+
+/** @param {string} text */
+export const compact = (text) => tokens(text).join("");
+
+/** One member or element on each line.
+ * @param {string} text */
+export function pretty(text) {
+  let [out, depth, last] = ["", 0, ""];
+  for (const token of tokens(text)) {
+    const closes = token === "}" || token === "]";
+    const opened = last === "{" || last === "[";
+    if (closes) depth = Math.max(0, depth - 1);
+    if (closes !== opened || last === ",") out += `\n${"  ".repeat(depth)}`;
+    out += token === ":" ? ": " : token;
+    if (token === "{" || token === "[") depth += 1;
+    last = token;
+  }
+  return out;
+}
+
+/** The members of an object with the text of their values. Undefined for any other JSON.
+ * @param {string} text */
+export function members(text) {
+  const [first, ...rest] = tokens(text);
+  if (first !== "{") return undefined;
+  /** @type {Map<string, string>} */
+  const found = new Map();
+  /** @type {string[]} */
+  let member = [];
+  let depth = 0;
+  for (const token of rest) {
+    if (depth === 0 && (token === "," || token === "}")) {
+      if (member.length) found.set(JSON.parse(member[0]), member.slice(2).join(""));
+      member = [];
+      continue;
+    }
+    if (token === "{" || token === "[") depth += 1;
+    if (token === "}" || token === "]") depth -= 1;
+    member.push(token);
+  }
+  return found;
+}
+
+/** Why a text is not JSON, if it is not.
+ * @param {string} text */
+export function fault(text) {
+  try {
+    JSON.parse(text);
+    return undefined;
+  } catch (error) {
+    return /** @type {Error} */ (error).message;
+  }
+}

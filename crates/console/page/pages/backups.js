@@ -1,0 +1,179 @@
+// The state of backups, their schedule, and the two ways back: rewind and restore.
+
+/** @import { BackupTarget, Page, TableInfo, Visit } from "../types.js" */
+import * as api from "../api.js";
+import * as format from "../format.js";
+import * as ui from "../ui.js";
+import { html, nothing } from "../vendor/lit.js";
+
+/** @typedef {{everySeconds: number, keep: string, paused: boolean}} Schedule */
+
+/** @param {BackupTarget} target @param {Schedule} schedule */
+function targetLine(target, schedule) {
+  const troubles = [target.archiveTrouble, target.backupTrouble, target.verifyTrouble].flatMap(
+    (it) => it ?? [],
+  );
+  const calm = schedule.paused
+    ? ui.badge("warn", "paused")
+    : target.running
+      ? ui.badge("info", "backing up")
+      : ui.badge("good", "working");
+  return html`<tr>
+      <td class="mono wrap">${target.target}</td>
+      <td>${troubles.length ? ui.badge("bad", "failing") : calm}</td>
+      <td>${ui.peerLink(target.host)}</td>
+      <td>${ui.when(target.restorable, format.moment(target.restorable ?? 0))}</td>
+      <td>${ui.when(target.backedUp)}</td>
+      <td>${ui.when(target.verified)}</td>
+    </tr>
+    ${troubles.map(
+      (text) =>
+        html`<tr>
+          <td colspan="6" class="wrap">${ui.notice("bad", ui.prose(format.sentence(text)))}</td>
+        </tr>`,
+    )}`;
+}
+
+/** @param {Visit} visit @returns {Page<[BackupTarget[], Schedule]>} */
+export function open(visit) {
+  /** @type {TableInfo[] | undefined} */
+  let tables;
+  let table = visit.params.get("table") ?? "";
+  let time = Number(visit.params.get("at")) || Math.floor(Date.now() / 1000 - 300) * 1e6;
+  /** The last rewind, which another one undoes.
+   * @type {{table: string, rows: number, before: number, error?: Error} | undefined} */
+  let last;
+
+  /** @param {string} table @param {number} to */
+  const rewind = (table, to) =>
+    visit.act(async () => {
+      const text = html`<p>
+        Every row of <b>${table}</b> gets the value that it had at <b>${format.moment(to)}</b>, and newer rows
+        are deleted. Stop the table's writers first. The history stays, so you can undo this.
+      </p>`;
+      if (!(await ui.dialog(`Rewind ${table}?`, text, { action: "Rewind", danger: true }))) return;
+      /** @type {typeof last} */
+      let done;
+      try {
+        for (let next = ""; next !== null;) {
+          const part = await api.post(
+            `admin/tables/${encodeURIComponent(table)}/rewind?to=${to}&key=${next}`,
+          );
+          done = { table, rows: (done?.rows ?? 0) + part.rows, before: done?.before ?? part.before };
+          next = part.next;
+        }
+      } catch (error) {
+        if (!done) throw error;
+        done.error = /** @type {Error} */ (error);
+      }
+      last = done;
+    });
+
+  const saveSchedule = visit.act(async (event) => {
+    const { minutes, keep, paused } = ui.fields(event);
+    const body = JSON.stringify({
+      everySeconds: Math.round(Number(minutes) * 60),
+      keep,
+      paused: Boolean(paused),
+    });
+    await api.request("PUT", "admin/backup-schedule", { body });
+    ui.toast("The schedule is in force");
+  });
+
+  /** @param {Schedule} schedule */
+  const scheduleForm = ({ everySeconds, keep, paused }) =>
+    html`<form class="padded toolbar" @submit=${saveSchedule}>
+      <label class="field"
+        ><span>Minutes between increments</span
+        ><input name="minutes" type="number" min="0" step="any" required value=${everySeconds / 60}
+      /></label>
+      <label class="field"
+        ><span>Keep (days, weeks, months)</span><input name="keep" class="mono" required value=${keep}
+      /></label>
+      <label class="check"><input name="paused" type="checkbox" ?checked=${paused} />Paused</label>
+      <button class="push">Save the schedule</button>
+    </form>`;
+
+  function outcome() {
+    if (!last) return nothing;
+    const undo = last.rows
+      ? html`<button @click=${rewind(last.table, last.before)}>Undo</button>`
+      : undefined;
+    const title = `${format.plural(last.rows, "row")} of ${last.table} rewound`;
+    return last.error
+      ? ui.notice("bad", `Only ${title}`, `${last.error.message} Rewind again to finish.`, undo)
+      : ui.notice("good", title, undefined, undo);
+  }
+
+  /** @param {BackupTarget[]} targets */
+  function wayBack(targets) {
+    if (!tables?.length) return ui.empty("No tables yet", "There is nothing to bring back.");
+    /** @param {() => unknown} change */
+    const redraw = (change) => [change(), visit.draw()];
+    const names = tables.map(({ name, id }) => /** @type {[string, string]} */ ([name ?? id, name ?? id]));
+    const oldest = tables.find(({ name, id }) => (name ?? id) === table)?.oldest ?? 0;
+    const words = [
+      targets[0]?.target ?? "TARGET",
+      "--table",
+      table,
+      "--as",
+      `${table}_old`,
+      "--at",
+      format.iso(time),
+    ];
+    return html`<div class="padded toolbar">
+        ${ui.select("Table", names, table, (name) => redraw(() => (table = name)))}
+        ${ui.timeField("As it was at", time, (chosen) => redraw(() => (time = chosen ?? time)))}
+      </div>
+      <div class="ways">
+        <div class="padded stack">
+          <h3>Rewind it from its own history</h3>
+          <p class="muted">
+            This needs no backup.
+            ${oldest ? `The history reaches back to ${format.moment(oldest)}.` : nothing}
+          </p>
+          <div class="actions">
+            <a class="button" href=${ui.link("rows", { table, at: `${time}` })}>See the rows of that time</a>
+            <button ?disabled=${time < oldest} @click=${rewind(table, time)}>Rewind…</button>
+          </div>
+          ${outcome()}
+        </div>
+        <div class="padded stack">
+          <h3>Restore it from a backup, under a new name</h3>
+          <p class="muted">
+            Run this where the target can be read. <code>skein backup list</code> shows the moments that it
+            has.
+          </p>
+          ${ui.code(`skein restore ${words.map(format.quoted).join(" ")}`)}
+        </div>
+      </div>`;
+  }
+
+  return {
+    every: 5,
+    async load() {
+      tables ??= await api.tables();
+      table ||= tables[0]?.name ?? tables[0]?.id ?? "";
+      return Promise.all([api.get("admin/backups"), api.get("admin/backup-schedule")]);
+    },
+    view: ([targets, schedule]) => [
+      ui.heading("Backups", "What can be restored, and how to undo a mistake in one table."),
+      ui.card(
+        "Targets",
+        targets.length
+          ? ui.table(
+              "Targets",
+              ["Target", "State", "Peer", "Restorable up to", "Last backup", "Verified"],
+              targets.map((it) => targetLine(it, schedule)),
+            )
+          : ui.empty(
+              "No peer backs this cell up",
+              "Start a peer with a target: a directory on another disk, or S3-compatible storage.",
+              ui.code("skein serve --backup-to s3://BUCKET/skein DIRECTORY"),
+            ),
+      ),
+      targets.length ? ui.card("Schedule", scheduleForm(schedule)) : nothing,
+      ui.card("Bring a table back", wayBack(targets)),
+    ],
+  };
+}

@@ -1,0 +1,107 @@
+// The state of the cell in one sentence, then what is wrong and what to do.
+
+/** @import { Page, Peer, Series, Status } from "../types.js" */
+import * as api from "../api.js";
+import { chart } from "../chart.js";
+import * as format from "../format.js";
+import * as ui from "../ui.js";
+import { html, nothing } from "../vendor/lit.js";
+
+const SERIES = "admin/series?host=all&of=reads,writes,latency.p50,latency.p99,errors,sync.p99";
+const SERIES_EVERY_MS = 5000;
+
+/** @param {Status["problems"][number]} problem */
+const problem = ({ name, subject, detail, meaning, action }) =>
+  html`<li>
+    <h3>${ui.badge("warn", name)} <span class="mono">${format.ids(subject)}</span></h3>
+    <div>
+      <p>
+        ${ui.prose(format.sentence(meaning))}
+        <span class="muted">${ui.prose(format.sentence(format.ids(detail)))}</span>
+      </p>
+      <p><b>What to do:</b> ${ui.prose(action)}.</p>
+    </div>
+  </li>`;
+
+/** @param {Peer} peer */
+const line = (peer) =>
+  html`<tr>
+    <td>${ui.peerLink(peer.host)}</td>
+    <td>${ui.health(peer)}</td>
+    <td class="mono">${peer.httpAddr ?? "–"}</td>
+    <td class="number">${peer.cohorts}</td>
+    <td class="number">${peer.leads}</td>
+    <td class="number">${format.bytes(peer.diskFreeBytes)}</td>
+  </tr>`;
+
+/** @param {Status} status */
+function figures({ peers, cohorts }) {
+  const led = cohorts.filter((cohort) => cohort.leader);
+  /** @param {"rows" | "bytes"} what */
+  const sum = (what) =>
+    cohorts.some((it) => it[what] === null) ? null : cohorts.reduce((sum, it) => sum + (it[what] ?? 0), 0);
+  /** @param {string} name @param {string} value */
+  const figure = (name, value) =>
+    html`<div>
+      <dt>${name}</dt>
+      <dd>${value}</dd>
+    </div>`;
+  return html`<dl class="figures">
+    ${figure("Healthy peers", `${peers.filter((peer) => peer.health === "healthy").length} of ${peers.length}`)}
+    ${figure("Cohorts with a leader", `${led.length} of ${cohorts.length}`)}
+    ${figure("Rows, estimated", format.count(sum("rows")))}
+    ${figure("Size of one copy", format.bytes(sum("bytes")))}
+  </dl>`;
+}
+
+/** @param {Series} series */
+const charts = (series) =>
+  html`<div class="charts four">
+    ${chart("Rows", series, { reads: "read", writes: "written" })}
+    ${chart("Time to answer", series, { "latency.p50": "median", "latency.p99": "99 %" })}
+    ${chart("Disk sync", series, { "sync.p99": "99 %" })} ${chart("Errors", series, { errors: "" })}
+  </div>`;
+
+/** @param {import("../types.js").Visit} visit @returns {Page<Status>} */
+export function open(visit) {
+  /** @type {Series | Error | undefined} */
+  let series;
+  let seriesDueAt = 0;
+  return {
+    every: 1,
+    load() {
+      // The series wait for all peers, so the verdict must not wait for them.
+      if (seriesDueAt <= performance.now()) {
+        seriesDueAt = performance.now() + SERIES_EVERY_MS;
+        api.attempt(api.get(SERIES)).then((answer) => {
+          series = answer;
+          visit.draw();
+        });
+      }
+      return api.status();
+    },
+    view(status) {
+      const isStopped = status.problems.some(({ name }) => ["no-majority", "not-serving"].includes(name));
+      const tone = status.well ? "good" : isStopped ? "bad" : "warn";
+      const isMoving = status.resharding || status.cohorts.some((cohort) => cohort.moving);
+      const columns = ["Peer", "Health", "Address", ">Cohorts", ">Leads", ">Free space"];
+      return html`<section class="card verdict ${tone}">
+          <header>
+            ${ui.icon(tone)}
+            <h1 tabindex="-1">${format.ids(status.summary)}</h1>
+          </header>
+          ${
+            status.problems.length
+              ? html`<ul class="problems">
+                  ${status.problems.map(problem)}
+                </ul>`
+              : nothing
+          }
+          ${figures(status)}
+        </section>
+        ${isMoving ? ui.notice("info", "Rows are moving", undefined, html`<a href="#/atlas">Watch them in the atlas</a>`) : nothing}
+        ${ui.card("Peers", ui.table("Peers", columns, status.peers.map(line)))}
+        ${series instanceof Error ? ui.failure(series) : series && charts(series)}`;
+    },
+  };
+}

@@ -1,0 +1,304 @@
+// One row: its value, its versions, the difference between any two, and the way back to one.
+
+/** @import { Content, Key, Page, Version, Visit } from "../types.js" */
+import * as api from "../api.js";
+import { difference } from "../diff.js";
+import * as format from "../format.js";
+import { rowEditor } from "../row-editor.js";
+import { stage } from "../staged.js";
+import * as store from "../store.js";
+import { timeline, versionName } from "../timeline.js";
+import * as ui from "../ui.js";
+import { coloured, download, readable, sizeOf, textOf, typeOf } from "../values.js";
+import { guard, html, nothing } from "../vendor/lit.js";
+
+/** `time` is when the row was read. `noHistory` says why there is only the present version.
+ * @typedef {{versions: Version[], time: number, hasMore?: boolean, expiresIn?: number, noHistory?: Error}} Row */
+
+const VERSIONS_AT_ONCE = 100;
+const LIST_CLIP = 2048;
+/** Of a value above `WHOLE_MAX` bytes, the page shows `PART` bytes. */
+const [WHOLE_MAX, PART] = [1 << 20, 64 << 10];
+
+/** @param {string} table @param {unknown} name */
+const title = (table, name) =>
+  html`<span class="muted"><a href=${ui.link("rows", { table })}>${table}</a> /</span> ${name}`;
+
+/** Asks for the key of a new row.
+ * @param {string} table @returns {Page<null>} */
+function askForKey(table) {
+  /** @param {Event} event */
+  function submit(event) {
+    event.preventDefault();
+    location.replace(ui.rowLink(table, ui.fields(event).key, { edit: "1" }));
+  }
+  return {
+    load: async () => null,
+    view: () =>
+      html`${ui.heading(title(table, "New row"), "If the key exists, the next step shows its value.")}
+        <form class="card padded toolbar" @submit=${submit}>
+          <label class="field grow"
+            ><span>Key</span><input name="key" class="mono" required data-focus autocomplete="off"
+          /></label>
+          <button class="primary">Continue</button>
+        </form>`,
+  };
+}
+
+/** @param {Visit} visit @returns {Page<Row> | Page<null>} */
+export function open(visit) {
+  const table = visit.params.get("table") ?? "";
+  const key64 = visit.params.get("key64");
+  const key = key64 === null ? visit.params.get("key") : format.fromBase64(key64);
+  return key === null ? askForKey(table) : showRow(visit, table, key);
+}
+
+/** @param {Visit} visit @param {string} table @param {Key} key @returns {Page<Row>} */
+function showRow(visit, table, key) {
+  const editor = rowEditor(visit, table, key);
+  let limit = VERSIONS_AT_ONCE;
+  /** What is shown of the versions that the list has only the beginning of, by their time.
+   * @type {Map<number, Version | Error | undefined>} */
+  const longer = new Map();
+
+  /** @param {Version[]} versions @param {string} param */
+  const find = (versions, param) => versions.find(({ time }) => time <= Number(visit.params.get(param)));
+
+  /** As much of a version as the page shows. It is undefined while it loads.
+   * @param {Version} version */
+  function shown(version) {
+    if (!version.clipped) return version;
+    if (!longer.has(version.time)) {
+      longer.set(version.time, undefined);
+      api
+        .attempt(store.exact(table, version, WHOLE_MAX < version.clipped ? PART : undefined))
+        .then((found) => {
+          longer.set(version.time, found);
+          visit.draw();
+        });
+    }
+    return longer.get(version.time);
+  }
+
+  /** @param {Row} row @param {Version | undefined} version */
+  const whole = async (row, version) =>
+    version?.content && !row.noHistory ? (await store.exact(table, version)).content : version?.content;
+
+  /** @param {Row} row */
+  const expiresOf = ({ expiresIn }) => (expiresIn ? `${expiresIn}s` : undefined);
+
+  /** @param {Row} row */
+  async function edit(row) {
+    visit.set({ at: "", from: "", edit: "" });
+    await editor.begin({
+      base: row.time,
+      before: await whole(row, row.versions[0]),
+      expires: expiresOf(row),
+    });
+  }
+
+  /** Writes the row unless it has changed since the page read it.
+   * @param {Row} row @param {Content | undefined} after @param {string} done */
+  async function write(row, after, done) {
+    if (!(await store.save({ table, key, base: row.time, after, expires: expiresOf(row) }))) {
+      throw new api.Problem({
+        title: "The row has changed meanwhile",
+        detail: "Nothing was written. The page now shows the new version.",
+      });
+    }
+    visit.set({ at: "", from: "" });
+    ui.toast(done);
+  }
+
+  /** @param {Row} row */
+  async function remove(row) {
+    let isLater = false;
+    const body = html`<p>
+        ${row.noHistory ? "You may not be able to bring it back." : "Its history stays, so you can restore it while the table keeps that."}
+      </p>
+      <label class="check"
+        ><input type="checkbox" @change=${() => (isLater = !isLater)} />Only add the deletion to
+        Changes</label
+      >`;
+    if (!(await ui.dialog(`Delete ${format.keyText(key)}?`, body, { action: "Delete", danger: true })))
+      return;
+    if (isLater) stage({ table, key, base: row.time, before: row.versions[0].content });
+    else await write(row, undefined, `Deleted ${format.keyText(key)}`);
+  }
+
+  /** @param {Row} row @param {Event} event */
+  async function upload(row, event) {
+    const input = /** @type {HTMLInputElement} */ (event.target);
+    const [file] = input.files ?? [];
+    input.value = "";
+    if (!file) return;
+    await write(
+      row,
+      { bytes: new Uint8Array(await file.arrayBuffer()), type: file.type || "application/octet-stream" },
+      `Saved ${file.name} as the value`,
+    );
+  }
+
+  /** @param {Version} version */
+  function value(version) {
+    const part = shown(version) ?? version;
+    if (part instanceof Error) return html`<div class="padded">${ui.failure(part)}</div>`;
+    const { content } = part;
+    if (!content)
+      return ui.empty(
+        "Deleted",
+        `The row has no value from ${format.moment(version.time)} on. Choose an earlier version to restore it.`,
+      );
+    return html`<div class="value scroll" role="region" aria-label="Value" tabindex="0">
+      <pre>${guard([content], () => coloured(content))}</pre>
+    </div>`;
+  }
+
+  /** @param {Version[]} versions @param {Version} chosen */
+  function comparison(versions, chosen) {
+    const other = find(versions, "from") ?? versions[versions.indexOf(chosen) + 1];
+    const [older, newer] = other && chosen.time < other.time ? [chosen, other] : [other, chosen];
+    const parts = [older && shown(older), shown(newer)];
+    const error = parts.find((part) => part instanceof Error);
+    if (error) return html`<div class="padded">${ui.failure(error)}</div>`;
+    const [before, after] = /** @type {(Version | undefined)[]} */ (parts);
+    if (!after || (older && !before)) return html`<p class="padded muted">Loading…</p>`;
+    const options = versions.map(
+      (it) =>
+        /** @type {[string, string]} */ ([
+          `${it.time}`,
+          it === chosen ? "(the chosen version)" : versionName(it),
+        ]),
+    );
+    const isCut = before?.clipped || after.clipped;
+    return html`<div class="padded toolbar">
+        ${ui.select("Compare with", [["", "The version before it"], ...options], `${find(versions, "from")?.time ?? ""}`, (from) => change({ from }))}
+        ${isCut ? ui.badge("warn", `Only the first ${format.bytes(PART)} are compared`) : nothing}
+      </div>
+      ${guard([before, after], () => difference([older ? versionName(older) : "Nothing", readable(before?.content)], [versionName(newer), readable(after.content)]))}`;
+  }
+
+  /** @param {Record<string, string | number>} params */
+  function change(params) {
+    visit.set(params);
+    visit.draw();
+  }
+
+  /** @param {Row} row @param {Version} chosen */
+  function viewer(row, chosen) {
+    const isDiff = visit.params.has("diff");
+    const { content } = chosen;
+    const save = visit.act(async () => download(key, /** @type {Content} */ (await whole(row, chosen))));
+    const restore = visit.act(async () =>
+      write(row, await whole(row, chosen), `Restored the version of ${format.moment(chosen.time)}`),
+    );
+    const isPast = chosen !== row.versions[0];
+    const isPart = WHOLE_MAX < (chosen.clipped ?? 0);
+    return html`<section class="card" aria-label="The chosen version">
+      <header>
+        <div class="tabs" role="group" aria-label="View">
+          <button aria-pressed=${!isDiff} aria-keyshortcuts="v" @click=${() => change({ diff: "" })}>
+            Value
+          </button>
+          <button aria-pressed=${isDiff} aria-keyshortcuts="d" @click=${() => change({ diff: 1 })}>
+            Difference
+          </button>
+        </div>
+        <div class="actions">
+          ${isPast ? ui.badge("info", "Earlier version") : nothing}
+          ${isPast && content ? html`<button class="primary" aria-keyshortcuts="r" @click=${restore}>Restore this version</button>` : nothing}
+        </div>
+      </header>
+      ${isDiff ? comparison(row.versions, chosen) : value(chosen)}
+      ${
+        content &&
+        html`<footer>
+          <span class="muted">${typeOf(content)} · ${format.bytes(sizeOf(chosen))}</span>
+          ${isPart ? ui.badge("info", `Only the first ${format.bytes(PART)} are shown`) : nothing}
+          <button class="small push" @click=${save}>Download</button>
+        </footer>`
+      }
+    </section>`;
+  }
+
+  /** @param {Row} row @param {Version | undefined} chosen */
+  function versionList({ versions, hasMore, noHistory }, chosen) {
+    if (noHistory) return ui.card("Versions", ui.empty("Only the present", ui.prose(noHistory.message)));
+    if (!versions.length) return ui.card("Versions", ui.empty("None", "Each write adds one."));
+    const more = visit.act(async () => (limit *= 2));
+    const list = guard([versions, chosen], () =>
+      timeline(versions, chosen, ({ time }) => change({ at: time })),
+    );
+    const footer = hasMore
+      ? html`<footer><button class="small" @click=${more}>Show older versions</button></footer>`
+      : nothing;
+    return ui.card(
+      "Versions",
+      [list, footer],
+      html`<span class="muted">${hasMore ? "the newest " : ""}${versions.length}</span>`,
+    );
+  }
+
+  /** @param {Version | undefined} newest */
+  const isEditable = (newest) =>
+    !newest?.content ||
+    (sizeOf(newest) <= WHOLE_MAX && ("json" in newest.content || textOf(newest.content, true) !== undefined));
+
+  return {
+    title: format.keyText(key),
+    async load() {
+      /** @type {Row} */
+      let row;
+      try {
+        row = await store.history(table, key, limit, LIST_CLIP);
+        if (row.versions[0]?.content)
+          row.expiresIn = await store.expiry(table, key, row.time).catch(() => undefined);
+      } catch (error) {
+        if (!["forbidden", "memory-table"].includes(api.kindOf(error) ?? "")) throw error;
+        row = { ...(await store.present(table, key)), noHistory: /** @type {Error} */ (error) };
+      }
+      for (const [time, found] of longer) if (found instanceof Error) longer.delete(time);
+      if (editor.isOpen()) await editor.load();
+      else if (visit.params.has("edit") && isEditable(row.versions[0])) await edit(row);
+      return row;
+    },
+    view(row) {
+      const [newest] = row.versions;
+      const chosen = find(row.versions, "at") ?? newest;
+      const expiry = row.expiresIn ? `, expires in ${format.duration(row.expiresIn)}` : "";
+      const about = newest
+        ? html`${newest.content ? "Written" : "Deleted"}
+          ${ui.when(newest.time)}${newest.author && ` by ${newest.author}`}${expiry}`
+        : "This row has no value.";
+      const actions = html`${ui.refreshButton(visit.refresh)}
+        ${newest?.content ? html`<button @click=${visit.act(() => remove(row))}>Delete…</button>` : nothing}
+        <label class="button"
+          >Upload…<input type="file" class="unseen" @change=${visit.act((event) => upload(row, event))}
+        /></label>
+        ${isEditable(newest) ? html`<button class=${chosen === newest ? "primary" : ""} aria-keyshortcuts="e" @click=${visit.act(() => edit(row))}>${newest?.content ? "Edit" : "Create"}</button>` : nothing}`;
+      const waits =
+        editor.waiting().length > 0 &&
+        ui.notice(
+          "info",
+          "An edit of this row waits for its commit",
+          undefined,
+          html`<a href="#/changes">See the changes</a>`,
+        );
+      const none = html`<div class="card">
+        ${ui.empty("No value", "The row was never written, or its deletion is older than the table's history.")}
+      </div>`;
+      const known = newest && shown(newest);
+      const main = editor.isOpen()
+        ? editor.view(known && !(known instanceof Error) ? known : newest, row.time)
+        : chosen
+          ? viewer(row, chosen)
+          : none;
+      return html`${ui.heading(title(table, html`<span class="mono">${format.keyText(key)}</span>`), about, editor.isOpen() ? nothing : actions)}
+        ${waits || nothing}
+        <div class="split">
+          <div class="stack">${main}</div>
+          <div ?inert=${editor.isOpen()}>${versionList(row, chosen)}</div>
+        </div>`;
+    },
+  };
+}

@@ -1,0 +1,84 @@
+// The tables, and the text that names them.
+
+/** @import { Page, TableInfo, Visit } from "../types.js" */
+/** @import { Stored } from "../text-page.js" */
+import * as api from "../api.js";
+import * as format from "../format.js";
+import { textEditor } from "../text-page.js";
+import * as ui from "../ui.js";
+import { html } from "../vendor/lit.js";
+
+/** @param {string} text */
+const namesIn = (text) =>
+  [...text.replace(/(\/\/|#).*/g, "").matchAll(/\btable\s+([\w$]+)/g)].map(([, name]) => name);
+
+/** The server asks nothing about missing tables if the request has a condition, so the page does.
+ * @param {string} before @param {string} after */
+async function confirm(before, after) {
+  const gone = namesIn(before).filter((name) => !namesIn(after).includes(name));
+  if (!gone.length) return true;
+  const text = html`<p>
+    The new text lacks <b>${gone.join(", ")}</b>. Requests under such a name will fail. The rows stay under
+    their ID, with the default retention, which may delete older history.
+  </p>`;
+  return ui.dialog("Remove the names of tables?", text, { action: "Save", danger: true });
+}
+
+/** @param {TableInfo} table */
+function line({ id, name, rows, diskBytes, oldest, settings = {} }) {
+  return html`<tr>
+    <td><a href=${ui.link("rows", { table: name ?? id })}>${name ?? "(no name)"}</a></td>
+    <td class="mono">${format.ids(id)}</td>
+    <td class="number">${format.count(rows)}</td>
+    <td class="number">${format.bytes(diskBytes)}</td>
+    <td>${oldest ? ui.when(oldest, format.moment(oldest)) : "the beginning"}</td>
+    <td>
+      ${Object.entries(settings).map(([name, value]) => html`<span class="chip">${name}: ${value}</span>`)}
+    </td>
+  </tr>`;
+}
+
+/** @param {Visit} visit @returns {Page<[Stored, TableInfo[]]>} */
+export function open(visit) {
+  const editor = textEditor(visit, {
+    path: "admin/schema",
+    name: "schema",
+    example: "table orders { id: 0x1000; retain: 30d; };",
+    confirm,
+  });
+  const create = visit.act(async (event) => {
+    const { name } = ui.fields(event);
+    const form = /** @type {HTMLFormElement} */ (event.target);
+    await api.request("PUT", `admin/tables/${encodeURIComponent(name)}`, {
+      headers: { "If-None-Match": "*" },
+    });
+    form.reset();
+    ui.toast(`Created the table ${name}`);
+  });
+  const form = html`<form class="actions" @submit=${create}>
+    <input
+      name="name"
+      aria-label="Name of a new table"
+      placeholder="Name of a new table"
+      required
+      autocomplete="off"
+      aria-keyshortcuts="n"
+    />
+    <button>Create</button>
+  </form>`;
+  const columns = ["Name", "ID", ">Rows", ">On this peer's disk", "History since", "Settings"];
+  return {
+    load: () => Promise.all([editor.load(), api.tables()]),
+    view: ([stored, tables]) => [
+      ui.heading("Schema", "The names of tables, and how long they keep their history."),
+      ui.card(
+        "Tables",
+        tables.length
+          ? ui.table("Tables", columns, tables.map(line))
+          : ui.empty("No tables yet", "A table needs only a name."),
+        form,
+      ),
+      editor.view(stored),
+    ],
+  };
+}

@@ -1,0 +1,49 @@
+// The screen that replaces all others while the server asks for a token.
+
+import * as api from "./api.js";
+import * as ui from "./ui.js";
+import { html } from "./vendor/lit.js";
+
+/** @type {Error | undefined} */
+let refusal;
+
+/** @param {() => void} proceed runs once the server has accepted a token */
+export function signIn(proceed) {
+  /** @param {Event} event */
+  async function submit(event) {
+    event.preventDefault();
+    api.setToken(ui.fields(event).token.trim());
+    // Every user may read the atlas.
+    const answer = await api.attempt(api.get("admin/atlas"));
+    refusal = answer instanceof Error ? answer : undefined;
+    api.session.locked = Boolean(refusal);
+    api.session.onChange();
+    if (!refusal) proceed();
+  }
+  const isClearText =
+    !isSecureContext &&
+    ui.notice("warn", "This page has no TLS", "Others on the network can read a token that you enter here.");
+  const hasEnded = api.session.token && ui.notice("info", "Your token has ended or was revoked");
+  return html`<main class="sign-in">
+    <form class="card padded stack" @submit=${submit}>
+      <img src="icon.svg" alt="" width="40" height="40" />
+      ${ui.heading("Sign in to Skein", "This cell has users. Your token stays in this tab.")}
+      ${refusal ? ui.failure(refusal) : hasEnded || isClearText || ""}
+      <label class="field">
+        <span>Token</span>
+        <input
+          name="token"
+          type="password"
+          class="mono"
+          required
+          pattern="\\s*[!-~]+\\s*"
+          data-focus
+          autocomplete="off"
+        />
+      </label>
+      <button class="primary">Sign in</button>
+      <p class="muted">Or let the command line sign you in for one hour:</p>
+      ${ui.code(`skein console --admin-url ${api.base.href.replace(/\/$/, "")}`)}
+    </form>
+  </main>`;
+}

@@ -1,0 +1,172 @@
+// Rows. A read is one request, so that a page shows a failure at once. Writes go through the
+// JavaScript client, which repeats them safely and tells when their outcome is unknown.
+
+/** @import { Content, Edit, Key, Version } from "./types.js" */
+import * as api from "./api.js";
+import { fromBase64, keyBytes } from "./format.js";
+
+const JSON_TYPE = "application/json";
+const VALUE = ',"value":';
+const WRITE = { timeout: 15_000 };
+
+/** A key as a part of a query.
+ * @param {Key} key */
+export const encode = (key) =>
+  Array.from(keyBytes(key), (byte) => `%${byte.toString(16).padStart(2, "0")}`).join("");
+
+/** @param {string} table @param {Record<string, string | number | undefined>} params already encoded */
+function path(table, params) {
+  const query = Object.entries(params).flatMap(([name, value]) =>
+    value === undefined ? [] : `${name}=${value}`,
+  );
+  return `table/${encodeURIComponent(table)}?${query.join("&")}`;
+}
+
+/** @param {Uint8Array} bytes @param {string} type @returns {Content} */
+const contentOf = (bytes, type) =>
+  type === JSON_TYPE ? { json: new TextDecoder().decode(bytes) } : { bytes, type };
+
+/** Reads one object of a scan. Its value comes last, so the text of the value is the rest.
+ * @param {string} text @returns {Version} */
+function parse(text) {
+  const { key, keyBase64, time, author, clipped, encoded, value } = JSON.parse(text);
+  const json = text.slice(text.indexOf(VALUE) + VALUE.length, -1);
+  const content = encoded ? contentOf(fromBase64(value.base64), value.contentType) : { json };
+  return { key: key ?? fromBase64(keyBase64), time, author, clipped, content };
+}
+
+/** @param {string} table @param {Record<string, string | number | undefined>} params */
+async function lines(table, params) {
+  const response = await api.request("GET", path(table, params), {
+    headers: { Accept: "application/x-ndjson" },
+  });
+  return {
+    lines: (await response.text()).split("\n").filter(Boolean),
+    time: Number(response.headers.get("Read-TxClock")),
+    now: Number(response.headers.get("Server-TxClock")),
+    /** The encoded key with which the next page begins. */
+    next: response.headers.get("Link")?.match(/[?&]key=([^&>]*)/)?.[1],
+  };
+}
+
+/** One page of a scan.
+ * @param {string} table @param {Record<string, string | number | undefined>} params */
+export async function scan(table, params) {
+  const page = await lines(table, params);
+  return { ...page, rows: page.lines.map(parse) };
+}
+
+/** @param {Key} key */
+const versionsOf = (key) => ({ key: encode(key), end: `${encode(key)}%00`, pick: "between" });
+
+/** The newest versions of a row.
+ * @param {string} table @param {Key} key @param {number} limit @param {number} clip */
+export async function history(table, key, limit, clip) {
+  const { rows, time, next } = await scan(table, { ...versionsOf(key), limit, clip });
+  const nulls = rows.filter(({ content }) => content && "json" in content && content.json === "null");
+  if (nulls.length) {
+    // A deletion looks like a stored null. In a scan of keys, only a deletion has a value.
+    const keys = await lines(table, { ...versionsOf(key), limit, until: time, keys: "" });
+    const stored = keys.lines.map((line) => JSON.parse(line)).filter((it) => !("value" in it));
+    for (const row of nulls) if (!stored.some((it) => it.time === row.time)) row.content = undefined;
+  }
+  return { versions: rows, time, hasMore: next !== undefined };
+}
+
+/** The exact value of a version, or its first `clip` bytes.
+ * @param {string} table @param {Version} version @param {number} [clip] */
+export async function exact(table, { key, time }, clip) {
+  // Lines would turn the line breaks of a value into spaces, and an array does not.
+  const text = await (
+    await api.request("GET", path(table, { ...versionsOf(key), time, limit: 1, clip }))
+  ).text();
+  const found = text === "[]" ? undefined : parse(text.slice(1, -1));
+  if (found?.time === time) return found;
+  throw new api.Problem({
+    title: "This version is gone",
+    detail: "The table no longer keeps it. Refresh the page.",
+  });
+}
+
+/** The seconds that the value of this time still lasts, if it expires.
+ * @param {string} table @param {Key} key @param {number} time */
+export async function expiry(table, key, time) {
+  const response = await api.request("HEAD", path(table, { key: encode(key) }), {
+    headers: { "Read-TxClock": `${time}` },
+  });
+  return Number(response.headers.get("Expires-In")) || undefined;
+}
+
+/** Calls `changed` when a watch of this range begins and when it reports rows, until it breaks.
+ * @param {string} table @param {Record<string, string | undefined>} range
+ * @param {AbortSignal} signal @param {() => void} changed */
+export async function watch(table, range, signal, changed) {
+  const response = await api.send(new URL(path(table, { ...range, watch: "", clip: 0 }), api.base), {
+    signal,
+  });
+  if (!response.ok) throw new api.Problem(await response.json());
+  changed();
+  const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
+  for (let chunk; (chunk = (await reader?.read())?.value) !== undefined;) {
+    if (!/^(\{"closed":\d+\}\n)*$/.test(chunk)) changed();
+  }
+}
+
+async function client() {
+  const { connect, Binary, RawJson } = await import("./client/index.js");
+  return {
+    db: await connect(api.base.href, { fetch: api.send }),
+    /** @param {Content} content */
+    valueOf: (content) =>
+      "json" in content ? new RawJson(content.json) : new Binary(content.bytes, content.type),
+  };
+}
+
+/** The present version of a row. Unlike `history`, this needs only the right `get`.
+ * @param {string} table @param {Key} key */
+export async function present(table, key) {
+  const { db } = await client();
+  const { exists, text, value, time, readTime, author, expiresIn } = await db
+    .table(table)
+    .get(key, { timeout: 5000 });
+  /** @type {Content | undefined} */
+  const content = !exists
+    ? undefined
+    : text === undefined
+      ? { bytes: value.bytes, type: value.contentType }
+      : { json: text };
+  /** @type {Version[]} */
+  const versions = time ? [{ key, time, author, content }] : [];
+  return { versions, time: readTime, expiresIn };
+}
+
+/** Writes one row. Returns false, and writes nothing, if it has changed since the user saw it.
+ * @param {Edit} edit */
+export async function save({ table, key, base, after, expires }) {
+  const { db, valueOf } = await client();
+  const options = { ...WRITE, unchanged: base };
+  try {
+    await (after
+      ? db.table(table).put(key, valueOf(after), { ...options, expires })
+      : db.table(table).delete(key, options));
+    return true;
+  } catch (error) {
+    if (/** @type {Error} */ (error).name === "Stale") return false;
+    throw error;
+  }
+}
+
+/** Writes all edits or none. Returns those whose rows have changed, in which case it wrote none.
+ * @param {Edit[]} edits @returns {Promise<Edit[]>} */
+export async function commit(edits) {
+  const { db, valueOf } = await client();
+  return db.transact(async (tx) => {
+    const rows = await Promise.all(edits.map(({ table, key }) => tx.get(db.table(table), key)));
+    const overtaken = edits.filter((edit, at) => edit.base < rows[at].time);
+    for (const { table, key, after, expires } of overtaken.length ? [] : edits) {
+      if (after) tx.put(db.table(table), key, valueOf(after), { expires });
+      else tx.delete(db.table(table), key);
+    }
+    return overtaken;
+  }, WRITE);
+}

@@ -1,0 +1,199 @@
+// The contract between the shell and its pages, and the server's documents (docs/HTTP.md).
+
+/** What a page may use while it is open. */
+export interface Visit {
+  /** The parameters behind the `?` of the address. */
+  params: URLSearchParams;
+  /** Aborted when the user leaves the page. */
+  signal: AbortSignal;
+  /** Draws the screen from the data that it has. */
+  draw(): void;
+  /** Loads the page's data again, and draws it. */
+  refresh(): Promise<void>;
+  /** Changes parameters of the address. An empty value removes one. */
+  set(params: Record<string, string | number | undefined>): void;
+  /** A handler that runs one change at a time, shows its failure, and refreshes. */
+  act(change: (event: Event) => Promise<unknown>): (event: Event) => Promise<void>;
+}
+
+/** An open page. Each module in `pages/` exports `open(visit)`, which returns one. */
+export interface Page<Data> {
+  title?: string;
+  /** Seconds between two loads. Without it, the page loads when the user asks. */
+  every?: number;
+  load(): Promise<Data>;
+  view(data: Data): unknown;
+}
+
+export type Key = string | Uint8Array;
+
+/** A value: JSON as its exact text, or bytes with a media type. */
+export type Content = { json: string } | { bytes: Uint8Array; type: string };
+
+/** One version of a row in a list. */
+export interface Version {
+  key: Key;
+  time: number;
+  author?: string;
+  /** Undefined for a deletion. */
+  content?: Content;
+  /** The size of the value, if `content` is only its beginning. */
+  clipped?: number;
+}
+
+/** An edit that waits for its commit. */
+export interface Edit {
+  table: string;
+  key: Key;
+  /** The time at which the user saw the row. */
+  base: number;
+  expires?: string;
+  before?: Content;
+  /** Undefined for a deletion. */
+  after?: Content;
+}
+
+export interface Status {
+  cell: string;
+  host: string;
+  well: boolean;
+  summary: string;
+  mayFail: number | null;
+  problems: { name: string; subject: string; detail: string; meaning: string; action: string }[];
+  atlasVersion: number;
+  peers: Peer[];
+  cohorts: Cohort[];
+  resharding: { from: string[][]; to: string[][]; slices: number; moved: number } | null;
+  catalog: { leader: string | null; members: { host: string; votes: boolean | null }[] };
+}
+
+export interface Peer {
+  host: string;
+  isMe: boolean;
+  health: string;
+  peerAddr: string | null;
+  httpAddr: string | null;
+  build: string | null;
+  draining: boolean;
+  diskFreeBytes: number | null;
+  cohorts: number;
+  leads: number;
+  facts?: Record<string, unknown>;
+}
+
+export interface Progress {
+  bytes: number;
+  bytesTotal: number | null;
+  bytesPerSecond: number | null;
+  secondsLeft?: number | null;
+  waitsFor?: string | null;
+}
+
+export interface Cohort {
+  index: number;
+  state: string;
+  origin: string[];
+  target: string[];
+  leader: string | null;
+  replicas: { host: string; lag: number | null; copy: Progress | null }[];
+  bytes: number | null;
+  rows: number | null;
+  moving: Progress | null;
+}
+
+export interface Plan {
+  atlasVersion: number;
+  atlas: { hosts: string[] }[];
+  leaders: (string | null)[];
+  text: string;
+  advice: string | null;
+}
+
+export interface TableInfo {
+  id: string;
+  name?: string | null;
+  oldest?: number;
+  rows?: number;
+  diskBytes?: number;
+  dropped?: number;
+  settings?: Record<string, string>;
+}
+
+export interface Series {
+  missing?: string[];
+  start: number;
+  step: number;
+  series: { name: string; title: string; unit: string; values: (number | null)[] }[];
+}
+
+export interface NamedRow {
+  table: string | null;
+  key?: string;
+  keyBase64?: string;
+  keyHidden?: boolean;
+  keyClipped?: boolean;
+}
+
+export interface SlowRequest extends NamedRow {
+  time: number;
+  host: string;
+  requestId: string;
+  method: string;
+  route: string;
+  status: number;
+  seconds: number;
+  phases: { name: string; seconds: number }[];
+  why: string;
+}
+
+export interface Load {
+  missing: string[];
+  hot: (NamedRow & { cohort: number; reads: number; writes: number; share: number })[];
+  cohorts: { cohort: number; reads: number; writes: number }[];
+  slow: SlowRequest[];
+}
+
+export interface Drive {
+  path: string;
+  primary: boolean;
+  state: string;
+  usedBytes: number;
+  freeBytes: number;
+  replicas: number;
+  trouble: string | null;
+}
+
+export interface LogLine {
+  time: number;
+  level: string;
+  target: string;
+  message: string;
+  fields: Record<string, unknown>;
+}
+
+export interface BackupTarget {
+  target: string;
+  host: string;
+  restorable: number | null;
+  backedUp: number | null;
+  verified: number | null;
+  running: boolean;
+  archiveTrouble: string | null;
+  backupTrouble: string | null;
+  verifyTrouble: string | null;
+}
+
+export interface QueryAnswer {
+  columns: string[];
+  rows: unknown[][];
+  matched: number;
+  seconds: number;
+  coverage: { complete: boolean; text: string };
+}
+
+export interface Demo {
+  serving: string | null;
+  peers: { host: string; state: string }[];
+  load: { done: number; failed: number };
+  actions: { action: string; label: string }[];
+}

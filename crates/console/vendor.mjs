@@ -1,0 +1,54 @@
+// Bundles what `imports/vendor/` names into `vendor/`, with the licences. The result is committed,
+// so `cargo build` needs no npm. With `--check` it only compares.
+
+import { mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { basename } from "node:path";
+import { fileURLToPath } from "node:url";
+import { build } from "esbuild";
+
+process.chdir(fileURLToPath(new URL(".", import.meta.url)));
+
+const { outputFiles, metafile } = await build({
+  absWorkingDir: process.cwd(),
+  entryPoints: readdirSync("imports/vendor").map((name) => `imports/vendor/${name}`),
+  outdir: "vendor",
+  bundle: true,
+  format: "esm",
+  target: "es2022",
+  minify: true,
+  legalComments: "none",
+  banner: { js: "// Made by vendor.mjs. Copyright and licences: LICENSES.txt" },
+  metafile: true,
+  write: false,
+});
+
+const inputs = Object.keys(metafile.inputs);
+const packages = new Set(
+  inputs.flatMap((path) => path.match(/^.*node_modules\/(@[^/]+\/)?[^/]+/)?.[0] ?? []),
+);
+const licences = [...packages].sort().map((folder) => {
+  const { name, version, license } = JSON.parse(readFileSync(`${folder}/package.json`, "utf8"));
+  const file = readdirSync(folder).find((it) => /^licen[cs]e/i.test(it));
+  if (!file || !["MIT", "BSD-3-Clause"].includes(license)) {
+    throw new Error(`${name} has no licence file, or a licence that is not on the list: ${license}`);
+  }
+  return `== ${name} ${version} (${license}) ==\n\n${readFileSync(`${folder}/${file}`, "utf8").trim()}\n`;
+});
+
+const wanted = new Map(outputFiles.map((file) => [basename(file.path), file.text]));
+wanted.set("LICENSES.txt", licences.join("\n").replaceAll("\r", ""));
+
+if (process.argv.includes("--check")) {
+  const found = new Map(readdirSync("vendor").map((name) => [name, readFileSync(`vendor/${name}`, "utf8")]));
+  const wrong = [...new Set([...wanted.keys(), ...found.keys()])].filter(
+    (it) => wanted.get(it) !== found.get(it),
+  );
+  if (wrong.length) {
+    console.error(`vendor/ differs from the lock file in ${wrong.join(", ")}. Run: node vendor.mjs`);
+    process.exit(1);
+  }
+} else {
+  rmSync("vendor", { recursive: true, force: true });
+  mkdirSync("vendor");
+  for (const [name, text] of wanted) writeFileSync(`vendor/${name}`, text);
+}

@@ -1,0 +1,57 @@
+//! The files of the web console, below `/console/` on the admin port. They are the same for every
+//! cell, so they need no user. The page sends its token with each request of its own.
+
+use crate::config::ServerConfig;
+use crate::http::body::Body;
+use crate::http::reply::{TEXT, empty, whole};
+use http::header::{
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, ETAG, HeaderValue, LOCATION, REFERRER_POLICY, VARY,
+    X_CONTENT_TYPE_OPTIONS,
+};
+use http::{Response, StatusCode};
+
+/// The page loads nothing from other hosts, runs no inline script, and shows in no frame.
+const POLICY: &str = "default-src 'none'; script-src 'self'; connect-src 'self'; style-src 'self'; \
+     img-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+/// The answer to a GET of this path, if it belongs to the console. `known` is `If-None-Match`.
+pub(crate) fn get(config: &ServerConfig, path: &str, known: &[&HeaderValue]) -> Option<Response<Body>> {
+    let name = match path.strip_prefix("/console")? {
+        "" => return Some(redirect()),
+        "/" => "index.html",
+        rest => rest.strip_prefix('/')?,
+    };
+    let (_, bytes) = config.console.iter().find(|(it, _)| *it == name)?;
+    let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
+    let tag = format!("\"{:x}\"", u64::from_be_bytes(*digest.as_ref().first_chunk()?));
+    let is_known = known.iter().any(|list| list.to_str().is_ok_and(|list| list.contains(&tag)));
+    let mut response =
+        if is_known { empty(StatusCode::NOT_MODIFIED) } else { whole(media_type(name), *bytes) };
+    let headers = response.headers_mut();
+    headers.insert(ETAG, HeaderValue::try_from(tag).ok()?);
+    // After an upgrade, a browser must not mix modules of two releases.
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+    Some(response)
+}
+
+/// Leads from `/` or `/console` to the console. The link is relative, so it also works below the
+/// path prefix of a proxy.
+pub(crate) fn redirect() -> Response<Body> {
+    let mut response = empty(StatusCode::TEMPORARY_REDIRECT);
+    response.headers_mut().insert(LOCATION, HeaderValue::from_static("console/"));
+    response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
+    response
+}
+
+fn media_type(name: &str) -> &'static str {
+    match name.rsplit('.').next() {
+        Some("html") => "text/html; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        Some("js") => "text/javascript; charset=utf-8",
+        Some("svg") => "image/svg+xml",
+        _ => TEXT,
+    }
+}

@@ -1,4 +1,4 @@
-// The common cases in Chromium.
+// The common cases in Chromium, with the copy of the client that the console serves.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -15,11 +15,7 @@ test("the common cases in Chromium", { skip: !executablePath }, async (t) => {
   const page = await browser.newPage();
   const path = `${import.meta.dirname}/cases.js`;
   await page.route("**/console/cases.js", (route) => route.fulfill({ path }));
-  await page.route("**/console/", (it) => it.fulfill({ contentType: "text/html", body: "" }));
-  await page.route("**/console/client/*", (it) => {
-    return it.fulfill({ path: `${import.meta.dirname}/../src/${it.request().url().split("/").pop()}` });
-  });
-  await page.goto(`http://${peer.http}/console/`);
+  await page.goto(`http://${peer.admin}/console/`);
 
   for (const [index, name] of Object.keys(cases).entries()) {
     const run = async ([name, table]) => {

@@ -1,0 +1,36 @@
+# The image that you built from dist/Containerfile, as in example.com/skein:0.1.0. Required.
+image: ""
+imagePullSecrets: []
+
+# Each peer needs a ticket. After a change, move the rows: see "Kubernetes" in docs/INSTALL.md.
+peers: 3
+
+# The secret with POD.RELEASE.NAMESPACE.svc.ticket for each pod. Default: RELEASE-tickets.
+ticketsSecret: ""
+
+# A job at the installation spreads the rows over all peers. Its secret has admin.env and ca.pem.
+firstAtlas:
+  enabled: true
+  # Default: RELEASE-admin.
+  secret: ""
+
+storage:
+  size: 20Gi
+  # Empty for the cluster's default.
+  className: ""
+
+resources:
+  requests: { cpu: 500m, memory: 2Gi }
+  limits: { memory: 2Gi }
+
+# The share of the memory limit that the server uses. The rest caches its files.
+memory: 50%
+
+# Two peers on one node fail together. Set this to false only to try the chart on a single node.
+onePeerPerNode: true
+nodeSelector: {}
+tolerations: []
+
+# Further settings, as in [{ name: SKEIN_BACKUP_TO, value: s3://acme/skein }].
+env: []
+envFrom: []

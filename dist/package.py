@@ -1,0 +1,320 @@
+#!/usr/bin/env python3
+"""Turns Linux binaries of Skein into an archive, a .deb, an .rpm, a wheel and an npm package.
+
+The first binary has to run on this machine, because it writes the man pages and the completions.
+Further ones are for other processors. The npm package holds all of them.
+"""
+
+import argparse
+import base64
+import email.utils
+import gzip
+import hashlib
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+import zipfile
+from dataclasses import dataclass
+from pathlib import Path
+
+DIST = Path(__file__).resolve().parent
+ROOT = DIST.parent
+SUMMARY = "distributed, transactional key-value database with an HTTP API"
+DESCRIPTION = """Skein keeps the history of every row, writes several rows together or not at
+all, and speaks plain HTTP. One server is a database. Three or more go on when
+one of them fails."""
+LICENCE = "MIT OR Apache-2.0"
+SERVER_README = f"""# skeindb-server
+
+{DESCRIPTION}
+
+This package has the program `skein`, also named `skeindb-server`, for Linux.
+It gives tests a real database without a container:
+
+    skein serve --solo --init --http-addr :0 --admin-addr :0 --ready-file ready.json ./db
+
+When the server is ready, `ready.json` has its addresses. SIGTERM stops it.
+"""
+# By the machine in the ELF header: the names of the kernel, of Debian and of Node.js.
+PROCESSORS = {62: ("x86_64", "amd64", "x64"), 183: ("aarch64", "arm64", "arm64")}
+
+
+def fail(what, because, next_step):
+    sys.exit(f"error: {what}\n  because: {because}\n  next: {next_step}")
+
+
+def run(*command, cwd=None):
+    """Returns the output of a command that has to succeed."""
+    words = [str(word) for word in command]
+    try:
+        done = subprocess.run(words, cwd=cwd, capture_output=True, text=True, check=False)
+    except OSError as error:
+        fail(f"cannot run {words[0]}", error, "install it, or choose other packages with --format")
+    if done.returncode != 0:
+        fail(f"{' '.join(words)} failed", done.stderr.strip(), "correct that, and run this again")
+    return done.stdout
+
+
+def put(path, content, mode=0o644):
+    """Writes text, bytes or the content of a file. A name that ends in .gz compresses it."""
+    if isinstance(content, Path):
+        content = content.read_bytes()
+    data = content.encode() if isinstance(content, str) else content
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(gzip.compress(data, mtime=0) if path.suffix == ".gz" else data)
+    path.chmod(mode)
+
+
+def files_in(folder):
+    return sorted(path for path in folder.rglob("*") if path.is_file())
+
+
+@dataclass
+class Binary:
+    """A stripped binary, and what it needs of a machine."""
+
+    path: Path
+    machine: str
+    debian: str
+    node: str
+    glibc: tuple
+    needs_libgcc: bool
+
+    @staticmethod
+    def read(source, work):
+        header = b""
+        if source.is_file():
+            with source.open("rb") as file:
+                header = file.read(20)
+        names = PROCESSORS.get(int.from_bytes(header[18:], "little"))
+        if header[:4] != b"\x7fELF" or not names:
+            fail(f"cannot package {source}", "it is not a Linux binary for x86-64 or 64-bit Arm",
+                 "build one with cargo build --profile dist")
+        path = work / names[0] / "skein"
+        if path.exists():
+            fail(f"cannot package {source}", f"it is the second for {names[0]}", "name only one")
+        path.parent.mkdir()
+        strip = "strip" if names[0] == os.uname().machine else f"{names[0]}-linux-gnu-strip"
+        run(strip, "--remove-section=.comment", "-o", path, source)
+        needs = run("readelf", "--dynamic", "--version-info", path)
+        glibc = max([17, *map(int, re.findall(r"Name: GLIBC_2\.(\d+)", needs))])
+        return Binary(path, *names, (2, glibc), "libgcc_s" in needs)
+
+
+def third_party_licences(binaries):
+    """The licences of all that is in the binaries. Libraries with the same text share it."""
+    targets = [f"--filter-platform={it.machine}-unknown-linux-gnu" for it in binaries]
+    graph = json.loads(run("cargo", "metadata", "--locked", "--format-version=1", *targets, cwd=ROOT))
+    packages = {package["id"]: package for package in graph["packages"]}
+    edges = {node["id"]: node["deps"] for node in graph["resolve"]["nodes"]}
+    linked, next_ids = set(), [id for id in packages if packages[id]["name"] == "skein"]
+    while next_ids:
+        for edge in edges[next_ids.pop()]:
+            if edge["pkg"] not in linked and any(it["kind"] is None for it in edge["dep_kinds"]):
+                linked.add(edge["pkg"])
+                next_ids.append(edge["pkg"])
+
+    def is_licence(path):
+        return re.search(r"licen[cs]e|copying|notice", path.name, re.I) and path.suffix != ".rs"
+
+    index, users = [], {}
+    for package in (packages[id] for id in sorted(linked) if packages[id]["source"]):
+        name = f"{package['name']} {package['version']}"
+        index.append(f"{name}: {package['license']}  {', '.join(package['authors'])}".strip())
+        for path in filter(is_licence, files_in(Path(package["manifest_path"]).parent)):
+            users.setdefault(path.read_text(errors="replace").strip(), []).append(name)
+    for path in filter(is_licence, files_in(ROOT / "crates/console/vendor")):
+        users.setdefault(path.read_text().strip(), []).append("the console")
+    users[(ROOT / "data/README.md").read_text().strip()] = ["the airports of skein demo"]
+    texts = [f"{'=' * 80}\n" + "\n".join(names) + f"\n\n{text}\n" for text, names in users.items()]
+    return "\n".join(["Skein contains the following work of others.\n", *sorted(index), "", *texts])
+
+
+class Release:
+    """What all packages share, and one method for each format."""
+
+    def __init__(self, binaries, work, out, maintainer):
+        self.binaries, self.out, self.maintainer = binaries, out, maintainer
+        skein = binaries[0].path
+        self.version = run(skein, "--version").split()[1]
+        self.time = int(os.environ.get("SOURCE_DATE_EPOCH", time.time()))
+        run(skein, "man", work / "man")
+        self.man_pages = files_in(work / "man")
+        self.completions = {it: run(skein, "completions", it) for it in ("bash", "zsh", "fish")}
+        self.licences = {name: (ROOT / name).read_text() for name in ("LICENSE-MIT", "LICENSE-APACHE")}
+        self.licences["THIRD-PARTY-LICENSES"] = third_party_licences(binaries)
+
+    def put_licences(self, folder):
+        for name, text in self.licences.items():
+            put(folder / name, text)
+
+    def put_program(self, prefix, binary, zsh="site-functions"):
+        """The binary and its documents, as they lie below /usr or /usr/local."""
+        put(prefix / "bin/skein", binary.path, 0o755)
+        for page in self.man_pages:
+            put(prefix / f"share/man/man1/{page.name}.gz", page)
+        put(prefix / "share/bash-completion/completions/skein", self.completions["bash"])
+        put(prefix / f"share/zsh/{zsh}/_skein", self.completions["zsh"])
+        put(prefix / "share/fish/vendor_completions.d/skein.fish", self.completions["fish"])
+        put(prefix / "share/doc/skein/examples/skein.toml", ROOT / "docs/skein.toml")
+        put(prefix / "share/doc/skein/examples/alerts.yml", ROOT / "docs/monitoring/alerts.yml")
+        put(prefix / "share/doc/skein/changelog.gz", ROOT / "CHANGELOG.md")
+
+    def put_service(self, root, units):
+        """The unit, and the template for further servers, which differs only in its names."""
+        unit = (DIST / "systemd/skein.service").read_text()
+        put(root / units / "skein.service", unit)
+        for single, instance in [
+            ("database server", "database server %i"),
+            ("StateDirectory=skein", "StateDirectory=skein-%i"),
+            ("/var/lib/skein", "/var/lib/skein-%i"),
+            ("/etc/skein/skein.", "/etc/skein/%i."),
+        ]:
+            unit = unit.replace(single, instance)
+        put(root / units / "skein@.service", unit)
+        put(root / "etc/skein/skein.toml", DIST / "systemd/skein.toml")
+
+    def archive(self, stage, binary):
+        name = f"skein-{self.version}-{binary.machine}-linux"
+        self.put_program(stage / name, binary)
+        self.put_licences(stage / name / "share/doc/skein")
+        run("tar", "--sort=name", "--owner=0", "--group=0", "--numeric-owner", f"--mtime=@{self.time}",
+            "-czf", self.out / f"{name}.tar.gz", "-C", stage, name)
+
+    def deb(self, stage, binary):
+        self.put_program(stage / "usr", binary, zsh="vendor-completions")
+        self.put_service(stage, "lib/systemd/system")
+        doc = stage / "usr/share/doc/skein"
+        put(doc / "THIRD-PARTY-LICENSES.gz", self.licences["THIRD-PARTY-LICENSES"])
+        put(doc / "copyright",
+            "You may use Skein under the MIT licence below or, at your option, under the one in\n"
+            "/usr/share/common-licenses/Apache-2.0. THIRD-PARTY-LICENSES.gz covers its libraries.\n\n"
+            + self.licences["LICENSE-MIT"])
+        put(doc / "changelog.Debian.gz",
+            f"skein ({self.version}-1) unstable; urgency=medium\n\n  * See changelog.gz.\n\n"
+            f" -- {self.maintainer}  {email.utils.formatdate(self.time).replace('-0000', '+0000')}\n")
+        files = files_in(stage)
+        sums = [f"{hashlib.md5(it.read_bytes()).hexdigest()}  {it.relative_to(stage)}\n" for it in files]
+        depends = ["adduser", "libc6 (>= %d.%d)" % binary.glibc] + ["libgcc-s1"] * binary.needs_libgcc
+        control = {
+            "Package": "skein",
+            "Version": f"{self.version}-1",
+            "Architecture": binary.debian,
+            "Maintainer": self.maintainer,
+            "Installed-Size": sum(it.stat().st_size // 1024 + 1 for it in files),
+            "Depends": ", ".join(depends),
+            "Recommends": "ca-certificates",
+            "Section": "database",
+            "Priority": "optional",
+            "Description": f"{SUMMARY}\n{DESCRIPTION}".replace("\n", "\n "),
+        }
+        put(stage / "DEBIAN/control", "".join(f"{key}: {value}\n" for key, value in control.items()))
+        put(stage / "DEBIAN/md5sums", "".join(sums))
+        put(stage / "DEBIAN/conffiles", "/etc/skein/skein.toml\n")
+        for script in files_in(DIST / "deb"):
+            put(stage / "DEBIAN" / script.name, script, 0o755)
+        run("dpkg-deb", "--root-owner-group", "-z1", "--build", stage, self.out)
+
+    def rpm(self, stage, binary):
+        root = stage / "root"
+        self.put_program(root / "usr", binary)
+        self.put_service(root, "usr/lib/systemd/system")
+        self.put_licences(root / "usr/share/licenses/skein")
+        macros = {
+            "_topdir": stage,
+            "_rpmdir": self.out,
+            "_build_name_fmt": "%%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm",
+            "_binary_payload": "w6.gzdio",
+            "staged": root,
+            "skein_version": self.version,
+            "skein_summary": SUMMARY.capitalize().replace("http api", "HTTP API"),
+            "skein_description": DESCRIPTION.replace("\n", "\\\n"),
+        }
+        defines = [f"--define={name} {value}" for name, value in macros.items()]
+        run("rpmbuild", "-bb", "--target", binary.machine, *defines, DIST / "skein.spec")
+
+    def wheel(self, stage, binary):
+        name = f"skeindb_server-{self.version}"
+        tag = "py3-none-manylinux_%d_%d_%s" % (*binary.glibc, binary.machine)
+        scripts, info = stage / f"{name}.data/scripts", stage / f"{name}.dist-info"
+        put(scripts / "skein", binary.path, 0o755)
+        # uvx runs the program that is named as the package.
+        put(scripts / "skeindb-server", launcher("skein"), 0o755)
+        self.put_licences(info / "licenses")
+        put(info / "WHEEL", f"Wheel-Version: 1.0\nGenerator: skein\nRoot-Is-Purelib: false\nTag: {tag}\n")
+        put(info / "METADATA",
+            f"Metadata-Version: 2.4\nName: skeindb-server\nVersion: {self.version}\n"
+            f"Summary: Skein, a {SUMMARY}\nLicense-Expression: {LICENCE}\n"
+            + "".join(f"License-File: {file}\n" for file in self.licences)
+            + f"Description-Content-Type: text/markdown\n\n{SERVER_README}")
+        record = ""
+        for path in files_in(stage):
+            digest = base64.urlsafe_b64encode(hashlib.sha256(path.read_bytes()).digest()).rstrip(b"=")
+            record += f"{path.relative_to(stage)},sha256={digest.decode()},{path.stat().st_size}\n"
+        put(info / "RECORD", f"{record}{info.name}/RECORD,,\n")
+        with zipfile.ZipFile(self.out / f"{name}-{tag}.whl", "w", zipfile.ZIP_DEFLATED) as wheel:
+            for path in files_in(stage):
+                wheel.write(path, path.relative_to(stage))
+
+    def npm(self, stage):
+        for binary in self.binaries:
+            put(stage / f"bin/{binary.machine}/skein", binary.path, 0o755)
+        put(stage / "bin/skein", launcher("$(uname -m)/skein"), 0o755)
+        put(stage / "README.md", SERVER_README)
+        self.put_licences(stage)
+        put(stage / "package.json", json.dumps({
+            "name": "skeindb-server",
+            "version": self.version,
+            "description": f"Skein, a {SUMMARY}",
+            "license": LICENCE,
+            "bin": {"skein": "bin/skein", "skeindb-server": "bin/skein"},
+            "os": ["linux"],
+            "libc": ["glibc"],
+            "cpu": [binary.node for binary in self.binaries],
+        }, indent=2))
+        run("npm", "pack", "--pack-destination", self.out, cwd=stage)
+
+
+def launcher(program):
+    """A script that becomes the program beside it, so that signals reach the server."""
+    return f'#!/bin/sh\nexec "$(dirname "$(readlink -f "$0")")/{program}" "$@"\n'
+
+
+def main():
+    formats = ["archive", "deb", "rpm", "wheel", "npm"]
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("binary", type=Path, nargs="+")
+    parser.add_argument("--out", type=Path, default=ROOT / "target/packages", help="default: target/packages")
+    parser.add_argument("--format", choices=formats, action="append", help="only this one; may be repeated")
+    parser.add_argument("--maintainer", default="Skein maintainers <maintainers@skein.example>",
+                        help="name and address for the .deb")
+    args = parser.parse_args()
+    os.umask(0o022)
+    with tempfile.TemporaryDirectory() as folder:
+        work = Path(folder)
+        (work / "out").mkdir()
+        binaries = [Binary.read(path, work) for path in args.binary]
+        release = Release(binaries, work, work / "out", args.maintainer)
+        for name in dict.fromkeys(args.format or formats):
+            if name == "npm":
+                release.npm(work / name)
+            else:
+                for binary in binaries:
+                    getattr(release, name)(work / f"{name}-{binary.machine}", binary)
+        # A failure above leaves the output as it was.
+        args.out.mkdir(parents=True, exist_ok=True)
+        for package in files_in(release.out):
+            print(f"{package.stat().st_size / 1e6:5.1f} MB  {shutil.move(package, args.out / package.name)}")
+    names = sorted(it.name for it in args.out.glob("skein*") if it.is_file())
+    put(args.out / "SHA256SUMS", run("sha256sum", *names, cwd=args.out))
+    for binary in binaries:
+        print("%s needs glibc %d.%d or later" % (binary.machine, *binary.glibc))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,6 +1,5 @@
-//! Runs the first command of the README and every block of its tour against the real binary, and
-//! compares the output. `...` in the README matches any text. White space at the end of an output
-//! is ignored.
+//! Runs the tour of the README and the tutorials of the book against the real binary, and compares
+//! the output. `docs/TESTING.md` tells how to write such a page.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
@@ -11,8 +10,12 @@ mod support;
 
 use skein_client::{Client, Config, Table, json};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use support::{Server, within};
+use std::process::Command;
+use std::time::{Duration, Instant};
+use support::{Server, without_settings};
+
+/// Longest time for all commands of a page.
+const PAGE_WITHIN: Duration = Duration::from_secs(120);
 
 /// A command of the tour and its expected output.
 #[derive(Debug, PartialEq, Eq)]
@@ -23,6 +26,11 @@ struct Step {
 
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().unwrap()
+}
+
+/// The directory of the binary under test.
+fn binaries() -> &'static Path {
+    Path::new(env!("CARGO_BIN_EXE_skein")).parent().unwrap()
 }
 
 /// Returns the code blocks of this kind.
@@ -38,21 +46,36 @@ fn blocks(readme: &str, kind: &str) -> Vec<String> {
     blocks
 }
 
-/// Splits a block: `$ ` starts a command, `> ` continues it, and all other lines are its output.
-fn steps(block: &str) -> Vec<Step> {
+/// The commands of a page. In a `console` block, `$ ` starts a command, `> ` continues it, and all
+/// other lines are its output. `<!-- until: COMMAND -->` waits where a reader would.
+fn steps(page: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
-    for line in block.lines() {
-        if let Some(command) = line.strip_prefix("$ ") {
-            steps.push(Step { command: command.to_owned(), expected: String::new() });
-            continue;
-        }
-        let step = steps.last_mut().expect("a block of the tour begins with a command");
-        match line.strip_prefix("> ") {
-            Some(more) => step.command.push_str(&format!("\n{more}")),
-            None => step.expected.push_str(&format!("{line}\n")),
+    let mut lines = page.lines();
+    while let Some(line) = lines.next() {
+        if let Some(condition) = remark(line, "until") {
+            let command = format!("until ({condition}) >/dev/null 2>&1; do sleep 0.1; done");
+            steps.push(Step { command, expected: String::new() });
+        } else if line == "```console" {
+            let first = steps.len();
+            for line in lines.by_ref().take_while(|line| *line != "```") {
+                if let Some(command) = line.strip_prefix("$ ") {
+                    steps.push(Step { command: command.to_owned(), expected: String::new() });
+                    continue;
+                }
+                let step = steps[first..].last_mut().expect("a block begins with a command");
+                match line.strip_prefix("> ") {
+                    Some(more) => step.command.push_str(&format!("\n{more}")),
+                    None => step.expected.push_str(&format!("{line}\n")),
+                }
+            }
         }
     }
     steps
+}
+
+/// The text of a line such as `<!-- kind: text -->`.
+fn remark<'a>(line: &'a str, kind: &str) -> Option<&'a str> {
+    line.strip_prefix("<!-- ")?.strip_prefix(kind)?.strip_prefix(": ")?.strip_suffix(" -->")
 }
 
 /// Whether `text` matches `pattern`, in which `...` stands for any text.
@@ -99,16 +122,18 @@ fn every_block_of_the_tour_does_what_the_readme_says() {
     let server = Server::start(&flags, &scratch.path().join("skein-data"));
     server.wait_for_line("imported 7884 rows");
 
-    let steps: Vec<Step> = blocks(&readme, "console").iter().flat_map(|block| steps(block)).collect();
+    let mut steps = steps(&readme);
     assert!(10 < steps.len(), "the tour has shrunk to {} steps", steps.len());
-    let outputs = run_in_one_shell(&root, &server, &steps);
-    assert_eq!(outputs.len(), steps.len(), "the shell ended early; last output: {:?}", outputs.last());
-    let wrong: Vec<String> = steps
-        .iter()
-        .zip(&outputs)
-        .filter(|(step, output)| !fits(step.expected.trim_end(), output.trim_end()))
-        .map(|(step, output)| format!("$ {}\nexpected:\n{}\nfound:\n{output}\n", step.command, step.expected))
-        .collect();
+    for step in &mut steps {
+        step.command = step
+            .command
+            .replace("localhost:7070", &server.http)
+            .replace("localhost:9990", &server.admin)
+            .replace("$PWD/target/release", &binaries().display().to_string());
+    }
+    let mut shell = without_settings(Command::new("bash"));
+    shell.current_dir(&root).env("SKEIN_URL", server.url()).env("SKEIN_ADMIN_URL", server.admin_url());
+    let wrong = mismatches(shell, &steps);
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     server.stop();
 }
@@ -138,35 +163,103 @@ fn the_client_s_example_does_what_it_says_and_is_what_its_readme_shows() {
     server.stop();
 }
 
+macro_rules! tutorials {
+    ($($name:ident)*) => {
+        const TUTORIALS: &[&str] = &[$(stringify!($name)),*];
+
+        mod tutorial {
+            $(#[test]
+            fn $name() {
+                super::follow(stringify!($name));
+            })*
+        }
+    };
+}
+
+tutorials!(first_row undo two_rows watch notebook grow replace upgrade alerts);
+
+#[test]
+fn every_shell_block_of_every_tutorial_is_run() {
+    for entry in std::fs::read_dir(repository().join("docs/tutorials")).unwrap() {
+        let path = entry.unwrap().path();
+        let name = path.file_stem().unwrap().to_string_lossy().replace('-', "_");
+        assert!(TUTORIALS.contains(&name.as_str()), "add {name} to tutorials!(…)");
+        let page = std::fs::read_to_string(&path).unwrap();
+        let fences: Vec<&str> = page.lines().filter(|line| line.contains("```")).collect();
+        assert!(!fences.is_empty(), "{name} has no block");
+        for fence in fences.chunks(2) {
+            assert_eq!(fence, ["```console", "```"], "{name} has a block that no test runs");
+        }
+    }
+}
+
+#[test]
+fn a_wrong_output_and_an_early_end_are_noticed() {
+    let wrong = |block: &str| mismatches(Command::new("bash"), &steps(&format!("```console\n{block}\n```")));
+    assert_eq!(wrong("$ A=1\n$ echo \\\n> $A\n1"), [""; 0]);
+    assert_eq!(wrong("$ echo 1\n2").len(), 1);
+    assert_eq!(wrong("$ echo 1 >&2").len(), 1);
+    assert_eq!(wrong("$ exit\n$ true").len(), 1);
+}
+
+/// Runs a tutorial in an empty directory. In its own network it can use the usual ports, and all
+/// processes that it starts end with its shell. The variable `SKEIN` may name another binary.
+fn follow(name: &str) {
+    let path = repository().join(format!("docs/tutorials/{}.md", name.replace('_', "-")));
+    let page = std::fs::read_to_string(path).unwrap();
+    let scratch = tempfile::tempdir().unwrap();
+    let bin = tempfile::tempdir().unwrap();
+    let skein = std::env::var_os("SKEIN").map_or(binaries().join("skein"), |it| repository().join(it));
+    std::os::unix::fs::symlink(skein, bin.path().join("skein")).unwrap();
+    let search_path = format!("{}:{}", bin.path().display(), std::env::var("PATH").unwrap());
+    let shell = || {
+        let mut shell = without_settings(Command::new("unshare"));
+        shell.args(["--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"]);
+        shell.args(["sh", "-c", r#"ip link set lo up && exec bash "$@""#, "sh"]);
+        shell.current_dir(scratch.path()).env("PATH", &search_path).env("CHECKOUT", repository());
+        shell
+    };
+    let works = |command| shell().args(["-c", command]).output().is_ok_and(|it| it.status.success());
+    if !works("true") {
+        return eprintln!("NOT TESTED: the tutorial {name}, because there are no network namespaces");
+    }
+    if let Some(need) = page.lines().filter_map(|line| remark(line, "needs")).find(|need| !works(need)) {
+        assert!(std::env::var_os("TUTORIAL_TOOLS").is_none(), "`{need}` fails");
+        return eprintln!("NOT TESTED: the tutorial {name}, because `{need}` fails; docs/test.sh runs it");
+    }
+    let wrong = mismatches(shell(), &steps(&page));
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
 /// Runs all commands in one shell, so that they share variables, as in an interactive session.
-fn run_in_one_shell(root: &Path, server: &Server, steps: &[Step]) -> Vec<String> {
-    const MARK: &str = "--- next step of the tour ---";
-    let bin = Path::new(env!("CARGO_BIN_EXE_skein")).parent().unwrap();
+/// Describes those whose output is not the expected one, apart from white space at its end.
+fn mismatches(mut shell: Command, steps: &[Step]) -> Vec<String> {
+    const MARK: &str = "--- next step ---";
     let mut script = String::from("exec 2>&1\n");
     for step in steps {
-        let command = step
-            .command
-            .replace("localhost:7070", &server.http)
-            .replace("localhost:9990", &server.admin)
-            .replace("$PWD/target/release", &bin.display().to_string());
-        script.push_str(&format!("{command}\nprintf '\\n{MARK}\\n'\n"));
+        script.push_str(&format!("{}\nprintf '\\n{MARK}\\n'\n", step.command));
     }
     let out = tempfile::NamedTempFile::new().unwrap();
-    let mut shell = Command::new("bash")
-        .arg("-c")
-        .arg(script)
-        .current_dir(root)
-        .env("SKEIN_URL", server.url())
-        .env("SKEIN_ADMIN_URL", server.admin_url())
-        .stdin(Stdio::null())
-        .stdout(out.reopen().unwrap())
-        .spawn()
-        .unwrap();
-    within(|| shell.try_wait().unwrap());
+    let mut shell = shell.arg("-c").arg(script).stdout(out.reopen().unwrap()).spawn().unwrap();
+    let deadline = Instant::now() + PAGE_WITHIN;
+    while shell.try_wait().unwrap().is_none() {
+        if deadline < Instant::now() {
+            shell.kill().unwrap();
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
     let text = std::fs::read_to_string(out.path()).unwrap();
-    let mut outputs: Vec<String> =
-        text.split(&format!("\n{MARK}\n")).map(|output| output.trim_end().to_owned()).collect();
-    // The text after the last mark.
-    assert_eq!(outputs.pop().as_deref(), Some(""));
-    outputs
+    let separator = format!("\n{MARK}\n");
+    let mut outputs: Vec<&str> = text.split(&separator).collect();
+    let after_the_last_mark = outputs.pop().unwrap();
+    let mut wrong: Vec<String> = steps
+        .iter()
+        .zip(&outputs)
+        .filter(|(step, output)| !fits(step.expected.trim_end(), output.trim_end()))
+        .map(|(step, output)| format!("$ {}\nexpected:\n{}\nfound:\n{output}\n", step.command, step.expected))
+        .collect();
+    if let Some(step) = steps.get(outputs.len()) {
+        wrong.push(format!("$ {}\nhangs, or ends the shell, after:\n{after_the_last_mark}", step.command));
+    }
+    wrong
 }

@@ -162,7 +162,8 @@ class Release:
         put(prefix / f"share/zsh/{zsh}/_skein", self.completions["zsh"])
         put(prefix / "share/fish/vendor_completions.d/skein.fish", self.completions["fish"])
         put(prefix / "share/doc/skein/examples/skein.toml", ROOT / "docs/skein.toml")
-        put(prefix / "share/doc/skein/examples/alerts.yml", ROOT / "docs/monitoring/alerts.yml")
+        for name in ("alerts.yml", "grafana.json"):
+            put(prefix / "share/doc/skein/examples" / name, ROOT / "docs/monitoring" / name)
         put(prefix / "share/doc/skein/changelog.gz", ROOT / "CHANGELOG.md")
 
     def put_service(self, root, units):

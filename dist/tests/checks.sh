@@ -44,6 +44,7 @@ END
 check_archive() {
   (cd "$OUT" && sha256sum --quiet --check SHA256SUMS)
   grep -q '^tokio [0-9.]*: MIT' "$WORK/archive/share/doc/skein/THIRD-PARTY-LICENSES"
+  grep -q 'lit-html' "$WORK/archive/share/doc/skein/THIRD-PARTY-LICENSES"
   with_only_glibc
   start_write_stop ./skein
 }

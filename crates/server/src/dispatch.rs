@@ -62,7 +62,7 @@ async fn handle(
     let id = sane_request_id(&parts.headers).cloned().unwrap_or_else(|| state.ids.next());
     let verb = Verb::of(&parts.method);
     let mut seen = Seen { label: Label::Unknown, administrator: None };
-    let mut phases = None;
+    let mut phases = PhaseTimes::default();
     let answered = match conn.take_fragment() {
         true => Err(Problem::bad_request(
             "The request's target has a bare '#', which ends it for some programs. In a key it is spelled %23. Nothing changed.",
@@ -70,9 +70,7 @@ async fn handle(
         false => {
             // Pinned here, so that this large future is neither copied nor stored twice.
             let answering = pin!(answer(state, port, conn, verb, &parts, &mut body, &mut seen));
-            let (answered, times) = PhaseTimes::measure(started, answering).await;
-            phases = Some(times);
-            answered
+            phases.measure(answering).await
         }
     };
     let label = seen.label;
@@ -106,7 +104,7 @@ async fn handle(
         id = ?id, method = %parts.method, path = parts.uri.path(), status = response.status().as_u16(), ?took, "answered"
     );
     if state.config.slow_request <= took && label != Label::Watch {
-        let phases = phases.into_iter().flat_map(|times| times.until(started + took)).collect();
+        let phases = phases.finish(started, took);
         let ended =
             slow::Ended { port, parts: &parts, id: &id, label, status: response.status(), took, phases };
         slow::note(state, ended);

@@ -4,6 +4,8 @@
 //! anyway, so a fast request costs no further clock reading, lock or allocation.
 
 use std::cell::Cell;
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -40,49 +42,69 @@ impl RequestPhase {
 
     /// Notes that the request of this task enters the phase. Does nothing outside
     /// [`PhaseTimes::measure`].
+    #[inline]
     pub fn enter(self, now: Instant) {
-        let _ = TIMES.try_with(|times| times.set(times.get().entered(self, now)));
+        let Some(current) = CURRENT.get() else { return };
+        if current != RequestPhase::Receive {
+            SPENT.set(with_spent(SPENT.get(), current, SINCE.get(), now));
+        }
+        SINCE.set(Some(now));
+        if current != RequestPhase::Transaction {
+            CURRENT.set(Some(self));
+        }
     }
 
     /// Whether the request of this task is in this phase.
     pub(crate) fn is_current(self) -> bool {
-        TIMES.try_with(|times| times.get().current == self).unwrap_or(false)
+        CURRENT.get() == Some(self)
     }
 }
 
-tokio::task_local! {
-    static TIMES: Cell<PhaseTimes>;
+/// Microseconds in each phase but `Receive`. That is the rest, so a fast request computes nothing.
+type Spent = [u32; RequestPhase::ALL.len()];
+
+// The phases of the request that this thread is polling. A task-local value of Tokio took more than
+// twice as long, which was 1 % of a read.
+thread_local! {
+    static CURRENT: Cell<Option<RequestPhase>> = const { Cell::new(None) };
+    static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
+    static SPENT: Cell<Spent> = const { Cell::new([0; RequestPhase::ALL.len()]) };
+}
+
+fn with_spent(mut spent: Spent, phase: RequestPhase, since: Option<Instant>, now: Instant) -> Spent {
+    let micros = now.saturating_duration_since(since.unwrap_or(now)).as_micros();
+    spent[phase as usize] = spent[phase as usize].saturating_add(u32::try_from(micros).unwrap_or(u32::MAX));
+    spent
 }
 
 /// The time that a request has spent in each phase.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Default)]
 pub struct PhaseTimes {
-    current: RequestPhase,
-    since: Instant,
-    micros: [u32; RequestPhase::ALL.len()],
+    /// `None` before the request runs.
+    current: Option<RequestPhase>,
+    since: Option<Instant>,
+    spent: Spent,
 }
 
 impl PhaseTimes {
-    /// Runs a request that began at `started`, and returns its phases with its result.
-    pub fn measure<F: Future>(started: Instant, request: F) -> impl Future<Output = (F::Output, PhaseTimes)> {
-        let times = PhaseTimes { current: RequestPhase::Receive, since: started, micros: Default::default() };
-        TIMES.scope(Cell::new(times), async move { (request.await, TIMES.with(Cell::get)) })
+    /// Runs a request, and notes its phases.
+    pub fn measure<F: Future>(&mut self, mut request: Pin<&mut F>) -> impl Future<Output = F::Output> {
+        poll_fn(move |cx| {
+            CURRENT.set(self.current.or(Some(RequestPhase::Receive)));
+            SINCE.set(self.since);
+            SPENT.set(self.spent);
+            let polled = request.as_mut().poll(cx);
+            (self.current, self.since, self.spent) = (CURRENT.take(), SINCE.get(), SPENT.get());
+            polled
+        })
     }
 
-    fn entered(mut self, phase: RequestPhase, now: Instant) -> PhaseTimes {
-        let spent = u32::try_from(now.saturating_duration_since(self.since).as_micros()).unwrap_or(u32::MAX);
-        let micros = &mut self.micros[self.current as usize];
-        *micros = micros.saturating_add(spent);
-        self.since = self.since.max(now);
-        if self.current != RequestPhase::Transaction {
-            self.current = phase;
-        }
-        self
-    }
-
-    /// The phases that took any time, for a request that ended at `end`.
-    pub fn until(self, end: Instant) -> impl Iterator<Item = (RequestPhase, Duration)> {
-        let phases = RequestPhase::ALL.into_iter().zip(self.entered(self.current, end).micros);
-        phases.filter(|(_, micros)| *micros != 0).map(|(phase, it)| (phase, Duration::from_micros(it.into())))
+    /// The phases that took any time, for a request that began at `started` and `took` so long.
+    pub fn finish(self, started: Instant, took: Duration) -> Vec<(RequestPhase, Duration)> {
+        let current = self.current.unwrap_or(RequestPhase::Receive);
+        let spent = with_spent(self.spent, current, self.since, started + took);
+        let [_, others @ ..] = spent.map(|micros| Duration::from_micros(micros.into()));
+        let times = [took.saturating_sub(others.iter().sum())].into_iter().chain(others);
+        RequestPhase::ALL.into_iter().zip(times).filter(|(_, time)| !time.is_zero()).collect()
     }
 }

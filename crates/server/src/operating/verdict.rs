@@ -232,3 +232,57 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
         ),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    /// Five healthy peers, with the catalog on all of them and a cohort on each list of hosts.
+    fn status(cohorts: &[&[u64]]) -> CellStatus {
+        let peer = |host| {
+            json!({"host": HostId(host), "isMe": false, "health": "healthy", "connected": true, "draining": false,
+                "cohorts": 0, "leads": 0, "votes": true})
+        };
+        let cohort = |(index, hosts): (usize, &&[u64])| {
+            let hosts: Vec<HostId> = hosts.iter().copied().map(HostId).collect();
+            let replicas: Vec<_> =
+                hosts.iter().map(|host| json!({"host": host, "store": "1", "votes": true})).collect();
+            json!({"index": index, "group": 1, "state": "settled", "origin": hosts, "target": hosts,
+                "leader": hosts[0], "term": 1, "committed": 1, "replicas": replicas})
+        };
+        let peers = [1, 2, 3, 4, 5].map(peer);
+        serde_json::from_value(json!({
+            "cell": "1", "host": "1", "atlasVersion": 4, "alerts": [], "peers": peers,
+            "cohorts": cohorts.iter().enumerate().map(cohort).collect::<Vec<_>>(),
+            "catalog": {"version": 9, "schemaVersion": 1, "term": 1, "leader": "1", "members": peers}
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn the_weakest_cohort_or_the_catalog_decides_how_many_peers_may_fail() {
+        let mut five = status(&[&[1, 2, 3, 4, 5]]);
+        assert_eq!(diagnose(&five).summary, "All is well. 2 more peers may fail.");
+        assert_eq!(diagnose(&status(&[&[1, 2, 3, 4, 5], &[1, 2, 3]])).may_fail, Some(1));
+        five.cohorts[0].replicas[3..].iter_mut().for_each(|replica| replica.votes = false);
+        assert_eq!(diagnose(&five).may_fail, Some(1), "replicas that catch up do not count");
+
+        let mut three = status(&[&[1, 2, 3]]);
+        three.peers[4].health = Health::Down;
+        assert_eq!(diagnose(&three).summary, "1 peer down. One more peer may fail.");
+        let alert = Alert { kind: AlertKind::LogFailed, subject: "log".into(), detail: String::new() };
+        three.alerts.push(ReportedAlert { alert, reported_by: HostId(4) });
+        assert_eq!(diagnose(&three).may_fail, Some(0), "the catalog has three working voters of five");
+    }
+
+    #[test]
+    fn cohorts_without_a_leader_are_problems_before_their_alerts_arrive() {
+        let mut status = status(&[&[1], &[2], &[3]]);
+        status.cohorts[1..].iter_mut().for_each(|cohort| cohort.leader = None);
+        let diagnosis = diagnose(&status);
+        assert_eq!((diagnosis.well, diagnosis.summary.as_str()), (false, "cohorts 1 and 2 unavailable."));
+        assert_eq!(diagnosis.problems[1].reported.alert.subject, "cohort 2");
+        assert_eq!(numbered(&status, &[0; 10]), "10 of 3 cohorts");
+    }
+}

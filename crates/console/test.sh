@@ -17,7 +17,7 @@ if [ $# -eq 0 ]; then
     npm ci --silent --prefer-offline --ignore-scripts
     node vendor.mjs --check
     npx tsc
-    npx prettier --log-level warn --check page imports tests vendor.mjs
+    npx prettier --log-level warn --check 'page/**/*.{js,ts,css}' imports tests vendor.mjs
     set -- tests/*.test.mjs
 fi
 

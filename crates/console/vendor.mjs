@@ -26,17 +26,20 @@ const inputs = Object.keys(metafile.inputs);
 const packages = new Set(
   inputs.flatMap((path) => path.match(/^.*node_modules\/(@[^/]+\/)?[^/]+/)?.[0] ?? []),
 );
-const licences = [...packages].sort().map((folder) => {
+/** The packages, by the text of their licence. */
+const licences = new Map();
+for (const folder of [...packages].sort()) {
   const { name, version, license } = JSON.parse(readFileSync(`${folder}/package.json`, "utf8"));
   const file = readdirSync(folder).find((it) => /^licen[cs]e/i.test(it));
   if (!file || !["MIT", "BSD-3-Clause"].includes(license)) {
     throw new Error(`${name} has no licence file, or a licence that is not on the list: ${license}`);
   }
-  return `== ${name} ${version} (${license}) ==\n\n${readFileSync(`${folder}/${file}`, "utf8").trim()}\n`;
-});
+  const text = readFileSync(`${folder}/${file}`, "utf8").replaceAll("\r", "").trim();
+  licences.set(text, `${licences.get(text) ?? ""}== ${name} ${version} (${license}) ==\n`);
+}
 
 const wanted = new Map(outputFiles.map((file) => [basename(file.path), file.text]));
-wanted.set("LICENSES.txt", licences.join("\n").replaceAll("\r", ""));
+wanted.set("LICENSES.txt", [...licences].map(([text, names]) => `${names}\n${text}\n`).join("\n"));
 
 if (process.argv.includes("--check")) {
   const found = new Map(readdirSync("vendor").map((name) => [name, readFileSync(`vendor/${name}`, "utf8")]));

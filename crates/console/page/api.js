@@ -43,7 +43,8 @@ export const kindOf = (error) => /** @type {{kind?: string} | undefined} */ (err
  * @param {Error} error */
 export const mayPass = (error) => !(error instanceof Problem) || 429 <= (error.status ?? 500);
 
-/** @type {typeof fetch} */
+/** As `fetch`, with the token.
+ * @param {RequestInfo | URL} url @param {RequestInit} [init] */
 export async function send(url, init = {}) {
   const { token } = session;
   const headers = new Headers(init.headers);
@@ -63,14 +64,19 @@ export async function send(url, init = {}) {
  * @param {{body?: string, ifMatch?: string, headers?: Record<string, string>}} [options] */
 export async function request(method, path, { body, ifMatch, headers = {} } = {}) {
   const reads = method === "GET" || method === "HEAD";
-  const signal = AbortSignal.timeout(reads ? READ_TIMEOUT_MS : CHANGE_TIMEOUT_MS);
+  // Only the beginning of an answer has a time limit, because a large value may take long.
+  const late = new AbortController();
+  const timer = setTimeout(() => late.abort(), reads ? READ_TIMEOUT_MS : CHANGE_TIMEOUT_MS);
   if (ifMatch) headers = { ...headers, "If-Match": ifMatch };
-  const response = await send(new URL(path, base), { method, body, headers, signal }).catch(() => {
-    const next = reads
-      ? "Check that it runs, or open the console of another peer."
-      : "The change may have happened. Look before you repeat it.";
-    throw new Problem({ title: "No answer", detail: `The peer at ${base.host} does not answer. ${next}` });
-  });
+  const response = await send(new URL(path, base), { method, body, headers, signal: late.signal }).catch(
+    () => {
+      const next = reads
+        ? "Check that it runs, or open the console of another peer."
+        : "The change may have happened. Look before you repeat it.";
+      throw new Problem({ title: "No answer", detail: `The peer at ${base.host} does not answer. ${next}` });
+    },
+  );
+  clearTimeout(timer);
   if (response.ok) return response;
   const { status } = response;
   const problem = await response.json().catch(() => undefined);

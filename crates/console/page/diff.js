@@ -47,27 +47,14 @@ const marked = (line, ranges) => [
 /** @param {string | undefined} before @param {string | undefined} after @param {boolean} changed */
 function row(before, after, changed) {
   if (!changed)
-    return html`<div class="same">${before}</div>
-      <div class="same right">${after}</div>`;
+    return [html`<div class="same">${before}</div>`, html`<div class="same right">${after}</div>`];
   const parts = before !== undefined && after !== undefined ? presentableDiff(before, after, EFFORT) : [];
+  const removed = parts.map((it) => [it.fromA, it.toA]);
+  const added = parts.map((it) => [it.fromB, it.toB]);
   const gap = html`<div class="gap"></div>`;
   return [
-    before === undefined
-      ? gap
-      : html`<del
-          >${marked(
-            before,
-            parts.map((it) => [it.fromA, it.toA]),
-          )}</del
-        >`,
-    after === undefined
-      ? gap
-      : html`<ins class="right"
-          >${marked(
-            after,
-            parts.map((it) => [it.fromB, it.toB]),
-          )}</ins
-        >`,
+    before === undefined ? gap : html`<del>${marked(before, removed)}</del>`,
+    after === undefined ? gap : html`<ins class="right">${marked(after, added)}</ins>`,
   ];
 }
 

@@ -9,6 +9,10 @@ const theme = cm.EditorView.theme({
   ".cm-scroller": { font: "inherit" },
   ".cm-content": { padding: "12px 0", minHeight: "180px", caretColor: "var(--text)" },
   ".cm-gutters": { background: "none", border: "none", color: "var(--muted)", paddingLeft: "8px" },
+  // CodeMirror draws errors with data: URLs, which the security policy blocks.
+  ".cm-lintRange-error": { background: "var(--bad-soft)", textDecoration: "underline wavy var(--bad)" },
+  ".cm-lint-marker-error": { content: "normal", color: "var(--bad)", lineHeight: "1" },
+  ".cm-lint-marker-error::before": { content: '"●"' },
   ".cm-placeholder": { color: "var(--muted)" },
   ".cm-panels, .cm-tooltip": {
     background: "var(--sunken)",

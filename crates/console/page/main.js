@@ -105,7 +105,13 @@ class Screen {
       ];
     }
     const old = html`<span class="muted">The data below is older.</span>`;
-    return html`${ui.failure(this.error, old)} ${this.page?.view(this.data)}`;
+    try {
+      return html`${ui.failure(this.error, old)} ${this.page?.view(this.data)}`;
+    } catch (error) {
+      // The menu still works then.
+      const cause = `${error}. Check the address, or reload the page if the peer has been upgraded.`;
+      return [ui.heading(entry.title, nothing), ui.notice("bad", "This page cannot be shown", cause)];
+    }
   }
 }
 
@@ -132,6 +138,7 @@ async function navigate() {
   const [, name, query] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/s) ?? [];
   const previous = screen;
   previous?.abort.abort();
+  document.querySelector("dialog")?.close();
   const opened = (screen = new Screen(name || "overview", new URLSearchParams(query)));
   draw();
   scrollTo(0, 0);

@@ -19,15 +19,20 @@ import { html, keyed, nothing } from "./vendor/lit.js";
 export function rowEditor(visit, table, key) {
   const id = rowId({ table, key });
   const waiting = () => staged.filter((edit) => rowId(edit) === id);
+  /** A time after that of a refused save. The row may show no version, if its deletion is forgotten. */
+  let refusedAt = 0;
   const load = () => import("./editor.js");
 
   /** Opens the editor. An edit that waits in Changes is continued.
    * @param {Start} start */
   async function begin(start) {
     await load();
+    refusedAt = 0;
     const [earlier] = waiting();
     const content = earlier?.after ?? start.before;
-    const text = (content && textOf(content)) ?? "";
+    const text = content ? textOf(content) : "";
+    if (text === undefined)
+      throw new Problem({ title: "This value is not text", detail: "Download it, and upload a new one." });
     drafts.set(id, { text, original: text, base: earlier ? { ...earlier } : start });
   }
 
@@ -52,13 +57,16 @@ export function rowEditor(visit, table, key) {
     if (!draft) return nothing;
     /** @type {Start} */
     const start = draft.base;
-    const isOvertaken = newest !== undefined && start.base < newest.time;
+    const isOvertaken = start.base < Math.max(newest?.time ?? 0, refusedAt);
     /** @returns {Edit} */
     const edit = () => ({ ...start, table, key, after: contentOf(draft.text, start.before) });
     /** @param {number} base */
     const save = (base) =>
       visit.act(async () => {
-        if (!(await store.save({ ...edit(), base }))) return;
+        if (!(await store.save({ ...edit(), base }))) {
+          refusedAt = base + 1;
+          return;
+        }
         drafts.delete(id);
         unstage(waiting());
         ui.toast(`Saved ${format.keyText(key)}`);
@@ -94,7 +102,7 @@ export function rowEditor(visit, table, key) {
           html`<button @click=${save(readTime)}>Save mine as the next version</button>`,
         )}
         <div class="card">
-          ${difference([`Theirs: ${versionName(newest)}`, readable(newest.content)], ["Yours", draft.text])}
+          ${difference([`Theirs: ${newest ? versionName(newest) : "no value"}`, readable(newest?.content)], ["Yours", draft.text])}
         </div>`;
     const actions = html`<button @click=${cancel}>Cancel</button>
       <button ?disabled=${isOvertaken} @click=${add}>Add to Changes</button>

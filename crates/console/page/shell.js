@@ -47,7 +47,12 @@ function demoBar({ actions, load }, draw) {
     if (demoAction) return;
     demoAction = action;
     draw();
-    await api.post(`demo/${action}`).then(({ message }) => (demoMessage = message), ui.toast);
+    const answer = await api.attempt(api.post(`demo/${action}`));
+    // The messages name keys of the terminal, as in "; r brings it back".
+    demoMessage = actions.reduce(
+      (text, { key, label }) => text.replace(`; ${key} `, `; “${label}” `),
+      answer.message,
+    );
     demoAction = "";
     draw();
   }

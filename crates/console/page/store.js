@@ -162,7 +162,10 @@ export async function commit(edits) {
   const { db, valueOf } = await client();
   return db.transact(async (tx) => {
     const rows = await Promise.all(edits.map(({ table, key }) => tx.get(db.table(table), key)));
-    const overtaken = edits.filter((edit, at) => edit.base < rows[at].time);
+    // A row whose deletion is forgotten has no time.
+    const overtaken = edits.filter(
+      (edit, at) => edit.base < rows[at].time || (edit.before && !rows[at].exists),
+    );
     for (const { table, key, after, expires } of overtaken.length ? [] : edits) {
       if (after) tx.put(db.table(table), key, valueOf(after), { expires });
       else tx.delete(db.table(table), key);

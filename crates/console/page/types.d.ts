@@ -195,5 +195,5 @@ export interface Demo {
   serving: string | null;
   peers: { host: string; state: string }[];
   load: { done: number; failed: number };
-  actions: { action: string; label: string }[];
+  actions: { action: string; key: string; label: string }[];
 }

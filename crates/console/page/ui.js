@@ -174,16 +174,23 @@ export const select = (label, options, chosen, choose) =>
 
 /** A field for a local time. `choose` gets undefined if the user clears it.
  * @param {string} label @param {number | undefined} time @param {(time: number | undefined) => unknown} choose */
-export const timeField = (label, time, choose) =>
-  html`<label class="field">
+export function timeField(label, time, choose) {
+  /** @param {string} text */
+  function change(text) {
+    // While the user types a year, it is 2, then 20, then 202.
+    if (!text || 0 < Date.parse(text)) choose(Date.parse(text) * 1000 || undefined);
+  }
+  return html`<label class="field">
     <span>${label}</span>
     <input
       type="datetime-local"
       step="1"
+      max="2200-01-01T00:00"
       .value=${time ? format.moment(time) : ""}
-      @change=${typed((text) => choose(Date.parse(text) * 1000 || undefined))}
+      @change=${typed(change)}
     />
   </label>`;
+}
 
 /** A handler that passes on what a field now holds.
  * @param {(value: string) => unknown} take @returns {(event: Event) => unknown} */

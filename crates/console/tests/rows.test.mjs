@@ -22,7 +22,11 @@ import {
 
 let browser, server;
 before(
-  async () => ([browser, server] = await Promise.all([launch(), solo(["--backup-to", "SCRATCH/backups"])])),
+  async () =>
+    ([browser, server] = await Promise.all([
+      launch(),
+      solo(["--backup-to", "SCRATCH/backups", "--slow-request", "5ms"]),
+    ])),
 );
 after(() => Promise.all([browser?.close(), server?.stop()]));
 afterEach(async () => {
@@ -108,6 +112,9 @@ test("a value of 16 MiB opens as a part with a download, and keys still answer",
   await sees(page, "Only the first 64 KiB");
   const [file] = await Promise.all([page.waitForEvent("download"), page.getByText("Download").click()]);
   assert.ok(readFileSync(await file.path(), "utf8") === value);
+  await go(page, "/load");
+  await page.locator(".slow li", { hasText: /PUT\s+stock \/\s+large[^]*receive/ }).waitFor();
+  await checkScreen(page);
   await ask(server.url, "DELETE", "table/stock?key=large");
 });
 
@@ -209,6 +216,11 @@ test("rows come in pages, live and as they were, and a rewind can be undone", as
   assert.equal((await texts(page, "tbody th"))[0].trim(), "k200");
   const [stream] = await Promise.all([page.waitForResponse(/watch/), page.keyboard.press("l")]);
   await page.waitForResponse(/limit=100/);
+  const watch = (await ask(server.url, "GET", "table/stock?watch&since=0&prefix=k100&clip=1")).body;
+  for await (const chunk of watch) {
+    assert.match(Buffer.from(chunk).toString(), /"clipped":15,/, "a watch clips, too");
+    break;
+  }
   await server.put("k201", '{"state":"young"}');
   await sees(page, "young");
   const closed = page.waitForEvent("requestfailed", (it) => it === stream.request());
@@ -256,6 +268,21 @@ test("the schema shows errors at their line, and a save overwrites no other chan
   await page.locator("dialog", { hasText: "lacks theirs" }).getByRole("button", { name: "Save" }).click();
   await sees(page, "The schema is in force");
   assert.equal(await schema(), `${before}table b { id: 7; };`);
+});
+
+test("a row without a history can be edited, and a faster user is noticed", async () => {
+  await ask(server.url, "PUT", "admin/tables/cache", '{"keep":"memory","size":"1MiB"}');
+  const put = (value) =>
+    ask(server.url, "PUT", "table/cache?key=a", value, { "Content-Type": "application/json" });
+  await put("1");
+  const page = await open(browser, server.url, "/row?table=cache&key=a&edit=1");
+  await sees(page, "Only the present");
+  await type(page, "3");
+  await put("2");
+  await page.keyboard.press("Control+Enter");
+  await press(page, "Save mine as the next version");
+  await sees(page, "Saved a");
+  assert.equal(await (await ask(server.url, "GET", "table/cache?key=a")).text(), "3");
 });
 
 test("the switch turns single keys off", async () => {

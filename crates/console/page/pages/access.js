@@ -25,7 +25,8 @@ async function confirm(before) {
 
 /** @param {Visit} visit @returns {Page<[Stored, User[]]>} */
 export function open(visit) {
-  const example = "role clerk { read orders; write orders; };\nuser ann { clerk; observe; };";
+  const example =
+    "// For example:\nrole clerk { read orders; write orders; };\nuser ann { clerk; observe; };";
   const editor = textEditor(visit, { path: "admin/access", name: "access list", example, confirm });
 
   /** @param {string} user @param {string} id */

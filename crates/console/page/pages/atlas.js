@@ -222,9 +222,7 @@ export function open(visit) {
     }
     const body = html`${planned(status, plan)}
       <div class="padded stack">
-        <div class="scroll" role="region" aria-label="Figures of the plan" tabindex="0">
-          <pre class="plan">${plan.text}</pre>
-        </div>
+        <pre class="plan">${format.ids(plan.text)}</pre>
         ${plan.advice ? ui.notice("info", ui.prose(format.sentence(plan.advice))) : nothing}
         ${ui.code(plan.command)}
       </div>`;

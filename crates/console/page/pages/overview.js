@@ -15,11 +15,9 @@ const problem = ({ name, subject, detail, meaning, action }) =>
   html`<li>
     <h3>${ui.badge("warn", name)} <span class="mono">${format.ids(subject)}</span></h3>
     <div>
-      <p>
-        ${ui.prose(format.sentence(meaning))}
-        <span class="muted">${ui.prose(format.sentence(format.ids(detail)))}</span>
-      </p>
+      <p>${ui.prose(format.sentence(meaning))}</p>
       <p><b>What to do:</b> ${ui.prose(action)}.</p>
+      <p class="muted detail">${ui.prose(format.sentence(format.ids(detail)))}</p>
     </div>
   </li>`;
 

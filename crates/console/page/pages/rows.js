@@ -18,6 +18,8 @@ const SLIDER_STEPS = 100;
 /** How far the slider reaches if the table does not say. */
 const REACH_SECONDS = 365 * 86400;
 const LIVE_PAUSE_MS = 400;
+/** How long live mode marks a row after its write. */
+const FRESH_MICROS = 3e6;
 
 /** @param {string | undefined} text the JSON of one member */
 function cell(text) {
@@ -191,13 +193,15 @@ export function open(visit) {
       : param("at")
         ? "The table was empty at that time."
         : html`Add one here, or load a file with <code>skein import</code>.`;
-    if (!page.rows.length && !param("page")) return ui.empty("No rows", why);
     const at = param("at") ? { at: param("at") } : /** @type {Record<string, string>} */ ({});
     const next = () => {
       earlier.push(param("page"));
       show({ page: page.next });
     };
-    return html`${guard([page, Math.floor(Date.now() / 10_000)], () => grid(table, page.rows, at, liveSince))}
+    const newAfter = Math.max(liveSince, page.time - FRESH_MICROS);
+    // The ages of the rows are drawn again every ten seconds.
+    const list = guard([page, Math.floor(Date.now() / 10_000)], () => grid(table, page.rows, at, newAfter));
+    return html`${page.rows.length ? list : ui.empty("No rows", why)}
       <footer>
         <span class="muted"
           >${format.plural(page.rows.length, "row")} as of
@@ -247,10 +251,12 @@ export function open(visit) {
       }
       const info = tables.find(({ name, id }) => table === name || table === id);
       const names = [...new Set([...tables.map(({ name, id }) => name ?? id), table])];
-      const about =
-        info?.rows === undefined
-          ? "Rows in the order of their keys."
-          : `${format.plural(info.rows, "row")}, in the order of their keys.`;
+      // The number is as old as the visit.
+      const size =
+        info?.rows && PAGE_ROWS < info.rows && !param("at")
+          ? `About ${format.count(info.rows)} rows`
+          : "Rows";
+      const about = `${size} in the order of their keys.`;
       const past = html`<a href=${ui.link("backups", { table, at: param("at") })}
           >Rewind the table to this time…</a
         >

@@ -43,7 +43,7 @@ export function open(visit) {
   const editor = textEditor(visit, {
     path: "admin/schema",
     name: "schema",
-    example: "table orders { id: 0x1000; retain: 30d; };",
+    example: "// For example:\ntable orders { id: 0x1000; retain: 30d; };",
     confirm,
   });
   const create = visit.act(async (event) => {

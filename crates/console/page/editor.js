@@ -4,7 +4,7 @@
 import * as cm from "./vendor/codemirror.js";
 
 const theme = cm.EditorView.theme({
-  "&": { font: "var(--code)", color: "var(--text)", maxHeight: "60vh" },
+  "&": { font: "var(--code)", color: "var(--text)", maxHeight: "60vh", borderRadius: "var(--corners, 0)" },
   "&.cm-focused": { outline: "2px solid var(--accent)", outlineOffset: "-2px" },
   ".cm-scroller": { font: "inherit" },
   ".cm-content": { padding: "12px 0", minHeight: "180px", caretColor: "var(--text)" },

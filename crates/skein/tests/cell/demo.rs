@@ -5,9 +5,11 @@ use crate::support::wire::{Connection, Reply, ask};
 use crate::support::{run, said, skein, within};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::Stdio;
+use std::time::Duration;
 
 struct Demo {
     process: Process,
@@ -100,9 +102,18 @@ fn the_page_outlives_any_peer_and_a_killed_demo_leaves_nothing_behind() {
     }
     assert_eq!(demo.peers("state"), ["running"; 3]);
 
+    // A stream passes through, and breaks instead of hanging when its peer freezes.
+    let mut watch = TcpStream::connect(&demo.addr).unwrap();
+    watch.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    watch.write_all(b"GET /table/visits?watch HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
+    let mut watch = BufReader::new(watch);
+    assert!(watch.by_ref().lines().map(Result::unwrap).any(|line| line.contains(r#""key""#)));
     let serving = |demo: &Demo| demo.ask("GET", "/admin/status").json()["host"].clone();
     let first = serving(&demo);
     demo.act("freeze");
+    let mut rest = String::new();
+    watch.read_to_string(&mut rest).unwrap();
+    assert!(!rest.ends_with("\r\n0\r\n\r\n"), "the stream looks complete");
     assert_ne!(serving(&demo), first);
     demo.act("restart");
 

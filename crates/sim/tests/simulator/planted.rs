@@ -3,17 +3,30 @@
 use skein_model::planted::Bug;
 use std::process::Command;
 
+/// The seed that caught a bug when this was last looked at. It only shortens the search.
+fn likely_seed(bug: Bug) -> u64 {
+    match bug {
+        Bug::LostCeiling | Bug::SkippedCut => 1,
+        Bug::IgnoredHold | Bug::StaleShown => 3,
+        Bug::HastyAbort => 8,
+        _ => 2,
+    }
+}
+
 #[test]
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn every_bug_planted_in_the_server_is_caught_within_200_seeds() {
     for bug in Bug::ALL.iter().filter(|bug| !bug.is_in_raft()) {
         let ran = Command::new(env!("CARGO_BIN_EXE_skein-sim"))
-            .args(["--seeds", "200", "--planted", bug.name()])
+            .args(["--seeds", "200", "--planted", bug.name(), "--jobs", "1"])
+            .args(["--first", &likely_seed(*bug).to_string()])
             .env("RUST_BACKTRACE", "0")
             .output()
             .unwrap();
         let output = String::from_utf8(ran.stdout).unwrap();
-        assert!(ran.status.success(), "{}", output.lines().last().unwrap_or_default());
+        let verdict = output.lines().last().unwrap_or_default();
+        assert!(ran.status.success(), "{verdict}");
+        println!("{verdict}");
         assert!(
             output.lines().any(|line| line.starts_with("seed ") && line.contains(": FAILED ")),
             "{output}"

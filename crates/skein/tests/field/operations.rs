@@ -180,8 +180,10 @@ fn addresses_need_no_http_and_the_wrong_port_names_the_right_one() {
     let scratch = tempfile::tempdir().unwrap();
     let server = Server::solo(&scratch.path().join("db"));
     let port = |addr: &str| addr.rsplit(':').next().unwrap().to_owned();
-    let (data, admin) = (port(&server.http), port(&server.admin));
-    let right: [&[&str]; 4] = [
+    let admin = port(&server.admin);
+    let right: [&[&str]; 5] = [
+        // The admin port serves rows, too, for the console.
+        &["export", "--table", "0x1", "--url", &server.admin],
         &["status", "--admin-url", &server.admin],
         &["status", "--url", &format!(":{admin}")],
         &["export", "--table", "0x1", "--url", &server.http],
@@ -191,15 +193,10 @@ fn addresses_need_no_http_and_the_wrong_port_names_the_right_one() {
         let output = run(words);
         assert_eq!(output.status.code(), Some(0), "{words:?}: {}", said(&output));
     }
-    let wrong: [(&[&str], &str); 3] = [
-        (&["status", "--admin-url", &server.http], &admin),
-        (&["drain", "--admin-url", &server.http], &admin),
-        (&["export", "--table", "0x1", "--url", &server.admin], &data),
-    ];
-    for (words, port) in wrong {
-        let output = run(words);
+    for command in ["status", "drain"] {
+        let output = run(&[command, "--admin-url", &server.http]);
         let text = said(&output);
-        assert!(!output.status.success() && text.contains(&format!("on port {port}")), "{words:?}: {text}");
+        assert!(!output.status.success() && text.contains(&format!("on port {admin}")), "{command}: {text}");
     }
 }
 

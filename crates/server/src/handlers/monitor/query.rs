@@ -20,8 +20,9 @@ pub(super) async fn post(
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let text = std::str::from_utf8(&body).map_err(|_| Problem::bad_request("The query is not UTF-8."))?;
     let (aggregate, filter) = Aggregate::parse_question(text).map_err(|error| {
-        let detail =
-            format!("The query has an error {error}. An example: top 3 disk.free where zone = north");
+        let detail = format!(
+            "A query looks like \"top 3 disk.free where zone = north\". This one has an error {error}"
+        );
         Problem::bad_request(detail).member("at", error.at as u64)
     })?;
     let answer = view.query(Question { filter, aggregate, within: WITHIN }).await?;

@@ -186,7 +186,7 @@ async fn answer(
     let headers = RequestHeaders::pick(&parts.headers);
     headers.check()?;
     let changes = matches!(verb, Verb::Put | Verb::Post | Verb::Patch | Verb::Delete);
-    origin::check(&headers, changes, port, &state.config)?;
+    origin::check(&headers, changes, port, &state.config, || state.asks_for_users())?;
     let Some(found) = found else {
         if verb == Verb::Options && path == "*" {
             return Ok(empty(StatusCode::NO_CONTENT));

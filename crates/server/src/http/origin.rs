@@ -17,18 +17,21 @@ use http::header::HeaderValue;
 use std::net::{IpAddr, SocketAddr};
 
 /// Refuses a request that comes from an unexpected place. `changes` tells whether it may change
-/// something.
+/// something, and `checks_tokens` whether the server asks for users.
 pub(crate) fn check(
     headers: &RequestHeaders<'_>,
     changes: bool,
     port: Port,
     config: &ServerConfig,
+    checks_tokens: impl FnOnce() -> bool,
 ) -> Answer<()> {
     let shared = match (port, &config.share_admin_addr) {
         (Port::Admin, Some(admin)) => admin,
         _ => &config.share_http_addr,
     };
-    let is_private = config.access == Access::ThisMachine && headers.authorization.is_none();
+    // A page can send any `Authorization`, so the header counts only if the server checks it.
+    let is_private =
+        config.access == Access::ThisMachine && (headers.authorization.is_none() || !checks_tokens());
     if is_private {
         check_host(headers.host, shared)?;
         check_proxy(headers)?;
@@ -162,7 +165,9 @@ mod tests {
         let access = if open { Access::Everybody } else { Access::ThisMachine };
         let config =
             ServerConfig { access, share_http_addr: "db.example:7070".to_owned(), ..ServerConfig::default() };
-        check(&RequestHeaders::pick(&map), changes, Port::Data, &config).err().map(|problem| problem.kind)
+        check(&RequestHeaders::pick(&map), changes, Port::Data, &config, || false)
+            .err()
+            .map(|problem| problem.kind)
     }
 
     fn passes(pairs: &[(&'static str, &'static str)]) -> bool {
@@ -215,6 +220,16 @@ mod tests {
         let link = [("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "navigate")];
         assert_eq!(checked(false, false, &link), None);
         assert_eq!(checked(false, true, &link), Some(Kind::CrossSite));
+    }
+
+    #[test]
+    fn a_token_lifts_these_checks_only_if_the_server_checks_it() {
+        let mut map = HeaderMap::new();
+        map.insert("host", HeaderValue::from_static("evil.example"));
+        map.insert("authorization", HeaderValue::from_static("Bearer x"));
+        let (headers, config) = (RequestHeaders::pick(&map), ServerConfig::default());
+        let passes = |has_users: bool| check(&headers, false, Port::Admin, &config, || has_users).is_ok();
+        assert_eq!((passes(false), passes(true)), (false, true));
     }
 
     #[test]

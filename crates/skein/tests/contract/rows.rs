@@ -353,6 +353,11 @@ fn a_page_of_another_site_changes_nothing_and_reads_nothing() {
     problem(&table.ask("GET", "a", &rebound[..1], ""), 421, "unknown-host");
     let forwarded = [("X-Forwarded-For", "192.0.2.7")];
     problem_saying(&table.ask("GET", "a", &forwarded, ""), 403, "forwarded", "--open");
+    // A server without users checks no token, so a token proves nothing.
+    let token = ("Authorization", "Bearer x");
+    problem(&table.ask("GET", "a", &[rebound[0], token], ""), 421, "unknown-host");
+    problem(&table.solo.admin("GET", "/admin/log", &[rebound[0], token], ""), 421, "unknown-host");
+    problem(&table.ask("PUT", "a", &[forwarded[0], token], "2"), 403, "forwarded");
     assert_eq!(table.get("a").text(), "1");
 }
 

@@ -19,6 +19,8 @@ const COHORTS_PER_PEER: usize = 4;
 const COHORTS_MAX: usize = 1 << 14;
 /// Default number of replicas, which tolerates one failure.
 const REPLICAS: usize = 3;
+/// The most levels of failure domains. Spreading recurses once for each level.
+const DOMAINS_MAX: usize = 8;
 
 /// Peers over which an atlas is spread.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,6 +55,12 @@ impl FromStr for Over {
         if text.contains('@') && domains.iter().any(String::is_empty) {
             return Err(format!(
                 "{text:?} contains a failure domain without a name; write, for example, {host}@zone1/rack3"
+            ));
+        }
+        if DOMAINS_MAX < domains.len() {
+            return Err(format!(
+                "{host} has {} levels of failure domains; use at most {DOMAINS_MAX}",
+                domains.len()
             ));
         }
         let domains = if text.contains('@') { domains } else { Vec::new() };
@@ -253,6 +261,9 @@ mod tests {
             let text = wrong.parse::<Over>().unwrap_err();
             assert!(text.contains(why), "{wrong}: {text}");
         }
+        let deep = |levels: usize| format!("0xA@{}", vec!["a"; levels].join("/")).parse::<Over>();
+        assert!(deep(DOMAINS_MAX).is_ok());
+        assert!(deep(DOMAINS_MAX + 1).unwrap_err().contains("at most 8"));
         assert!("north".parse::<Over>().unwrap_err().contains("write, for example,"));
     }
 

@@ -117,6 +117,18 @@ fn facts_show_in_metrics_status_and_queries_until_they_end() {
 }
 
 #[test]
+fn plans_that_would_exhaust_the_server_are_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::solo(dir.path());
+    let plan =
+        |body: Value| ask(&server.admin, "POST", "/admin/atlas/plan", &[], body.to_string().as_bytes());
+    let deep = vec!["a"; 20_000].join("/");
+    let body = json!({ "spread": [format!("1@{deep}"), format!("2@{deep}")] });
+    problem_saying(&plan(body), 400, "invalid-atlas", "levels of failure domains");
+    assert_eq!(plan(json!({ "spread": ["all"] })).status, 200);
+}
+
+#[test]
 fn keys_show_only_to_users_that_may_read_them() {
     let cell = Locked::new();
     let schema = cell.admin(&cell.root, "GET", "/admin/schema", "").text().replace('{', "{ audit: reads;");

@@ -19,6 +19,8 @@ const COHORTS_PER_PEER: usize = 4;
 const COHORTS_MAX: usize = 1 << 14;
 /// Default number of replicas, which tolerates one failure.
 const REPLICAS: usize = 3;
+/// The most replicas that an advice suggests. The work of spreading grows steeply with them.
+const ADVISED_REPLICAS_MAX: usize = 9;
 /// The most levels of failure domains. Spreading recurses once for each level.
 const DOMAINS_MAX: usize = 8;
 
@@ -145,15 +147,17 @@ fn advice(now: &[Share], sites: &[Site], replicas: usize, targets: &[BTreeSet<Ho
         hosts.filter(|host| !targets.iter().any(|on| on.contains(host))).collect()
     };
     let without = idle(targets);
+    let (last, others) = without.split_last()?;
     let fills = |replicas: usize, cohorts: usize| {
-        spread(now, sites, replicas, cohorts).is_ok_and(|targets| idle(&targets).is_empty())
+        cohorts <= COHORTS_MAX
+            && spread(now, sites, replicas, cohorts).is_ok_and(|targets| idle(&targets).is_empty())
     };
-    let more = (replicas + 2..=most_replicas(sites)).step_by(2).find(|more| fills(*more, targets.len()));
+    let most = most_replicas(sites).min(ADVISED_REPLICAS_MAX);
+    let more = (replicas + 2..=most).step_by(2).find(|more| fills(*more, targets.len()));
     let fewest = sites.len().next_power_of_two().max(targets.len() * 2);
     let split = (0..4).map(|power| fewest << power).find(|split| fills(replicas, *split));
     let flags = [more.map(|it| format!("--replicas {it}")), split.map(|it| format!("--cohorts {it}"))];
     let flags: Vec<String> = flags.into_iter().flatten().collect();
-    let (last, others) = without.split_last()?;
     let names = match others {
         [] => format!("{last} holds"),
         _ => {
@@ -301,6 +305,14 @@ mod tests {
         let four = over(&["0x1", "0x2", "0x3", "0x10"]);
         let text = format!("{a} holds nothing: use --cohorts 4");
         assert_eq!(propose(&now, &four).unwrap().advice.as_deref(), Some(&*text));
+    }
+
+    #[test]
+    fn many_idle_peers_are_advised_more_cohorts_and_not_a_replica_each() {
+        let hosts: Vec<String> = (1..=11).map(|host| format!("{host:#x}")).collect();
+        let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
+        let advice = propose(&status(&[&hosts[..3]], &[]), &over(&hosts)).unwrap().advice.unwrap();
+        assert!(advice.contains("use --cohorts") && !advice.contains("--replicas"), "{advice}");
     }
 
     #[test]

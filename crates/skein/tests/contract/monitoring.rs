@@ -125,6 +125,10 @@ fn plans_that_would_exhaust_the_server_are_refused() {
     let deep = vec!["a"; 20_000].join("/");
     let body = json!({ "spread": [format!("1@{deep}"), format!("2@{deep}")] });
     problem_saying(&plan(body), 400, "invalid-atlas", "levels of failure domains");
+    let peers = |count: u32| (1..=count).map(|host| host.to_string()).collect::<Vec<_>>();
+    for body in [json!({ "spread": peers(257) }), json!({ "spread": peers(11), "replicas": 11 })] {
+        problem_saying(&plan(body), 400, "invalid-atlas", "use skein atlas plan");
+    }
     assert_eq!(plan(json!({ "spread": ["all"] })).status, 200);
 }
 

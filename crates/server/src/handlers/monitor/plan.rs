@@ -12,6 +12,16 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use skein_cell::CellStatus;
 use skein_model::{Atlas, Cohort};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// The most peers that a request may name. The work of spreading grows steeply with them.
+const PEERS_MAX: usize = 256;
+/// The most replicas that a request may ask for, for the same reason.
+const REPLICAS_MAX: usize = 9;
+
+/// A plan runs to its end even if its client has gone. So the process makes one at a time.
+static PLANNING: Semaphore = Semaphore::const_new(1);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -36,10 +46,17 @@ pub(super) async fn plan(
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let body = serde_json::from_slice(&body)
         .map_err(|why| invalid(format!(r#"{why}; send, for example, {{"spread":["all"]}}"#)))?;
+    let Ok(Ok(turn)) = tokio::time::timeout_at(view.deadline(), PLANNING.acquire()).await else {
+        let detail = "This peer is still making another plan. Try again, or use skein atlas plan.";
+        return Err(Problem::overloaded(detail, Duration::from_secs(1)));
+    };
     let status = view.status().await;
     // Spreading many cohorts takes a while.
-    let planned = tokio::task::spawn_blocking(move || planned(&status, body)).await;
-    planned.map_err(|why| Problem::new(Kind::Internal, format!("Planning failed: {why}")))?
+    let planning = tokio::task::spawn_blocking(move || {
+        let _turn = turn;
+        planned(&status, body)
+    });
+    planning.await.map_err(|why| Problem::new(Kind::Internal, format!("Planning failed: {why}")))?
 }
 
 fn planned(status: &CellStatus, PlanBody { atlas, spread, replicas, cohorts }: PlanBody) -> Answer<Value> {
@@ -47,6 +64,11 @@ fn planned(status: &CellStatus, PlanBody { atlas, spread, replicas, cohorts }: P
         Some(atlas) if spread.is_empty() && replicas.or(cohorts).is_none() => {
             let cohorts = Atlas::parse_targets(atlas.get().as_bytes()).map_err(invalid)?;
             Proposal { targets: cohorts.iter().map(|cohort| cohort.target().clone()).collect(), advice: None }
+        }
+        None if PEERS_MAX < spread.len() || Some(REPLICAS_MAX) < replicas => {
+            return Err(invalid(format!(
+                "a server plans for at most {PEERS_MAX} named peers and {REPLICAS_MAX} replicas; use skein atlas plan"
+            )));
         }
         None if !spread.is_empty() => {
             let spread =

@@ -51,7 +51,7 @@ fn methods_are_told_apart() {
     assert_eq!(server.ask("TRACE", "/table/0x1?key=a", &[]).status, 405);
     assert_eq!(server.ask("PUT", "/table/0x1", &[]).status, 400);
     assert_eq!(server.get("/").problem(), "not-found");
-    assert_eq!(ask(server.admin, "GET", "/table/0x1?key=a", &[], b"").problem(), "not-found");
+    assert_eq!(ask(server.admin, "GET", "/fruit/a", &[], b"").problem(), "not-found");
     assert_eq!(ask(server.admin, "GET", "/admin/ping", &[], b"").text(), "pong");
     assert_eq!(server.ask("HEAD", "/table/0x1", &[]).status, 200);
 }

@@ -21,7 +21,7 @@ pub(super) async fn post(
     let text = std::str::from_utf8(&body).map_err(|_| Problem::bad_request("The query is not UTF-8."))?;
     let (aggregate, filter) = Aggregate::parse_question(text).map_err(|error| {
         let detail = format!(
-            "A query looks like \"top 3 disk.free where zone = north\". This one has an error {error}"
+            "An example of a query is \"top 3 disk.free where zone = north\". This one has an error {error}"
         );
         Problem::bad_request(detail).member("at", error.at as u64)
     })?;

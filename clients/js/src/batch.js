@@ -68,6 +68,12 @@ export async function commit(router, ops, condition, limit, id) {
   return written;
 }
 
+/** A condition that is ignored would lose updates. @param {{unchanged?: unknown}} [options] */
+function refuseCondition(options) {
+  if (options?.unchanged === undefined) return;
+  throw new Invalid("a batch has one condition for all rows; pass unchanged to commit");
+}
+
 /** Operations on different rows of any tables. The methods work like those of `Table`. */
 export class Batch {
   #router;
@@ -84,7 +90,8 @@ export class Batch {
    * @param {Table<T>} table @param {Key} key @param {NoInfer<T> | RawJson} value
    * @param {Expiry} [options]
    */
-  put(table, key, value, { expires } = {}) {
+  put(table, key, value, { expires, ...others } = {}) {
+    refuseCondition(others);
     return this.#push("update", table, key, { content: contentOf(value), expires });
   }
 
@@ -99,11 +106,13 @@ export class Batch {
 
   /** @param {Table} table @param {Key} key */
   delete(table, key) {
+    refuseCondition(arguments[2]);
     return this.#push("delete", table, key, {});
   }
 
   /** Includes a row in `unchanged` without writing it. @param {Table} table @param {Key} key */
   hold(table, key) {
+    refuseCondition(arguments[2]);
     return this.#push("hold", table, key, {});
   }
 

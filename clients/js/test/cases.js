@@ -55,6 +55,9 @@ export const cases = {
     }
     for (const key of [1, "\ud800", "k".repeat(20_000)]) await fails("Invalid", () => t.get(key));
     await fails("Invalid", () => t.put("a", 1, { unchanged: {} }));
+    await fails("Invalid", () => db.batch().put(t, "a", 1, { unchanged: 1 }));
+    await fails("Invalid", () => db.batch().delete(t, "a", { unchanged: 1 }));
+    await fails("Invalid", () => db.batch().hold(t, "a", { unchanged: 1 }));
     await fails("Invalid", () => t.add("a", 0.5));
     await fails("Invalid", () => t.scan({ slices: 3 }));
     await fails("Invalid", () => db.table("a/b"));

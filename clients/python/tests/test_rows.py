@@ -58,6 +58,8 @@ async def test_conditions_history_and_outcomes(connect, solo, table):
     assert (await done(table.get("a", at=first.time))).value == 1
     assert (await done(table.get_many(["a"], at=first.time)))[0].value == 1
     history = await listed(table.history("a"))
+    with pytest.raises(skeindb.Stale):
+        await done(table.put("a", 2, unchanged=history[-1]))
     assert [(it.value, it.deleted) for it in history] == [(None, True), (1, False)]
     with pytest.raises(skeindb.HistoryGone) as gone:
         await done(table.get("a", at=1))

@@ -15,6 +15,7 @@ from .values import (
     Key,
     Row,
     TableName,
+    Version,
     condition,
     encode,
     key_bytes,
@@ -27,7 +28,7 @@ from .values import (
 OPS_MAX = 10_000
 BYTES_MAX = 32 << 20
 
-Unchanged = Row[Any] | int | None
+Unchanged = Row[Any] | Version[Any] | int | None
 MergeOrSteps = dict[str, Any] | list[dict[str, Any]]
 
 _METHODS = {"update": "PUT", "create": "POST", "delete": "DELETE"}

@@ -162,7 +162,9 @@ def lifetime(expires: str | int | timedelta) -> str:
     return header_text("expires", str(expires))
 
 
-def condition(unchanged: Row[Any] | int) -> int:
+def condition(unchanged: Row[Any] | Version[Any] | int) -> int:
+    if isinstance(unchanged, Version):
+        return unchanged.time
     # Not the version: a deletion that one replica has forgotten has the version 0 there.
     return unchanged.read_time if isinstance(unchanged, Row) else whole("unchanged", unchanged)
 

@@ -90,6 +90,8 @@ class Screen {
     await this.refresh();
     this.busy = false;
     draw();
+    // The button that was pressed may be gone, and Tab would start again at the menu.
+    if (this === screen && document.activeElement === document.body) focus(app.querySelector("h1"));
   }
 
   view() {
@@ -99,6 +101,12 @@ class Screen {
     if (this.data === undefined) {
       if (!this.error) return html`<p class="loading muted">Loading…</p>`;
       const retry = () => (this.page ? this.refresh() : location.reload());
+      // Every user arrives here, but many have rights to tables only.
+      if (this.name === "overview" && api.kindOf(this.error) === "forbidden") {
+        const why = html`The state of the cell needs the right <code>observe</code>.`;
+        const rows = html`<a class="button primary" href="#/rows">Browse the rows</a>`;
+        return [ui.heading(entry.title, nothing), ui.notice("info", "You are signed in", why, rows)];
+      }
       return [
         ui.heading(entry.title, nothing),
         ui.failure(this.error, html`<button @click=${retry}>Try again</button>`),

@@ -1,11 +1,19 @@
 // The screen that replaces all others while the server asks for a token.
 
 import * as api from "./api.js";
+import { sentence } from "./format.js";
 import * as ui from "./ui.js";
 import { html } from "./vendor/lit.js";
 
 /** @type {Error | undefined} */
 let refusal;
+
+/** The server's advice about headers is for programs, so only its reason is shown.
+ * @param {Error} error */
+function refused(error) {
+  const reason = error.message.match(/The token was refused: (.*?)\. Send the header/)?.[1];
+  return reason ? ui.notice("bad", "The token was refused", sentence(reason)) : ui.failure(error);
+}
 
 /** @param {() => void} proceed runs once the server has accepted a token */
 export function signIn(proceed) {
@@ -28,7 +36,7 @@ export function signIn(proceed) {
     <form class="card padded stack" @submit=${submit}>
       <img src="icon.svg" alt="" width="40" height="40" />
       ${ui.heading("Sign in to Skein", "This cell has users. Your token stays in this tab.")}
-      ${refusal ? ui.failure(refusal) : hasEnded || isClearText || ""}
+      ${refusal ? refused(refusal) : hasEnded || isClearText || ""}
       <label class="field">
         <span>Token</span>
         <input

@@ -85,6 +85,9 @@ test("50 versions are listed, any two are compared, and one key restores one", a
   await sees(page, "Restored the version");
   assert.equal(await page.locator(".timeline li").count(), 51);
   assert.equal(await server.get("pears"), value(47));
+  for (const key of "jj") await page.keyboard.press(key);
+  await press(page, "Restore this version");
+  await page.locator("h1:focus").waitFor();
 });
 
 test("a value of 16 MiB opens as a part with a download, and keys still answer", async (t) => {

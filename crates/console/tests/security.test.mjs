@@ -82,6 +82,7 @@ test("a locked cell asks for a token, and names the right that a change lacks", 
     await page.getByLabel("Token").fill(token);
     await page.keyboard.press("Enter");
     await sees(page, text);
+    assert.equal(await page.getByText("Send the header").count(), 0);
   }
 
   async function isRefused(change) {
@@ -120,7 +121,8 @@ test("a locked cell asks for a token, and names the right that a change lacks", 
     "2",
   );
 
-  await go(page, "/rows");
+  await go(page, "/overview");
+  await page.getByRole("link", { name: "Browse the rows" }).click();
   await sees(page, "apples");
   await user("revoke", "reader");
   await page.keyboard.press(".");

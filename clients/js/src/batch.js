@@ -2,7 +2,7 @@
 
 import { Invalid } from "./errors.js";
 import { keyBytes, rowMembers, toBase64, utf8 } from "./keys.js";
-import { Binary, conditionOf, contentOf, patchOf, suffixOf, whole } from "./values.js";
+import { Binary, checkOptions, conditionOf, contentOf, patchOf, suffixOf, whole } from "./values.js";
 
 /** @import { Key } from "./keys.js" */
 /** @import { CallOptions, Limit, Router, TableName } from "./router.js" */
@@ -68,12 +68,6 @@ export async function commit(router, ops, condition, limit, id) {
   return written;
 }
 
-/** A condition that is ignored would lose updates. @param {{unchanged?: unknown}} [options] */
-function refuseCondition(options) {
-  if (options?.unchanged === undefined) return;
-  throw new Invalid("a batch has one condition for all rows; pass unchanged to commit");
-}
-
 /** Operations on different rows of any tables. The methods work like those of `Table`. */
 export class Batch {
   #router;
@@ -90,8 +84,8 @@ export class Batch {
    * @param {Table<T>} table @param {Key} key @param {NoInfer<T> | RawJson} value
    * @param {Expiry} [options]
    */
-  put(table, key, value, { expires, ...others } = {}) {
-    refuseCondition(others);
+  put(table, key, value, options = {}) {
+    const { expires } = checkOptions(options, "expires");
     return this.#push("update", table, key, { content: contentOf(value), expires });
   }
 
@@ -100,19 +94,20 @@ export class Batch {
    * @param {Table<T>} table @param {Key} key @param {NoInfer<T> | RawJson} value
    * @param {Expiry} [options]
    */
-  create(table, key, value, { expires } = {}) {
+  create(table, key, value, options = {}) {
+    const { expires } = checkOptions(options, "expires");
     return this.#push("create", table, key, { content: contentOf(value), expires });
   }
 
   /** @param {Table} table @param {Key} key */
   delete(table, key) {
-    refuseCondition(arguments[2]);
+    checkOptions(arguments[2] ?? {});
     return this.#push("delete", table, key, {});
   }
 
   /** Includes a row in `unchanged` without writing it. @param {Table} table @param {Key} key */
   hold(table, key) {
-    refuseCondition(arguments[2]);
+    checkOptions(arguments[2] ?? {});
     return this.#push("hold", table, key, {});
   }
 
@@ -120,12 +115,14 @@ export class Batch {
    * @param {Table} table @param {Key} key @param {number | bigint} by
    * @param {AddOptions & Expiry} [options]
    */
-  add(table, key, by, { expires, min, max, at } = {}) {
+  add(table, key, by, options = {}) {
+    const { expires, min, max, at } = checkOptions(options, "expires", "min", "max", "at");
     return this.#push("add", table, key, { sum: { by, min, max, at }, expires });
   }
 
   /** @param {Table} table @param {Key} key @param {object} patch @param {Expiry} [options] */
-  patch(table, key, patch, { expires } = {}) {
+  patch(table, key, patch, options = {}) {
+    const { expires } = checkOptions(options, "expires");
     return this.#push("merge", table, key, { content: patchOf(patch), expires });
   }
 
@@ -133,7 +130,8 @@ export class Batch {
    * @param {Table} table @param {Key} key @param {object[] | RawJson} steps
    * @param {Expiry} [options]
    */
-  jsonPatch(table, key, steps, { expires } = {}) {
+  jsonPatch(table, key, steps, options = {}) {
+    const { expires } = checkOptions(options, "expires");
     return this.#push("patch", table, key, { content: patchOf(steps), expires });
   }
 
@@ -141,7 +139,8 @@ export class Batch {
    * @param {Table} table @param {Key} key @param {Uint8Array | Binary} bytes
    * @param {Expiry} [options]
    */
-  append(table, key, bytes, { expires } = {}) {
+  append(table, key, bytes, options = {}) {
+    const { expires } = checkOptions(options, "expires");
     return this.#push("append", table, key, { content: suffixOf(bytes), expires });
   }
 
@@ -151,7 +150,7 @@ export class Batch {
    * @param {CallOptions & Conditions} [options]
    */
   async commit(options = {}) {
-    const limit = this.#router.limit(options);
+    const limit = this.#router.limit(checkOptions(options, "unchanged", "id", "signal", "timeout"));
     return commit(this.#router, [...this.#ops], conditionOf(options), limit, options.id);
   }
 

@@ -4,7 +4,7 @@ import { Invalid, OutcomeUnknown, Unusable } from "./errors.js";
 import { bounds, keyBytes, query, rangeOfKey, spell, textOf, utf8 } from "./keys.js";
 import { read, readMany, settledTime } from "./reads.js";
 import { Scan } from "./scan.js";
-import { Binary, conditionOf, contentOf, headerValue } from "./values.js";
+import { Binary, checkOptions, conditionOf, contentOf, headerValue } from "./values.js";
 import { patchOf, rowOf, suffixOf, whole } from "./values.js";
 import { Watch } from "./watch.js";
 
@@ -211,7 +211,8 @@ export class Table {
    * @param {WriteOptions} options @param {Binary} [body]
    */
   #write(method, key, params, options, body) {
-    const { expires } = options;
+    const ofSum = "add" in params ? ["min", "max", "at"] : [];
+    const { expires } = checkOptions(options, "unchanged", "expires", "id", "signal", "timeout", ...ofSum);
     const headers = {
       "content-type": body?.contentType,
       "condition-txclock": conditionOf(options),

@@ -14,7 +14,7 @@ import { Collision, Contention, HistoryGone, Invalid, Stale } from "./errors.js"
 import { keyBytes, rowName } from "./keys.js";
 import { read, settledTime } from "./reads.js";
 import { afterSeen, positive } from "./router.js";
-import { contentOf, rowOf } from "./values.js";
+import { checkOptions, contentOf, rowOf } from "./values.js";
 import { Backoff, now, sleep } from "./waiting.js";
 
 /** @import { Op } from "./batch.js" */
@@ -223,7 +223,8 @@ export class Transaction {
    * @param {Table<T>} table @param {Key} key @param {NoInfer<T> | RawJson} value
    * @param {Expiry} [options]
    */
-  put(table, key, value, { expires } = {}) {
+  put(table, key, value, options = {}) {
+    const { expires } = checkOptions(options, "expires");
     this.#write("update", table, key, { content: contentOf(value), expires });
   }
 
@@ -233,7 +234,8 @@ export class Transaction {
    * @param {Table<T>} table @param {Key} key @param {NoInfer<T> | RawJson} value
    * @param {Expiry} [options]
    */
-  create(table, key, value, { expires } = {}) {
+  create(table, key, value, options = {}) {
+    const { expires } = checkOptions(options, "expires");
     this.#write("create", table, key, { content: contentOf(value), expires });
   }
 

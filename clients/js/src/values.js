@@ -189,3 +189,19 @@ export function parseRow(line, found, readTime, keysOnly = false) {
   if (clipped !== undefined) row.clipped = clipped;
   return row;
 }
+
+/**
+ * Refuses unknown options of a write. An ignored one could lose updates, or keep a value for ever.
+ * @template {object} O
+ * @param {O} options @param {string[]} names @returns {O}
+ */
+export function checkOptions(options, ...names) {
+  const given = Object.entries(options).filter(([, value]) => value !== undefined);
+  const name = given.map(([it]) => it).find((it) => !names.includes(it));
+  if (name === undefined) return options;
+  const hint =
+    name === "unchanged"
+      ? "a batch has one condition for all rows, so pass unchanged to commit"
+      : `it takes ${names.join(", ") || "none"}`;
+  throw new Invalid(`this write has no option ${name}; ${hint}`);
+}

@@ -3,7 +3,11 @@
 /** @import { Key } from "./types.js" */
 
 const NONE = "–";
-const threeDigits = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 });
+const threeDigits = new Intl.NumberFormat("en", {
+  maximumSignificantDigits: 3,
+  maximumFractionDigits: 2,
+  roundingPriority: "lessPrecision",
+});
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 
 /** @param {number | null | undefined} n */

@@ -30,7 +30,7 @@ function line({ id, name, rows, diskBytes, oldest, settings = {} }) {
     <td><a href=${ui.link("rows", { table: name ?? id })}>${name ?? "(no name)"}</a></td>
     <td class="mono">${format.ids(id)}</td>
     <td class="number">${format.count(rows)}</td>
-    <td class="number">${format.bytes(diskBytes)}</td>
+    <td class="number">${rows && !diskBytes ? "only in the log" : format.bytes(diskBytes)}</td>
     <td>${oldest ? ui.when(oldest, format.moment(oldest)) : "the beginning"}</td>
     <td>
       ${Object.entries(settings).map(([name, value]) => html`<span class="chip">${name}: ${value}</span>`)}

@@ -47,7 +47,7 @@ pub enum Error {
     },
     /// No peer was reachable and able to serve the request before the deadline. Nothing was
     /// written.
-    #[error("no peer served the request within {waited:?}, in {tried} attempts; last error: {last}")]
+    #[error("no peer served the request within {waited:.1?}, in {tried} attempts; last error: {last}")]
     Unavailable {
         /// The number of attempts.
         tried: u32,

@@ -462,7 +462,10 @@ async fn meet(mut sender: Sender, hello: Request<Full<Bytes>>) -> Result<(CellId
         (status, body.map_err(|why| why.to_string())?.to_bytes(), Opened::Plain(sender))
     };
     if status != 200 {
-        return Err(format!("it responded {status}"));
+        // The problem document says, for example, that the token was revoked.
+        let problem = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
+        let detail = problem["detail"].as_str().map(|it| format!(": {it}")).unwrap_or_default();
+        return Err(format!("it responded {status}{detail}"));
     }
     let topology = Topology::parse(&body).map_err(|why| why.to_string())?;
     Ok((topology.cell, opened))

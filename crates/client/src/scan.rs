@@ -95,6 +95,8 @@ pub struct ScannedRow {
     /// With these a stored JSON `null` looks the same. Line breaks inside JSON are returned as
     /// blanks.
     pub value: Option<Value>,
+    /// The user that wrote the version, if the cell has users.
+    pub author: Option<String>,
 }
 
 /// A running scan. Dropping it cancels it.
@@ -460,6 +462,7 @@ struct Line<'a> {
     #[serde(borrow)]
     key_base64: Option<Cow<'a, str>>,
     time: u64,
+    author: Option<String>,
     #[serde(borrow)]
     value: &'a RawValue,
     /// Whether the value has another type than JSON, and is encoded as [`Typed`].
@@ -497,7 +500,7 @@ pub(crate) fn parse(line: &Bytes, pick: Pick) -> Result<ScannedRow, String> {
     } else {
         Some(Value { content_type: ContentType::Json, bytes: line.slice_ref(text.as_bytes()) })
     };
-    Ok(ScannedRow { key, time: TxClock(row.time), value })
+    Ok(ScannedRow { key, time: TxClock(row.time), value, author: row.author })
 }
 
 #[cfg(test)]

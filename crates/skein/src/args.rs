@@ -64,7 +64,7 @@ pub enum Command {
     /// Delete a row; its history stays
     #[command(after_help = "Example:\n  skein delete airports OSL")]
     Delete(DeleteArgs),
-    /// List the versions of a row, the newest first
+    /// List the versions of a row and their authors, the newest first
     #[command(after_help = "Example:\n  skein history airports OSL --limit 10")]
     History(HistoryArgs),
     /// Print the changes of a table or of a row as they happen

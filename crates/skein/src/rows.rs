@@ -63,18 +63,19 @@ impl OpenTable {
         }
     }
 
-    /// The value of a version, on one line.
+    /// The author and the value of a version, on one line.
     async fn show(&self, row: ScannedRow) -> Result<String, Trouble> {
+        let by = row.author.map(|it| format!("by {}  ", printable(it.as_bytes()))).unwrap_or_default();
         let value = match row.value {
             Some(value) => Some(value),
             // A scan of versions returns a stored `null` like a deletion.
             None => match self.client.get_at(&self.table, &row.key, row.time).await {
                 Ok(found) => found.value,
-                Err(Error::HistoryGone(_)) => return Ok("(deleted, or null)".to_owned()),
+                Err(Error::HistoryGone(_)) => return Ok(by + "(deleted, or null)"),
                 Err(error) => return Err(self.trouble(&error)),
             },
         };
-        Ok(value.as_ref().map_or_else(|| "(deleted)".to_owned(), summary))
+        Ok(by + &value.as_ref().map_or_else(|| "(deleted)".to_owned(), summary))
     }
 }
 

@@ -84,6 +84,11 @@ fn the_console_of_a_locked_cell_is_opened_with_a_token_for_one_hour() {
     fails_with(command("console --print").env("SKEIN_DIR", &dir).output().unwrap(), "--user");
     assert_eq!(printed(with_token("console --print", &bob)), page);
 
+    let url = server.url();
+    printed(with_token(&format!("put 0x1 a 1 --url {url}"), &ann));
+    assert!(printed(with_token(&format!("history 0x1 a --url {url}"), &ann)).ends_with("Z  by ann  1"));
+    fails_with(with_token(&format!("get 0x1 a --url {url}"), "nonsense"), "responded 401: ");
+
     let (browser, opened) = (root.path().join("browser"), root.path().join("opened"));
     std::fs::write(&browser, format!("#!/bin/sh\nprintf %s \"$1\" >{}\n", opened.display())).unwrap();
     std::fs::set_permissions(&browser, std::fs::Permissions::from_mode(0o755)).unwrap();

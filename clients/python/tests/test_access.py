@@ -74,6 +74,8 @@ async def test_no_row_goes_to_another_cell_at_the_same_address(connect, start):
     assert not eventually(lambda: skeindb.connect(second.http).table(1).get("a")).exists
 
 
-def test_the_admin_port_names_the_right_one(solo):
-    with pytest.raises(skeindb.Refused, match="This is the admin port"):
-        skeindb.connect(solo.admin)
+def test_the_admin_port_serves_as_a_contact_too(solo):
+    with skeindb.connect(solo.admin) as db:
+        table = db.table(0x7AD)
+        table.put("a", 1)
+        assert table.get("a").value == 1

@@ -6,9 +6,13 @@ use std::process::Command;
 /// The seed that caught a bug when this was last looked at. It only shortens the search.
 fn likely_seed(bug: Bug) -> u64 {
     match bug {
-        Bug::LostCeiling | Bug::SkippedCut => 1,
-        Bug::IgnoredHold | Bug::StaleShown => 3,
+        Bug::ForgottenPromise | Bug::ForgottenOutcome | Bug::IgnoredHold => 3,
+        Bug::LostTableEvent | Bug::LostLogTail => 3,
+        Bug::StaleShown => 4,
+        Bug::LostDirectory | Bug::ExpiredShown => 5,
         Bug::HastyAbort => 8,
+        Bug::LostChange => 11,
+        Bug::SkippedCut => 21,
         _ => 2,
     }
 }

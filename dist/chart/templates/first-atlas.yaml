@@ -29,7 +29,8 @@ spec:
               # The volumes of an earlier installation have an atlas already.
               case $status in
                 *'"cohorts":[{'*) echo "the cell has an atlas" ;;
-                *) skein atlas apply --spread all --yes ;;
+                # A peer may still report a name that had no address a moment ago.
+                *) until skein atlas apply --spread all --yes; do sleep 2; done ;;
               esac
           resources:
             requests: { cpu: 10m, memory: 64Mi }

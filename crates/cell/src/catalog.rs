@@ -19,6 +19,7 @@ pub mod content;
 mod driver;
 mod errors;
 pub mod file;
+mod geo;
 mod handle;
 pub mod keys;
 mod known;

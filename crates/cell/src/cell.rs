@@ -6,6 +6,7 @@ mod backups;
 mod decommission;
 mod drives;
 mod follower_reads;
+pub(crate) mod geo;
 mod health;
 mod monitoring;
 mod reclaim;
@@ -27,9 +28,10 @@ pub use watch::{Watch, WatchEvent, WatchRequest};
 use crate::catalog::{Catalog, Requester};
 use crate::peer::phases::RequestPhase;
 use crate::peer::routing::find_leader::Attempt;
-use crate::peer::routing::router::{attempt, unexpected};
+use crate::peer::routing::router::{Backoff, attempt, unexpected};
 use crate::peer::state::PeerState;
 use crate::rules::api::{ReadReply, TxOutcome, TxStatus};
+use crate::rules::geo::state::Admission;
 use crate::rules::wire::{RowRequest, RowResponse};
 use crate::tasks::transactions;
 use bytes::Bytes;
@@ -38,7 +40,11 @@ use skein_model::{
     Atlas, CellId, GroupId, HostId, RowOp, Schema, TableId, Transaction, TxClock, TxId, Value, row_hash,
 };
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
+
+/// A write waits for its cell to become the writer until this long before its deadline.
+const OPENS_WITHIN: Duration = Duration::from_millis(500);
 
 /// A handle on a cell, as one of its peers sees it. Clones share it.
 #[derive(Clone)]
@@ -200,12 +206,23 @@ impl Cell {
     ///
     /// If all rows and the ID belong to one cohort, the transaction is one log entry there.
     /// Otherwise a coordinator runs it over several cohorts; see `rules/coordinator.rs`.
-    pub async fn write(&self, tx: Transaction, deadline: Instant) -> Result<TxOutcome, RequestError> {
+    pub async fn write(&self, mut tx: Transaction, deadline: Instant) -> Result<TxOutcome, RequestError> {
         let router = &self.peer.router;
-        let mut ambiguous = None;
+        let (mut ambiguous, mut pause) = (None, Backoff::for_rows());
         loop {
             let routes = router.routes(deadline).await?;
             tx.ops.iter().try_for_each(|op| routes.check_on_disk(op.table))?;
+            let admission = routes.state.admit(&mut tx.ops);
+            // A transaction that may have run before needs the answer of its cohort.
+            let is_new = !tx.id_from_client && ambiguous.is_none();
+            match &admission {
+                Admission::Soon(_) if Instant::now() + OPENS_WITHIN < deadline => {
+                    Box::pin(router.await_news(&mut pause, deadline)).await;
+                    continue;
+                }
+                Admission::Soon(error) | Admission::Refused(error) if is_new => return Err(error.clone()),
+                _ => {}
+            }
             let Some(part) = routes.part_of(&tx) else {
                 RequestPhase::Transaction.enter(Instant::now());
                 return Box::pin(transactions::run(self.peer.clone(), routes, tx, deadline)).await;
@@ -216,6 +233,10 @@ impl Cell {
                 match cohort.write(tx.clone(), ambiguous.is_some(), deadline).await {
                     Ok(outcome) => return Ok(outcome.into()),
                     Err(RequestError::IdReused { id }) => return Err(RequestError::IdReused { id }),
+                    Err(RequestError::Fenced) => {
+                        Box::pin(self.pass_fence(&admission, &mut pause, deadline)).await?;
+                        continue;
+                    }
                     Err(error) => {
                         let alone = routes.is_alone(part, self.host())
                             && !cohort.is_relocating()
@@ -235,9 +256,29 @@ impl Cell {
                 Err(RequestError::Moved { ambiguous: Some(why) }) => {
                     return Err(RequestError::Unknown { id, why });
                 }
+                // The fence stops all earlier attempts, too.
+                Err(RequestError::Fenced) => {
+                    Box::pin(self.pass_fence(&admission, &mut pause, deadline)).await?
+                }
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Prepares another attempt of a transaction that a fence has stopped, or returns its error.
+    async fn pass_fence(
+        &self,
+        admission: &Admission,
+        pause: &mut Backoff,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        admission.after_fence()?;
+        if deadline <= Instant::now() {
+            return Err(RequestError::Fenced);
+        }
+        self.refresh(deadline).await?;
+        self.peer.router.await_news(pause, deadline).await;
+        Ok(())
     }
 
     /// Runs a transaction with one row of a table in memory, whose size is `size` bytes. Also

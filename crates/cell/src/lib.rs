@@ -24,6 +24,21 @@ mod peer;
 mod rules;
 mod tasks;
 
+/// Groups, which copy tables between cells.
+pub mod geo {
+    pub use crate::cell::geo::GeoError;
+    pub use crate::cell::geo::NewWriter;
+    pub use crate::rules::geo::document::{
+        ALL_CELLS, GroupDocument, GroupMember, Layout, Share, SharedTable,
+    };
+    pub use crate::rules::geo::epochs::{EpochId, Epochs, StraySpan};
+    pub use crate::rules::geo::group::{GeoGroup, GroupRange, Lineage, WriterChange};
+    pub use crate::rules::geo::messages::{ANSWER_BYTES_MAX, Links, QUESTION_BYTES_MAX};
+    pub use crate::rules::geo::state::{GeoChange, GeoState};
+    pub use crate::rules::geo::status::{GroupStatus, LinkStatus, MergeStatus, RangeStatus};
+    pub use crate::rules::geo::watermarks::{Home, Watermarks};
+}
+
 pub use catalog::backups::BackupSchedule;
 pub use catalog::supervisor;
 pub use cell::{

@@ -5,6 +5,7 @@ pub(crate) mod api;
 pub(crate) mod coordinator;
 pub(crate) mod drives;
 pub(crate) mod facts;
+pub(crate) mod geo;
 pub mod leaders;
 pub(crate) mod progress;
 pub(crate) mod retention;

@@ -20,6 +20,7 @@
 //! | `get T` | to read rows by key, now or in the past |
 //! | `read T` | the same, and also scans, history and watches |
 //! | `write T` | to create, put and delete rows |
+//! | `copy G` | to read the rows of the group `G`, as its other cells do |
 //! | `observe`, `operate`, `schema`, `backup` | [`Action`] describes these |
 //! | `access`, `all` | everything, because a user who can change the list can take any right |
 //!

@@ -6,7 +6,8 @@
 //! the server can generate an ID whose hash equals that of a row. Transaction and row then belong
 //! to the same cohort, however many cohorts there are.
 
-use crate::TxId;
+use crate::{TableId, TxId};
+use bytes::Bytes;
 
 const C1: u32 = 0xcc9e_2d51;
 const C2: u32 = 0x1b87_3593;
@@ -69,6 +70,17 @@ fn split(id: &TxId) -> (u32, u32, u32) {
     };
     let before = (0..words - 1).fold(0, |h, at| mix(h, word(at)));
     (before, word(words - 1), 4 * words as u32)
+}
+
+/// Fills a key up with zeros to a multiple of four bytes, and appends four more bytes that give the
+/// row this [`row_hash`](crate::row_hash).
+pub fn place(table: TableId, mut key: Vec<u8>, hash: u32) -> Bytes {
+    key.resize(key.len().next_multiple_of(4), 0);
+    let length = key.len() as u32 + 4;
+    let words = key.as_chunks().0.iter().map(|word| u32::from_le_bytes(*word));
+    let before = [table.0 as u32, (table.0 >> 32) as u32, length].into_iter().chain(words).fold(0, mix);
+    key.extend(unmix(before, unfinish(hash, 12 + length)).to_le_bytes());
+    key.into()
 }
 
 impl TxId {

@@ -56,7 +56,7 @@ macro_rules! text_in_json {
     )*};
 }
 
-text_in_json!(CellId, HostId, StoreId, ReplicaId, TableId);
+text_in_json!(CellId, HostId, StoreId, ReplicaId, SiteId, TableId);
 
 id!(
     /// One strongly consistent database. All of its peers share the ID.
@@ -87,6 +87,17 @@ id!(
     /// One table. Rows are stored under the ID; only the schema maps a name to it.
     TableId
 );
+
+id!(
+    /// One life of a cell, as other cells of a group know it: the ID of its bootstrap. A cell that
+    /// is restored from a backup has a new one.
+    SiteId
+);
+
+impl SiteId {
+    /// Stands for the site that the cell had when a version was written.
+    pub const UNKNOWN: SiteId = SiteId(0);
+}
 
 impl ReplicaId {
     /// The ID of a replica that belongs to its group from the bootstrap on. The first members must

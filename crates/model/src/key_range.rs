@@ -4,7 +4,7 @@ use bytes::Bytes;
 use std::fmt;
 
 /// The keys from `start` up to, but not including, `end`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct KeyRange {
     /// The first key.
     pub start: Bytes,
@@ -19,6 +19,17 @@ impl KeyRange {
     /// All keys with this prefix.
     pub fn of_prefix(prefix: &[u8]) -> KeyRange {
         KeyRange { start: Bytes::copy_from_slice(prefix), end: after_prefix(prefix) }
+    }
+
+    /// Whether every key of `other` is in this range.
+    pub fn covers(&self, other: &KeyRange) -> bool {
+        let reaches = |end: &Bytes| other.end.as_ref().is_some_and(|other| other <= end);
+        self.start <= other.start && self.end.as_ref().is_none_or(reaches)
+    }
+
+    /// Whether some key is in both ranges. Neither may be empty.
+    pub fn overlaps(&self, other: &KeyRange) -> bool {
+        self.contains(&other.start) || other.contains(&self.start)
     }
 
     /// Whether the key is in the range.

@@ -3,7 +3,7 @@
 //!
 //! Nothing here opens a file, reads a clock or generates random numbers. The caller passes all of
 //! these as arguments. Read in this order: [`ids`], [`clock`], [`row`], [`tx`], [`anchor`],
-//! [`window`], [`schema`], [`atlas`], [`access`], [`table_events`], [`frames`].
+//! [`window`], [`schema`], [`atlas`], [`access`], [`table_events`], [`origin`], [`frames`].
 #![forbid(unsafe_code)]
 
 #[macro_use]
@@ -21,6 +21,7 @@ pub mod language;
 pub mod limits;
 mod lock;
 pub mod number;
+pub mod origin;
 pub mod patch;
 pub mod planted;
 pub mod probe;
@@ -32,10 +33,11 @@ pub mod window;
 
 pub use atlas::{Atlas, AtlasError, Cohort, CohortFault};
 pub use clock::{FutureTime, HybridClock, TxClock};
-pub use ids::{CellId, GroupId, HostId, PeerKey, ReplicaId, StoreId, TableId};
+pub use ids::{CellId, GroupId, HostId, PeerKey, ReplicaId, SiteId, StoreId, TableId};
 pub use key_range::{KeyRange, Order};
 pub use lock::{locked, read_locked, write_locked};
 pub use number::NumberError;
+pub use origin::{Conflict, Origin, Precedes};
 pub use patch::{Patch, PatchFault};
 pub use row::{Slice, SliceError, row_hash};
 pub use schema::{

@@ -52,6 +52,20 @@ named! {
         TrustedClock = "trusted-clock",
         /// A replica that moves to another drive leaves its newest entries behind.
         LostLogTail = "lost-log-tail",
+        /// A copy from another cell gets a time that may lie before its origin.
+        ClockNotRaised = "clock-not-raised",
+        /// A link stores its watermark before the rows.
+        EarlyWatermark = "early-watermark",
+        /// Deletions are forgotten, and links go on, although another cell has not seen them.
+        EarlyTombstone = "early-tombstone",
+        /// A cell takes its own writes from other cells and applies them again.
+        OwnWritesAgain = "own-writes-again",
+        /// A link applies an interval in two transactions.
+        TornInterval = "torn-interval",
+        /// An interval ends at the time of the slowest leader instead of a consistent cut.
+        IntervalWithoutCut = "interval-without-cut",
+        /// Cohorts accept writes that a change of the writer has forbidden.
+        IgnoredFence = "ignored-fence",
         /// A leader commits an entry of an earlier term as soon as a majority has it (figure 8 of
         /// the Raft paper).
         CountedReplicas = "counted-replicas",
@@ -69,6 +83,11 @@ named! {
 }
 
 impl Bug {
+    /// Whether the bug shows only in a group of several cells.
+    pub const fn is_in_groups(self) -> bool {
+        Bug::ClockNotRaised as u8 <= self as u8 && self as u8 <= Bug::IgnoredFence as u8
+    }
+
     /// Whether the bug breaks a rule of Raft. The tests of the Raft core find these bugs: a
     /// simulated cell seldom reaches the situations in which they do harm.
     pub const fn is_in_raft(self) -> bool {

@@ -1,4 +1,4 @@
-//! Events that concern a whole table: it is emptied, dropped, restored or purged.
+//! Events that concern a whole table: it is emptied, dropped, restored, purged or fenced.
 //!
 //! An event is an ordinary transaction that writes one *marker* to each cohort, so it has one
 //! commit time. A marker locks the whole table in its cohort. The store keeps no row for it, but
@@ -30,6 +30,8 @@ named! {
         Restored = "restored",
         /// All rows are deleted together with their history. The ID can be used again.
         Purged = "purged",
+        /// The table refuses writes that an earlier version of the cell's groups has allowed.
+        Fenced = "fenced",
     }
 }
 
@@ -42,27 +44,27 @@ pub struct Marker {
     pub event: TableEvent,
     /// A cohort accepts the marker only if it owns this whole slice.
     pub slice: Slice,
+    /// The new [fence](TableState::fence) of [`TableEvent::Fenced`]; otherwise zero.
+    pub fence: u64,
 }
 
 impl Marker {
+    /// A marker without a fence.
+    pub fn new(table: TableId, event: TableEvent, slice: Slice) -> Marker {
+        Marker { table, event, slice, fence: 0 }
+    }
+
     /// The key in [`MARKERS`]. Its placement is chosen so that the key falls into the slice.
     ///
-    /// `| table u64 be | event u8 | slice u32 be | slices u32 be | placement u32 be |`
+    /// `| table u64 be | event u8 | slice u32 be | slices u32 be | fence u64 be | placement |`
     pub fn key(self) -> Bytes {
         let mut key = Vec::new();
         key.put_u64(self.table.0);
         key.put_u8(self.event as u8);
         key.put_u32(self.slice.slice());
         key.put_u32(self.slice.nslices());
-        let length = key.len();
-        for placement in 0..=u32::MAX {
-            key.truncate(length);
-            key.put_u32(placement);
-            if self.slice.contains(MARKERS, &key) {
-                break;
-            }
-        }
-        key.into()
+        key.put_u64(self.fence);
+        crate::anchor::place(MARKERS, key, self.slice.slice())
     }
 
     /// The value of every marker.
@@ -79,7 +81,7 @@ impl Marker {
         let table = TableId(key.try_get_u64().ok()?);
         let event = *TableEvent::ALL.get(usize::from(key.try_get_u8().ok()?))?;
         let slice = Slice::try_from((key.try_get_u32().ok()?, key.try_get_u32().ok()?)).ok()?;
-        Some(Marker { table, event, slice })
+        Some(Marker { table, event, slice, fence: key.try_get_u64().ok()? })
     }
 }
 
@@ -93,12 +95,34 @@ pub struct TableState {
     purged: TxClock,
     /// When the table was emptied or purged, in ascending order.
     emptied: Vec<TxClock>,
+    fence: u64,
 }
 
 impl TableState {
-    /// Adds an event.
-    pub fn record(&mut self, event: TableEvent, time: TxClock) {
+    /// Adds the event of a marker that was committed at this time.
+    pub fn mark(&mut self, marker: &Marker, time: TxClock) {
+        self.fence = self.fence.max(marker.fence);
+        self.record(marker.event, time);
+    }
+
+    /// Markers that lead to this state, with their times.
+    pub fn markers(&self, table: TableId) -> impl Iterator<Item = (Marker, TxClock)> {
+        let marker = move |event| Marker::new(table, event, Slice::ALL);
+        let fenced = (Marker { fence: self.fence, ..marker(TableEvent::Fenced) }, TxClock::ZERO);
+        self.events()
+            .map(move |(event, time)| (marker(event), time))
+            .chain((0 < self.fence).then_some(fenced))
+    }
+
+    /// The least [`RowOp::fence`](crate::RowOp::fence) of writes. Zero unless the table has been in
+    /// a group.
+    pub fn fence(&self) -> u64 {
+        self.fence
+    }
+
+    fn record(&mut self, event: TableEvent, time: TxClock) {
         match event {
+            TableEvent::Fenced => {}
             TableEvent::Dropped => self.dropped = self.dropped.max(time),
             TableEvent::Restored => self.restored = self.restored.max(time),
             TableEvent::Purged => {
@@ -113,8 +137,7 @@ impl TableState {
         }
     }
 
-    /// Events that lead to this state.
-    pub fn events(&self) -> impl Iterator<Item = (TableEvent, TxClock)> {
+    fn events(&self) -> impl Iterator<Item = (TableEvent, TxClock)> {
         use TableEvent::*;
         let latest = [(Dropped, self.dropped), (Restored, self.restored), (Purged, self.purged)];
         let emptied = self.emptied.iter().map(|time| (Emptied, *time));
@@ -148,12 +171,12 @@ impl TableState {
         1 < passed
     }
 
-    /// `| { event u8 | time u64 le } … |`
+    /// `| { event u8 | time or fence u64 le } … |`
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
-        for (event, time) in self.events() {
-            out.put_u8(event as u8);
-            out.put_u64_le(time.0);
+        for (marker, time) in self.markers(MARKERS) {
+            out.put_u8(marker.event as u8);
+            out.put_u64_le(time.0.max(marker.fence));
         }
         out.into()
     }
@@ -162,7 +185,10 @@ impl TableState {
     pub fn decode(mut encoded: &[u8]) -> Option<TableState> {
         let mut state = TableState::default();
         while let Ok(event) = encoded.try_get_u8() {
-            state.record(*TableEvent::ALL.get(usize::from(event))?, TxClock(encoded.try_get_u64_le().ok()?));
+            match (*TableEvent::ALL.get(usize::from(event))?, encoded.try_get_u64_le().ok()?) {
+                (TableEvent::Fenced, fence) => state.fence = fence,
+                (event, time) => state.record(event, TxClock(time)),
+            }
         }
         Some(state)
     }
@@ -177,7 +203,7 @@ mod tests {
     fn a_marker_falls_into_its_slice() {
         for number in 0..256 {
             let slice = Slice::new(number, 256).unwrap();
-            let marker = Marker { table: TableId(7), event: TableEvent::Purged, slice };
+            let marker = Marker { table: TableId(7), event: TableEvent::Fenced, slice, fence: 3 };
             assert!(slice.contains(MARKERS, &marker.key()));
             assert_eq!(Marker::of(MARKERS, &marker.key()), Some(marker));
             assert_eq!(Marker::of(TableId(7), &marker.key()), None);
@@ -186,14 +212,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_order_of_events_does_not_matter(events in prop::collection::vec((0..4usize, 1..30u64), 0..12)) {
+        fn the_order_of_events_does_not_matter(events in prop::collection::vec((0..5usize, 1..30u64), 0..12)) {
             let (mut one, mut other) = (TableState::default(), TableState::default());
-            for (event, time) in &events {
-                one.record(TableEvent::ALL[*event], TxClock(*time));
-            }
-            for (event, time) in events.iter().rev().chain(&events) {
-                other.record(TableEvent::ALL[*event], TxClock(*time));
-            }
+            let mark = |state: &mut TableState, (event, time): &(usize, u64)| {
+                let event = TableEvent::ALL[*event];
+                let fence = if event == TableEvent::Fenced { *time } else { 0 };
+                state.mark(&Marker { table: TableId(1), event, slice: Slice::ALL, fence }, TxClock(*time));
+            };
+            events.iter().for_each(|event| mark(&mut one, event));
+            events.iter().rev().chain(&events).for_each(|event| mark(&mut other, event));
             prop_assert_eq!(&one, &other);
             prop_assert_eq!(TableState::decode(&one.encode()), Some(other));
         }

@@ -3,7 +3,7 @@
 use crate::access::UserNumber;
 use crate::limits::TX_ID_DIGITS_MAX;
 use crate::patch::{Patch, PatchFault};
-use crate::{TableId, TxClock};
+use crate::{Origin, Precedes, TableId, TxClock};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
@@ -18,6 +18,13 @@ pub enum ContentType {
     Json,
     /// Any other media type, as the client named it.
     Other(Arc<str>),
+}
+
+impl ContentType {
+    /// The type of bytes that have no other one.
+    pub fn binary() -> ContentType {
+        ContentType::Other("application/octet-stream".into())
+    }
 }
 
 /// A value and its type.
@@ -36,12 +43,16 @@ pub struct VersionInfo {
     pub author: Option<UserNumber>,
     /// How long the value lasts. `None`: until it is replaced or deleted.
     pub lifetime: Option<Lifetime>,
+    /// Present for the versions of rows in a group. [`Origin::of`] completes it.
+    pub origin: Option<Origin>,
 }
 
 impl VersionInfo {
-    /// When a version that was written at `time` expires, if ever.
+    /// When a version that was written at `time` expires, if ever. A copy expires together with
+    /// its original, or on arrival.
     pub fn ends(&self, time: TxClock) -> Option<TxClock> {
-        self.lifetime.map(|lifetime| lifetime.end(time))
+        let written = || Origin::of(self.origin, time, |_| Default::default()).time;
+        self.lifetime.map(|lifetime| lifetime.end(written()).max(time))
     }
 }
 
@@ -148,6 +159,8 @@ pub enum Expect {
     NotAfter(TxClock),
     /// The row's latest version is this one, and its value has expired.
     Expired(TxClock),
+    /// The row's latest version loses to the [origin](RowOp::origin) of the operation.
+    Precedes(Precedes),
 }
 
 impl Expect {
@@ -160,8 +173,8 @@ impl Expect {
             Expect::VersionIn(times) => live && times.contains(&time),
             Expect::VersionNotIn(times) => !live || !times.contains(&time),
             Expect::NotAfter(limit) => time <= *limit,
-            // The caller knows the end of the value.
-            Expect::Expired(_) => false,
+            // The caller knows the end of the value, and its origin.
+            Expect::Expired(_) | Expect::Precedes(_) => false,
         }
     }
 }
@@ -182,12 +195,22 @@ pub struct RowOp {
     pub or_skip: bool,
     /// How long the new value lasts.
     pub lifetime: Option<Lifetime>,
+    /// The [origin](VersionInfo::origin) of the new version.
+    pub origin: Option<Origin>,
+    /// The version of the cell's groups that allows this write. A cohort refuses the write if its
+    /// table has a greater [fence](crate::TableState::fence).
+    pub fence: u64,
 }
 
 impl RowOp {
     /// An operation without conditions.
     pub fn new(table: TableId, key: Bytes, op: WriteOp) -> RowOp {
-        RowOp { table, key, op, expect: Vec::new(), or_skip: false, lifetime: None }
+        RowOp { table, key, op, expect: Vec::new(), or_skip: false, lifetime: None, origin: None, fence: 0 }
+    }
+
+    /// What is stored with the version that the operation writes.
+    pub fn info(&self, author: Option<UserNumber>) -> VersionInfo {
+        VersionInfo { author, lifetime: self.lifetime, origin: self.origin }
     }
 }
 

@@ -14,6 +14,9 @@ pub enum Pick {
     Between,
     /// Like [`Pick::Between`], and also the newest version at or before `since`.
     Through,
+    /// The newest version at or before `until`, as a group copies it: also if it has expired, or is
+    /// a tombstone with an [origin](crate::Origin). Only servers use this.
+    Copied,
 }
 
 impl Pick {
@@ -23,6 +26,7 @@ impl Pick {
             Pick::Latest => "latest",
             Pick::Between => "between",
             Pick::Through => "through",
+            Pick::Copied => "copied",
         }
     }
 }
@@ -57,7 +61,7 @@ impl Window {
     /// Whether the scan continues from an earlier one, so that every version and deletion since
     /// then must still be stored. A scan from time zero only returns what exists.
     pub fn needs_all(&self) -> bool {
-        self.pick != Pick::Latest && self.since != TxClock::ZERO
+        matches!(self.pick, Pick::Between | Pick::Through) && self.since != TxClock::ZERO
     }
 }
 

@@ -16,6 +16,7 @@ mod extract;
 mod garbage;
 mod header;
 mod meta;
+mod origins;
 mod outcomes;
 mod refill;
 mod retention;
@@ -31,6 +32,7 @@ pub use digest::{Digest, Misdated};
 pub use extract::{Extract, ExtractPosition, Extracted, RawEntry, raw_entries};
 pub use garbage::{Reclaimable, TableHistory};
 pub use header::{VersionHeader, header_bytes, put_header};
+pub use origins::{IndexEntry, ORIGINS};
 pub use outcomes::OUTCOMES;
 pub use refill::Refill;
 pub use retention::Horizons;
@@ -42,7 +44,7 @@ use bytes::Bytes;
 use garbage::{Garbage, lock};
 use retention::{Retention, is_forgotten_tombstone};
 use skein_model::planted::{self, Bug};
-use skein_model::{TableId, TableState, TxClock, TxId, Value, VersionInfo, read_locked};
+use skein_model::{Origin, TableId, TableState, TxClock, TxId, Value, VersionInfo, read_locked};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -93,7 +95,7 @@ impl RowsError {
 }
 
 /// A row's newest version, without its value.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Latest {
     /// Its time. Zero if the row was never written, or was deleted so long ago that the deletion
     /// itself was reclaimed.
@@ -102,6 +104,8 @@ pub struct Latest {
     pub live: bool,
     /// When the value expires, if ever.
     pub ends: Option<TxClock>,
+    /// Its [origin](VersionInfo::origin), as it is stored.
+    pub origin: Option<Origin>,
 }
 
 /// One version of a row.
@@ -241,14 +245,15 @@ impl Rows {
     pub fn latest(&self, table: TableId, key: &[u8]) -> Result<Latest, RowsError> {
         let head_key = codec::head_key(table, key);
         let Some(head) = self.engine().get(Keyspace::Head, &head_key)? else {
-            return Ok(Latest { time: TxClock::ZERO, live: false, ends: None });
+            return Ok(Latest::default());
         };
         let damaged = |e| RowsError::undecodable(Keyspace::Head, &head_key, e);
         let (time, live) = codec::decode_stamp(&head).map_err(damaged)?;
         if live && let Some(time) = self.table_state(table).and_then(|state| state.emptied_after(time)) {
-            return Ok(Latest { time, live: false, ends: None });
+            return Ok(Latest { time, ..Latest::default() });
         }
-        Ok(Latest { time, live, ends: codec::decode_end(&head).map_err(damaged)? })
+        let origin = codec::decode_origin(&head).map_err(damaged)?;
+        Ok(Latest { time, live, ends: codec::decode_end(&head).map_err(damaged)?, origin })
     }
 
     /// The newest version of a row as it is stored, even if its value has expired. `None` if the
@@ -312,26 +317,13 @@ impl Rows {
 
     fn look_up(&self, table: TableId, key: &[u8], at: TxClock) -> Result<Option<Version>, RowsError> {
         let head_key = codec::head_key(table, key);
-        let head_at = |head: Bytes| -> Result<Option<Version>, RowsError> {
-            let entry =
-                decode_head(&head).map_err(|e| RowsError::undecodable(Keyspace::Head, &head_key, e))?;
-            let time = entry.stamp;
-            Ok((time <= at).then(|| entry.into_version(time, &head)))
-        };
         let Some(head) = self.engine().get(Keyspace::Head, &head_key)? else { return Ok(None) };
-        if let Some(version) = head_at(head)? {
+        if let Some(version) = head_at(&head_key, &head, at)? {
             return Ok(Some(version));
         }
         // This head may come from a batch that is not visible yet, so its predecessor may still be
         // missing in `Past`. A view shows both keyspaces at one moment.
-        let view = self.engine().view()?;
-        let Some(head) = view.get(Keyspace::Head, &head_key)? else { return Ok(None) };
-        if let Some(version) = head_at(head)? {
-            return Ok(Some(version));
-        }
-        let mut prefix = Vec::new();
-        codec::past_prefix(table, key, &mut prefix);
-        past_at(&*view, &prefix, at)
+        version_at(&*self.engine().view()?, table, key, at)
     }
 
     /// The recorded outcome of a transaction.
@@ -484,6 +476,30 @@ impl Rows {
         let oldest = self.horizon(table);
         if asked < oldest { Err(RowsError::Gone { table, asked, oldest }) } else { Ok(oldest) }
     }
+}
+
+/// The version that a head holds, unless it is later than `at`.
+fn head_at(head_key: &[u8], head: &Bytes, at: TxClock) -> Result<Option<Version>, RowsError> {
+    let entry = decode_head(head).map_err(|e| RowsError::undecodable(Keyspace::Head, head_key, e))?;
+    let time = entry.stamp;
+    Ok((time <= at).then(|| entry.into_version(time, head)))
+}
+
+/// The newest stored version of a row at or before `at`.
+fn version_at(
+    view: &dyn View,
+    table: TableId,
+    key: &[u8],
+    at: TxClock,
+) -> Result<Option<Version>, RowsError> {
+    let head_key = codec::head_key(table, key);
+    let Some(head) = view.get(Keyspace::Head, &head_key)? else { return Ok(None) };
+    if let Some(version) = head_at(&head_key, &head, at)? {
+        return Ok(Some(version));
+    }
+    let mut prefix = Vec::new();
+    codec::past_prefix(table, key, &mut prefix);
+    past_at(view, &prefix, at)
 }
 
 /// The newest superseded version at or before `at`. `None` if its successor was written at or

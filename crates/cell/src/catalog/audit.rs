@@ -25,7 +25,7 @@ pub enum AuditSubject {
     Schema,
     /// The access list and the tokens.
     Access,
-    /// The members of the cell.
+    /// The members of the cell, and its groups.
     Members,
 }
 
@@ -102,6 +102,7 @@ fn describe(command: &Command, before: &CatalogState) -> Option<(AuditSubject, S
         }
         Command::Forget { host } => about(AuditSubject::Members, format!("forgot host {host}")),
         Command::ChangeAccess { change, .. } => about(AuditSubject::Access, describe_access(change, before)?),
+        Command::Geo { group, change } => about(AuditSubject::Members, super::geo::describe(group, change)?),
         Command::Join { .. }
         | Command::Present { .. }
         | Command::Backups(_)

@@ -139,6 +139,13 @@ pub enum Command {
     },
     /// Changes what the catalog knows about backups.
     Backups(super::backups::BackupChange),
+    /// Changes a group that copies tables between cells.
+    Geo {
+        /// The group's name.
+        group: String,
+        /// The change.
+        change: crate::rules::geo::state::GeoChange,
+    },
 }
 
 /// A change of users or tokens.
@@ -256,6 +263,8 @@ pub enum Subject {
     Schema,
     /// A key of the users' store.
     Key(String),
+    /// The document of a group.
+    Group(String),
 }
 
 impl std::fmt::Display for Subject {
@@ -264,6 +273,7 @@ impl std::fmt::Display for Subject {
             Subject::Atlas => f.write_str("the atlas"),
             Subject::Schema => f.write_str("the schema"),
             Subject::Key(key) => write!(f, "key {key:?}"),
+            Subject::Group(name) => write!(f, "group {name}"),
         }
     }
 }
@@ -440,6 +450,12 @@ pub enum Refusal {
         host: HostId,
         /// The position of that cohort.
         cohort: usize,
+    },
+    /// A group cannot be changed in this way.
+    #[error("{detail}")]
+    BadGroup {
+        /// The reason, and the way out.
+        detail: String,
     },
 }
 

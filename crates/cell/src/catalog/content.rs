@@ -81,6 +81,7 @@ impl Content {
                 );
             }
             Command::Backups(change) => super::backups::change(&self.state, change),
+            Command::Geo { group, change } => super::geo::change(&self.state, group, change)?,
             Command::DeleteKey { key, expect } => return self.keys.delete(key, *expect),
             Command::Bootstrap(bootstrap) => Some(first_state(&self.state, index, bootstrap)?),
             Command::PutAtlas { targets, if_version } => put_atlas(&self.state, index, targets, *if_version)?,
@@ -146,6 +147,7 @@ fn first_state(before: &CatalogState, index: u64, bootstrap: &Bootstrap) -> Resu
         then: None,
         division: 0,
         backups: Default::default(),
+        geo: Default::default(),
     };
     use_schema(&mut state, parse_schema(&bootstrap.schema)?);
     for cohort in &bootstrap.cohorts {

@@ -4,6 +4,7 @@ use super::backups::BackupState;
 use super::peer_keys::PeerKeys;
 use super::reshard::Resharding;
 use super::table_ids::TableIds;
+use crate::rules::geo::state::GeoState;
 use serde::{Deserialize, Serialize};
 use skein_model::access::AccessState;
 use skein_model::{Atlas, Cohort, GroupId, HostId, Schema, StoreId};
@@ -102,6 +103,8 @@ pub struct CatalogState {
     pub division: u64,
     /// The schedule of backups, and the history that they need.
     pub backups: BackupState,
+    /// The groups that copy tables between this cell and others.
+    pub geo: GeoState,
 }
 
 impl Default for CatalogState {
@@ -123,6 +126,7 @@ impl Default for CatalogState {
             then: None,
             division: 0,
             backups: BackupState::default(),
+            geo: GeoState::default(),
         }
     }
 }
@@ -322,6 +326,7 @@ struct Body {
     then: Option<Vec<Cohort>>,
     division: u64,
     backups: BackupState,
+    geo: GeoState,
 }
 
 impl From<CatalogState> for Body {
@@ -343,6 +348,7 @@ impl From<CatalogState> for Body {
             then: state.then,
             division: state.division,
             backups: state.backups,
+            geo: state.geo,
         }
     }
 }
@@ -369,6 +375,7 @@ impl TryFrom<Body> for CatalogState {
             then: body.then,
             division: body.division,
             backups: body.backups,
+            geo: body.geo,
         };
         state.check()?;
         Ok(state)

@@ -183,6 +183,9 @@ impl Cell {
             tokio::spawn(tasks::expiry::run(weak(), stopping())),
             tokio::spawn(tasks::facts::run(weak(), stopping())),
         ];
+        if peer.options.links.is_some() {
+            started.push(tokio::spawn(super::geo::run(weak(), stopping())));
+        }
         if let Some(gossip) = gossip {
             started.push(gossip);
             if !peer.options.hail_names.is_empty() {

@@ -3,6 +3,7 @@
 use crate::catalog::OpenCatalogError;
 use crate::catalog::file::FileError;
 use crate::peer::memory::MemoryBudget;
+use crate::rules::geo::messages::Links;
 use skein_cohort::RequestError;
 use skein_model::{CellId, HostId, StoreId};
 use skein_raft::{CopyRate, Failure, GroupError, SuspendClock, Timing};
@@ -99,6 +100,8 @@ pub struct CellOptions {
     pub reclaim_bytes_min: u64,
     /// Creates the connections between peers.
     pub network: Arc<dyn Network>,
+    /// Carries requests to the other cells of groups. Without it, this peer runs no links.
+    pub links: Option<Arc<dyn Links>>,
     /// The TLS identity. With it, all connections between peers use mutual TLS; without it, none
     /// does.
     pub tls: Option<Tls>,
@@ -164,6 +167,7 @@ impl CellOptions {
             reclaim_pause: Duration::from_secs(30),
             reclaim_bytes_min: 16 << 20,
             network: Arc::new(Tcp),
+            links: None,
             tls: None,
             drives: None,
             log: None,

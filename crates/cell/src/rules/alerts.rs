@@ -44,11 +44,17 @@ pub enum AlertKind {
     DriveFailed,
     /// A replica cannot be moved from a drive, or its old copy cannot be deleted.
     DriveStuck,
+    /// The changes of another cell of a group do not arrive.
+    LinkStalled,
+    /// The clock of another cell of a group is more than a second ahead.
+    CellClockAhead,
+    /// No history is kept any more for another cell of a group.
+    CellLapsed,
 }
 
 impl AlertKind {
     /// Every kind. Metrics report 0 for those without an alert.
-    pub const ALL: [AlertKind; 18] = [
+    pub const ALL: [AlertKind; 21] = [
         AlertKind::NotServing,
         AlertKind::NoMajority,
         AlertKind::PeerDown,
@@ -67,6 +73,9 @@ impl AlertKind {
         AlertKind::BackupUnverified,
         AlertKind::DriveFailed,
         AlertKind::DriveStuck,
+        AlertKind::LinkStalled,
+        AlertKind::CellClockAhead,
+        AlertKind::CellLapsed,
     ];
 
     /// The name in metrics, in JSON and in alert rules.
@@ -87,6 +96,9 @@ impl AlertKind {
             AlertKind::DiskSlow => "disk-slow",
             AlertKind::DriveFailed => "drive-failed",
             AlertKind::DriveStuck => "drive-stuck",
+            AlertKind::LinkStalled => "link-stalled",
+            AlertKind::CellClockAhead => "cell-clock-ahead",
+            AlertKind::CellLapsed => "cell-lapsed",
             AlertKind::ReplicaRebuilding => "replica-rebuilding",
             AlertKind::BackupLate => "backup-late",
             AlertKind::BackupUnverified => "backup-unverified",
@@ -120,6 +132,9 @@ impl AlertKind {
             | AlertKind::DiskSlow
             | AlertKind::DriveFailed
             | AlertKind::DriveStuck
+            | AlertKind::LinkStalled
+            | AlertKind::CellClockAhead
+            | AlertKind::CellLapsed
             | AlertKind::ReplicaRebuilding => false,
         }
     }

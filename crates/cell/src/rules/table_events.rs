@@ -62,7 +62,7 @@ impl DroppedTable {
         let is_dropped = self.time != TxClock::ZERO;
         let op = match event {
             TableEvent::Dropped => {
-                let content_type = ContentType::Other("application/octet-stream".into());
+                let content_type = ContentType::binary();
                 // Names and numbers can always be encoded.
                 WriteOp::Create(Value { content_type, bytes: wire::encode(self).unwrap_or_default() })
             }
@@ -73,7 +73,7 @@ impl DroppedTable {
         let mut ops = vec![RowOp { expect, ..RowOp::new(DROPPED, DroppedTable::key(self.id), op) }];
         let first = i64::from(planted::is(Bug::SurvivingRow) && event == TableEvent::Emptied);
         for slice in (first..).map_while(|slice| Slice::new(slice, slices as i64).ok()) {
-            let marker = Marker { table: self.id, event, slice };
+            let marker = Marker::new(self.id, event, slice);
             ops.push(RowOp::new(MARKERS, marker.key(), WriteOp::Update(Marker::value())));
         }
         Transaction { id, id_from_client: false, condition: None, author: None, ops }

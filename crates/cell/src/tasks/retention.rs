@@ -7,6 +7,7 @@ use crate::peer::drives::Drive;
 use crate::peer::state::PeerState;
 use crate::rules::alerts::AlertKind;
 use crate::rules::api::TxOutcome;
+use crate::rules::geo::status::PROGRESS;
 use crate::rules::retention::Ages;
 use crate::rules::table_events::DroppedTable;
 use crate::tasks::periodic::Periodic;
@@ -26,6 +27,9 @@ const RAISE_WITHIN: Duration = Duration::from_secs(10);
 /// The interval between warnings about the same problem.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
 
+/// The progress of links changes many times a second, and only its recent versions are read.
+const PROGRESS_RETAIN: Retain = Retain::Micros(600_000_000);
+
 /// Runs until the peer stops.
 pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: watch::Receiver<bool>) {
     let mut rounds = Periodic::new(cell.clone(), interval, stopping);
@@ -34,12 +38,13 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: wat
     while let Some(peer) = rounds.next().await {
         let cohorts = peer.groups.all();
         let state = peer.catalog_state();
-        let tables: BTreeMap<TableId, Retain> =
+        let mut tables: BTreeMap<TableId, Retain> =
             state.schema.tables().map(|(_, table)| (table.id, table.retain)).collect();
+        tables.extend((state.geo.version != 0).then_some((PROGRESS, PROGRESS_RETAIN)));
         // A resharding is identified by the version in which it began.
         let over = if state.resharding.is_none() { state.version } else { 0 };
         let (clock, now) = (peer.clocks.settled(), Instant::now());
-        let pinned = peer.pinned_history();
+        let (pinned, keeps_for_groups) = (peer.pinned_history(), peer.keeps_history_for_groups());
         drop(peer);
         ages.retain(|group, _| cohorts.iter().any(|(it, _)| it == group));
         for (group, cohort) in cohorts {
@@ -61,11 +66,13 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: wat
                     _ => ages.oldest_readable(retain, clock, now),
                 };
                 let deadline = Instant::now() + RAISE_WITHIN;
-                let unless_pinned = |table: Option<TableId>, retain| match table
-                    .is_none_or(|it| state.schema.is_backed_up(it))
-                {
-                    true => oldest(retain).min(pinned),
-                    false => oldest(retain),
+                let unless_pinned = |table: Option<TableId>, retain| {
+                    let is_backed_up = table.is_none_or(|it| it != PROGRESS && state.schema.is_backed_up(it));
+                    // The default horizon is that of the index by origin.
+                    let groups = state.geo.of_table(table).filter(|_| keeps_for_groups).map(|group| {
+                        group.pinned.max(oldest(Retain::Micros(group.document.kept_for().as_micros() as u64)))
+                    });
+                    groups.chain(is_backed_up.then_some(pinned)).fold(oldest(retain), TxClock::min)
                 };
                 let raised = cohort.raise_horizons(&tables, &unless_pinned, over, deadline).await;
                 match raised.and(purge_old_tables(&cell, &cohort, &oldest, deadline).await) {
@@ -87,15 +94,31 @@ impl PeerState {
     /// The oldest time that backups need. Their pins do not count while disk space is short.
     fn pinned_history(&self) -> TxClock {
         let pinned = self.catalog_state().backups.pinned(self.now());
-        let has_room =
-            |drive: &Drive| drive.space.has_room_for(drive.stores.stats().disk_bytes.iter().sum::<u64>() / 4);
-        if pinned.is_some() && !self.drive_set.in_use().iter().all(|drive| has_room(drive)) {
+        if pinned.is_some() && self.is_short_of_space() {
             let why = "disk space is short, so history is no longer kept for backups; they may have gaps";
             self.alerts.raise(AlertKind::BackupLate, "history", why);
             return TxClock::MAX;
         }
         self.alerts.clear(AlertKind::BackupLate, "history");
         pinned.unwrap_or(TxClock::MAX)
+    }
+
+    /// Whether history is kept for the other cells of groups. It is not while disk space is short.
+    fn keeps_history_for_groups(&self) -> bool {
+        if !self.catalog_state().geo.groups.is_empty() && self.is_short_of_space() {
+            let why = "disk space is short, so history is no longer kept for other cells; \
+                       a cell that is away merges all rows when it returns";
+            self.alerts.raise(AlertKind::CellLapsed, "history", why);
+            return false;
+        }
+        self.alerts.clear(AlertKind::CellLapsed, "history");
+        !planted::is(Bug::EarlyTombstone)
+    }
+
+    fn is_short_of_space(&self) -> bool {
+        let has_room =
+            |drive: &Drive| drive.space.has_room_for(drive.stores.stats().disk_bytes.iter().sum::<u64>() / 4);
+        !self.drive_set.in_use().iter().all(|drive| has_room(drive))
     }
 }
 

@@ -6,6 +6,7 @@ use crate::peer::routing::routes::{Place, Routes};
 use crate::peer::state::PeerState;
 use crate::rules::api::TxOutcome;
 use crate::rules::coordinator::{Coordinator, End, NextStep, Send, Site, SiteReply, knows_outcome};
+use crate::rules::geo::state::Admission;
 use crate::rules::wire::{RowRequest, RowResponse};
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
@@ -56,6 +57,8 @@ struct Plan {
     whole: Transaction,
     parts: Vec<Participant>,
     anchor: usize,
+    /// What the cell's groups say about it.
+    admission: Admission,
 }
 
 type Answer = (usize, SiteReply<RequestError>, bool);
@@ -79,7 +82,8 @@ pub(crate) async fn run(
 }
 
 impl Plan {
-    fn of(peer: &PeerState, routes: &Routes, tx: Transaction, owner: u64) -> Result<Plan, RequestError> {
+    fn of(peer: &PeerState, routes: &Routes, mut tx: Transaction, owner: u64) -> Result<Plan, RequestError> {
+        let admission = routes.state.admit(&mut tx.ops);
         let anchor = routes.place_at(tx.id.anchor())?;
         // All transactions use the same order of cohorts. Group IDs never change, but positions in
         // the atlas do.
@@ -98,7 +102,7 @@ impl Plan {
         let anchor = parts.iter().position(|part| part.place.group == anchor.group).unwrap_or(0);
         let fingerprint = if tx.id_from_client { fingerprint(&tx) } else { 0 };
         let division = routes.state.division;
-        Ok(Plan { id: tx.id.clone(), fingerprint, owner, division, whole: tx, parts, anchor })
+        Ok(Plan { id: tx.id.clone(), fingerprint, owner, division, whole: tx, parts, anchor, admission })
     }
 
     fn sites(&self) -> Vec<Site> {
@@ -175,6 +179,14 @@ impl Plan {
                 Ok(other) => SiteReply::Failed(unexpected(&other)),
                 Err(error) if error.is_locked() => SiteReply::RowsLocked,
                 Err(RequestError::Moved { .. }) => SiteReply::Moved,
+                // The next plan has a newer catalog.
+                Err(RequestError::Fenced) => match plan.admission.after_fence() {
+                    Ok(()) => {
+                        let _ = peer.catalog_refresh.refresh(&peer.catalog, &peer.router, deadline).await;
+                        SiteReply::Moved
+                    }
+                    Err(error) => SiteReply::Failed(error),
+                },
                 Err(error) => {
                     reused = matches!(error, RequestError::IdReused { .. });
                     SiteReply::Failed(error)

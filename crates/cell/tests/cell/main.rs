@@ -5,6 +5,7 @@
 mod batches;
 mod catalog;
 mod drives;
+mod groups;
 mod long_watch;
 mod many;
 mod one;

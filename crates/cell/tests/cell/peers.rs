@@ -330,6 +330,8 @@ impl Peers {
             expect: Vec::new(),
             or_skip: false,
             lifetime: None,
+            origin: None,
+            fence: 0,
         };
         let ops: Vec<RowOp> = keys.iter().map(op).collect();
         Transaction { id: cell.draw_tx_id(&ops), id_from_client: false, condition: None, author: None, ops }

@@ -42,6 +42,8 @@ fn writer(number: usize, cell: Cell, stop: Arc<AtomicBool>, count: Arc<AtomicU64
                 expect: Vec::new(),
                 or_skip: false,
                 lifetime: None,
+                origin: None,
+                fence: 0,
             };
             let ops: Vec<RowOp> = keys.iter().map(op).collect();
             let id = cell.draw_tx_id(&ops);

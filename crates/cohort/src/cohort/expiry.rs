@@ -4,7 +4,7 @@
 use super::Cohort;
 use crate::rules::entry::Outcome;
 use crate::rules::error::RequestError;
-use skein_model::{Expect, RowOp, Transaction, TxClock, TxId, WriteOp, row_hash};
+use skein_model::{Expect, Origin, RowOp, SiteId, Transaction, TxClock, TxId, WriteOp, row_hash};
 use skein_storage::rows::ExpiredRow;
 use tokio::time::Instant;
 
@@ -42,12 +42,18 @@ impl Cohort {
                 continue;
             }
             // The rows of a dropped table stay as they are.
-            if rows.usable_table(row.table, TxClock::MAX).is_err() {
-                continue;
-            }
+            let Ok(state) = rows.usable_table(row.table, TxClock::MAX) else { continue };
             let latest = rows.latest(row.table, &row.key).map_err(|e| self.rows_error(e))?;
             if latest.ends == Some(row.end) {
-                let delete = RowOp::new(row.table, row.key.clone(), WriteOp::Delete);
+                // Each cell of a group deletes the row by itself. The deletion takes the origin of
+                // the value, so it wins over that value and over no later one.
+                let is_copied = latest.origin.is_some() || state.is_some_and(|state| 0 < state.fence());
+                let origin = is_copied.then(|| Origin::of(latest.origin, latest.time, |_| SiteId::UNKNOWN));
+                let delete = RowOp {
+                    origin,
+                    fence: u64::MAX,
+                    ..RowOp::new(row.table, row.key.clone(), WriteOp::Delete)
+                };
                 ops.push(RowOp { expect: vec![Expect::Expired(latest.time)], or_skip: true, ..delete });
             }
         }

@@ -9,7 +9,9 @@ use crate::rules::error::RequestError;
 use crate::rules::ownership::OwnedSlices;
 use crate::rules::recorded::{fingerprint, recorded};
 use skein_model::planted::{self, Bug};
-use skein_model::{Expect, Refusal, Retain, RowOp, TableId, Transaction, TxClock, TxId, WriteOp};
+use skein_model::{
+    Expect, Marker, Precedes, Refusal, Retain, RowOp, TableId, Transaction, TxClock, TxId, WriteOp,
+};
 use skein_storage::rows::Rows;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -93,7 +95,10 @@ impl Cohort {
         let look_up = |op: &RowOp| {
             let latest = rows.latest(op.table, &op.key).map_err(|e| self.rows_error(e))?;
             let time = latest_possible(rows, latest.time, latest.live, op, tx.condition);
-            Ok(Latest { time, live: latest.live, ends: latest.ends })
+            if time == TxClock::ZERO {
+                return check_not_forgotten(rows, op).map(|()| Latest::default());
+            }
+            Ok(Latest { time, live: latest.live, ends: latest.ends, origin: latest.origin })
         };
         if !has_changes(tx) {
             observed.rows = tx.ops.iter().map(look_up).collect::<Result<_, RequestError>>()?;
@@ -114,6 +119,7 @@ impl Cohort {
                 time: latest_possible(rows, time, live, op, tx.condition),
                 live,
                 ends,
+                origin: None,
             });
             let value = newest.and_then(|version| version.value);
             if let Some(value) = value.as_ref().filter(|value| is_slow(patch, value)) {
@@ -296,10 +302,32 @@ impl Cohort {
     }
 }
 
-/// Refuses a transaction with rows of a dropped table. The refusal is valid only if this replica
-/// still leads afterwards.
+/// Refuses a transaction with rows of a dropped table, and one that a fence stops. The refusal is
+/// valid only if this replica still leads afterwards.
 pub(super) fn check_tables(rows: &Rows, tx: &Transaction) -> Result<(), RequestError> {
-    Ok(tx.ops.iter().try_for_each(|op| rows.usable_table(op.table, TxClock::MAX).map(drop))?)
+    for op in &tx.ops {
+        let state = match Marker::of(op.table, &op.key) {
+            Some(marker) => rows.table_state(marker.table),
+            None => rows.usable_table(op.table, TxClock::MAX)?,
+        };
+        if state.is_some_and(|state| op.fence < state.fence() && op.op.writes())
+            && !planted::is(Bug::IgnoredFence)
+        {
+            return Err(RequestError::Fenced);
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a copy for a row without a version, if a later deletion of the row may be forgotten.
+fn check_not_forgotten(rows: &Rows, op: &RowOp) -> Result<(), RequestError> {
+    if let [Expect::Precedes(Precedes { needs_history: true, .. })] = op.expect[..]
+        && let oldest = rows.horizon(op.table)
+        && op.origin.is_some_and(|origin| origin.time <= oldest)
+    {
+        return Err(RequestError::Gone { oldest });
+    }
+    Ok(())
 }
 
 /// The time to compare with a condition. Normally this is the time of the row's newest version. If
@@ -320,7 +348,8 @@ fn latest_possible(
         | Expect::Absent
         | Expect::VersionIn(_)
         | Expect::VersionNotIn(_)
-        | Expect::Expired(_) => None,
+        | Expect::Expired(_)
+        | Expect::Precedes(_) => None,
     };
     match condition.or_else(|| op.expect.iter().find_map(not_after)) {
         Some(seen) if found == TxClock::ZERO && seen != TxClock::ZERO => rows.horizon(op.table),

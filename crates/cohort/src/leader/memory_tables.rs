@@ -107,7 +107,7 @@ impl MemoryTables {
             Ok((if op.or_skip { Outcome::Committed(time) } else { Outcome::Refused(refusal) }, None))
         };
         let before = self.read(epoch, op.table, &op.key, time.prev());
-        let latest = Latest { time: before.time, live: before.value.is_some(), ends: None };
+        let latest = Latest { time: before.time, live: before.value.is_some(), ..Latest::default() };
         // The condition zero stands for a row that was never written.
         match latest.refuses(op, condition.filter(|it| latest.live || *it != TxClock::ZERO), time) {
             (true, _) => return refused(Refusal::Collision { op: 0 }),
@@ -125,7 +125,8 @@ impl MemoryTables {
         };
         // The value is copied, because it would otherwise keep the memory of its whole request.
         let value = value.map(|value| Value { bytes: Bytes::copy_from_slice(&value.bytes), ..value });
-        let info = VersionInfo { author: *author, lifetime: op.lifetime.filter(|_| value.is_some()) };
+        let info =
+            VersionInfo { author: *author, lifetime: op.lifetime.filter(|_| value.is_some()), origin: None };
         let version = Version { time, value, info };
         let (bytes, max) = (row_bytes(&op.key, &version), self.bytes_max.min(*size));
         if max < bytes {

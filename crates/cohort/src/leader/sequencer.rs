@@ -10,7 +10,7 @@
 //! overrides the look-up. The sequencer forgets versions [`MEMORY`] entries after their
 //! application, so a request with an older look-up has to repeat it.
 
-use crate::rules::entry::{EntryBuilder, EntryLeadership, Outcome};
+use crate::rules::entry::{EntryBuilder, EntryLeadership, Outcome, Write};
 use crate::rules::lock_table::LockTable;
 use crate::rules::ownership::Ownership;
 use crate::rules::two_phase::TxState;
@@ -19,53 +19,20 @@ use hashbrown::HashMap;
 use skein_model::planted::{self, Bug};
 use skein_model::table_events::MARKERS;
 use skein_model::{
-    Expect, Patch, PatchFault, Refusal, RowOp, Slice, TableId, Transaction, TxClock, TxId, Value,
-    VersionInfo, WriteOp,
+    Patch, PatchFault, Refusal, RowOp, Slice, TableId, Transaction, TxClock, TxId, Value, WriteOp,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+mod latest;
 mod locks;
 mod ownership;
 
+pub use latest::Latest;
 pub use locks::{PARTS_BYTES_MAX, PARTS_MAX};
 pub use ownership::OwnershipCommand;
 
 /// The number of applied entries whose writes the sequencer remembers.
 pub const MEMORY: u64 = 64;
-
-/// The newest version of a row in the store.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Latest {
-    /// The time of the newest version; zero if the row was never written.
-    pub time: TxClock,
-    /// Whether that version is a value, not a tombstone.
-    pub live: bool,
-    /// When the value expires, if ever.
-    pub ends: Option<TxClock>,
-}
-
-impl Latest {
-    /// The version as it counts at a time: a value that has expired was deleted at its end.
-    fn at(self, at: TxClock) -> Latest {
-        match self.ends {
-            Some(end) if end <= at => Latest { time: end, live: false, ends: None },
-            _ => self,
-        }
-    }
-
-    /// Checks the conditions of an operation on this row at a time. Returns whether it collides
-    /// with the row's value, and whether it is stale.
-    pub(crate) fn refuses(self, op: &RowOp, condition: Option<TxClock>, at: TxClock) -> (bool, bool) {
-        let latest = self.at(at);
-        let holds = |expect: &Expect| match expect {
-            Expect::Expired(version) => self.time == *version && self.live && !latest.live,
-            expect => expect.holds(latest.time, latest.live),
-        };
-        let creates = matches!(op.op, WriteOp::Create(_));
-        let has_changed = !creates && condition.is_some_and(|condition| condition < latest.time);
-        (creates && latest.live, has_changed || !op.expect.iter().all(holds))
-    }
-}
 
 /// What a request found in the store.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -329,7 +296,7 @@ impl Sequencer {
         let sequence = self.sequence;
         let mut issue = |after| issue(sequence, after);
         let planned = if depends { self.plan(&mut issue, tx, observed) } else { Ok(Plan::default()) };
-        let Plan { time, after, skipped, values } = match planned {
+        let Plan { time, after, skipped, values, conflicts } = match planned {
             Ok(plan) => plan,
             Err(Stop::Look(verdict)) => return verdict,
             Err(Stop::Refused { refusal, newest_entry }) => {
@@ -350,10 +317,13 @@ impl Sequencer {
         };
         let writes = written().count();
         let (builder, proposed) = self.open();
-        builder.decision(&tx.id, fingerprint, &outcome, writes);
+        builder.decision(&tx.id, fingerprint, &outcome, writes + conflicts.len());
+        for Write { table, key, value, info } in &conflicts {
+            builder.write(*table, key, value.as_ref(), info);
+        }
         let mut rows = Vec::with_capacity(writes);
         for (position, op) in written() {
-            let info = VersionInfo { author: tx.author, lifetime: op.lifetime };
+            let info = op.info(tx.author);
             let value = match &op.op {
                 WriteOp::Create(value) | WriteOp::Update(value) => Some(value),
                 WriteOp::Change(_) => values.get(&position),
@@ -366,9 +336,8 @@ impl Sequencer {
         proposed.rows.extend_from_slice(&rows);
         proposed.transactions.push(tx.id.clone());
         for (row, (position, op)) in rows.into_iter().zip(written()) {
-            let live = op.op != WriteOp::Delete;
-            let ends = op.lifetime.filter(|_| live).map(|lifetime| lifetime.end(time));
-            self.remember(row, Latest { time, live, ends }, values.get(&position));
+            let latest = Latest::written(time, op.op != WriteOp::Delete, &op.info(None));
+            self.remember(row, latest, values.get(&position));
         }
         let fate = ProposedState::Decided(outcome.clone());
         self.transactions.insert(tx.id.clone(), ProposedTx { fate, fingerprint, sequence });
@@ -459,7 +428,7 @@ impl Sequencer {
             judged = self.judge(tx, observed, at);
             time = Some(at);
         }
-        let Judged { refusal, latest: after, newest_entry, mut skipped, .. } = judged;
+        let Judged { refusal, latest: after, newest_entry, mut skipped, conflicts, .. } = judged;
         let refused = |refusal| Stop::Refused { refusal, newest_entry };
         if let Some(refusal) = refusal {
             return Err(refused(refusal));
@@ -476,7 +445,7 @@ impl Sequencer {
                 Err(why) => return Err(refused(Refusal::Change { op: position as u32, why })),
             }
         }
-        Ok(Plan { time, after, skipped, values })
+        Ok(Plan { time, after, skipped, values, conflicts })
     }
 
     /// Checks the transaction's conditions against its rows, as they count at a time.
@@ -490,6 +459,10 @@ impl Sequencer {
             judged.ends |= stored.ends.is_some();
             let latest = stored.at(at);
             judged.latest = judged.latest.max(latest.time);
+            // A client that overwrites a copy has to win over it in every cell.
+            if let Some(origin) = op.origin.filter(|_| !planted::is(Bug::ClockNotRaised)) {
+                judged.latest = judged.latest.max(origin.time);
+            }
             if planted::is(Bug::IgnoredCondition) || (planted::is(Bug::IgnoredHold) && op.op == WriteOp::Hold)
             {
                 continue;
@@ -497,6 +470,7 @@ impl Sequencer {
             let (collides, is_stale) = stored.refuses(op, tx.condition, at);
             if op.or_skip && (collides || is_stale) {
                 judged.skipped.insert(position);
+                judged.conflicts.extend(stored.conflict(op));
                 continue;
             }
             if collides {
@@ -560,6 +534,8 @@ struct Judged {
     ends: bool,
     /// The operations that do not take place.
     skipped: BTreeSet<usize>,
+    /// The records of those that have lost a conflict.
+    conflicts: Vec<Write>,
 }
 
 /// What a transaction whose conditions hold writes.
@@ -573,6 +549,8 @@ struct Plan {
     skipped: BTreeSet<usize>,
     /// The new values of the rows that it changes, by the position of the operation.
     values: BTreeMap<usize, Value>,
+    /// The records of copies that have lost a conflict.
+    conflicts: Vec<Write>,
 }
 
 /// Why there is no plan.

@@ -111,8 +111,8 @@ fn encode_versions(slice: Slice, time: TxClock, writes: &[Write]) -> Option<Byte
 pub(crate) fn with_table_events(items: &[u8], rows: &Rows) -> Bytes {
     let mut out = BytesMut::from(items);
     for (table, state) in rows.table_states() {
-        for (event, time) in state.events() {
-            let key = Marker { table, event, slice: Slice::ALL }.key();
+        for (marker, time) in state.markers(table) {
+            let key = marker.key();
             let marker =
                 Write { table: MARKERS, key, value: Some(Marker::value()), info: Default::default() };
             out.extend(encode_versions(Slice::ALL, time, &[marker]));

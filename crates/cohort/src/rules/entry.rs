@@ -5,7 +5,7 @@
 //! `docs/FORMAT.md`:
 //!
 //! ```text
-//! | version u8 = 5 | term u64 | first u64 | proposer u64 | sequence u64 | ceiling u64 |
+//! | version u8 = 6 | term u64 | first u64 | proposer u64 | sequence u64 | ceiling u64 |
 //! | decisions u32 | decision … |
 //! | horizons u32 | { flag u8 (0 default, 1 table) | table u64 | time u64 } … |
 //! | steps u32 | step … |                        (see `entry/step.rs`)
@@ -41,7 +41,7 @@ pub use step::{Intent, Step};
 use step::{decode_step, encode_step};
 
 /// The layout that this build reads and writes.
-pub const ENTRY_VERSION: u8 = 5;
+pub const ENTRY_VERSION: u8 = 6;
 
 const _: () = assert!(KEY_BYTES_MAX <= u16::MAX as usize, "a key's length has to fit in 16 bits");
 const _: () = assert!(TX_ID_DIGITS_MAX / 2 <= u16::MAX as usize, "an ID's length has to fit in 16 bits");
@@ -462,7 +462,7 @@ mod tests {
                 table: TableId(t),
                 key: Bytes::from(k),
                 value,
-                info: VersionInfo { author: author.map(UserNumber), lifetime: None },
+                info: VersionInfo { author: author.map(UserNumber), lifetime: None, origin: None },
             },
         );
         (

@@ -159,6 +159,23 @@ pub enum RequestError {
         /// The limit.
         max: u64,
     },
+    /// A newer version of the cell's groups has to decide whether the write is allowed.
+    #[error("the group of a table is changing")]
+    Fenced,
+    /// Another cell of the table's group accepts the writes of the row.
+    #[error("cell {writer} of group {group} accepts the writes of this row")]
+    WrittenElsewhere {
+        /// The group's name.
+        group: String,
+        /// The name of that cell in the group.
+        writer: String,
+    },
+    /// The request is not possible for a table in a group.
+    #[error("{detail}")]
+    InGroup {
+        /// The reason, and the way out.
+        detail: String,
+    },
 }
 
 /// The delay that an overloaded peer asks clients for.

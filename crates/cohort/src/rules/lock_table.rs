@@ -9,8 +9,8 @@ use crate::rules::entry::{Intent, Outcome};
 use crate::rules::two_phase::{TxAttempt, TxKnowledge};
 use bytes::Bytes;
 use hashbrown::HashMap;
-use skein_model::{Lifetime, Marker, TableId, TxClock, TxId};
-use skein_storage::rows::OUTCOMES;
+use skein_model::{Marker, TableId, TxClock, TxId, VersionInfo};
+use skein_storage::rows::{ORIGINS, OUTCOMES};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -28,8 +28,8 @@ pub enum Lock {
     Write {
         /// Whether the version is a value, not a tombstone.
         live: bool,
-        /// How long the value lasts.
-        lifetime: Option<Lifetime>,
+        /// What else is stored of it.
+        info: VersionInfo,
     },
 }
 
@@ -57,7 +57,7 @@ impl PreparedTx {
     pub fn of(held: &Intent, bytes: usize) -> PreparedTx {
         let holds = held.holds.iter().map(|row| (row.clone(), Lock::Hold));
         let writes = held.writes.iter().map(|write| {
-            let lock = Lock::Write { live: write.value.is_some(), lifetime: write.info.lifetime };
+            let lock = Lock::Write { live: write.value.is_some(), info: write.info };
             ((write.table, write.key.clone()), lock)
         });
         PreparedTx {
@@ -301,7 +301,7 @@ impl AppliedLocks {
 
     /// Whether a scan of these rows at this time has to wait.
     pub(crate) fn hinders_scan(&self, table: TableId, from: &[u8], end: Option<&[u8]>, at: TxClock) -> bool {
-        if table == OUTCOMES {
+        if table == OUTCOMES || table == ORIGINS {
             return self.earliest().is_some_and(|time| time <= at);
         }
         if self.tables.get(&table).is_some_and(|(time, _)| *time <= at) {
@@ -349,7 +349,8 @@ mod tests {
         })
     }
 
-    const WRITE: Lock = Lock::Write { live: true, lifetime: None };
+    const WRITE: Lock =
+        Lock::Write { live: true, info: VersionInfo { author: None, lifetime: None, origin: None } };
 
     #[test]
     fn a_write_blocks_all_others_and_a_hold_only_writes() {

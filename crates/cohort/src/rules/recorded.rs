@@ -81,6 +81,7 @@ pub fn fingerprint(tx: &Transaction) -> u64 {
                 Expect::VersionNotIn(times) => (3, &times[..]),
                 Expect::NotAfter(time) => (4, std::slice::from_ref(time)),
                 Expect::Expired(time) => (5, std::slice::from_ref(time)),
+                Expect::Precedes(_) => (6, &[][..]),
             };
             field(&[kind]);
             times.iter().for_each(|time| field(&time.0.to_le_bytes()));
@@ -100,12 +101,8 @@ mod tests {
     #[test]
     fn the_fingerprint_of_a_transaction_is_the_same_in_every_release() {
         let row = |key: &'static str, op, expect| RowOp {
-            table: TableId(7),
-            key: Bytes::from_static(key.as_bytes()),
-            op,
             expect,
-            or_skip: false,
-            lifetime: None,
+            ..RowOp::new(TableId(7), Bytes::from_static(key.as_bytes()), op)
         };
         let value = |content_type| Value { content_type, bytes: Bytes::from_static(b"{}") };
         let tx = Transaction {

@@ -41,6 +41,8 @@ static EVERY_KEY: [KeyRange; 1] = [KeyRange::ALL];
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Grants {
     cell: BTreeSet<CellRight>,
+    /// The groups that the user may copy.
+    pub(super) copies: BTreeSet<String>,
     /// The rights to all tables.
     everywhere: BTreeSet<RowRight>,
     /// Ranges by ascending start. None overlaps another one of its table and right.
@@ -58,6 +60,9 @@ impl Grants {
             match right {
                 Right::Cell(right) => {
                     grants.cell.insert(*right);
+                }
+                Right::Copy(group) => {
+                    grants.copies.insert(group.clone());
                 }
                 Right::Rows(right, scope) => {
                     grants.add(*right, scope, tables);

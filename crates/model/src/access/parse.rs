@@ -181,6 +181,9 @@ impl<'a> AccessParser<'a, '_> {
             rules.rights.insert(Right::Rows(right, self.row_scope()?));
         } else if let Some(right) = CellRight::by_name(word) {
             rules.rights.insert(Right::Cell(right));
+        } else if word == "copy" && self.cursor.token == Token::Word {
+            rules.rights.insert(Right::Copy(self.cursor.word().to_owned()));
+            self.cursor.advance();
         } else if word == "limit" {
             let before = rules.limit.replace(self.limit()?);
             if !is_user {

@@ -37,6 +37,8 @@ pub enum Action<'a> {
     Schema,
     /// Take a backup.
     Backup,
+    /// Read the rows of the group with this name, as another cell of the group does.
+    Copy(&'a str),
     /// See or change the access list and the tokens.
     Access,
 }
@@ -218,6 +220,9 @@ impl Principal {
             Action::Operate => self.has(CellRight::Operate),
             Action::Schema => self.has(CellRight::Schema),
             Action::Backup => self.has(CellRight::Backup),
+            Action::Copy(group) => {
+                self.has(CellRight::Access) || self.user.grants.iter().any(|it| it.copies.contains(group))
+            }
             Action::Access => self.has(CellRight::Access),
         }
     }
@@ -236,6 +241,7 @@ impl Principal {
             Action::Operate => (CellRight::Operate.name(), None),
             Action::Schema => (CellRight::Schema.name(), None),
             Action::Backup => (CellRight::Backup.name(), None),
+            Action::Copy(_) => ("copy", None),
             Action::Access => (CellRight::Access.name(), None),
         };
         Err(Forbidden { user: self.user.name.clone(), needs, allowed })

@@ -41,6 +41,8 @@ pub enum Right {
     Rows(RowRight, RowScope),
     /// A right that is not about rows.
     Cell(CellRight),
+    /// To read the rows of the group with this name, as another cell of the group does.
+    Copy(String),
 }
 
 /// The rows that a right is about.
@@ -70,6 +72,7 @@ impl fmt::Display for Right {
                 write_quoted(f, prefix)
             }
             Right::Cell(right) => f.write_str(right.name()),
+            Right::Copy(group) => write!(f, "copy {group}"),
         }
     }
 }

@@ -305,7 +305,7 @@ fn unmet(expect: &[Expect], condition: Option<TxClock>, latest: TxClock) -> Stri
         Some(Expect::NotAfter(_)) => {
             format!("changed at {latest}, after the time in the condition. Nothing was written. {AGAIN}")
         }
-        Some(Expect::Expired(_)) | None => format!("does not meet the conditions of the request; its latest version is {latest}. Nothing was written. {AGAIN}"),
+        Some(Expect::Expired(_) | Expect::Precedes(_)) | None => format!("does not meet the conditions of the request; its latest version is {latest}. Nothing was written. {AGAIN}"),
     }
 }
 

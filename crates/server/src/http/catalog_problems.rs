@@ -7,6 +7,7 @@ use skein_cell::catalog::command::{
     KEY_BYTES_MAX, KEYS_BYTES_MAX, KEYS_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX,
 };
 use skein_cell::catalog::{CatalogError, Refusal};
+use skein_cell::geo::GeoError;
 use skein_model::access::AccessRefusal;
 use skein_model::limits::CONTENT_TYPE_BYTES_MAX;
 use std::time::Duration;
@@ -62,6 +63,7 @@ fn refused(refusal: Refusal, said: String) -> Box<Problem> {
         Refusal::NotBootstrapped => nothing(Kind::NoAtlas),
         Refusal::BadAtlas { .. } => nothing(Kind::InvalidAtlas),
         Refusal::UnknownHosts { .. } | Refusal::CohortCount { .. } => nothing(Kind::AtlasUnsupported),
+        Refusal::BadGroup { .. } => nothing(Kind::InvalidGroup),
         Refusal::BadSchema { .. } => Problem::new(Kind::InvalidSchema, said),
         Refusal::OtherStore { .. } | Refusal::StoreTaken { .. } => nothing(Kind::OtherStore),
         Refusal::LastCopies { .. } => nothing(Kind::LastCopies),
@@ -85,6 +87,23 @@ fn refused(refusal: Refusal, said: String) -> Box<Problem> {
         | Refusal::TooOld { .. }
         | Refusal::Withdrawn => nothing(Kind::NoLeader).retry_after(ELECTION),
         _ => Problem::new(Kind::Internal, said),
+    }
+}
+
+impl From<GeoError> for Box<Problem> {
+    fn from(error: GeoError) -> Self {
+        let said = error.to_string();
+        match error {
+            GeoError::NoGroup(_) => Problem::new(Kind::GroupNotFound, format!("{said}.")),
+            GeoError::Refused(_) => Problem::new(Kind::InGroup, format!("{said}. Nothing changed.")),
+            GeoError::Unfinished(_) => Problem::new(Kind::Behind, format!("{said}.")),
+            GeoError::Link { cell, .. } => {
+                Problem::new(Kind::CellUnreachable, format!("{said}.")).text("cell", &cell)
+            }
+            GeoError::Changed => Problem::overloaded(format!("{said}."), ELECTION),
+            GeoError::Rows(error) => error.into(),
+            GeoError::Catalog(error) => error.into(),
+        }
     }
 }
 

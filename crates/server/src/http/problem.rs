@@ -19,6 +19,7 @@ pub(crate) enum Kind {
     InvalidAtlas,
     InvalidDrives,
     InvalidAccess,
+    InvalidGroup,
     AtlasUnsupported,
     Unauthenticated,
     CrossSite,
@@ -29,6 +30,7 @@ pub(crate) enum Kind {
     TableNotFound,
     RowNotFound,
     KeyNotFound,
+    GroupNotFound,
     MethodNotAllowed,
     SlowRequest,
     TransactionUndecided,
@@ -44,9 +46,12 @@ pub(crate) enum Kind {
     HostVotes,
     TooLate,
     OtherStore,
+    WrittenElsewhere,
+    InGroup,
     PeersUnguarded,
     HistoryGone,
     Stale,
+    OtherCell,
     TooLarge,
     UnsupportedEncoding,
     UnknownHost,
@@ -59,14 +64,17 @@ pub(crate) enum Kind {
     TwoCells,
     NotInCell,
     NotReady,
+    Filling,
     Overloaded,
     RateLimited,
     ShuttingDown,
     NoAtlas,
     NotHere,
     PeerUnreachable,
+    CellUnreachable,
     OutcomeUnknown,
     TimedOut,
+    Behind,
     DiskFull,
     RowsLocked,
     CatalogFull,
@@ -74,13 +82,14 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// All types, in the order of their statuses.
-    pub(crate) const ALL: [Kind; 57] = [
+    pub(crate) const ALL: [Kind; 65] = [
         Kind::BadRequest,
         Kind::FutureTime,
         Kind::InvalidSchema,
         Kind::InvalidAtlas,
         Kind::InvalidDrives,
         Kind::InvalidAccess,
+        Kind::InvalidGroup,
         Kind::AtlasUnsupported,
         Kind::Unauthenticated,
         Kind::CrossSite,
@@ -91,6 +100,7 @@ impl Kind {
         Kind::TableNotFound,
         Kind::RowNotFound,
         Kind::KeyNotFound,
+        Kind::GroupNotFound,
         Kind::MethodNotAllowed,
         Kind::SlowRequest,
         Kind::TransactionUndecided,
@@ -106,9 +116,12 @@ impl Kind {
         Kind::HostVotes,
         Kind::TooLate,
         Kind::OtherStore,
+        Kind::WrittenElsewhere,
+        Kind::InGroup,
         Kind::PeersUnguarded,
         Kind::HistoryGone,
         Kind::Stale,
+        Kind::OtherCell,
         Kind::TooLarge,
         Kind::UnsupportedEncoding,
         Kind::UnknownHost,
@@ -123,13 +136,16 @@ impl Kind {
         Kind::TwoCells,
         Kind::NotInCell,
         Kind::NotReady,
+        Kind::Filling,
         Kind::Overloaded,
         Kind::ShuttingDown,
         Kind::NoAtlas,
         Kind::NotHere,
         Kind::PeerUnreachable,
+        Kind::CellUnreachable,
         Kind::OutcomeUnknown,
         Kind::TimedOut,
+        Kind::Behind,
         Kind::DiskFull,
         Kind::CatalogFull,
     ];
@@ -178,6 +194,18 @@ impl Kind {
             Kind::HostVotes => (S::CONFLICT, "host-votes", "The host may still have a vote"),
             Kind::TooLate => (S::CONFLICT, "too-late", "The change cannot be cancelled any more"),
             Kind::OtherStore => (S::CONFLICT, "other-store", "The directory is another one"),
+            Kind::InvalidGroup => (S::BAD_REQUEST, "invalid-group", "The group is not valid"),
+            Kind::GroupNotFound => (S::NOT_FOUND, "group-not-found", "The cell is in no such group"),
+            Kind::WrittenElsewhere => (S::CONFLICT, "written-elsewhere", "Another cell accepts this write"),
+            Kind::InGroup => (S::CONFLICT, "in-group", "The group does not allow this"),
+            Kind::OtherCell => {
+                (S::PRECONDITION_FAILED, "other-cell", "The request is meant for another cell")
+            }
+            Kind::Filling => (S::SERVICE_UNAVAILABLE, "filling", "The first copy is not complete"),
+            Kind::CellUnreachable => {
+                (S::SERVICE_UNAVAILABLE, "cell-unreachable", "Another cell did not answer")
+            }
+            Kind::Behind => (S::GATEWAY_TIMEOUT, "behind", "The cell has not caught up in time"),
             Kind::HistoryGone => (S::GONE, "history-gone", "That history is no longer kept"),
             Kind::Stale => (S::PRECONDITION_FAILED, "stale", "A condition is not met"),
             Kind::TooLarge => (S::PAYLOAD_TOO_LARGE, "too-large", "The request is too large"),
@@ -369,6 +397,17 @@ impl From<RequestError> for Box<Problem> {
     fn from(error: RequestError) -> Self {
         let said = error.to_string();
         match error {
+            RequestError::Fenced => Problem::overloaded(
+                format!("{said}. This request wrote nothing. Try again."),
+                Duration::from_secs(1),
+            ),
+            RequestError::WrittenElsewhere { group, writer } => Problem::new(
+                Kind::WrittenElsewhere,
+                format!("{said}. This request wrote nothing. Send it there."),
+            )
+            .text("group", &group)
+            .text("writer", &writer),
+            RequestError::InGroup { .. } => Problem::new(Kind::InGroup, format!("{said}. Nothing changed.")),
             RequestError::StaleAccess => {
                 Problem::new(Kind::AccessChanged, format!("{said}. This request wrote nothing. Try again."))
                     .retry_after(Duration::from_secs(1))

@@ -226,6 +226,18 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
             "backups are damaged, or cannot be checked or pruned",
             "`skein backup verify TARGET --read` names the files; delete the manifests of damaged backups to end the alert",
         ),
+        AlertKind::LinkStalled => (
+            "the changes of another cell of a group have not arrived for 10 s",
+            "`skein group status` says why; the link resumes by itself",
+        ),
+        AlertKind::CellClockAhead => (
+            "the clock of another cell of a group is more than a second ahead; from 10 s on its writes wait",
+            "correct the clock that is wrong",
+        ),
+        AlertKind::CellLapsed => (
+            "no history is kept for another cell, because it has been away for longer than `keep`, or disk space is short",
+            "bring the cell back, which then merges all rows, or take it out of the group",
+        ),
         AlertKind::NoRoomToReclaim => (
             "freeing space temporarily needs more room than there is",
             "make room on that drive, or move cohorts to other peers",

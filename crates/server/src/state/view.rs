@@ -321,7 +321,7 @@ impl View<'_> {
 
     async fn check_range(&self, table: TableId, start: &[u8], end: Option<&[u8]>) -> Answer<()> {
         self.check(&Action::Read { table: TableRef::Table(table), start, end })?;
-        if table == OUTCOMES {
+        if OUTCOMES <= table {
             // They concern the rows of all tables.
             check_not_reserved(table)?;
         }

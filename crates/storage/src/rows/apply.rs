@@ -4,6 +4,7 @@
 use super::codec::{self, TxOutcome, TxRecord};
 use super::extract::RawEntry;
 use super::garbage::{Additions, Superseded, lock};
+use super::origins::{IndexEntry, PRESENT};
 use super::retention::Raise;
 use super::{Rows, RowsError, meta};
 use crate::engine::{Keyspace, View, Wait, WriteBatch};
@@ -11,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 use skein_model::probe::{self, Probe};
-use skein_model::{Marker, TableId, TxClock, TxId, Value, VersionInfo, write_locked};
+use skein_model::{Marker, Origin, SiteId, TableId, TxClock, TxId, Value, VersionInfo, write_locked};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::atomic::Ordering;
@@ -143,6 +144,12 @@ impl Rows {
             if let Some(marker) = Marker::of(write.table, write.key) {
                 events.push((marker, time));
                 continue;
+            }
+            if write.info.origin.is_some() {
+                let origin = Origin::of(write.info.origin, time, |_| SiteId::UNKNOWN);
+                let key = IndexEntry { origin, time, table: write.table, key: write.key }.put(&mut out);
+                garbage.add(Superseded::outcome(&key, &PRESENT, time));
+                batch.push(Keyspace::Tx, key, PRESENT);
             }
             let key = codec::put_head_key(write.table, write.key, &mut out);
             let is_it = |row: &usize| rows[*row].key == key;

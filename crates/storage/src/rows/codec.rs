@@ -3,15 +3,16 @@
 
 use super::Version;
 use super::header::{self, VersionHeader, header_bytes, put_header};
+use super::origins::IndexEntry;
 use bytes::{BufMut, Bytes, BytesMut};
-use skein_model::{PatchFault, TableId, TxClock, TxId, Value, VersionInfo};
+use skein_model::{Origin, PatchFault, TableId, TxClock, TxId, Value, VersionInfo};
 
 /// Format of all keys and values here, stored in `Meta`.
 ///
 /// Format 2 added undecided transactions to `Meta`, and given-up attempts to `Tx`. Format 3 added
 /// the rows that the cohort owns. Format 4 added authors and values that expire. Format 5 added the
-/// states of tables. Stores of earlier formats are valid as they are.
-pub const ROWS_FORMAT: u32 = 5;
+/// states of tables, and format 6 origins. Stores of earlier formats are valid as they are.
+pub const ROWS_FORMAT: u32 = 6;
 
 const STAMP_BYTES: usize = 8;
 /// The first byte of an [`end_key`].
@@ -84,13 +85,29 @@ pub(super) fn decode_stamp(encoded: &[u8]) -> Result<(TxClock, bool), DecodeErro
 
 /// When the value of this head expires, if ever.
 pub(super) fn decode_end(head: &[u8]) -> Result<Option<TxClock>, DecodeError> {
-    // Only few tables have such values, so the whole header is seldom decoded.
-    match head.get(STAMP_BYTES) {
-        Some(flags) if flags & header::LIFETIME != 0 => {
-            let (time, rest) = split_stamp(head)?;
-            Ok(VersionHeader::decode(rest)?.0.info.ends(time))
-        }
-        _ => Ok(None),
+    Ok(decode_info_if(header::LIFETIME, head)?.and_then(|(time, info)| info.ends(time)))
+}
+
+/// The stored origin of a version.
+pub(super) fn decode_origin(head: &[u8]) -> Result<Option<Origin>, DecodeError> {
+    Ok(decode_info_if(header::ORIGIN, head)?.and_then(|(_, info)| info.origin))
+}
+
+/// Decodes a header only if it has a flag. Few tables have these, so that saves much work.
+fn decode_info_if(flag: u8, head: &[u8]) -> Result<Option<(TxClock, VersionInfo)>, DecodeError> {
+    if head.get(STAMP_BYTES).is_none_or(|flags| flags & flag == 0) {
+        return Ok(None);
+    }
+    let (time, rest) = split_stamp(head)?;
+    Ok(Some((time, VersionHeader::decode(rest)?.0.info)))
+}
+
+/// When an entry of the keyspace `Tx` was made. It is kept until the default horizon passes that
+/// time. `None` for the entries that stay.
+pub(super) fn made_at(key: &[u8], value: &[u8]) -> Option<TxClock> {
+    match IndexEntry::of_stored(key) {
+        Some(entry) => Some(entry.time),
+        None => TxRecord::decode_decided_at(value),
     }
 }
 

@@ -14,7 +14,7 @@
 use super::chunk::{self, ChunkError, ChunkHeader, ChunkWriter, ENTRY_PREFIX};
 use super::codec::{self, DecodeError, TxOutcome, TxRecord};
 use super::retention::Horizons;
-use super::{Rows, RowsError, meta};
+use super::{IndexEntry, Rows, RowsError, meta};
 use crate::blocking::Pauses;
 use crate::engine::Keyspace;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -191,6 +191,9 @@ impl SliceFilter<'_> {
             }
             // The receiver derives these entries from the heads.
             Keyspace::Tx if key.first() == Some(&codec::ENDS) => false,
+            Keyspace::Tx if let Some(entry) = IndexEntry::of_stored(key) => {
+                slice.contains(entry.table, entry.key) && since < entry.time
+            }
             Keyspace::Tx => {
                 let anchor = codec::split_tx_key(key).ok_or_else(|| damaged(DecodeError::Short))?.anchor();
                 let record = TxRecord::decode(value).map_err(damaged)?;

@@ -39,13 +39,13 @@ impl Superseded {
                 (!live).then_some((split_head_key(key)?.0, time))?
             }
             Keyspace::Past => (split_head_key(key)?.0, decode_stamp(value).ok()?.0),
-            Keyspace::Tx => (TableId(0), super::TxRecord::decode_decided_at(value)?),
+            Keyspace::Tx => (TableId(0), super::codec::made_at(key, value)?),
             Keyspace::Meta => return None,
         };
         Some(Superseded { keyspace, table, at, bytes })
     }
 
-    /// The record of a transaction.
+    /// The record of a transaction, or an entry of the index by origin.
     pub(super) fn outcome(key: &[u8], value: &[u8], decided_at: TxClock) -> Superseded {
         let bytes = (key.len() + value.len()) as u64;
         Superseded { keyspace: Keyspace::Tx, table: TableId(0), at: decided_at, bytes }

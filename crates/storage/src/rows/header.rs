@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! | flags u8 | flag 2: length u16, media type | flag 4: author u32 | flag 8: lifetime u32 |
+//! | flag 16: origin's time u64, site u64 |
 //! ```
 //!
 //! The fields have the order of their flags. A tombstone has neither media type nor lifetime.
@@ -9,7 +10,7 @@
 use super::codec::DecodeError;
 use bytes::{BufMut, BytesMut};
 use skein_model::access::UserNumber;
-use skein_model::{ContentType, Lifetime, Value, VersionInfo};
+use skein_model::{ContentType, Lifetime, Origin, SiteId, TxClock, Value, VersionInfo};
 
 /// The version has a value; otherwise it is a tombstone.
 pub(super) const LIVE: u8 = 1;
@@ -19,6 +20,8 @@ pub(super) const MEDIA_TYPE: u8 = 2;
 const AUTHOR: u8 = 4;
 /// The value expires; see [`Lifetime::to_bits`].
 pub(super) const LIFETIME: u8 = 8;
+/// The row is in a group; see [`Origin`].
+pub(super) const ORIGIN: u8 = 16;
 
 /// A decoded header.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,7 +55,14 @@ impl VersionHeader {
             0 => None,
             _ => Some(Lifetime::of_bits(u32::from_le_bytes(take(&mut rest)?))),
         };
-        let header = VersionHeader { content_type, info: VersionInfo { author, lifetime } };
+        let origin = match flags & ORIGIN {
+            0 => None,
+            _ => Some(Origin {
+                time: TxClock(u64::from_le_bytes(take(&mut rest)?)),
+                site: SiteId(u64::from_le_bytes(take(&mut rest)?)),
+            }),
+        };
+        let header = VersionHeader { content_type, info: VersionInfo { author, lifetime, origin } };
         Ok((header, encoded.len() - rest.len()))
     }
 }
@@ -60,7 +70,7 @@ impl VersionHeader {
 /// Whether a version with these flags has a value. Refuses unknown flags.
 pub(super) fn is_live(flags: u8) -> Result<bool, DecodeError> {
     let is_live = flags & LIVE != 0;
-    let known = if is_live { LIVE | MEDIA_TYPE | AUTHOR | LIFETIME } else { AUTHOR };
+    let known = if is_live { LIVE | MEDIA_TYPE | AUTHOR | LIFETIME | ORIGIN } else { AUTHOR | ORIGIN };
     if flags & !known == 0 { Ok(is_live) } else { Err(DecodeError::Unknown) }
 }
 
@@ -77,6 +87,7 @@ pub fn header_bytes(value: Option<&Value>, info: &VersionInfo) -> usize {
     1 + media_type.map_or(0, |media_type| 2 + media_type.len())
         + info.author.map_or(0, |_| 4)
         + lifetime.map_or(0, |_| 4)
+        + info.origin.map_or(0, |_| 16)
 }
 
 /// Writes the header of a version. A media type has at most 65,535 bytes; requests are limited to
@@ -90,7 +101,8 @@ pub fn put_header(out: &mut BytesMut, value: Option<&Value>, info: &VersionInfo)
         flag(LIVE, value.is_some())
             | flag(MEDIA_TYPE, media_type.is_some())
             | flag(AUTHOR, info.author.is_some())
-            | flag(LIFETIME, lifetime.is_some()),
+            | flag(LIFETIME, lifetime.is_some())
+            | flag(ORIGIN, info.origin.is_some()),
     );
     if let Some(media_type) = media_type {
         let length = u16::try_from(media_type.len());
@@ -103,6 +115,10 @@ pub fn put_header(out: &mut BytesMut, value: Option<&Value>, info: &VersionInfo)
     }
     if let Some(lifetime) = lifetime {
         out.put_u32_le(lifetime.to_bits());
+    }
+    if let Some(origin) = info.origin {
+        out.put_u64_le(origin.time.0);
+        out.put_u64_le(origin.site.0);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Horizons: how far back rows can be read, and therefore what compaction may drop.
 
-use super::codec::{TxRecord, decode_stamp, decode_time, split_end_key, split_head_key, split_past_key};
+use super::codec::{decode_stamp, decode_time, made_at, split_end_key, split_head_key, split_past_key};
 use super::garbage::{Recount, Superseded, lock};
 use crate::engine::{DropFilter, Keyspace};
 use skein_model::{TableId, TableState, TxClock};
@@ -90,9 +90,7 @@ impl Horizons {
                 }
                 _ => false,
             },
-            Keyspace::Tx => {
-                TxRecord::decode_decided_at(value).is_some_and(|decided_at| decided_at < self.default)
-            }
+            Keyspace::Tx => made_at(key, value).is_some_and(|time| time < self.default),
             Keyspace::Meta => false,
         }
     }

@@ -5,8 +5,11 @@
 //! closed time, no version at or before it is added, and none is dropped while retention covers it.
 
 use super::codec::{self, DecodeError};
+use super::origins::{INDEX, IndexEntry, ORIGINS};
 use super::retention::is_forgotten_tombstone;
-use super::{OUTCOMES, Rows, RowsError, TxRecord, Version, decode_head, decode_past, past_at};
+use super::{
+    OUTCOMES, Rows, RowsError, TxRecord, Version, decode_head, decode_past, head_at, past_at, version_at,
+};
 use crate::engine::{Keyspace, Range, View};
 use bytes::Bytes;
 use skein_model::{
@@ -179,11 +182,13 @@ impl Rows {
         };
         let next = match spec.window.pick {
             _ if spec.table == OUTCOMES => chunk.outcomes(from),
+            _ if spec.table == ORIGINS => chunk.origins(from),
             Pick::Latest => chunk.latest(from),
+            Pick::Copied => chunk.copied(from),
             Pick::Between | Pick::Through => chunk.versions(from),
         }?;
         // Checked again: if the horizon rose meanwhile, the scan may have missed dropped versions.
-        self.check_horizon(spec.table, spec.window.until)?;
+        self.check_horizon(spec.table, if spec.table == ORIGINS { since } else { spec.window.until })?;
         Ok((chunk.rows as u64, next))
     }
 }
@@ -270,6 +275,58 @@ impl<'a> ScanChunk<'a> {
             {
                 self.yield_row(key, version);
             }
+        }
+        Ok(None)
+    }
+
+    /// For [`Pick::Copied`].
+    fn copied(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
+        let until = self.spec.window.until;
+        for head in self.heads(from) {
+            let (head_key, head) = head?;
+            let key = row_key(&head_key);
+            if self.is_spent() {
+                return Ok(Some(ScanPosition { key, time: TxClock::MAX }));
+            }
+            self.examined += 1;
+            if !self.spec.slice.contains(self.spec.table, &key) {
+                continue;
+            }
+            let mut version = head_at(&head_key, &head, until)?;
+            if version.is_none() {
+                self.examined += LOOK_UP_COUNTS;
+                codec::past_prefix(self.spec.table, &key, &mut self.prefix);
+                version = past_at(self.view, &self.prefix, until)?;
+            }
+            if let Some(version) = version.map(|it| it.unless_emptied(self.state.as_deref(), until))
+                && (version.value.is_some() || version.info.origin.is_some())
+                && !is_forgotten_tombstone(version.time, version.value.is_some(), self.horizon)
+            {
+                self.yield_row(key, version);
+            }
+        }
+        Ok(None)
+    }
+
+    /// The rows of [`ORIGINS`].
+    fn origins(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
+        let first = [&[INDEX], &from.key[..]].concat();
+        let end = self.spec.end.as_ref().map_or(vec![INDEX + 1], |end| [&[INDEX], &end[..]].concat());
+        let view = self.view;
+        for entry in view.range(Keyspace::Tx, Bound::Included(&first), Bound::Excluded(&end)) {
+            let (stored, _) = entry?;
+            if self.is_spent() {
+                return Ok(Some(ScanPosition { key: stored.slice(1..), time: TxClock::MAX }));
+            }
+            self.examined += 1;
+            let Some(IndexEntry { time, table, key, .. }) = IndexEntry::of_stored(&stored) else {
+                return Err(RowsError::undecodable(Keyspace::Tx, &stored, DecodeError::Short));
+            };
+            if self.spec.window.until < time || !self.spec.slice.contains(table, key) {
+                continue;
+            }
+            let version = version_at(view, table, key, time)?.filter(|version| version.time == time);
+            self.yield_row(stored.slice(1..), version.unwrap_or(Version::deletion(TxClock::ZERO)));
         }
         Ok(None)
     }

@@ -49,7 +49,7 @@ impl Rows {
     ) {
         let horizons = &mut write_locked(&self.inner.meta).horizons;
         let mut unwritten = lock(&self.inner.unwritten_states);
-        for (Marker { table, event, .. }, time) in events {
+        for (marker @ Marker { table, event, .. }, time) in events {
             self.inner.has_states.store(true, Ordering::Release);
             let state = Arc::make_mut(horizons.states.entry(*table).or_default());
             let is_new = state.emptied_by(TxClock::MAX) < *time;
@@ -57,7 +57,7 @@ impl Rows {
                 let bytes = self.bytes_of_heads(*table);
                 garbage.add(Superseded { keyspace: Keyspace::Head, table: *table, at: *time, bytes });
             }
-            state.record(*event, *time);
+            state.mark(marker, *time);
             unwritten.insert(*table);
         }
         let oldest: Vec<TxClock> = horizons.states.keys().map(|table| horizons.of(*table)).collect();

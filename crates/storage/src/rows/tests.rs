@@ -48,7 +48,7 @@ fn value(number: u8) -> Value {
 /// What is stored of the versions at a time: half of them have an author.
 fn info(time: TxClock) -> VersionInfo {
     let author = (time.0 / 10).is_multiple_of(2).then_some(UserNumber((time.0 % 1_000_000) as u32 * 1000));
-    VersionInfo { author, lifetime: None }
+    VersionInfo { author, lifetime: None, origin: None }
 }
 
 fn tx_id(index: usize) -> TxId {
@@ -204,7 +204,12 @@ fn assert_same(rows: &Rows, model: &Model, until: TxClock) {
                 Some(version) => {
                     assert_eq!(
                         found,
-                        Latest { time: version.time, live: version.value.is_some(), ends: None }
+                        Latest {
+                            time: version.time,
+                            live: version.value.is_some(),
+                            ends: None,
+                            origin: None
+                        }
                     )
                 }
                 // A tombstone before the horizon may still be there.

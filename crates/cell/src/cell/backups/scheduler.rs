@@ -160,10 +160,8 @@ impl Scheduler<'_> {
                 BackupStatus { target, host, running: false, ..before.unwrap_or_default() };
         }
         let status = BackupStatus { reported: self.cell.now().0, ..locked(&self.status).clone() };
-        let value = Value {
-            content_type: ContentType::Other("application/octet-stream".into()),
-            bytes: wire::encode(&status).unwrap_or_default(),
-        };
+        let value =
+            Value { content_type: ContentType::binary(), bytes: wire::encode(&status).unwrap_or_default() };
         Ok(self.cell.note(self.lease.clone(), WriteOp::Update(value), Some(read.read_time)).await?
             != Some(false))
     }

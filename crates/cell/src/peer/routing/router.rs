@@ -531,6 +531,9 @@ pub(crate) fn attempt(error: RequestError, host: HostId) -> Attempt<RowResponse>
         | RequestError::IdReused { .. }
         | RequestError::TransactionsPending { .. }
         | RequestError::StaleAccess
+        | RequestError::Fenced
+        | RequestError::WrittenElsewhere { .. }
+        | RequestError::InGroup { .. }
         | RequestError::TableDropped { .. }
         | RequestError::MemoryTable { .. }
         | RequestError::LargerThanTable { .. }

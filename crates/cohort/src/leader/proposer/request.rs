@@ -223,7 +223,9 @@ fn transaction_bytes(tx: &Transaction) -> usize {
                 WriteOp::Change(patch) => patch.len() + 32,
                 WriteOp::Hold | WriteOp::Delete => 0,
             };
-            op.key.len() + value + 24
+            // A copy that loses a conflict writes a record of that instead.
+            let copy = if op.or_skip { skein_model::Conflict::BYTES_MAX } else { 16 };
+            op.key.len() + value + 24 + op.origin.map_or(0, |_| copy)
         })
         .sum();
     rows + tx.id.as_be_bytes().len() + 160

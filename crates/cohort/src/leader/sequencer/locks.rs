@@ -8,7 +8,7 @@ use super::{Latest, Observed, Plan, ProposedState, ProposedTx, Sequencer, Stop, 
 use crate::rules::entry::{Intent, Outcome, Step, Write};
 use crate::rules::lock_table::{Lock, PreparedTx};
 use crate::rules::two_phase::{Begin, TxDecision, TxKnowledge, TxQuery, TxRequest, TxState, rule};
-use skein_model::{Transaction, TxClock, TxId, VersionInfo, WriteOp, row_hash};
+use skein_model::{Transaction, TxClock, TxId, WriteOp, row_hash};
 use std::sync::Arc;
 
 /// The limit for undecided transactions over several cohorts in one cohort.
@@ -142,7 +142,7 @@ impl Sequencer {
         if PARTS_MAX <= self.locks.len() || PARTS_BYTES_MAX <= self.locks.bytes() {
             return Verdict::TooMany;
         }
-        let Plan { time, after: latest, skipped, mut values } = plan;
+        let Plan { time, after: latest, skipped, mut values, conflicts } = plan;
         let after = latest.max(tx.condition.unwrap_or_default());
         let prepared = prepare.then(|| time.unwrap_or_else(|| issue(after)));
         // Whatever is already prepared or staged of this attempt stays.
@@ -152,7 +152,7 @@ impl Sequencer {
             (_, Some(part)) => (part.attempt.staged, part.participants.clone()),
             (_, None) => (None, Vec::new()),
         };
-        let (mut holds, mut writes) = (Vec::new(), Vec::new());
+        let (mut holds, mut writes) = (Vec::new(), conflicts);
         for (position, op) in tx.ops.iter().enumerate().filter(|_| prepare) {
             if skipped.contains(&position) {
                 continue;
@@ -166,7 +166,7 @@ impl Sequencer {
                 WriteOp::Change(_) => values.remove(&position),
                 WriteOp::Delete => None,
             };
-            let info = VersionInfo { author: tx.author, lifetime: op.lifetime };
+            let info = op.info(tx.author);
             writes.push(Write { table: op.table, key: op.key.clone(), value, info });
         }
         let held = Intent {
@@ -338,10 +338,8 @@ impl Sequencer {
         let step = Step::Committed { id: id.clone(), fingerprint, attempt, time };
         let sequence = self.step(id, fingerprint, ProposedState::Decided(outcome.clone()), &step);
         for (row, lock) in &part.rows {
-            if let Lock::Write { live, lifetime } = lock {
-                let ends = lifetime.filter(|_| *live).map(|lifetime| lifetime.end(time));
-                let latest = Latest { time, live: *live, ends };
-                self.remember(row.clone(), latest, None);
+            if let Lock::Write { live, info } = lock {
+                self.remember(row.clone(), Latest::written(time, *live, info), None);
                 self.open().1.rows.push(row.clone());
             }
         }

@@ -16,7 +16,11 @@ fn value() -> impl Strategy<Value = Value> {
 
 fn info() -> impl Strategy<Value = VersionInfo> {
     (prop::option::of(any::<u32>()), prop::option::of(any::<u32>())).prop_map(|(author, lifetime)| {
-        VersionInfo { author: author.map(UserNumber), lifetime: lifetime.map(Lifetime::of_bits) }
+        VersionInfo {
+            author: author.map(UserNumber),
+            lifetime: lifetime.map(Lifetime::of_bits),
+            origin: None,
+        }
     })
 }
 

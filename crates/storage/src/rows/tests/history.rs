@@ -80,7 +80,10 @@ fn a_row_written_twice_in_one_batch_keeps_both_versions() {
         rows.read(table, key, TxClock(29)).unwrap().unwrap(),
         Version { time: TxClock(20), value: None, info: info(TxClock(20)) }
     );
-    assert_eq!(rows.latest(table, key).unwrap(), Latest { time: TxClock(30), live: true, ends: None });
+    assert_eq!(
+        rows.latest(table, key).unwrap(),
+        Latest { time: TxClock(30), live: true, ends: None, origin: None }
+    );
 }
 
 #[test]

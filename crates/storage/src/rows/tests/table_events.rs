@@ -3,7 +3,7 @@ use skein_model::table_events::MARKERS;
 use skein_model::{Marker, TableEvent};
 
 fn event(rows: &Rows, position: u64, event: TableEvent, time: TxClock) {
-    let key = Marker { table: TABLES[1], event, slice: Slice::ALL }.key();
+    let key = Marker::new(TABLES[1], event, Slice::ALL).key();
     let mut changes = Changes::at(position, Bytes::new());
     changes
         .versions

@@ -102,6 +102,8 @@ fn a_transaction_is_in_one_place_if_all_its_rows_and_its_outcome_are() {
                 expect: Vec::new(),
                 or_skip: false,
                 lifetime: None,
+                origin: None,
+                fence: 0,
             })
             .collect(),
     };

@@ -1,0 +1,229 @@
+//! The cell as a member of groups. `docs/internals/groups.md` tells how they work.
+
+mod link;
+mod merging;
+mod progress;
+mod runner;
+mod source;
+mod writers;
+
+pub(super) use runner::run;
+pub use writers::NewWriter;
+
+use crate::catalog::{CatalogError, Command};
+use crate::cell::Cell;
+use crate::rules::api::{ScanRequest, ScanWindow, TxOutcome};
+use crate::rules::geo::document::GroupDocument;
+use crate::rules::geo::group::{GeoGroup, digest};
+use crate::rules::geo::messages::{
+    ANSWER_BYTES_MAX, LinkAnswer, LinkReply, LinkRequest, Question, pack, unpack,
+};
+use crate::rules::geo::state::GeoChange;
+use crate::rules::geo::watermarks::Home;
+use bytes::Bytes;
+use skein_cohort::RequestError;
+use skein_model::{KeyRange, Pick, RowOp, TableId, Transaction, TxClock};
+use skein_storage::blocking;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// The timeout of one step within this cell.
+const WITHIN: Duration = Duration::from_secs(10);
+
+fn soon() -> Instant {
+    Instant::now() + WITHIN
+}
+
+/// Why something about a group has no result.
+#[derive(Debug, thiserror::Error)]
+pub enum GeoError {
+    /// This cell is in no such group.
+    #[error("this cell is in no group {0}; skein group apply adds it to one")]
+    NoGroup(String),
+    /// The request does not fit the group's state. Nothing changed.
+    #[error("{0}")]
+    Refused(String),
+    /// The change has begun and goes on by itself, but is not complete yet.
+    #[error("{0}")]
+    Unfinished(String),
+    /// Another cell gave no answer, or refused.
+    #[error("{cell}: {why}")]
+    Link {
+        /// Its name.
+        cell: String,
+        /// The reason.
+        why: String,
+    },
+    /// The group or its progress changed meanwhile. The step can be repeated at once.
+    #[error("the group changed meanwhile; try again")]
+    Changed,
+    /// Rows of this cell could not be read or written.
+    #[error(transparent)]
+    Rows(#[from] RequestError),
+    /// The catalog could not be read or changed, or has refused the change.
+    #[error(transparent)]
+    Catalog(#[from] CatalogError),
+}
+
+impl GeoError {
+    fn link(cell: &str, why: impl ToString) -> GeoError {
+        GeoError::Link { cell: cell.to_owned(), why: why.to_string() }
+    }
+
+    fn wrong_answer(cell: &str) -> GeoError {
+        GeoError::link(cell, "its answer does not fit the request")
+    }
+}
+
+impl Cell {
+    /// The groups of this cell, as far as this peer knows.
+    pub fn groups(&self) -> Vec<Arc<GeoGroup>> {
+        self.peer.catalog_state().geo.groups.values().cloned().collect()
+    }
+
+    /// A group, as far as this peer knows.
+    pub fn group(&self, name: &str) -> Result<Arc<GeoGroup>, GeoError> {
+        let group = self.peer.catalog_state().geo.groups.get(name).cloned();
+        group.ok_or_else(|| GeoError::NoGroup(name.to_owned()))
+    }
+
+    /// The sites of this cell, which complete the origins of its versions.
+    pub fn home(&self) -> Home {
+        self.peer.catalog_state().home()
+    }
+
+    /// Adds this cell to a group, or replaces the group's document. Returns when all cohorts obey
+    /// it. With `if_number`, only while the group has had that many documents.
+    pub async fn put_group(
+        &self,
+        name: &str,
+        document: GroupDocument,
+        if_number: Option<u64>,
+        deadline: Instant,
+    ) -> Result<Arc<GeoGroup>, GeoError> {
+        self.change_group(name, GeoChange::Put { document, cell: self.cell(), if_number }, deadline).await?;
+        self.settled_group(name, deadline).await
+    }
+
+    /// Takes this cell out of a group. Its rows stay, and it accepts writes of all of them.
+    pub async fn remove_group(&self, name: &str, deadline: Instant) -> Result<(), GeoError> {
+        self.refresh(deadline).await?;
+        let group = self.group(name)?;
+        self.change_group(name, GeoChange::Remove, deadline).await?;
+        if let Err(error) = self.forget_progress(&group).await {
+            tracing::warn!(group = name, %error, "a few rows with the progress of a removed group remain");
+        }
+        Ok(())
+    }
+
+    async fn change_group(&self, name: &str, change: GeoChange, deadline: Instant) -> Result<(), GeoError> {
+        let command = Command::Geo { group: name.to_owned(), change };
+        let outcome = self.peer.catalog.change_for(self.requester(), command, deadline).await?;
+        if self.user.is_some() || !outcome.changed {
+            self.catch_up(outcome, deadline).await;
+        }
+        // Links do not wait until the other peers know, because one of them may be down.
+        Ok(self.refresh(deadline).await?)
+    }
+
+    /// Waits until a group fulfils a condition. `None` at the deadline.
+    async fn group_when(
+        &self,
+        name: &str,
+        is_ready: impl Fn(&GeoGroup) -> bool,
+        deadline: Instant,
+    ) -> Result<Option<Arc<GeoGroup>>, GeoError> {
+        let mut states = self.peer.catalog.state();
+        loop {
+            states.mark_unchanged();
+            let group = self.group(name)?;
+            if is_ready(&group) {
+                return Ok(Some(group));
+            }
+            if !matches!(timeout_at(deadline, states.changed()).await, Ok(Ok(()))) {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Waits until all cohorts obey the last change of a group.
+    async fn settled_group(&self, name: &str, deadline: Instant) -> Result<Arc<GeoGroup>, GeoError> {
+        self.group_when(name, |group| group.fenced_at.is_some(), deadline).await?.ok_or_else(|| {
+            GeoError::Unfinished(format!(
+                "group {name} has changed, and not all cohorts have taken note yet; see skein status"
+            ))
+        })
+    }
+
+    /// Asks another cell of a group. `seen` is the digest of a lineage that this cell has merged.
+    ///
+    /// Fails with [`GeoError::Changed`] if the answer has brought news of sites or writers.
+    async fn ask_cell(
+        &self,
+        group: &GeoGroup,
+        cell: &str,
+        question: Question,
+        seen: u64,
+        deadline: Instant,
+    ) -> Result<LinkReply, GeoError> {
+        let failed = |why: String| GeoError::link(cell, why);
+        let member = group.document.cells.get(cell).ok_or_else(|| failed("it is not in the group".into()))?;
+        let links =
+            self.peer.options.links.as_ref().ok_or_else(|| failed("this peer has no links".into()))?;
+        let (layout, known) = (group.layout(), [digest(&group.lineage()), seen]);
+        let request =
+            LinkRequest { from: self.cell(), to: member.cell, layout: digest(&layout), known, question };
+        let began = Instant::now();
+        let answer = timeout_at(deadline, links.ask(&group.name, cell, member, pack(&request))).await;
+        let answer = answer.unwrap_or_else(|_| Err(format!("no answer within {:.1?}", began.elapsed())));
+        let answer = answer.map_err(failed)?;
+        let reply =
+            blocking(move || unpack::<Result<LinkReply, String>>(&answer, ANSWER_BYTES_MAX).flatten()).await;
+        let reply = reply.map_err(|error| error.to_string()).flatten().map_err(failed)?;
+        if let Some(lineage) = &reply.lineage {
+            let mut learned = group.clone();
+            learned.learn(lineage);
+            if learned != *group {
+                self.change_group(&group.name, GeoChange::Learn(lineage.clone()), soon()).await?;
+                return Err(GeoError::Changed);
+            }
+        }
+        match &reply.answer {
+            LinkAnswer::OtherLayout(theirs) => Err(failed(layout.difference(theirs, cell))),
+            _ if reply.state.marks.len() != group.ranges.len() => Err(GeoError::wrong_answer(cell)),
+            _ => Ok(reply),
+        }
+    }
+
+    /// A consistent cut of the present.
+    async fn present_cut(&self) -> Result<TxClock, RequestError> {
+        Ok(self.scan(ScanRequest::keys(progress::PROGRESS, Bytes::new(), None), soon()).await?.until())
+    }
+
+    /// Runs a transaction of a link. Fails with [`GeoError::Changed`] if a condition or a fence
+    /// stops it.
+    async fn commit(&self, ops: Vec<RowOp>) -> Result<TxClock, GeoError> {
+        let tx = Transaction {
+            id: self.draw_tx_id(&ops),
+            id_from_client: false,
+            condition: None,
+            author: None,
+            ops,
+        };
+        match self.write(tx, soon()).await {
+            Ok(TxOutcome::Committed(time)) => Ok(time),
+            Ok(TxOutcome::Refused(_) | TxOutcome::Aborted) => Err(GeoError::Changed),
+            Err(RequestError::Fenced) => {
+                self.refresh(soon()).await.map_err(Into::into).and(Err(GeoError::Changed))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// A scan of the newest versions of some keys, as a group copies them.
+fn copied_scan(table: TableId, keys: KeyRange, at: Option<TxClock>, keys_only: bool) -> ScanRequest {
+    let window = ScanWindow { pick: Pick::Copied, since: TxClock::ZERO, until: at };
+    ScanRequest { window, keys_only, ..ScanRequest::keys(table, keys.start, keys.end) }
+}

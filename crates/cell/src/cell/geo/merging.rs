@@ -1,0 +1,342 @@
+//! Runs the merge of a range, page by page. `rules/geo/merge.rs` has the rules.
+
+use super::link::{GeoLink, TURN};
+use super::progress::{Arrived, Noted, ProgressKey, encoded};
+use super::source::CHUNK_BYTES;
+use super::{GeoError, copied_scan, soon};
+use crate::rules::geo::group::{GeoGroup, GroupRange};
+use crate::rules::geo::intervals::{BYTES_MAX, ROWS_MAX};
+use crate::rules::geo::merge::{MergeAction, RangeMerge, RowHead, StrayRecord};
+use crate::rules::geo::messages::{Copied, LinkAnswer, Question, SourceState};
+use crate::rules::geo::state::GeoChange;
+use crate::rules::geo::status::STRAYS;
+use crate::rules::geo::watermarks::Watermarks;
+use bytes::Bytes;
+use futures_util::future::{OptionFuture, join};
+use skein_model::planted::{self, Bug};
+use skein_model::{Expect, KeyRange, Lifetime, Origin, RowOp, TxClock, WriteOp};
+use skein_storage::rows::ScanRow;
+use std::collections::VecDeque;
+use tokio::time::Instant;
+
+/// For how long a stray write is kept.
+pub(super) const STRAYS_KEPT: Lifetime = Lifetime { seconds: 90 * 86_400, idle: false };
+/// How many withheld values are requested at once.
+const FETCHED_MAX: usize = 256;
+
+/// A page of the other cell's rows, and the key at which the next one begins.
+type TheirPage = (Vec<Copied>, Option<Bytes>);
+
+/// A merge while one link works on it.
+struct Merging<'a> {
+    link: &'a GeoLink<'a>,
+    group: &'a GeoGroup,
+    range: &'a GroupRange,
+    /// The watermarks of this cell.
+    have: Watermarks,
+    /// The operations of the next transaction, and their size.
+    ops: Vec<RowOp>,
+    bytes: usize,
+    /// Rows whose values were withheld, each with this cell's version if that is a stray.
+    lacking: Vec<(Bytes, Option<ScanRow>)>,
+}
+
+impl GeoLink<'_> {
+    /// Begins or continues the merge of a range for one turn. Returns whether it is done; `None` if
+    /// it is the turn of another link.
+    pub(super) async fn merge(
+        &self,
+        group: &GeoGroup,
+        position: usize,
+        state: &SourceState,
+    ) -> Result<Option<bool>, GeoError> {
+        let range = group.ranges.get(position).ok_or(GeoError::Changed)?;
+        if range.cleaning.is_some() && range.epochs.as_ref().is_some_and(|it| it.last_open() != self.source) {
+            self.run.end_merge(self.source, position);
+            return Ok(None);
+        }
+        let mut noted: Noted<RangeMerge> = self.cell.noted(group, ProgressKey::Merge(range.id), None).await?;
+        let have =
+            self.cell.progress(group, None).await?.marks(range.id).with(self.run.home.site, TxClock::MAX);
+        // Two merges at once could each pass a row before the other one writes it.
+        let mut merge = match noted.value.take().filter(|it| it.cleans == range.cleaning) {
+            Some(merge) if merge.site == state.site => merge,
+            Some(merge) if !self.run.is_silent(merge.site) => {
+                self.run.end_merge(self.source, position);
+                return Ok(None);
+            }
+            _ => RangeMerge {
+                source: self.source.to_owned(),
+                site: state.site,
+                at: state.cut,
+                marks: state.marks[position].clone(),
+                cleans: range.cleaning,
+                next: Some(range.share.keys.start.clone()),
+                ..RangeMerge::default()
+            },
+        };
+        self.run.begin_merge(self.source, position);
+        if merge.needs_consent() && !range.may_delete {
+            let (name, rows) = (&group.name, merge.deletions);
+            return Err(GeoError::link(
+                self.source,
+                format!(
+                    "it has deleted {rows} rows of {} that this cell still has; look at them with skein group status \
+                 {name} --json, then run skein group repair {name} --yes-delete",
+                    range.share
+                ),
+            ));
+        }
+        if merge.next.is_none() && !merge.deletes {
+            (merge.next, merge.deletes) = (merge.listed.first().cloned(), true);
+        }
+        self.store(&mut noted, &merge).await?;
+        let mut work =
+            Merging { link: self, group, range, have, ops: Vec::new(), bytes: 0, lacking: Vec::new() };
+        let (at, have, turn_ends) = (merge.at, work.have.clone(), Instant::now() + TURN);
+        let fetch = |from| self.page(group, position, at, from, &have);
+        let mut page = OptionFuture::from(merge.next.clone().map(fetch)).await.transpose()?;
+        while let Some(fetched) = page {
+            let Some((rows, next)) = fetched else {
+                // The other cell no longer has that time, so the merge begins again.
+                noted.value = None;
+                self.cell.commit(vec![noted.op()]).await?;
+                return Err(GeoError::Changed);
+            };
+            let following = next.clone().filter(|_| Instant::now() < turn_ends).map(fetch);
+            let (applied, following) =
+                join(work.page(&mut merge, rows, next), OptionFuture::from(following)).await;
+            applied?;
+            self.store(&mut noted, &merge).await?;
+            page = following.transpose()?;
+        }
+        if merge.next.is_some() || (!merge.deletes && 0 < merge.deletions) {
+            return Ok(Some(false));
+        }
+        self.finish(group, range, &merge, noted).await?;
+        self.run.end_merge(self.source, position);
+        Ok(Some(true))
+    }
+
+    async fn store(&self, noted: &mut Noted<RangeMerge>, merge: &RangeMerge) -> Result<(), GeoError> {
+        noted.value = Some(merge.clone());
+        noted.time = Some(self.cell.commit(vec![noted.op()]).await?);
+        Ok(())
+    }
+
+    /// `None` if the other cell no longer has the history at that time.
+    async fn page(
+        &self,
+        group: &GeoGroup,
+        range: usize,
+        at: TxClock,
+        from: Bytes,
+        have: &Watermarks,
+    ) -> Result<Option<TheirPage>, GeoError> {
+        let share = &group.ranges[range].share;
+        let question = Question::Rows { range, at: Some(at), from: from.clone(), have: have.clone() };
+        match self.ask(group, question).await?.1 {
+            LinkAnswer::Gone => Ok(None),
+            LinkAnswer::Rows { rows, next } => {
+                // A row that is out of order would look deleted.
+                let keys = || rows.iter().map(|row| &row.key).chain(&next);
+                let is_sound = keys().is_sorted_by(|a, b| a < b)
+                    && keys().all(|key| from <= *key && share.keys.contains(key))
+                    && rows.iter().all(|row| row.table == share.table);
+                is_sound.then_some(Some((rows, next))).ok_or_else(|| GeoError::wrong_answer(self.source))
+            }
+            _ => Err(GeoError::wrong_answer(self.source)),
+        }
+    }
+
+    /// Raises the watermarks to those of the other cell, and ends the merge.
+    async fn finish(
+        &self,
+        group: &GeoGroup,
+        range: &GroupRange,
+        merge: &RangeMerge,
+        mut noted: Noted<RangeMerge>,
+    ) -> Result<(), GeoError> {
+        let home = self.run.home;
+        // A restored cell vouches for the rows of its backup only now: some may have been deleted.
+        let marks =
+            home.former.into_iter().fold(merge.marks.clone(), |marks, (site, time)| marks.with(site, time));
+        noted.value = None;
+        let mut ops = vec![noted.op()];
+        for (site, mut progress) in self.cell.progress(group, None).await?.0 {
+            let time = marks.of(site);
+            if (site != home.site || planted::is(Bug::OwnWritesAgain))
+                && progress.of(range.id).watermark < time
+            {
+                progress.set(group, range.id, Arrived { watermark: time, merged: time });
+                ops.push(progress.op());
+            }
+        }
+        self.cell.commit(ops).await?;
+        let RangeMerge { their_rows: rows, deletions, .. } = merge;
+        tracing::info!(group = group.name, from = self.source, rows, deletions, "merged {}", range.share);
+        if merge.cleans.is_some() || range.may_delete {
+            let change = GeoChange::Merged { range: range.id, cleaned: merge.cleans };
+            self.cell.change_group(&group.name, change, soon()).await?;
+        }
+        self.run.changed.notify_one();
+        Ok(())
+    }
+}
+
+impl Merging<'_> {
+    /// Merges the keys from where the merge stands up to `next`.
+    async fn page(
+        &mut self,
+        merge: &mut RangeMerge,
+        theirs: Vec<Copied>,
+        next: Option<Bytes>,
+    ) -> Result<(), GeoError> {
+        let (cell, share, home) = (self.link.cell, &self.range.share, self.link.run.home);
+        let strays = self.range.strays();
+        if theirs.iter().any(|row| self.group.is_stray(&strays, row.origin)) {
+            // Its time is fixed, so this merge would never end.
+            let mut noted: Noted<RangeMerge> =
+                cell.noted(self.group, ProgressKey::Merge(self.range.id), None).await?;
+            noted.value = noted.value.map(|merge| RangeMerge { site: Default::default(), ..merge });
+            cell.commit(vec![noted.op()]).await?;
+            return Err(GeoError::link(self.link.source, format!("it still has stray writes of {share}")));
+        }
+        let keys = KeyRange {
+            start: merge.next.clone().unwrap_or_default(),
+            end: next.clone().or(share.keys.end.clone()),
+        };
+        let mut scan = cell.scan(copied_scan(share.table, keys, None, true), soon()).await?;
+        let (mut owns, mut theirs, mut has_more) = (VecDeque::new(), VecDeque::from(theirs), true);
+        loop {
+            if owns.is_empty() && has_more {
+                owns = scan.next(usize::MAX, CHUNK_BYTES).await?.into();
+                has_more = !owns.is_empty();
+            }
+            let firsts =
+                owns.front().map(|row| &row.key).into_iter().chain(theirs.front().map(|row| &row.key));
+            let Some(key) = firsts.min().cloned() else { break };
+            let (own, their) =
+                (owns.pop_front_if(|row| row.key == key), theirs.pop_front_if(|row| row.key == key));
+            if !merge.deletes {
+                merge.own_rows += u64::from(own.is_some());
+                merge.their_rows += u64::from(their.is_some());
+            }
+            let own_head = own.as_ref().map(|row| RowHead {
+                origin: home.origin(row.info.origin, row.time),
+                is_deletion: !row.is_live_at(scan.until()),
+            });
+            let their_head =
+                their.as_ref().map(|row| RowHead { origin: row.origin, is_deletion: row.value.is_none() });
+            let is_stray =
+                merge.cleans.is_some() && own_head.is_some_and(|it| self.group.is_stray(&strays, it.origin));
+            match (merge.compare(own_head, their_head, &self.have), own, own_head) {
+                (_, own, _) if is_stray => self.take(merge, key, their, own).await?,
+                (MergeAction::Take, ..) => self.take(merge, key, their, None).await?,
+                (MergeAction::Delete, Some(own), Some(head)) if merge.deletes => {
+                    // With the value's own origin, the deletion wins over nothing else.
+                    self.push(self.deletion(key, head.origin), &own);
+                }
+                (MergeAction::Delete, ..) => merge.count_deletion(&key),
+                (MergeAction::Keep, ..) => {}
+            }
+            if FETCHED_MAX <= self.lacking.len() {
+                self.fetch_lacking(merge).await?;
+            }
+            self.flush(false).await?;
+        }
+        self.fetch_lacking(merge).await?;
+        self.flush(true).await?;
+        merge.next = next;
+        Ok(())
+    }
+
+    /// Writes the other cell's version of a row. With `stray`, it replaces that version of this
+    /// cell, which is listed.
+    async fn take(
+        &mut self,
+        merge: &RangeMerge,
+        key: Bytes,
+        theirs: Option<Copied>,
+        stray: Option<ScanRow>,
+    ) -> Result<(), GeoError> {
+        if theirs.as_ref().is_some_and(|row| row.withheld) {
+            self.lacking.push((key, stray));
+            return Ok(());
+        }
+        self.bytes += theirs.as_ref().map_or(0, Copied::bytes);
+        let op =
+            theirs.map(|row| self.link.copy_op(self.group, self.range, row, merge.at, false)).transpose()?;
+        let Some(stray) = stray else {
+            self.ops.extend(op);
+            return Ok(());
+        };
+        let (table, origin) =
+            (self.range.share.table, self.link.run.home.origin(stray.info.origin, stray.time));
+        let now = self.link.cell.read(table, key.clone(), None, soon()).await?;
+        let value = now.value.filter(|_| now.time == stray.time);
+        let cell = self.group.sites.get(&origin.site).cloned().unwrap_or_default();
+        tracing::warn!(group = self.group.name, %table, %origin, "a stray write is replaced; see skein group strays");
+        metrics::counter!("skein_group_strays_total", "group" => self.group.name.clone()).increment(1);
+        let record = StrayRecord { cell, table, key: key.clone(), origin, is_deletion: value.is_none() };
+        let record_key = record.row_key(&self.group.name);
+        self.bytes += value.as_ref().map_or(0, |value| value.bytes.len()) + 2 * key.len();
+        let value = value.map(|value| ([&record_key[..], &[0]].concat().into(), value));
+        for (key, value) in value.into_iter().chain([(record_key, encoded(&record))]) {
+            self.ops.push(RowOp {
+                lifetime: Some(STRAYS_KEPT),
+                ..RowOp::new(STRAYS, key, WriteOp::Update(value))
+            });
+        }
+        // This deletion has to lose to whatever the writer does with the row later.
+        let op = op.unwrap_or_else(|| self.deletion(key, Origin { time: TxClock(1), ..origin }));
+        // If the row has changed meanwhile, the record is wrong, and the page is repeated.
+        self.push(RowOp { or_skip: false, ..op }, &stray);
+        Ok(())
+    }
+
+    fn deletion(&self, key: Bytes, origin: Origin) -> RowOp {
+        let op = RowOp::new(self.range.share.table, key, WriteOp::Delete);
+        RowOp { origin: Some(origin), fence: self.group.fence, or_skip: true, ..op }
+    }
+
+    /// Adds an operation that replaces exactly this version.
+    fn push(&mut self, op: RowOp, own: &ScanRow) {
+        self.bytes += op.key.len();
+        self.ops.push(RowOp { expect: vec![Expect::NotAfter(own.time)], ..op });
+    }
+
+    async fn fetch_lacking(&mut self, merge: &RangeMerge) -> Result<(), GeoError> {
+        let mut lacking = VecDeque::from(std::mem::take(&mut self.lacking));
+        while !lacking.is_empty() {
+            let rows = lacking.iter().map(|(key, _)| (self.range.share.table, key.clone())).collect();
+            let found = match self.link.ask(self.group, Question::Keys { at: Some(merge.at), rows }).await?.1
+            {
+                LinkAnswer::Keys(found) if (1..=lacking.len()).contains(&found.len()) => found,
+                LinkAnswer::Gone => return Err(GeoError::Changed),
+                _ => return Err(GeoError::wrong_answer(self.link.source)),
+            };
+            for (row, (key, stray)) in found.into_iter().zip(std::iter::from_fn(|| lacking.pop_front())) {
+                if row
+                    .as_ref()
+                    .is_some_and(|it| it.withheld || it.key != key || it.table != self.range.share.table)
+                {
+                    return Err(GeoError::wrong_answer(self.link.source));
+                }
+                self.take(merge, key, row, stray).await?;
+                self.flush(false).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Commits the operations if there are enough of them, or if `all` have to go.
+    async fn flush(&mut self, all: bool) -> Result<(), GeoError> {
+        if !self.ops.is_empty() && (all || ROWS_MAX <= self.ops.len() || BYTES_MAX <= self.bytes) {
+            let (rows, bytes) = (self.ops.len(), std::mem::take(&mut self.bytes));
+            self.link.cell.commit(std::mem::take(&mut self.ops)).await?;
+            self.link.pace(self.group, rows, bytes, true).await;
+        }
+        Ok(())
+    }
+}

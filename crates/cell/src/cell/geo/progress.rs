@@ -1,0 +1,152 @@
+//! The rows in which a cell keeps the progress of its links.
+//!
+//! A link changes its row in the same transaction as the copies, and only if the row is as it was
+//! read. So watermarks and rows always agree, and two peers that run the same link do no harm.
+
+use super::{GeoError, soon};
+use crate::cell::Cell;
+use crate::rules::geo::group::GeoGroup;
+use crate::rules::geo::merge::RangeMerge;
+use crate::rules::geo::watermarks::Watermarks;
+use crate::rules::wire;
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use skein_cohort::RequestError;
+use skein_model::anchor::place;
+use skein_model::{ContentType, Expect, RowOp, SiteId, TxClock, Value, WriteOp};
+use std::collections::BTreeMap;
+
+pub(super) use crate::rules::geo::status::PROGRESS;
+
+/// Names a row of a group in [`PROGRESS`].
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ProgressKey {
+    /// What has arrived of a site.
+    Site(SiteId),
+    /// The running merge of the range with this ID.
+    Merge(u64),
+    /// The last report about the links.
+    Report,
+}
+
+impl ProgressKey {
+    /// `| group's ID u64 be | kind u64 be | site or range u64 be | placement |`
+    fn of(self, group: &GeoGroup) -> Bytes {
+        let [kind, number] = match self {
+            ProgressKey::Site(site) => [0, site.0],
+            ProgressKey::Merge(range) => [1, range],
+            ProgressKey::Report => [2, 0],
+        };
+        place(PROGRESS, [group.id, kind, number].map(u64::to_be_bytes).concat(), group.hash())
+    }
+}
+
+/// A row of [`PROGRESS`] as it was read.
+#[derive(Debug, Clone)]
+pub(super) struct Noted<T> {
+    key: Bytes,
+    /// The time of its version, if it has a value.
+    pub(super) time: Option<TxClock>,
+    pub(super) value: Option<T>,
+}
+
+impl<T: Serialize> Noted<T> {
+    /// The operation that stores `value`, unless the row has changed since it was read.
+    pub(super) fn op(&self) -> RowOp {
+        let expect = vec![self.time.map_or(Expect::Absent, |time| Expect::VersionIn(vec![time]))];
+        let op = self.value.as_ref().map_or(WriteOp::Delete, |value| WriteOp::Update(encoded(value)));
+        RowOp { expect, ..RowOp::new(PROGRESS, self.key.clone(), op) }
+    }
+}
+
+/// A value of a system table.
+pub(super) fn encoded(value: &impl Serialize) -> Value {
+    // These types have nothing that cannot be encoded.
+    Value { content_type: ContentType::binary(), bytes: wire::encode(value).unwrap_or_default() }
+}
+
+/// What has arrived of one site in one range.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Arrived {
+    pub(super) watermark: TxClock,
+    /// Writes up to this time came by a merge, so the index by origin lacks some of them.
+    pub(super) merged: TxClock,
+}
+
+/// What has arrived of one site, by the ID of the range.
+pub(super) type SiteProgress = Noted<BTreeMap<u64, Arrived>>;
+
+impl SiteProgress {
+    pub(super) fn of(&self, range: u64) -> Arrived {
+        self.value.as_ref().and_then(|ranges| ranges.get(&range)).copied().unwrap_or_default()
+    }
+
+    pub(super) fn set(&mut self, group: &GeoGroup, range: u64, arrived: Arrived) {
+        let ranges = self.value.get_or_insert_default();
+        if ranges.insert(range, arrived).is_none() {
+            ranges.retain(|id, _| group.ranges.iter().any(|range| range.id == *id));
+        }
+    }
+}
+
+/// What has arrived of all known sites.
+pub(super) struct GroupProgress(pub(super) BTreeMap<SiteId, SiteProgress>);
+
+impl GroupProgress {
+    /// The watermarks of a range, without that of this cell's own site.
+    pub(super) fn marks(&self, range: u64) -> Watermarks {
+        Watermarks(self.0.iter().map(|(site, it)| (*site, it.of(range).watermark)).collect())
+    }
+
+    /// The watermarks of all ranges. This cell has its own writes up to `own`.
+    pub(super) fn all_marks(&self, group: &GeoGroup, site: SiteId, own: TxClock) -> Vec<Watermarks> {
+        group.ranges.iter().map(|range| self.marks(range.id).with(site, own)).collect()
+    }
+}
+
+impl Cell {
+    /// Reads a row of a group. `None` stands for the present.
+    pub(super) async fn noted<T: DeserializeOwned>(
+        &self,
+        group: &GeoGroup,
+        key: ProgressKey,
+        at: Option<TxClock>,
+    ) -> Result<Noted<T>, RequestError> {
+        let key = key.of(group);
+        let read = self.read(PROGRESS, key.clone(), at, soon()).await?;
+        let value = read.value.map(|value| wire::decode("progress of a link", &value.bytes)).transpose();
+        let value = value.map_err(|error| RequestError::Damaged { detail: error.to_string() })?;
+        Ok(Noted { key, time: value.is_some().then_some(read.time), value })
+    }
+
+    /// Reads what has arrived of all sites.
+    pub(super) async fn progress(
+        &self,
+        group: &GeoGroup,
+        at: Option<TxClock>,
+    ) -> Result<GroupProgress, RequestError> {
+        let sites =
+            try_join_all(group.sites.keys().map(|site| self.noted(group, ProgressKey::Site(*site), at)));
+        Ok(GroupProgress(group.sites.keys().copied().zip(sites.await?).collect()))
+    }
+
+    /// Reads the running merge of each range.
+    pub(super) async fn merges(
+        &self,
+        group: &GeoGroup,
+        at: Option<TxClock>,
+    ) -> Result<Vec<Option<RangeMerge>>, RequestError> {
+        let merges = group.ranges.iter().map(|range| self.noted(group, ProgressKey::Merge(range.id), at));
+        Ok(try_join_all(merges).await?.into_iter().map(|merge| merge.value).collect())
+    }
+
+    /// Deletes the rows of a group that this cell has left.
+    pub(super) async fn forget_progress(&self, group: &GeoGroup) -> Result<(), GeoError> {
+        let sites = group.sites.keys().map(|site| ProgressKey::Site(*site));
+        let keys = sites.chain(group.ranges.iter().map(|range| ProgressKey::Merge(range.id)));
+        let delete = |key: ProgressKey| RowOp::new(PROGRESS, key.of(group), WriteOp::Delete);
+        self.commit(keys.chain([ProgressKey::Report]).map(delete).collect()).await.map(drop)
+    }
+}

@@ -1,0 +1,418 @@
+//! Runs the links of a group on the peer that leads the cohort with the group's progress. That peer
+//! also completes the group's changes, keeps history for the other cells, and reports.
+
+use super::link::GeoLink;
+use super::progress::{GroupProgress, Noted, ProgressKey};
+use super::{GeoError, soon};
+use crate::cell::Cell;
+use crate::peer::state::PeerState;
+use crate::peer::stopping::stopped;
+use crate::rules::alerts::AlertKind;
+use crate::rules::geo::document::ALL_CELLS;
+use crate::rules::geo::group::{GeoGroup, GroupRange};
+use crate::rules::geo::merge::RangeMerge;
+use crate::rules::geo::messages::SourceState;
+use crate::rules::geo::state::GeoChange;
+use crate::rules::geo::status::{GroupStatus, LinkStatus, MergeStatus, RangeStatus};
+use crate::rules::geo::watermarks::{Home, Watermarks};
+use futures_util::future::{join_all, join3};
+use metrics::gauge;
+use skein_model::table_events::MARKERS;
+use skein_model::{Marker, RowOp, SiteId, Slice, TableEvent, TableId, TxClock, WriteOp, locked};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, Weak};
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout};
+
+/// The interval at which a peer with groups checks whether it leads their cohorts.
+const LOOK: Duration = Duration::from_millis(200);
+/// The interval between reports.
+const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// An older report says nothing about the present.
+const REPORT_LASTS: Duration = Duration::from_secs(10);
+/// After this time without an answer from a cell, the other cells are asked for its writes.
+const SILENT_AFTER: Duration = Duration::from_secs(3);
+/// A link that waits for this long raises an alert.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
+/// A clock that is further ahead raises an alert.
+const AHEAD_ALARM: Duration = Duration::from_secs(1);
+/// The longest time between two changes of the pinned history.
+const PIN_EVERY: Duration = Duration::from_secs(60);
+const ALERTS: [AlertKind; 3] = [AlertKind::LinkStalled, AlertKind::CellClockAhead, AlertKind::CellLapsed];
+
+/// Runs until the peer stops.
+pub(crate) async fn run(peer: Weak<PeerState>, mut stopping: watch::Receiver<bool>) {
+    let Some(mut states) = peer.upgrade().map(|peer| peer.catalog.state()) else { return };
+    let mut tasks = JoinSet::new();
+    // A new document gets a new run.
+    let mut running: BTreeMap<(u64, u64), AbortHandle> = BTreeMap::new();
+    while let Some(peer) = peer.upgrade() {
+        let cell = Cell { peer, user: None };
+        let (groups, routes) = (cell.groups(), cell.peer.routes.borrow().clone());
+        let leads = |hash| routes.local(routes.part_for(hash)).is_some_and(|it| it.leader().borrow().leading);
+        let led = || groups.iter().filter(|group| leads(group.hash()));
+        while let Some(ended) = tasks.try_join_next() {
+            if let Some(error) = ended.err().filter(|error| error.is_panic()) {
+                tracing::error!(%error, "the links of a group start again after an internal error");
+            }
+        }
+        for (_, task) in
+            running.extract_if(.., |key, it| it.is_finished() || !led().any(|it| (it.id, it.number) == *key))
+        {
+            task.abort();
+        }
+        for group in led() {
+            let start = || tasks.spawn(GroupRun::new(cell.clone(), group).run());
+            running.entry((group.id, group.number)).or_insert_with(start);
+        }
+        drop((cell, routes));
+        tokio::select! {
+            biased;
+            () = stopped(&mut stopping) => break,
+            Ok(()) = states.changed() => {}
+            () = sleep(LOOK), if !groups.is_empty() => {}
+        }
+    }
+    tasks.shutdown().await;
+}
+
+/// What the tasks of one group share.
+pub(super) struct GroupRun {
+    cell: Cell,
+    pub(super) name: String,
+    pub(super) home: Home,
+    began: Instant,
+    links: Mutex<BTreeMap<String, LinkFacts>>,
+    /// Tells of new watermarks.
+    pub(super) changed: Notify,
+}
+
+/// What is known of the link from one cell.
+pub(super) struct LinkFacts {
+    /// The cell's state in its last answer, and when that came.
+    pub(super) state: Option<SourceState>,
+    pub(super) heard: Instant,
+    /// Whether it answered the last request.
+    pub(super) answers: bool,
+    /// How far its wall clock was ahead.
+    pub(super) ahead: Duration,
+    pub(super) timeout: Duration,
+    /// The rows applied since the last report.
+    pub(super) rows: u64,
+    /// Why the link waits, and since when.
+    waits: Option<(String, Instant)>,
+    /// The positions of the ranges that it is merging.
+    merges: BTreeSet<usize>,
+}
+
+impl GroupRun {
+    fn new(cell: Cell, group: &GeoGroup) -> GroupRun {
+        let (began, zero) = (Instant::now(), Duration::ZERO);
+        let facts = || LinkFacts {
+            state: None,
+            heard: began,
+            answers: false,
+            ahead: zero,
+            timeout: zero,
+            rows: 0,
+            waits: None,
+            merges: BTreeSet::new(),
+        };
+        let links = Mutex::new(group.others().map(|name| (name.clone(), facts())).collect());
+        GroupRun { name: group.name.clone(), home: cell.home(), cell, began, links, changed: Notify::new() }
+    }
+
+    /// Reads or changes the facts of a link.
+    pub(super) fn with<T: Default>(&self, source: &str, act: impl FnOnce(&mut LinkFacts) -> T) -> T {
+        locked(&self.links).get_mut(source).map(act).unwrap_or_default()
+    }
+
+    /// Records how a round of a link has ended.
+    pub(super) fn record(&self, source: &str, error: Option<GeoError>) {
+        self.with(source, |it| {
+            let since = it.waits.as_ref().map_or_else(Instant::now, |(_, since)| *since);
+            it.waits = error.map(|error| (error.to_string(), since));
+        });
+    }
+
+    /// Whether no link brings the writes of a site from its own cell.
+    pub(super) fn is_silent(&self, site: SiteId) -> bool {
+        let is_new = self.began.elapsed() < SILENT_AFTER;
+        // A link that has not failed may be busy with a long answer.
+        let brings = |it: &LinkFacts| match &it.state {
+            Some(state) => state.site == site && (it.answers || it.heard.elapsed() < SILENT_AFTER),
+            None => is_new,
+        };
+        !locked(&self.links).values().any(brings)
+    }
+
+    pub(super) fn begin_merge(&self, source: &str, position: usize) {
+        self.with(source, |it| it.merges.insert(position));
+    }
+
+    pub(super) fn end_merge(&self, source: &str, position: usize) {
+        self.with(source, |it| it.merges.remove(&position));
+    }
+
+    /// The positions of the ranges whose merge a link has to finish.
+    pub(super) fn merges_from(&self, source: &str) -> BTreeSet<usize> {
+        self.with(source, |it| it.merges.clone())
+    }
+
+    async fn run(self) {
+        tracing::info!(group = self.name, "this peer runs the links of a group");
+        let sources: Vec<String> = locked(&self.links).keys().cloned().collect();
+        let links = sources.iter().map(|source| GeoLink { cell: &self.cell, run: &self, source }.run());
+        join3(join_all(links), self.complete_changes(), self.report_often()).await;
+    }
+
+    async fn complete_changes(&self) {
+        let mut states = self.cell.peer.catalog.state();
+        loop {
+            states.mark_unchanged();
+            if let Err(error) = self.complete_change().await {
+                tracing::debug!(group = self.name, %error, "cannot complete a change of a group; retrying");
+                sleep(LOOK).await;
+                continue;
+            }
+            tokio::select! {
+                biased;
+                Ok(()) = states.changed() => {}
+                _ = timeout(REPORT_EVERY, self.changed.notified()) => {}
+            }
+        }
+    }
+
+    async fn complete_change(&self) -> Result<(), GeoError> {
+        let (cell, group) = (&self.cell, self.cell.group(&self.name)?);
+        if group.fenced_at.is_none() {
+            return self.settle(&group).await;
+        }
+        if group.ranges.iter().all(|range| range.filled && !range.is_opening(&group.me)) {
+            return Ok(());
+        }
+        let progress = cell.progress(&group, None).await?;
+        let (mut filled, mut opened) = (Vec::new(), Vec::new());
+        for range in &group.ranges {
+            let (Some(epochs), marks) = (&range.epochs, progress.marks(range.id)) else { continue };
+            let writer = epochs.last_open();
+            // A restored writer may have written nothing that the other cells know of.
+            let has_merged = marks.0.values().any(|time| *time != TxClock::ZERO);
+            if !range.filled
+                && (group.reached(&marks, writer) != TxClock::ZERO || (writer == group.me && has_merged))
+            {
+                filled.push(range.id);
+            }
+            if range.is_opening(&group.me) && group.may_open(range, &marks) {
+                opened.push((range.id, epochs.present()));
+            }
+        }
+        if !filled.is_empty() {
+            cell.change_group(&self.name, GeoChange::Filled(filled), soon()).await?;
+        }
+        if !opened.is_empty() {
+            let start = cell.present_cut().await?;
+            cell.change_group(&self.name, GeoChange::Open { ranges: opened, start }, soon()).await?;
+            tracing::info!(group = self.name, %start, "this cell has become the writer");
+        }
+        Ok(())
+    }
+
+    /// Sets the group's fence in all cohorts, and records when.
+    async fn settle(&self, group: &GeoGroup) -> Result<(), GeoError> {
+        let (cell, fence) = (&self.cell, group.fence);
+        let slices = cell.peer.router.routes(soon()).await?.len() as i64;
+        let tables: BTreeSet<TableId> = group.ranges.iter().map(|range| range.share.table).collect();
+        let slices = (0..).map_while(|slice| Slice::new(slice, slices).ok());
+        let markers = slices.flat_map(|slice| {
+            tables.iter().map(move |table| Marker { table: *table, event: TableEvent::Fenced, slice, fence })
+        });
+        let ops = markers.map(|it| RowOp::new(MARKERS, it.key(), WriteOp::Update(Marker::value()))).collect();
+        let time = cell.commit(ops).await?;
+        // The merges come first, because the end of one raises watermarks.
+        let (merges, progress) = (cell.merges(group, None).await?, cell.progress(group, None).await?);
+        let progress =
+            group.ranges.iter().zip(merges).map(|(it, merge)| (progress.marks(it.id), merge.is_some()));
+        cell.change_group(&self.name, GeoChange::Settle { fence, time, progress: progress.collect() }, soon())
+            .await
+    }
+
+    async fn report_often(&self) {
+        let (mut reported, mut pinned) = (Instant::now(), None);
+        loop {
+            sleep(REPORT_EVERY).await;
+            self.raise_alerts();
+            let since = std::mem::replace(&mut reported, Instant::now());
+            if let Err(error) = self.report(since, &mut pinned).await {
+                tracing::debug!(group = self.name, %error, "cannot report the state of the links");
+            }
+        }
+    }
+
+    fn subject(&self, source: &str) -> String {
+        format!("group {}, link from {source}", self.name)
+    }
+
+    fn alert(&self, kind: AlertKind, source: &str, detail: Option<String>) {
+        match detail {
+            Some(detail) => self.cell.peer.alerts.raise(kind, self.subject(source), detail),
+            None => self.cell.peer.alerts.clear(kind, self.subject(source)),
+        }
+    }
+
+    fn raise_alerts(&self) {
+        for (source, it) in locked(&self.links).iter() {
+            let stalled = it.waits.as_ref().filter(|(_, since)| STALLED_AFTER <= since.elapsed());
+            self.alert(AlertKind::LinkStalled, source, stalled.map(|(why, _)| why.clone()));
+            let ahead = format!("its clock is {:.1?} ahead of ours, so its writes win conflicts", it.ahead);
+            self.alert(AlertKind::CellClockAhead, source, (AHEAD_ALARM < it.ahead).then_some(ahead));
+            gauge!("skein_group_waiting", "group" => self.name.clone(), "from" => source.clone())
+                .set(f64::from(it.waits.is_some()));
+        }
+    }
+
+    /// Stores the state of the links, and moves the pinned history on.
+    async fn report(&self, since: Instant, pinned: &mut Option<Instant>) -> Result<(), GeoError> {
+        let (cell, group) = (&self.cell, self.cell.group(&self.name)?);
+        let (merges, progress) = (cell.merges(&group, None).await?, cell.progress(&group, None).await?);
+        let status = |(source, it): (&String, &mut LinkFacts)| {
+            // Another peer may have begun a merge.
+            let own = |(_, merge): &(usize, &Option<RangeMerge>)| {
+                merge.as_ref().is_some_and(|it| it.source == *source)
+            };
+            it.merges.extend(merges.iter().enumerate().filter(own).map(|(position, _)| position));
+            self.link_status(&group, &progress, &merges, source, it, since)
+        };
+        let links: Vec<LinkStatus> = locked(&self.links).iter_mut().map(status).collect();
+        for link in &links {
+            gauge!("skein_group_lag_seconds", "group" => self.name.clone(), "from" => link.from.clone())
+                .set(link.lag_seconds.unwrap_or(self.began.elapsed().as_secs_f64()));
+            let lapsed =
+                "the cell has been away for longer than \"keep\"; it merges all rows when it returns";
+            self.alert(AlertKind::CellLapsed, &link.from, link.lapsed.then(|| lapsed.to_owned()));
+        }
+        let low = self.low_watermark(&group, &progress, &links);
+        let every = PIN_EVERY.min(group.document.kept_for() / 16);
+        if low < group.pinned || (group.pinned < low && pinned.is_none_or(|at| every <= at.elapsed())) {
+            cell.change_group(&self.name, GeoChange::Pin(low), soon()).await?;
+            *pinned = Some(Instant::now());
+        }
+        let mut noted = cell.noted(&group, ProgressKey::Report, None).await?;
+        noted.value = Some((cell.peer.wall(), links));
+        cell.commit(vec![noted.op()]).await.map(drop)
+    }
+
+    fn low_watermark(&self, group: &GeoGroup, progress: &GroupProgress, links: &[LinkStatus]) -> TxClock {
+        let (facts, now) = (locked(&self.links), self.cell.now());
+        let reported = |cell: &str| Some(&facts.get(cell)?.state.as_ref()?.marks[..]);
+        let theirs: BTreeMap<&str, Option<&[Watermarks]>> =
+            links.iter().filter(|it| !it.lapsed).map(|it| (&it.from[..], reported(&it.from))).collect();
+        group.low_watermark(&progress.all_marks(group, self.home.site, now), &theirs).min(now)
+    }
+
+    fn link_status(
+        &self,
+        group: &GeoGroup,
+        progress: &GroupProgress,
+        merges: &[Option<RangeMerge>],
+        source: &str,
+        facts: &mut LinkFacts,
+        since: Instant,
+    ) -> LinkStatus {
+        let wall = self.cell.peer.wall();
+        let reached = |range: &GroupRange| group.reached(&progress.marks(range.id), source);
+        let complete = group.ranges.iter().map(reached).min().filter(|time| *time != TxClock::ZERO);
+        // The other cell's own clock counts. An idle link holds its request for a moment.
+        let unheard = facts.heard.elapsed();
+        let unheard = if facts.answers && unheard < SILENT_AFTER { 0 } else { unheard.as_micros() as u64 };
+        let present = facts.state.as_ref().map_or(wall, |state| state.cut.0.saturating_add(unheard));
+        let contact =
+            group.ranges.iter().map(|it| reached(it).max(it.indexed_after.unwrap_or(TxClock::MAX))).max();
+        let away = Duration::from_micros(wall.saturating_sub(contact.unwrap_or(TxClock::MAX).0));
+        let merges: Vec<MergeStatus> = (group.ranges.iter().zip(merges))
+            .filter_map(|(range, merge)| Some((range, merge.as_ref().filter(|it| it.source == source)?)))
+            .map(|(range, merge)| MergeStatus {
+                range: range.share.to_string(),
+                rows: merge.their_rows,
+                deletions: merge.deletions,
+                first_deletions: merge.listed.iter().map(|key| String::from_utf8_lossy(key).into()).collect(),
+                needs_consent: merge.needs_consent() && !range.may_delete,
+            })
+            .collect();
+        let is_silent = !facts.answers && SILENT_AFTER <= facts.heard.elapsed();
+        LinkStatus {
+            from: source.to_owned(),
+            complete_until: complete.map(|time| time.0),
+            lag_seconds: complete.map(|time| present.saturating_sub(time.0) as f64 / 1e6),
+            rows_per_second: std::mem::take(&mut facts.rows) as f64 / since.elapsed().as_secs_f64().max(1e-3),
+            consistent: complete.is_some()
+                && merges.is_empty()
+                && group.ranges.iter().all(|it| it.cleaning.is_none()),
+            lapsed: is_silent && group.document.kept_for() < away,
+            waits: facts.waits.as_ref().map(|(why, _)| why.clone()),
+            waits_since: facts
+                .waits
+                .as_ref()
+                .map(|(_, since)| wall.saturating_sub(since.elapsed().as_micros() as u64)),
+            merges,
+        }
+    }
+}
+
+impl Drop for GroupRun {
+    /// Another peer reports from now on.
+    fn drop(&mut self) {
+        for source in locked(&self.links).keys() {
+            ALERTS.into_iter().for_each(|kind| self.alert(kind, source, None));
+            for name in ["skein_group_lag_seconds", "skein_group_waiting"] {
+                gauge!(name, "group" => self.name.clone(), "from" => source.clone()).set(0.0);
+            }
+        }
+    }
+}
+
+impl Cell {
+    /// The state of a group. That of its links is up to a second old.
+    pub async fn group_status(&self, name: &str, deadline: Instant) -> Result<GroupStatus, GeoError> {
+        self.refresh(deadline).await?;
+        let group = self.group(name)?;
+        let noted: Noted<(u64, Vec<LinkStatus>)> = self.noted(&group, ProgressKey::Report, None).await?;
+        let (reported, links) = noted.value.unwrap_or_default();
+        let age = Duration::from_micros(self.peer.wall().saturating_sub(reported));
+        let link = |from: &String| match links.iter().find(|link| link.from == *from) {
+            Some(link) if age < REPORT_LASTS => link.clone(),
+            Some(link) => LinkStatus {
+                lag_seconds: link.lag_seconds.map(|lag| lag + age.as_secs_f64()),
+                rows_per_second: 0.0,
+                waits: Some("this cell cannot write, or no peer runs the link; see skein status".to_owned()),
+                waits_since: Some(reported),
+                ..link.clone()
+            },
+            None => LinkStatus {
+                from: from.clone(),
+                waits: Some("the link is starting".into()),
+                ..Default::default()
+            },
+        };
+        let text = |key: &bytes::Bytes| String::from_utf8_lossy(key).into_owned();
+        let range = |it: &GroupRange| RangeStatus {
+            table: it.share.name.clone(),
+            key: text(&it.share.keys.start),
+            end: it.share.keys.end.as_ref().map(text),
+            writer: it.writer().unwrap_or(ALL_CELLS).to_owned(),
+            epoch: it.epochs.as_ref().map_or(0, |epochs| epochs.present().number),
+            changing: it.pending.is_some() || it.epochs.as_ref().is_some_and(|epochs| !epochs.is_open()),
+            filling: !it.filled,
+            cleaning: it.cleaning.is_some(),
+        };
+        Ok(GroupStatus {
+            name: group.name.clone(),
+            cell: group.me.clone(),
+            version: group.number,
+            ranges: group.ranges.iter().map(range).collect(),
+            links: group.others().map(link).collect(),
+        })
+    }
+}

@@ -1,0 +1,199 @@
+//! What operators do with a group: they change its writers, and allow large deletions.
+
+use super::GeoError;
+use crate::cell::Cell;
+use crate::rules::geo::group::{GeoGroup, GroupRange, WriterChange};
+use crate::rules::geo::messages::Question;
+use crate::rules::geo::state::GeoChange;
+use crate::rules::geo::watermarks::Watermarks;
+use serde::{Deserialize, Serialize};
+use skein_model::TableId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The timeout for a cell that has to be there.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// A cell that is further behind cannot be handed a range.
+const LAG_MAX: Duration = Duration::from_secs(15);
+/// The interval at which a take-over checks whether it has all writes of the lost cells.
+const LOOK: Duration = Duration::from_millis(50);
+
+/// A range that has a new writer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NewWriter {
+    /// The table, and the keys unless it is whole.
+    pub range: String,
+    /// The cell that accepts its writes now.
+    pub writer: String,
+    /// For each earlier writer, the time up to which the new one has its writes.
+    pub has_until: BTreeMap<String, u64>,
+}
+
+impl Cell {
+    /// Makes another cell the writer of the ranges that this one writes, or of those of one table.
+    /// No write is lost. Returns when that cell accepts writes.
+    pub async fn hand_over(
+        &self,
+        name: &str,
+        to: &str,
+        table: Option<TableId>,
+        deadline: Instant,
+    ) -> Result<Vec<NewWriter>, GeoError> {
+        // No cell accepts writes until the new writer has caught up, so it has to be close.
+        let (group, marks) = self.marks_of(name, to, deadline).await?;
+        let ranges =
+            concerned(&group, table, |writer| writer == group.me, "run this in the cell that writes")?;
+        let now = self.now();
+        for (range, marks) in group.ranges.iter().zip(&marks).filter(|(range, _)| ranges.contains(&range.id))
+        {
+            if LAG_MAX < Duration::from_micros(now.0.saturating_sub(group.reached(marks, &group.me).0)) {
+                let why = format!("{to} is far behind with {}; wait until it has caught up", range.share);
+                return Err(GeoError::Refused(why));
+            }
+        }
+        self.change_writer(name, WriterChange::HandOver { to: to.to_owned() }, table, &ranges, to, deadline)
+            .await
+    }
+
+    /// Makes this cell the writer of the ranges that the lost cells write, or of those of one table.
+    /// First it fetches what the other cells have of the lost ones, so all of these have to answer.
+    /// Later writes of the lost cells become strays.
+    pub async fn take_over(
+        &self,
+        name: &str,
+        lost: BTreeSet<String>,
+        table: Option<TableId>,
+        deadline: Instant,
+    ) -> Result<Vec<NewWriter>, GeoError> {
+        self.refresh(deadline).await?;
+        let mut group = self.group(name)?;
+        let survivors: Vec<String> = group.others().filter(|cell| !lost.contains(*cell)).cloned().collect();
+        let mut wanted = Vec::new();
+        for cell in &survivors {
+            let (newer, marks) = self.marks_of(name, cell, deadline).await.map_err(|error| match error {
+                GeoError::Link { .. } => GeoError::Refused(format!(
+                    "{error}. That cell may have writes that this one lacks; if it is lost, too, name it with --lost"
+                )),
+                error => error,
+            })?;
+            group = newer;
+            wanted.extend(group.ranges.iter().map(|range| range.id).zip(marks));
+        }
+        let ranges =
+            concerned(&group, table, |writer| lost.contains(writer), "name the cell that writes as lost")?;
+        loop {
+            let (merges, progress) = (self.merges(&group, None).await?, self.progress(&group, None).await?);
+            let is_merging =
+                group.ranges.iter().zip(merges).any(|(it, merge)| ranges.contains(&it.id) && merge.is_some());
+            let lacks = wanted.iter().filter(|(range, _)| ranges.contains(range)).any(|(range, theirs)| {
+                lost.iter()
+                    .any(|cell| group.reached(&progress.marks(*range), cell) < group.reached(theirs, cell))
+            });
+            if !lacks && !is_merging {
+                break;
+            }
+            if deadline <= Instant::now() + ANSWER_WITHIN {
+                let why =
+                    format!("this cell is still catching up; see skein group status {name}, and try again");
+                return Err(GeoError::Refused(why));
+            }
+            sleep(LOOK).await;
+        }
+        self.change_writer(name, WriterChange::TakeOver { lost }, table, &ranges, &group.me, deadline).await
+    }
+
+    /// The group, and the watermarks that another cell has now.
+    async fn marks_of(
+        &self,
+        name: &str,
+        cell: &str,
+        deadline: Instant,
+    ) -> Result<(Arc<GeoGroup>, Vec<Watermarks>), GeoError> {
+        loop {
+            self.refresh(deadline).await?;
+            let group = self.group(name)?;
+            if cell == group.me {
+                return Err(GeoError::Refused(format!(
+                    "this cell is {cell}; run this in the cell that writes"
+                )));
+            }
+            match self
+                .ask_cell(&group, cell, Question::State, 0, deadline.min(Instant::now() + ANSWER_WITHIN))
+                .await
+            {
+                Err(GeoError::Changed) if Instant::now() < deadline => {}
+                reply => return Ok((group, reply?.state.marks)),
+            }
+        }
+    }
+
+    async fn change_writer(
+        &self,
+        name: &str,
+        change: WriterChange,
+        table: Option<TableId>,
+        ranges: &[u64],
+        writer: &str,
+        deadline: Instant,
+    ) -> Result<Vec<NewWriter>, GeoError> {
+        self.change_group(name, GeoChange::Writer { change, table }, deadline).await?;
+        let is_concerned = |range: &&GroupRange| ranges.contains(&range.id);
+        let is_over =
+            |it: &GroupRange| it.pending.is_none() && it.epochs.as_ref().is_none_or(|it| it.is_open());
+        let group =
+            self.group_when(name, |it| it.ranges.iter().filter(is_concerned).all(is_over), deadline).await?;
+        let group = group.ok_or_else(|| {
+            GeoError::Unfinished(format!(
+                "the change has begun, but {writer} is not known to accept writes yet; see skein group status {name}"
+            ))
+        })?;
+        let result = |range: &GroupRange| match &range.epochs {
+            Some(epochs) if epochs.writer() == writer => {
+                let needed = epochs.needed().into_iter().filter(|(cell, _)| *cell != writer);
+                let has_until = needed.map(|(cell, time)| (cell.to_owned(), time.0)).collect();
+                Ok(NewWriter { range: range.share.to_string(), writer: writer.to_owned(), has_until })
+            }
+            _ => Err(GeoError::Refused(format!(
+                "another change came first, and {} writes {}",
+                range.writer().unwrap_or("every cell"),
+                range.share
+            ))),
+        };
+        group.ranges.iter().filter(is_concerned).map(result).collect()
+    }
+
+    /// Allows the merges that wait for consent to delete their rows. Returns the number of these.
+    pub async fn allow_deletions(&self, name: &str, deadline: Instant) -> Result<u64, GeoError> {
+        self.refresh(deadline).await?;
+        let group = self.group(name)?;
+        let merges = group.ranges.iter().zip(self.merges(&group, None).await?);
+        let waiting = merges
+            .filter_map(|(range, merge)| Some((range.id, merge.filter(|it| it.needs_consent())?.deletions)));
+        let (ranges, rows): (Vec<u64>, Vec<u64>) = waiting.unzip();
+        self.change_group(name, GeoChange::AllowDeletions(ranges), deadline).await?;
+        Ok(rows.iter().sum())
+    }
+}
+
+/// The IDs of the ranges whose writer is to change. Fails with `advice` if there are none.
+fn concerned(
+    group: &GeoGroup,
+    table: Option<TableId>,
+    changes: impl Fn(&str) -> bool,
+    advice: &str,
+) -> Result<Vec<u64>, GeoError> {
+    let named = || group.ranges.iter().filter(|it| table.is_none_or(|table| it.share.table == table));
+    let ids: Vec<u64> = named().filter(|it| it.writer().is_some_and(&changes)).map(|it| it.id).collect();
+    if !ids.is_empty() {
+        return Ok(ids);
+    }
+    let writers: Vec<String> =
+        named().map(|it| format!("{} writes {}", it.writer().unwrap_or("every cell"), it.share)).collect();
+    Err(GeoError::Refused(match writers.is_empty() {
+        true => format!("that table is not in group {}", group.name),
+        false => format!("{}; {advice}", writers.join(", ")),
+    }))
+}

@@ -1,0 +1,14 @@
+//! The rules of groups, which copy tables between cells. The code says `geo`, because a group is a
+//! Raft group everywhere else. `docs/internals/groups.md` tells how they work.
+
+pub(crate) mod document;
+pub(crate) mod epochs;
+pub(crate) mod group;
+pub(crate) mod intervals;
+pub(crate) mod merge;
+pub(crate) mod messages;
+pub(crate) mod state;
+pub(crate) mod status;
+#[cfg(test)]
+mod tests;
+pub(crate) mod watermarks;

@@ -1,0 +1,141 @@
+//! Which cell writes a range, and which writes are strays.
+//!
+//! Each change of the writer adds an epoch that names its parent. Cells that are cut off from each
+//! other may add different ones, so the epochs form a tree. Cells merge their trees. The greatest
+//! epoch is the present one, and it and its ancestors are the *line*. A write is a stray if its
+//! epoch is not in the line, or if the line ended that epoch before the write.
+
+use serde::{Deserialize, Serialize};
+use skein_model::{SiteId, TxClock};
+use std::collections::BTreeMap;
+
+/// Names an epoch. The order decides between epochs that began without knowing of each other.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct EpochId {
+    /// The number of changes of the writer.
+    pub number: u64,
+    /// Whether it began with a take-over.
+    pub forced: bool,
+    /// The site that added it.
+    pub site: SiteId,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Epoch {
+    writer: String,
+    parent: EpochId,
+    /// The writer's writes after this time belong to the epoch. `None` until the writer opens.
+    start: Option<TxClock>,
+    /// The times up to which the writes of these cells count in all earlier epochs.
+    ends: BTreeMap<String, TxClock>,
+}
+
+/// The writes of a cell in this span of its time are strays.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StraySpan {
+    /// The cell.
+    pub cell: String,
+    /// The exclusive start.
+    pub after: TxClock,
+    /// The inclusive end.
+    pub until: TxClock,
+}
+
+/// See the [module](self).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Epochs(BTreeMap<EpochId, Epoch>);
+
+impl Epochs {
+    /// The first epoch, which is open from the beginning.
+    pub fn first(writer: &str) -> Epochs {
+        let (parent, start) = (EpochId::default(), Some(TxClock::ZERO));
+        Epochs([(parent, Epoch { writer: writer.to_owned(), parent, start, ends: BTreeMap::new() })].into())
+    }
+
+    /// The present epoch.
+    pub fn present(&self) -> EpochId {
+        self.0.keys().next_back().copied().unwrap_or_default()
+    }
+
+    /// The writer of the present epoch.
+    pub fn writer(&self) -> &str {
+        self.0.values().next_back().map_or("", |epoch| &epoch.writer)
+    }
+
+    /// Whether the present writer has opened.
+    pub fn is_open(&self) -> bool {
+        self.0.values().next_back().is_some_and(|epoch| epoch.start.is_some())
+    }
+
+    /// The line, from the present epoch back.
+    fn line(&self) -> impl Iterator<Item = (&EpochId, &Epoch)> {
+        std::iter::successors(self.0.last_key_value(), |(id, epoch)| {
+            self.0.get_key_value(&epoch.parent).filter(|(parent, _)| parent < id)
+        })
+    }
+
+    /// The latest writer that has opened. Its rows are the valid ones.
+    pub fn last_open(&self) -> &str {
+        self.line().find(|(_, epoch)| epoch.start.is_some()).map_or("", |(_, epoch)| &epoch.writer)
+    }
+
+    /// Adds an epoch after the present one.
+    pub fn add(&mut self, site: SiteId, forced: bool, writer: &str, ends: BTreeMap<String, TxClock>) {
+        let parent = self.present();
+        let id = EpochId { number: parent.number.saturating_add(1), forced, site };
+        self.0.insert(id, Epoch { writer: writer.to_owned(), parent, start: None, ends });
+    }
+
+    /// Records that the present writer accepts writes after this time.
+    pub fn open(&mut self, start: TxClock) {
+        if let Some(epoch) = self.0.values_mut().next_back() {
+            epoch.start.get_or_insert(start);
+        }
+    }
+
+    /// Adds what another cell knows.
+    pub fn merge(&mut self, other: &Epochs) {
+        if self.0.len() == 1 && 1 < other.0.len() {
+            // A cell that joins late has the first writer from a later version of the document.
+            self.0.clear();
+        }
+        for (id, epoch) in &other.0 {
+            let own = self.0.entry(*id).or_insert_with(|| epoch.clone());
+            own.start = own.start.or(epoch.start);
+        }
+    }
+
+    /// The epochs of the line with their writers, and the times at which they end.
+    fn ends(&self) -> BTreeMap<EpochId, (&str, Option<TxClock>)> {
+        let mut later: BTreeMap<&str, TxClock> = BTreeMap::new();
+        let mut ends = BTreeMap::new();
+        for (id, epoch) in self.line() {
+            ends.insert(*id, (&epoch.writer[..], later.get(&epoch.writer[..]).copied()));
+            for (cell, end) in &epoch.ends {
+                later.entry(cell).and_modify(|it| *it = (*it).min(*end)).or_insert(*end);
+            }
+        }
+        ends
+    }
+
+    /// For each earlier writer, the time up to which the present one needs its writes.
+    pub fn needed(&self) -> BTreeMap<&str, TxClock> {
+        // Of several epochs of one writer, the latest comes last and counts.
+        self.ends().into_values().filter_map(|(writer, end)| Some((writer, end?))).collect()
+    }
+
+    /// The spans of all stray writes.
+    pub fn strays(&self) -> Vec<StraySpan> {
+        let ends = self.ends();
+        let mut starts: Vec<(&str, TxClock, &EpochId)> =
+            self.0.iter().filter_map(|(id, epoch)| Some((&epoch.writer[..], epoch.start?, id))).collect();
+        starts.sort();
+        let span = |(at, (cell, start, id)): (usize, &(&str, TxClock, &EpochId))| {
+            let next = starts.get(at + 1).filter(|next| next.0 == *cell);
+            let until = next.map_or(TxClock::MAX, |next| next.1);
+            let after = ends.get(id).map_or(Some(*start), |(_, end)| *end)?.max(*start);
+            (after < until).then(|| StraySpan { cell: (*cell).to_owned(), after, until })
+        };
+        starts.iter().enumerate().filter_map(span).collect()
+    }
+}

@@ -1,0 +1,74 @@
+//! Cuts the writes of a site into intervals, each of which the target applies as one transaction.
+
+use super::messages::{Copied, Interval, PAGE_BYTES};
+use bytes::Bytes;
+use skein_model::{TableId, TxClock};
+use std::collections::HashMap;
+
+/// An interval ends at the first border of transactions after this many rows.
+pub(crate) const ROWS_MAX: usize = 4_000;
+/// The same for its bytes.
+pub(crate) const BYTES_MAX: usize = 1 << 20;
+/// The same for the versions that one answer examines.
+const EXAMINED_MAX: usize = 64 << 10;
+
+/// Takes versions in the order of their origin times.
+#[derive(Default)]
+pub(crate) struct IntervalBuilder {
+    done: Vec<Interval>,
+    done_bytes: usize,
+    rows: Vec<Copied>,
+    positions: HashMap<(TableId, Bytes), usize>,
+    bytes: usize,
+    examined: usize,
+    /// The origin time of the last version, and its time in this cell.
+    last: (TxClock, TxClock),
+}
+
+impl IntervalBuilder {
+    /// Announces the next version. Returns `false` if the answer is full and ends before it.
+    ///
+    /// The versions of a transaction share their origin time. Those that another link has brought
+    /// here share their local time, and lack what was replaced within that interval. So an interval
+    /// ends only where both times change.
+    pub(crate) fn advance(&mut self, origin: TxClock, local: TxClock) -> bool {
+        let (last_origin, last_local) = self.last;
+        if origin != last_origin && local != last_local {
+            let is_long = EXAMINED_MAX <= self.examined;
+            if ROWS_MAX <= self.rows.len() || BYTES_MAX <= self.bytes || is_long {
+                self.close(last_origin);
+                if PAGE_BYTES <= self.done_bytes || is_long {
+                    return false;
+                }
+            }
+        }
+        self.last = (origin, local);
+        self.examined += 1;
+        true
+    }
+
+    /// Adds the version that was announced last. It replaces an earlier one of its row.
+    pub(crate) fn add(&mut self, row: Copied) {
+        self.bytes += row.bytes();
+        let position = *self.positions.entry((row.table, row.key.clone())).or_insert(self.rows.len());
+        match self.rows.get_mut(position) {
+            Some(earlier) => self.bytes -= std::mem::replace(earlier, row).bytes(),
+            None => self.rows.push(row),
+        }
+    }
+
+    /// The intervals. `end` is the time up to which all versions were added, unless the answer is
+    /// full.
+    pub(crate) fn finish(mut self, end: Option<TxClock>) -> Vec<Interval> {
+        if let Some(end) = end {
+            self.close(end);
+        }
+        self.done
+    }
+
+    fn close(&mut self, end: TxClock) {
+        self.done.push(Interval { rows: std::mem::take(&mut self.rows), end });
+        self.done_bytes += std::mem::take(&mut self.bytes);
+        self.positions.clear();
+    }
+}

@@ -1,0 +1,121 @@
+//! Merges the rows of another cell into this one, without the history of either.
+//!
+//! A merge makes the first copy, brings a lapsed or restored cell back, and replaces stray writes.
+//! Watermarks tell a row that has not arrived from one that was deleted: if a cell has applied a
+//! write and lacks its row, the row was deleted. Source: Bieniusa et al., "An optimized
+//! conflict-free replicated set" (2012).
+
+use super::watermarks::Watermarks;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use skein_model::planted::{self, Bug};
+use skein_model::{Origin, SiteId, TxClock};
+
+/// More deletions without a tombstone than this always wait for an operator.
+const DELETIONS_MAX: u64 = 1_000;
+/// This many never wait, however small the table is.
+const DELETIONS_MIN: u64 = 10;
+/// For how many of these deletions the key is listed.
+const LISTED_MAX: usize = 100;
+
+/// The newest version of a row in one cell. The greater one wins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RowHead {
+    pub(crate) origin: Origin,
+    pub(crate) is_deletion: bool,
+}
+
+/// What to do with a row of this cell.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MergeAction {
+    Keep,
+    /// Offer it the other cell's version.
+    Take,
+    /// The other cell has deleted the row, and forgotten the deletion.
+    Delete,
+}
+
+/// A running merge of one range. It is stored with each page, so another peer can continue it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RangeMerge {
+    /// The other cell.
+    pub(crate) source: String,
+    pub(crate) site: SiteId,
+    /// The time at which its rows are read, and its watermarks at that time.
+    pub(crate) at: TxClock,
+    pub(crate) marks: Watermarks,
+    /// The [cleaning](super::group::GroupRange::cleaning) that this merge does.
+    pub(crate) cleans: Option<u64>,
+    /// The key at which the next page begins; `None` at the end of a pass.
+    pub(crate) next: Option<Bytes>,
+    /// Whether this is the second pass, which deletes what the first one has counted.
+    pub(crate) deletes: bool,
+    /// How many rows of the other cell, and of this one, the first pass has seen.
+    pub(crate) their_rows: u64,
+    pub(crate) own_rows: u64,
+    /// How many rows are to be deleted, and the first of them.
+    pub(crate) deletions: u64,
+    pub(crate) listed: Vec<Bytes>,
+}
+
+impl RangeMerge {
+    /// Compares the versions of a row. `have` are the watermarks of this cell.
+    pub(crate) fn compare(
+        &self,
+        own: Option<RowHead>,
+        theirs: Option<RowHead>,
+        have: &Watermarks,
+    ) -> MergeAction {
+        match (own, theirs) {
+            // A new version that loses is offered, too, because that lists the conflict.
+            (Some(own), Some(theirs)) if own < theirs || (own != theirs && !have.cover(theirs.origin)) => {
+                MergeAction::Take
+            }
+            // Links may have skipped the version as a stray.
+            (None, Some(theirs)) if !have.cover(theirs.origin) || self.cleans.is_some() => MergeAction::Take,
+            (Some(own), None)
+                if !own.is_deletion && self.marks.cover(own.origin) && !planted::is(Bug::EarlyTombstone) =>
+            {
+                MergeAction::Delete
+            }
+            _ => MergeAction::Keep,
+        }
+    }
+
+    /// Counts a row that the second pass has to delete.
+    pub(crate) fn count_deletion(&mut self, key: &[u8]) {
+        self.deletions += 1;
+        if self.listed.len() < LISTED_MAX {
+            self.listed.push(Bytes::copy_from_slice(key));
+        }
+    }
+
+    /// Whether the first pass is over, and has found so many deletions that they may be a mistake.
+    pub(crate) fn needs_consent(&self) -> bool {
+        let allowed = (self.own_rows / 1_000).clamp(DELETIONS_MIN, DELETIONS_MAX);
+        self.next.is_none() && !self.deletes && allowed < self.deletions
+    }
+}
+
+/// A stray write that a merge has replaced. Its value is in a row of its own.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StrayRecord {
+    /// The cell that accepted it.
+    pub(crate) cell: String,
+    pub(crate) table: skein_model::TableId,
+    pub(crate) key: Bytes,
+    pub(crate) origin: Origin,
+    pub(crate) is_deletion: bool,
+}
+
+impl StrayRecord {
+    /// Its key in the table of strays, which is the same in all cells. The value's key is one zero
+    /// longer.
+    ///
+    /// `| group's name | 00 | origin's time u64 be | site u64 be | table u64 be | key's hash u64 be |`
+    pub(crate) fn row_key(&self, group: &str) -> Bytes {
+        let numbers =
+            [self.origin.time.0, self.origin.site.0, self.table.0, xxhash_rust::xxh3::xxh3_64(&self.key)];
+        [group.as_bytes(), &[0], &numbers.map(u64::to_be_bytes).concat()].concat().into()
+    }
+}

@@ -1,0 +1,89 @@
+//! What a cell reports about a group. Times are microseconds since 1970.
+
+use serde::{Deserialize, Serialize};
+use skein_model::TableId;
+use skein_model::table_events::MARKERS;
+
+/// The table with the watermarks, the running merges and the reports of all groups.
+pub(crate) const PROGRESS: TableId = TableId(MARKERS.0 + 7);
+/// The table with the stray writes that merges have replaced.
+pub(crate) const STRAYS: TableId = TableId(MARKERS.0 + 8);
+
+/// A group, as one of its cells sees it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct GroupStatus {
+    /// The group's name.
+    pub name: String,
+    /// The name of this cell in it.
+    pub cell: String,
+    /// How many documents it has had in this cell.
+    pub version: u64,
+    /// Its ranges.
+    pub ranges: Vec<RangeStatus>,
+    /// The links from the other cells to this one.
+    pub links: Vec<LinkStatus>,
+}
+
+/// A range of a group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RangeStatus {
+    /// The table's name.
+    pub table: String,
+    /// The first key.
+    pub key: String,
+    /// The first key after the range.
+    pub end: Option<String>,
+    /// The cell that accepts writes, or `all`.
+    pub writer: String,
+    /// How often the writer has changed.
+    pub epoch: u64,
+    /// Whether the writer is changing, so that no cell may accept writes.
+    pub changing: bool,
+    /// Whether the first copy is under way, so that this cell refuses reads.
+    pub filling: bool,
+    /// Whether this cell is replacing stray writes.
+    pub cleaning: bool,
+}
+
+/// The link from another cell to this one.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LinkStatus {
+    /// The other cell.
+    pub from: String,
+    /// This cell has all of its writes up to this time. `None` before the first copy is complete.
+    pub complete_until: Option<u64>,
+    /// How far that time lies back.
+    pub lag_seconds: Option<f64>,
+    /// The rows that arrived in the last second.
+    pub rows_per_second: f64,
+    /// Whether this cell shows the other one's batches whole and in order. During a merge it does
+    /// not.
+    pub consistent: bool,
+    /// Whether the other cell has been away for so long that no history is kept for it.
+    pub lapsed: bool,
+    /// Why the link makes no progress.
+    pub waits: Option<String>,
+    /// Since when it waits.
+    pub waits_since: Option<u64>,
+    /// The running merges.
+    pub merges: Vec<MergeStatus>,
+}
+
+/// A merge of all rows of a range: its first copy, or a later one after a long absence.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MergeStatus {
+    /// The table, and the keys unless it is whole.
+    pub range: String,
+    /// The rows of the other cell that were seen so far.
+    pub rows: u64,
+    /// The rows here that the other cell has deleted.
+    pub deletions: u64,
+    /// The keys of the first of them.
+    pub first_deletions: Vec<String>,
+    /// Whether these deletions wait for an operator.
+    pub needs_consent: bool,
+}

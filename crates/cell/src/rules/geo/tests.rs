@@ -1,0 +1,254 @@
+use super::document::{GroupDocument, GroupMember, SharedTable};
+use super::group::{GeoGroup, WriterChange};
+use super::intervals::{IntervalBuilder, ROWS_MAX};
+use super::merge::{MergeAction, RangeMerge, RowHead};
+use super::messages::{Copied, LinkRequest, pack, unpack};
+use super::state::{Admission, GeoChange, GeoState};
+use super::watermarks::{Home, Watermarks};
+use proptest::prelude::*;
+use skein_cohort::RequestError;
+use skein_model::{CellId, Origin, RowOp, Schema, SiteId, TableId, TxClock, WriteOp};
+
+const NAMES: [&str; 3] = ["ams", "nyc", "osl"];
+const ORDERS: TableId = TableId(1);
+
+fn document(tables: &[(&str, &str)]) -> GroupDocument {
+    let member =
+        |(id, name): (u64, &str)| (name.into(), GroupMember { cell: CellId(id), at: vec![name.into()] });
+    let table = |(table, writer): &(&str, &str)| SharedTable {
+        table: (*table).into(),
+        key: None,
+        end: None,
+        writer: (*writer).into(),
+    };
+    let (cells, tables) = ((1..).zip(NAMES).map(member).collect(), tables.iter().map(table).collect());
+    GroupDocument { cells, tables, keep: None, check: None, bytes_per_second: None }
+}
+
+fn origin(site: u64, time: u64) -> Origin {
+    Origin { time: TxClock(time), site: SiteId(site) }
+}
+
+fn marks(times: &[(u64, u64)]) -> Watermarks {
+    Watermarks(times.iter().map(|(site, time)| (SiteId(*site), TxClock(*time))).collect())
+}
+
+/// The catalog of the cell whose ID and site are this number.
+struct TestCell(u64, GeoState);
+
+impl TestCell {
+    /// Three cells that know each other. The first one writes the orders.
+    fn three() -> [TestCell; 3] {
+        let mut cells = [1, 2, 3].map(|id| TestCell(id, GeoState::default()));
+        for cell in &mut cells {
+            cell.put(document(&[("orders", "ams")])).unwrap();
+            cell.settle(1, &[]);
+            cell.change(GeoChange::Filled(vec![cell.group().ranges[0].id])).unwrap();
+        }
+        for (to, from) in [(0, 1), (0, 2), (1, 0), (2, 0)] {
+            cells[to].change(GeoChange::Learn(cells[from].group().lineage())).unwrap();
+        }
+        cells
+    }
+
+    fn change(&mut self, change: GeoChange) -> Result<(), String> {
+        let schema = "table orders { id: 1; }; table logins { id: 2; expire: 1h idle; };";
+        let mut state = self.1.clone();
+        state.change(
+            "shop",
+            &change,
+            Home { site: SiteId(self.0), former: None },
+            &Schema::parse(schema).unwrap(),
+        )?;
+        self.1 = state;
+        Ok(())
+    }
+
+    fn put(&mut self, document: GroupDocument) -> Result<(), String> {
+        self.change(GeoChange::Put { document, cell: CellId(self.0), if_number: None })
+    }
+
+    fn group(&self) -> &GeoGroup {
+        &self.1.groups["shop"]
+    }
+
+    fn settle(&mut self, time: u64, have: &[(u64, u64)]) {
+        let (fence, progress) = (self.group().fence, vec![(marks(have), false)]);
+        self.change(GeoChange::Settle { fence, time: TxClock(time), progress }).unwrap();
+    }
+
+    fn hear(&mut self, other: &TestCell, time: u64, have: &[(u64, u64)]) {
+        self.change(GeoChange::Learn(other.group().lineage())).unwrap();
+        self.settle(time, have);
+    }
+
+    fn open(&mut self, start: u64) {
+        let range = &self.group().ranges[0];
+        let ranges = vec![(range.id, range.epochs.as_ref().unwrap().present())];
+        self.change(GeoChange::Open { ranges, start: TxClock(start) }).unwrap();
+    }
+
+    fn take_over(&mut self, time: u64, have: &[(u64, u64)]) {
+        let change = WriterChange::TakeOver { lost: ["ams".into()].into() };
+        self.change(GeoChange::Writer { change, table: None }).unwrap();
+        self.settle(time, have);
+        self.open(time);
+    }
+
+    fn admits(&self) -> Admission {
+        self.1.admit(SiteId(self.0), &mut [RowOp::new(ORDERS, "k".into(), WriteOp::Delete)])
+    }
+
+    fn is_stray(&self, site: u64, time: u64) -> bool {
+        self.group().is_stray(&self.group().ranges[0].strays(), origin(site, time))
+    }
+
+    fn cleans(&self) -> bool {
+        self.group().ranges[0].cleaning.is_some()
+    }
+}
+
+fn elsewhere(writer: &str) -> Admission {
+    Admission::Refused(RequestError::WrittenElsewhere { group: "shop".into(), writer: writer.into() })
+}
+
+#[test]
+fn a_faulty_document_is_refused_with_the_fault() {
+    let [mut ams, ..] = TestCell::three();
+    for (tables, fault) in [
+        (&[("stock", "ams")][..], "no table stock"),
+        (&[("orders", "rom")], "name one of the cells"),
+        (&[("logins", "all")], "expire when idle"),
+        (&[("orders", "ams"), ("orders", "osl")], "rows in common"),
+        (&[("orders", "osl")], "use skein group hand-over"),
+        (&[], "1 to 256"),
+    ] {
+        let error = ams.put(document(tables)).unwrap_err();
+        assert!(error.contains(fault), "{error}");
+    }
+    let before = ams.1.clone();
+    ams.put(document(&[("orders", "ams")])).unwrap();
+    assert_eq!(ams.1, before, "the same document changes nothing");
+}
+
+#[test]
+fn after_a_hand_over_the_new_writer_waits_for_the_last_write_of_the_old_one() {
+    let [mut ams, _, mut osl] = TestCell::three();
+    assert_eq!((ams.admits(), osl.admits()), (Admission::Allowed, elsewhere("ams")));
+    ams.change(GeoChange::Writer { change: WriterChange::HandOver { to: "osl".into() }, table: None })
+        .unwrap();
+    assert_eq!(ams.admits(), elsewhere("osl"));
+    ams.settle(50, &[]);
+    osl.hear(&ams, 51, &[(1, 40)]);
+    assert!(matches!(osl.admits(), Admission::Soon(_)));
+    let may_open = |time| osl.group().may_open(&osl.group().ranges[0], &marks(&[(1, time)]));
+    assert!(!may_open(49) && may_open(50));
+    osl.open(60);
+    ams.hear(&osl, 70, &[(3, 60)]);
+    assert_eq!(osl.admits(), Admission::Allowed);
+    assert!(!ams.cleans() && !osl.cleans() && !osl.is_stray(1, 50));
+    osl.put(document(&[("orders", "ams")])).unwrap();
+    assert_eq!(osl.admits(), Admission::Allowed, "the first document does not undo it");
+}
+
+#[test]
+fn writes_after_the_mark_of_a_take_over_are_strays_until_the_old_writer_opens_again() {
+    let [mut ams, mut nyc, mut osl] = TestCell::three();
+    osl.take_over(100, &[(1, 40)]);
+    ams.hear(&osl, 110, &[]);
+    nyc.hear(&osl, 110, &[(1, 41)]);
+    assert_eq!(ams.admits(), elsewhere("osl"));
+    assert!(ams.cleans() && nyc.cleans() && !osl.cleans());
+    assert!(!ams.is_stray(1, 40) && ams.is_stray(1, 41) && !ams.is_stray(3, 101));
+
+    osl.change(GeoChange::Writer { change: WriterChange::HandOver { to: "ams".into() }, table: None })
+        .unwrap();
+    osl.settle(200, &[(1, 190)]);
+    ams.hear(&osl, 201, &[]);
+    ams.open(205);
+    assert!(matches!(ams.admits(), Admission::Soon(_)), "it still has stray writes");
+    let range = &ams.group().ranges[0];
+    ams.change(GeoChange::Merged { range: range.id, cleaned: range.cleaning }).unwrap();
+    ams.open(210);
+    osl.hear(&ams, 220, &[(1, 190)]);
+    assert!(osl.is_stray(1, 210) && !osl.is_stray(1, 211) && !osl.cleans());
+}
+
+#[test]
+fn of_two_take_overs_at_once_the_same_one_counts_everywhere() {
+    let [_, mut nyc, mut osl] = TestCell::three();
+    nyc.take_over(100, &[(1, 30)]);
+    osl.take_over(100, &[(1, 40)]);
+    osl.hear(&nyc, 110, &[(1, 40)]);
+    nyc.hear(&osl, 110, &[(1, 30)]);
+    assert_eq!((nyc.admits(), osl.admits()), (elsewhere("osl"), Admission::Allowed));
+    assert!(nyc.cleans() && !osl.cleans());
+    assert!([nyc, osl].iter().all(|cell| cell.is_stray(2, 101) && !cell.is_stray(1, 35)));
+}
+
+#[test]
+fn history_is_kept_for_what_a_cell_lacks_and_for_what_may_still_come_from_it() {
+    let [ams, ..] = TestCell::three();
+    let low = |own, theirs| {
+        let theirs = [marks(theirs)];
+        ams.group().low_watermark(&[marks(own)], &[("osl", Some(&theirs[..]))].into()).0
+    };
+    assert_eq!(low(&[(1, 100), (3, 90)], &[(1, 80), (3, 95)]), 80);
+    assert_eq!(low(&[(1, 100), (3, 70)], &[(1, 80), (3, 95)]), 70);
+    assert_eq!(low(&[(1, 100), (2, 20), (3, 90)], &[(1, 80), (2, 10), (3, 95)]), 10);
+    assert_eq!(low(&[(1, 100), (2, 20), (3, 90)], &[(1, 80), (2, 20), (3, 95)]), 80);
+}
+
+#[test]
+fn an_interval_has_one_version_of_a_row_and_never_splits_a_transaction() {
+    let mut builder = IntervalBuilder::default();
+    let mut add = |time: u64, key: usize| {
+        assert!(builder.advance(TxClock(time), TxClock(time)));
+        let key = key.to_string().into();
+        builder.add(Copied {
+            table: ORDERS,
+            key,
+            origin: origin(1, time),
+            value: None,
+            lifetime: None,
+            withheld: false,
+        });
+    };
+    (1..100).for_each(|time| add(time, 0));
+    (1..ROWS_MAX + 10).for_each(|key| add(100, key));
+    add(101, 0);
+    let intervals = builder.finish(Some(TxClock(200)));
+    let shape: Vec<_> =
+        intervals.iter().map(|it| (it.rows.len(), it.rows[0].origin.time.0, it.end.0)).collect();
+    assert_eq!(shape, [(ROWS_MAX + 10, 99, 100), (1, 101, 200)]);
+}
+
+#[test]
+fn a_row_is_missing_because_it_was_deleted_only_if_the_watermark_covers_it() {
+    let merge = RangeMerge { marks: marks(&[(1, 50)]), ..RangeMerge::default() };
+    let value = |time| Some(RowHead { origin: origin(1, time), is_deletion: false });
+    let compare = |own, theirs| merge.compare(own, theirs, &marks(&[(1, 20)]));
+    assert_eq!(
+        (compare(value(50), None), compare(value(51), None)),
+        (MergeAction::Delete, MergeAction::Keep)
+    );
+    assert_eq!((compare(None, value(20)), compare(None, value(21))), (MergeAction::Keep, MergeAction::Take));
+    assert_eq!(
+        (compare(value(30), value(30)), compare(value(5), value(6))),
+        (MergeAction::Keep, MergeAction::Take)
+    );
+}
+
+proptest! {
+    #[test]
+    fn any_bytes_are_a_request_or_an_error(kind in 0..3u8, bytes: Vec<u8>) {
+        let _ = unpack::<LinkRequest>(&[&[1, kind], &bytes[..]].concat(), 1 << 10);
+    }
+}
+
+#[test]
+fn a_message_that_expands_beyond_its_limit_is_refused() {
+    let packed = pack(&vec![0u8; 1 << 20]);
+    assert!(packed.len() < 1 << 10 && unpack::<Vec<u8>>(&packed, 2 << 20).is_ok());
+    assert!(unpack::<Vec<u8>>(&packed, 1 << 19).is_err());
+}

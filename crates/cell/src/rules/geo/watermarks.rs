@@ -1,0 +1,48 @@
+//! What a cell has of the writes of each site.
+
+use serde::{Deserialize, Serialize};
+use skein_model::{Origin, SiteId, TxClock};
+use std::collections::BTreeMap;
+
+/// For each site, the origin time up to which a cell has applied all writes of a range of keys.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Watermarks(pub BTreeMap<SiteId, TxClock>);
+
+impl Watermarks {
+    /// The watermark of a site; zero if nothing of it has arrived.
+    pub fn of(&self, site: SiteId) -> TxClock {
+        self.0.get(&site).copied().unwrap_or_default()
+    }
+
+    /// Whether the write has been applied. A later write may have replaced it.
+    pub fn cover(&self, origin: Origin) -> bool {
+        origin.time <= self.of(origin.site)
+    }
+
+    /// The same watermarks with that of one site at least at this time.
+    pub fn with(mut self, site: SiteId, time: TxClock) -> Watermarks {
+        self.0.insert(site, self.of(site).max(time));
+        self
+    }
+}
+
+/// The sites that this cell has and had.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Home {
+    /// The present site.
+    pub site: SiteId,
+    /// The site of the cell from whose backup this one was restored, and the restored moment.
+    pub former: Option<(SiteId, TxClock)>,
+}
+
+impl Home {
+    /// The site that wrote the local versions of this time.
+    pub fn at(self, time: TxClock) -> SiteId {
+        self.former.filter(|(_, until)| time <= *until).map_or(self.site, |(site, _)| site)
+    }
+
+    /// The origin of a version in this cell.
+    pub fn origin(self, stored: Option<Origin>, time: TxClock) -> Origin {
+        Origin::of(stored, time, |time| self.at(time))
+    }
+}

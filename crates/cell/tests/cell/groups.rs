@@ -1,0 +1,113 @@
+//! Cells of one host each that form a group, with links that the test can cut.
+
+mod world;
+
+use skein_cell::RequestError;
+use skein_model::origin::CONFLICTS;
+use skein_model::{Conflict, Lifetime, RowOp, WriteOp};
+use skein_storage::rows::Rows;
+use world::{CARTS, ORDERS, World, eventually, json, rows, soon};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_from_before_and_after_the_group_reach_all_cells() {
+    let world = World::open(&[1, 4, 2]).await;
+    let [ams, nyc, osl] = [0, 1, 2].map(|at| &world.cells[at]);
+    let many = (0..9_000).map(|n| RowOp::new(ORDERS, format!("{n}").into(), WriteOp::Update(json("1"))));
+    world::write(ams, many.collect()).await.unwrap();
+    world::put(osl, CARTS, "old", Some("2")).await.unwrap();
+    world.join("7d").await;
+    world::put(ams, ORDERS, "17", None).await.unwrap();
+    world::put(nyc, CARTS, "new", Some("3")).await.unwrap();
+    world.become_equal().await;
+    assert_eq!((rows(nyc, ORDERS).await.len(), rows(ams, CARTS).await.len()), (8_999, 2));
+
+    let refusal = world::put(nyc, ORDERS, "18", Some("4")).await.unwrap_err();
+    assert_eq!(refusal, RequestError::WrittenElsewhere { group: "shop".into(), writer: "ams".into() });
+    let refusal = ams.empty_table(CARTS, false, soon()).await.unwrap_err();
+    assert!(refusal.to_string().contains("is in group shop"), "{refusal}");
+
+    // A value expires in all cells, and the third cell passes on what the second one cannot get.
+    world.cut(0, 1, true);
+    let lifetime = Some(Lifetime { seconds: 1, idle: false });
+    world::write(ams, vec![RowOp { lifetime, ..RowOp::new(ORDERS, "0".into(), WriteOp::Update(json("5"))) }])
+        .await
+        .unwrap();
+    eventually("it expires", async || rows(nyc, ORDERS).await.len() == 8_998).await;
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_later_write_wins_and_the_other_one_is_listed() {
+    let world = World::open(&[2, 1]).await;
+    let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
+    world.join("7d").await;
+    world.cut(0, 1, true);
+    let lost = world::put(nyc, CARTS, "k", Some("1")).await.unwrap();
+    eventually("the clocks pass it", async || lost < ams.now()).await;
+    world::put(ams, CARTS, "k", Some("2")).await.unwrap();
+    world.cut(0, 1, false);
+    world.become_equal().await;
+    assert_eq!(rows(nyc, CARTS).await, [("k".into(), "2".into())]);
+    eventually("the conflict is listed", async || !rows(ams, CONFLICTS).await.is_empty()).await;
+    let [(key, value)] = &rows(ams, CONFLICTS).await[..] else { panic!("there is one conflict") };
+    let conflict = Conflict::decode(key, value.clone()).unwrap();
+    assert_eq!(
+        (&conflict.key[..], conflict.loser.time, conflict.loser.site),
+        (&b"k"[..], lost, nyc.home().site)
+    );
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_writer_that_was_taken_over_replaces_its_strays_and_gets_its_range_back() {
+    let world = World::open(&[2, 2]).await;
+    let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
+    world.join("7d").await;
+    world::put(ams, ORDERS, "kept", Some("1")).await.unwrap();
+    world.become_equal().await;
+    world.cut(0, 1, true);
+    nyc.take_over("shop", ["ams".into()].into(), None, soon()).await.unwrap();
+    world::put(nyc, ORDERS, "both", Some("2")).await.unwrap();
+    for key in ["kept", "both", "stray"] {
+        world::put(ams, ORDERS, key, Some("3")).await.unwrap();
+    }
+    world.cut(0, 1, false);
+    world.become_equal().await;
+    assert_eq!(rows(ams, ORDERS).await, [("both".into(), "2".into()), ("kept".into(), "1".into())]);
+    assert!(world::put(ams, ORDERS, "late", Some("4")).await.is_err());
+
+    world::put(nyc, ORDERS, "last", Some("5")).await.unwrap();
+    nyc.hand_over("shop", "ams", None, soon()).await.unwrap();
+    assert_eq!(rows(ams, ORDERS).await.len(), 3);
+    world::put(ams, ORDERS, "stray", Some("6")).await.unwrap();
+    assert!(world::put(nyc, ORDERS, "late", Some("7")).await.is_err());
+    world.become_equal().await;
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_deleted_while_a_cell_had_lapsed_stay_deleted_once_an_operator_agrees() {
+    let world = World::open(&[1, 1]).await;
+    let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
+    world.join("1s").await;
+    let batch = |op: WriteOp| (0..20).map(|n| RowOp::new(CARTS, format!("{n}").into(), op.clone())).collect();
+    world::write(ams, batch(WriteOp::Update(json("1")))).await.unwrap();
+    world.become_equal().await;
+    world.cut(0, 1, true);
+    let deleted = world::write(ams, batch(WriteOp::Delete)).await.unwrap();
+    world::put(nyc, CARTS, "own", Some("2")).await.unwrap();
+    eventually("the deletions are forgotten", async || deleted < ams.replicas()[0].1.rows().horizon(CARTS))
+        .await;
+    ams.replicas()[0].1.rows().reclaim(&Rows::RECLAIMED).unwrap();
+    world.cut(0, 1, false);
+    eventually("the merge waits", async || {
+        let status = nyc.group_status("shop", soon()).await.unwrap();
+        status.links[0].merges.iter().any(|merge| merge.needs_consent && merge.deletions == 20)
+    })
+    .await;
+    assert_eq!(rows(nyc, CARTS).await.len(), 21);
+    assert_eq!(nyc.allow_deletions("shop", soon()).await.unwrap(), 20);
+    world.become_equal().await;
+    assert_eq!(rows(ams, CARTS).await, [("own".into(), "2".into())]);
+    world.close().await;
+}

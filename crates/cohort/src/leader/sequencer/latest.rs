@@ -1,0 +1,123 @@
+//! Checks the conditions of an operation against the newest version of its row.
+
+use crate::rules::entry::Write;
+use skein_model::origin::CONFLICTS;
+use skein_model::{Conflict, Expect, Origin, Precedes, RowOp, TxClock, VersionInfo, WriteOp};
+
+/// The newest version of a row in the store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Latest {
+    /// The time of the newest version; zero if the row was never written.
+    pub time: TxClock,
+    /// Whether that version is a value, not a tombstone.
+    pub live: bool,
+    /// When the value expires, if ever.
+    pub ends: Option<TxClock>,
+    /// Its [origin](VersionInfo::origin), as it is stored.
+    pub origin: Option<Origin>,
+}
+
+impl Latest {
+    /// A version that is written at this time.
+    pub(crate) fn written(time: TxClock, live: bool, info: &VersionInfo) -> Latest {
+        Latest { time, live, ends: info.ends(time).filter(|_| live), origin: info.origin }
+    }
+
+    /// The version as it counts at a time: a value that has expired was deleted at its end.
+    pub(super) fn at(self, at: TxClock) -> Latest {
+        match self.ends {
+            Some(end) if end <= at => Latest { time: end, ..Latest::default() },
+            _ => self,
+        }
+    }
+
+    /// Checks the conditions of an operation on this row at a time. Returns whether it collides
+    /// with the row's value, and whether it is stale.
+    pub(crate) fn refuses(self, op: &RowOp, condition: Option<TxClock>, at: TxClock) -> (bool, bool) {
+        let latest = self.at(at);
+        let holds = |expect: &Expect| match expect {
+            Expect::Expired(version) => self.time == *version && self.live && !latest.live,
+            Expect::Precedes(rules) => {
+                let (own, deletes) = (self.copied(rules), op.op == WriteOp::Delete);
+                own < op.origin || (own == op.origin && self.live && deletes)
+            }
+            expect => expect.holds(latest.time, latest.live),
+        };
+        let creates = matches!(op.op, WriteOp::Create(_));
+        let has_changed = !creates && condition.is_some_and(|condition| condition < latest.time);
+        (creates && latest.live, has_changed || !op.expect.iter().all(holds))
+    }
+
+    /// The origin with which the version competes with copies. A deletion from before the table
+    /// joined its group does not compete, because the other cells never learn of it.
+    fn copied(self, rules: &Precedes) -> Option<Origin> {
+        (self.live || self.origin.is_some()).then(|| Origin::of(self.origin, self.time, |_| rules.home))
+    }
+
+    /// The row to write about a copy that has lost to this version, if that is a conflict.
+    ///
+    /// The copy arrives only now, so a client of this cell cannot have seen it. The copy is the
+    /// earlier write, so its client cannot have seen this version either.
+    pub(super) fn conflict(self, op: &RowOp) -> Option<Write> {
+        let [Expect::Precedes(rules @ Precedes { lists_conflict: true, .. })] = &op.expect[..] else {
+            return None;
+        };
+        let (winner, loser) = (self.copied(rules)?, op.origin?);
+        let agree = winner == loser || (!self.live && op.op == WriteOp::Delete);
+        (Origin::is_local(self.origin) && !agree).then(|| {
+            let (key, value) = Conflict { table: op.table, key: op.key.clone(), winner, loser }.encode();
+            let info = VersionInfo { lifetime: Some(Conflict::LISTED), ..VersionInfo::default() };
+            Write { table: CONFLICTS, key, value: Some(value), info }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skein_model::{Marker, SiteId, TableId};
+
+    const HOME: SiteId = SiteId(5);
+
+    /// Whether a copy replaces the version, and whether a conflict is listed.
+    fn meets(stored: Latest, (time, site): (u64, u64), live: bool) -> (bool, bool) {
+        let op = RowOp {
+            origin: Some(Origin { time: TxClock(time), site: SiteId(site) }),
+            expect: vec![Expect::Precedes(Precedes {
+                home: HOME,
+                lists_conflict: true,
+                needs_history: false,
+            })],
+            ..RowOp::new(
+                TableId(1),
+                "k".into(),
+                if live { WriteOp::Update(Marker::value()) } else { WriteOp::Delete },
+            )
+        };
+        let replaces = !stored.refuses(&op, None, TxClock::ZERO).1;
+        (replaces, !replaces && stored.conflict(&op).is_some())
+    }
+
+    #[test]
+    fn the_later_time_wins_then_the_greater_site_then_the_deletion() {
+        for origin in [None, Some(Origin::here(HOME))] {
+            let local = Latest { time: TxClock(10), live: true, ends: None, origin };
+            assert_eq!(meets(local, (11, 1), true), (true, false));
+            assert_eq!(meets(local, (9, 9), false), (false, true));
+            assert_eq!(meets(local, (10, 6), true), (true, false));
+            assert_eq!(meets(local, (10, 4), true), (false, true));
+            assert_eq!(meets(local, (10, 5), true), (false, false));
+            assert_eq!(meets(local, (10, 5), false), (true, false));
+        }
+    }
+
+    #[test]
+    fn a_copy_competes_with_its_origin_and_not_with_its_time_here() {
+        let origin = Some(Origin { time: TxClock(10), site: SiteId(2) });
+        let copy = Latest { time: TxClock(50), live: false, ends: None, origin };
+        assert_eq!(meets(copy, (11, 3), true), (true, false));
+        assert_eq!(meets(copy, (10, 2), true), (false, false));
+        assert_eq!(meets(copy, (9, 3), true), (false, false), "the winner's cell lists the conflict");
+        assert_eq!(meets(Latest { origin: None, ..copy }, (9, 3), true), (true, false));
+    }
+}

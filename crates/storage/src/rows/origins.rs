@@ -1,0 +1,67 @@
+//! The versions of rows in groups by their origin, as the rows of a table that only scans can read.
+//!
+//! Each version that has an [`Origin`] gets an entry in the keyspace `Tx`. Like an outcome, the entry
+//! stays until the default horizon passes it.
+//!
+//! ```text
+//! | 03 | site u64 be | origin's time u64 be | version's time u64 be | table u64 be | key | -> | 00 |
+//! ```
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use skein_model::table_events::MARKERS;
+use skein_model::{Origin, SiteId, TableId, TxClock};
+
+/// The table. A row's key is an [`IndexEntry`], and the rest is the version that the entry names.
+/// If retention has dropped that version, the row's time is zero.
+///
+/// A scan is ascending, and picks [`Between`](skein_model::Pick::Between). It fails if entries after
+/// the start of its window may be gone.
+pub const ORIGINS: TableId = TableId(MARKERS.0 + 5);
+
+/// The first byte of the stored keys.
+pub(super) const INDEX: u8 = 3;
+/// The value of each entry. An empty one would be a deletion.
+pub(super) const PRESENT: Bytes = Bytes::from_static(&[0]);
+
+/// The key of a row of [`ORIGINS`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct IndexEntry<'a> {
+    /// The version's origin.
+    pub origin: Origin,
+    /// Its time in this cell.
+    pub time: TxClock,
+    /// Its table.
+    pub table: TableId,
+    /// Its row's key.
+    pub key: &'a [u8],
+}
+
+impl<'a> IndexEntry<'a> {
+    /// The key at which the versions of a site after a time begin.
+    pub fn first_after(site: SiteId, time: TxClock) -> Bytes {
+        [site.0, time.next().0].map(u64::to_be_bytes).concat().into()
+    }
+
+    /// Decodes a key; `None` if it is too short.
+    pub fn decode(mut key: &'a [u8]) -> Option<IndexEntry<'a>> {
+        let mut number = || key.try_get_u64().ok();
+        let origin = Origin { site: SiteId(number()?), time: TxClock(number()?) };
+        Some(IndexEntry { origin, time: TxClock(number()?), table: TableId(number()?), key })
+    }
+
+    /// Decodes a key of the keyspace `Tx`; `None` if it is of another kind.
+    pub(super) fn of_stored(key: &'a [u8]) -> Option<IndexEntry<'a>> {
+        IndexEntry::decode(key.strip_prefix(&[INDEX])?)
+    }
+
+    /// The key in the keyspace `Tx`, in memory of `out`.
+    pub(super) fn put(&self, out: &mut BytesMut) -> Bytes {
+        out.reserve(33 + self.key.len());
+        out.put_u8(INDEX);
+        for number in [self.origin.site.0, self.origin.time.0, self.time.0, self.table.0] {
+            out.put_u64(number);
+        }
+        out.put_slice(self.key);
+        super::codec::take(out)
+    }
+}

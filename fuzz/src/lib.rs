@@ -244,9 +244,10 @@ pub fn frame(data: &[u8]) {
     skein_transport::wire::fuzz(data);
 }
 
-/// What both ends of a connection say first, also under right checksums.
+/// What both ends of a connection say first, and multicast packets; also under right checksums.
 pub fn greeting(data: &[u8]) {
     skein_transport::hello::fuzz(data);
+    skein_transport::lan::fuzz(data);
 }
 
 /// What the replicas of a group say to each other, pieces of snapshots included.

@@ -2,15 +2,19 @@
 //! functions of a [`CellStatus`](skein_cell::CellStatus). The HTTP interface and the commands of
 //! `skein` share them, so both give the same figures in the same words.
 
+mod balance;
 mod cancel;
 mod plan;
 mod reshard;
+mod schedule;
 mod spread;
 mod verdict;
 
+pub use balance::{Balanced, MoveLimit, balance};
 pub use cancel::{Cancellation, cancel};
 pub use plan::{leaders_after, needs_consent, plan};
 pub use reshard::progress;
+pub use schedule::{BalanceRun, BalanceSchedule, Balancing, TimeOfDay};
 pub use spread::{Over, Proposal, SpreadRequest, propose};
 pub use verdict::{CellProblem, Diagnosis, diagnose, explain};
 

@@ -112,7 +112,9 @@ impl Server {
         let sweeper = tokio::spawn(sweep(state.clone()));
         let issuers = tokio::spawn(state.keep_issuers());
         let series = tokio::spawn(state.clone().keep_series());
+        let balancer = tokio::spawn(state.clone().keep_balanced());
         shutdown.await;
+        balancer.abort();
         state.stop();
         let _ = stop_data.send(());
         join(data).await;

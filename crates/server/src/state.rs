@@ -1,5 +1,6 @@
 //! State that all requests of a server share, and the [`View`] that one request gets of it.
 
+mod balancer;
 pub(crate) mod log_limits;
 mod logins;
 pub(crate) mod metrics;
@@ -24,7 +25,7 @@ use skein_model::TxClock;
 use skein_model::access::Principal;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use view::View;
 
 /// State that all requests of a server share.
@@ -47,6 +48,8 @@ pub(crate) struct State {
     pub(crate) problem_log: ProblemLogLimits,
     pub(crate) slow_log: LogLimit,
     monitor: monitor::Monitor,
+    /// Wakes the balancer when this server has changed the schedule.
+    rescheduled: Notify,
     in_flight: AtomicUsize,
     stopping: watch::Sender<bool>,
     gauges: Gauges,
@@ -84,6 +87,7 @@ impl State {
             problem_log: ProblemLogLimits::default(),
             slow_log: LogLimit::default(),
             monitor: monitor::Monitor::new(),
+            rescheduled: Notify::new(),
             in_flight: AtomicUsize::new(0),
             stopping: watch::Sender::new(false),
             gauges,

@@ -11,12 +11,12 @@ mod serve;
 mod table;
 mod tools;
 
-pub use atlas::{AtlasArgs, AtlasVerb, Wanted};
+pub use atlas::{AtlasArgs, AtlasVerb, BalanceArgs, Wanted};
 pub use bulk::{ExportArgs, Format, ImportArgs};
 pub use peers::{DrainArgs, ForgetArgs, RejoinArgs};
 pub use rows::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, WatchArgs};
 pub use security::{AuditArgs, CertArgs, CertVerb, TicketsArgs, UserArgs, UserVerb};
-pub use serve::{InitArgs, Load, LogFormat, ServeArgs, Settings};
+pub use serve::{Find, InitArgs, Load, LogFormat, ServeArgs, Settings};
 pub use table::{TableArgs, TableDeletionArgs, TableSettingArgs, TableVerb};
 pub use tools::{CompletionsArgs, ConsoleArgs, DemoArgs, ManArgs, Shell};
 

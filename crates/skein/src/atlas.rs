@@ -1,5 +1,7 @@
 //! `skein atlas`: shows which peers hold which rows, and moves rows between them.
 
+mod balance;
+
 use crate::args::{AdminArgs, AtlasArgs, AtlasVerb, Wanted};
 use crate::client::{Call, Connection};
 use crate::output;
@@ -52,20 +54,10 @@ pub async fn run(args: AtlasArgs) -> Result<Exit, Trouble> {
         AtlasVerb::Apply { wanted, yes, detach } => {
             let given = read_wanted(&wanted)?;
             let status = fetch(&mut admin, &args.admin, what).await?;
-            let Proposal { targets, advice } = given.map_or_else(|| propose(&status, &wanted), Ok)?;
-            output::out(plan(&status, &targets).trim_end());
-            advice.iter().for_each(output::err);
-            if !yes && needs_consent(&status, &targets) && !confirmed()? {
-                output::out("nothing changed");
-                return Ok(Exit::Done);
-            }
-            put(&mut admin, &args.admin, &targets, status.atlas_version).await?;
-            if detach {
-                output::out("the cell accepted the atlas; skein atlas watch shows the progress");
-                return Ok(Exit::Done);
-            }
-            watch(&mut admin, &args.admin).await
+            let proposal = given.map_or_else(|| propose(&status, &wanted), Ok)?;
+            apply(&mut admin, &args.admin, &status, proposal, yes, detach).await
         }
+        AtlasVerb::Balance(wanted) => balance::run(&mut admin, &args.admin, wanted).await,
         AtlasVerb::Watch => watch(&mut admin, &args.admin).await,
         AtlasVerb::Cancel => {
             let status = fetch(&mut admin, &args.admin, what).await?;
@@ -80,6 +72,29 @@ pub async fn run(args: AtlasArgs) -> Result<Exit, Trouble> {
             Ok(Exit::Done)
         }
     }
+}
+
+/// Shows the plan, asks for confirmation unless `yes`, and watches the move unless `detach`.
+async fn apply(
+    admin: &mut Connection,
+    args: &AdminArgs,
+    status: &CellStatus,
+    Proposal { targets, advice }: Proposal,
+    yes: bool,
+    detach: bool,
+) -> Result<Exit, Trouble> {
+    output::out(plan(status, &targets).trim_end());
+    advice.iter().for_each(output::err);
+    if !yes && needs_consent(status, &targets) && !confirmed()? {
+        output::out("nothing changed");
+        return Ok(Exit::Done);
+    }
+    put(admin, args, &targets, status.atlas_version).await?;
+    if detach {
+        output::out("the cell accepted the atlas; skein atlas watch shows the progress");
+        return Ok(Exit::Done);
+    }
+    watch(admin, args).await
 }
 
 /// Reads the atlas from the file, standard input or `--hosts`. `None` with `--spread`, which

@@ -1,7 +1,7 @@
 //! The server's settings. Flags override the environment, which overrides `skein.toml`, which
 //! overrides [`Config::default`].
 
-use crate::args::{LogFormat, Settings};
+use crate::args::{Find, LogFormat, Settings};
 use crate::certificates::TLS_DIR;
 use crate::memory::{Available, BUDGET_BYTES_MIN, Split};
 use crate::tickets::Joined;
@@ -11,7 +11,9 @@ use skein_client::host_of;
 use skein_model::HostId;
 use skein_model::access::{SecretHash, TokenId};
 use skein_server::Access;
+use skein_transport::{Secret, is_service_name};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs as _};
+use std::num::NonZeroU8;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -21,6 +23,9 @@ use std::{fs, io};
 pub const CONFIG_FILE: &str = "skein.toml";
 /// Default address for connections of other peers.
 const PEER_ADDR: &str = ":6278";
+/// The way out of a missing or unfit secret.
+const MAKE_SECRET: &str =
+    "make one with `head -c 32 /dev/urandom | base64 >secret`, and copy it to all peers";
 /// Upper limit for `request_timeout`. A longer one is most likely a wrong unit.
 const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// Sizes of a log segment that the log supports.
@@ -47,6 +52,14 @@ pub struct Config {
     pub share_peer_addr: Option<String>,
     /// Peers to contact first, each as `ID=host:port`.
     pub hail: Vec<String>,
+    /// File with more peers to contact, one per line.
+    pub hail_file: Option<PathBuf>,
+    /// Where to look for peers by multicast.
+    pub find: Option<Find>,
+    /// TTL of that multicast.
+    pub find_ttl: NonZeroU8,
+    /// File with the secret that all peers share.
+    pub secret_file: Option<PathBuf>,
     /// CA certificate (PEM) that signed the certificates of all peers. Turns on mutual TLS between
     /// peers.
     pub peer_tls_ca: Option<PathBuf>,
@@ -109,6 +122,10 @@ impl Default for Config {
             peer_addr: None,
             share_peer_addr: None,
             hail: Vec::new(),
+            hail_file: None,
+            find: None,
+            find_ttl: NonZeroU8::MIN,
+            secret_file: None,
             peer_tls_ca: None,
             peer_tls_cert: None,
             peer_tls_key: None,
@@ -180,6 +197,12 @@ pub struct CheckedConfig {
     pub share_peer_addr: Option<String>,
     /// Addresses of the peers to contact first, with their IDs if these were given.
     pub hail: Vec<(Option<HostId>, String)>,
+    /// See [`Config::hail_file`].
+    pub hail_file: Option<PathBuf>,
+    /// TTL of the multicast that finds peers. `None` disables it.
+    pub find_ttl: Option<u8>,
+    /// The secret that all peers share.
+    pub secret: Option<Secret>,
     /// Files for mutual TLS between peers. `None` disables TLS.
     pub peer_tls: Option<TlsFiles>,
     /// Files for clients that use TLS.
@@ -314,7 +337,11 @@ impl Config {
         if !settings.hail.is_empty() {
             self.hail.clone_from(&settings.hail);
         }
+        self.find = settings.find.or(self.find);
+        lay(&settings.find_ttl, &mut self.find_ttl);
         for (over, under) in [
+            (&settings.hail_file, &mut self.hail_file),
+            (&settings.secret_file, &mut self.secret_file),
             (&settings.peer_tls_ca, &mut self.peer_tls_ca),
             (&settings.peer_tls_cert, &mut self.peer_tls_cert),
             (&settings.peer_tls_key, &mut self.peer_tls_key),
@@ -363,7 +390,7 @@ impl Config {
         let peer_addr = match &self.peer_addr {
             None if self.solo => None,
             given => {
-                let is_guarded = self.open || self.peer_tls_ca.is_some();
+                let is_guarded = self.open || self.peer_tls_ca.is_some() || self.secret_file.is_some();
                 let addr = resolve("peer_addr", given.as_deref().unwrap_or(PEER_ADDR), is_guarded)?;
                 if !is_guarded && !is_loopback(addr.ip()) {
                     return Err(ConfigError::Value(format!(
@@ -383,10 +410,19 @@ impl Config {
                 )));
             }
         }
-        if self.solo && !self.hail.is_empty() {
-            return Err(ConfigError::Value(
-                "hail and solo cannot be combined; remove one of them".to_owned(),
-            ));
+        let searches = [
+            ("hail", !self.hail.is_empty()),
+            ("hail_file", self.hail_file.is_some()),
+            ("find", self.find.is_some()),
+        ];
+        if let Some((name, _)) = searches.iter().find(|(_, is_set)| *is_set && self.solo) {
+            return Err(ConfigError::Value(format!(
+                "{name} and solo cannot be combined; remove one of them"
+            )));
+        }
+        let secret = self.secret_file.as_deref().map(read_secret).transpose()?;
+        if self.find.is_some() && secret.is_none() {
+            return Err(ConfigError::Value(format!("find needs a secret_file; {MAKE_SECRET}")));
         }
         let hail = self.hail.iter().map(|text| parse_hail(text)).collect::<Result<Vec<_>, _>>()?;
         if let Some((_, addr)) = hail.iter().find(|(_, addr)| !is_this_machine(addr))
@@ -467,11 +503,14 @@ impl Config {
         }
         Ok(CheckedConfig {
             access,
-            trusts_peers: self.open || peer_tls.is_some() || peer_addr.is_none(),
+            trusts_peers: self.open || peer_tls.is_some() || secret.is_some() || peer_addr.is_none(),
             behind_proxy: self.behind_proxy,
             share_peer_addr: self.share_peer_addr,
             peer_addr,
             hail,
+            hail_file: self.hail_file,
+            find_ttl: self.find.map(|Find::Lan| self.find_ttl.get()),
+            secret,
             peer_tls,
             https: https.map(|(cert, key)| HttpsFiles { cert, key }),
             client_ca: self.http_tls_client_ca,
@@ -507,7 +546,14 @@ fn is_host_and_port(text: &str) -> bool {
     text.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
 }
 
-/// Parses a peer to contact: `host:port` or `ID=host:port`.
+fn read_secret(path: &Path) -> Result<Secret, ConfigError> {
+    let secret = fs::read(path).map_err(|e| e.to_string()).and_then(|contents| Secret::new(&contents));
+    secret.map_err(|why| {
+        ConfigError::Value(format!("secret_file ({}) cannot be used: {why}; {MAKE_SECRET}", path.display()))
+    })
+}
+
+/// Parses a peer to contact: `host:port`, `ID=host:port`, or the name of SRV records.
 fn parse_hail(text: &str) -> Result<(Option<HostId>, String), ConfigError> {
     let wrong = |why: String| {
         ConfigError::Value(format!(
@@ -516,7 +562,7 @@ fn parse_hail(text: &str) -> Result<(Option<HostId>, String), ConfigError> {
     };
     let (id, addr) = text.split_once('=').map_or((None, text.trim()), |(id, addr)| (Some(id), addr));
     let id = id.map(|id| id.trim().parse()).transpose().map_err(|e| wrong(format!("its ID: {e}")))?;
-    if !is_host_and_port(addr) {
+    if !(is_host_and_port(addr) || id.is_none() && is_service_name(addr)) {
         return Err(wrong(format!("{addr:?} is not host:port")));
     }
     Ok((id, addr.to_owned()))

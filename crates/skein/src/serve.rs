@@ -241,7 +241,11 @@ fn keep_addresses(dir: &Path, settings: &Settings) -> Result<(), DataDirError> {
     // differently.
     let line = |(name, addr): (&str, &Option<String>)| Some(format!("{name} = {:?}\n", addr.as_ref()?));
     let open = settings.open.map(|open| format!("open = {open}\n"));
-    let lines: String = open.into_iter().chain(given.into_iter().filter_map(line)).collect();
+    // A peer that restarted without the secret would be refused by all others.
+    let secret = settings.secret_file.as_ref().and_then(|path| std::path::absolute(path).ok());
+    let secret =
+        secret.and_then(|path| Some(format!("secret_file = {}\n", serde_json::to_string(&path).ok()?)));
+    let lines: String = open.into_iter().chain(secret).chain(given.into_iter().filter_map(line)).collect();
     if lines.is_empty() || dir.join(CONFIG_FILE).exists() {
         return Ok(());
     }
@@ -289,6 +293,9 @@ async fn serve(
             None => options.hail_names.push(addr),
         }
     }
+    options.hail_file.clone_from(&config.hail_file);
+    options.find_ttl = config.find_ttl;
+    options.secret.clone_from(&config.secret);
     options.tls.clone_from(&certificates.peers);
     options.share_http_addr.clone_from(&share_http_addr);
     options.cache_bytes = config.memory.cache;
@@ -613,6 +620,9 @@ fn cannot_open(dir: &Path, error: &OpenError) -> Trouble {
     if let OpenError::Transport(error) = error {
         return trouble.next(match error {
             StartError::Tls(_) => "create a certificate for this host with skein cert peer HOST",
+            StartError::Multicast(_) => {
+                "stop the process that uses this port, or use --hail instead of --find"
+            }
             _ => "stop the process that uses this address, or choose another port: --peer-addr :6279",
         });
     }

@@ -3,14 +3,18 @@
 //!
 //! The connector speaks first. The listener answers with its own hello or with a refusal. The
 //! connector confirms with its first bytes.
+//!
+//! Peers with a secret and without TLS first exchange challenges, and put a proof before each
+//! hello. The connector proves first, so the listener tells a stranger nothing.
 
-use crate::api::{Mark, PeerInfo};
+use crate::api::{Identity, Mark, PeerInfo};
 use crate::conn::{Conn, Origin};
 use crate::connections::Connections;
 use crate::hello::{Greeting, GreetingError, HEAD_BYTES, Head, Hello, MAGIC};
 use crate::https::HANDSHAKE_BYTE;
 use crate::network::Io;
 use crate::refusal::{By, Reason};
+use crate::secret::{Nonce, Purpose, Secret, nonce};
 use crate::tls::{Tls, any_host, key_in};
 use crate::wire::Frame;
 use bytes::{Bytes, BytesMut};
@@ -143,12 +147,13 @@ pub(crate) async fn connect(
             (Box::new(stream), certificate)
         }
     };
-    say(&mut io, &Greeting::Hello(hello(board, number, expected, None))).await?;
-    let theirs = match hear(&mut io, None).await? {
-        Greeting::Hello(theirs) => theirs,
-        Greeting::Refusal { reason, text } => return Err(Refused { by: By::Them, reason, text }),
-        Greeting::Ready { .. } => return Err(GreetingError::Malformed("it was sent out of order").into()),
+    let challenges = match secret(board) {
+        Some(secret) => Some(Challenges::of_connector(&mut io, secret).await?),
+        None => None,
     };
+    let ours = hello(board, number, expected, None);
+    say_hello(&mut io, challenges.as_ref(), Purpose::Connector, ours).await?;
+    let theirs = hear_hello(board, &mut io, challenges.as_ref(), Purpose::Listener).await?;
     let checked = check(board, &theirs, expected, certificate.as_ref());
     let checked = checked.and_then(|peer| check_mark(board, &peer, theirs.known).map(|()| peer));
     let peer = match checked {
@@ -190,10 +195,23 @@ pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Greet
         }
         _ => {}
     }
-    let theirs = match hear(&mut io, heard).await? {
-        Greeting::Hello(theirs) => theirs,
-        Greeting::Refusal { reason, text } => return Err(Refused { by: By::Them, reason, text }),
-        Greeting::Ready { .. } => return Err(GreetingError::Malformed("it was sent out of order").into()),
+    let (challenges, theirs) = match (hear(&mut io, heard).await?, secret(board)) {
+        (Greeting::Hello(theirs), None) => (None, theirs),
+        (Greeting::Challenge(connector), Some(secret)) => {
+            let challenges = Challenges { secret, connector, listener: nonce()? };
+            say(&mut io, &Greeting::Challenge(challenges.listener)).await?;
+            let theirs = hear_hello(board, &mut io, Some(&challenges), Purpose::Connector).await?;
+            (Some(challenges), theirs)
+        }
+        (Greeting::Hello(_), Some(_)) => {
+            let why = "the connecting peer has no secret, which the accepting peer requires";
+            return Err(refuse_for_secret(board, &mut io, why).await);
+        }
+        (Greeting::Challenge(_), None) => {
+            let why = "the connecting peer has a secret, and the accepting peer has none";
+            return Err(refuse_for_secret(board, &mut io, why).await);
+        }
+        (other, _) => return Err(unexpected(other)),
     };
     let us = board.options.identity.host;
     let checked = match theirs.expected {
@@ -219,7 +237,7 @@ pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Greet
         }
     };
     let known = known_mark(board, &peer);
-    say(&mut io, &Greeting::Hello(hello(board, 0, None, known))).await?;
+    say_hello(&mut io, challenges.as_ref(), Purpose::Listener, hello(board, 0, None, known)).await?;
     match hear(&mut io, None).await? {
         Greeting::Ready { known } => {
             if let Err(refused) = check_mark(board, &peer, known) {
@@ -231,11 +249,90 @@ pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Greet
                 return Err(refused);
             }
         }
-        Greeting::Refusal { reason, text } => return Err(Refused { by: By::Them, reason, text }),
-        Greeting::Hello(_) => return Err(GreetingError::Malformed("it was sent out of order").into()),
+        other => return Err(unexpected(other)),
     }
     let tls = board.options.tls.is_some();
     Ok(Greeted { io, first: Bytes::new(), peer, incarnation: theirs.incarnation, number: theirs.number, tls })
+}
+
+/// The failure that another greeting than the expected one stands for.
+fn unexpected(greeting: Greeting) -> Refused {
+    match greeting {
+        Greeting::Refusal { reason, text } => Refused { by: By::Them, reason, text },
+        _ => GreetingError::Malformed("it was sent out of order").into(),
+    }
+}
+
+/// The secret that both ends have to prove. With TLS, the certificates decide instead.
+fn secret(board: &Connections) -> Option<&Secret> {
+    board.options.secret.as_ref().filter(|_| board.options.tls.is_none())
+}
+
+/// The nonces of both ends, which make a proof useless on any other connection.
+struct Challenges<'a> {
+    secret: &'a Secret,
+    connector: Nonce,
+    listener: Nonce,
+}
+
+impl<'a> Challenges<'a> {
+    async fn of_connector(io: &mut Box<dyn Io>, secret: &'a Secret) -> Result<Challenges<'a>, Refused> {
+        let connector = nonce()?;
+        say(io, &Greeting::Challenge(connector)).await?;
+        match hear(io, None).await? {
+            Greeting::Challenge(listener) => Ok(Challenges { secret, connector, listener }),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// What the proof before a hello covers.
+    fn covered(&self, hello: &Hello) -> Vec<u8> {
+        let Identity { cell, host, store } = hello.identity;
+        let numbers = [cell.0, host.0, store.0, hello.incarnation, hello.expected.map_or(0, |host| host.0)];
+        [&self.connector[..], &self.listener, numbers.map(u64::to_le_bytes).as_flattened()].concat()
+    }
+}
+
+async fn say_hello(
+    io: &mut Box<dyn Io>,
+    challenges: Option<&Challenges<'_>>,
+    us: Purpose,
+    hello: Hello,
+) -> io::Result<()> {
+    if let Some(challenges) = challenges {
+        say(io, &Greeting::Proof(challenges.secret.prove(us, &[&challenges.covered(&hello)]))).await?;
+    }
+    say(io, &Greeting::Hello(hello)).await
+}
+
+/// Reads the other end's hello. After challenges, it has to come with a valid proof.
+async fn hear_hello(
+    board: &Connections,
+    io: &mut Box<dyn Io>,
+    challenges: Option<&Challenges<'_>>,
+    them: Purpose,
+) -> Result<Hello, Refused> {
+    let proof = match challenges {
+        None => None,
+        Some(challenges) => match hear(io, None).await? {
+            Greeting::Proof(proof) => Some((challenges, proof)),
+            other => return Err(unexpected(other)),
+        },
+    };
+    let hello = match hear(io, None).await? {
+        Greeting::Hello(hello) => hello,
+        other => return Err(unexpected(other)),
+    };
+    if proof.is_some_and(|(it, proof)| !it.secret.confirms(them, &[&it.covered(&hello)], &proof)) {
+        return Err(refuse_for_secret(board, io, "the peers have different secrets").await);
+    }
+    Ok(hello)
+}
+
+async fn refuse_for_secret(board: &Connections, io: &mut Box<dyn Io>, why: &str) -> Refused {
+    let text = format!("{why}: give all peers of the cell the same --secret-file");
+    refuse(io, Reason::Secret, &text, board.options.timeouts.handshake).await;
+    Refused::us(Reason::Secret, text)
 }
 
 /// Refuses the connection and closes it. The refusal may not arrive.

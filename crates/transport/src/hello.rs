@@ -15,10 +15,13 @@
 //! ready:   | last mark of the listener that the connector knows |
 //! mark:    | store, number, id: u64 le; all 0 for none |
 //! refusal: | reason: u8 | len of text: u16 le | text |
+//! challenge: | nonce: 16 bytes |
+//! proof:   | HMAC-SHA256: 32 bytes |
 //! ```
 
 use crate::api::{Identity, Mark};
 use crate::refusal::Reason;
+use crate::secret::{Nonce, Proof};
 use skein_model::{CellId, HostId, StoreId};
 use std::net::{IpAddr, SocketAddr};
 
@@ -36,6 +39,8 @@ pub const MAGIC: [u8; 8] = *b"SKEINpr\n";
 const HELLO: u8 = 1;
 const READY: u8 = 2;
 const REFUSAL: u8 = 3;
+const CHALLENGE: u8 = 4;
+const PROOF: u8 = 5;
 
 /// One end introduces itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,6 +86,10 @@ pub enum Greeting {
         /// For humans.
         text: String,
     },
+    /// The sender has a secret, and asks for a proof of it. Comes before all other greetings.
+    Challenge(Nonce),
+    /// The sender knows the secret. Its hello follows.
+    Proof(Proof),
 }
 
 /// Why bytes are not a valid greeting.
@@ -143,6 +152,8 @@ impl Greeting {
                 (READY, body)
             }
             Greeting::Refusal { reason, text } => (REFUSAL, encode_refusal(*reason, text)),
+            Greeting::Challenge(nonce) => (CHALLENGE, nonce.to_vec()),
+            Greeting::Proof(proof) => (PROOF, proof.to_vec()),
         };
         let mut bytes = Vec::with_capacity(HEAD_BYTES + body.len());
         bytes.extend_from_slice(&MAGIC);
@@ -168,6 +179,8 @@ impl Greeting {
                 let text = body.text(len, TEXT_BYTES_MAX, "text")?;
                 Ok(Greeting::Refusal { reason, text })
             }
+            CHALLENGE => Ok(Greeting::Challenge(HelloFields(body).take("nonce")?)),
+            PROOF => Ok(Greeting::Proof(HelloFields(body).take("proof")?)),
             _ => Err(GreetingError::Malformed("its type is unknown")),
         }
     }
@@ -409,7 +422,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_or_refused(data in proptest::collection::vec(any::<u8>(), 0..200), kind in 0u8..5) {
+        fn any_bytes_are_read_or_refused(data in proptest::collection::vec(any::<u8>(), 0..200), kind in 0u8..7) {
             let mut bytes = MAGIC.to_vec();
             bytes.push(kind);
             bytes.extend_from_slice(&(data.len() as u16).to_le_bytes());

@@ -6,7 +6,7 @@
 //! In reading order: `hello` and `greet` (handshake), `wire` (frames), `send_queues` (outgoing data
 //! and running calls), `conn` (the task of a connection), `arrivals` and `serve` (incoming frames
 //! and requests), `call` (outgoing requests), `connections` (the connected peers), `dial` and
-//! `accept` (opening and accepting connections).
+//! `accept` (opening and accepting connections). [`lan`] and `srv` find the addresses of peers.
 #![forbid(unsafe_code)]
 
 mod accept;
@@ -20,12 +20,15 @@ mod dial;
 mod greet;
 pub mod hello;
 mod https;
+pub mod lan;
 pub mod memory;
 mod network;
 mod options;
 mod refusal;
+mod secret;
 mod send_queues;
 mod serve;
+mod srv;
 mod tls;
 mod transport;
 pub mod wire;
@@ -37,6 +40,8 @@ pub use https::{ClientCertificate, HANDSHAKE_BYTE, Https};
 pub use network::{Io, Listener, Network, Tcp};
 pub use options::{Limits, Options, Timeouts, VERSION_MAX, VERSION_MIN};
 pub use refusal::{DuplicateHost, Reason};
+pub use secret::{Nonce, Proof, Secret};
 pub use serve::HANDLER_BROKE;
+pub use srv::{addresses_of, is_service_name};
 pub use tls::{Tls, TlsError, host_name};
 pub use transport::{StartError, Transport};

@@ -2,6 +2,7 @@
 
 use crate::api::Identity;
 use crate::network::{Network, Tcp};
+use crate::secret::Secret;
 use crate::tls::Tls;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -28,6 +29,8 @@ pub struct Options {
     pub network: Arc<dyn Network>,
     /// If set, every connection uses mutual TLS; otherwise none does.
     pub tls: Option<Tls>,
+    /// If set, both ends of a connection prove that they know it. With `tls` it is not used.
+    pub secret: Option<Secret>,
     /// This build, for logs and status pages of other peers; at most
     /// [`BUILD_BYTES_MAX`](crate::hello::BUILD_BYTES_MAX) bytes.
     pub build: Arc<str>,
@@ -51,6 +54,7 @@ impl Options {
             advertised: None,
             network: Arc::new(Tcp),
             tls: None,
+            secret: None,
             build: env!("CARGO_PKG_VERSION").into(),
             versions: VERSION_MIN..=VERSION_MAX,
             seed,

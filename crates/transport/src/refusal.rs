@@ -69,6 +69,8 @@ reasons! {
     Full = 12, "full";
     /// The peer is shutting down.
     Closing = 13, "closing";
+    /// The ends have different secrets, or only one has a secret.
+    Secret = 14, "secret";
 }
 
 /// Which end refused the connection.

@@ -25,6 +25,9 @@ pub enum StartError {
     /// The certificates cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
+    /// The socket for multicast cannot be opened.
+    #[error("cannot listen for multicast on UDP port {port}: {0}", port = crate::lan::PORT)]
+    Multicast(std::io::Error),
     /// The address is in use, or does not belong to this machine.
     #[error("cannot listen for peers on {addr}: {source}")]
     Listen {

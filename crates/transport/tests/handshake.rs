@@ -8,7 +8,7 @@ use skein_model::{CellId, HostId};
 use skein_transport::hello::{Greeting, HEAD_BYTES, Head, Hello};
 use skein_transport::memory::MemoryNetwork;
 use skein_transport::wire::{Frame, Status};
-use skein_transport::{CallError, Io, Mark, Network, Options, Reason, Unreachable};
+use skein_transport::{CallError, Io, Mark, Network, Options, Reason, Secret, Unreachable};
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -421,4 +421,58 @@ async fn answers_that_were_given_up_in_their_midst_take_no_room_from_later_ones(
     };
     let (answer, ()) = tokio::join!(ask(), callee);
     assert_eq!(answer.map(|body| body.len()), Ok(total as usize));
+}
+
+async fn with_secret(network: &MemoryNetwork, host: u64, secret: Option<u8>) -> Peer {
+    let secret = secret.map(|byte| Secret::new(&[byte; 16]).unwrap());
+    Peer::start(Options { secret, ..options(network, host) }).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_peers_with_the_same_secret_connect() {
+    for (connector, listener, text) in [
+        (None, Some(1), "the connecting peer has no secret"),
+        (Some(1), None, "the accepting peer has none"),
+        (Some(1), Some(2), "different secrets"),
+    ] {
+        let network = MemoryNetwork::new();
+        let (a, b) = (with_secret(&network, 1, connector).await, with_secret(&network, 2, listener).await);
+        let why = refused(&a, &b).await;
+        assert!(why.contains(text) && why.contains("--secret-file"), "{why}");
+    }
+    let network = MemoryNetwork::new();
+    let (a, b) = (with_secret(&network, 1, Some(1)).await, with_secret(&network, 2, Some(1)).await);
+    a.knows(&b);
+    assert_eq!(a.ask(&b, ECHO, "x").await, Ok(Bytes::from("x")));
+}
+
+async fn say(io: &mut Box<dyn Io>, greetings: &[&Greeting]) {
+    for greeting in greetings {
+        io.write_all(&greeting.encode()).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_recorded_proof_opens_no_other_connection_and_is_no_proof_of_the_listener() {
+    let network = MemoryNetwork::new();
+    let (a, b) = (with_secret(&network, 1, Some(1)).await, with_secret(&network, 2, Some(1)).await);
+    let is_refusal = |it: Greeting| matches!(it, Greeting::Refusal { reason: Reason::Secret, .. });
+    // The test sits between both peers, and records a proof that `b` accepts.
+    let mut between = network.listen(addr(66)).await.unwrap();
+    a.transport.send_ordered(addr(66), Bytes::from("?"));
+    let (mut to_a, mut to_b) = (between.accept().await.unwrap().0, dial(&network, b.addr()).await);
+    let challenge = hear(&mut to_a).await;
+    say(&mut to_b, &[&challenge]).await;
+    say(&mut to_a, &[&hear(&mut to_b).await]).await;
+    let (proof, hello) = (hear(&mut to_a).await, hear(&mut to_a).await);
+    say(&mut to_b, &[&proof, &hello]).await;
+    assert!(matches!(hear(&mut to_b).await, Greeting::Proof(_)));
+
+    say(&mut to_a, &[&proof, &hello]).await;
+    assert!(is_refusal(hear(&mut to_a).await));
+    let mut again = dial(&network, b.addr()).await;
+    say(&mut again, &[&challenge, &proof, &hello]).await;
+    assert!(matches!(hear(&mut again).await, Greeting::Challenge(_)));
+    assert!(is_refusal(hear(&mut again).await));
+    assert_eq!((a.connected(), b.connected()), (vec![], vec![]));
 }

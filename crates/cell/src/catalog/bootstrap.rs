@@ -217,8 +217,8 @@ impl Inner {
                 }
                 Asked::Free(found) if is_lone(&found) => {
                     self.release_all_hosts();
-                    let why = "none of the peers named with --hail responds; start one of them, or \
-                               start this peer without --hail to create a new cell";
+                    let why = "none of the peers named with --hail or sought with --find responds; start \
+                               one of them, or start this peer without these flags to create a new cell";
                     return Err(CatalogError::NotAdmitted { why: why.to_owned() });
                 }
                 Asked::Free(found) => break found,

@@ -24,6 +24,7 @@ use crate::peer::server::PeerServer;
 use crate::peer::services::PeerServices;
 use crate::peer::state::PeerState;
 use crate::rules::alerts::AlertKind;
+use crate::tasks::hail_file::HailFile;
 use crate::tasks::{self, advertised_addr};
 use skein_cohort::{record_replica, remove_replica};
 use skein_flock::Peer;
@@ -34,7 +35,8 @@ use skein_storage::blocking;
 use skein_storage::drives::{Drives, RealDrives, ReplicaRecord};
 use skein_storage::engine::EngineOptions;
 use skein_storage::log::Log;
-use skein_transport::{Identity, Transport};
+use skein_transport::Transport;
+use skein_transport::lan::Lan;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
@@ -66,8 +68,9 @@ impl Cell {
         let random = Arc::new(Random::new(options.seed));
         let (gossip, inbox) = Gossip::new();
         let hosts = options.hail.iter().map(|(host, _)| *host).filter(|host| *host != options.host).collect();
-        let unanswered = options.hail_names.is_empty().then(Default::default);
-        let client = PeerClient::new(me, HailResults { hosts, unanswered }, gossip.clone());
+        let unanswered = (!options.hails_names()).then(Default::default);
+        let unfound = options.multicast().map(|_| "it has not asked yet".to_owned());
+        let client = PeerClient::new(me, HailResults { hosts, unanswered, unfound }, gossip.clone());
         let heartbeats_from = Instant::now();
         let marks = Arc::new(Marks::open(drives.small_files(), me.store, random.random_u64()).await?);
         let catalog = open_catalog(&options, &drives, &log, &client, &random, heartbeats_from).await?;
@@ -131,9 +134,12 @@ impl Cell {
             PeerServer::new(peer.me().store, peer.gossip.clone(), peer.clocks.clone(), peer.marks.clone());
         // The catalog and the opened replicas answer from the first connection on.
         door.open(Arc::new(PeerServices(Arc::downgrade(peer))));
-        let mut gossip = None;
+        let (mut gossip, mut lan) = (None, None);
         if let Some(listen) = peer.options.peer_addr {
             let transport = self.start_transport(listen, door).await?;
+            if let Some((secret, ttl)) = peer.options.multicast() {
+                lan = Some(Lan::open(peer.options.identity(), transport.local_addr(), secret.clone(), ttl)?);
+            }
             peer.client.connect(transport.clone());
             let setup = Setup {
                 me: Peer { id: peer.me().host, addr: transport.advertised_addr().into() },
@@ -188,7 +194,8 @@ impl Cell {
         }
         if let Some(gossip) = gossip {
             started.push(gossip);
-            if !peer.options.hail_names.is_empty() {
+            started.extend(lan.map(|lan| tokio::spawn(tasks::lan_search::run(weak(), lan, stopping()))));
+            if peer.options.hails_names() {
                 started.push(tokio::spawn(tasks::hailed_names::run(weak(), stopping())));
             }
             started.push(tokio::spawn(tasks::catalog_spread::run(weak(), stopping())));
@@ -204,8 +211,7 @@ impl Cell {
         door: Arc<PeerServer>,
     ) -> Result<Transport, OpenError> {
         let options = &self.peer.options;
-        let identity = Identity { cell: options.cell, host: options.host, store: options.store };
-        let mut wanted = skein_transport::Options::new(identity, listen, self.peer.random_u64());
+        let mut wanted = skein_transport::Options::new(options.identity(), listen, self.peer.random_u64());
         let named = match &options.share_peer_addr {
             Some(addr) => Some((addr, advertised_addr::look_up(addr).await)),
             None => None,
@@ -233,9 +239,11 @@ impl Cell {
                     ));
                 }
                 let hailed = options.hail.iter().map(|(_, name)| name).chain(&options.hail_names);
-                let hailed: Vec<String> = hailed.cloned().collect();
+                let mut hailed: Vec<String> = hailed.cloned().collect();
+                hailed.extend(HailFile::read(options.hail_file.as_deref()).await.names);
+                let finds = options.multicast().is_some();
                 let guess = match listen.ip().is_unspecified() {
-                    true => Some(advertised_addr::choose(listen.ip(), &hailed).await),
+                    true => Some(advertised_addr::choose(listen.ip(), &hailed, finds).await),
                     false => None,
                 };
                 // Port 0 stands for the port on which the peer listens.
@@ -245,6 +253,7 @@ impl Cell {
         wanted.advertised = advertised;
         wanted.network = options.network.clone();
         wanted.tls.clone_from(&options.tls);
+        wanted.secret.clone_from(&options.secret);
         wanted.build = options.build.as_str().into();
         let transport = Transport::start(wanted, door).await?;
         if let Some(guess) = guess {

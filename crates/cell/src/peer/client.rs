@@ -28,8 +28,11 @@ pub(crate) struct PeerClient {
 pub(crate) struct HailResults {
     /// The other hosts that were named by ID, or found behind a name.
     pub(crate) hosts: BTreeSet<HostId>,
-    /// The names with an address that has not answered, and why. `None` before the first attempt.
+    /// The names with an address that has not answered, and the file of names if it is faulty; each
+    /// with the text of its alert. `None` before the first attempt.
     pub(crate) unanswered: Option<BTreeMap<String, String>>,
+    /// Why multicast has found no peer, as long as this peer needs one.
+    pub(crate) unfound: Option<String>,
 }
 
 impl PeerClient {
@@ -169,6 +172,7 @@ impl CatalogLink for PeerClient {
     }
 
     fn hails_unknown_hosts(&self) -> bool {
-        self.hails().unanswered.as_ref().is_none_or(|names| !names.is_empty())
+        let hails = self.hails();
+        hails.unfound.is_some() || hails.unanswered.as_ref().is_none_or(|names| !names.is_empty())
     }
 }

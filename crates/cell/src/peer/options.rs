@@ -11,7 +11,7 @@ use skein_storage::disk::{Disk, HeldDir};
 use skein_storage::drives::{Drives, DrivesError};
 use skein_storage::log::{Log, LogError, LogOptions};
 use skein_storage::rows::RowsError;
-use skein_transport::{Network, StartError, Tcp, Tls};
+use skein_transport::{Identity, Network, Secret, StartError, Tcp, Tls};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -48,7 +48,15 @@ pub struct CellOptions {
     /// Hosts to look for at first, each with an address `host:port`. One running host is enough.
     pub hail: Vec<(HostId, String)>,
     /// Like `hail`, but without host IDs. A name may have several addresses, also this host's own.
+    /// A name without a port stands for its SRV records.
     pub hail_names: Vec<String>,
+    /// A file with more such names, one per line. It may change while the peer runs.
+    pub hail_file: Option<PathBuf>,
+    /// The TTL of the multicast by which this peer finds others. `None`, or no `secret`, turns
+    /// multicast off.
+    pub find_ttl: Option<u8>,
+    /// The secret that all peers share. Without `tls`, a peer has to prove it to connect.
+    pub secret: Option<Secret>,
     /// The name of this release, for the status pages.
     pub build: String,
     /// Whether this host becomes the cell's only cohort at start.
@@ -132,6 +140,21 @@ pub struct CellOptions {
 }
 
 impl CellOptions {
+    /// How this peer introduces itself to others.
+    pub(crate) fn identity(&self) -> Identity {
+        Identity { cell: self.cell, host: self.host, store: self.store }
+    }
+
+    /// Whether this peer hails addresses whose host IDs it does not know.
+    pub(crate) fn hails_names(&self) -> bool {
+        !self.hail_names.is_empty() || self.hail_file.is_some()
+    }
+
+    /// The secret and the TTL, if this peer looks for others by multicast.
+    pub(crate) fn multicast(&self) -> Option<(&Secret, u8)> {
+        self.secret.as_ref().zip(self.find_ttl)
+    }
+
     /// The default options for a store in `dir`.
     pub fn new(dir: PathBuf, host: HostId, cell: CellId) -> CellOptions {
         CellOptions {
@@ -145,6 +168,9 @@ impl CellOptions {
             share_peer_addr: None,
             hail: Vec::new(),
             hail_names: Vec::new(),
+            hail_file: None,
+            find_ttl: None,
+            secret: None,
             build: env!("CARGO_PKG_VERSION").into(),
             solo: false,
             share_http_addr: "localhost:7070".into(),

@@ -34,6 +34,8 @@ pub(crate) enum Reason {
     Toward(IpAddr),
     /// The source address of packets to any other machine.
     Default,
+    /// There is no default route, and multicast may find peers on the network of this address.
+    Interface,
     /// There is no route to another machine.
     Nowhere,
 }
@@ -77,14 +79,22 @@ pub(crate) async fn look_again(cell: Weak<PeerState>, stopping: watch::Receiver<
 }
 
 /// Chooses the address for a peer that listens on all addresses of the family of `listen`.
-pub(crate) async fn choose(listen: IpAddr, hail: &[String]) -> AdvertisedAddr {
+/// `finds` says whether it looks for peers by multicast.
+pub(crate) async fn choose(listen: IpAddr, hail: &[String], finds: bool) -> AdvertisedAddr {
     let found = hail.iter().map(|name| async {
         // A name that is unknown now is looked up again later.
-        let found = tokio::time::timeout(LOOK_UP_WITHIN, tokio::net::lookup_host(name.as_str())).await;
+        let found = tokio::time::timeout(LOOK_UP_WITHIN, skein_transport::addresses_of(name)).await;
         found.into_iter().flatten().flatten().map(|addr| addr.ip()).collect::<Vec<_>>()
     });
     let hailed = futures_util::future::join_all(found).await.concat();
-    choose_by(listen, &hailed, source_toward)
+    let chosen = choose_by(listen, &hailed, source_toward);
+    if finds
+        && chosen.reason == Reason::Nowhere
+        && let Some(ip) = skein_transport::lan::own_address(listen)
+    {
+        return AdvertisedAddr { ip, reason: Reason::Interface };
+    }
+    chosen
 }
 
 /// As [`choose`], with the addresses of the hailed hosts, and a function that returns the source
@@ -132,6 +142,9 @@ impl AdvertisedAddr {
             }
             Reason::Default => {
                 tracing::info!("this peer advertises {addr}, its address on the default route; {ask}")
+            }
+            Reason::Interface => {
+                tracing::info!("this peer advertises {addr}, the address of its first interface; {ask}")
             }
             Reason::Nowhere => tracing::warn!(
                 "this peer advertises {addr}, because this machine has no route to others; only \
@@ -201,8 +214,8 @@ mod tests {
     #[tokio::test]
     async fn the_system_is_asked_for_the_way_to_this_machine_and_a_name_that_is_unknown_is_passed_over() {
         let hail = ["no-such-host.invalid:6278".to_owned(), "127.0.0.1:6278".to_owned()];
-        let shared = choose(ALL_V4, &hail[1..]).await;
+        let shared = choose(ALL_V4, &hail[1..], false).await;
         assert_eq!(shared, AdvertisedAddr { ip: ip("127.0.0.1"), reason: Reason::Toward(ip("127.0.0.1")) });
-        assert_ne!(choose(ALL_V4, &hail[..1]).await.reason, Reason::Toward(ip("127.0.0.1")));
+        assert_ne!(choose(ALL_V4, &hail[..1], false).await.reason, Reason::Toward(ip("127.0.0.1")));
     }
 }

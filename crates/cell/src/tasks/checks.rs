@@ -80,9 +80,14 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
             tracing::info!("rows are served");
         }
         let mut found = faults(&look);
-        for (name, why) in peer.client.hails().unanswered.iter().flatten() {
-            let detail = format!("was set with --hail, and does not respond: {why}");
-            found.insert((AlertKind::HailUnanswered, name.clone()), detail);
+        for (name, detail) in peer.client.hails().unanswered.iter().flatten() {
+            found.insert((AlertKind::HailUnanswered, name.clone()), detail.clone());
+        }
+        if let Some(why) = &peer.client.hails().unfound {
+            found.insert(
+                (AlertKind::HailUnanswered, "--find lan".to_owned()),
+                format!("finds no peer: {why}"),
+            );
         }
         let mut lasting = lasting(found, &mut since, Instant::now());
         for kind in KINDS {

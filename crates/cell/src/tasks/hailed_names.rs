@@ -1,4 +1,4 @@
-//! Finds the hosts behind `--hail HOST:PORT`, which names no host ID.
+//! Finds the hosts behind `--hail` and `--hail-file`, where these name no host ID.
 //!
 //! The task looks each name up and asks every address who answers there. It never ends, because a
 //! name may get its addresses one by one, as in a StatefulSet of Kubernetes. An address that has
@@ -6,6 +6,7 @@
 
 use crate::peer::gossip::HAIL_ADDRS_MAX;
 use crate::peer::state::PeerState;
+use crate::tasks::hail_file::HailFile;
 use crate::tasks::periodic::Periodic;
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,24 +27,42 @@ const WITHIN: Duration = Duration::from_secs(5);
 pub(crate) async fn run(cell: Weak<PeerState>, mut stopping: watch::Receiver<bool>) {
     let mut rounds = Periodic::new(cell, PERIOD, stopping.clone());
     let (mut answered, mut complete, mut due) = (BTreeSet::new(), BTreeSet::new(), Instant::now());
+    let mut file = HailFile::default();
     while let Some(peer) = rounds.next().await {
-        if Instant::now() < due {
+        let read = tokio::select! {
+            read = HailFile::read(peer.options.hail_file.as_deref()) => read,
+            _ = stopping.wait_for(|stopping| *stopping) => return,
+        };
+        if read == file && Instant::now() < due {
             continue;
         }
-        let tried = peer.options.hail_names.iter().map(|name| peer.hail_name(name, &answered));
+        (file, due) = (read, Instant::now());
+        let given = &peer.options.hail_names;
+        let names: BTreeSet<&String> = given.iter().chain(&file.names).collect();
+        complete.retain(|name| names.contains(name));
+        let tried: Vec<_> = names.iter().map(|name| peer.hail_name(name, &answered)).collect();
         let tried = tokio::select! {
             tried = join_all(tried) => tried,
             _ = stopping.wait_for(|stopping| *stopping) => return,
         };
         let mut unanswered = BTreeMap::new();
-        for (name, tried) in peer.options.hail_names.iter().zip(tried) {
+        for (name, tried) in names.into_iter().zip(tried) {
             answered.extend(tried.iter().flatten().filter(|(_, it)| it.is_ok()).map(|(addr, _)| *addr));
             match tried.and_then(|addrs| verdict(&addrs)) {
                 Ok(()) => drop(complete.insert(name.clone())),
                 // Later failures are those of known peers, which have alerts of their own.
                 Err(_) if complete.contains(name) && peer.catalog_state().is_bootstrapped() => {}
-                Err(why) => drop(unanswered.insert(name.clone(), why)),
+                Err(why) => {
+                    let flag = if given.contains(name) { "--hail" } else { "--hail-file" };
+                    unanswered
+                        .insert(name.clone(), format!("was set with {flag}, and does not respond: {why}"));
+                }
             }
+        }
+        if let Some(path) = &peer.options.hail_file
+            && let Some(fault) = file.fault(peer.catalog_state().is_bootstrapped())
+        {
+            unanswered.insert(path.display().to_string(), format!("was set with --hail-file, and {fault}"));
         }
         if unanswered.is_empty() {
             due = Instant::now() + RELAXED;
@@ -75,9 +94,8 @@ fn verdict(addrs: &[Hailed]) -> Result<(), String> {
 impl PeerState {
     /// Looks a name up, and hails its addresses unless they have answered before.
     async fn hail_name(&self, name: &str, answered: &BTreeSet<SocketAddr>) -> Result<Vec<Hailed>, String> {
-        let found = timeout(WITHIN, tokio::net::lookup_host(name)).await;
-        let found = found.map_err(|_| "the name server does not answer".to_owned())?;
-        let mut addrs: Vec<SocketAddr> = found.map_err(|error| error.to_string())?.collect();
+        let found = timeout(WITHIN, skein_transport::addresses_of(name)).await;
+        let mut addrs = found.map_err(|_| "the name server does not answer".to_owned())??;
         // Of a large cell, the same few addresses are hailed in every round.
         addrs.sort_by_key(|addr| (!answered.contains(addr), *addr));
         addrs.dedup();
@@ -87,7 +105,8 @@ impl PeerState {
         Ok(join_all(hailed).await)
     }
 
-    async fn hail_addr(&self, addr: SocketAddr) -> Result<(), String> {
+    /// Connects to an address, and joins the gossip of the peer there.
+    pub(super) async fn hail_addr(&self, addr: SocketAddr) -> Result<(), String> {
         let transport = self.client.transport().ok_or("this peer has no port for peers")?;
         let host = match transport.identify(addr, Instant::now() + WITHIN).await {
             Ok(host) if host == self.me().host => return Ok(()),

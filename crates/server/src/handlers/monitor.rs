@@ -40,6 +40,7 @@ pub(crate) async fn answer(
         MonitorRoute::Query => query::post(view, headers, body).await?,
         MonitorRoute::Plan => plan::plan(view, headers, body).await?,
         MonitorRoute::Cancel => plan::cancel(view).await?,
+        MonitorRoute::Balance => plan::balance(view, verb, headers, body).await?,
         MonitorRoute::Fact if verb == Verb::Put => return facts::put(view, name, headers, body).await,
         MonitorRoute::Fact => return facts::delete(view, name),
     };

@@ -382,6 +382,9 @@ fn monitor(route: MonitorRoute, verb: Verb) -> Facts {
         MonitorRoute::Fact if verb == Verb::Put => ("Publish a fact of this host.", vec!["Expires-In"], json),
         MonitorRoute::Fact => ("Retract a fact of this host.", vec![], None),
         MonitorRoute::Plan => ("What another atlas would move. Changes nothing.", vec![], json),
+        MonitorRoute::Balance if verb == Verb::Put => ("Balance the atlas every day.", vec![], json),
+        MonitorRoute::Balance if verb == Verb::Delete => ("Switch daily balancing off.", vec![], None),
+        MonitorRoute::Balance => ("The schedule of balancing, and its last run.", vec![], None),
         MonitorRoute::Cancel => ("Leave the rows that are moving where they are.", vec![], None),
     };
     let answers = vec![(if route == MonitorRoute::Fact { 204 } else { 200 }, "Done.")];

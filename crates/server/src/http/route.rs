@@ -115,7 +115,7 @@ impl Route {
             }
             Route::Backups | Route::BackupSchedule => Needs::OneOf(&[Action::Backup]),
             Route::Status | Route::Metrics => SEE,
-            Route::Monitor(route) => route.needs(),
+            Route::Monitor(route) => route.needs(reads),
             Route::Drives if reads => Needs::OneOf(&[Action::Observe, Action::Operate]),
             Route::Drives => OPERATE,
             Route::Drain | Route::Rejoin | Route::Forget => OPERATE,
@@ -243,7 +243,7 @@ const fn post(route: Route, paths: &'static [&'static str], ports: &'static [Por
 }
 
 /// All routes.
-pub(crate) static ROUTES: [RouteSpec; 43] = [
+pub(crate) static ROUTES: [RouteSpec; 44] = [
     RouteSpec { route: Route::Table, paths: &["/table/{table}"], ports: BOTH, verbs: ROW, allow: ALLOW_ROW },
     RouteSpec { route: Route::Row, paths: &["/{name}/{key}"], ports: DATA, verbs: ROW, allow: ALLOW_ROW },
     RouteSpec {
@@ -323,6 +323,7 @@ pub(crate) static ROUTES: [RouteSpec; 43] = [
     monitor::FACT,
     monitor::PLAN,
     monitor::CANCEL,
+    monitor::BALANCE,
     post(Route::Drain, &["/admin/drain"], ADMIN),
     RouteSpec {
         route: Route::Drives,
@@ -510,7 +511,7 @@ impl Label {
             Route::TableRows | Route::Rewind => Label::TableRows,
             Route::Backups | Route::BackupSchedule => Label::Backups,
             Route::Reclaim => Label::Reclaim,
-            Route::Monitor(MonitorRoute::Plan | MonitorRoute::Cancel) => Label::Atlas,
+            Route::Monitor(MonitorRoute::Plan | MonitorRoute::Cancel | MonitorRoute::Balance) => Label::Atlas,
             Route::Status | Route::Monitor(_) => Label::Status,
             Route::Catalog => Label::Catalog,
             Route::CatalogKey => Label::CatalogKey,

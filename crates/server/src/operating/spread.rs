@@ -11,7 +11,7 @@ use std::str::FromStr;
 
 /// Minimum weight of a cohort, in bytes. The current size of a nearly empty cohort does not predict
 /// its later size.
-const BYTES_MIN: u64 = 64 << 20;
+pub(super) const BYTES_MIN: u64 = 64 << 20;
 /// Cohorts per peer in a first atlas. Several per peer leave something to redistribute when peers
 /// are added or removed.
 const COHORTS_PER_PEER: usize = 4;
@@ -172,7 +172,7 @@ fn advice(now: &[Share], sites: &[Site], replicas: usize, targets: &[BTreeSet<Ho
 }
 
 /// Resolves `--spread` to peers with capacity and failure domains.
-fn sites(status: &CellStatus, over: &[Over]) -> Result<Vec<Site>, PlanError> {
+pub(super) fn sites(status: &CellStatus, over: &[Over]) -> Result<Vec<Site>, PlanError> {
     let text = |over: &Over| matches!(over, Over::One { capacity: Some(_), .. });
     if over.iter().any(text) && !over.iter().all(text) {
         return Err(PlanError::new(
@@ -200,7 +200,7 @@ fn sites(status: &CellStatus, over: &[Over]) -> Result<Vec<Site>, PlanError> {
 }
 
 /// The current cohorts, each with a weight of at least `bytes_min`.
-fn shares(status: &CellStatus, bytes_min: u64) -> Vec<Share> {
+pub(super) fn shares(status: &CellStatus, bytes_min: u64) -> Vec<Share> {
     let share = |cohort: &CohortStatus| Share {
         hosts: cohort.target.clone(),
         bytes: cohort.bytes.unwrap_or_default().max(bytes_min),

@@ -178,7 +178,7 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
             "start it with an empty directory, or apply an atlas without it",
         ),
         AlertKind::HailUnanswered => (
-            "an address given to `--hail` does not answer",
+            "an address given to `--hail` does not answer, `--hail-file` is faulty, or `--find` finds no peer",
             "correct or remove the address, or start that peer",
         ),
         AlertKind::AddressUnresolved => (

@@ -3,7 +3,7 @@
 use super::AdminArgs;
 use clap::{Args, Subcommand};
 use skein_model::HostId;
-use skein_server::operating::Over;
+use skein_server::operating::{MoveLimit, Over, TimeOfDay};
 use std::path::PathBuf;
 
 pub(super) const ATLAS_HELP: &str = "\
@@ -13,6 +13,7 @@ Examples:
   skein atlas plan --spread all             show a balanced atlas for all healthy peers
   skein atlas plan --spread 1=2TB@north,2=1TB@south,3=1TB@west --json >wanted.json
   skein atlas apply wanted.json             start the move and show its progress
+  skein atlas balance --at 03:00            let the cell even out its peers every night
   skein atlas cancel                        cancel the current move
 
 An atlas is a list of cohorts, each with an odd number of hosts: [{\"hosts\":[\"0x1\"]}]. The number of
@@ -56,6 +57,8 @@ pub enum AtlasVerb {
         #[arg(long)]
         detach: bool,
     },
+    /// Even out the bytes on the peers with a limited move: now, or every day
+    Balance(BalanceArgs),
     /// Watch the current moves until everything is settled; interrupting this command stops no move
     Watch,
     /// Cancel the current moves: every cohort stays where its rows are now
@@ -83,4 +86,31 @@ pub struct Wanted {
     /// peer]
     #[arg(long, value_name = "N", requires = "spread")]
     pub cohorts: Option<usize>,
+}
+
+/// Arguments of `skein atlas balance`.
+#[derive(Debug, Args)]
+pub struct BalanceArgs {
+    /// Let the servers balance every day at this time (UTC), instead of once now
+    #[arg(long, value_name = "HH:MM", conflicts_with_all = ["yes", "detach"])]
+    pub at: Option<TimeOfDay>,
+    /// The most that one run copies, as a share of the bytes of all replicas
+    #[arg(long, value_name = "PERCENT", default_value = "5%")]
+    pub move_max: MoveLimit,
+    /// The peers, each HOST[=CAPACITY][@ZONE[/RACK]]. Name them if they differ in capacity or zone:
+    /// the cell does not remember what an earlier --spread said
+    #[arg(long, value_name = "PEER|all", value_delimiter = ',', default_value = "all")]
+    pub spread: Vec<String>,
+    /// Show the schedule, and what its last run did
+    #[arg(long, conflicts_with_all = ["at", "move_max", "spread", "off", "yes", "detach"])]
+    pub show: bool,
+    /// Switch the schedule off
+    #[arg(long, conflicts_with_all = ["at", "move_max", "spread", "detach"])]
+    pub off: bool,
+    /// Balance without asking for confirmation
+    #[arg(long)]
+    pub yes: bool,
+    /// Return at once instead of watching the moves
+    #[arg(long)]
+    pub detach: bool,
 }

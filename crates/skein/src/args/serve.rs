@@ -4,6 +4,7 @@ use crate::units::{Bytes, CopyRate, Memory, Span};
 use clap::{Args, ValueEnum};
 use serde::Deserialize;
 use skein_model::{CellId, HostId};
+use std::num::NonZeroU8;
 use std::path::PathBuf;
 
 pub(super) const SERVE_HELP: &str = "\
@@ -111,9 +112,23 @@ pub struct Settings {
     #[arg(long, value_name = "ADDR", env = "SKEIN_SHARE_PEER_ADDR")]
     pub share_peer_addr: Option<String>,
     /// Peers to contact first, as HOST:PORT or ID=HOST:PORT. One that is running is enough: gossip
-    /// finds the others. A name may have several addresses, also this peer's own
+    /// finds the others. A name may have several addresses, also this peer's own. A name without a
+    /// port stands for its SRV records
     #[arg(long, value_name = "ADDR", env = "SKEIN_HAIL", value_delimiter = ',')]
     pub hail: Vec<String>,
+    /// File with more peers to contact, one HOST:PORT per line; it may change while the server runs
+    #[arg(long, value_name = "FILE", env = "SKEIN_HAIL_FILE")]
+    pub hail_file: Option<PathBuf>,
+    /// Find the other peers of the cell by multicast; needs --secret-file
+    #[arg(long, value_name = "WHERE", env = "SKEIN_FIND")]
+    pub find: Option<Find>,
+    /// TTL of that multicast; 1 passes no router [default: 1]
+    #[arg(long, value_name = "N", env = "SKEIN_FIND_TTL")]
+    pub find_ttl: Option<NonZeroU8>,
+    /// File with a secret that all peers share. Without certificates, a peer has to prove it to
+    /// connect
+    #[arg(long, value_name = "FILE", env = "SKEIN_SECRET_FILE")]
+    pub secret_file: Option<PathBuf>,
     /// CA certificate (PEM) that signed the certificates of all peers; turns on mutual TLS between
     /// peers
     #[arg(long, value_name = "FILE", env = "SKEIN_PEER_TLS_CA")]
@@ -232,4 +247,12 @@ mod tests {
             assert!(parse_load(text).is_err(), "{text}");
         }
     }
+}
+
+/// Where a server looks for peers that it was not told of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Find {
+    /// On all networks of this machine.
+    Lan,
 }

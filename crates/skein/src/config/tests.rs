@@ -131,6 +131,12 @@ fn settings_that_cannot_work_are_refused_with_advice() {
         (Config { share_peer_addr: Some("db1".into()), ..Config::default() }, "host:port"),
         (Config { peer_addr: Some(":7070".into()), ..Config::default() }, ":6278 for peers"),
         (Config { hail: vec!["db1".into()], ..Config::default() }, "host:port"),
+        (Config { hail: vec!["10.0.0.1".into()], ..Config::default() }, "host:port"),
+        (Config { hail: vec!["1=db1.example".into()], ..Config::default() }, "host:port"),
+        (Config { find: Some(Find::Lan), ..Config::default() }, "needs a secret_file"),
+        (Config { secret_file: Some("/dev/null".into()), ..Config::default() }, "needs at least 16"),
+        (Config { secret_file: Some("/no/such".into()), ..Config::default() }, "secret_file (/no/such)"),
+        (Config { solo: true, hail_file: Some("a".into()), ..Config::default() }, "hail_file and solo"),
         (Config { hail: vec!["0xZ=db1:6278".into()], ..Config::default() }, "its ID"),
         (Config { hail: vec!["0x1=db1".into()], ..Config::default() }, "host:port"),
         (Config { solo: true, hail: vec!["0x1=db1:6278".into()], ..Config::default() }, "remove one of them"),
@@ -200,4 +206,16 @@ fn certificates_for_peers_come_whole_or_not_at_all() {
     let settings = Settings { peer_tls_key: Some("d".into()), ..Settings::default() };
     let overlaid = file(three).unwrap().overlay(&settings).check(MACHINE).unwrap();
     assert_eq!(overlaid.peer_tls.unwrap().key, PathBuf::from("d"));
+}
+
+#[test]
+fn a_secret_opens_the_port_for_peers_and_no_other() {
+    let secret = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&secret, "sixteen bytes or more\n").unwrap();
+    let text =
+        format!("find = 'lan'\nfind_ttl = 3\nsecret_file = {:?}\nhail = ['_skein._tcp.db']", secret.path());
+    let checked = file(&text).unwrap().check(MACHINE).unwrap();
+    assert!(checked.peer_addr.unwrap().ip().is_unspecified() && checked.trusts_peers);
+    assert!(checked.http_addr.ip().is_loopback() && checked.admin_addr.ip().is_loopback());
+    assert_eq!((checked.find_ttl, checked.hail), (Some(3), vec![(None, "_skein._tcp.db".to_owned())]));
 }

@@ -73,3 +73,18 @@ fn three_peers_that_hail_one_name_become_one_cell_when_the_name_gets_their_addre
     peers[0].put("/table/0x1?key=a", "1");
     assert_eq!(peers[2].get("/table/0x1?key=a").text(), "1");
 }
+
+#[test]
+fn a_hail_file_is_read_again_and_its_faults_are_alerts() {
+    let ground = Ground::new();
+    let file = ground.path("peers");
+    let first = ground.start(FIRST, None);
+    let second = ground.start_with(SECOND, None, &["--hail-file", file.to_str().unwrap()]);
+    let alerts = || second.status()["alerts"].to_string();
+    within(|| alerts().contains("--hail-file, and cannot be read").then_some(()));
+    std::fs::write(&file, format!("# the cell\nno address\n{}\n", first.server.peer)).unwrap();
+    knows(&first, 2);
+    within(|| alerts().contains("its line 2 is not HOST:PORT").then_some(()));
+    std::fs::write(&file, &first.server.peer).unwrap();
+    knows(&second, 2);
+}

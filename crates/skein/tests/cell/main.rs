@@ -7,12 +7,17 @@ mod support;
 
 mod addresses;
 mod backups;
+mod balance;
 mod commands;
 mod dashboards;
 mod demo;
+mod finding;
 mod hails;
 mod monitoring;
 mod moves;
+#[allow(dead_code, reason = "these tests cut no links")]
+#[path = "../torture/nets.rs"]
+mod nets;
 mod operations;
 mod peers;
 mod reshard;

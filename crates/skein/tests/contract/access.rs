@@ -82,6 +82,8 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
         "/admin/status" | "/metrics" | "/admin/stats" | "/admin/series" => &["observe"],
         "/admin/log" | "/admin/query" => &["observe"],
         "/admin/facts/{fact}" | "/admin/atlas/plan" | "/admin/atlas/cancel" => &["operate"],
+        "/admin/atlas/balance" if reads => &["observe", "operate"],
+        "/admin/atlas/balance" => &["operate"],
         "/admin/tables" | "/admin/treode/tables" => &["observe", "schema"],
         "/admin/schema"
         | "/admin/treode/schema"

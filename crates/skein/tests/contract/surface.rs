@@ -27,7 +27,7 @@ const DATA: [(&str, &str); 16] = [
     ("/health/ready", "GET HEAD"),
     ("/openapi.json", "GET HEAD"),
 ];
-const ADMIN: [(&str, &str); 42] = [
+const ADMIN: [(&str, &str); 43] = [
     ("/table/{table}", "GET HEAD PUT POST PATCH DELETE"),
     ("/batch-write", "POST"),
     ("/batch-read", "POST"),
@@ -60,6 +60,7 @@ const ADMIN: [(&str, &str); 42] = [
     ("/admin/facts/{fact}", "PUT DELETE"),
     ("/admin/atlas/plan", "POST"),
     ("/admin/atlas/cancel", "POST"),
+    ("/admin/atlas/balance", "GET HEAD PUT DELETE"),
     ("/admin/drain", "POST"),
     ("/admin/drives", "GET HEAD POST"),
     ("/admin/treode/drives", "GET HEAD POST"),

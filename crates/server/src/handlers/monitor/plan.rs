@@ -1,11 +1,12 @@
-//! `POST /admin/atlas/plan` and `POST /admin/atlas/cancel`: what `skein atlas` does, for programs.
+//! `/admin/atlas/plan`, `cancel` and `balance`: what `skein atlas` does, for programs.
 
 use crate::handlers::atlas;
 use crate::http::headers::RequestHeaders;
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
+use crate::http::route::Verb;
 use crate::http::versions::FACT_BYTES_MAX;
-use crate::operating::{self, Proposal, SpreadRequest};
+use crate::operating::{self, BalanceSchedule, Proposal, SpreadRequest};
 use crate::state::view::View;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -97,4 +98,34 @@ pub(super) async fn cancel(view: &View<'_>) -> Answer<Value> {
         atlas::apply(view, cohorts, Some(status.atlas_version)).await?;
     }
     Ok(json!({ "cancelled": cancelled, "message": cancellation.message }))
+}
+
+/// Shows, sets or removes the schedule of balancing.
+pub(super) async fn balance(
+    view: &View<'_>,
+    verb: Verb,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer<Value> {
+    let schedule = match verb {
+        Verb::Put => {
+            let wrong =
+                |why: String| Problem::bad_request(format!("This is no schedule: {why}. Nothing changed."));
+            let limit = BodyLimit { what: "A schedule", bytes_max: 32 << 10 };
+            let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
+            let schedule: BalanceSchedule = serde_json::from_slice(&body).map_err(|why| {
+                wrong(format!(
+                    r#"{why}; send, for example, {{"at":"03:00","moveMax":"5%","spread":["all"]}}"#
+                ))
+            })?;
+            if PEERS_MAX < schedule.spread.len() {
+                return Err(wrong(format!("a server plans for at most {PEERS_MAX} named peers")));
+            }
+            schedule.check(&view.status().await).map_err(|why| wrong(why.to_string()))?;
+            Some(schedule)
+        }
+        Verb::Delete => None,
+        _ => return Ok(json!(view.balancing().await?)),
+    };
+    Ok(json!(view.schedule_balancing(schedule).await?))
 }

@@ -14,13 +14,16 @@ pub(crate) enum MonitorRoute {
     Fact,
     Plan,
     Cancel,
+    /// The schedule of balancing.
+    Balance,
 }
 
 impl MonitorRoute {
-    pub(super) fn needs(self) -> Needs {
+    pub(super) fn needs(self, reads: bool) -> Needs {
         match self {
             Self::Stats | Self::Series | Self::Log | Self::Query => Needs::OneOf(&[Action::Observe]),
-            Self::Fact | Self::Plan | Self::Cancel => Needs::OneOf(&[Action::Operate]),
+            Self::Balance if reads => Needs::OneOf(&[Action::Observe, Action::Operate]),
+            Self::Fact | Self::Plan | Self::Cancel | Self::Balance => Needs::OneOf(&[Action::Operate]),
         }
     }
 }
@@ -29,7 +32,7 @@ impl Route {
     /// Whether the audit log records its POST, PUT and DELETE. Plans and queries change nothing,
     /// and programs repeat their facts every few seconds.
     pub(crate) fn is_audited(self) -> bool {
-        !matches!(self, Route::Monitor(route) if route != MonitorRoute::Cancel)
+        !matches!(self, Route::Monitor(route) if !matches!(route, MonitorRoute::Cancel | MonitorRoute::Balance))
     }
 }
 
@@ -40,6 +43,13 @@ pub(super) const QUERY: RouteSpec = post(Route::Monitor(MonitorRoute::Query), &[
 pub(super) const PLAN: RouteSpec = post(Route::Monitor(MonitorRoute::Plan), &["/admin/atlas/plan"], ADMIN);
 pub(super) const CANCEL: RouteSpec =
     post(Route::Monitor(MonitorRoute::Cancel), &["/admin/atlas/cancel"], ADMIN);
+pub(super) const BALANCE: RouteSpec = RouteSpec {
+    route: Route::Monitor(MonitorRoute::Balance),
+    paths: &["/admin/atlas/balance"],
+    ports: ADMIN,
+    verbs: &[Verb::Get, Verb::Head, Verb::Put, Verb::Delete],
+    allow: "GET, HEAD, PUT, DELETE, OPTIONS",
+};
 pub(super) const FACT: RouteSpec = RouteSpec {
     route: Route::Monitor(MonitorRoute::Fact),
     paths: &["/admin/facts/{fact}"],

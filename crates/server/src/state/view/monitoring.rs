@@ -3,6 +3,7 @@
 
 use super::View;
 use crate::http::problem::{Answer, Kind, Problem};
+use crate::operating::{BalanceSchedule, Balancing};
 use crate::state::metrics::resident_bytes;
 use crate::state::monitor::Monitor;
 use bytes::Bytes;
@@ -19,6 +20,20 @@ use tokio::time::Instant;
 impl<'a> View<'a> {
     pub(crate) fn monitor(&self) -> &'a Monitor {
         &self.state.monitor
+    }
+
+    /// The schedule of balancing, and its last run.
+    pub(crate) async fn balancing(&self) -> Answer<Balancing> {
+        Ok(self.state.read_balancing(self.deadline()).await?.0)
+    }
+
+    /// Replaces the schedule of balancing. `None` switches it off.
+    pub(crate) async fn schedule_balancing(&self, schedule: Option<BalanceSchedule>) -> Answer<Balancing> {
+        self.check(&Action::Operate)?;
+        let change = |balancing: &mut Balancing, now| balancing.reschedule(schedule.clone(), now);
+        let changed = self.state.change_balancing(change, self.deadline()).await;
+        self.state.rescheduled.notify_one();
+        Ok(changed?)
     }
 
     /// Counts an access to a row for the hot rows.

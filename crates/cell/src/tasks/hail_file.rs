@@ -1,0 +1,78 @@
+//! The file of `--hail-file`: one address per line. `#` begins a comment.
+
+use skein_storage::blocking;
+use std::io::{self, Read as _};
+use std::path::Path;
+
+/// A longer file is most likely the wrong one.
+const BYTES_MAX: u64 = 1 << 20;
+/// The number of lines that are hailed. Gossip finds the other peers.
+const NAMES_MAX: usize = 32;
+
+/// What the file says at one moment.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct HailFile {
+    /// Its valid lines.
+    pub(crate) names: Vec<String>,
+    /// Why it cannot be read, or which lines are invalid.
+    fault: Option<String>,
+}
+
+impl HailFile {
+    /// Reads the file. Without a path, there are no names and no fault.
+    pub(crate) async fn read(path: Option<&Path>) -> HailFile {
+        let Some(path) = path.map(Path::to_path_buf) else { return HailFile::default() };
+        let read = move || {
+            let mut bytes = Vec::new();
+            match std::fs::File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 {
+                ..=BYTES_MAX => Ok(bytes),
+                _ => Err(io::Error::other(format!("it has more than {BYTES_MAX} bytes"))),
+            }
+        };
+        match blocking(read).await.map_err(io::Error::from).flatten() {
+            Ok(bytes) => HailFile::parse(&String::from_utf8_lossy(&bytes)),
+            Err(error) => HailFile { names: Vec::new(), fault: Some(format!("cannot be read: {error}")) },
+        }
+    }
+
+    fn parse(text: &str) -> HailFile {
+        let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim()).zip(1..);
+        let (valid, invalid): (Vec<_>, Vec<(&str, usize)>) =
+            lines.filter(|(line, _)| !line.is_empty()).partition(|(line, _)| is_address(line));
+        // The alert does not quote the line, because a wrong path may name a file with a secret.
+        let fault = invalid.first().map(|(_, number)| {
+            let more =
+                if invalid.len() == 1 { String::new() } else { format!(", like {} more", invalid.len() - 1) };
+            format!("its line {number} is not HOST:PORT{more}")
+        });
+        let names = valid.into_iter().take(NAMES_MAX).map(|(line, _)| line.to_owned()).collect();
+        HailFile { names, fault }
+    }
+
+    /// What is wrong with the file. An empty one is a fault until the peer belongs to a cell.
+    pub(crate) fn fault(&self, is_in_cell: bool) -> Option<&str> {
+        self.fault.as_deref().or((self.names.is_empty() && !is_in_cell).then_some("names no peer yet"))
+    }
+}
+
+fn is_address(line: &str) -> bool {
+    let is_host =
+        |host: &str| !host.is_empty() && !host.contains(|c: char| c == '=' || !c.is_ascii_graphic());
+    line.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok())
+        || skein_transport::is_service_name(line)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn valid_lines_count_and_the_first_invalid_one_is_named() {
+        let file = HailFile::parse("# peers\n db1:6278 # first\r\n\ndb2\n[::1]:1\na b:1\n_skein._tcp.db");
+        assert_eq!(file.names, ["db1:6278", "[::1]:1", "_skein._tcp.db"]);
+        assert_eq!(file.fault(true), Some("its line 4 is not HOST:PORT, like 1 more"));
+        assert_eq!(HailFile::parse("db1:6278").fault(false), None);
+        let empty = HailFile::parse("# none\n");
+        assert_eq!((empty.fault(false), empty.fault(true)), (Some("names no peer yet"), None));
+    }
+}

@@ -1,0 +1,89 @@
+//! `--find lan`: asks for peers by multicast while this peer needs one, and answers other peers.
+
+use crate::peer::gossip::HAIL_ADDRS_MAX;
+use crate::peer::state::PeerState;
+use crate::peer::stopping::stopped;
+use crate::tasks::periodic::Periodic;
+use futures_util::future::join_all;
+use skein_model::HostId;
+use skein_transport::Transport;
+use skein_transport::lan::Lan;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Weak;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// The interval between requests while this peer is alone.
+const PERIOD: Duration = Duration::from_secs(1);
+/// The interval while it has neighbours, but no cell yet. They may all have missed the others.
+const RELAXED: Duration = Duration::from_secs(10);
+
+/// Runs until the peer stops.
+pub(crate) async fn run(cell: Weak<PeerState>, lan: Lan, mut stopping: watch::Receiver<bool>) {
+    let parts =
+        |peer: &PeerState| Some((peer.client.transport()?.clone(), peer.options.share_peer_addr.is_some()));
+    let Some((transport, is_fixed)) = cell.upgrade().and_then(|peer| parts(&peer)) else { return };
+    let rounds = Periodic::new(cell, PERIOD, stopping.clone());
+    tokio::select! {
+        () = stopped(&mut stopping) => {}
+        () = lan.answer(|| transport.advertised_addr(), is_fixed) => {}
+        () = search(rounds, &lan, &transport) => {}
+    }
+}
+
+async fn search(mut rounds: Periodic, lan: &Lan, transport: &Transport) {
+    // Until the peer belongs to a cell, it has to find one itself. It then asks the found peers
+    // before it creates a cell.
+    let (mut has_found, mut due) = (false, Instant::now());
+    while let Some(peer) = rounds.next().await {
+        let is_in_cell = peer.catalog_state().is_bootstrapped();
+        let is_content = is_in_cell || has_found && Instant::now() < due;
+        if is_content && !transport.connected().is_empty() {
+            peer.client.hails().unfound = None;
+            continue;
+        }
+        due = Instant::now() + RELAXED;
+        let unfound = match lan.ask().await {
+            // The other members of the cell have alerts of their own.
+            Ok(found) if found.is_empty() && (is_in_cell || has_found) => None,
+            Ok(found) => {
+                let hailed = hail(&peer, found).await;
+                has_found |= hailed.is_ok();
+                hailed.err()
+            }
+            Err(why) => Some(why),
+        };
+        peer.client.hails().unfound = unfound;
+    }
+}
+
+/// Hails some of the found hosts. The error says why none could be reached.
+async fn hail(peer: &PeerState, found: impl IntoIterator<Item = (HostId, SocketAddr)>) -> Result<(), String> {
+    let mut hosts: BTreeMap<HostId, Vec<SocketAddr>> = BTreeMap::new();
+    for (host, addr) in found {
+        hosts.entry(host).or_default().push(addr);
+    }
+    let mut hosts = Vec::from_iter(hosts);
+    // Hosts that gossip does not know come first, because they may lead to the rest of the cell.
+    hosts.sort_by_cached_key(|(host, _)| peer.gossip.look().peers.contains_key(host));
+    hosts.truncate(HAIL_ADDRS_MAX);
+    let hailed: Vec<_> = hosts.into_iter().map(|(host, addrs)| hail_host(peer, host, addrs)).collect();
+    let none = "no peer with the same cell ID and secret answers; check that the network passes multicast";
+    join_all(hailed).await.into_iter().fold(Err(none.to_owned()), Result::or)
+}
+
+/// Tries the addresses of a host until one leads to it.
+async fn hail_host(peer: &PeerState, host: HostId, mut addrs: Vec<SocketAddr>) -> Result<(), String> {
+    addrs.sort_by_key(|addr| addr.ip().is_loopback());
+    let mut failures = Vec::new();
+    for addr in addrs {
+        match peer.hail_addr(addr).await {
+            Ok(()) if peer.client.hails().hosts.contains(&host) => return Ok(()),
+            Ok(()) => failures.push(format!("{addr} leads to another host")),
+            Err(why) => failures.push(format!("{addr}: {why}")),
+        }
+    }
+    Err(format!("{host} answers, but cannot be reached: {}", failures.join("; ")))
+}

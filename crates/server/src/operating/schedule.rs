@@ -1,0 +1,161 @@
+//! The schedule by which a cell balances its atlas, and when a run is due.
+
+use super::PlanError;
+use super::balance::{MoveLimit, peers_of};
+use serde::{Deserialize, Serialize};
+use skein_cell::CellStatus;
+use skein_model::{HostId, TxClock};
+use std::fmt;
+use std::str::FromStr;
+
+/// In microseconds, as the times of the cell are.
+const SECOND: u64 = 1_000_000;
+const DAY: u64 = 86_400 * SECOND;
+/// A run that is later than this is left out, because the quiet hours may be over.
+const LATE_MAX: u64 = 3600 * SECOND;
+
+/// A time of day in UTC: `HH:MM` or `HH:MM:SS`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct TimeOfDay {
+    seconds: u64,
+}
+
+impl TimeOfDay {
+    /// The first such time after `now`, in microseconds since 1970.
+    fn after(self, now: TxClock) -> u64 {
+        let today = (now.0 - now.0 % DAY).saturating_add(self.seconds * SECOND);
+        if now.0 < today { today } else { today.saturating_add(DAY) }
+    }
+}
+
+impl FromStr for TimeOfDay {
+    type Err = String;
+    fn from_str(text: &str) -> Result<TimeOfDay, String> {
+        let numbers: Option<Vec<u64>> = text.split(':').map(|number| number.parse().ok()).collect();
+        let seconds = match numbers.as_deref() {
+            Some(&[hours @ 0..24, minutes @ 0..60]) => hours * 3600 + minutes * 60,
+            Some(&[hours @ 0..24, minutes @ 0..60, seconds @ 0..60]) => hours * 3600 + minutes * 60 + seconds,
+            _ => return Err("the time of day is in UTC, from 00:00 to 23:59".into()),
+        };
+        Ok(TimeOfDay { seconds })
+    }
+}
+
+impl fmt::Display for TimeOfDay {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:02}:{:02}", self.seconds / 3600, self.seconds / 60 % 60)?;
+        match self.seconds % 60 {
+            0 => Ok(()),
+            seconds => write!(f, ":{seconds:02}"),
+        }
+    }
+}
+
+impl TryFrom<String> for TimeOfDay {
+    type Error = String;
+    fn try_from(text: String) -> Result<TimeOfDay, String> {
+        text.parse()
+    }
+}
+
+impl From<TimeOfDay> for String {
+    fn from(time: TimeOfDay) -> String {
+        time.to_string()
+    }
+}
+
+/// When and how a cell balances its atlas.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct BalanceSchedule {
+    /// The time of each day's run.
+    pub at: TimeOfDay,
+    /// The most that a run copies.
+    pub move_max: MoveLimit,
+    /// The peers, as `--spread` names them.
+    pub spread: Vec<String>,
+}
+
+impl BalanceSchedule {
+    /// Checks that the schedule names peers of this cell.
+    pub fn check(&self, status: &CellStatus) -> Result<(), PlanError> {
+        peers_of(status, &self.spread).map(drop)
+    }
+}
+
+/// A run of the schedule.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BalanceRun {
+    /// When it began, in microseconds since 1970.
+    pub time: u64,
+    /// The peer that made it.
+    pub host: HostId,
+    /// What it did, or why it did nothing.
+    pub outcome: String,
+}
+
+/// All that a cell stores about balancing.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Balancing {
+    /// `None` if balancing is off.
+    pub schedule: Option<BalanceSchedule>,
+    /// When the next run is due, in microseconds since 1970.
+    pub next: Option<u64>,
+    /// The last run.
+    pub last: Option<BalanceRun>,
+}
+
+impl Balancing {
+    /// Replaces the schedule.
+    pub(crate) fn reschedule(&mut self, schedule: Option<BalanceSchedule>, now: TxClock) {
+        self.next = schedule.as_ref().map(|schedule| schedule.at.after(now));
+        self.schedule = schedule;
+    }
+
+    /// Gives the run that is due to a peer, and returns its schedule or why it is left out. `None`
+    /// if no run is due.
+    pub(crate) fn claim(&mut self, host: HostId, now: TxClock) -> Option<Result<BalanceSchedule, PlanError>> {
+        let (schedule, late) = (self.schedule.clone()?, now.0.checked_sub(self.next?)?);
+        self.next = Some(schedule.at.after(now));
+        let outcome = "it began, and has recorded no outcome".to_owned();
+        self.last = Some(BalanceRun { time: now.0, host, outcome });
+        let missed = || {
+            let because = format!("the cell was not available at {} or in the hour after it", schedule.at);
+            PlanError::new(because, "skein atlas balance runs it now")
+        };
+        Some(if late <= LATE_MAX { Ok(schedule) } else { Err(missed()) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_of_day_read_as_written() {
+        for text in ["00:00", "03:07", "23:59:59"] {
+            assert_eq!(text.parse::<TimeOfDay>().unwrap().to_string(), text);
+        }
+        assert!(
+            ["3", "24:00", "03:60", "03:00:60", "3am", ""].iter().all(|it| it.parse::<TimeOfDay>().is_err())
+        );
+    }
+
+    #[test]
+    fn a_run_is_claimed_once_a_day_and_left_out_if_it_is_late() {
+        let at = |day: u64, hour: u64| TxClock(day * DAY + hour * 3600 * SECOND);
+        let schedule: BalanceSchedule =
+            serde_json::from_str(r#"{"at":"03:00","moveMax":"5%","spread":["all"]}"#).unwrap();
+        let mut balancing = Balancing::default();
+        balancing.reschedule(Some(schedule.clone()), at(9, 12));
+        assert_eq!(balancing.claim(HostId(1), at(10, 2)), None);
+        assert_eq!(balancing.claim(HostId(1), at(10, 3)), Some(Ok(schedule.clone())));
+        assert_eq!(balancing.claim(HostId(2), at(10, 3)), None);
+        assert!(matches!(balancing.claim(HostId(2), at(13, 12)), Some(Err(_))));
+        assert_eq!(balancing.claim(HostId(2), at(14, 4)), Some(Ok(schedule)));
+        balancing.reschedule(None, at(14, 5));
+        assert_eq!(balancing.claim(HostId(1), at(15, 3)), None);
+        assert_eq!(balancing.last.unwrap().host, HostId(2));
+    }
+}

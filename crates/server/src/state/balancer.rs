@@ -1,0 +1,141 @@
+//! Balances the atlas by the cell's schedule.
+//!
+//! One row holds the schedule and the time of the next run. Every server watches it. A server
+//! claims a run by advancing that time with a conditional write, so only one of them gets it.
+
+use crate::operating::{self, BalanceSchedule, Balanced, Balancing};
+use crate::state::State;
+use bytes::Bytes;
+use skein_cell::{RequestError, TxOutcome};
+use skein_model::table_events::MARKERS;
+use skein_model::{Cohort, ContentType, RowOp, TableId, Transaction, TxClock, Value, WriteOp};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+const TABLE: TableId = TableId(MARKERS.0 + 10);
+const KEY: Bytes = Bytes::from_static(b"balance");
+/// The interval at which a server looks for a schedule that was set through another one.
+const LOOK_EVERY: Duration = Duration::from_secs(60);
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// The timeout of one step.
+const WITHIN: Duration = Duration::from_secs(10);
+/// The name under which `skein audit` lists the changes. No user can have it.
+const USER: &str = "(balance schedule)";
+
+fn soon() -> Instant {
+    Instant::now() + WITHIN
+}
+
+impl State {
+    /// The stored state, and the time of the read.
+    pub(super) async fn read_balancing(
+        &self,
+        deadline: Instant,
+    ) -> Result<(Balancing, TxClock), RequestError> {
+        let read = self.cell.read(TABLE, KEY, None, deadline).await?;
+        let stored = read.value.map_or(Ok(Balancing::default()), |it| serde_json::from_slice(&it.bytes));
+        let balancing = stored.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read the schedule of balancing; set it again with skein atlas balance");
+            Balancing::default()
+        });
+        Ok((balancing, read.read_time))
+    }
+
+    /// Returns whether it was written. It is not if the row has changed since the time `read`.
+    async fn write_balancing(
+        &self,
+        balancing: &Balancing,
+        read: TxClock,
+        deadline: Instant,
+    ) -> Result<bool, RequestError> {
+        let value =
+            Value { content_type: ContentType::Json, bytes: serde_json::json!(balancing).to_string().into() };
+        let ops = vec![RowOp::new(TABLE, KEY, WriteOp::Update(value))];
+        let id = self.cell.draw_tx_id(&ops);
+        let tx = Transaction { id, id_from_client: false, condition: Some(read), author: None, ops };
+        Ok(matches!(self.cell.write(tx, deadline).await?, TxOutcome::Committed(_)))
+    }
+
+    /// Changes the stored state, and returns the result. `change` also gets the cell's time.
+    pub(super) async fn change_balancing(
+        &self,
+        change: impl Fn(&mut Balancing, TxClock),
+        deadline: Instant,
+    ) -> Result<Balancing, RequestError> {
+        while Instant::now() < deadline {
+            let (mut balancing, now) = self.read_balancing(deadline).await?;
+            change(&mut balancing, now);
+            if self.write_balancing(&balancing, now, deadline).await? {
+                return Ok(balancing);
+            }
+        }
+        Err(RequestError::overloaded("other requests keep changing the schedule of balancing".to_owned()))
+    }
+
+    /// Makes the runs of the schedule. Never returns.
+    pub(crate) async fn keep_balanced(self: Arc<State>) {
+        let (mut pause, mut is_due) = (LOOK_EVERY, false);
+        loop {
+            let _ = timeout(pause, self.rescheduled.notified()).await;
+            let until_next = self.balance_if_due().await.unwrap_or_else(|error| {
+                if is_due {
+                    tracing::warn!(%error, "cannot begin to balance the atlas; trying again");
+                }
+                None
+            });
+            is_due = until_next.is_some_and(|left| left <= LOOK_EVERY);
+            pause = until_next.unwrap_or(LOOK_EVERY).clamp(PAUSE_MIN, LOOK_EVERY);
+        }
+    }
+
+    /// Returns the time until the next run, if there is a schedule.
+    async fn balance_if_due(&self) -> Result<Option<Duration>, RequestError> {
+        // The time is that of the row's leader, so this server's own clock does not matter.
+        let (mut balancing, now) = self.read_balancing(soon()).await?;
+        if let Some(claimed) = balancing.claim(self.cell.host(), now)
+            && self.write_balancing(&balancing, now, soon()).await?
+        {
+            let outcome = match claimed {
+                Ok(schedule) => self.balance(schedule).await,
+                Err(missed) => Err(format!("nothing moves, because {missed}")),
+            };
+            match &outcome {
+                Ok(text) => tracing::info!("scheduled balancing: {text}"),
+                Err(text) => tracing::warn!("scheduled balancing: {text}"),
+            }
+            let (Ok(outcome) | Err(outcome)) = outcome;
+            let record = |balancing: &mut Balancing, _| {
+                if let Some(last) = balancing.last.as_mut().filter(|last| last.time == now.0) {
+                    last.outcome.clone_from(&outcome);
+                }
+            };
+            if let Err(error) = self.change_balancing(record, soon()).await {
+                tracing::warn!(%error, "cannot record the outcome of balancing");
+            }
+        }
+        Ok(balancing.next.map(|next| Duration::from_micros(next.saturating_sub(now.0))))
+    }
+
+    /// Makes one run. Returns what it did, or why it did nothing.
+    async fn balance(&self, schedule: BalanceSchedule) -> Result<String, String> {
+        let nothing = |why: &dyn std::fmt::Display| format!("nothing moves, because {why}");
+        self.cell.refresh(soon()).await.map_err(|error| nothing(&error))?;
+        let (mut status, patience) = (self.cell.status(soon()).await, soon());
+        // A cohort that is changing its leader reports no size for a moment.
+        while status.cohorts.iter().any(|cohort| cohort.bytes.is_none()) && Instant::now() < patience {
+            sleep(Duration::from_secs(1)).await;
+            status = self.cell.status(soon()).await;
+        }
+        let version = status.atlas_version;
+        let plan = move || operating::balance(&status, &schedule.spread, schedule.move_max);
+        let planned = tokio::task::spawn_blocking(plan).await.map_err(|error| nothing(&error))?;
+        let Balanced { targets, summary } = planned.map_err(|error| nothing(&error))?;
+        if let Some(targets) = targets {
+            let cohorts = targets.into_iter().map(|hosts| Cohort::Settled { hosts }).collect();
+            let put = self.cell.on_behalf_of(USER).put_atlas(cohorts, Some(version), soon()).await;
+            put.map_err(|error| format!("the new atlas is not confirmed: {error}; see skein atlas show"))?;
+        }
+        Ok(summary)
+    }
+}

@@ -1,0 +1,68 @@
+//! `skein atlas balance`: evens out the peers now, or manages the schedule by which the cell does.
+
+use super::{apply, trouble};
+use crate::args::{AdminArgs, BalanceArgs};
+use crate::client::{Call, Connection};
+use crate::output;
+use crate::status::{fetch, parse, request};
+use crate::trouble::{Exit, Trouble};
+use http::Method;
+use serde_json::json;
+use skein_backup::moment;
+use skein_model::TxClock;
+use skein_server::operating::{BalanceRun, BalanceSchedule, Balanced, Balancing, Proposal, balance};
+
+const PATH: &str = "/admin/atlas/balance";
+
+/// Runs `skein atlas balance`.
+pub(super) async fn run(
+    admin: &mut Connection,
+    args: &AdminArgs,
+    wanted: BalanceArgs,
+) -> Result<Exit, Trouble> {
+    let call = match wanted.at {
+        Some(at) => {
+            let schedule = BalanceSchedule { at, move_max: wanted.move_max, spread: wanted.spread };
+            Call::new(Method::PUT, PATH)
+                .header("content-type", "application/json")
+                .body(json!(schedule).to_string())
+        }
+        None if wanted.off => Call::new(Method::DELETE, PATH),
+        None if wanted.show => Call::new(Method::GET, PATH),
+        None => return once(admin, args, wanted).await,
+    };
+    let what = "cannot show or change the schedule of balancing";
+    show(parse(&request(admin, args, what, call).await?, what)?);
+    Ok(Exit::Done)
+}
+
+async fn once(admin: &mut Connection, args: &AdminArgs, wanted: BalanceArgs) -> Result<Exit, Trouble> {
+    let what = "cannot balance the atlas";
+    let status = fetch(admin, args, what).await?;
+    let Balanced { targets, summary } =
+        balance(&status, &wanted.spread, wanted.move_max).map_err(|e| trouble(Exit::Failed, what, e))?;
+    output::out(summary);
+    let Some(targets) = targets else { return Ok(Exit::Done) };
+    apply(admin, args, &status, Proposal { targets, advice: None }, wanted.yes, wanted.detach).await
+}
+
+fn show(Balancing { schedule, next, last }: Balancing) {
+    match schedule {
+        None => output::out("balancing is off; skein atlas balance --at 03:00 switches it on"),
+        Some(BalanceSchedule { at, move_max, spread }) => {
+            let peers = match spread == ["all"] {
+                true => "all peers, without regard to capacities and zones".to_owned(),
+                false => spread.join(","),
+            };
+            output::out(format_args!(
+                "balances every day at {at} UTC, copying at most {move_max}, over {peers}"
+            ));
+        }
+    }
+    if let Some(next) = next {
+        output::out(format_args!("next run: {}", moment(TxClock(next))));
+    }
+    if let Some(BalanceRun { time, host, outcome }) = last {
+        output::out(format_args!("last run: {} on {host}: {outcome}", moment(TxClock(time))));
+    }
+}

@@ -1,0 +1,220 @@
+//! The packets by which peers find each other, and the rule for which requests get an answer.
+//! Pure. `docs/FORMAT.md` has the layout.
+
+use crate::secret::{Nonce, Proof, Purpose, Secret};
+use skein_model::{CellId, HostId};
+use std::collections::VecDeque;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The length of both packets. An answer is no longer than its request, so it amplifies nothing.
+pub const PACKET_BYTES: usize = BODY_BYTES + size_of::<Proof>();
+const BODY_BYTES: usize = 60;
+const MAGIC: [u8; 8] = *b"SKEINfd\n";
+const VERSION: u8 = 1;
+
+const ANSWERS_PER_SECOND: usize = 10;
+/// The number of requests that a peer recognises when they are replayed.
+const REMEMBERED: usize = 4096;
+
+/// Asks the peers of a cell for their addresses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Request {
+    /// The cell.
+    pub cell: CellId,
+    /// Ties the answers to this request.
+    pub nonce: Nonce,
+}
+
+/// A peer tells where it accepts connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LanAnswer {
+    /// The peer.
+    pub host: HostId,
+    /// Its address.
+    pub addr: SocketAddr,
+    /// The peer's own nonce.
+    pub nonce: Nonce,
+}
+
+fn head(purpose: Purpose, cell: CellId) -> Vec<u8> {
+    [&MAGIC[..], &[VERSION, purpose as u8], &cell.0.to_le_bytes()].concat()
+}
+
+/// Pads the fields, and appends the proof. It also covers `asked`, which is not sent.
+fn seal(secret: &Secret, purpose: Purpose, cell: CellId, fields: &[&[u8]], asked: &[u8]) -> Vec<u8> {
+    let mut packet = [head(purpose, cell), fields.concat()].concat();
+    packet.resize(BODY_BYTES, 0);
+    let proof = secret.prove(purpose, &[&packet, asked]);
+    packet.extend_from_slice(&proof);
+    packet
+}
+
+/// The fields of a packet that [`seal`] made with the same arguments.
+fn open<'a>(
+    secret: &Secret,
+    purpose: Purpose,
+    cell: CellId,
+    packet: &'a [u8],
+    asked: &[u8],
+) -> Option<&'a [u8]> {
+    let (body, proof) = packet.split_at_checked(BODY_BYTES)?;
+    let fields = body.strip_prefix(&head(purpose, cell)[..])?;
+    secret.confirms(purpose, &[body, asked], proof.try_into().ok()?).then_some(fields)
+}
+
+impl Request {
+    /// The packet.
+    pub fn encode(&self, secret: &Secret) -> Vec<u8> {
+        seal(secret, Purpose::Request, self.cell, &[&self.nonce], &[])
+    }
+
+    /// `None` unless the packet is a request for this cell, made with this secret.
+    pub fn decode(packet: &[u8], cell: CellId, secret: &Secret) -> Option<Request> {
+        let fields = open(secret, Purpose::Request, cell, packet, &[])?;
+        Some(Request { cell, nonce: *fields.first_chunk()? })
+    }
+}
+
+impl LanAnswer {
+    /// The packet that answers a request.
+    pub fn encode(&self, to: &Request, secret: &Secret) -> Vec<u8> {
+        let ip = match self.addr.ip() {
+            IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+            IpAddr::V6(ip) => ip,
+        };
+        let fields: [&[u8]; 4] =
+            [&self.nonce, &self.host.0.to_le_bytes(), &ip.octets(), &self.addr.port().to_le_bytes()];
+        seal(secret, Purpose::Answer, to.cell, &fields, &to.nonce)
+    }
+
+    /// `None` unless the packet answers this very request, and was made with this secret.
+    pub fn decode(packet: &[u8], to: &Request, secret: &Secret) -> Option<LanAnswer> {
+        let fields = open(secret, Purpose::Answer, to.cell, packet, &to.nonce)?;
+        let (nonce, fields) = fields.split_first_chunk()?;
+        let (host, fields) = fields.split_first_chunk()?;
+        let (ip, port) = fields.split_first_chunk::<16>()?;
+        let port = u16::from_le_bytes(*port.first_chunk()?);
+        let addr = SocketAddr::new(IpAddr::from(*ip).to_canonical(), port);
+        Some(LanAnswer { host: HostId(u64::from_le_bytes(*host)), addr, nonce: *nonce })
+    }
+}
+
+/// Decides which genuine requests get an answer.
+#[derive(Default)]
+pub(super) struct AnswerLimit {
+    seen: VecDeque<Nonce>,
+    answered: VecDeque<Instant>,
+}
+
+impl AnswerLimit {
+    /// Remembers a request. Returns whether it is new.
+    pub(super) fn note(&mut self, nonce: Nonce) -> bool {
+        if self.seen.contains(&nonce) {
+            return false;
+        }
+        if self.seen.len() == REMEMBERED {
+            self.seen.pop_front();
+        }
+        self.seen.push_back(nonce);
+        true
+    }
+
+    /// Whether to answer. A replayed request does not use up the answers that others need.
+    pub(super) fn admit(&mut self, nonce: Nonce, now: Instant) -> bool {
+        self.answered.retain(|at| now < *at + Duration::from_secs(1));
+        let admitted = self.note(nonce) && self.answered.len() < ANSWERS_PER_SECOND;
+        if admitted {
+            self.answered.push_back(now);
+        }
+        admitted
+    }
+}
+
+/// The fuzz target: no bytes cause a panic, and every answer that decodes survives a round trip.
+pub fn fuzz(data: &[u8]) {
+    let Ok(secret) = Secret::new(&[7; 32]) else { return };
+    let request = Request { cell: CellId(1), nonce: [2; 16] };
+    // The fuzzer cannot guess proofs, so the bytes are also sealed with the correct one.
+    for packet in [data, &seal(&secret, Purpose::Answer, request.cell, &[data], &request.nonce)] {
+        let _ = Request::decode(packet, request.cell, &secret);
+        if let Some(answer) = LanAnswer::decode(packet, &request, &secret) {
+            assert_eq!(answer.encode(&request, &secret), packet);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    const REQUEST: Request = Request { cell: CellId(7), nonce: [1; 16] };
+
+    fn secret(byte: u8) -> Secret {
+        Secret::new(&[byte; 16]).unwrap()
+    }
+
+    fn answer(addr: &str) -> LanAnswer {
+        LanAnswer { host: HostId(9), addr: addr.parse().unwrap(), nonce: [2; 16] }
+    }
+
+    #[test]
+    fn packets_read_as_written_and_have_one_length() {
+        let asked = REQUEST.encode(&secret(1));
+        assert_eq!(Request::decode(&asked, REQUEST.cell, &secret(1)), Some(REQUEST));
+        for answer in [answer("10.0.0.1:6278"), answer("[fd00::1]:1")] {
+            let packet = answer.encode(&REQUEST, &secret(1));
+            assert_eq!((asked.len(), packet.len()), (PACKET_BYTES, PACKET_BYTES));
+            assert_eq!(LanAnswer::decode(&packet, &REQUEST, &secret(1)), Some(answer));
+        }
+    }
+
+    #[test]
+    fn another_secret_cell_request_or_kind_is_refused() {
+        let asked = REQUEST.encode(&secret(1));
+        let answered = answer("10.0.0.1:6278").encode(&REQUEST, &secret(1));
+        assert_eq!(Request::decode(&asked, REQUEST.cell, &secret(2)), None);
+        assert_eq!(Request::decode(&asked, CellId(8), &secret(1)), None);
+        assert_eq!(Request::decode(&answered, REQUEST.cell, &secret(1)), None);
+        assert_eq!(LanAnswer::decode(&answered, &REQUEST, &secret(2)), None);
+        assert_eq!(LanAnswer::decode(&answered, &Request { cell: CellId(8), ..REQUEST }, &secret(1)), None);
+        assert_eq!(LanAnswer::decode(&answered, &Request { nonce: [3; 16], ..REQUEST }, &secret(1)), None);
+        assert_eq!(LanAnswer::decode(&asked, &REQUEST, &secret(1)), None);
+    }
+
+    #[test]
+    fn every_cut_every_flipped_bit_and_a_longer_packet_are_refused() {
+        let secret = secret(1);
+        let reads = |packet: &[u8]| {
+            Request::decode(packet, REQUEST.cell, &secret).is_some()
+                || LanAnswer::decode(packet, &REQUEST, &secret).is_some()
+        };
+        for packet in [REQUEST.encode(&secret), answer("10.0.0.1:6278").encode(&REQUEST, &secret)] {
+            assert!(reads(&packet) && !reads(&[&packet[..], &[0]].concat()));
+            for bit in 0..packet.len() * 8 {
+                let mut damaged = packet.clone();
+                damaged[bit / 8] ^= 1 << (bit % 8);
+                assert!(!reads(&damaged) && !reads(&packet[..bit / 8]), "bit {bit}");
+            }
+        }
+    }
+
+    #[test]
+    fn ten_requests_a_second_are_answered_and_replays_do_not_count() {
+        let (mut limit, now) = (AnswerLimit::default(), Instant::now());
+        assert_eq!((0..50).filter(|_| limit.admit([0; 16], now)).count(), 1);
+        assert_eq!((1..50).filter(|n| limit.admit([*n; 16], now)).count(), 9);
+        assert!(!limit.admit([50; 16], now + Duration::from_millis(999)));
+        assert!(!limit.admit([0; 16], now + Duration::from_secs(1)));
+        assert!(limit.admit([51; 16], now + Duration::from_secs(1)));
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_read_or_refused(data in proptest::collection::vec(any::<u8>(), 0..200)) {
+            fuzz(&data);
+        }
+    }
+}

@@ -3,6 +3,7 @@
 mod crash;
 mod extract;
 mod history;
+mod origins;
 mod retention;
 mod scans;
 mod table_events;
@@ -148,6 +149,7 @@ impl Model {
                     Pick::Latest => n == 0 && since < *time && value.is_some(),
                     Pick::Between => since < *time,
                     Pick::Through => true,
+                    Pick::Copied => unreachable!("not among the picks"),
                 };
                 if selected {
                     found.push(row(*time, value));

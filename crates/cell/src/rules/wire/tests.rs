@@ -38,6 +38,9 @@ fn errors() -> Vec<RequestError> {
         RequestError::TableDropped { table: TableId(1) },
         RequestError::MemoryTable { table: TableId(1) },
         RequestError::LargerThanTable { bytes: 2, max: 1 },
+        RequestError::Fenced,
+        RequestError::WrittenElsewhere { group: detail(), writer: detail() },
+        RequestError::InGroup { detail: detail() },
     ]
 }
 

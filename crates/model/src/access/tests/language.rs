@@ -110,7 +110,7 @@ fn each_fault_is_found_where_it_is() {
         // Not built yet.
         ("user a { apps; };", Field),
         ("user a { call shop; };", Field),
-        ("user a { copy eu; };", Field),
+        ("user a { call eu; };", Field),
         ("issuer \"https://login.example\" { roles: groups; };", Name),
     ];
     for (text, fault) in cases {
@@ -136,7 +136,7 @@ role clerk { read patients };
                            ^
 
 Unknown right, expected
-get <table>; read <table>; write <table>;
+get <table>; read <table>; write <table>; copy <group>;
 observe; operate; schema; backup; access; all;
 or for a user also
 <role>; limit: <number>/s; cert: <name>;

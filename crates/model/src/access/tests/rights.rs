@@ -22,6 +22,15 @@ const CELL_ACTIONS: [Action<'static>; 5] =
     [Action::Observe, Action::Operate, Action::Schema, Action::Backup, Action::Access];
 
 #[test]
+fn the_right_to_copy_a_group_allows_nothing_else() {
+    let text = "user osl { copy shop; };\n";
+    let osl = principal(&state(text), "osl");
+    assert!(osl.allows(&Action::Copy("shop")) && !osl.allows(&Action::Copy("mail")));
+    assert!(!CELL_ACTIONS.iter().chain([&get(A, b"k")]).any(|action| osl.allows(action)));
+    assert_eq!(list(text).to_string(), text);
+}
+
+#[test]
 fn a_right_allows_this_and_nothing_else() {
     let actions = [
         ("get a", get(A, b"k")),
@@ -182,6 +191,7 @@ fn oracle(rights: &[Written], action: &Action<'_>, keys: &[Vec<u8>]) -> bool {
         Action::Schema => cell("schema"),
         Action::Backup => cell("backup"),
         Action::Access => cell("access"),
+        Action::Copy(_) => cell("access"),
     }
 }
 

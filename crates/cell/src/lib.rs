@@ -26,8 +26,10 @@ mod tasks;
 
 /// Groups, which copy tables between cells.
 pub mod geo {
+    pub use crate::cell::geo::CopiesPlan;
     pub use crate::cell::geo::GeoError;
     pub use crate::cell::geo::NewWriter;
+    pub use crate::rules::geo::copies::{Arrival, CopiesReport, CopiesWanted, CopyState};
     pub use crate::rules::geo::document::{
         ALL_CELLS, GroupDocument, GroupMember, Layout, Share, SharedTable,
     };

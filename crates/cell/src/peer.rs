@@ -21,6 +21,7 @@ pub(crate) mod options;
 pub(crate) mod phases;
 pub(crate) mod random;
 pub(crate) mod rebuilds;
+pub(crate) mod receipts;
 pub(crate) mod reclaims;
 pub(crate) mod reporting;
 pub(crate) mod reports;

@@ -1,5 +1,6 @@
 //! The cell as a member of groups. `docs/internals/groups.md` tells how they work.
 
+mod copies;
 mod link;
 mod merging;
 mod progress;
@@ -7,6 +8,7 @@ mod runner;
 mod source;
 mod writers;
 
+pub use copies::CopiesPlan;
 pub(super) use runner::run;
 pub use writers::NewWriter;
 

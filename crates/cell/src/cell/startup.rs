@@ -89,6 +89,7 @@ impl Cell {
         let clocks =
             Clocks::new(options.wall.clone(), options.suspend_clock.clone(), options.clock_settles_after);
         let peer = Arc::new_cyclic(|this| PeerState {
+            receipts: Default::default(),
             this: this.clone(),
             alerts: Alerts::default(),
             check_results: CheckResults::default(),

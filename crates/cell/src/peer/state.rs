@@ -16,6 +16,7 @@ use crate::peer::marks::Marks;
 use crate::peer::options::CellOptions;
 use crate::peer::random::Random;
 use crate::peer::rebuilds::Rebuilds;
+use crate::peer::receipts::ReceiptBooks;
 use crate::peer::reclaims::Reclaims;
 use crate::peer::reports::LeaderReports;
 use crate::peer::routing::router::Router;
@@ -65,6 +66,7 @@ pub(crate) struct PeerState {
     pub(crate) rebuilds: Rebuilds,
     pub(crate) client: PeerClient,
     pub(crate) reclaims: Reclaims,
+    pub(crate) receipts: ReceiptBooks,
     pub(crate) gossip: Gossip,
     pub(crate) facts: PublishedFacts,
     /// Set when the HTTP server starts.

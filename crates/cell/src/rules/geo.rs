@@ -1,6 +1,7 @@
 //! The rules of groups, which copy tables between cells. The code says `geo`, because a group is a
 //! Raft group everywhere else. `docs/internals/groups.md` tells how they work.
 
+pub(crate) mod copies;
 pub(crate) mod document;
 pub(crate) mod epochs;
 pub(crate) mod group;

@@ -76,6 +76,9 @@ impl Cell {
             let (found, wanted) = (self.cell(), request.to);
             return Err(GeoError::Refused(format!("its address leads to the cell {found}, not to {wanted}")));
         }
+        if let Question::Receipts(write) = request.question {
+            self.hold_for(name, write).await?;
+        }
         let ends = Instant::now() + HOLD;
         loop {
             let mut applied: Vec<_> = self.replicas().iter().map(|(_, it)| it.watch_closed()).collect();
@@ -115,6 +118,7 @@ impl Cell {
         let time = |at: &Option<TxClock>| at.map_or(now.state.cut, |at| at.min(now.state.cut));
         match question {
             Question::State => Ok(LinkAnswer::State),
+            Question::Receipts(write) => Ok(LinkAnswer::Receipts(now.receipts(write.site))),
             Question::Changes(wanted) => self.changes(now, wanted).await.map(LinkAnswer::Changes),
             Question::Rows { range, at, from, have } => {
                 self.page_of(&now.group, *range, time(at), from, have).await

@@ -67,6 +67,11 @@ impl Epochs {
         self.0.values().next_back().is_some_and(|epoch| epoch.start.is_some())
     }
 
+    /// Whether any epoch began with a take-over.
+    pub fn was_taken_over(&self) -> bool {
+        self.0.keys().any(|id| id.forced)
+    }
+
     /// The line, from the present epoch back.
     fn line(&self) -> impl Iterator<Item = (&EpochId, &Epoch)> {
         std::iter::successors(self.0.last_key_value(), |(id, epoch)| {

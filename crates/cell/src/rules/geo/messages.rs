@@ -5,6 +5,7 @@
 //! | version u8 = 1 | 0: plain, 1: zstd | message, in postcard's encoding |
 //! ```
 
+use super::copies::Receipt;
 use super::document::{GroupMember, Layout};
 use super::group::Lineage;
 use super::watermarks::{Home, Watermarks};
@@ -73,6 +74,8 @@ pub(crate) enum Question {
     },
     /// The newest versions of some rows.
     Keys { at: Option<TxClock>, rows: Vec<(TableId, Bytes)> },
+    /// What the cell has of the site of this write. It waits a moment for the write.
+    Receipts(Origin),
 }
 
 /// See [`Question::Changes`].
@@ -126,6 +129,8 @@ pub(crate) enum LinkAnswer {
     Rows { rows: Vec<Copied>, next: Option<Bytes> },
     /// To [`Question::Keys`], for as many of the first rows as fit.
     Keys(Vec<Option<Copied>>),
+    /// To [`Question::Receipts`], for each range.
+    Receipts(Vec<Receipt>),
 }
 
 /// Writes of one site, in the order of their times.

@@ -1,0 +1,168 @@
+//! Which cells have a write, and whether they are enough.
+
+use super::group::{GeoGroup, GroupRange, WriterChange};
+use super::watermarks::Watermarks;
+use serde::{Deserialize, Serialize};
+use skein_model::{Origin, SiteId, TxClock};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// The cells that have to commit a write before it is answered.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CopiesWanted {
+    /// More than half of the group's cells.
+    Quorum,
+    /// All of them.
+    All,
+    /// This many, including the cell that accepts the write.
+    Count(usize),
+    /// The cells with these names.
+    Cells(BTreeSet<String>),
+}
+
+/// Whether one cell has a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CopyState {
+    /// It has committed the write.
+    Written,
+    /// It has not confirmed the write yet.
+    Behind {
+        /// How far it was behind this cell in its last answer, if that is known.
+        lag: Option<Duration>,
+    },
+    /// It does not answer.
+    Unreachable,
+    /// It has not answered for longer than the group keeps history.
+    Lapsed,
+    /// A take-over has left the write out, so it does not count there.
+    Stray,
+}
+
+/// What has become of a write.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CopiesReport {
+    /// Whether the wanted cells have it.
+    pub reached: bool,
+    /// All cells of the group, by name.
+    pub cells: BTreeMap<String, CopyState>,
+}
+
+/// Whether this cell has a write of any cell.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Arrival {
+    /// Reads show that write or a later one.
+    Here,
+    /// It has not arrived yet.
+    Behind,
+    /// A take-over has left it out, so it will not arrive.
+    Stray,
+}
+
+impl CopiesWanted {
+    /// Fails if the group can never fulfil it.
+    pub(crate) fn check(&self, group: &GeoGroup) -> Result<(), String> {
+        let cells = &group.document.cells;
+        let wrong = match self {
+            CopiesWanted::Count(count) if !(1..=cells.len()).contains(count) => format!("{count} cells"),
+            CopiesWanted::Cells(names) => match names.iter().find(|name| !cells.contains_key(*name)) {
+                Some(name) => format!("the cell {name}"),
+                None => return Ok(()),
+            },
+            _ => return Ok(()),
+        };
+        let names: Vec<&str> = cells.keys().map(String::as_str).collect();
+        Err(format!("Copies asks for {wrong}, but group {} has these: {}", group.name, names.join(", ")))
+    }
+
+    /// Judges the states of all cells. A write that any cell calls a stray has reached nothing.
+    pub(crate) fn report(&self, cells: BTreeMap<String, CopyState>) -> CopiesReport {
+        let written = cells.values().filter(|state| **state == CopyState::Written).count();
+        let suffices = match self {
+            CopiesWanted::Quorum => cells.len() < 2 * written,
+            CopiesWanted::All => cells.len() == written,
+            CopiesWanted::Count(count) => *count <= written,
+            CopiesWanted::Cells(names) => names.iter().all(|it| cells.get(it) == Some(&CopyState::Written)),
+        };
+        CopiesReport { reached: suffices && !cells.values().any(|it| *it == CopyState::Stray), cells }
+    }
+}
+
+/// The writes of one site in one range for which a cell vouches.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Receipt {
+    /// It has committed all of them up to this time, except for the strays.
+    pub(crate) until: TxClock,
+    /// The exclusive starts and the inclusive ends of the strays.
+    strays: Vec<(TxClock, TxClock)>,
+}
+
+impl Receipt {
+    /// The receipt of a settled group. `marks` have to be older than `group`: then a take-over
+    /// that `group` does not show will count all writes up to them.
+    pub(crate) fn of(group: &GeoGroup, range: &GroupRange, marks: &Watermarks, site: SiteId) -> Receipt {
+        if range.cleaning.is_some() || matches!(range.pending, Some(WriterChange::TakeOver { .. })) {
+            return Receipt::default();
+        }
+        let spans = range.strays().into_iter().filter(|span| group.sites.get(&site) == Some(&span.cell));
+        Receipt { until: marks.of(site), strays: spans.map(|span| (span.after, span.until)).collect() }
+    }
+
+    /// What it says about a write. A span counts only below the watermark, because the cell may not
+    /// have heard yet that the site writes again.
+    pub(crate) fn arrival(&self, time: TxClock) -> Arrival {
+        if self.until < time {
+            Arrival::Behind
+        } else if self.strays.iter().any(|(after, until)| *after < time && time <= *until) {
+            Arrival::Stray
+        } else {
+            Arrival::Here
+        }
+    }
+}
+
+impl Arrival {
+    /// The arrival of a write in several ranges.
+    pub(crate) fn of_all(arrivals: impl IntoIterator<Item = Arrival>) -> Arrival {
+        arrivals.into_iter().fold(Arrival::Here, |all, one| match (all, one) {
+            (Arrival::Stray, _) | (_, Arrival::Here) => all,
+            _ => one,
+        })
+    }
+}
+
+impl GeoGroup {
+    /// Whether a take-over of a range has left this write out. The spans that hand-overs leave
+    /// have no writes in them.
+    pub(crate) fn has_left_out(&self, range: &GroupRange, write: Origin) -> bool {
+        range.epochs.as_ref().is_some_and(|it| it.was_taken_over() && self.is_stray(&it.strays(), write))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use CopyState::{Lapsed, Stray, Unreachable, Written};
+
+    #[test]
+    fn all_cells_count_for_a_quorum_and_a_stray_reaches_nothing() {
+        let reached = |wanted: CopiesWanted, states: &[CopyState]| {
+            wanted.report(["a", "b", "c", "d"].map(String::from).into_iter().zip(states.to_vec()).collect())
+        };
+        assert!(reached(CopiesWanted::Quorum, &[Written, Written, Lapsed]).reached);
+        assert!(!reached(CopiesWanted::Quorum, &[Written, Written, Lapsed, Lapsed]).reached);
+        assert!(!reached(CopiesWanted::All, &[Written, Written, Lapsed]).reached);
+        assert!(!reached(CopiesWanted::Count(2), &[Written, Written, Stray]).reached);
+        let named = |name: &str| CopiesWanted::Cells([name.to_owned()].into());
+        assert!(reached(named("b"), &[Written, Written, Unreachable]).reached);
+        assert!(!reached(named("c"), &[Written, Written, Unreachable]).reached);
+    }
+
+    #[test]
+    fn a_watermark_that_has_passed_over_a_write_does_not_vouch_for_it() {
+        let receipt = Receipt { until: TxClock(9), strays: vec![(TxClock(5), TxClock::MAX)] };
+        let arrivals = [5, 6, 9, 10].map(|time| receipt.arrival(TxClock(time)));
+        assert_eq!(arrivals, [Arrival::Here, Arrival::Stray, Arrival::Stray, Arrival::Behind]);
+        assert_eq!(Arrival::of_all(arrivals), Arrival::Stray);
+        assert_eq!(Arrival::of_all([Arrival::Behind, Arrival::Here]), Arrival::Behind);
+    }
+}

@@ -35,9 +35,10 @@ pub mod geo {
     };
     pub use crate::rules::geo::epochs::{EpochId, Epochs, StraySpan};
     pub use crate::rules::geo::group::{GeoGroup, GroupRange, Lineage, WriterChange};
-    pub use crate::rules::geo::messages::{ANSWER_BYTES_MAX, Links, QUESTION_BYTES_MAX};
+    pub use crate::rules::geo::messages::{ANSWER_BYTES_MAX, Links, QUESTION_BYTES_MAX, is_refusal};
     pub use crate::rules::geo::state::{GeoChange, GeoState};
     pub use crate::rules::geo::status::{GroupStatus, LinkStatus, MergeStatus, RangeStatus};
+    pub use crate::rules::geo::survey::{CellRoutes, CohortRoute, GroupPlan, MemberPlan, RangePlan};
     pub use crate::rules::geo::watermarks::{Home, Watermarks};
 }
 

@@ -7,8 +7,8 @@ use crate::connection::limits::Connection;
 use crate::handlers::row::RowName;
 use crate::handlers::{
     access, admin, atlas, audit, backups, batch, batch_read, catalog_keys, console, delete_range, drives,
-    flock, health, monitor, openapi, rewind, row, scan, schema, slow, status, table, table_names, tables,
-    tx_status, watch, welcome,
+    flock, groups, health, monitor, openapi, rewind, row, scan, schema, slow, status, table, table_names,
+    tables, tx_status, watch, welcome,
 };
 use crate::http::body::Body;
 use crate::http::conditions::Conditions;
@@ -103,7 +103,7 @@ async fn handle(
     tracing::debug!(
         id = ?id, method = %parts.method, path = parts.uri.path(), status = response.status().as_u16(), ?took, "answered"
     );
-    if state.config.slow_request <= took && label != Label::Watch {
+    if state.config.slow_request <= took && !matches!(label, Label::Watch | Label::Link) {
         let phases = phases.finish(started, took);
         let ended =
             slow::Ended { port, parts: &parts, id: &id, label, status: response.status(), took, phases };
@@ -354,6 +354,9 @@ async fn other(
         (Route::Status, _) => status::status(view).await,
         (Route::Monitor(route), _) => {
             monitor::answer(view, (route, verb), found.key, query, headers, body).await
+        }
+        (Route::Group(route), _) => {
+            Box::pin(groups::answer(view, (route, verb), found.key, query, headers, body)).await
         }
         (Route::Flock, _) => flock::flock(view, headers).await,
         (Route::CatalogKey, Verb::Put) => catalog_keys::put(view, found.key, headers, body).await,

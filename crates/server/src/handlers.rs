@@ -14,6 +14,7 @@ pub(crate) mod console;
 pub(crate) mod delete_range;
 pub(crate) mod drives;
 pub(crate) mod flock;
+pub mod groups;
 pub(crate) mod health;
 pub(crate) mod monitor;
 pub(crate) mod openapi;

@@ -33,7 +33,7 @@ mod server;
 mod state;
 
 pub use config::{Access, ServerConfig};
-pub use handlers::{access, audit, tables};
+pub use handlers::{access, audit, groups, tables};
 pub use recent_log::RecentLog;
 pub use server::{BindError, Server};
 pub use state::metrics::{MetricsHandle, install_metrics};

@@ -4,6 +4,7 @@
 mod atlas;
 pub mod backups;
 mod bulk;
+mod groups;
 mod peers;
 mod rows;
 mod security;
@@ -13,6 +14,7 @@ mod tools;
 
 pub use atlas::{AtlasArgs, AtlasVerb, BalanceArgs, Wanted};
 pub use bulk::{ExportArgs, Format, ImportArgs};
+pub use groups::{GroupArgs, GroupFileArgs, GroupVerb, TakeOverArgs};
 pub use peers::{DrainArgs, ForgetArgs, RejoinArgs};
 pub use rows::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, WatchArgs};
 pub use security::{AuditArgs, CertArgs, CertVerb, TicketsArgs, UserArgs, UserVerb};
@@ -96,6 +98,9 @@ pub enum Command {
     /// Create, list, change, empty, drop and restore tables
     #[command(after_help = table::TABLE_HELP)]
     Table(TableArgs),
+    /// Copy tables between cells, and change which cell writes them
+    #[command(after_help = groups::GROUP_HELP)]
+    Group(GroupArgs),
     /// Make a peer hand over its leaderships, for example before its machine restarts
     #[command(after_help = peers::DRAIN_HELP)]
     Drain(DrainArgs),

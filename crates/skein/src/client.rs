@@ -187,12 +187,41 @@ impl Call {
 pub struct Connection {
     target: Target,
     sender: Option<SendRequest<Full<Bytes>>>,
+    /// `None` trusts the CA that the environment names.
+    connector: Option<Connector>,
+    answer_bytes_max: usize,
 }
 
 impl Connection {
     /// Creates the connection without opening it.
     pub fn new(target: Target) -> Connection {
-        Connection { target, sender: None }
+        Connection { target, sender: None, connector: None, answer_bytes_max: ANSWER_BYTES_MAX }
+    }
+
+    /// A connection to another cell. It takes nothing from the environment.
+    pub fn for_link(
+        address: Address,
+        token: Option<Token>,
+        connector: Connector,
+        answer_bytes_max: usize,
+    ) -> Connection {
+        Connection {
+            target: Target { address, token },
+            sender: None,
+            connector: Some(connector),
+            answer_bytes_max,
+        }
+    }
+
+    /// Sends this token from now on.
+    pub fn use_token(&mut self, token: Option<Token>) {
+        self.target.token = token;
+    }
+
+    /// Opens the connection now.
+    pub async fn open(&mut self) -> Result<(), ClientError> {
+        self.sender = Some(self.connect().await?);
+        Ok(())
     }
 
     /// The server, for further connections.
@@ -202,14 +231,15 @@ impl Connection {
 
     /// Sends a request and reads the complete response. Never repeats a request.
     pub async fn call(&mut self, call: Call) -> Result<Answer, ClientError> {
+        let patience = call.patience;
         let response = self.start(call).await?;
         let status = response.status();
         let etag = response.headers().get(header::ETAG).and_then(|tag| tag.to_str().ok()).map(str::to_owned);
         let read_time =
             response.headers().get("read-txclock").and_then(|time| time.to_str().ok()?.parse().ok());
         let read_time = TxClock(read_time.unwrap_or_default());
-        let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect();
-        match timeout(ANSWER_TIMEOUT, body).await {
+        let body = Limited::new(response.into_body(), self.answer_bytes_max).collect();
+        match timeout(patience, body).await {
             Ok(Ok(body)) => Ok(Answer { status, etag, read_time, body: body.to_bytes() }),
             Ok(Err(e)) => {
                 self.sender = None;
@@ -276,7 +306,8 @@ impl Connection {
     async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, ClientError> {
         let failed = |source| ClientError::Connect { target: self.target.clone(), source };
         let Address { host_port, is_tls } = &self.target.address;
-        let connector = Connector::from_env(*is_tls).map_err(failed)?;
+        let connector =
+            self.connector.clone().map_or_else(|| Connector::from_env(*is_tls), Ok).map_err(failed)?;
         let socket = timeout(CONNECT_TIMEOUT, connector.connect(host_port))
             .await
             .map_err(|_| failed(io::ErrorKind::TimedOut.into()))?

@@ -88,6 +88,8 @@ pub struct Config {
     pub backup_to: Option<String>,
     /// The key for these backups.
     pub backup_key_file: Option<PathBuf>,
+    /// The directory with the tokens and CAs for the other cells of groups.
+    pub group_credentials: Option<PathBuf>,
     /// Requests that take longer than this are logged.
     pub slow_request: Span,
     /// Memory budget of the whole process: caches, write buffers and requests in flight.
@@ -138,6 +140,7 @@ impl Default for Config {
             confirm_reads: false,
             backup_to: None,
             backup_key_file: None,
+            group_credentials: None,
             slow_request: Span(Duration::from_secs(1)),
             memory: Memory::Percent(25),
             disk_reserve: Bytes(256 << 20),
@@ -221,6 +224,8 @@ pub struct CheckedConfig {
     pub backup_to: Option<String>,
     /// The key for these backups.
     pub backup_key_file: Option<PathBuf>,
+    /// The directory with the tokens and CAs for the other cells of groups.
+    pub group_credentials: Option<PathBuf>,
     /// Requests that take longer than this are logged.
     pub slow_request: Duration,
     /// The memory setting as the user wrote it, for the start message.
@@ -363,6 +368,7 @@ impl Config {
         lay(&settings.confirm_reads, &mut self.confirm_reads);
         self.backup_to = settings.backup_to.clone().or(self.backup_to);
         self.backup_key_file = settings.backup_key_file.clone().or(self.backup_key_file);
+        self.group_credentials = settings.group_credentials.clone().or(self.group_credentials);
         lay(&settings.slow_request, &mut self.slow_request);
         lay(&settings.memory, &mut self.memory);
         lay(&settings.disk_reserve, &mut self.disk_reserve);
@@ -527,6 +533,7 @@ impl Config {
             confirm_reads: self.confirm_reads,
             backup_to: self.backup_to.clone(),
             backup_key_file: self.backup_key_file.clone(),
+            group_credentials: self.group_credentials.clone(),
             slow_request: self.slow_request.0,
             memory_setting: self.memory,
             available,

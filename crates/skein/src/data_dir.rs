@@ -15,6 +15,7 @@
 
 use crate::certificates::TLS_DIR;
 use crate::config::CONFIG_FILE;
+use crate::links::CREDENTIALS_DIR;
 use skein_files::{FileError, Kind};
 use skein_model::number::parse_u64;
 use skein_model::{CellId, HostId, StoreId};
@@ -365,7 +366,7 @@ fn draw_id(dir: &Path) -> Result<u64, DataDirError> {
 pub fn refuse_foreign(dir: &Path) -> Result<(), DataDirError> {
     for entry in fs::read_dir(dir).map_err(io_error("list", dir))? {
         let name = entry.map_err(io_error("list", dir))?.file_name();
-        let ours = [LOCK_FILE, IDENTITY_DRAFT, CONFIG_FILE, TLS_DIR, "lost+found"];
+        let ours = [LOCK_FILE, IDENTITY_DRAFT, CONFIG_FILE, TLS_DIR, CREDENTIALS_DIR, "lost+found"];
         if !ours.iter().any(|known| name == *known) {
             let example = name.to_string_lossy().into_owned();
             return Err(DataDirError::Foreign { dir: dir.to_owned(), example });

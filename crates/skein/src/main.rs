@@ -27,8 +27,10 @@ mod drive;
 mod export;
 mod flock;
 mod flock_lab;
+mod groups;
 mod import;
 mod init;
+mod links;
 mod local_key;
 mod local_site;
 mod log;
@@ -97,6 +99,7 @@ fn main() -> ExitCode {
         Command::Status(args) => small_runtime().and_then(|runtime| runtime.block_on(status::run(args))),
         Command::Atlas(args) => small_runtime().and_then(|runtime| runtime.block_on(atlas::run(args))),
         Command::Table(args) => small_runtime().and_then(|runtime| runtime.block_on(table::run(args))),
+        Command::Group(args) => small_runtime().and_then(|runtime| runtime.block_on(groups::run(args))),
         Command::Drain(args) => small_runtime().and_then(|runtime| runtime.block_on(peers::drain(args))),
         Command::Drive(args) => small_runtime().and_then(|runtime| runtime.block_on(drive::run(args))),
         Command::Rejoin(args) => small_runtime().and_then(|runtime| runtime.block_on(peers::rejoin(args))),

@@ -13,6 +13,7 @@ use crate::config::{CONFIG_FILE, CheckedConfig, Config};
 use crate::data_dir::{self, DataDirError, Identity, Initialised, Lock};
 use crate::import;
 use crate::init;
+use crate::links::{CREDENTIALS_DIR, HttpLinks};
 use crate::local_key::{self, LocalKey};
 use crate::memory::{self, Available};
 use crate::output;
@@ -285,6 +286,8 @@ async fn serve(
     options.suspend_clock = Some(Arc::new(suspended_for));
     options.confirm_reads = config.confirm_reads;
     options.solo = config.solo;
+    let credentials = config.group_credentials.clone().unwrap_or_else(|| args.dir.join(CREDENTIALS_DIR));
+    options.links = Some(Arc::new(HttpLinks::new(credentials)));
     options.peer_addr = config.peer_addr;
     options.share_peer_addr.clone_from(&config.share_peer_addr);
     for (host, addr) in config.hail.clone() {

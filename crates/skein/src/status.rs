@@ -20,7 +20,8 @@ pub async fn run(args: StatusArgs) -> Result<Exit, Trouble> {
     if args.json {
         output::out(json)
     } else {
-        output::out(render(&status).trim_end())
+        output::out(render(&status).trim_end());
+        crate::groups::summary(&mut admin).await.into_iter().for_each(output::out);
     }
     Ok(if args.check && !diagnose(&status).well { Exit::Failed } else { Exit::Done })
 }

@@ -176,7 +176,7 @@ macro_rules! tutorials {
     };
 }
 
-tutorials!(first_row undo two_rows watch notebook grow replace upgrade alerts);
+tutorials!(first_row undo two_rows watch notebook grow replace upgrade alerts regions);
 
 #[test]
 fn every_shell_block_of_every_tutorial_is_run() {

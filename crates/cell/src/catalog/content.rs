@@ -271,6 +271,7 @@ fn put_schema(
         let detail = format!("Table {name} cannot move between memory and disk. Create a new table instead.");
         return Err(Refusal::BadSchema { detail });
     }
+    before.geo.check_schema(&schema).map_err(|detail| Refusal::BadSchema { detail })?;
     let mut state = before.clone();
     // Also if the text is unchanged, so that every successful request returns a new version.
     state.schema_version += 1;

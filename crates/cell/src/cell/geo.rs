@@ -6,6 +6,7 @@ mod merging;
 mod progress;
 mod runner;
 mod source;
+mod survey;
 mod writers;
 
 pub use copies::CopiesPlan;
@@ -104,6 +105,7 @@ impl Cell {
         if_number: Option<u64>,
         deadline: Instant,
     ) -> Result<Arc<GeoGroup>, GeoError> {
+        self.check_addresses(&document)?;
         self.change_group(name, GeoChange::Put { document, cell: self.cell(), if_number }, deadline).await?;
         self.settled_group(name, deadline).await
     }

@@ -10,6 +10,7 @@ pub(crate) mod merge;
 pub(crate) mod messages;
 pub(crate) mod state;
 pub(crate) mod status;
+pub(crate) mod survey;
 #[cfg(test)]
 mod tests;
 pub(crate) mod watermarks;

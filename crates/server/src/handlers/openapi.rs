@@ -1,13 +1,15 @@
 //! `/openapi.json`, built from the table of routes, so that it lists exactly what is served.
 
+mod groups;
+
 use crate::http::problem::Kind;
-use crate::http::route::{MonitorRoute, Port, ROUTES, Route, RouteSpec, Verb};
+use crate::http::route::{MonitorRoute, Port, Route, RouteSpec, Verb, routes};
 use serde_json::{Map, Value, json};
 
 /// The OpenAPI document of a port, as JSON text.
 pub(crate) fn document(port: Port) -> String {
     let mut paths = Map::new();
-    for spec in ROUTES.iter().filter(|spec| spec.ports.contains(&port)) {
+    for spec in routes().filter(|spec| spec.ports.contains(&port)) {
         for path in spec.paths {
             paths.insert((*path).to_owned(), path_item(spec, path));
         }
@@ -32,7 +34,7 @@ pub(crate) fn document(port: Port) -> String {
 
 fn path_item(spec: &RouteSpec, path: &str) -> Value {
     let mut item = Map::new();
-    let in_path: Vec<Value> = ["table", "name", "key", "catalogKey", "fact"]
+    let in_path: Vec<Value> = ["table", "name", "key", "catalogKey", "fact", "group"]
         .iter()
         .filter(|name| path.contains(&format!("{{{name}}}")))
         .map(|name| reference("parameters", name))
@@ -322,6 +324,7 @@ fn facts(route: Route, verb: Verb) -> Facts {
             )
         },
         (Route::Monitor(route), _) => monitor(route, verb),
+        (Route::Group(route), _) => groups::describe(route, verb),
         (Route::Drain, _) => of_a_peer(plain("Make a peer hand over what it leads.", json, None)),
         (Route::Drives, Verb::Post) => Facts {
             parameters: vec!["host"],
@@ -454,6 +457,10 @@ fn parameters() -> Value {
         parameter("clip", "query", "Most bytes of each value; clipped is the size of a longer one.");
     all["rowKey"]["required"] = true.into();
     all["requiredHost"]["required"] = true.into();
+    for (reference, name, place, is_required, what) in groups::PARAMETERS {
+        all[*reference] = parameter(name, place, what);
+        all[*reference]["required"] = (*is_required).into();
+    }
     all
 }
 
@@ -599,8 +606,7 @@ mod tests {
                     methods.map(|m| (path.clone(), m.to_uppercase())).collect::<Vec<_>>()
                 })
                 .collect();
-            let served: BTreeSet<(String, String)> = ROUTES
-                .iter()
+            let served: BTreeSet<(String, String)> = routes()
                 .filter(|spec| spec.ports.contains(&port))
                 .flat_map(|spec| spec.paths.iter().map(move |path| (spec, path)))
                 .flat_map(|(spec, path)| {

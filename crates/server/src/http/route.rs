@@ -1,7 +1,11 @@
 //! The table of routes: which paths each port serves, and with which methods. `/openapi.json` is
 //! built from the same table.
 
+mod groups;
+mod label;
 mod monitor;
+pub(crate) use groups::GroupRoute;
+pub(crate) use label::Label;
 pub(crate) use monitor::MonitorRoute;
 
 use http::Method;
@@ -38,6 +42,7 @@ pub(crate) enum Route {
     Reclaim,
     Status,
     Monitor(MonitorRoute),
+    Group(GroupRoute),
     /// All of the users' keys in the catalog.
     Catalog,
     CatalogKey,
@@ -116,6 +121,7 @@ impl Route {
             Route::Backups | Route::BackupSchedule => Needs::OneOf(&[Action::Backup]),
             Route::Status | Route::Metrics => SEE,
             Route::Monitor(route) => route.needs(reads),
+            Route::Group(route) => route.needs(verb),
             Route::Drives if reads => Needs::OneOf(&[Action::Observe, Action::Operate]),
             Route::Drives => OPERATE,
             Route::Drain | Route::Rejoin | Route::Forget => OPERATE,
@@ -140,6 +146,9 @@ impl Route {
                 | Route::Tables
                 | Route::Status
                 | Route::Monitor(MonitorRoute::Plan | MonitorRoute::Cancel)
+                | Route::Group(
+                    GroupRoute::List | GroupRoute::Document | GroupRoute::HandOver | GroupRoute::TakeOver
+                )
                 | Route::Flock
                 | Route::Access
                 | Route::Tokens
@@ -243,7 +252,11 @@ const fn post(route: Route, paths: &'static [&'static str], ports: &'static [Por
 }
 
 /// All routes.
-pub(crate) static ROUTES: [RouteSpec; 44] = [
+pub(crate) fn routes() -> impl Iterator<Item = &'static RouteSpec> {
+    ROUTES.iter().chain(groups::GROUP_ROUTES)
+}
+
+static ROUTES: [RouteSpec; 44] = [
     RouteSpec { route: Route::Table, paths: &["/table/{table}"], ports: BOTH, verbs: ROW, allow: ALLOW_ROW },
     RouteSpec { route: Route::Row, paths: &["/{name}/{key}"], ports: DATA, verbs: ROW, allow: ALLOW_ROW },
     RouteSpec {
@@ -388,6 +401,9 @@ pub(crate) fn find(port: Port, path: &str) -> Option<Found<'_>> {
         };
     }
     let path = path.strip_suffix('/').unwrap_or(path);
+    if let Some(found) = groups::find(port, path) {
+        return Some(found);
+    }
     if let Some(key) = path.strip_prefix("/admin/facts/").filter(|_| port == Port::Admin) {
         let spec = ROUTES.iter().find(|spec| spec.route == Route::Monitor(MonitorRoute::Fact))?;
         return (!key.is_empty() && !key.contains('/')).then_some(Found { spec, table: "", key });
@@ -417,160 +433,6 @@ fn spec(route: Route) -> &'static RouteSpec {
         Route::Row => &ROUTES[1],
         Route::CatalogKey => &ROUTES[3],
         _ => &ROUTES[2],
-    }
-}
-
-/// The label of a request in the metrics.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Label {
-    Row,
-    Scan,
-    Watch,
-    BatchWrite,
-    BatchRead,
-    TxStatus,
-    Atlas,
-    Peers,
-    Hosts,
-    Schema,
-    Tables,
-    AdminTable,
-    TableRows,
-    Backups,
-    Reclaim,
-    Status,
-    Catalog,
-    CatalogKey,
-    Flock,
-    Drain,
-    Rejoin,
-    Forget,
-    Ping,
-    OpenApi,
-    Live,
-    Ready,
-    Metrics,
-    Drives,
-    Access,
-    Tokens,
-    Audit,
-    Unknown,
-}
-
-impl Label {
-    /// All labels. `ALL[label as usize]` is the label.
-    pub(crate) const ALL: [Label; 32] = [
-        Label::Row,
-        Label::Scan,
-        Label::Watch,
-        Label::BatchWrite,
-        Label::BatchRead,
-        Label::TxStatus,
-        Label::Atlas,
-        Label::Peers,
-        Label::Hosts,
-        Label::Schema,
-        Label::Tables,
-        Label::AdminTable,
-        Label::TableRows,
-        Label::Backups,
-        Label::Reclaim,
-        Label::Status,
-        Label::Catalog,
-        Label::CatalogKey,
-        Label::Flock,
-        Label::Drain,
-        Label::Rejoin,
-        Label::Forget,
-        Label::Ping,
-        Label::OpenApi,
-        Label::Live,
-        Label::Ready,
-        Label::Metrics,
-        Label::Drives,
-        Label::Access,
-        Label::Tokens,
-        Label::Audit,
-        Label::Unknown,
-    ];
-
-    /// The label of a route. [`Route::Table`] counts as a row until its parameters show a scan.
-    pub(crate) fn of(route: Route) -> Label {
-        match route {
-            Route::Table | Route::Row => Label::Row,
-            Route::Scan => Label::Scan,
-            Route::BatchWrite => Label::BatchWrite,
-            Route::BatchRead => Label::BatchRead,
-            Route::TxStatus => Label::TxStatus,
-            Route::Atlas => Label::Atlas,
-            Route::Peers => Label::Peers,
-            Route::Hosts => Label::Hosts,
-            Route::Schema => Label::Schema,
-            Route::Tables => Label::Tables,
-            Route::AdminTable | Route::RestoreTable | Route::PurgeTable => Label::AdminTable,
-            Route::TableRows | Route::Rewind => Label::TableRows,
-            Route::Backups | Route::BackupSchedule => Label::Backups,
-            Route::Reclaim => Label::Reclaim,
-            Route::Monitor(MonitorRoute::Plan | MonitorRoute::Cancel | MonitorRoute::Balance) => Label::Atlas,
-            Route::Status | Route::Monitor(_) => Label::Status,
-            Route::Catalog => Label::Catalog,
-            Route::CatalogKey => Label::CatalogKey,
-            Route::Flock => Label::Flock,
-            Route::Drain => Label::Drain,
-            Route::Drives => Label::Drives,
-            Route::Rejoin => Label::Rejoin,
-            Route::Forget => Label::Forget,
-            Route::Ping => Label::Ping,
-            Route::OpenApi => Label::OpenApi,
-            Route::Live => Label::Live,
-            Route::Ready => Label::Ready,
-            Route::Metrics => Label::Metrics,
-            Route::Access => Label::Access,
-            Route::Tokens => Label::Tokens,
-            Route::Audit => Label::Audit,
-        }
-    }
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Label::Row => "row",
-            Label::Scan => "scan",
-            Label::Watch => "watch",
-            Label::BatchWrite => "batch-write",
-            Label::BatchRead => "batch-read",
-            Label::TxStatus => "tx-status",
-            Label::Atlas => "atlas",
-            Label::Peers => "peers",
-            Label::Hosts => "hosts",
-            Label::Schema => "schema",
-            Label::Tables => "tables",
-            Label::AdminTable => "table",
-            Label::TableRows => "table-rows",
-            Label::Backups => "backups",
-            Label::Reclaim => "reclaim",
-            Label::Status => "status",
-            Label::Catalog => "catalog",
-            Label::CatalogKey => "catalog-key",
-            Label::Flock => "flock",
-            Label::Drain => "drain",
-            Label::Drives => "drives",
-            Label::Rejoin => "rejoin",
-            Label::Forget => "forget",
-            Label::Ping => "ping",
-            Label::OpenApi => "openapi",
-            Label::Live => "live",
-            Label::Ready => "ready",
-            Label::Metrics => "metrics",
-            Label::Access => "access",
-            Label::Tokens => "tokens",
-            Label::Audit => "audit",
-            Label::Unknown => "unknown",
-        }
-    }
-
-    /// Whether answers carry `Server-TxClock`.
-    pub(crate) fn is_about_rows(self) -> bool {
-        matches!(self, Label::Row | Label::Scan | Label::Watch | Label::BatchWrite | Label::TxStatus)
     }
 }
 
@@ -655,7 +517,7 @@ mod tests {
 
     #[test]
     fn every_fixed_path_is_found_under_its_own_route() {
-        for spec in &ROUTES {
+        for spec in routes() {
             for port in spec.ports {
                 for path in spec.paths.iter().filter(|p| !p.contains('{')) {
                     let found = find(*port, path).unwrap();
@@ -669,7 +531,7 @@ mod tests {
 
     #[test]
     fn allow_lists_exactly_the_methods_of_the_route() {
-        for spec in &ROUTES {
+        for spec in routes() {
             let names: Vec<_> = spec.verbs.iter().chain([&Verb::Options]).map(|v| v.name()).collect();
             assert_eq!(spec.allow, names.join(", "));
         }

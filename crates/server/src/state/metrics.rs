@@ -132,7 +132,10 @@ impl RequestMetrics {
                 )
             })
             .increment(1);
-        self.seconds[label as usize].record(took.as_secs_f64());
+        // A link waits for changes, so its time says nothing about the server.
+        if label != Label::Link {
+            self.seconds[label as usize].record(took.as_secs_f64());
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 //! A method is named for what the request does, not for how the cell does it.
 
 mod backups;
+mod groups;
 mod monitoring;
 
 use crate::config::ServerConfig;

@@ -40,7 +40,7 @@ machine of a server, SKEIN_DIR can name its directory instead: the server keeps 
 rights there, which is new at each start.
 
 Rights: get, read and write, each with a table, a table and a prefix as in read orders/\"eu:\", or *;
-observe, operate, schema, backup, access, and all.";
+observe, operate, schema, backup, access, and all; copy, with the name of a group.";
 
 /// Arguments of `skein cert`.
 #[derive(Debug, Args)]

@@ -171,6 +171,9 @@ pub struct Settings {
     /// Encrypt these backups with the key in FILE, from `skein backup key`
     #[arg(long, value_name = "FILE", env = "SKEIN_BACKUP_KEY_FILE")]
     pub backup_key_file: Option<PathBuf>,
+    /// Directory with CELL.token and CELL.pem for each other cell of a group [default: DIR/groups]
+    #[arg(long, value_name = "DIR", env = "SKEIN_GROUP_CREDENTIALS")]
+    pub group_credentials: Option<PathBuf>,
     /// Log requests that take longer than this, at level info [default: 1s]
     #[arg(long, value_name = "TIME", env = "SKEIN_SLOW_REQUEST")]
     pub slow_request: Option<Span>,

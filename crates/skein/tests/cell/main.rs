@@ -12,6 +12,7 @@ mod commands;
 mod dashboards;
 mod demo;
 mod finding;
+mod groups;
 mod hails;
 mod monitoring;
 mod moves;

@@ -102,6 +102,15 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
         | "/admin/tables/{table}/purge"
         | "/admin/tables/{table}/reclaim" => &["schema"],
         "/admin/access" | "/admin/access/tokens" | "/admin/audit" => &["access"],
+        "/flock/groups/{group}/link" => &["copy shop"],
+        "/admin/groups/{group}" | "/admin/groups/{group}/plan" if !reads => &["access"],
+        _ if path.starts_with("/admin/groups") => {
+            if reads {
+                &["observe", "operate"]
+            } else {
+                &["operate"]
+            }
+        }
         _ => &[],
     })
 }
@@ -109,7 +118,8 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
 #[test]
 fn every_route_and_method_asks_for_its_right_and_no_other_opens_it() {
     let cell = Locked::new();
-    let rights = ["observe", "operate", "schema", "backup", "access", "read airports"];
+    let rights =
+        ["observe", "operate", "schema", "backup", "access", "read airports", "copy shop", "copy zoo"];
     let users = rights.map(|right| (right, cell.user(&right.replace(' ', "_"), right)));
     let revoked = cell.user("gone", "all");
     assert!(cell.command(&["revoke", "gone"]).0);
@@ -118,7 +128,8 @@ fn every_route_and_method_asks_for_its_right_and_no_other_opens_it() {
         let document = ask(port, "GET", "/openapi.json", &[], b"").json();
         for (path, item) in document["paths"].as_object().unwrap() {
             for method in item.as_object().unwrap().keys().filter(|name| *name != "parameters") {
-                let target = path.replace("{table}", "orders").replace("{name}", "orders");
+                let target =
+                    path.replace("{table}", "orders").replace("{name}", "orders").replace("{group}", "shop");
                 let target = target.replace("{key}", "a").replace("{catalogKey}", "a").replace("{fact}", "a");
                 // By its ID, because the requests before it on the admin port drop `orders`.
                 let target = if path == "/table/{table}" { "/table/0x77?key=a".to_owned() } else { target };

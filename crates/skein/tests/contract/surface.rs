@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"];
 
 /// All paths and their methods besides OPTIONS, as in `docs/HTTP.md`.
-const DATA: [(&str, &str); 16] = [
+const DATA: &[(&str, &str)] = &[
     ("/table/{table}", "GET HEAD PUT POST PATCH DELETE"),
     ("/{name}/{key}", "GET HEAD PUT POST PATCH DELETE"),
     ("/{name}", "GET HEAD DELETE"),
@@ -20,6 +20,7 @@ const DATA: [(&str, &str); 16] = [
     ("/peers", "GET HEAD"),
     ("/hosts", "GET HEAD"),
     ("/flock", "GET HEAD"),
+    ("/flock/groups/{group}/link", "POST"),
     ("/catalog/{catalogKey}", "GET HEAD PUT DELETE"),
     ("/catalog", "GET HEAD"),
     ("/metrics", "GET HEAD"),
@@ -27,7 +28,7 @@ const DATA: [(&str, &str); 16] = [
     ("/health/ready", "GET HEAD"),
     ("/openapi.json", "GET HEAD"),
 ];
-const ADMIN: [(&str, &str); 43] = [
+const ADMIN: &[(&str, &str)] = &[
     ("/table/{table}", "GET HEAD PUT POST PATCH DELETE"),
     ("/batch-write", "POST"),
     ("/batch-read", "POST"),
@@ -61,6 +62,13 @@ const ADMIN: [(&str, &str); 43] = [
     ("/admin/atlas/plan", "POST"),
     ("/admin/atlas/cancel", "POST"),
     ("/admin/atlas/balance", "GET HEAD PUT DELETE"),
+    ("/admin/groups", "GET HEAD"),
+    ("/admin/groups/{group}", "GET HEAD PUT DELETE"),
+    ("/admin/groups/{group}/status", "GET HEAD"),
+    ("/admin/groups/{group}/plan", "POST"),
+    ("/admin/groups/{group}/routes", "GET HEAD"),
+    ("/admin/groups/{group}/hand-over", "POST"),
+    ("/admin/groups/{group}/take-over", "POST"),
     ("/admin/drain", "POST"),
     ("/admin/drives", "GET HEAD POST"),
     ("/admin/treode/drives", "GET HEAD POST"),
@@ -75,7 +83,7 @@ const ADMIN: [(&str, &str); 43] = [
 
 /// Both ports with their paths.
 fn ports(solo: &Solo) -> [(&str, &'static [(&'static str, &'static str)]); 2] {
-    [(&solo.server.http, &DATA), (&solo.server.admin, &ADMIN)]
+    [(&solo.server.http, DATA), (&solo.server.admin, ADMIN)]
 }
 
 /// Replaces the placeholders in a path.
@@ -84,6 +92,7 @@ fn example(table: &Table, path: &str) -> String {
         .replace("{name}", &table.name())
         .replace("{key}", "k")
         .replace("{fact}", "k")
+        .replace("{group}", "g")
         .replace("{catalogKey}", "k")
 }
 
@@ -151,7 +160,12 @@ fn every_method_that_is_listed_is_served_and_no_other() {
                         table.solo.admin("PUT", &format!("/admin/tables/{}", table.name()), &[], &id);
                     }
                     if methods.contains(&method) {
-                        assert!(!matches!(reply.status, 404 | 405 | 500..), "{method} {path}: {reply:?}");
+                        // This cell is in no group, and the answer to a HEAD has no body to say so.
+                        let lacks_group = path.starts_with("/admin/groups/g")
+                            && reply.status == 404
+                            && (method == "HEAD" || reply.text().contains("group-not-found"));
+                        let is_served = lacks_group || !matches!(reply.status, 404 | 405 | 500..);
+                        assert!(is_served, "{method} {path}: {reply:?}");
                     } else {
                         assert_eq!(
                             (reply.status, reply.said("allow")),

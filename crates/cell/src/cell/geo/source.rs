@@ -31,6 +31,9 @@ pub(super) const CHUNK_BYTES: usize = 512 << 10;
 /// How many single rows are read at once.
 const KEYS_AT_ONCE: usize = 8;
 
+/// The start of the refusal of a request for another cell.
+pub(super) const LEADS_ELSEWHERE: &str = "its address leads to the cell";
+
 /// A settled group at a consistent cut of the present.
 pub(super) struct GroupCut {
     pub(super) group: Arc<GeoGroup>,
@@ -74,7 +77,7 @@ impl Cell {
     async fn reply(&self, name: &str, request: LinkRequest) -> Result<LinkReply, GeoError> {
         if request.to != self.cell() {
             let (found, wanted) = (self.cell(), request.to);
-            return Err(GeoError::Refused(format!("its address leads to the cell {found}, not to {wanted}")));
+            return Err(GeoError::Refused(format!("{LEADS_ELSEWHERE} {found}, not to {wanted}")));
         }
         if let Question::Receipts(write) = request.question {
             self.hold_for(name, write).await?;
@@ -119,6 +122,7 @@ impl Cell {
         match question {
             Question::State => Ok(LinkAnswer::State),
             Question::Receipts(write) => Ok(LinkAnswer::Receipts(now.receipts(write.site))),
+            Question::Routes => self.own_routes(&now.group.name, soon()).await.map(LinkAnswer::Routes),
             Question::Changes(wanted) => self.changes(now, wanted).await.map(LinkAnswer::Changes),
             Question::Rows { range, at, from, have } => {
                 self.page_of(&now.group, *range, time(at), from, have).await

@@ -185,16 +185,19 @@ pub struct Layout {
 impl Layout {
     /// Tells how the layout of another cell differs from this one.
     pub fn difference(&self, other: &Layout, cell: &str) -> String {
+        self.other_id(other, cell).unwrap_or_else(|| {
+            let what = if self.cells == other.cells { "tables" } else { "cells" };
+            format!("the document of {cell} names other {what}; apply the same one to all cells")
+        })
+    }
+
+    /// Tells of a table that has another ID in another cell.
+    pub(crate) fn other_id(&self, other: &Layout, cell: &str) -> Option<String> {
         let mut pairs = self.shares.iter().flat_map(|own| other.shares.iter().map(move |it| (own, it)));
-        match pairs.find(|(own, it)| own.name == it.name && own.table != it.table) {
-            Some((own, it)) => format!(
-                "table {} has the ID {} here and {} in {cell}; create it with the same ID in all cells",
-                own.name, own.table, it.table
-            ),
-            None => {
-                let what = if self.cells == other.cells { "tables" } else { "cells" };
-                format!("the document of {cell} names other {what}; apply the same one to all cells")
-            }
-        }
+        let (own, it) = pairs.find(|(own, it)| own.name == it.name && own.table != it.table)?;
+        Some(format!(
+            "table {} has the ID {} here and {} in {cell}; create it with the same ID in all cells",
+            own.name, own.table, it.table
+        ))
     }
 }

@@ -8,6 +8,7 @@
 use super::copies::Receipt;
 use super::document::{GroupMember, Layout};
 use super::group::Lineage;
+use super::survey::CellRoutes;
 use super::watermarks::{Home, Watermarks};
 use crate::rules::wire;
 use bytes::Bytes;
@@ -42,6 +43,17 @@ pub trait Links: Send + Sync {
         member: &'a GroupMember,
         request: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, String>>;
+
+    /// Refuses an entry of [`GroupMember::at`] that these links cannot use.
+    fn check(&self, _url: &str) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+/// Whether an answer only tells why its peer could not answer. Another peer may do better.
+pub fn is_refusal(answer: &[u8]) -> bool {
+    const BYTES_MAX: usize = 4 << 10;
+    answer.len() <= BYTES_MAX && matches!(unpack::<Result<LinkReply, String>>(answer, BYTES_MAX), Ok(Err(_)))
 }
 
 /// A request of another cell.
@@ -76,6 +88,8 @@ pub(crate) enum Question {
     Keys { at: Option<TxClock>, rows: Vec<(TableId, Bytes)> },
     /// What the cell has of the site of this write. It waits a moment for the write.
     Receipts(Origin),
+    /// The cohorts of the cell, and its lag.
+    Routes,
 }
 
 /// See [`Question::Changes`].
@@ -131,6 +145,8 @@ pub(crate) enum LinkAnswer {
     Keys(Vec<Option<Copied>>),
     /// To [`Question::Receipts`], for each range.
     Receipts(Vec<Receipt>),
+    /// To [`Question::Routes`].
+    Routes(CellRoutes),
 }
 
 /// Writes of one site, in the order of their times.

@@ -127,6 +127,25 @@ impl GeoState {
         self.groups.values().find_map(|group| Some((group, group.ranges.iter().find(is_it)?)))
     }
 
+    /// Refuses a schema that does not fit the groups.
+    pub(crate) fn check_schema(&self, schema: &Schema) -> Result<(), String> {
+        for group in self.groups.values() {
+            for Share { table, name, .. } in group.ranges.iter().map(|range| &range.share) {
+                let why = match schema.table(name).filter(|it| it.id == *table) {
+                    None => "the other cells know it by its name and its ID",
+                    Some(it) if it.memory.is_some() => "a table in memory has no changes to copy",
+                    Some(it) if it.expire.is_some_and(|lifetime| lifetime.idle) => NO_IDLE,
+                    Some(_) => continue,
+                };
+                return Err(format!(
+                    "Table {name} is in group {}: {why}. Apply a document without the table first.",
+                    group.name
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Decides about the operations of a transaction, and gives them their fences and origins.
     pub(crate) fn admit(&self, site: SiteId, ops: &mut [RowOp]) -> Admission {
         if ops.iter().any(|op| !Origin::is_local(op.origin)) {

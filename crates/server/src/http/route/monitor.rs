@@ -32,7 +32,11 @@ impl Route {
     /// Whether the audit log records its POST, PUT and DELETE. Plans and queries change nothing,
     /// and programs repeat their facts every few seconds.
     pub(crate) fn is_audited(self) -> bool {
-        !matches!(self, Route::Monitor(route) if !matches!(route, MonitorRoute::Cancel | MonitorRoute::Balance))
+        match self {
+            Route::Monitor(route) if !matches!(route, MonitorRoute::Cancel | MonitorRoute::Balance) => false,
+            Route::Group(route) => route.is_audited(),
+            _ => true,
+        }
     }
 }
 

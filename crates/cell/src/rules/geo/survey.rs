@@ -1,0 +1,79 @@
+//! What operators see of all cells of a group: the plan for a document, and the routes.
+
+use serde::{Deserialize, Serialize};
+use skein_model::{CellId, HostId, TableId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What a document would mean for one cell.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct GroupPlan {
+    /// The name that the document gives this cell.
+    pub cell: String,
+    /// How many documents the group has had in this cell.
+    pub version: u64,
+    /// Whether the document differs from the present one.
+    pub changes: bool,
+    /// Its ranges.
+    pub ranges: Vec<RangePlan>,
+    /// Its other cells, by name.
+    pub others: BTreeMap<String, MemberPlan>,
+}
+
+/// A range of a planned document.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RangePlan {
+    /// The table, and the keys unless it is whole.
+    pub range: String,
+    /// The table's name.
+    pub table: String,
+    /// The table's ID in this cell.
+    pub id: TableId,
+    /// Whether the range is new in this cell.
+    pub is_new: bool,
+    /// Its rows in this cell. `None` if they could not be counted in time.
+    pub rows: Option<u64>,
+    /// The size of their keys and values, estimated from the first rows.
+    pub bytes: Option<u64>,
+}
+
+/// Another cell of a planned document.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MemberPlan {
+    /// Whether the present document does not name it.
+    pub is_new: bool,
+    /// Whether it has answered, and has the planned cells and tables.
+    pub agrees: bool,
+    /// Why the link from it would not work, even if it had the document.
+    pub trouble: Option<String>,
+}
+
+/// Where one cell of a group has its rows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CellRoutes {
+    /// Its name in the group.
+    pub name: String,
+    /// Its ID.
+    pub cell: CellId,
+    /// Its cohorts, in the order of the atlas.
+    pub cohorts: Vec<CohortRoute>,
+    /// How far it is behind each other cell. `None` before the first copy is complete.
+    pub lag_millis: BTreeMap<String, Option<u64>>,
+    /// Why nothing else is known of it.
+    pub trouble: Option<String>,
+}
+
+/// A cohort of some cell.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CohortRoute {
+    /// Its hosts.
+    pub hosts: BTreeSet<HostId>,
+    /// Its leader.
+    pub leader: Option<HostId>,
+    /// The address of the leader's data port.
+    pub addr: Option<String>,
+}

@@ -1,0 +1,42 @@
+//! The descriptions of the routes of groups.
+
+use super::Facts;
+use crate::http::route::{GroupRoute, Verb};
+
+pub(super) fn describe(route: GroupRoute, verb: Verb) -> Facts {
+    const JSON: &str = "application/json";
+    const BINARY: &str = "application/octet-stream";
+    let document = Some((JSON, "Value"));
+    let (summary, parameters, body) = match (route, verb) {
+        (GroupRoute::Link, _) => {
+            ("For the other cells of a group: its changes.", vec![], Some((BINARY, "Value")))
+        }
+        (GroupRoute::List, _) => ("The groups of this cell.", vec![], None),
+        (GroupRoute::Document, Verb::Put) => {
+            ("Join a group, or replace its document.", vec!["If-Match", "onlyAbsent"], document)
+        }
+        (GroupRoute::Document, Verb::Delete) => ("Leave a group. The rows stay.", vec![], None),
+        (GroupRoute::Document, _) => {
+            ("The document of a group; ETag is its version.", vec!["If-None-Match"], None)
+        }
+        (GroupRoute::Status, _) => ("The writers of a group, and its links into this cell.", vec![], None),
+        (GroupRoute::Plan, _) => ("What a document would copy. Changes nothing.", vec![], document),
+        (GroupRoute::Routes, _) => ("The cohorts, leaders and lag of all cells of a group.", vec![], None),
+        (GroupRoute::HandOver, _) => ("Make another cell the writer.", vec!["toCell", "groupTable"], None),
+        (GroupRoute::TakeOver, _) => {
+            ("Make this cell the writer in place of lost ones.", vec!["atCell", "lost", "groupTable"], None)
+        }
+    };
+    let media = Some(if route == GroupRoute::Link { BINARY } else { JSON });
+    Facts { summary, parameters, body, answers: vec![(200, "Done.")], media, schema: None }
+}
+
+/// The parameters that only these routes have: reference, name, place, whether it is required, and
+/// description.
+pub(super) const PARAMETERS: &[(&str, &str, &str, bool, &str)] = &[
+    ("group", "group", "path", true, "The group's name."),
+    ("toCell", "to", "query", true, "The name of the new writer."),
+    ("atCell", "at", "query", true, "The name of this cell. Any other cell refuses the request."),
+    ("lost", "lost", "query", true, "The names of the lost cells, separated by commas."),
+    ("groupTable", "table", "query", false, "Only the ranges of this table."),
+];

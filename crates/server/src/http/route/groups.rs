@@ -1,0 +1,71 @@
+//! The routes of groups: the link between cells, and their administration.
+
+use super::{ADMIN, DATA, Found, Needs, Port, Route, RouteSpec, Verb, post, read};
+use skein_model::access::Action;
+
+/// A route that concerns groups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum GroupRoute {
+    /// The requests of other cells.
+    Link,
+    List,
+    Document,
+    Status,
+    Plan,
+    Routes,
+    HandOver,
+    TakeOver,
+}
+
+impl GroupRoute {
+    pub(super) fn needs(self, verb: Verb) -> Needs {
+        const SEE: Needs = Needs::OneOf(&[Action::Observe, Action::Operate]);
+        match self {
+            // The right names the group, so the handler checks it.
+            Self::Link => Needs::User,
+            Self::List | Self::Status | Self::Routes => SEE,
+            Self::Document if matches!(verb, Verb::Get | Verb::Head) => SEE,
+            // A document lets other machines read and write tables, as a new user would. A plan
+            // counts the rows of any range, and so reveals keys.
+            Self::Document | Self::Plan => Needs::OneOf(&[Action::Access]),
+            Self::HandOver | Self::TakeOver => Needs::OneOf(&[Action::Operate]),
+        }
+    }
+
+    /// See [`Route::is_audited`].
+    pub(super) fn is_audited(self) -> bool {
+        !matches!(self, Self::Link | Self::Plan)
+    }
+}
+
+pub(super) static GROUP_ROUTES: &[RouteSpec] = &[
+    post(Route::Group(GroupRoute::Link), &["/flock/groups/{group}/link"], DATA),
+    read(Route::Group(GroupRoute::List), &["/admin/groups"], ADMIN),
+    RouteSpec {
+        route: Route::Group(GroupRoute::Document),
+        paths: &["/admin/groups/{group}"],
+        ports: ADMIN,
+        verbs: &[Verb::Get, Verb::Head, Verb::Put, Verb::Delete],
+        allow: "GET, HEAD, PUT, DELETE, OPTIONS",
+    },
+    read(Route::Group(GroupRoute::Status), &["/admin/groups/{group}/status"], ADMIN),
+    post(Route::Group(GroupRoute::Plan), &["/admin/groups/{group}/plan"], ADMIN),
+    read(Route::Group(GroupRoute::Routes), &["/admin/groups/{group}/routes"], ADMIN),
+    post(Route::Group(GroupRoute::HandOver), &["/admin/groups/{group}/hand-over"], ADMIN),
+    post(Route::Group(GroupRoute::TakeOver), &["/admin/groups/{group}/take-over"], ADMIN),
+];
+
+/// Finds the route of a path that does not end in a slash. The key is the name of the group.
+pub(super) fn find(port: Port, path: &str) -> Option<Found<'_>> {
+    GROUP_ROUTES.iter().filter(|spec| spec.ports.contains(&port)).find_map(|spec| {
+        let pattern = spec.paths.first()?;
+        let key = match pattern.split_once("{group}") {
+            Some((before, after)) => {
+                let name = path.strip_prefix(before)?.strip_suffix(after)?;
+                (!name.is_empty() && !name.contains('/')).then_some(name)?
+            }
+            None => (*pattern == path).then_some("")?,
+        };
+        Some(Found { spec, table: "", key })
+    })
+}

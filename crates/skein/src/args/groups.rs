@@ -1,0 +1,126 @@
+//! The arguments of `skein group`.
+
+use super::AdminArgs;
+use crate::trouble::{Exit, Trouble};
+use clap::{Args, Subcommand};
+use std::path::PathBuf;
+
+pub(super) const GROUP_HELP: &str = "\
+Examples:
+  skein group plan shop.json --admin-url https://ams:9990,https://osl:9990
+  skein group apply shop.json --admin-url https://ams:9990,https://osl:9990
+  skein group status shop
+  skein group hand-over shop --to osl               a planned change of the writer; loses nothing
+  skein group take-over shop --at osl --lost ams    after ams has failed
+
+A group copies tables between cells. Each cell gets the same document (more in docs/GROUPS.md):
+  {\"cells\":  {\"ams\": {\"cell\": \"0xA1\", \"at\": [\"https://ams:7070\"]},
+              \"osl\": {\"cell\": \"0xB2\", \"at\": [\"https://osl:7070\"]}},
+   \"tables\": [{\"table\": \"orders\", \"writer\": \"ams\"}, {\"table\": \"carts\", \"writer\": \"all\"}]}
+For several cells, SKEIN_TOKEN has one token for each, separated by commas and in the same order.";
+
+/// Arguments of `skein group`.
+#[derive(Debug, Args)]
+pub struct GroupArgs {
+    /// Admin URL of any peer of a cell. plan, apply, status and remove take one for each cell
+    #[arg(
+        long,
+        visible_alias = "url",
+        env = "SKEIN_ADMIN_URL",
+        default_value = "http://127.0.0.1:9990",
+        value_delimiter = ',',
+        global = true
+    )]
+    pub admin_url: Vec<String>,
+    /// The action.
+    #[command(subcommand)]
+    pub verb: GroupVerb,
+}
+
+impl GroupArgs {
+    /// The admin port for an action that addresses one cell.
+    pub fn admin(&self) -> Result<AdminArgs, Trouble> {
+        match &self.admin_url[..] {
+            [url] => Ok(AdminArgs { admin_url: url.clone() }),
+            _ => {
+                Err(Trouble::new(Exit::Config, "this command addresses one cell")
+                    .next("give one --admin-url"))
+            }
+        }
+    }
+}
+
+/// Actions of `skein group`.
+#[derive(Debug, Subcommand)]
+pub enum GroupVerb {
+    /// Check a document and show what it would copy, without changing anything
+    Plan(GroupFileArgs),
+    /// Check a document in all named cells, and then give it to them
+    Apply(GroupFileArgs),
+    /// Show the writers of a group, how far each link is behind, and why it waits
+    Status {
+        /// The group [default: all groups]
+        name: Option<String>,
+        /// Print JSON, one line for each group and cell
+        #[arg(long)]
+        json: bool,
+    },
+    /// Show the cohorts, leaders, addresses and lag of all cells of a group
+    Routes {
+        /// The group
+        name: String,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Make another cell the writer, without losing a write. Addresses the cell that writes now
+    HandOver {
+        /// The group
+        name: String,
+        /// The new writer
+        #[arg(long, value_name = "CELL")]
+        to: String,
+        /// Only this table [default: all that the cell writes]
+        #[arg(long)]
+        table: Option<String>,
+    },
+    /// Make a cell the writer in place of a lost one. Writes that have not arrived become strays
+    TakeOver(TakeOverArgs),
+    /// Take cells out of a group. They keep their rows, and accept writes of all of them
+    Remove {
+        /// The group
+        name: String,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+/// The document of a group.
+#[derive(Debug, Args)]
+pub struct GroupFileArgs {
+    /// File with the document as JSON
+    pub file: PathBuf,
+    /// The group's name [default: that of the file, without its extension]
+    #[arg(long)]
+    pub name: Option<String>,
+}
+
+/// Arguments of `skein group take-over`.
+#[derive(Debug, Args)]
+pub struct TakeOverArgs {
+    /// The group
+    pub name: String,
+    /// The new writer. --admin-url has to lead to this cell
+    #[arg(long, value_name = "CELL")]
+    pub at: String,
+    /// The lost writer, and all other cells that cannot be reached
+    #[arg(long, value_name = "CELL", required = true, value_delimiter = ',')]
+    pub lost: Vec<String>,
+    /// Only this table [default: all that the lost cells write]
+    #[arg(long)]
+    pub table: Option<String>,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    pub yes: bool,
+}

@@ -1,0 +1,127 @@
+//! `skein group`: replication between cells.
+
+mod apply;
+mod status;
+mod writers;
+
+pub use status::summary;
+
+use crate::args::{AdminArgs, GroupArgs, GroupVerb};
+use crate::atlas::confirmed;
+use crate::client::{Call, Connection, path_segment};
+use crate::output;
+use crate::status::{connection, parse, request};
+use crate::trouble::{Exit, Trouble};
+use http::Method;
+use serde::de::DeserializeOwned;
+use skein_server::groups::GroupLine;
+use std::time::{Duration, UNIX_EPOCH};
+
+/// Runs `skein group`.
+pub async fn run(args: GroupArgs) -> Result<Exit, Trouble> {
+    match &args.verb {
+        GroupVerb::Plan(file) => apply::plan(CellAdmin::all(&args)?, file).await,
+        GroupVerb::Apply(file) => apply::apply(CellAdmin::all(&args)?, file).await,
+        GroupVerb::Status { name, json } => {
+            status::status(CellAdmin::all(&args)?, name.as_deref(), *json).await
+        }
+        GroupVerb::Routes { name, json } => status::routes(CellAdmin::new(args.admin()?)?, name, *json).await,
+        GroupVerb::HandOver { name, to, table } => {
+            writers::hand_over(CellAdmin::new(args.admin()?)?, name, to, table.as_deref()).await
+        }
+        GroupVerb::TakeOver(take_over) => writers::take_over(CellAdmin::new(args.admin()?)?, take_over).await,
+        GroupVerb::Remove { name, yes } => remove(CellAdmin::all(&args)?, name, *yes).await,
+    }
+}
+
+/// The admin port of one cell.
+struct CellAdmin {
+    args: AdminArgs,
+    connection: Connection,
+}
+
+impl CellAdmin {
+    fn new(args: AdminArgs) -> Result<CellAdmin, Trouble> {
+        Ok(CellAdmin { connection: connection(&args, "cannot use --admin-url")?, args })
+    }
+
+    /// One for each `--admin-url`. Each cell has its own users, so `SKEIN_TOKEN` may be a list.
+    fn all(args: &GroupArgs) -> Result<Vec<CellAdmin>, Trouble> {
+        let cells = args.admin_url.iter().map(|url| CellAdmin::new(AdminArgs { admin_url: url.clone() }));
+        let mut cells = cells.collect::<Result<Vec<_>, _>>()?;
+        let tokens = std::env::var("SKEIN_TOKEN").unwrap_or_default();
+        let tokens: Vec<&str> = tokens.split(',').collect();
+        if 1 < tokens.len() {
+            if tokens.len() != cells.len() {
+                return Err(Trouble::new(Exit::Config, format!("SKEIN_TOKEN has {} tokens", tokens.len()))
+                    .next("give one token for each --admin-url, in the same order"));
+            }
+            for (cell, token) in cells.iter_mut().zip(tokens) {
+                cell.connection.use_token(Some(token).filter(|it| !it.is_empty()).map(Into::into));
+            }
+        }
+        Ok(cells)
+    }
+
+    /// Makes a request, and parses its answer. An error begins with `what`, and names the URL.
+    async fn ask<T: DeserializeOwned>(&mut self, what: &str, call: Call) -> Result<T, Trouble> {
+        let what = format!("{what} at {}", self.args.admin_url);
+        parse(&request(&mut self.connection, &self.args, &what, call).await?, &what)
+    }
+}
+
+/// A request about a group. `rest` follows the group's name in the path.
+fn call(method: Method, name: &str, rest: &str) -> Call {
+    Call::new(method, format!("/admin/groups/{}{rest}", path_segment(name)))
+}
+
+/// A number with commas between the thousands.
+fn thousands(number: u64) -> String {
+    match number / 1000 {
+        0 => number.to_string(),
+        more => format!("{},{:03}", thousands(more), number % 1000),
+    }
+}
+
+/// A time in microseconds since 1970, to the millisecond.
+fn moment(micros: u64) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_micros(micros)).to_string()
+}
+
+async fn remove(mut cells: Vec<CellAdmin>, name: &str, yes: bool) -> Result<Exit, Trouble> {
+    let what = format!("cannot remove group {name}");
+    if !yes {
+        let urls: Vec<&str> = cells.iter().map(|cell| &cell.args.admin_url[..]).collect();
+        output::out(format_args!(
+            "At {}, this stops all copies of group {name}. The rows stay, and all of them can be written.",
+            urls.join(" and ")
+        ));
+        if !confirmed()? {
+            output::out("nothing changed");
+            return Ok(Exit::Done);
+        }
+    }
+    let (mut exit, mut left) = (Exit::Done, Vec::<GroupLine>::new());
+    for cell in &mut cells {
+        match cell.ask::<GroupLine>(&what, call(Method::DELETE, name, "")).await {
+            Ok(group) => {
+                output::out(format_args!("{} has left group {name}, and keeps its rows", group.cell));
+                left.push(group);
+            }
+            Err(trouble) => exit = go_on(&trouble),
+        }
+    }
+    let others = left.first().into_iter().flat_map(|group| &group.others);
+    for other in others.filter(|other| left.iter().all(|group| group.cell != **other)) {
+        output::out(format_args!(
+            "{other} may still be in it; remove it there, too, or apply a new document"
+        ));
+    }
+    Ok(exit)
+}
+
+/// Prints the failure of one cell, so that the command can go on with the others.
+fn go_on(trouble: &Trouble) -> Exit {
+    output::err(trouble.render().trim_end());
+    trouble.exit()
+}

@@ -1,0 +1,160 @@
+//! `skein group plan` and `skein group apply`.
+
+use super::{CellAdmin, call, go_on, thousands};
+use crate::args::GroupFileArgs;
+use crate::output;
+use crate::status::columns;
+use crate::trouble::{Exit, Trouble};
+use bytes::Bytes;
+use http::Method;
+use skein_cell::geo::{GroupDocument, GroupPlan, RangePlan};
+use skein_server::groups::GroupLine;
+use skein_server::operating::size;
+
+/// The pace of a first copy that the plan assumes. Only its order of magnitude matters.
+const ROWS_PER_SECOND: u64 = 50_000;
+const BYTES_PER_SECOND: u64 = 20 << 20;
+
+/// A document that all named cells would accept.
+struct CheckedGroup {
+    name: String,
+    text: Bytes,
+    document: GroupDocument,
+    /// In the order of the cells.
+    plans: Vec<GroupPlan>,
+}
+
+pub(super) async fn plan(mut cells: Vec<CellAdmin>, args: &GroupFileArgs) -> Result<Exit, Trouble> {
+    let checked = check(&mut cells, args).await?;
+    let rows = copies(&checked.plans, checked.document.bytes_per_second.map(Into::into));
+    match (rows.is_empty(), checked.plans.iter().any(|plan| plan.changes)) {
+        (false, _) => output::out(columns(&rows).trim_end()),
+        (true, true) => output::out("no rows to copy"),
+        (true, false) => output::out("nothing would change"),
+    }
+    for cell in checked.not_asked() {
+        output::out(format_args!("{cell} was not asked; add its --admin-url to check it and count its rows"));
+    }
+    Ok(if checked.warn() { Exit::Failed } else { Exit::Done })
+}
+
+pub(super) async fn apply(mut cells: Vec<CellAdmin>, args: &GroupFileArgs) -> Result<Exit, Trouble> {
+    let checked = check(&mut cells, args).await?;
+    let (name, mut exit, mut lacking) = (&checked.name, Exit::Done, Vec::new());
+    for (cell, plan) in cells.iter_mut().zip(&checked.plans) {
+        let put = call(Method::PUT, name, "").body(checked.text.clone());
+        let put = match plan.version {
+            0 => put.header("if-none-match", "*"),
+            version => put.header("if-match", format!("\"{version}\"")),
+        };
+        match cell.ask::<GroupLine>(&format!("cannot apply group {name}"), put).await {
+            Ok(_) if plan.changes => {
+                output::out(format_args!("{} has the document of {name} now", plan.cell))
+            }
+            Ok(_) => output::out(format_args!("{} had this document of {name} already", plan.cell)),
+            Err(trouble) => {
+                exit = go_on(&trouble);
+                lacking.push(&plan.cell);
+            }
+        }
+    }
+    for cell in checked.not_asked() {
+        match checked.plans.iter().any(|plan| plan.others.get(cell).is_some_and(|it| it.agrees)) {
+            true => output::out(format_args!("{cell} was not asked; it has the same cells and tables")),
+            false => lacking.push(cell),
+        }
+    }
+    for cell in lacking {
+        output::out(format_args!(
+            "{cell} may lack the document, and its links wait for it; run this command with its --admin-url"
+        ));
+    }
+    checked.warn();
+    Ok(exit)
+}
+
+/// Reads the document, and has each cell plan it.
+async fn check(cells: &mut [CellAdmin], args: &GroupFileArgs) -> Result<CheckedGroup, Trouble> {
+    let unusable = || Trouble::new(Exit::Config, format!("cannot use {}", args.file.display()));
+    let text = Bytes::from(std::fs::read(&args.file).map_err(|error| unusable().because_of(&error))?);
+    let document: GroupDocument = serde_json::from_slice(&text)
+        .map_err(|error| unusable().because(error).next("skein group --help shows a document"))?;
+    let stem = || args.file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+    let (name, mut plans) = (args.name.clone().unwrap_or_else(stem), Vec::<GroupPlan>::new());
+    let what = format!("nothing changed: cannot plan group {name}");
+    for cell in cells {
+        let plan: GroupPlan = cell.ask(&what, call(Method::POST, &name, "/plan").body(text.clone())).await?;
+        if let Some(why) = plans.iter().find_map(|earlier| fault(earlier, &plan)) {
+            return Err(Trouble::new(Exit::Failed, what).because(why));
+        }
+        plans.push(plan);
+    }
+    Ok(CheckedGroup { name, text, document, plans })
+}
+
+/// Why two plans do not go together.
+fn fault(one: &GroupPlan, other: &GroupPlan) -> Option<String> {
+    if one.cell == other.cell {
+        return Some(format!("two of the admin URLs lead to {}; give one for each cell", one.cell));
+    }
+    one.ranges.iter().find_map(|own| {
+        let theirs = other.ranges.iter().find(|it| it.table == own.table && it.id != own.id)?;
+        Some(format!(
+            "table {} has the ID {} in {} and {} in {}; create it with the same ID in all cells",
+            own.table, own.id, one.cell, theirs.id, other.cell
+        ))
+    })
+}
+
+impl CheckedGroup {
+    fn not_asked(&self) -> impl Iterator<Item = &String> {
+        self.document.cells.keys().filter(|cell| self.plans.iter().all(|plan| plan.cell != **cell))
+    }
+
+    /// Prints the links that would not work. Returns whether there are any.
+    fn warn(&self) -> bool {
+        let mut has_any = false;
+        for plan in &self.plans {
+            for (other, why) in plan.others.iter().filter_map(|(name, it)| Some((name, it.trouble.as_ref()?)))
+            {
+                output::err(format_args!("warning: {} cannot copy from {other}: {why}", plan.cell));
+                has_any = true;
+            }
+        }
+        has_any
+    }
+}
+
+/// One line for each first copy.
+fn copies(plans: &[GroupPlan], limit: Option<u64>) -> Vec<Vec<String>> {
+    let has_had = |plan: &GroupPlan, name: &str| plan.ranges.iter().any(|it| it.range == name && !it.is_new);
+    let mut lines = Vec::new();
+    for (position, source) in plans.iter().enumerate() {
+        for range in source.ranges.iter().filter(|range| range.rows != Some(0)) {
+            // Cells that have had the range have the same rows, so one of them is enough.
+            if !range.is_new && plans[..position].iter().any(|earlier| has_had(earlier, &range.range)) {
+                continue;
+            }
+            for (target, member) in &source.others {
+                let is_new_there = plans.iter().any(|it| it.cell == *target && !has_had(it, &range.range));
+                if range.is_new || member.is_new || is_new_there {
+                    let line = [range.range.clone(), format!("{} -> {target}", source.cell)];
+                    lines.push(line.into_iter().chain(amount(range, limit)).collect());
+                }
+            }
+        }
+    }
+    lines
+}
+
+/// The rows, the bytes and the time of a copy.
+fn amount(range: &RangePlan, limit: Option<u64>) -> Vec<String> {
+    let Some((rows, bytes)) = range.rows.zip(range.bytes) else { return vec!["rows not counted".to_owned()] };
+    let pace = limit.map_or(BYTES_PER_SECOND, |limit| limit.min(BYTES_PER_SECOND));
+    let time = match rows.div_ceil(ROWS_PER_SECOND).max(bytes.div_ceil(pace)) {
+        seconds @ ..120 => format!("about {seconds} s"),
+        seconds @ ..7200 => format!("about {} min", seconds / 60),
+        seconds => format!("about {} h", seconds / 3600),
+    };
+    vec![format!("{} row{}", thousands(rows), if rows == 1 { "" } else { "s" }), size(bytes), time]
+}

@@ -1,0 +1,162 @@
+//! `skein group status` and `skein group routes`.
+
+use super::{CellAdmin, call, go_on, thousands};
+use crate::client::{Call, Connection};
+use crate::output;
+use crate::status::columns;
+use crate::trouble::{Exit, Trouble};
+use crate::units::date_and_time;
+use http::Method;
+use skein_cell::geo::{ALL_CELLS, CellRoutes, GroupStatus, LinkStatus, RangeStatus};
+use skein_server::groups::GroupLine;
+use skein_server::operating::list;
+use std::fmt::Write as _;
+
+fn list_call() -> Call {
+    Call::new(Method::GET, "/admin/groups")
+}
+
+/// The line about groups in `skein status`. `None` if the cell has none, or does not tell.
+pub async fn summary(admin: &mut Connection) -> Option<String> {
+    let groups: Vec<GroupLine> = serde_json::from_slice(&admin.call(list_call()).await.ok()?.body).ok()?;
+    let groups: Vec<String> = groups
+        .iter()
+        .map(|it| format!("{} (as {}, with {})", it.name, it.cell, it.others.join(", ")))
+        .collect();
+    (!groups.is_empty()).then(|| format!("groups: {}; see skein group status", groups.join(", ")))
+}
+
+pub(super) async fn status(
+    mut cells: Vec<CellAdmin>,
+    name: Option<&str>,
+    json: bool,
+) -> Result<Exit, Trouble> {
+    let mut exit = Exit::Done;
+    for cell in &mut cells {
+        if let Err(trouble) = show(cell, name, json).await {
+            exit = go_on(&trouble);
+        }
+    }
+    Ok(exit)
+}
+
+async fn show(cell: &mut CellAdmin, name: Option<&str>, json: bool) -> Result<(), Trouble> {
+    let what = "cannot show the groups";
+    let names: Vec<String> = match name {
+        Some(name) => vec![name.to_owned()],
+        None => cell.ask::<Vec<GroupLine>>(what, list_call()).await?.into_iter().map(|it| it.name).collect(),
+    };
+    if names.is_empty() && !json {
+        output::out(format_args!("the cell at {} is in no group", cell.args.admin_url));
+    }
+    for group in &names {
+        let call = call(Method::GET, group, "/status");
+        if json {
+            output::out(cell.ask::<serde_json::Value>(what, call).await?);
+            continue;
+        }
+        let status: GroupStatus = cell.ask(what, call).await?;
+        if name.is_none() {
+            output::out(format_args!("group {group}"));
+        }
+        output::out(render(&status).trim_end());
+    }
+    Ok(())
+}
+
+fn render(status: &GroupStatus) -> String {
+    let lines: Vec<Vec<String>> = status.links.iter().map(|link| link_line(status, link)).collect();
+    let mut text = String::new();
+    // Writing to a String does not fail.
+    for (line, link) in columns(&lines).lines().zip(&status.links) {
+        let _ = writeln!(text, "{line}");
+        if let Some(why) = &link.waits {
+            let since = link.waits_since.map(|time| format!(" since {}", date_and_time(time)));
+            let _ = writeln!(text, "  waits{}: {why}", since.unwrap_or_default());
+        }
+        for merge in &link.merges {
+            let _ = writeln!(text, "  merging {}: {} rows so far", merge.range, thousands(merge.rows));
+            if merge.needs_consent {
+                let _ = writeln!(
+                    text,
+                    "  {} has deleted {} of them, such as {:?}; to delete them here: skein group repair {} --yes-delete",
+                    link.from,
+                    thousands(merge.deletions),
+                    merge.first_deletions.first().map_or("", String::as_str),
+                    status.name
+                );
+            }
+        }
+    }
+    let ranges: Vec<String> = status.ranges.iter().map(range_text).collect();
+    let _ = writeln!(text, "{}  writers: {}", status.cell, ranges.join(", "));
+    text
+}
+
+fn link_line(status: &GroupStatus, link: &LinkStatus) -> Vec<String> {
+    let state = match (link.lapsed, link.consistent) {
+        (true, _) => "lapsed",
+        (false, true) => "consistent",
+        (false, false) => "not consistent",
+    };
+    vec![
+        status.cell.clone(),
+        format!("from {}", link.from),
+        link.lag_seconds
+            .map_or_else(|| "no complete copy yet".to_owned(), |lag| format!("{lag:.1} s behind")),
+        format!("{} rows/s", thousands(link.rows_per_second.round() as u64)),
+        state.to_owned(),
+    ]
+}
+
+/// The table, and the keys unless it is whole.
+pub(super) fn range_name(range: &RangeStatus) -> String {
+    match (&range.key[..], &range.end) {
+        ("", None) => range.table.clone(),
+        (key, None) => format!("{} from {key:?}", range.table),
+        (key, Some(end)) => format!("{} from {key:?} to {end:?}", range.table),
+    }
+}
+
+fn range_text(range: &RangeStatus) -> String {
+    let writer = if range.writer == ALL_CELLS { "all cells" } else { &range.writer };
+    let notes = [
+        (range.changing, " (changing)"),
+        (range.filling, " (filling: reads wait for the first copy)"),
+        (range.cleaning, " (replacing stray writes)"),
+    ];
+    let notes: String = notes.into_iter().filter_map(|(holds, note)| holds.then_some(note)).collect();
+    format!("{} by {writer}{notes}", range_name(range))
+}
+
+pub(super) async fn routes(mut cell: CellAdmin, name: &str, json: bool) -> Result<Exit, Trouble> {
+    let (what, call) = ("cannot show the routes", call(Method::GET, name, "/routes"));
+    if json {
+        output::out(cell.ask::<serde_json::Value>(what, call).await?);
+        return Ok(Exit::Done);
+    }
+    let cells: Vec<CellRoutes> = cell.ask(what, call).await?;
+    let mut rows = vec![["CELL", "COHORT", "LEADER", "ADDRESS", "HOSTS", "BEHIND"].map(str::to_owned)];
+    for cell in &cells {
+        let lag = |(from, millis): (&String, &Option<u64>)| match millis {
+            Some(millis) => format!("{from} {:.1} s", *millis as f64 / 1e3),
+            None => format!("{from} (no complete copy)"),
+        };
+        let behind = cell.lag_millis.iter().map(lag).collect::<Vec<_>>().join(", ");
+        rows.extend(cell.cohorts.iter().enumerate().map(|(index, cohort)| {
+            [
+                cell.name.clone(),
+                index.to_string(),
+                cohort.leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string()),
+                cohort.addr.clone().unwrap_or_else(|| "-".to_owned()),
+                list(&cohort.hosts),
+                behind.clone(),
+            ]
+        }));
+    }
+    output::out(columns(&rows).trim_end());
+    for (cell, why) in cells.iter().filter_map(|cell| Some((&cell.name, cell.trouble.as_ref()?))) {
+        output::out(format_args!("{cell} did not answer: {why}"));
+    }
+    Ok(Exit::Done)
+}

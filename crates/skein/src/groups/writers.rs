@@ -1,0 +1,79 @@
+//! `skein group hand-over` and `skein group take-over`.
+
+use super::status::range_name;
+use super::{CellAdmin, call, moment};
+use crate::args::TakeOverArgs;
+use crate::atlas::confirmed;
+use crate::client::path_segment;
+use crate::output;
+use crate::trouble::{Exit, Trouble};
+use http::Method;
+use skein_cell::geo::{GroupStatus, NewWriter};
+
+fn only(table: Option<&str>) -> String {
+    table.map(|table| format!("&table={}", path_segment(table))).unwrap_or_default()
+}
+
+pub(super) async fn hand_over(
+    mut cell: CellAdmin,
+    name: &str,
+    to: &str,
+    table: Option<&str>,
+) -> Result<Exit, Trouble> {
+    let call = call(Method::POST, name, &format!("/hand-over?to={}{}", path_segment(to), only(table)));
+    for new in cell.ask::<Vec<NewWriter>>("cannot hand over", call).await? {
+        output::out(format_args!("{} accepts writes of {}. No write was lost.", new.writer, new.range));
+    }
+    Ok(Exit::Done)
+}
+
+pub(super) async fn take_over(mut cell: CellAdmin, args: &TakeOverArgs) -> Result<Exit, Trouble> {
+    let (what, TakeOverArgs { name, at, lost, table, yes }) = ("cannot take over", args);
+    if !yes {
+        let status: GroupStatus = cell.ask(what, call(Method::GET, name, "/status")).await?;
+        // Otherwise the cell refuses the request, and says why.
+        if let Some(warning) = warning(&status, args) {
+            output::out(warning);
+            if !confirmed()? {
+                output::out("nothing changed");
+                return Ok(Exit::Done);
+            }
+        }
+    }
+    let query =
+        format!("at={}&lost={}{}", path_segment(at), path_segment(&lost.join(",")), only(table.as_deref()));
+    for new in
+        cell.ask::<Vec<NewWriter>>(what, call(Method::POST, name, &format!("/take-over?{query}"))).await?
+    {
+        let marks = new.has_until.iter().filter(|(cell, _)| lost.contains(cell));
+        let marks = marks.map(|(cell, time)| match time {
+            0 => format!(" It has no writes of {cell}."),
+            time => format!(" It has all that {cell} acknowledged up to {}.", moment(*time)),
+        });
+        output::out(format_args!(
+            "{} accepts writes of {}.{}",
+            new.writer,
+            new.range,
+            marks.collect::<String>()
+        ));
+    }
+    Ok(Exit::Done)
+}
+
+/// What an operator should know before a take-over. `None` if it is meant for another cell.
+fn warning(status: &GroupStatus, args: &TakeOverArgs) -> Option<String> {
+    let ranges = status.ranges.iter().filter(|range| {
+        args.lost.contains(&range.writer) && args.table.as_ref().is_none_or(|table| *table == range.table)
+    });
+    let ranges: Vec<String> = ranges.map(range_name).collect();
+    let ranges = if ranges.is_empty() { "what the lost cells write".to_owned() } else { ranges.join(", ") };
+    let mut lines = vec![format!("This makes {} the writer of {ranges}.", args.at)];
+    for link in status.links.iter().filter(|link| args.lost.contains(&link.from)) {
+        let after = link.complete_until.map(|time| format!(" after {}", moment(time))).unwrap_or_default();
+        lines.push(format!("What {} has acknowledged{after} may become stray writes.", link.from));
+        if link.waits.is_none() {
+            lines.push(format!("{} still answers; skein group hand-over would lose nothing.", link.from));
+        }
+    }
+    (status.cell == args.at).then(|| lines.join("\n"))
+}

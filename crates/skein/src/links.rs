@@ -1,0 +1,242 @@
+//! Carries the requests of links to the other cells of a group, over HTTP.
+//!
+//! Each request goes to the address that has answered last, and then to the others. The credentials
+//! for a cell are two files, `CELL.token` and `CELL.pem`, which may change while the server runs.
+
+use crate::client::{Answer, Call, ClientError, Connection};
+use crate::config::is_this_machine;
+use bytes::Bytes;
+use http::{Method, StatusCode};
+use skein_cell::geo::{ANSWER_BYTES_MAX, GroupMember, Links, is_refusal};
+use skein_client::{Address, Connector, Token};
+use skein_model::locked;
+use std::collections::BTreeMap;
+use std::error::Error as _;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use std::{fs, io};
+use tokio::time::{Instant, timeout};
+
+/// The default directory of the credentials, within the data directory.
+pub const CREDENTIALS_DIR: &str = "groups";
+/// The interval at which the credentials are read again.
+const READ_EVERY: Duration = Duration::from_secs(1);
+/// The timeout for a new connection while other addresses are left to try.
+const CONNECT_WITHIN: Duration = Duration::from_secs(2);
+/// A connection that was idle for longer is not used again, because a firewall may have dropped it.
+const IDLE_FOR: Duration = Duration::from_secs(20);
+/// The most idle connections to one cell.
+const IDLE_MAX: usize = 16;
+
+/// The links of one peer.
+pub struct HttpLinks {
+    dir: PathBuf,
+    /// By name, each with the time at which its credentials were read.
+    cells: Mutex<BTreeMap<String, (Instant, Arc<OtherCell>)>>,
+}
+
+/// The content of a cell's two files.
+#[derive(PartialEq, Eq)]
+struct LinkCredentials {
+    token: Option<String>,
+    pem: Option<String>,
+}
+
+/// Another cell, for as long as its credentials stay the same.
+struct OtherCell {
+    credentials: LinkCredentials,
+    tls: Connector,
+    /// The address to try first.
+    preferred: Mutex<String>,
+    /// Open connections, each with its URL and the time of its last use.
+    idle: Mutex<Vec<(String, Instant, Connection)>>,
+}
+
+/// A request to one address. Unless it succeeds, later requests begin at the next address. That
+/// includes a request that its caller has dropped at a deadline.
+struct LinkAttempt<'a> {
+    cell: &'a OtherCell,
+    url: &'a str,
+    next: &'a str,
+    has_succeeded: bool,
+}
+
+impl Drop for LinkAttempt<'_> {
+    fn drop(&mut self) {
+        if !self.has_succeeded {
+            locked(&self.cell.idle).retain(|(url, ..)| url != self.url);
+        }
+        let preferred = if self.has_succeeded { self.url } else { self.next };
+        preferred.clone_into(&mut locked(&self.cell.preferred));
+    }
+}
+
+impl HttpLinks {
+    /// Links with the credentials in this directory, which need not exist.
+    pub fn new(dir: PathBuf) -> HttpLinks {
+        HttpLinks { dir, cells: Mutex::default() }
+    }
+
+    fn file(&self, name: &str, ending: &str) -> PathBuf {
+        self.dir.join(format!("{name}.{ending}"))
+    }
+
+    async fn cell(&self, name: &str) -> Result<Arc<OtherCell>, String> {
+        let known = match locked(&self.cells).get(name) {
+            Some((read, cell)) if read.elapsed() < READ_EVERY => return Ok(cell.clone()),
+            known => known.map(|(_, cell)| cell.clone()),
+        };
+        let (token, pem) = (self.file(name, "token"), self.file(name, "pem"));
+        let read = tokio::task::spawn_blocking(move || OtherCell::read(&token, &pem, known)).await;
+        let cell = read.map_err(|error| error.to_string())??;
+        locked(&self.cells).insert(name.to_owned(), (Instant::now(), cell.clone()));
+        Ok(cell)
+    }
+
+    async fn ask_any(&self, group: &str, name: &str, at: &[String], request: Bytes) -> Result<Bytes, String> {
+        let cell = self.cell(name).await?;
+        let call = Call::new(Method::POST, format!("/flock/groups/{group}/link"))
+            .header("content-type", "application/octet-stream")
+            .body(request)
+            .slow();
+        let first = at.iter().position(|url| *url == *locked(&cell.preferred)).unwrap_or(0);
+        let (mut refusal, mut failures) = (None, Vec::new());
+        for tried in 0..at.len() {
+            let (url, next) = (&at[(first + tried) % at.len()], &at[(first + tried + 1) % at.len()]);
+            let mut attempt = LinkAttempt { cell: &cell, url, next, has_succeeded: false };
+            match cell.call(url, &call, tried + 1 < at.len()).await {
+                // Another peer may be able to answer.
+                Ok(answer) if answer.status == StatusCode::OK && is_refusal(&answer.body) => {
+                    refusal.get_or_insert(answer.body);
+                }
+                Ok(answer) if answer.status == StatusCode::OK => {
+                    attempt.has_succeeded = true;
+                    return Ok(answer.body);
+                }
+                Ok(answer) => failures.push(format!("{url} {}", self.explain(&answer, group, name, &cell))),
+                // The client's advice is for commands.
+                Err(why) if why.contains("SKEIN_CA") => failures.push(format!(
+                    "the certificate of {url} is from an unknown CA; copy that cell's ca.pem to {}",
+                    self.file(name, "pem").display()
+                )),
+                Err(why) => failures.push(why),
+            }
+        }
+        failures.sort();
+        refusal.ok_or_else(|| failures.join("; "))
+    }
+
+    /// Tells an operator what a status other than 200 means.
+    fn explain(&self, answer: &Answer, group: &str, name: &str, cell: &OtherCell) -> String {
+        let file = self.file(name, "token");
+        let needed = format!("{} needs the token of a user there who may \"copy {group}\"", file.display());
+        match answer.status {
+            StatusCode::UNAUTHORIZED if cell.credentials.token.is_none() => {
+                format!("asks for a token; {needed}")
+            }
+            StatusCode::UNAUTHORIZED => format!("refuses the token; {needed}"),
+            StatusCode::FORBIDDEN => format!("answers {} {needed}", answer.explanation()),
+            // Skein's own errors are problem documents. Those of a proxy are web pages.
+            status if answer.problem_type().is_none() => format!("answers {status}"),
+            _ => format!("answers {}", answer.explanation()),
+        }
+    }
+}
+
+impl OtherCell {
+    /// Reads the credentials. Returns the known cell if they have not changed.
+    fn read(token: &Path, pem: &Path, known: Option<Arc<OtherCell>>) -> Result<Arc<OtherCell>, String> {
+        let read = |file: &Path| match fs::read_to_string(file) {
+            Ok(text) => Ok(Some(text)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(format!("cannot read {}: {error}", file.display())),
+        };
+        let credentials = LinkCredentials { token: read(token)?, pem: read(pem)? };
+        if let Some(same) = known.filter(|known| known.credentials == credentials) {
+            return Ok(same);
+        }
+        let tls =
+            Connector::new(true, credentials.pem.is_some().then_some(pem)).map_err(|it| it.to_string())?;
+        Ok(Arc::new(OtherCell { credentials, tls, preferred: Mutex::default(), idle: Mutex::default() }))
+    }
+
+    fn take_idle(&self, url: &str) -> Option<Connection> {
+        let mut idle = locked(&self.idle);
+        idle.retain(|(_, since, _)| since.elapsed() < IDLE_FOR);
+        let position = idle.iter().rposition(|(to, ..)| to == url)?;
+        Some(idle.remove(position).2)
+    }
+
+    async fn connect(&self, url: &str, has_others: bool) -> Result<Connection, String> {
+        let address = address(url)?;
+        let connector = if address.is_tls { self.tls.clone() } else { Connector::default() };
+        let token = self.credentials.token.as_deref().map(Token::from);
+        let mut connection = Connection::for_link(address, token, connector, ANSWER_BYTES_MAX);
+        let opened = match has_others {
+            true => timeout(CONNECT_WITHIN, connection.open()).await,
+            false => Ok(connection.open().await),
+        };
+        opened
+            .map_err(|_| format!("cannot connect to {url} within {CONNECT_WITHIN:?}"))?
+            .map_err(with_cause)?;
+        Ok(connection)
+    }
+
+    async fn call(&self, url: &str, call: &Call, has_others: bool) -> Result<Answer, String> {
+        let mut reused = self.take_idle(url);
+        loop {
+            let is_new = reused.is_none();
+            let mut connection = match reused.take() {
+                Some(connection) => connection,
+                None => self.connect(url, has_others).await?,
+            };
+            match connection.call(call.clone()).await {
+                // The other side may have closed it just now. Each request can be repeated.
+                Err(ClientError::Broken { .. }) if !is_new => {}
+                Err(error) => return Err(with_cause(error)),
+                Ok(answer) => {
+                    let mut idle = locked(&self.idle);
+                    if idle.len() < IDLE_MAX {
+                        idle.push((url.to_owned(), Instant::now(), connection));
+                    }
+                    return Ok(answer);
+                }
+            }
+        }
+    }
+}
+
+fn with_cause(error: ClientError) -> String {
+    error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
+}
+
+/// The address in a URL of a group's document.
+fn address(url: &str) -> Result<Address, String> {
+    let address = Address::parse(url).filter(|_| url.contains("://"));
+    let address = address.ok_or_else(|| format!("{url:?} is not a URL such as https://ams.example:7070"))?;
+    match address.is_tls || is_this_machine(&address.host_port) {
+        true => Ok(address),
+        false => Err(format!(
+            "{url} would carry rows and tokens in clear text; use https://, or a tunnel that begins at \
+             http://localhost"
+        )),
+    }
+}
+
+impl Links for HttpLinks {
+    fn ask<'a>(
+        &'a self,
+        group: &'a str,
+        name: &'a str,
+        member: &'a GroupMember,
+        request: Bytes,
+    ) -> Pin<Box<dyn Future<Output = Result<Bytes, String>> + Send + 'a>> {
+        Box::pin(self.ask_any(group, name, &member.at, request))
+    }
+
+    fn check(&self, url: &str) -> Result<(), String> {
+        address(url).map(drop)
+    }
+}

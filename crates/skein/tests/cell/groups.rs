@@ -1,0 +1,4 @@
+//! Groups of cells of real processes.
+
+mod commands;
+mod world;

@@ -1,0 +1,259 @@
+//! The cells of the group `shop`, each one a process. The first one writes the orders, and all
+//! write the carts. Links go through relays, so that a test can cut them.
+#![allow(dead_code, reason = "each test uses its own part")]
+
+use crate::support::start::own_loopback;
+use crate::support::{Server, get, http, run, said};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::path::PathBuf;
+use std::process::Output;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+pub const SCHEMA: &str = "table orders { id: 1; }; table carts { id: 2; };";
+
+/// Waits for a condition, for a minute at most.
+pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !holds() {
+        assert!(Instant::now() < deadline, "not within a minute: {what}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// The output of a command that has to end with this code.
+pub fn ended(code: i32, output: &Output) -> String {
+    assert_eq!(output.status.code(), Some(code), "{}", said(output));
+    said(output)
+}
+
+#[derive(Default)]
+struct Network {
+    cut: BTreeSet<String>,
+    /// The cell that asks, the cell that answers, and a socket of their connection.
+    open: Vec<(String, String, TcpStream)>,
+    is_over: bool,
+}
+
+struct Member {
+    name: String,
+    id: String,
+    /// The addresses of its data port and its admin port.
+    addrs: [String; 2],
+    server: Option<Server>,
+}
+
+pub struct World {
+    members: Vec<Member>,
+    flags: Vec<String>,
+    /// The address of the relay for each cell that asks and each cell that answers.
+    relays: BTreeMap<(String, String), String>,
+    network: Arc<Mutex<Network>>,
+    root: tempfile::TempDir,
+}
+
+impl World {
+    /// Starts cells with the tables, which are in no group yet.
+    pub fn start(names: &[&str]) -> World {
+        World::start_with(names, &[])
+    }
+
+    pub fn start_with(names: &[&str], flags: &[&str]) -> World {
+        let mut world = World {
+            members: Vec::new(),
+            flags: flags.iter().map(|flag| flag.to_string()).collect(),
+            relays: BTreeMap::new(),
+            network: Arc::default(),
+            root: tempfile::tempdir().unwrap(),
+        };
+        for (id, name) in (0xA1..).zip(names) {
+            let (id, any) = (format!("{id:#X}"), format!("{}:0", own_loopback()));
+            let own = ["--solo", "--init", "--cell", &id, "--http-addr", &any, "--admin-addr", &any];
+            let server = Server::start(&[&own, flags].concat(), &world.dir(name));
+            let schema = http(&server.admin, "PUT", "/admin/schema", &[], SCHEMA);
+            assert_eq!(schema.status, 200, "{schema:?}");
+            for from in names.iter().filter(|from| *from != name) {
+                let relay = relay(from, name, &server.http, &world.network);
+                world.relays.insert((from.to_string(), name.to_string()), relay);
+            }
+            let addrs = [server.http.clone(), server.admin.clone()];
+            world.members.push(Member { name: name.to_string(), id, addrs, server: Some(server) });
+        }
+        world
+    }
+
+    fn position(&self, name: &str) -> usize {
+        self.members.iter().position(|member| member.name == name).unwrap()
+    }
+
+    fn running(&self) -> impl Iterator<Item = &str> {
+        self.members.iter().filter(|member| member.server.is_some()).map(|member| &member.name[..])
+    }
+
+    pub fn server(&self, name: &str) -> &Server {
+        self.members[self.position(name)].server.as_ref().unwrap()
+    }
+
+    /// The data directory of a cell, or another path of the test.
+    pub fn dir(&self, name: &str) -> PathBuf {
+        self.root.path().join(name)
+    }
+
+    /// The document of the group. Its addresses are those of the servers.
+    pub fn document(&self) -> Value {
+        let member = |it: &Member| {
+            (it.name.clone(), json!({"cell": it.id, "at": [format!("http://{}", it.addrs[0])]}))
+        };
+        json!({
+            "cells": self.members.iter().map(member).collect::<serde_json::Map<_, _>>(),
+            "tables": [{"table": "orders", "writer": self.members[0].name}, {"table": "carts", "writer": "all"}],
+        })
+    }
+
+    /// Writes a document to `shop.json`, and returns the path.
+    pub fn file(&self, document: &Value) -> String {
+        std::fs::write(self.dir("shop.json"), document.to_string()).unwrap();
+        self.dir("shop.json").display().to_string()
+    }
+
+    /// Applies a document in each running cell, with the addresses of that cell's relays. Returns
+    /// the output of the first command that fails, or of the last one.
+    pub fn apply(&self, document: &Value) -> Output {
+        let mut last = None;
+        for name in self.running() {
+            let mut text = document.to_string();
+            for ((_, to), relay) in self.relays.iter().filter(|((from, _), _)| from == name) {
+                let direct = &self.members[self.position(to)].addrs[0];
+                text = text.replace(&format!("//{direct}\""), &format!("//{relay}\""));
+            }
+            let output = self.group(name, &["apply", &self.file(&serde_json::from_str(&text).unwrap())]);
+            if !last.insert(output).status.success() {
+                break;
+            }
+        }
+        last.unwrap()
+    }
+
+    /// Applies the document in all cells, and waits for the first copies.
+    pub fn join(&self) {
+        ended(0, &self.apply(&self.document()));
+        self.wait_until_linked();
+    }
+
+    pub fn wait_until_linked(&self) {
+        for name in self.running() {
+            eventually(&format!("the links into {name} run"), || {
+                let status = self.status(name);
+                let all = |list: &str, holds: fn(&Value) -> bool| {
+                    status[list].as_array().is_some_and(|list| list.iter().all(holds))
+                };
+                all("links", |link| link["consistent"] == true && link["waits"].is_null())
+                    && all("ranges", |range| range["filling"] == false)
+            });
+        }
+    }
+
+    /// Runs `skein group` with the admin port of a cell.
+    pub fn group(&self, name: &str, words: &[&str]) -> Output {
+        run(&[&["group"], words, &["--admin-url", &self.server(name).admin_url()]].concat())
+    }
+
+    pub fn status(&self, name: &str) -> Value {
+        serde_json::from_str(&get(&self.server(name).admin, "/admin/groups/shop/status").body).unwrap()
+    }
+
+    /// From now on no link reaches or leaves the cell. Clients still reach it.
+    pub fn cut(&self, name: &str) {
+        let mut network = self.network.lock().unwrap();
+        network.cut.insert(name.to_owned());
+        for (.., socket) in network.open.extract_if(.., |(from, to, _)| from == name || to == name) {
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+    }
+
+    pub fn mend(&self, name: &str) {
+        self.network.lock().unwrap().cut.remove(name);
+    }
+
+    pub fn kill(&mut self, name: &str) {
+        let position = self.position(name);
+        self.members[position].server.take().unwrap().kill();
+    }
+
+    /// Starts a cell again at the same addresses. Kills it first if it runs.
+    pub fn restart(&mut self, name: &str) {
+        self.restart_with(name, &[]);
+    }
+
+    /// As [`World::restart`], with more flags. The directory may hold another cell now.
+    pub fn restart_with(&mut self, name: &str, more: &[&str]) {
+        let (position, dir) = (self.position(name), self.dir(name));
+        let member = &mut self.members[position];
+        member.server = None;
+        let mut flags = vec!["--solo", "--http-addr", &member.addrs[0], "--admin-addr", &member.addrs[1]];
+        flags.extend(self.flags.iter().map(String::as_str).chain(more.iter().copied()));
+        let server = Server::start(&flags, &dir);
+        let status: Value = serde_json::from_str(&get(&server.admin, "/admin/status").body).unwrap();
+        member.id = status["cell"].as_str().unwrap_or(&member.id).to_owned();
+        member.server = Some(server);
+    }
+
+    /// The keys of a table, with their values as JSON. Waits until the cell serves it.
+    pub fn rows(&self, name: &str, table: &str) -> BTreeMap<String, String> {
+        let mut answer = None;
+        eventually(&format!("{name} serves {table}"), || {
+            answer.insert(get(&self.server(name).http, &format!("/{table}"))).status == 200
+        });
+        let rows: Vec<Value> = serde_json::from_str(&answer.unwrap().body).unwrap();
+        rows.iter().map(|row| (row["key"].as_str().unwrap().to_owned(), row["value"].to_string())).collect()
+    }
+
+    /// Waits until the running cells have the same rows.
+    pub fn become_equal(&self) {
+        eventually("the cells are equal", || {
+            let cells = self.running().map(|name| ["orders", "carts"].map(|table| self.rows(name, table)));
+            cells.collect::<BTreeSet<_>>().len() == 1
+        });
+    }
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        self.network.lock().unwrap().is_over = true;
+        // A connection wakes each relay up.
+        self.relays.values().for_each(|relay| drop(TcpStream::connect(relay)));
+    }
+}
+
+/// Starts a relay that leads to the data port of `to`, and returns its address.
+fn relay(from: &str, to: &str, target: &str, network: &Arc<Mutex<Network>>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let addr = listener.local_addr().unwrap().to_string();
+    let (from, to, target, network) = (from.to_owned(), to.to_owned(), target.to_owned(), network.clone());
+    std::thread::spawn(move || {
+        for near in listener.incoming().flatten() {
+            let mut network = network.lock().unwrap();
+            if network.is_over {
+                return;
+            }
+            if network.cut.contains(&from) || network.cut.contains(&to) {
+                continue;
+            }
+            let Ok(far) = TcpStream::connect(&target) else { continue };
+            // Sockets that are shut down have no peer any more.
+            network.open.retain(|(.., socket)| socket.peer_addr().is_ok());
+            for (source, sink) in [(&near, &far), (&far, &near)] {
+                let _ = sink.set_nodelay(true);
+                network.open.push((from.clone(), to.clone(), source.try_clone().unwrap()));
+                let (mut source, mut sink) = (source.try_clone().unwrap(), sink.try_clone().unwrap());
+                std::thread::spawn(move || {
+                    let _ = std::io::copy(&mut source, &mut sink);
+                    let _ = sink.shutdown(Shutdown::Both);
+                });
+            }
+        }
+    });
+    addr
+}

@@ -221,6 +221,9 @@ impl Cell {
                     continue;
                 }
                 Admission::Soon(error) | Admission::Refused(error) if is_new => return Err(error.clone()),
+                Admission::Soon(error) => {
+                    return Err(RequestError::Unknown { id: tx.id, why: error.to_string() });
+                }
                 _ => {}
             }
             let Some(part) = routes.part_of(&tx) else {
@@ -256,9 +259,9 @@ impl Cell {
                 Err(RequestError::Moved { ambiguous: Some(why) }) => {
                     return Err(RequestError::Unknown { id, why });
                 }
-                // The fence stops all earlier attempts, too.
                 Err(RequestError::Fenced) => {
-                    Box::pin(self.pass_fence(&admission, &mut pause, deadline)).await?
+                    Box::pin(self.pass_fence(&admission, &mut pause, deadline)).await?;
+                    ambiguous = Some("the group of its table changed while it was sent".to_owned());
                 }
                 Err(error) => return Err(error),
             }

@@ -189,6 +189,11 @@ impl Cell {
             let mut learned = group.clone();
             learned.learn(lineage);
             if learned != *group {
+                if !learned.lineage().is_bounded() || !lineage.is_bounded() {
+                    return Err(failed(
+                        "it names more sites or changes of the writer than a group can have".into(),
+                    ));
+                }
                 self.change_group(&group.name, GeoChange::Learn(lineage.clone()), soon()).await?;
                 return Err(GeoError::Changed);
             }

@@ -112,3 +112,61 @@ async fn rows_deleted_while_a_cell_had_lapsed_stay_deleted_once_an_operator_agre
     assert_eq!(rows(ams, CARTS).await, [("own".into(), "2".into())]);
     world.close().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_groups_share_a_table_and_a_cell_that_was_emptied_gets_its_own_rows_back() {
+    let world = World::open(&[1, 2]).await;
+    let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
+    world.join("7d").await;
+    let mut low = ams.group("shop").unwrap().document.clone();
+    let mut high = low.clone();
+    high.tables.remove(0);
+    (low.tables[1].end, high.tables[0].key) = (Some("m".into()), Some("m".into()));
+    for cell in [ams, nyc] {
+        cell.put_group("shop", low.clone(), None, soon()).await.unwrap();
+        cell.put_group("more", high.clone(), None, soon()).await.unwrap();
+    }
+    for key in ["a", "z"] {
+        world::put(nyc, CARTS, key, Some("1")).await.unwrap();
+    }
+    world.become_equal().await;
+
+    for group in ["shop", "more"] {
+        nyc.remove_group(group, soon()).await.unwrap();
+    }
+    nyc.empty_table(CARTS, false, soon()).await.unwrap();
+    nyc.put_group("shop", low, None, soon()).await.unwrap();
+    nyc.put_group("more", high, None, soon()).await.unwrap();
+    world::put(nyc, CARTS, "b", Some("2")).await.unwrap();
+    for cell in [ams, nyc] {
+        eventually("no row is lost", async || rows(cell, CARTS).await.len() == 3).await;
+    }
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cell_takes_over_in_the_middle_of_a_merge_from_the_lost_one() {
+    let world = World::open(&[1, 1]).await;
+    let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
+    let schema = "table orders { id: 1; retain: 1s; }; table carts { id: 2; };";
+    ams.put_schema(schema, None, soon()).await.unwrap();
+    world.join("1s").await;
+    let batch =
+        |op: WriteOp| (0..20).map(|n| RowOp::new(ORDERS, format!("{n}").into(), op.clone())).collect();
+    world::write(ams, batch(WriteOp::Update(json("1")))).await.unwrap();
+    world.become_equal().await;
+    world.cut(0, 1, true);
+    let deleted = world::write(ams, batch(WriteOp::Delete)).await.unwrap();
+    world::put(ams, ORDERS, "new", Some("2")).await.unwrap();
+    let store = ams.replicas()[0].1.rows();
+    eventually("the deletions are forgotten", async || deleted < store.horizon(ORDERS)).await;
+    store.reclaim(&Rows::RECLAIMED).unwrap();
+    world.cut(0, 1, false);
+    eventually("the merge has brought a row", async || rows(nyc, ORDERS).await.len() == 21).await;
+    world.cut(0, 1, true);
+    nyc.take_over("shop", ["ams".into()].into(), None, soon()).await.unwrap();
+    world.cut(0, 1, false);
+    world.become_equal().await;
+    assert_eq!(rows(ams, ORDERS).await.len(), 21);
+    world.close().await;
+}

@@ -49,14 +49,16 @@ impl GeoLink<'_> {
     /// Runs until the peer stops.
     pub(super) async fn run(self) {
         let (mut memory, mut stopping) = (LinkMemory::default(), self.cell.peer.stopping.subscribe());
+        let mut completed = Instant::now();
         loop {
             let began = Instant::now();
             let pause = match self.round(&mut memory).await {
                 Ok(()) => {
+                    completed = Instant::now();
                     self.run.record(self.source, None);
                     began + ROUND_MIN
                 }
-                Err(GeoError::Changed) => began + ROUND_MIN,
+                Err(GeoError::Changed) if completed.elapsed() < TIMEOUT.start => began + ROUND_MIN,
                 Err(error) => {
                     self.run.record(self.source, Some(error));
                     Instant::now() + RETRY
@@ -94,7 +96,8 @@ impl GeoLink<'_> {
         }
         merges.extend(&memory.lapsed);
         let cleans_here = |it: &GroupRange| {
-            it.cleaning.is_some() && it.epochs.as_ref().is_some_and(|it| it.last_open() == self.source)
+            it.awaits_cleaning(&group.me)
+                && it.epochs.as_ref().is_some_and(|it| it.last_open() == self.source)
         };
         merges.extend(group.ranges.iter().enumerate().filter(|(_, it)| cleans_here(it)).map(|(at, _)| at));
         merges.extend(self.run.merges_from(self.source));
@@ -121,10 +124,14 @@ impl GeoLink<'_> {
     }
 
     fn check_clock(&self, state: &SourceState) -> Result<(), GeoError> {
-        if state.cut <= self.latest() {
+        // Its watermarks may lie as far ahead of its clock as ours may.
+        let marks = state.marks.iter().flat_map(|it| it.0.values());
+        let time =
+            marks.map(|it| it.0.saturating_sub(AHEAD_MAX.as_micros() as u64)).fold(state.cut.0, u64::max);
+        if time <= self.latest().0 {
             return Ok(());
         }
-        let ahead = state.cut.0.saturating_sub(self.cell.peer.wall()) / 1_000_000;
+        let ahead = time.saturating_sub(self.cell.peer.wall()) / 1_000_000;
         let why = format!(
             "its clock is {ahead} s ahead of ours, so its writes wait; correct the clock that is wrong"
         );
@@ -163,7 +170,9 @@ impl GeoLink<'_> {
     /// For each range, the time after which this cell wants the writes of a site.
     fn after(&self, group: &GeoGroup, progress: &SiteProgress) -> Vec<TxClock> {
         // A valid write might lose to a stray one, so such a range waits for its merge.
-        let after = |it: &GroupRange| it.cleaning.map_or(progress.of(it.id).watermark, |_| TxClock::MAX);
+        let after = |it: &GroupRange| {
+            if it.awaits_cleaning(&group.me) { TxClock::MAX } else { progress.of(it.id).watermark }
+        };
         group.ranges.iter().map(after).collect()
     }
 
@@ -245,7 +254,7 @@ impl GeoLink<'_> {
             for (range, limit) in group.ranges.iter().zip(&changes.limits) {
                 let before = progress.of(range.id);
                 let watermark = interval.end.min(*limit).max(before.watermark);
-                if range.cleaning.is_none() {
+                if !range.awaits_cleaning(&group.me) {
                     reached.set(group, range.id, Arrived { watermark, ..before });
                 }
             }

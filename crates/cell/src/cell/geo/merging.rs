@@ -51,13 +51,17 @@ impl GeoLink<'_> {
         state: &SourceState,
     ) -> Result<Option<bool>, GeoError> {
         let range = group.ranges.get(position).ok_or(GeoError::Changed)?;
-        if range.cleaning.is_some() && range.epochs.as_ref().is_some_and(|it| it.last_open() != self.source) {
+        let is_cleaner = range.awaits_cleaning(&group.me)
+            && range.epochs.as_ref().is_some_and(|it| it.last_open() == self.source);
+        if range.cleaning.is_some() && !is_cleaner {
             self.run.end_merge(self.source, position);
             return Ok(None);
         }
         let mut noted: Noted<RangeMerge> = self.cell.noted(group, ProgressKey::Merge(range.id), None).await?;
-        let have =
-            self.cell.progress(group, None).await?.marks(range.id).with(self.run.home.site, TxClock::MAX);
+        let have = self.cell.progress(group, None).await?.marks(range.id);
+        // The first merge also brings back this cell's own rows: it may have been in the group before.
+        let own = if have.has_any() { TxClock::MAX } else { TxClock::ZERO };
+        let have = have.with(self.run.home.site, own);
         // Two merges at once could each pass a row before the other one writes it.
         let mut merge = match noted.value.take().filter(|it| it.cleans == range.cleaning) {
             Some(merge) if merge.site == state.site => merge,
@@ -99,8 +103,7 @@ impl GeoLink<'_> {
         while let Some(fetched) = page {
             let Some((rows, next)) = fetched else {
                 // The other cell no longer has that time, so the merge begins again.
-                noted.value = None;
-                self.cell.commit(vec![noted.op()]).await?;
+                self.cell.commit(vec![noted.without_value().op()]).await?;
                 return Err(GeoError::Changed);
             };
             let following = next.clone().filter(|_| Instant::now() < turn_ends).map(fetch);
@@ -142,6 +145,7 @@ impl GeoLink<'_> {
                 let keys = || rows.iter().map(|row| &row.key).chain(&next);
                 let is_sound = keys().is_sorted_by(|a, b| a < b)
                     && keys().all(|key| from <= *key && share.keys.contains(key))
+                    && next.as_ref() != Some(&from)
                     && rows.iter().all(|row| row.table == share.table);
                 is_sound.then_some(Some((rows, next))).ok_or_else(|| GeoError::wrong_answer(self.source))
             }
@@ -155,14 +159,13 @@ impl GeoLink<'_> {
         group: &GeoGroup,
         range: &GroupRange,
         merge: &RangeMerge,
-        mut noted: Noted<RangeMerge>,
+        noted: Noted<RangeMerge>,
     ) -> Result<(), GeoError> {
         let home = self.run.home;
         // A restored cell vouches for the rows of its backup only now: some may have been deleted.
-        let marks =
-            home.former.into_iter().fold(merge.marks.clone(), |marks, (site, time)| marks.with(site, time));
-        noted.value = None;
-        let mut ops = vec![noted.op()];
+        let former = home.former.into_iter().filter(|(site, _)| merge.marks.of(*site) != TxClock::ZERO);
+        let marks = former.fold(merge.marks.clone(), |marks, (site, time)| marks.with(site, time));
+        let mut ops = vec![noted.without_value().op()];
         for (site, mut progress) in self.cell.progress(group, None).await?.0 {
             let time = marks.of(site);
             if (site != home.site || planted::is(Bug::OwnWritesAgain))

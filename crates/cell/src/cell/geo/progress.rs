@@ -53,6 +53,11 @@ pub(super) struct Noted<T> {
 }
 
 impl<T: Serialize> Noted<T> {
+    /// The same row, to be deleted.
+    pub(super) fn without_value(self) -> Noted<T> {
+        Noted { value: None, ..self }
+    }
+
     /// The operation that stores `value`, unless the row has changed since it was read.
     pub(super) fn op(&self) -> RowOp {
         let expect = vec![self.time.map_or(Expect::Absent, |time| Expect::VersionIn(vec![time]))];
@@ -140,6 +145,19 @@ impl Cell {
     ) -> Result<Vec<Option<RangeMerge>>, RequestError> {
         let merges = group.ranges.iter().map(|range| self.noted(group, ProgressKey::Merge(range.id), at));
         Ok(try_join_all(merges).await?.into_iter().map(|merge| merge.value).collect())
+    }
+
+    /// Gives the pieces of earlier ranges what has arrived of these.
+    pub(super) async fn inherit_progress(&self, group: &GeoGroup) -> Result<(), GeoError> {
+        let mut ops = Vec::new();
+        for mut site in self.progress(group, None).await?.0.into_values() {
+            let earlier = site.value.clone().unwrap_or_default();
+            let pieces: Vec<_> =
+                group.ranges.iter().filter_map(|it| Some((it.id, earlier.get(&it.piece_of?)?))).collect();
+            pieces.iter().for_each(|(range, arrived)| site.set(group, *range, **arrived));
+            ops.extend((!pieces.is_empty()).then(|| site.op()));
+        }
+        if ops.is_empty() { Ok(()) } else { self.commit(ops).await.map(drop) }
     }
 
     /// Deletes the rows of a group that this cell has left.

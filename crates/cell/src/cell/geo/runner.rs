@@ -190,6 +190,11 @@ impl GroupRun {
         if group.fenced_at.is_none() {
             return self.settle(&group).await;
         }
+        if let Some(range) =
+            group.ranges.iter().find(|it| it.adopts_strays(&group.me) && !it.is_opening(&group.me))
+        {
+            return cell.adopt_strays(&group, range).await;
+        }
         if group.ranges.iter().all(|range| range.filled && !range.is_opening(&group.me)) {
             return Ok(());
         }
@@ -199,9 +204,8 @@ impl GroupRun {
             let (Some(epochs), marks) = (&range.epochs, progress.marks(range.id)) else { continue };
             let writer = epochs.last_open();
             // A restored writer may have written nothing that the other cells know of.
-            let has_merged = marks.0.values().any(|time| *time != TxClock::ZERO);
             if !range.filled
-                && (group.reached(&marks, writer) != TxClock::ZERO || (writer == group.me && has_merged))
+                && (group.reached(&marks, writer) != TxClock::ZERO || (writer == group.me && marks.has_any()))
             {
                 filled.push(range.id);
             }
@@ -231,6 +235,7 @@ impl GroupRun {
         });
         let ops = markers.map(|it| RowOp::new(MARKERS, it.key(), WriteOp::Update(Marker::value()))).collect();
         let time = cell.commit(ops).await?;
+        cell.inherit_progress(group).await?;
         // The merges come first, because the end of one raises watermarks.
         let (merges, progress) = (cell.merges(group, None).await?, cell.progress(group, None).await?);
         let progress =

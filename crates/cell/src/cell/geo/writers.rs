@@ -1,13 +1,17 @@
 //! What operators do with a group: they change its writers, and allow large deletions.
 
-use super::GeoError;
+use super::progress::{Noted, ProgressKey};
+use super::{GeoError, copied_scan, soon};
 use crate::cell::Cell;
 use crate::rules::geo::group::{GeoGroup, GroupRange, WriterChange};
+use crate::rules::geo::intervals::{BYTES_MAX, ROWS_MAX};
+use crate::rules::geo::merge::RangeMerge;
 use crate::rules::geo::messages::Question;
 use crate::rules::geo::state::GeoChange;
 use crate::rules::geo::watermarks::Watermarks;
 use serde::{Deserialize, Serialize};
-use skein_model::TableId;
+use skein_model::{Expect, RowOp, TableId, WriteOp};
+use skein_storage::rows::ScanRow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,8 +48,8 @@ impl Cell {
     ) -> Result<Vec<NewWriter>, GeoError> {
         // No cell accepts writes until the new writer has caught up, so it has to be close.
         let (group, marks) = self.marks_of(name, to, deadline).await?;
-        let ranges =
-            concerned(&group, table, |writer| writer == group.me, "run this in the cell that writes")?;
+        let change = WriterChange::HandOver { to: to.to_owned() };
+        let ranges = concerned(&group, table, &change, "run this in the cell that writes")?;
         let now = self.now();
         for (range, marks) in group.ranges.iter().zip(&marks).filter(|(range, _)| ranges.contains(&range.id))
         {
@@ -54,8 +58,7 @@ impl Cell {
                 return Err(GeoError::Refused(why));
             }
         }
-        self.change_writer(name, WriterChange::HandOver { to: to.to_owned() }, table, &ranges, to, deadline)
-            .await
+        self.change_writer(name, change, table, &ranges, to, deadline).await
     }
 
     /// Makes this cell the writer of the ranges that the lost cells write, or of those of one table.
@@ -82,12 +85,21 @@ impl Cell {
             group = newer;
             wanted.extend(group.ranges.iter().map(|range| range.id).zip(marks));
         }
-        let ranges =
-            concerned(&group, table, |writer| lost.contains(writer), "name the cell that writes as lost")?;
+        let change = WriterChange::TakeOver { lost: lost.clone() };
+        let ranges = concerned(&group, table, &change, "name the cell that writes as lost")?;
         loop {
             let (merges, progress) = (self.merges(&group, None).await?, self.progress(&group, None).await?);
-            let is_merging =
-                group.ranges.iter().zip(merges).any(|(it, merge)| ranges.contains(&it.id) && merge.is_some());
+            let mut is_merging = false;
+            for (range, merge) in group.ranges.iter().zip(merges).filter(|(it, _)| ranges.contains(&it.id)) {
+                is_merging |= merge.is_some_and(|it| !lost.contains(&it.source));
+                if !progress.marks(range.id).has_any() {
+                    let why = format!(
+                        "this cell has no complete copy of {}; take over in another cell",
+                        range.share
+                    );
+                    return Err(GeoError::Refused(why));
+                }
+            }
             let lacks = wanted.iter().filter(|(range, _)| ranges.contains(range)).any(|(range, theirs)| {
                 lost.iter()
                     .any(|cell| group.reached(&progress.marks(*range), cell) < group.reached(theirs, cell))
@@ -102,7 +114,7 @@ impl Cell {
             }
             sleep(LOOK).await;
         }
-        self.change_writer(name, WriterChange::TakeOver { lost }, table, &ranges, &group.me, deadline).await
+        self.change_writer(name, change, table, &ranges, &group.me, deadline).await
     }
 
     /// The group, and the watermarks that another cell has now.
@@ -165,6 +177,45 @@ impl Cell {
         group.ranges.iter().filter(is_concerned).map(result).collect()
     }
 
+    /// Writes the stray versions that this cell has of a range again, as its writer. Its clients may
+    /// have read them, and the other cells cannot accept them as they are.
+    pub(super) async fn adopt_strays(&self, group: &GeoGroup, range: &GroupRange) -> Result<(), GeoError> {
+        let (share, strays, home, mut adopted) = (&range.share, range.strays(), self.home(), 0);
+        let mut scan = self.scan(copied_scan(share.table, share.keys.clone(), None, false), soon()).await?;
+        while let mut rows = scan.next(ROWS_MAX, BYTES_MAX).await?
+            && !rows.is_empty()
+        {
+            rows.retain(|row| group.is_stray(&strays, home.origin(row.info.origin, row.time)));
+            let again = |row: ScanRow| {
+                let value = row.value.clone().filter(|_| row.is_live_at(scan.until()));
+                // An expired value counts as deleted at its end.
+                let seen = row.info.ends(row.time).filter(|_| value.is_none()).unwrap_or(row.time);
+                let op = RowOp::new(share.table, row.key, value.map_or(WriteOp::Delete, WriteOp::Update));
+                RowOp {
+                    expect: vec![Expect::NotAfter(seen)],
+                    or_skip: true,
+                    lifetime: row.info.lifetime,
+                    ..op
+                }
+            };
+            adopted += rows.len();
+            if !rows.is_empty() {
+                self.commit(rows.into_iter().map(again).collect()).await?;
+            }
+        }
+        let merge: Noted<RangeMerge> = self.noted(group, ProgressKey::Merge(range.id), None).await?;
+        self.commit(vec![merge.without_value().op()]).await?;
+        if 0 < adopted {
+            tracing::warn!(
+                group = group.name,
+                adopted,
+                "the writer of {share} has kept stray writes that it had"
+            );
+        }
+        self.change_group(&group.name, GeoChange::Merged { range: range.id, cleaned: range.cleaning }, soon())
+            .await
+    }
+
     /// Allows the merges that wait for consent to delete their rows. Returns the number of these.
     pub async fn allow_deletions(&self, name: &str, deadline: Instant) -> Result<u64, GeoError> {
         self.refresh(deadline).await?;
@@ -182,11 +233,11 @@ impl Cell {
 fn concerned(
     group: &GeoGroup,
     table: Option<TableId>,
-    changes: impl Fn(&str) -> bool,
+    change: &WriterChange,
     advice: &str,
 ) -> Result<Vec<u64>, GeoError> {
     let named = || group.ranges.iter().filter(|it| table.is_none_or(|table| it.share.table == table));
-    let ids: Vec<u64> = named().filter(|it| it.writer().is_some_and(&changes)).map(|it| it.id).collect();
+    let ids: Vec<u64> = named().filter(|it| change.concerns(it, &group.me)).map(|it| it.id).collect();
     if !ids.is_empty() {
         return Ok(ids);
     }

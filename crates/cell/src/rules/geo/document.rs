@@ -9,7 +9,7 @@ use std::time::Duration;
 /// The value of [`SharedTable::writer`] that lets every cell write.
 pub const ALL_CELLS: &str = "all";
 const CELLS_MAX: usize = 16;
-const RANGES_MAX: usize = 256;
+pub(super) const RANGES_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 64;
 const KEEP_DEFAULT: Duration = Duration::from_secs(7 * 86_400);
 

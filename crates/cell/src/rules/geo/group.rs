@@ -25,6 +25,9 @@ pub struct GeoGroup {
     pub ranges: Vec<GroupRange>,
     /// All known sites with the names of their cells. A name is empty until the site tells it.
     pub sites: BTreeMap<SiteId, String>,
+    /// The last epochs of ranges that later documents have cut differently. A writer that was away
+    /// meanwhile learns from them that it was replaced.
+    pub(super) reshaped: Vec<RangeEpochs>,
     /// The version of the cell's groups with the last change that needs a fence.
     pub fence: u64,
     /// When all cohorts set that fence. Until then the group is *unsettled*, and its links wait.
@@ -38,6 +41,8 @@ pub struct GeoGroup {
 pub struct GroupRange {
     /// Names it in this cell for as long as it is in the group.
     pub id: u64,
+    /// The ID of the earlier range whose watermarks it gets with the next fence.
+    pub piece_of: Option<u64>,
     /// Its table and keys.
     pub share: Share,
     /// The versions after this time are in the index by origin. `None` until the first fence is set.
@@ -75,7 +80,34 @@ pub enum WriterChange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
     sites: BTreeMap<SiteId, String>,
-    epochs: Vec<(TableId, KeyRange, Epochs)>,
+    epochs: Vec<RangeEpochs>,
+}
+
+pub(super) type RangeEpochs = (TableId, KeyRange, Epochs);
+
+impl Lineage {
+    /// Whether the catalog can keep it. No real group comes near these limits.
+    pub(crate) fn is_bounded(&self) -> bool {
+        self.sites.len() <= 256 && wire::encode(self).is_ok_and(|bytes| bytes.len() <= 1 << 20)
+    }
+}
+
+impl WriterChange {
+    /// Whether it changes the writer of a range, if the cell `me` makes it.
+    pub fn concerns(&self, range: &GroupRange, me: &str) -> bool {
+        match self {
+            WriterChange::HandOver { .. } => range.writer() == Some(me),
+            WriterChange::TakeOver { lost } => {
+                // The old writer may be lost in the middle of a hand-over.
+                let awaited = range.epochs.iter().filter(|_| range.is_opening(me)).flat_map(Epochs::needed);
+                range
+                    .writer()
+                    .into_iter()
+                    .chain(awaited.map(|(cell, _)| cell))
+                    .any(|cell| lost.contains(cell))
+            }
+        }
+    }
 }
 
 impl GroupRange {
@@ -90,6 +122,18 @@ impl GroupRange {
     /// Whether this cell is the writer, and still has to catch up before it accepts writes.
     pub fn is_opening(&self, me: &str) -> bool {
         self.epochs.as_ref().is_some_and(|epochs| epochs.writer() == me && !epochs.is_open())
+    }
+
+    /// Whether this cell may have stray writes, and has to replace them with the writer's rows.
+    pub fn awaits_cleaning(&self, me: &str) -> bool {
+        self.cleaning.is_some() && !self.adopts_strays(me)
+    }
+
+    /// Whether this cell may have stray writes although its own rows are the valid ones. No other
+    /// cell can replace them then, so it writes them again.
+    pub fn adopts_strays(&self, me: &str) -> bool {
+        let is_valid = |it: &Epochs| it.writer() == me && (it.is_open() || it.present().forced);
+        self.cleaning.is_some() && self.epochs.as_ref().is_some_and(is_valid)
     }
 
     /// The spans of all stray writes.
@@ -138,7 +182,7 @@ impl GeoGroup {
         let needed = range.epochs.iter().flat_map(Epochs::needed);
         let has_all =
             needed.filter(|(cell, _)| *cell != self.me).all(|(cell, end)| end <= self.reached(marks, cell));
-        has_all && range.cleaning.is_none()
+        has_all && !range.awaits_cleaning(&self.me)
     }
 
     /// What the documents of the cells have to agree on.
@@ -151,8 +195,12 @@ impl GeoGroup {
 
     /// The sites and the epochs that this cell knows.
     pub fn lineage(&self) -> Lineage {
+        Lineage { sites: self.sites.clone(), epochs: self.all_epochs().collect() }
+    }
+
+    pub(super) fn all_epochs(&self) -> impl Iterator<Item = RangeEpochs> {
         let epochs = |it: &GroupRange| Some((it.share.table, it.share.keys.clone(), it.epochs.clone()?));
-        Lineage { sites: self.sites.clone(), epochs: self.ranges.iter().filter_map(epochs).collect() }
+        self.ranges.iter().filter_map(epochs).chain(self.reshaped.iter().cloned())
     }
 
     /// Adds what another cell knows. Returns whether other writes are strays now, so that the group

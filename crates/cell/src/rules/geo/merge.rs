@@ -74,12 +74,19 @@ impl RangeMerge {
             // Links may have skipped the version as a stray.
             (None, Some(theirs)) if !have.cover(theirs.origin) || self.cleans.is_some() => MergeAction::Take,
             (Some(own), None)
-                if !own.is_deletion && self.marks.cover(own.origin) && !planted::is(Bug::EarlyTombstone) =>
+                if !own.is_deletion && self.has_deleted(own.origin) && !planted::is(Bug::EarlyTombstone) =>
             {
                 MergeAction::Delete
             }
             _ => MergeAction::Keep,
         }
+    }
+
+    /// Whether the other cell has deleted the row of a version that it lacks. Before its own first
+    /// merge it may have lost rows outside of the group, which it is about to get back.
+    fn has_deleted(&self, origin: Origin) -> bool {
+        self.marks.cover(origin)
+            && self.marks.0.iter().any(|(site, time)| *site != self.site && *time != TxClock::ZERO)
     }
 
     /// Counts a row that the second pass has to delete.

@@ -85,7 +85,11 @@ pub(crate) enum Question {
         have: Watermarks,
     },
     /// The newest versions of some rows.
-    Keys { at: Option<TxClock>, rows: Vec<(TableId, Bytes)> },
+    Keys {
+        at: Option<TxClock>,
+        #[serde(deserialize_with = "few")]
+        rows: Vec<(TableId, Bytes)>,
+    },
     /// What the cell has of the site of this write. It waits a moment for the write.
     Receipts(Origin),
     /// The cohorts of the cell, and its lag.
@@ -142,7 +146,7 @@ pub(crate) enum LinkAnswer {
     /// To [`Question::Rows`]: rows in ascending order, and the key at which the next page begins.
     Rows { rows: Vec<Copied>, next: Option<Bytes> },
     /// To [`Question::Keys`], for as many of the first rows as fit.
-    Keys(Vec<Option<Copied>>),
+    Keys(#[serde(deserialize_with = "few")] Vec<Option<Copied>>),
     /// To [`Question::Receipts`], for each range.
     Receipts(Vec<Receipt>),
     /// To [`Question::Routes`].
@@ -211,6 +215,28 @@ impl Copied {
         let op = RowOp::new(table, key, value.map_or(WriteOp::Delete, WriteOp::Update));
         Ok(RowOp { origin: Some(origin), lifetime, fence, or_skip: true, ..op })
     }
+}
+
+/// Decodes a list whose elements take far more memory than bytes on the wire.
+fn few<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Vec<T>, D::Error> {
+    const ELEMENTS_MAX: usize = 256 << 10;
+    struct Few<T>(Vec<T>);
+    impl<'de, T: Deserialize<'de>> serde::de::Visitor<'de> for Few<T> {
+        type Value = Vec<T>;
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            write!(f, "at most {ELEMENTS_MAX} elements")
+        }
+        fn visit_seq<A: serde::de::SeqAccess<'de>>(mut self, mut list: A) -> Result<Vec<T>, A::Error> {
+            while let Some(element) = list.next_element()? {
+                if self.0.len() == ELEMENTS_MAX {
+                    return Err(serde::de::Error::invalid_length(ELEMENTS_MAX + 1, &self));
+                }
+                self.0.push(element);
+            }
+            Ok(self.0)
+        }
+    }
+    from.deserialize_seq(Few(Vec::new()))
 }
 
 /// Encodes a message. Blocks for as long as compression takes.

@@ -5,9 +5,9 @@
 //! group's tables in all cohorts, which then refuse older writes. The change is *settled* from the
 //! time of that marker on.
 
-use super::document::{GroupDocument, NO_IDLE, Share, check_name};
+use super::document::{GroupDocument, NO_IDLE, RANGES_MAX, Share, check_name};
 use super::epochs::{EpochId, Epochs};
-use super::group::{GeoGroup, GroupRange, Lineage, WriterChange};
+use super::group::{GeoGroup, GroupRange, Lineage, RangeEpochs, WriterChange};
 use super::watermarks::{Home, Watermarks};
 use serde::{Deserialize, Serialize};
 use skein_cohort::RequestError;
@@ -87,7 +87,7 @@ pub enum GeoChange {
 pub(crate) enum Admission {
     /// It is allowed. If a fence stops it, a newer catalog has to decide again.
     Allowed,
-    /// This cell will accept it in a moment.
+    /// The writer is changing, so the answer may be another one in a moment.
     Soon(RequestError),
     /// A cohort has to say whether it has carried the transaction out before. If not, a fence stops
     /// it, and this is the answer.
@@ -149,6 +149,12 @@ impl GeoState {
     /// Decides about the operations of a transaction, and gives them their fences and origins.
     pub(crate) fn admit(&self, site: SiteId, ops: &mut [RowOp]) -> Admission {
         if ops.iter().any(|op| !Origin::is_local(op.origin)) {
+            for op in ops {
+                // Another group may have raised the fence of the same table.
+                if self.range_of(op.table, &op.key).is_some_and(|(group, _)| group.fence <= op.fence) {
+                    op.fence = self.version;
+                }
+            }
             return Admission::Copy;
         }
         let mut admission = Admission::Allowed;
@@ -212,7 +218,7 @@ impl GeoState {
             }
             GeoChange::Open { ranges, start } => {
                 for range in group.ranges.iter_mut().filter(|_| group.fenced_at.is_some()) {
-                    let (id, is_clean) = (range.id, range.cleaning.is_none());
+                    let (id, is_clean) = (range.id, !range.awaits_cleaning(&group.me));
                     let opens = |epochs: &&mut Epochs| is_clean && ranges.contains(&(id, epochs.present()));
                     if let Some(epochs) = range.epochs.as_mut().filter(opens) {
                         epochs.open(*start);
@@ -269,7 +275,15 @@ impl GeoState {
         if let Some((former, _)) = home.former {
             sites.entry(former).or_default();
         }
+        let is_reshaped = |(table, keys, epochs): &RangeEpochs| {
+            let of_table = || ranges.iter().map(|it| &it.share).filter(|it| it.table == *table);
+            let is_shared = of_table().any(|it| it.keys.overlaps(keys));
+            is_shared && 0 < epochs.present().number && of_table().all(|it| it.keys != *keys)
+        };
+        let reshaped =
+            before.iter().flat_map(|it| it.all_epochs()).filter(is_reshaped).take(RANGES_MAX).collect();
         let group = GeoGroup {
+            reshaped,
             name: name.to_owned(),
             id: before.as_ref().map_or_else(|| self.draw_id(), |before| before.id),
             document: document.clone(),
@@ -313,14 +327,15 @@ impl GeoState {
         if let Some(busy) = overlapping.iter().find(|it| it.pending.is_some() || it.cleaning.is_some()) {
             return Err(format!("the writer of {} is changing; wait until that is over", busy.share));
         }
-        // A piece of a range keeps its epochs, so that its stray writes stay strays.
+        // A piece of a range keeps its watermarks and its epochs.
         let whole = overlapping.iter().find(|it| it.share.keys.covers(&share.keys));
         let inherited = whole.filter(|_| share.writer.is_some());
         let epochs =
             inherited.and_then(|it| it.epochs.clone()).or(share.writer.as_deref().map(Epochs::first));
         Ok(GroupRange {
             id: self.draw_id(),
-            indexed_after: None,
+            piece_of: whole.map(|it| it.piece_of.unwrap_or(it.id)),
+            indexed_after: whole.and_then(|it| it.indexed_after),
             filled: share.writer.as_deref().is_none_or(|it| it == me) || whole.is_some_and(|it| it.filled),
             epochs,
             pending: None,
@@ -343,10 +358,12 @@ fn admit_write(group: &GeoGroup, range: &GroupRange, op: &RowOp) -> Admission {
         return Admission::Refused(RequestError::InGroup { detail });
     }
     match range.writer() {
-        Some(writer) if writer != group.me => Admission::Refused(RequestError::WrittenElsewhere {
-            group: group.name.clone(),
-            writer: writer.to_owned(),
-        }),
+        Some(writer) if writer != group.me => {
+            let error =
+                RequestError::WrittenElsewhere { group: group.name.clone(), writer: writer.to_owned() };
+            // Until the new fence is set, an earlier attempt of the same transaction may commit.
+            if group.fenced_at.is_some() { Admission::Refused(error) } else { Admission::Soon(error) }
+        }
         _ if range.is_opening(&group.me) => Admission::Soon(RequestError::overloaded(format!(
             "this cell accepts writes of {} once it has those of the last writer; see skein group status {}",
             range.share, group.name
@@ -361,9 +378,9 @@ fn change_writer(
     change: &WriterChange,
     table: Option<TableId>,
 ) -> Result<bool, String> {
-    let (named, from): (BTreeSet<&String>, BTreeSet<&String>) = match change {
-        WriterChange::HandOver { to } => ([to].into(), [&group.me].into()),
-        WriterChange::TakeOver { lost } => (lost.iter().collect(), lost.iter().collect()),
+    let named: BTreeSet<&String> = match change {
+        WriterChange::HandOver { to } => [to].into(),
+        WriterChange::TakeOver { lost } => lost.iter().collect(),
     };
     if let Some(wrong) = named.iter().find(|name| !group.others().any(|other| other == **name)) {
         let others: Vec<&str> = group.others().map(String::as_str).collect();
@@ -375,17 +392,12 @@ fn change_writer(
     }
     let mut changed = false;
     for range in group.ranges.iter_mut().filter(|it| table.is_none_or(|table| it.share.table == table)) {
-        if !range.writer().is_some_and(|writer| from.iter().any(|it| *it == writer)) {
+        if !change.concerns(range, &group.me) {
             continue;
         }
-        if range.pending.is_some() || range.is_opening(&group.me) {
+        let is_busy = range.is_opening(&group.me) || range.cleaning.is_some();
+        if range.pending.is_some() || (is_busy && matches!(change, WriterChange::HandOver { .. })) {
             return Err(format!("the writer of {} is changing; wait until that is over", range.share));
-        }
-        if !range.filled || range.cleaning.is_some() {
-            return Err(format!(
-                "this cell has no complete copy of {}; take over in another cell",
-                range.share
-            ));
         }
         (range.pending, changed) = (Some(change.clone()), true);
     }
@@ -398,6 +410,9 @@ fn settle(group: &mut GeoGroup, site: SiteId, time: TxClock, progress: &[(Waterm
     group.fenced_at = Some(time);
     for (range, (marks, is_merging)) in group.ranges.iter_mut().zip(progress) {
         range.indexed_after.get_or_insert(time);
+        range.piece_of = None;
+        // Another cell may have changed the writer meanwhile.
+        let pending = range.pending.take().filter(|change| change.concerns(range, &known.me));
         let Some(epochs) = &mut range.epochs else { continue };
         let starts = |epochs: &Epochs| epochs.strays().into_iter().map(|it| (it.cell, it.after)).collect();
         let strays: BTreeSet<(String, TxClock)> = starts(epochs);
@@ -408,14 +423,16 @@ fn settle(group: &mut GeoGroup, site: SiteId, time: TxClock, progress: &[(Waterm
         if strays.difference(&range.known_strays).any(may_have) || !range.known_strays.is_subset(&strays) {
             range.cleaning = Some(known.fence);
         }
-        // Another cell may have changed the writer meanwhile.
-        match range.pending.take().filter(|_| range.cleaning.is_none()) {
-            Some(WriterChange::HandOver { to }) if epochs.writer() == known.me => {
+        match pending {
+            Some(WriterChange::HandOver { to }) if range.cleaning.is_none() => {
                 epochs.add(site, false, &to, [(known.me.clone(), time)].into());
             }
-            Some(WriterChange::TakeOver { lost }) if lost.contains(epochs.writer()) && !is_merging => {
+            // Without a first copy, all that the writer has ever written would be a stray.
+            Some(WriterChange::TakeOver { lost }) if marks.has_any() => {
                 let ends = lost.iter().map(|cell| (cell.clone(), known.reached(marks, cell))).collect();
                 epochs.add(site, true, &known.me, ends);
+                // A merge has brought rows from beyond the watermarks.
+                range.cleaning = range.cleaning.or(is_merging.then_some(known.fence));
             }
             _ => {}
         }

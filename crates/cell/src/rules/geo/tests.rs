@@ -2,7 +2,7 @@ use super::document::{GroupDocument, GroupMember, SharedTable};
 use super::group::{GeoGroup, WriterChange};
 use super::intervals::{IntervalBuilder, ROWS_MAX};
 use super::merge::{MergeAction, RangeMerge, RowHead};
-use super::messages::{Copied, LinkRequest, pack, unpack};
+use super::messages::{Copied, LinkAnswer, LinkRequest, pack, unpack};
 use super::state::{Admission, GeoChange, GeoState};
 use super::watermarks::{Home, Watermarks};
 use proptest::prelude::*;
@@ -137,8 +137,9 @@ fn after_a_hand_over_the_new_writer_waits_for_the_last_write_of_the_old_one() {
     assert_eq!((ams.admits(), osl.admits()), (Admission::Allowed, elsewhere("ams")));
     ams.change(GeoChange::Writer { change: WriterChange::HandOver { to: "osl".into() }, table: None })
         .unwrap();
-    assert_eq!(ams.admits(), elsewhere("osl"));
+    assert!(matches!(ams.admits(), Admission::Soon(_)), "an earlier attempt may still commit");
     ams.settle(50, &[]);
+    assert_eq!(ams.admits(), elsewhere("osl"));
     osl.hear(&ams, 51, &[(1, 40)]);
     assert!(matches!(osl.admits(), Admission::Soon(_)));
     let may_open = |time| osl.group().may_open(&osl.group().ranges[0], &marks(&[(1, time)]));
@@ -172,6 +173,28 @@ fn writes_after_the_mark_of_a_take_over_are_strays_until_the_old_writer_opens_ag
     ams.open(210);
     osl.hear(&ams, 220, &[(1, 190)]);
     assert!(osl.is_stray(1, 210) && !osl.is_stray(1, 211) && !osl.cleans());
+}
+
+#[test]
+fn a_take_over_completes_a_hand_over_whose_old_writer_is_lost() {
+    let [mut ams, _, mut osl] = TestCell::three();
+    ams.change(GeoChange::Writer { change: WriterChange::HandOver { to: "osl".into() }, table: None })
+        .unwrap();
+    ams.settle(50, &[]);
+    osl.hear(&ams, 51, &[(1, 40)]);
+    osl.take_over(60, &[(1, 40)]);
+    assert!(osl.admits() == Admission::Allowed && osl.is_stray(1, 41));
+}
+
+#[test]
+fn a_writer_that_was_away_while_its_range_was_split_learns_that_it_was_replaced() {
+    let [mut ams, _, mut osl] = TestCell::three();
+    osl.take_over(100, &[(1, 40)]);
+    let mut split = document(&[("orders", "osl"), ("orders", "osl")]);
+    (split.tables[0].end, split.tables[1].key) = (Some("m".into()), Some("m".into()));
+    osl.put(split).unwrap();
+    ams.hear(&osl, 110, &[]);
+    assert_eq!(ams.admits(), elsewhere("osl"));
 }
 
 #[test]
@@ -251,4 +274,5 @@ fn a_message_that_expands_beyond_its_limit_is_refused() {
     let packed = pack(&vec![0u8; 1 << 20]);
     assert!(packed.len() < 1 << 10 && unpack::<Vec<u8>>(&packed, 2 << 20).is_ok());
     assert!(unpack::<Vec<u8>>(&packed, 1 << 19).is_err());
+    assert!(unpack::<LinkAnswer>(&pack(&LinkAnswer::Keys(vec![None; 300_000])), 1 << 20).is_err());
 }

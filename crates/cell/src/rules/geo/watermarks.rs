@@ -14,6 +14,11 @@ impl Watermarks {
         self.0.get(&site).copied().unwrap_or_default()
     }
 
+    /// Whether anything has arrived, which it does first by a merge.
+    pub fn has_any(&self) -> bool {
+        self.0.values().any(|time| *time != TxClock::ZERO)
+    }
+
     /// Whether the write has been applied. A later write may have replaced it.
     pub fn cover(&self, origin: Origin) -> bool {
         origin.time <= self.of(origin.site)

@@ -7,6 +7,7 @@ import { textOf } from "./keys.js";
 /** @import { Refusal } from "./errors.js" */
 
 const PROBLEM = "urn:skein:problem:";
+const GROUP_REFUSALS = ["written-elsewhere", "in-group"];
 /** A longer `Retry-After` is cut to this. */
 const PAUSE_MAX = 5000;
 
@@ -67,6 +68,8 @@ export class Answer {
    */
   verdict() {
     const { status } = this;
+    // One peer's catalog has decided these. Another peer may have accepted an earlier attempt.
+    if (status === 409 && GROUP_REFUSALS.includes(this.refusal().kind)) return "final";
     if ((status >= 200 && status < 300) || [304, 409, 412, 422].includes(status)) return "settled";
     if (status === 408 || status === 429) return "not-done";
     if (status < 500 || status === 501) return "final";

@@ -44,6 +44,7 @@ struct Problem {
     r#type: Option<String>,
     detail: Option<String>,
     request_id: Option<String>,
+    writer: Option<String>,
 }
 
 impl Answer {
@@ -77,13 +78,14 @@ impl Answer {
     /// The problem document in the answer.
     pub(crate) fn refused(&self) -> Refused {
         let problem = serde_json::from_slice::<Problem>(&self.body).ok();
-        let (kind, detail, id) = match problem {
-            Some(problem) => (problem.r#type, problem.detail, problem.request_id),
-            None => (None, None, None),
+        let (kind, detail, id, writer) = match problem {
+            Some(problem) => (problem.r#type, problem.detail, problem.request_id, problem.writer),
+            None => (None, None, None, None),
         };
         let kind = kind.unwrap_or_default();
         Refused {
             status: self.status,
+            writer,
             kind: kind.strip_prefix("urn:skein:problem:").unwrap_or_default().to_owned(),
             detail: detail.unwrap_or_else(|| {
                 String::from_utf8_lossy(&self.body).trim().chars().take(QUOTE_CHARS_MAX).collect()
@@ -99,16 +101,20 @@ impl Answer {
             Some(Duration::from_secs(seconds).min(PAUSE_MAX))
         };
         match self.status {
-            200..300 | 304 | 412 | 422 => Verdict::Settled,
-            // Collisions and aborted transactions. No other conflict concerns rows.
-            409 => Verdict::Settled,
+            200..300 | 304 | 422 => Verdict::Settled,
+            409 | 412 => match self.refused().kind.as_str() {
+                // One peer's catalog has decided. Another peer may have accepted an earlier attempt.
+                "written-elsewhere" | "in-group" => Verdict::Final,
+                "other-cell" => Verdict::NotDone(None),
+                _ => Verdict::Settled,
+            },
             // The server refused the request before it started.
             408 | 429 => Verdict::NotDone(pause()),
             // Without a problem document the answer is not from a peer. A proxy in between has
             // timed out.
             503 | 504 | 507 => match self.refused().kind.as_str() {
                 "" | "outcome-unknown" => Verdict::Ambiguous,
-                "disk-full" => Verdict::Final,
+                "disk-full" | "behind" => Verdict::Final,
                 _ => Verdict::NotDone(pause()),
             },
             501 => Verdict::Final,
@@ -137,6 +143,9 @@ mod tests {
             (200, "", Settled),
             (409, "collision", Settled),
             (412, "stale", Settled),
+            (409, "written-elsewhere", Final),
+            (412, "other-cell", NotDone(None)),
+            (504, "behind", Final),
             (400, "bad-request", Final),
             (404, "table-not-found", Final),
             (501, "", Final),

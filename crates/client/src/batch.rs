@@ -90,6 +90,15 @@ impl Batch {
         self
     }
 
+    /// Whether it has a time or an ID, which mean nothing in another cell.
+    pub(crate) fn belongs_to_a_cell(&self) -> bool {
+        self.condition.is_some() || self.id.is_some()
+    }
+
+    pub(crate) fn first_table(&self) -> Option<&Table> {
+        self.ops.first().map(|op| &op.table)
+    }
+
     /// The rows of the batch, as `/batch-read` takes them.
     pub(crate) fn names(&self) -> Result<Vec<u8>, Error> {
         let mut body = vec![b'['];
@@ -223,7 +232,12 @@ impl Client {
             call = call.header("condition-txclock", condition);
         }
         call.body = batch.body()?.into();
-        let written = self.inner.write(&call, scope, batch.id.as_ref(), deadline).await?;
+        let mut rows = Vec::new();
+        if self.visit.is_some() {
+            let written = batch.ops.iter().filter(|op| !matches!(op.kind, Kind::Hold));
+            rows.extend(written.map(|op| (&op.table, &op.key[..])));
+        }
+        let (written, _) = self.send_write(call, &rows, scope, batch.id.as_ref(), deadline).await?;
         if self.inner.config.cache_bytes_max == 0 {
             return Ok(written);
         }

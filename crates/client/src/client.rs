@@ -3,7 +3,9 @@
 use crate::answer::Answer;
 use crate::cache::Cache;
 use crate::config::{Config, TIME_MAX};
+use crate::copies::Copies;
 use crate::error::Error;
+use crate::group::visit::Visit;
 use crate::pool::{Call, Fault, Pool};
 use crate::routed_request::RowScope;
 use crate::socket::Connector;
@@ -33,6 +35,10 @@ const SPARE_MAX: usize = 64;
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
     deadline: Duration,
+    /// The copies that writes wait for, and for how long.
+    pub(crate) copies: Option<Arc<(Copies, Duration)>>,
+    /// Present while this client works for that of a group.
+    pub(crate) visit: Option<Arc<Visit>>,
 }
 
 impl std::fmt::Debug for Client {
@@ -128,12 +134,20 @@ impl Client {
         let refresher =
             tokio::spawn(refresh(Arc::downgrade(&inner), inner.suspect.clone(), inner.config.refresh));
         *locked(&inner.refresher) = Some(refresher.abort_handle());
-        Ok(Client { inner, deadline })
+        Ok(Client { inner, deadline, copies: None, visit: None })
     }
 
     /// The same client with another deadline for its requests.
     pub fn within(&self, deadline: Duration) -> Client {
-        Client { inner: self.inner.clone(), deadline: deadline.min(TIME_MAX) }
+        Client { deadline: deadline.min(TIME_MAX), ..self.clone() }
+    }
+
+    /// The same client with writes that wait until other cells of their group have them, for at
+    /// most `within`. That has to be shorter than [`Config::attempt`]. A write succeeds even if the
+    /// copies do not come in time: look at [`Written::copies`](crate::Written::copies).
+    /// A [transaction](Client::transaction) waits, too, but does not tell the result.
+    pub fn with_copies(&self, copies: Copies, within: Duration) -> Client {
+        Client { copies: Some(Arc::new((copies, within))), ..self.clone() }
     }
 
     /// The client's current topology of the cell.
@@ -281,12 +295,6 @@ impl Inner {
         self.suspect.notify_one();
     }
 
-    /// A random duration between half of the pause and all of it.
-    pub(crate) fn jitter(&self, pause: Duration) -> Duration {
-        let rng = getrandom::u32().map_or(1.0, |rng| 0.5 + f64::from(rng) / f64::from(u32::MAX) / 2.0);
-        pause.mul_f64(rng)
-    }
-
     /// The addresses to try, best first. Those that failed recently come last.
     pub(crate) fn order<'a>(&'a self, scope: RowScope<'a>) -> impl Iterator<Item = String> + use<'a> {
         let leader = self.leader(scope);
@@ -362,6 +370,12 @@ impl Inner {
             tracing::warn!(path = %path.display(), error = &error as &dyn std::error::Error, "cannot save the topology file");
         }
     }
+}
+
+/// A random duration between half of the pause and all of it.
+pub(crate) fn jitter(pause: Duration) -> Duration {
+    let rng = getrandom::u32().map_or(1.0, |rng| 0.5 + f64::from(rng) / f64::from(u32::MAX) / 2.0);
+    pause.mul_f64(rng)
 }
 
 fn random<const N: usize>() -> Result<[u8; N], Error> {

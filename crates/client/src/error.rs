@@ -15,6 +15,8 @@ pub struct Refused {
     pub detail: String,
     /// The ID of the request in the peer's log.
     pub request_id: String,
+    /// For `written-elsewhere`, the name of the cell that accepts the write.
+    pub writer: Option<String>,
 }
 
 impl std::fmt::Display for Refused {
@@ -59,8 +61,10 @@ pub enum Error {
     /// The outcome of a write is unknown: it may have happened, or may still happen.
     /// [`crate::Client::tx_status`] determines the outcome. Sending the same write again under the
     /// same ID does, too.
-    #[error("the outcome of transaction {id} is unknown after {waited:?}; last error: {last}")]
+    #[error("the outcome of transaction {id}{} is unknown after {waited:?}; last error: {last}", place(.cell))]
     Unknown {
+        /// For a [`crate::GroupClient`], the name of the only cell that can tell the outcome.
+        cell: Option<String>,
         /// The transaction's ID.
         id: TxId,
         /// The total time of all attempts.
@@ -125,6 +129,10 @@ pub enum Error {
         /// The parser's message.
         why: String,
     },
+}
+
+fn place(cell: &Option<String>) -> String {
+    cell.as_ref().map(|cell| format!(" in {cell}")).unwrap_or_default()
 }
 
 impl Error {

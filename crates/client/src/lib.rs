@@ -19,12 +19,15 @@
 //! with the time span over which each is known to be valid, so that a transaction only takes rows
 //! from it that were valid at the same moment.
 //!
+//! **Several cells** that form a group have a [`GroupClient`], which switches between them.
+//!
 //! ```no_run
 #![doc = include_str!("../examples/stock.rs")]
 //! ```
 //!
 //! Read in this order: `client`, `routed_request` (routing and retries), `pool`, `shared` and
-//! `socket` (connections), `topology`, `rows`, `batch`, `transaction`, `cache`, `scan`, `watch`.
+//! `socket` (connections), `topology`, `rows`, `batch`, `transaction`, `cache`, `scan`, `watch`,
+//! `group`.
 #![forbid(unsafe_code)]
 
 mod answer;
@@ -32,7 +35,9 @@ mod batch;
 mod cache;
 mod client;
 mod config;
+mod copies;
 mod error;
+mod group;
 mod pool;
 mod routed_request;
 mod rows;
@@ -47,11 +52,13 @@ mod watch;
 pub use batch::Batch;
 pub use client::Client;
 pub use config::{Config, Token};
+pub use copies::{Copies, CopyReport, CopyStatus};
 pub use error::{Error, Refused, WriteCertainty};
+pub use group::{CellRow, CellWrite, GroupClient, GroupConfig, Latest};
 pub use rows::{Row, Table, Written, json, typed};
 pub use scan::{Scan, ScanOptions, ScannedRow};
 pub use shared::{Gone, SharedConnection};
-pub use skein_model::{CellId, ContentType, HostId, Patch, Pick, TableId, TxClock, TxId, Value};
+pub use skein_model::{CellId, ContentType, HostId, Origin, Patch, Pick, TableId, TxClock, TxId, Value};
 pub use socket::{Address, Connector, Socket, host_of};
 pub use topology::{Cohort, Topology};
 pub use transaction::{Transaction, TransactionOptions};

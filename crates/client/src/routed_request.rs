@@ -9,7 +9,7 @@
 //! an overload, says nothing about the earlier one.
 
 use crate::answer::{Answer, Verdict};
-use crate::client::{Inner, draw_tx_id};
+use crate::client::{Inner, draw_tx_id, jitter};
 use crate::error::{Error, Refused};
 use crate::pool::{Call, Fault};
 use crate::rows::{Written, written};
@@ -154,24 +154,14 @@ impl Inner {
             {
                 return Err(Error::WrongCell { address, found, wanted });
             }
-            let wait = asked_for.unwrap_or_default().max(self.jitter(pause));
+            let wait = asked_for.unwrap_or_default().max(jitter(pause));
             pause = (2 * pause).min(PAUSE_MAX);
             sleep_until(request.deadline.min(Instant::now() + wait)).await;
         }
     }
 
-    /// Sends a write under the ID that the caller chose, or else under a generated one.
-    pub(crate) async fn write(
-        &self,
-        call: &Call,
-        scope: RowScope<'_>,
-        given: Option<&TxId>,
-        deadline: Instant,
-    ) -> Result<Written, Error> {
-        self.write_and_answer(call, scope, given, deadline).await.map(|(written, _)| written)
-    }
-
-    /// As [`Inner::write`]. Also returns the body of the answer.
+    /// Sends a write under the ID that the caller chose, or else under a generated one. Also returns
+    /// the body of the answer.
     pub(crate) async fn write_and_answer(
         &self,
         call: &Call,
@@ -185,7 +175,7 @@ impl Inner {
             let call = call.clone().header("transaction-id", &id);
             let request =
                 RoutedRequest { call, scope, write: Some(id.clone()), repeated: given.is_some(), deadline };
-            let again = Instant::now() + self.jitter(pause);
+            let again = Instant::now() + jitter(pause);
             let answer = self.run(&request).await?;
             match written(&answer, id) {
                 // The cohorts aborted this attempt, and with it the generated ID. No other client
@@ -252,7 +242,9 @@ impl Inner {
     fn give_up(&self, request: &RoutedRequest<'_>, progress: Progress) -> Error {
         let waited = progress.begun.elapsed();
         match &request.write {
-            Some(id) if progress.ambiguous => Error::Unknown { id: id.clone(), waited, last: progress.last },
+            Some(id) if progress.ambiguous => {
+                Error::Unknown { cell: None, id: id.clone(), waited, last: progress.last }
+            }
             _ => Error::Unavailable { tried: progress.tried, waited, last: progress.last },
         }
     }

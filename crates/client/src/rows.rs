@@ -3,6 +3,7 @@
 use crate::answer::Answer;
 use crate::batch::Batch;
 use crate::client::{Client, Inner};
+use crate::copies::CopyReport;
 use crate::error::Error;
 use crate::pool::Call;
 use crate::routed_request::{RoutedRequest, RowScope, error_of};
@@ -15,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 use skein_model::limits::{CONTENT_TYPE_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
-use skein_model::{ContentType, Patch, Pick, TableId, TxClock, TxId, Value};
+use skein_model::{ContentType, Origin, Patch, Pick, TableId, TxClock, TxId, Value};
 use std::sync::Arc;
 
 /// The characters that are percent-encoded in paths and queries.
@@ -104,6 +105,10 @@ pub struct Written {
     pub time: TxClock,
     /// The transaction's ID.
     pub id: TxId,
+    /// Names the write in all cells, if a group has its rows.
+    pub origin: Option<Origin>,
+    /// The other cells that have it; see [`Client::with_copies`].
+    pub copies: CopyReport,
 }
 
 /// Encodes a value as JSON. Errors: [`Error::Invalid`] if the value has no JSON form, such as a map
@@ -136,6 +141,7 @@ impl Client {
         let (written, answer) = self.change(table, key.as_ref(), &patch).await?;
         // The answer to a repeat may lack the number. Any other error would deny the write.
         serde_json::from_slice(&answer).map_err(|_| Error::Unknown {
+            cell: None,
             id: written.id,
             waited: std::time::Duration::ZERO,
             last: format!("the addition happened at {}, but the answer lacks the new number", written.time),
@@ -180,7 +186,31 @@ impl Client {
         if let Some(name) = content_type {
             call.headers.push((CONTENT_TYPE, media_type(name)?));
         }
-        self.inner.write_and_answer(&call, self.inner.scope_of(table, key), None, self.deadline()).await
+        self.send_write(call, &[(table, key)], self.inner.scope_of(table, key), None, self.deadline()).await
+    }
+
+    /// Sends a request that writes these rows. Also returns the body of the answer.
+    pub(crate) async fn send_write(
+        &self,
+        mut call: Call,
+        rows: &[(&Table, &[u8])],
+        scope: RowScope<'_>,
+        given: Option<&TxId>,
+        deadline: tokio::time::Instant,
+    ) -> Result<(Written, Bytes), Error> {
+        if let Some((copies, within)) = self.copies.as_deref() {
+            if self.inner.config.attempt <= *within {
+                let why = format!("{within:?} is not shorter than the setting attempt; raise that");
+                return Err(Error::Invalid { what: "copies", why });
+            }
+            call = call.header("copies", copies.header(*within)?);
+        }
+        let Some(visit) = &self.visit else {
+            return self.inner.write_and_answer(&call, scope, given, deadline).await;
+        };
+        let sent = Box::pin(visit.write(self, call, scope, given, deadline)).await?;
+        rows.iter().for_each(|(table, key)| visit.wrote(table, key, &sent.0));
+        Ok(sent)
     }
 
     /// Reads several rows as they are at one time. They come in the order of the request.
@@ -281,12 +311,23 @@ impl Client {
         at: Option<TxClock>,
         deadline: tokio::time::Instant,
     ) -> Result<Row, Error> {
+        self.read_and_answer(table, key, at, deadline).await.map(|(row, _)| row)
+    }
+
+    /// Also returns the answer, unless the row comes from the cache.
+    pub(crate) async fn read_and_answer(
+        &self,
+        table: &Table,
+        key: &[u8],
+        at: Option<TxClock>,
+        deadline: tokio::time::Instant,
+    ) -> Result<(Row, Option<Answer>), Error> {
         let mut known = self.inner.cache().get(table.name(), key);
         if let (Some(known), Some(at)) = (&known, at)
             && known.known_from() <= at
             && at <= known.read_time
         {
-            return Ok(Row { read_time: at, ..known.clone() });
+            return Ok((Row { read_time: at, ..known.clone() }, None));
         }
         // The cached row helps only if it is not newer than the time of the read. For a missing row
         // a condition saves nothing.
@@ -301,7 +342,10 @@ impl Client {
                 call = call.header("condition-txclock", row.time);
             }
             let request = RoutedRequest::question(call, self.inner.scope_of(table, key), deadline);
-            let answer = self.inner.run(&request).await?;
+            let answer = match &self.visit {
+                None => self.inner.run(&request).await?,
+                Some(visit) => Box::pin(visit.read(self, (table, key), request)).await?,
+            };
             let read_time =
                 || answer.clock("read-txclock").ok_or_else(|| unusable("Read-TxClock is missing"));
             let row = match answer.status {
@@ -325,7 +369,7 @@ impl Client {
                 _ => return Err(error_of(&answer, None)),
             };
             self.inner.cache().put(table.name(), key, &row);
-            return Ok(row);
+            return Ok((row, Some(answer)));
         }
     }
 
@@ -352,7 +396,8 @@ impl Client {
             }
             call.body = value.bytes.clone();
         }
-        let written = self.inner.write(&call, self.inner.scope_of(table, key), None, self.deadline()).await?;
+        let scope = self.inner.scope_of(table, key);
+        let (written, _) = self.send_write(call, &[(table, key)], scope, None, self.deadline()).await?;
         self.inner.wrote(table, key, value, written.time);
         Ok(written)
     }
@@ -398,8 +443,12 @@ pub(crate) fn written(answer: &Answer, id: TxId) -> Result<Written, Error> {
         return Err(error_of(answer, Some(&id)));
     }
     match answer.clock("value-txclock") {
-        Some(time) => Ok(Written { time, id }),
+        Some(time) => {
+            let origin = answer.header("origin-txclock").and_then(|text| text.parse().ok());
+            Ok(Written { time, id, origin, copies: CopyReport::of(answer) })
+        }
         None => Err(Error::Unknown {
+            cell: None,
             id,
             waited: std::time::Duration::ZERO,
             last: "the response has no Value-TxClock".to_owned(),

@@ -2,7 +2,7 @@
 //! slice resumes at its last row.
 
 use crate::answer::{Answer, Verdict};
-use crate::client::{Client, Inner};
+use crate::client::{Client, Inner, jitter};
 use crate::error::Error;
 use crate::pool::{Call, Fault};
 use crate::routed_request::{RoutedRequest, RowScope, check_path, error_of};
@@ -319,7 +319,7 @@ impl SliceTask {
                 break Error::Unavailable { tried, waited: begun.elapsed(), last };
             }
             if 0 < tried {
-                sleep_until(deadline.min(now + self.inner.jitter(pause))).await;
+                sleep_until(deadline.min(now + jitter(pause))).await;
                 pause = (2 * pause).min(PAUSE_MAX);
             }
         };

@@ -13,7 +13,7 @@
 //! cell settles for all cohorts. Such a run needs no proof and cannot conflict.
 
 use crate::batch::{Batch, Kind};
-use crate::client::{Client, Inner};
+use crate::client::{Client, Inner, jitter};
 use crate::error::Error;
 use crate::rows::{Row, Table};
 use bytes::Bytes;
@@ -177,7 +177,7 @@ impl Client {
         deadline: Instant,
         tries: u32,
     ) -> Result<(), Error> {
-        let until = Instant::now() + self.inner.jitter(*pause);
+        let until = Instant::now() + jitter(*pause);
         if deadline <= until {
             return Err(Error::Contention { tries });
         }

@@ -2,7 +2,7 @@
 //! it was, through any peer.
 
 use crate::answer::{Answer, Verdict};
-use crate::client::{Client, Inner};
+use crate::client::{Client, Inner, jitter};
 use crate::error::Error;
 use crate::pool::Call;
 use crate::routed_request::{RowScope, error_of};
@@ -141,7 +141,7 @@ impl WatchTask {
                 Attempt::Broken(why) => {
                     tracing::debug!(%address, why, "a watch was interrupted");
                     self.inner.suspect();
-                    sleep(self.inner.jitter(PAUSE)).await;
+                    sleep(jitter(PAUSE)).await;
                 }
             }
         }

@@ -228,6 +228,12 @@ async fn answer(
         }
     };
     let view = state.view(&user);
+    if let Some(cell) = headers.cell {
+        view.check_cell(cell)?;
+    }
+    if changes && (headers.copies.is_some() || headers.after.is_some()) {
+        check_waits(found.spec.route, &headers)?;
+    }
     match found.spec.route {
         Route::Table | Route::Row | Route::Scan => {
             row_or_scan(&view, verb, found, path, query, headers, body, &mut seen.label).await
@@ -275,7 +281,7 @@ async fn row_or_scan(
         Some(key) if reads => {
             let condition = headers.condition_clock()?;
             let conditions = Conditions::parse(&headers)?;
-            row::get(view, RowName { table, key }, at, headers.max_age(), condition, conditions).await
+            row::get(view, RowName { table, key }, at, &headers, condition, conditions).await
         }
         Some(key) => row::write(view, verb, RowName { table, key }, query, &headers, body).await,
         None if reads => {
@@ -400,6 +406,21 @@ fn nothing_here(config: &ServerConfig, port: Port, path: &str) -> Box<Problem> {
         ),
     };
     Problem::new(Kind::NotFound, format!("Nothing is served at {:?}. {hint}", clip(path)))
+}
+
+/// Refuses a change that asks to wait for other cells, and would not.
+fn check_waits(route: Route, headers: &RequestHeaders<'_>) -> Answer<()> {
+    if headers.after.is_some() && route != Route::BatchRead {
+        return Err(Problem::bad_request("After is for reads. Read the row with it first. Nothing changed."));
+    }
+    if headers.copies.is_some()
+        && !matches!(route, Route::Table | Route::Row | Route::BatchWrite | Route::BatchRead)
+    {
+        return Err(Problem::bad_request(
+            "Copies is for writes of single rows and batches. Nothing changed.",
+        ));
+    }
+    Ok(())
 }
 
 fn check_verb(found: Found<'_>, verb: Verb) -> Answer<()> {

@@ -5,6 +5,7 @@
 pub(crate) mod body;
 mod catalog_problems;
 pub(crate) mod conditions;
+pub(crate) mod copies;
 pub(crate) mod headers;
 pub(crate) mod json;
 pub(crate) mod origin;

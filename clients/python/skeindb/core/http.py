@@ -94,6 +94,9 @@ class Answer(NamedTuple):
 
     def verdict(self) -> Verdict:
         status = self.status
+        # One peer's catalog has decided these. Another peer may have accepted an earlier attempt.
+        if status == 409 and self.refusal().kind in ("written-elsewhere", "in-group"):
+            return Verdict.FINAL
         if 200 <= status < 300 or status in (304, 409, 412, 422):
             return Verdict.SETTLED
         if status in (408, 429):

@@ -8,6 +8,7 @@ use crate::http::problem::{Answer, Problem};
 use crate::http::reply::{JSON, number_value, whole};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::state::view::View;
+use crate::state::view::copies::add_headers;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -67,6 +68,7 @@ pub(crate) async fn batch_read(
         name.check()?;
         rows.push((name.table, name.key));
     }
+    let more = view.prepare_rows(&rows, headers).await?;
     let at = match at {
         Some(at) => at,
         None => view.present_of(&rows).await?,
@@ -98,5 +100,6 @@ pub(crate) async fn batch_read(
     out.put_u8(b']');
     let mut response = whole(JSON, permit.hold(out.freeze()));
     response.headers_mut().insert(&READ_TX_CLOCK, number_value(at.0));
+    add_headers(&mut response, more);
     Ok(response)
 }

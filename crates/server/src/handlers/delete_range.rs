@@ -8,7 +8,7 @@ use crate::state::view::View;
 use bytes::Bytes;
 use skein_cell::{ScanRequest, ScanRow};
 use skein_model::access::{Action, TableRef};
-use skein_model::{Expect, RowOp, TableId, Transaction, WriteOp};
+use skein_model::{Expect, KeyRange, RowOp, TableId, Transaction, WriteOp};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -29,9 +29,9 @@ pub(crate) async fn delete_range(
         || headers.if_unmodified_since.is_some()
         || !headers.if_match.is_empty()
         || !headers.if_none_match.is_empty();
-    if has_condition || headers.transaction_id()?.is_some() {
+    if has_condition || headers.copies.is_some() || headers.transaction_id()?.is_some() {
         return Err(Problem::bad_request(
-            "Conditions and Transaction-ID are for single rows and batches, not for a range. Nothing changed.",
+            "Conditions, Copies and Transaction-ID are for single rows and batches, not for a range. Nothing changed.",
         ));
     }
     let (key, end) = raw.range()?;
@@ -42,6 +42,7 @@ pub(crate) async fn delete_range(
              deletes all rows at once. Nothing changed.",
         ));
     }
+    view.check_written_here(table, KeyRange { start: key.clone(), end: end.clone() }).await?;
     delete_rows(view, table, key, end).await
 }
 

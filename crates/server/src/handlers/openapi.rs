@@ -94,7 +94,10 @@ struct Facts {
     schema: Option<&'static str>,
 }
 
-const READ: [&str; 7] = [
+const READ: [&str; 10] = [
+    "Cell",
+    "After",
+    "Prefer",
     "Read-TxClock",
     "Cache-Control",
     "Condition-TxClock",
@@ -103,8 +106,16 @@ const READ: [&str; 7] = [
     "If-Modified-Since",
     "If-Unmodified-Since",
 ];
-const WRITE: [&str; 5] =
-    ["Transaction-ID", "Condition-TxClock", "If-Match", "If-None-Match", "If-Unmodified-Since"];
+const WRITE: [&str; 7] = [
+    "Cell",
+    "Copies",
+    "Transaction-ID",
+    "Condition-TxClock",
+    "If-Match",
+    "If-None-Match",
+    "If-Unmodified-Since",
+];
+const TOO_FEW_COPIES: (u16, &str) = (202, "Written here, but not in all cells that Copies asks for.");
 const SCAN: [&str; 15] = [
     "scanKey", "prefix", "keys", "count", "reverse", "time", "end", "since", "until", "pick", "slice",
     "nslices", "limit", "watch", "clip",
@@ -140,7 +151,7 @@ fn facts(route: Route, verb: Verb) -> Facts {
         },
         (Route::Scan, _) => Facts {
             summary: "Scan the table.",
-            parameters: SCAN.iter().copied().chain(["Accept"]).collect(),
+            parameters: SCAN.iter().copied().chain(["Accept", "Cell", "After"]).collect(),
             answers: vec![(200, "The selected versions, in key order; Link leads to the next page.")],
             ..plain("", json, Some("Rows"))
         },
@@ -175,21 +186,24 @@ fn facts(route: Route, verb: Verb) -> Facts {
                 summary,
                 parameters,
                 body,
-                answers: vec![(200, "Written; Value-TxClock is the time of the new version.")],
+                answers: vec![
+                    (200, "Written; Value-TxClock is the time of the new version."),
+                    TOO_FEW_COPIES,
+                ],
                 media: None,
                 schema: None,
             }
         }
         (Route::BatchWrite, _) => Facts {
             summary: "Write many rows whole or not at all.",
-            parameters: vec!["Transaction-ID", "Condition-TxClock"],
+            parameters: vec!["Transaction-ID", "Condition-TxClock", "Cell", "Copies"],
             body: Some((json, "Batch")),
-            answers: vec![(200, "Written; Value-TxClock is the time of all new versions.")],
+            answers: vec![(200, "Written; Value-TxClock is the time of all new versions."), TOO_FEW_COPIES],
             media: None,
             schema: None,
         },
         (Route::BatchRead, _) => Facts {
-            parameters: vec!["Read-TxClock"],
+            parameters: vec!["Read-TxClock", "Cell", "After"],
             body: Some((json, "Value")),
             answers: vec![(200, "The rows in the order of the request, with null for each that is missing.")],
             ..plain("Read many rows as they are at one time.", json, Some("Rows"))
@@ -452,6 +466,10 @@ fn parameters() -> Value {
     all["span"] = parameter("span", "query", "1h or 24h.");
     all["afterTime"] = parameter("after", "query", "Only lines after this time.");
     all["Expires-In"] = parameter("Expires-In", "header", "How long it lasts, such as 60 or 5m.");
+    all["Cell"] = parameter("Cell", "header", "The ID of the cell that is meant; others answer 412.");
+    all["Copies"] = parameter("Copies", "header", "The cells to wait for, as in quorum; within=2s.");
+    all["After"] = parameter("After", "header", "The Origin-TxClock of a write to wait for.");
+    all["Prefer"] = parameter("Prefer", "header", "lag: the answer has Cell-Lag.");
     all["requiredTransaction-ID"]["required"] = true.into();
     all["clip"] =
         parameter("clip", "query", "Most bytes of each value; clipped is the size of a longer one.");

@@ -16,7 +16,9 @@ use skein_backup::block;
 use skein_backup::source::Replacement;
 use skein_cell::{ScanRequest, ScanRow, ScanWindow, TxOutcome};
 use skein_model::limits::VALUE_BYTES_MAX;
-use skein_model::{ContentType, Lifetime, Pick, RowOp, TableId, Transaction, TxClock, Value, WriteOp};
+use skein_model::{
+    ContentType, KeyRange, Lifetime, Pick, RowOp, TableId, Transaction, TxClock, Value, WriteOp,
+};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -44,6 +46,7 @@ pub(crate) async fn rewind(view: &View<'_>, table: TableId, query: Option<&str>)
             "The parameter to needs a time in the past, in microseconds since 1970. Nothing changed.",
         ));
     }
+    view.check_written_here(table, KeyRange { start: key.clone(), end: None }).await?;
     let window = ScanWindow { pick: Pick::Between, since: to, until: None };
     let mut scan =
         view.scan(ScanRequest { window, keys_only: false, ..ScanRequest::keys(table, key, None) }).await?;
@@ -82,6 +85,7 @@ pub(crate) async fn replace(
     body: &mut RequestBody,
 ) -> Answer {
     let Replacement { start, end, blocks } = message(view, headers, body).await?;
+    view.check_written_here(table, KeyRange { start: start.clone(), end: end.clone() }).await?;
     let mut memory = view.config().memory.try_reserve(0).ok_or_else(Problem::no_memory_for_answer)?;
     let mut wanted = BTreeMap::new();
     for block in blocks {

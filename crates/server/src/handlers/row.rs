@@ -12,15 +12,15 @@ use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::route::Verb;
 use crate::http::value::{checked_value, content_type, counted, put_value};
 use crate::state::view::View;
+use crate::state::view::copies::{GroupHeaders, add_headers};
 use bytes::Bytes;
 use http::header::{CACHE_CONTROL, DATE, ETAG, HeaderMap, HeaderValue, VARY};
 use http::{Response, StatusCode};
-use skein_cell::TxOutcome;
+use skein_cell::{ReadReply, TxOutcome};
 use skein_model::access::{Action, TableRef};
 use skein_model::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use skein_model::{Expect, Patch, Refusal, RowOp, TableId, Transaction, TxClock, WriteOp};
 use std::slice;
-use std::time::Duration;
 
 /// The table and the key of a row.
 #[derive(Debug, Clone)]
@@ -52,12 +52,12 @@ const VARY_READ_CLOCK: HeaderValue = HeaderValue::from_static("Read-TxClock");
 /// reuse it for a tenth of its age (RFC 9111, section 4.2.2). The value at a given time never
 /// changes.
 const ASK_AGAIN: HeaderValue = HeaderValue::from_static("no-cache");
-/// Reads a row: at the time `at`, or as it was at most `age` ago, or as it is now.
+/// Reads a row: at the time `at`, or as old as `Cache-Control` allows, or as it is now.
 pub(crate) async fn get(
     view: &View<'_>,
     row: RowName,
     at: Option<TxClock>,
-    age: Option<Duration>,
+    headers: &RequestHeaders<'_>,
     condition: Option<TxClock>,
     mut conditions: Conditions,
 ) -> Answer {
@@ -67,11 +67,46 @@ pub(crate) async fn get(
     conditions
         .modified_since
         .take_if(|seconds| view.is_undone(TxClock(seconds.saturating_add(1).saturating_mul(1_000_000))));
-    let reply = match age.filter(|_| at.is_none()) {
-        // Rare. Boxed, it takes no room in the future that each connection has.
-        Some(age) => Box::pin(view.read_recent_row(row.table, row.key.clone(), age)).await?,
+    if !view.concerns_groups(row.table, &row.key, headers) && headers.cache_control.is_empty() {
+        let reply = view.read_row(row.table, row.key.clone(), at).await?;
+        return show_read(view, &row, reply, at, condition, conditions);
+    }
+    // Rare. Boxed, it takes no room in the future that each connection has.
+    let (reply, more) = Box::pin(read_with_headers(view, &row, at, headers)).await?;
+    let mut answer = show_read(view, &row, reply, at, condition, conditions);
+    match &mut answer {
+        Ok(response) => add_headers(response, more),
+        Err(problem) => problem.headers.extend(more),
+    }
+    answer
+}
+
+/// Reads a row that may be in a group, or may be somewhat old.
+async fn read_with_headers(
+    view: &View<'_>,
+    row: &RowName,
+    at: Option<TxClock>,
+    headers: &RequestHeaders<'_>,
+) -> Answer<(ReadReply, GroupHeaders)> {
+    let mut more = view.prepare_rows(&[(row.table, row.key.clone())], headers).await?;
+    let reply = match headers.max_age().filter(|_| at.is_none()) {
+        Some(age) => view.read_recent_row(row.table, row.key.clone(), age).await?,
         None => view.read_row(row.table, row.key.clone(), at).await?,
     };
+    if !more.is_empty() {
+        more.extend(view.describe_version(row.table, &row.key, &reply, headers).await?);
+    }
+    Ok((reply, more))
+}
+
+fn show_read(
+    view: &View<'_>,
+    row: &RowName,
+    reply: ReadReply,
+    at: Option<TxClock>,
+    condition: Option<TxClock>,
+    conditions: Conditions,
+) -> Answer {
     let author = view.author_of(&reply.info).and_then(|name| HeaderValue::try_from(name).ok());
     let Some(value) = reply.value else {
         let problem = Problem::new(
@@ -169,11 +204,11 @@ pub(crate) async fn write(
         let patch = Box::pin(patch::requested(view, query, headers, body)).await?;
         let shown = match &patch {
             Patch::Add { at, .. } => Some(at.clone()),
-            _ => headers.prefers_representation().then(String::new),
+            _ => headers.prefers("return=representation").then(String::new),
         };
         let op = RowOp::new(row.table, row.key.clone(), WriteOp::Change(patch));
         let ops = vec![RowOp { expect, lifetime, ..op }];
-        let written = commit(view, client_id, condition, ops, slice::from_ref(&row)).await?;
+        let written = commit(view, headers, client_id, condition, ops, slice::from_ref(&row)).await?;
         return match shown {
             Some(member) => Box::pin(show(view, row, &member, written)).await,
             None => Ok(written),
@@ -190,7 +225,7 @@ pub(crate) async fn write(
     };
     // The condition time does not restrict a POST: a new row has no version to compare with.
     let ops = vec![RowOp { expect, lifetime, ..RowOp::new(row.table, row.key.clone(), op) }];
-    commit(view, client_id, condition, ops, &[row]).await
+    commit(view, headers, client_id, condition, ops, &[row]).await
 }
 
 /// Adds the new value, or one of its members, to the answer to a change. It comes from the history:
@@ -224,11 +259,13 @@ async fn show(view: &View<'_>, row: RowName, member: &str, mut written: Response
 /// order.
 pub(crate) async fn commit(
     view: &View<'_>,
+    headers: &RequestHeaders<'_>,
     client_id: Option<skein_model::TxId>,
     condition: Option<TxClock>,
     ops: Vec<RowOp>,
     rows: &[RowName],
 ) -> Answer {
+    let in_group = view.plan_write(&ops, headers)?;
     let id_from_client = client_id.is_some();
     let id = client_id.unwrap_or_else(|| view.draw_tx_id(&ops));
     let id_value = HeaderValue::try_from(id.to_string()).ok();
@@ -257,7 +294,14 @@ pub(crate) async fn commit(
                 // For `show`.
                 response.extensions_mut().insert(value);
             }
-            return Ok(response);
+            return match in_group {
+                None => Ok(response),
+                Some(write) => Ok(Box::pin(async move {
+                    view.finish_write(&write, time, &mut response).await;
+                    response
+                })
+                .await),
+            };
         }
         Ok(TxOutcome::Refused(Refusal::Collision { op })) => Problem::new(
             Kind::Collision,

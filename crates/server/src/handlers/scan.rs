@@ -8,6 +8,7 @@ use crate::http::problem::{Answer, Problem};
 use crate::http::reply::{JSON, number_value, whole};
 use crate::state::users::{Authors, LongRead};
 use crate::state::view::View;
+use crate::state::view::copies::add_headers;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::stream::{Stream, try_unfold};
 use http::Response;
@@ -166,6 +167,8 @@ pub(crate) async fn scan(
         // Another peer, whose clock is ahead, issued `since`. No version is later yet.
         params.until = Some(params.since);
     }
+    let keys = KeyRange { start: params.key.clone(), end: params.end.clone() };
+    let more = view.prepare_range(table, keys, headers).await?;
     let format = if headers.wants_lines() { Format::Lines } else { Format::Array };
     let permit = view
         .config()
@@ -190,6 +193,7 @@ pub(crate) async fn scan(
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(format.media_type()));
     headers.insert(&READ_TX_CLOCK, number_value(until.0));
     headers.insert(VARY, HeaderValue::from_static("Accept, Read-TxClock"));
+    add_headers(&mut response, more);
     Ok(response)
 }
 

@@ -6,6 +6,7 @@ use crate::http::params::{pairs, unknown_parameter};
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::http::reply::{empty, number_value};
 use crate::state::view::View;
+use crate::state::view::copies::add_headers;
 use http::StatusCode;
 use http::header::HeaderValue;
 use skein_cell::{RequestError, TxStatus};
@@ -46,6 +47,7 @@ pub(crate) async fn tx_status(view: &View<'_>, query: Option<&str>, headers: &Re
             if let Some(id) = said {
                 headers.insert(TRANSACTION_ID, id);
             }
+            add_headers(&mut response, view.describe_write(time));
             Ok(response)
         }
         Some(TxStatus::Aborted) => {

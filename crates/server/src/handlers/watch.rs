@@ -7,6 +7,7 @@ use crate::http::params::{RawParams, time};
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::state::users::{Authors, LongRead};
 use crate::state::view::View;
+use crate::state::view::copies::add_headers;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::stream::{Stream, unfold};
 use http::Response;
@@ -14,7 +15,7 @@ use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, VARY};
 use http_body::Frame;
 use metrics::{Counter, counter};
 use skein_cell::{Permit, RequestError, ScanRow, Watch, WatchEvent, WatchRequest};
-use skein_model::{TableId, TxClock};
+use skein_model::{KeyRange, TableId, TxClock};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -59,6 +60,8 @@ pub(crate) async fn watch(
     let style = if headers.wants_events() { Style::Events } else { Style::Lines };
     let request = parse(table, &raw, headers)?;
     let clip = raw.clip_bytes()?;
+    let keys = KeyRange { start: request.key.clone(), end: request.end.clone() };
+    let more = view.prepare_range(table, keys, headers).await?;
     let permit = view.config().memory.try_reserve_for_answer(WATCH_RESERVED_BYTES).ok_or_else(|| {
         Problem::overloaded(
             "Requests under way hold all the memory that they may. Try again later.",
@@ -92,6 +95,7 @@ pub(crate) async fn watch(
     // Without this header nginx would hold events back until a buffer is full.
     headers.insert(&X_ACCEL_BUFFERING, HeaderValue::from_static("no"));
     headers.insert(VARY, HeaderValue::from_static("Accept"));
+    add_headers(&mut response, more);
     Ok(response)
 }
 

@@ -38,6 +38,10 @@ pub(crate) struct RequestHeaders<'a> {
     pub(crate) accept: Vec<&'a HeaderValue>,
     pub(crate) cache_control: Vec<&'a HeaderValue>,
     pub(crate) last_event_id: Option<&'a HeaderValue>,
+    /// About groups; see [`crate::http::copies`].
+    pub(crate) cell: Option<&'a HeaderValue>,
+    pub(crate) copies: Option<&'a HeaderValue>,
+    pub(crate) after: Option<&'a HeaderValue>,
     /// Who makes the request.
     pub(crate) authorization: Option<&'a HeaderValue>,
     /// Where a request comes from; see [`crate::http::origin`].
@@ -69,6 +73,9 @@ impl<'a> RequestHeaders<'a> {
                 }
                 "transaction-id" => keep_first(&mut picked.transaction_id, value).then_some("Transaction-ID"),
                 "expires-in" => keep_first(&mut picked.expires_in, value).then_some("Expires-In"),
+                "cell" => keep_first(&mut picked.cell, value).then_some("Cell"),
+                "copies" => keep_first(&mut picked.copies, value).then_some("Copies"),
+                "after" => keep_first(&mut picked.after, value).then_some("After"),
                 "prefer" => push(&mut picked.prefer, value),
                 "content-type" => keep_first(&mut picked.content_type, value).then_some("Content-Type"),
                 "if-match" => push(&mut picked.if_match, value),
@@ -120,11 +127,11 @@ impl<'a> RequestHeaders<'a> {
         })
     }
 
-    /// Whether the client wants to see the new value (RFC 7240).
-    pub(crate) fn prefers_representation(&self) -> bool {
+    /// Whether `Prefer` names this preference (RFC 7240).
+    pub(crate) fn prefers(&self, preference: &str) -> bool {
         let wants = |value: &&HeaderValue| {
             let text = value.to_str().unwrap_or_default();
-            text.split(',').any(|it| it.trim().eq_ignore_ascii_case("return=representation"))
+            text.split(',').any(|it| it.trim().eq_ignore_ascii_case(preference))
         };
         self.prefer.iter().any(wants)
     }
@@ -200,7 +207,8 @@ impl<'a> RequestHeaders<'a> {
                 age = Some(age.unwrap_or(u64::MAX).min(seconds.into()));
             }
         }
-        age.filter(|seconds| *seconds != 0).map(Duration::from_secs)
+        // An older state may lack the write in `After`.
+        age.filter(|seconds| *seconds != 0 && self.after.is_none()).map(Duration::from_secs)
     }
 
     /// The value of `Last-Event-ID`, which browsers send when they reconnect to an event stream.

@@ -71,7 +71,8 @@ impl State {
     /// The same user with its present rights.
     pub(super) fn present<'a>(&self, user: &'a Principal) -> Answer<Cow<'a, Principal>> {
         let access = self.catalog.borrow().access.clone();
-        renew(&access, &self.issuers, user, self.asks_for_users(), || self.cell.now())
+        let is_locked = self.config.access == Access::Users || access.has_users();
+        renew(&access, &self.issuers, user, is_locked, || self.cell.now())
     }
 
     /// Looks up the user of a token, and remembers it for this connection.

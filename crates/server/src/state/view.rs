@@ -4,6 +4,7 @@
 //! A method is named for what the request does, not for how the cell does it.
 
 mod backups;
+pub(crate) mod copies;
 mod groups;
 mod monitoring;
 
@@ -249,7 +250,7 @@ impl View<'_> {
             known.map_err(|error| error.about(&id))?.ok_or(refusal)?;
         }
         self.distrust_undone_times(&mut transaction);
-        self.write(transaction).await.map_err(|error| error.about(&id).into())
+        self.write(transaction).await.map_err(|error| self.write_problem(error.about(&id)))
     }
 
     #[cold]

@@ -1,4 +1,6 @@
 //! Groups of cells of real processes.
 
+mod clients;
 mod commands;
+mod copies;
 mod world;

@@ -6,6 +6,7 @@ use super::source::GroupCut;
 use crate::cell::Cell;
 use crate::peer::receipts::{ReceiptBook, ReceiptKey, ReceiptStep};
 use crate::peer::stopping::stopped;
+use crate::rules::api::ReadReply;
 use crate::rules::geo::copies::{Arrival, CopiesReport, CopiesWanted, CopyState, Receipt};
 use crate::rules::geo::group::{GeoGroup, GroupRange};
 use crate::rules::geo::messages::{LinkAnswer, Question};
@@ -224,6 +225,35 @@ impl Cell {
                 return Ok(arrival);
             }
         }
+    }
+
+    /// The origin of the version that a read has found in a group; `None` if there is none.
+    pub async fn origin_of(
+        &self,
+        table: TableId,
+        key: &Bytes,
+        read: &ReadReply,
+    ) -> Result<Option<Origin>, GeoError> {
+        if read.time == TxClock::ZERO {
+            return Ok(None);
+        }
+        if read.value.is_none() && read.info.origin.is_none() {
+            // A value that has expired reads as a deletion at its end, and keeps its own origin.
+            return Ok(self.copied_row(table, key, read.read_time).await?.map(|row| row.origin));
+        }
+        Ok(Some(self.home().origin(read.info.origin, read.time)))
+    }
+
+    /// The age from which on this cell has all writes of a row's writers. `None` if the row is in
+    /// no group, or if nothing of some writer has arrived yet.
+    pub async fn lag_of(&self, table: TableId, key: &[u8]) -> Result<Option<Duration>, GeoError> {
+        let state = self.peer.catalog_state();
+        let Some((group, range)) = state.geo.range_of(table, key) else { return Ok(None) };
+        let marks = self.progress(group, None).await?.marks(range.id);
+        let writers = group.others().filter(|cell| range.writer().is_none_or(|writer| writer == *cell));
+        let complete = writers.map(|cell| group.reached(&marks, cell)).min().unwrap_or(TxClock::MAX);
+        Ok((complete != TxClock::ZERO)
+            .then(|| Duration::from_micros(self.now().0.saturating_sub(complete.0))))
     }
 
     async fn arrival(

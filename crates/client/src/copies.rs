@@ -1,0 +1,90 @@
+//! Writes that wait for other cells of a group.
+
+use crate::answer::Answer;
+use crate::error::Error;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The cells that have to commit a write before it is answered. See [`Client::with_copies`].
+///
+/// [`Client::with_copies`]: crate::Client::with_copies
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Copies {
+    /// More than half of the group's cells.
+    Quorum,
+    /// All of them.
+    All,
+    /// This many, including the cell that accepts the write.
+    Count(usize),
+    /// The cells with these names.
+    Cells(Vec<String>),
+}
+
+impl Copies {
+    /// The value of the header `Copies`.
+    pub(crate) fn header(&self, within: Duration) -> Result<String, Error> {
+        let is_name =
+            |it: &String| !it.is_empty() && it.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+        let cells = match self {
+            Copies::Quorum => "quorum".to_owned(),
+            Copies::All => "all".to_owned(),
+            Copies::Count(count) => count.to_string(),
+            Copies::Cells(names) if names.iter().all(is_name) => names.join(", "),
+            Copies::Cells(names) => {
+                return Err(Error::Invalid {
+                    what: "copies",
+                    why: format!("{names:?} are not names of cells"),
+                });
+            }
+        };
+        Ok(format!("{cells}; within={}ms", within.as_millis()))
+    }
+}
+
+/// Whether one cell has a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CopyStatus {
+    /// It has committed the write.
+    Written,
+    /// It has not confirmed the write yet. With its lag, if that is known.
+    Behind(Option<Duration>),
+    /// It does not answer.
+    Unreachable,
+    /// It has not answered for longer than the group keeps history.
+    Lapsed,
+    /// A take-over has left the write out, so it does not count there.
+    Stray,
+}
+
+/// The cells that have a write.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct CopyReport {
+    /// Whether the write has asked for copies, and they are confirmed. The write has happened in
+    /// any case.
+    pub reached: bool,
+    /// All cells of the group, by name. Empty if the write has not asked for copies, or if only
+    /// `/tx-status` has told its outcome.
+    pub cells: BTreeMap<String, CopyStatus>,
+}
+
+impl CopyReport {
+    pub(crate) fn of(answer: &Answer) -> CopyReport {
+        let Some(list) = answer.header("copies") else { return CopyReport::default() };
+        let status = |text: &str| match text {
+            "written" => CopyStatus::Written,
+            "unreachable" => CopyStatus::Unreachable,
+            "lapsed" => CopyStatus::Lapsed,
+            "stray" => CopyStatus::Stray,
+            _ => CopyStatus::Behind(text.strip_prefix("behind;lag=").and_then(millis)),
+        };
+        let entries = list.split(',').filter_map(|entry| entry.trim().split_once('='));
+        let cells = entries.map(|(cell, text)| (cell.to_owned(), status(text))).collect();
+        CopyReport { reached: answer.status == 200, cells }
+    }
+}
+
+/// Parses `250ms`.
+pub(crate) fn millis(text: &str) -> Option<Duration> {
+    text.strip_suffix("ms")?.parse().ok().map(Duration::from_millis)
+}

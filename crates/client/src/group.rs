@@ -1,0 +1,536 @@
+//! A client of several cells that form a group. It keeps a [`Client`] for each cell, and decides
+//! which of them gets a request.
+
+mod recent;
+pub(crate) mod visit;
+
+use crate::batch::Batch;
+use crate::client::{Client, jitter};
+use crate::config::{Config, TIME_MAX};
+use crate::copies::{Copies, millis};
+use crate::error::Error;
+use crate::rows::{Row, Table, Written};
+use crate::transaction::Transaction;
+use futures_util::future::join_all;
+use recent::RecentWrites;
+use skein_model::{Origin, TxClock, Value, locked};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use visit::{IN_GROUP, Purpose, Visit};
+
+/// The first and the longest pause of a request that has to ask a cell again.
+const PAUSE: std::ops::Range<Duration> = Duration::from_millis(10)..Duration::from_millis(200);
+/// The longest pause between two probes of a cell that has failed.
+const PROBE_EVERY: Duration = Duration::from_secs(1);
+
+/// The settings of a [`GroupClient`]. [`Config::cells`] sets the defaults.
+#[derive(Debug, Clone)]
+pub struct GroupConfig {
+    /// The cells with their names in the group, the home cell first. Each has its own token and CA.
+    pub cells: Vec<(String, Config)>,
+    /// The total time for a request, in all cells.
+    pub deadline: Duration,
+    /// After this time without an answer, a read goes to the next cell.
+    pub switch_reads_after: Duration,
+    /// After this time, a write that has certainly not happened goes to the next cell.
+    pub switch_writes_after: Duration,
+    /// A cell that has failed gets requests again after it has been healthy for this long, and up
+    /// to half as long again. So the clients do not all return at once.
+    pub return_after: Duration,
+}
+
+impl Config {
+    /// The defaults for a [`GroupClient`] of these cells, the home cell first. Each is given by its
+    /// name in the group and its contacts.
+    pub fn cells<N: Into<String>, S: Into<String>>(
+        cells: impl IntoIterator<Item = (N, impl IntoIterator<Item = S>)>,
+    ) -> GroupConfig {
+        GroupConfig {
+            cells: cells.into_iter().map(|(name, contacts)| (name.into(), Config::new(contacts))).collect(),
+            deadline: Duration::from_secs(20),
+            switch_reads_after: Duration::from_secs(3),
+            switch_writes_after: Duration::from_secs(5),
+            return_after: Duration::from_secs(60),
+        }
+    }
+}
+
+/// A row as one cell has it. Its times count only in that cell.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CellRow {
+    /// The row.
+    pub row: Row,
+    /// The name of the cell.
+    pub cell: String,
+    /// When and where the version was written; `None` without a version or a group.
+    pub origin: Option<Origin>,
+    /// How far the cell may lag behind the row's writers. The home cell does not tell.
+    pub lag: Option<Duration>,
+}
+
+/// A successful write. Its time and its ID count only in its cell.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CellWrite {
+    /// The write.
+    pub written: Written,
+    /// The name of the cell that has accepted it.
+    pub cell: String,
+}
+
+/// The result of [`GroupClient::latest`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Latest {
+    /// The newest version among the answers.
+    pub newest: CellRow,
+    /// The cells that gave no answer. They may have a newer version.
+    pub missing: Vec<String>,
+}
+
+/// A client of the cells of a group. Clones are cheap, and share everything.
+///
+/// It reads in its home cell, and in the next one while that has failed. It writes in the cell
+/// that accepts the write. A read of a row shows this client's last write of it or a later one, or
+/// fails with the problem `behind`.
+#[derive(Clone)]
+pub struct GroupClient {
+    cells: Arc<Cells>,
+    deadline: Duration,
+    copies: Option<(Copies, Duration)>,
+    repeats_elsewhere: bool,
+}
+
+impl std::fmt::Debug for GroupClient {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_list().entries(self.cells.config.cells.iter().map(|(name, _)| name)).finish()
+    }
+}
+
+/// What the clones of a client share. Cells are named by their position in the settings.
+struct Cells {
+    config: GroupConfig,
+    clients: Vec<OnceCell<Client>>,
+    has_failed: Vec<AtomicBool>,
+    /// The end of the first request that the cell has not served since its last answer.
+    silent_since: Vec<Mutex<Option<Instant>>>,
+    /// How often a cell has failed.
+    failures: AtomicU64,
+    /// By table, the cell that another one has last named as the writer.
+    writers: Mutex<BTreeMap<Table, usize>>,
+    recent: Mutex<RecentWrites>,
+}
+
+impl GroupClient {
+    /// Connects to all cells, and returns once one has answered. It tries the others again later.
+    ///
+    /// Errors: [`Error::Invalid`], [`Error::WrongCell`], [`Error::Unavailable`].
+    pub async fn connect(mut config: GroupConfig) -> Result<GroupClient, Error> {
+        let names: std::collections::BTreeSet<_> = config.cells.iter().map(|(name, _)| name).collect();
+        let count = config.cells.len();
+        if count == 0 || names.len() != count {
+            return Err(Error::Invalid {
+                what: "cells",
+                why: "name at least one cell, and each once".into(),
+            });
+        }
+        for (what, time) in [
+            ("deadline", &mut config.deadline),
+            ("switch_reads_after", &mut config.switch_reads_after),
+            ("switch_writes_after", &mut config.switch_writes_after),
+            ("return_after", &mut config.return_after),
+        ] {
+            if time.is_zero() {
+                return Err(Error::Invalid { what, why: "must be greater than zero".to_owned() });
+            }
+            *time = TIME_MAX.min(*time);
+        }
+        let (deadline, ends) = (config.deadline, Instant::now() + config.deadline);
+        let cells = Arc::new(Cells {
+            config,
+            clients: (0..count).map(|_| OnceCell::new()).collect(),
+            has_failed: (0..count).map(|_| AtomicBool::new(false)).collect(),
+            silent_since: (0..count).map(|_| Mutex::new(None)).collect(),
+            failures: AtomicU64::new(0),
+            writers: Mutex::default(),
+            recent: Mutex::default(),
+        });
+        loop {
+            let results = join_all((0..count).map(|cell| cells.client(cell, ends))).await;
+            let mut failed = Vec::new();
+            for (cell, error) in results.into_iter().enumerate().filter_map(|(at, it)| Some((at, it.err()?)))
+            {
+                match error {
+                    Error::Unavailable { .. } if failed.len() + 1 < count || Instant::now() < ends => {
+                        failed.push(cell);
+                    }
+                    error => return Err(error),
+                }
+            }
+            if failed.len() < count {
+                failed.into_iter().for_each(|cell| cells.fail(cell, None));
+                return Ok(GroupClient { cells, deadline, copies: None, repeats_elsewhere: false });
+            }
+            sleep_until(ends.min(Instant::now() + PAUSE.end)).await;
+        }
+    }
+
+    /// The same client with another deadline for its requests.
+    pub fn within(&self, deadline: Duration) -> GroupClient {
+        GroupClient { deadline: deadline.min(TIME_MAX), ..self.clone() }
+    }
+
+    /// The same client with writes that wait for other cells; see [`Client::with_copies`].
+    pub fn with_copies(&self, copies: Copies, within: Duration) -> GroupClient {
+        GroupClient { copies: Some((copies, within)), ..self.clone() }
+    }
+
+    /// The same client, with a [put](GroupClient::put) that goes to the next cell even if its
+    /// outcome is unknown. It may then happen twice, and overwrite a write in between.
+    pub fn repeat_elsewhere(&self, repeats: bool) -> GroupClient {
+        GroupClient { repeats_elsewhere: repeats, ..self.clone() }
+    }
+
+    /// The name of the cell that reads go to now.
+    pub fn reads_in(&self) -> &str {
+        &self.cells.config.cells[self.cells.order()[0]].0
+    }
+
+    /// The client of one cell, for all that is about its times and IDs: conditions, scans, watches,
+    /// reads of the past, and [`Client::tx_status`].
+    pub async fn cell(&self, name: &str) -> Result<Client, Error> {
+        let unknown = || Error::Invalid { what: "cell", why: format!("the client has no cell {name:?}") };
+        let cell = self.cells.position(name).ok_or_else(unknown)?;
+        self.visit(cell, Purpose::Chosen, Instant::now() + self.deadline)
+            .await
+            .map(|it| it.within(self.deadline))
+    }
+
+    /// Lets reads go on without this client's earlier writes, such as those that a lost cell has
+    /// not passed on.
+    pub fn forget_writes(&self) {
+        *locked(&self.cells.recent) = RecentWrites::default();
+    }
+
+    /// Reads a row in the first cell that serves it.
+    pub async fn get(&self, table: &Table, key: impl AsRef<[u8]>) -> Result<CellRow, Error> {
+        let (deadline, mut order) = (Instant::now() + self.deadline, Vec::new());
+        let (mut behind, mut unavailable) = (None, None);
+        loop {
+            if order.is_empty() {
+                order.extend(self.cells.order().into_iter().rev());
+            }
+            let cell = order.pop().unwrap_or_default();
+            let error = match self.read(cell, Purpose::Routed, table, key.as_ref(), deadline).await {
+                Ok(row) => return Ok(row),
+                Err(error) => error,
+            };
+            match kind_of(&error) {
+                "behind" => behind = Some(error.clone()),
+                IN_GROUP => {}
+                _ if matches!(error, Error::Unavailable { .. }) => {
+                    self.cells.fail_before(deadline, cell, Some(table));
+                    unavailable = Some(error.clone());
+                }
+                _ => return Err(error),
+            }
+            if deadline <= Instant::now() || (order.is_empty() && behind.is_some()) {
+                return Err(behind.or(unavailable).unwrap_or(error));
+            }
+        }
+    }
+
+    /// Reads a row in all cells at once, for at most [`GroupConfig::switch_reads_after`], and
+    /// returns the version with the newest origin. Fails if no cell answers.
+    pub async fn latest(&self, table: &Table, key: impl AsRef<[u8]>) -> Result<Latest, Error> {
+        let deadline = Instant::now() + self.deadline.min(self.cells.config.switch_reads_after);
+        let (names, key) = (&self.cells.config.cells, key.as_ref());
+        let reads = (0..names.len()).map(|cell| self.read(cell, Purpose::Compared, table, key, deadline));
+        let answers = join_all(reads).await;
+        let missing = names.iter().zip(&answers).filter(|(_, it)| it.is_err());
+        let missing = missing.map(|((name, _), _)| name.clone()).collect();
+        // At equal origins a deletion wins, as in the cells.
+        let rank =
+            |it: &Result<CellRow, Error>| it.as_ref().ok().map(|it| (it.origin, it.row.value.is_none()));
+        let newest = answers.into_iter().rev().max_by_key(rank);
+        let newest =
+            newest.unwrap_or_else(|| Err(Error::Invalid { what: "cells", why: "there are none".into() }));
+        Ok(Latest { newest: newest?, missing })
+    }
+
+    /// Writes a row, whether or not it has a value.
+    pub async fn put(&self, table: &Table, key: impl AsRef<[u8]>, value: Value) -> Result<CellWrite, Error> {
+        let purpose = if self.repeats_elsewhere { Purpose::Repeatable } else { Purpose::Routed };
+        let (key, value) = (key.as_ref(), &value);
+        self.write(Some(table), purpose, |client| async move { client.put(table, key, value.clone()).await })
+            .await
+    }
+
+    /// Deletes a row, whether or not it has a value.
+    pub async fn delete(&self, table: &Table, key: impl AsRef<[u8]>) -> Result<CellWrite, Error> {
+        let key = key.as_ref();
+        self.write(Some(table), Purpose::Routed, |client| async move { client.delete(table, key).await })
+            .await
+    }
+
+    /// Writes a batch atomically. A batch with a condition or an ID belongs to one
+    /// [cell](GroupClient::cell), and is refused here.
+    pub async fn commit(&self, batch: &Batch) -> Result<CellWrite, Error> {
+        if batch.belongs_to_a_cell() {
+            let why =
+                "its time or its ID counts in one cell only; commit it with client.cell(name)".to_owned();
+            return Err(Error::Invalid { what: "batch", why });
+        }
+        self.write(batch.first_table(), Purpose::Routed, |client| async move { client.commit(batch).await })
+            .await
+    }
+
+    /// Runs a transaction as [`Client::transaction`] does. Each run reads and writes in one cell. If
+    /// that cell has certainly not written it, the next run may be in another one.
+    pub async fn transaction<T, E, F, R>(&self, mut body: F) -> Result<T, E>
+    where
+        F: FnMut(Transaction) -> R,
+        R: Future<Output = Result<T, E>>,
+        E: From<Error>,
+    {
+        let mut route = WriteRoute::new(self, None, Purpose::Routed);
+        loop {
+            let error = match self.visit(route.cell, route.purpose, route.deadline).await {
+                Err(error) => error,
+                Ok(client) => {
+                    let run = |transaction| {
+                        let running = body(transaction);
+                        async { running.await.map_err(RunError::Body) }
+                    };
+                    let trouble = || client.visit.as_ref().and_then(|it| locked(&it.trouble).take());
+                    match client.transaction(run).await {
+                        Ok(value) => return Ok(value),
+                        Err(RunError::Client(error)) => error,
+                        Err(RunError::Body(error)) => trouble().ok_or(error)?,
+                    }
+                }
+            };
+            route.go_on(error).await?;
+        }
+    }
+
+    async fn visit(&self, cell: usize, purpose: Purpose, deadline: Instant) -> Result<Client, Error> {
+        let mut client = self.cells.client(cell, deadline).await?;
+        if let Some((copies, within)) = &self.copies {
+            client = client.with_copies(copies.clone(), *within);
+        }
+        let visit = Visit { cells: self.cells.clone(), cell, purpose, trouble: Mutex::default() };
+        client.visit = Some(Arc::new(visit));
+        Ok(client.within(deadline.saturating_duration_since(Instant::now())))
+    }
+
+    async fn read(
+        &self,
+        cell: usize,
+        purpose: Purpose,
+        table: &Table,
+        key: &[u8],
+        deadline: Instant,
+    ) -> Result<CellRow, Error> {
+        let client = self.visit(cell, purpose, deadline).await?;
+        let (row, answer) = client.read_and_answer(table, key, None, deadline).await?;
+        let header = |name| answer.as_ref()?.header(name);
+        Ok(CellRow {
+            row,
+            cell: self.cells.config.cells[cell].0.clone(),
+            origin: header("origin-txclock").and_then(|text| text.parse().ok()),
+            lag: header("cell-lag").and_then(millis),
+        })
+    }
+
+    async fn write<R: Future<Output = Result<Written, Error>>>(
+        &self,
+        table: Option<&Table>,
+        purpose: Purpose,
+        send: impl Fn(Client) -> R,
+    ) -> Result<CellWrite, Error> {
+        let mut route = WriteRoute::new(self, table, purpose);
+        loop {
+            let sent = match self.visit(route.cell, purpose, route.deadline).await {
+                Ok(client) => send(client).await,
+                Err(error) => Err(error),
+            };
+            match sent {
+                Ok(written) => {
+                    return Ok(CellWrite { written, cell: self.cells.config.cells[route.cell].0.clone() });
+                }
+                Err(error) => route.go_on(error).await?,
+            }
+        }
+    }
+}
+
+/// Why a run of a transaction has failed.
+enum RunError<E> {
+    Client(Error),
+    Body(E),
+}
+
+impl<E> From<Error> for RunError<E> {
+    fn from(error: Error) -> RunError<E> {
+        RunError::Client(error)
+    }
+}
+
+fn kind_of(error: &Error) -> &str {
+    match error {
+        Error::Refused(refused) => &refused.kind,
+        _ => "",
+    }
+}
+
+/// The way of one write through the cells.
+struct WriteRoute<'a> {
+    cells: &'a Arc<Cells>,
+    table: Option<&'a Table>,
+    purpose: Purpose,
+    deadline: Instant,
+    /// The cell to ask now.
+    cell: usize,
+    /// Whether the last cell has named this one as the writer.
+    was_named: bool,
+    /// The pause before the next cell is asked.
+    pause: Duration,
+    /// An earlier attempt that may have happened.
+    unknown: Option<Error>,
+}
+
+impl<'a> WriteRoute<'a> {
+    fn new(client: &'a GroupClient, table: Option<&'a Table>, purpose: Purpose) -> WriteRoute<'a> {
+        let (cells, deadline) = (&client.cells, Instant::now() + client.deadline);
+        let writer = table.and_then(|table| locked(&cells.writers).get(table).copied());
+        let cell = writer.filter(|cell| !cells.is_down(*cell)).unwrap_or_else(|| cells.order()[0]);
+        let pause = Duration::ZERO;
+        WriteRoute { cells, table, purpose, deadline, cell, was_named: false, pause, unknown: None }
+    }
+
+    /// Chooses the next cell after this error, or returns the error of the write.
+    async fn go_on(&mut self, error: Error) -> Result<(), Error> {
+        let (cells, cell) = (self.cells, self.cell);
+        let following = (cell + 1) % cells.clients.len();
+        let is_down = matches!(error, Error::Unavailable { .. } | Error::Unknown { .. });
+        if is_down {
+            cells.fail_before(self.deadline, cell, self.table);
+        }
+        let next = match &error {
+            Error::Unknown { .. } if self.purpose != Purpose::Repeatable => None,
+            // An earlier attempt of this client was aborted while the cell was in trouble.
+            Error::Aborted { .. } => Some(cell),
+            Error::Refused(refused) if refused.kind == "written-elsewhere" => {
+                refused.writer.as_deref().and_then(|writer| cells.position(writer))
+            }
+            _ if kind_of(&error) == IN_GROUP && cell != 0 && !self.was_named => Some(following),
+            _ => is_down.then_some(following),
+        };
+        self.was_named = kind_of(&error) == "written-elsewhere";
+        // During a hand-over, each of two cells names the other for a moment.
+        let resumes = Instant::now() + jitter(self.pause);
+        self.pause = (2 * self.pause).clamp(PAUSE.start, PAUSE.end);
+        let Some(next) = next.filter(|_| resumes < self.deadline) else {
+            return Err(self.unknown.take().unwrap_or(error));
+        };
+        if let Some(table) = self.table {
+            let mut writers = locked(&cells.writers);
+            _ = if self.was_named { writers.insert(table.clone(), next) } else { writers.remove(table) };
+        }
+        if let Error::Unknown { .. } = error {
+            self.unknown.get_or_insert(error);
+        }
+        self.cell = next;
+        sleep_until(resumes).await;
+        Ok(())
+    }
+}
+
+impl Cells {
+    fn position(&self, name: &str) -> Option<usize> {
+        self.config.cells.iter().position(|(known, _)| known == name)
+    }
+
+    fn is_down(&self, cell: usize) -> bool {
+        self.has_failed[cell].load(Ordering::Acquire)
+    }
+
+    /// All cells, those that have failed last.
+    fn order(&self) -> Vec<usize> {
+        let mut order: Vec<usize> = (0..self.clients.len()).collect();
+        order.sort_by_cached_key(|cell| self.is_down(*cell));
+        order
+    }
+
+    /// The client of a cell. Connects it if that has not succeeded yet.
+    async fn client(&self, cell: usize, deadline: Instant) -> Result<Client, Error> {
+        if let Some(client) = self.clients[cell].get() {
+            return Ok(client.clone());
+        }
+        let ((name, config), began) = (&self.config.cells[cell], Instant::now());
+        let connecting = self.clients[cell].get_or_try_init(|| Client::connect(config.clone()));
+        match timeout_at(deadline.min(began + self.config.switch_reads_after), connecting).await {
+            Ok(client) => client.cloned(),
+            Err(_) => {
+                let last =
+                    format!("no peer of {name} at {} has returned its topology", config.contacts.join(", "));
+                Err(Error::Unavailable { tried: 1, waited: began.elapsed(), last })
+            }
+        }
+    }
+
+    /// Records that a cell has not served a request. One that ends at its own deadline may have
+    /// given the cell too little time, so it counts only together with others.
+    fn fail_before(self: &Arc<Cells>, deadline: Instant, cell: usize, table: Option<&Table>) {
+        let now = Instant::now();
+        let since = *locked(&self.silent_since[cell]).get_or_insert(now);
+        if now < deadline || since + self.config.switch_reads_after <= now {
+            self.fail(cell, table);
+        }
+    }
+
+    fn has_answered(&self, cell: usize) {
+        *locked(&self.silent_since[cell]) = None;
+    }
+
+    /// Avoids a cell until it has been healthy for a while. `table` is the one that it did not serve.
+    fn fail(self: &Arc<Cells>, cell: usize, table: Option<&Table>) {
+        if !self.has_failed[cell].swap(true, Ordering::AcqRel) {
+            tracing::warn!(
+                cell = self.config.cells[cell].0,
+                "a cell does not serve requests; others get them"
+            );
+            self.failures.fetch_add(1, Ordering::AcqRel);
+            tokio::spawn(probe(Arc::downgrade(self), cell, table.cloned().unwrap_or_else(|| Table::id(1))));
+        }
+    }
+}
+
+/// Asks a cell that has failed until it has been healthy for long enough. Ends with the client.
+async fn probe(cells: Weak<Cells>, cell: usize, table: Table) {
+    let mut returns_at = None;
+    while let Some(cells) = cells.upgrade() {
+        let config = &cells.config;
+        let deadline = Instant::now() + config.switch_reads_after;
+        // This needs the leaders of all cohorts. A refusal is an answer, too.
+        let answer =
+            async { cells.client(cell, deadline).await?.settle(&table, TxClock::ZERO, deadline).await };
+        if matches!(answer.await, Ok(_) | Err(Error::Refused(_))) {
+            let wait = config.return_after / 2 + jitter(config.return_after);
+            if *returns_at.get_or_insert(Instant::now() + wait) <= Instant::now() {
+                tracing::info!(cell = config.cells[cell].0, "a cell is healthy again");
+                cells.has_answered(cell);
+                cells.has_failed[cell].store(false, Ordering::Release);
+                return;
+            }
+        } else {
+            returns_at = None;
+        }
+        let pause = PROBE_EVERY.min(config.return_after / 4);
+        drop(cells);
+        sleep(pause).await;
+    }
+}

@@ -1,0 +1,148 @@
+//! What a [`Client`] adds to its requests while it works for a [`GroupClient`](super::GroupClient).
+
+use super::Cells;
+use super::recent::PastWrite;
+use crate::answer::Answer;
+use crate::client::Client;
+use crate::error::{Error, Refused};
+use crate::pool::Call;
+use crate::routed_request::{RoutedRequest, RowScope};
+use crate::rows::{Table, Written};
+use bytes::Bytes;
+use skein_model::{TxId, locked};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The problem of a row that a cell has in no group.
+pub(super) const IN_GROUP: &str = "in-group";
+
+/// The work of a group's client in one cell.
+pub(crate) struct Visit {
+    pub(super) cells: Arc<Cells>,
+    /// The position of the cell.
+    pub(super) cell: usize,
+    pub(super) purpose: Purpose,
+    /// Why the cell has not served a read. The body of a transaction may hide that.
+    pub(super) trouble: Mutex<Option<Error>>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// The application has chosen the cell.
+    Chosen,
+    /// The client has chosen it, and may go on to another one.
+    Routed,
+    /// The same, even if a write may have happened.
+    Repeatable,
+    /// A read that compares all cells, and so waits for no write.
+    Compared,
+}
+
+impl Visit {
+    /// Whether the request is right only if a group has its rows. A table of the same name is
+    /// another table otherwise.
+    fn needs_group(&self) -> bool {
+        self.cell != 0 && self.purpose != Purpose::Chosen
+    }
+
+    /// When the request gives the cell up.
+    fn leaves(&self, after: Duration, deadline: Instant) -> Instant {
+        if self.purpose == Purpose::Chosen { deadline } else { deadline.min(Instant::now() + after) }
+    }
+
+    /// Reads a row.
+    pub(crate) async fn read(
+        &self,
+        client: &Client,
+        (table, key): (&Table, &[u8]),
+        mut request: RoutedRequest<'_>,
+    ) -> Result<Answer, Error> {
+        let (cells, patience) = (&self.cells, self.cells.config.switch_reads_after);
+        let failures = cells.failures.load(Ordering::Acquire);
+        let awaited = locked(&cells.recent).awaited(table.name(), key, self.cell, failures);
+        request.deadline = self.leaves(patience, request.deadline);
+        request.call = in_cell(client, request.call);
+        if let Some(write) = awaited.filter(|_| self.purpose != Purpose::Compared) {
+            // The answer that the cell is behind has to arrive before the client gives it up.
+            let within = request.deadline.saturating_duration_since(Instant::now()).min(patience) / 2;
+            let within = within.min(client.inner.config.attempt / 2);
+            request.call = request.call.header("after", format!("{write}; within={}ms", within.as_millis()));
+        }
+        if self.cell != 0 {
+            request.call = request.call.header("prefer", "lag");
+        }
+        let answer = client.inner.run(&request).await.and_then(|answer| {
+            cells.has_answered(self.cell);
+            let is_row = answer.clock("value-txclock").is_some();
+            match answer.status {
+                504 => Err(Error::Refused(answer.refused())),
+                200 | 304 | 404 if self.needs_group() && !(is_row && answer.header("cell").is_some()) => {
+                    let detail = format!("{} has this row in no group", cells.config.cells[self.cell].0);
+                    let refused =
+                        Refused { status: 409, kind: IN_GROUP.to_owned(), detail, ..answer.refused() };
+                    Err(Error::Refused(refused))
+                }
+                _ => Ok(answer),
+            }
+        });
+        answer.inspect_err(|error| *locked(&self.trouble) = Some(error.clone()))
+    }
+
+    /// Sends a write. It leaves the cell early only if it may be sent to another one.
+    pub(crate) async fn write(
+        &self,
+        client: &Client,
+        mut call: Call,
+        scope: RowScope<'_>,
+        given: Option<&TxId>,
+        deadline: Instant,
+    ) -> Result<(Written, Bytes), Error> {
+        if self.needs_group() && client.copies.is_none() {
+            // The cell refuses this for rows outside of a group.
+            call = call.header("copies", 1);
+        }
+        let (call, inner) = (in_cell(client, call), &client.inner);
+        let waits = client.copies.as_ref().map_or(Duration::ZERO, |copies| copies.1);
+        let leaves = self.leaves(self.cells.config.switch_writes_after + waits, deadline);
+        let mut result = inner.write_and_answer(&call, scope, given, leaves).await;
+        if let Err(Error::Unknown { id, .. }) = &result
+            && self.purpose == Purpose::Routed
+            && Instant::now() < deadline
+        {
+            // Further requests need not wait for this one.
+            self.cells.fail(self.cell, None);
+            result = inner.write_and_answer(&call, scope, Some(&id.clone()), deadline).await;
+        }
+        if result.is_ok() {
+            self.cells.has_answered(self.cell);
+        }
+        match &mut result {
+            Err(Error::Unknown { cell, .. }) => *cell = Some(self.cells.config.cells[self.cell].0.clone()),
+            Ok((written, _)) if client.copies.is_none() => written.copies = Default::default(),
+            _ => {}
+        }
+        result
+    }
+
+    /// Remembers a write of a row.
+    pub(crate) fn wrote(&self, table: &Table, key: &[u8], written: &Written) {
+        if let Some(origin) = written.origin {
+            let failures = self.cells.failures.load(Ordering::Acquire);
+            locked(&self.cells.recent).add(
+                table.name(),
+                key,
+                PastWrite { origin, cell: self.cell, failures },
+            );
+        }
+    }
+}
+
+/// Makes every other cell refuse the request, even behind a proxy.
+fn in_cell(client: &Client, call: Call) -> Call {
+    match client.inner.pool.cell() {
+        Some(cell) => call.header("cell", cell),
+        None => call,
+    }
+}

@@ -1,0 +1,134 @@
+//! The headers of rows in groups, and what a copy refuses.
+
+use super::world::{World, ended, eventually};
+use crate::support::{Answer, get, http, put, run};
+use serde_json::Value;
+
+fn problem(answer: &Answer) -> (u16, String) {
+    let body: Value = serde_json::from_str(&answer.body).unwrap_or_default();
+    (answer.status, body["type"].as_str().unwrap_or_default().replace("urn:skein:problem:", ""))
+}
+
+fn is(status: u16, kind: &str) -> (u16, String) {
+    (status, kind.to_owned())
+}
+
+#[test]
+fn a_write_waits_for_its_copies_and_a_read_for_its_write() {
+    let world = World::start(&["ams", "nyc", "osl"]);
+    world.join();
+    let [ams, nyc, osl] = ["ams", "nyc", "osl"].map(|name| world.server(name).http.clone());
+    for (path, copies, refusal) in [
+        ("/orders/no", "4", is(409, "in-group")),
+        ("/orders/no", "rio", is(409, "in-group")),
+        ("/orders/no", "all; within=soon", is(400, "bad-request")),
+        ("/table/9?key=no", "2", is(409, "in-group")),
+    ] {
+        assert_eq!(problem(&http(&ams, "PUT", path, &[("Copies", copies)], "1")), refusal, "{copies}");
+        assert_eq!(get(&ams, path).status, 404);
+    }
+    assert_eq!(http(&ams, "DELETE", "/orders?prefix=a", &[("Copies", "2")], "").status, 400);
+
+    world.cut("osl");
+    let batch = r#"[{"table":"orders","key":"a","op":"update","value":1},{"table":"carts","key":"a","op":"update","value":1}]"#;
+    for (method, path, body, seen) in [
+        ("POST", "/batch-write", batch, "1"),
+        ("PATCH", "/orders/a?add=1", "", "2"),
+        ("DELETE", "/orders/a", "", ""),
+        ("POST", "/orders/a", "3", "3"),
+    ] {
+        let written = http(&ams, method, path, &[("Copies", "quorum; within=50s")], body);
+        let copies = written.header("copies").unwrap_or_default();
+        assert!(written.status == 200 && copies.starts_with("ams=written, nyc=written, osl="), "{written:?}");
+        let read = get(&nyc, "/orders/a");
+        assert_eq!(if read.status == 404 { "" } else { &read.body }, seen);
+        assert_eq!(read.header("origin-txclock").unwrap(), written.header("origin-txclock").unwrap());
+        assert_ne!(read.header("cell").unwrap(), written.header("cell").unwrap());
+    }
+    let write = |copies| http(&ams, "PUT", "/orders/b", &[("Copies", copies), ("Transaction-ID", "b1")], "4");
+    let origin = write("nyc; within=50s").header("origin-txclock").unwrap();
+    eventually("osl counts as unreachable", || {
+        let again = write("all; within=300ms");
+        assert_eq!((again.status, again.header("origin-txclock")), (202, Some(origin.clone())));
+        again.header("copies").unwrap() == "ams=written, nyc=written, osl=unreachable"
+    });
+
+    let reads = [
+        ("GET", "/orders/b", ""),
+        ("GET", "/orders?prefix=b", ""),
+        ("POST", "/batch-read", r#"[{"table":"orders","key":"b"}]"#),
+    ];
+    let read = |(method, path, body): (&str, &str, &str), within: &str| {
+        let headers = [("After", &format!("{origin}; within={within}")[..]), ("Cache-Control", "max-age=60")];
+        http(&osl, method, path, &headers, body)
+    };
+    for request in reads.into_iter().chain([("GET", "/orders?watch", "")]) {
+        assert_eq!(problem(&read(request, "50ms")), is(504, "behind"), "{request:?}");
+    }
+    world.mend("osl");
+    for request in reads {
+        let answer = read(request, "50s");
+        assert!(answer.body == "4" || answer.body.contains("\"value\":4"), "{answer:?}");
+    }
+    assert_eq!(write("all; within=50s").status, 200);
+    let lag = http(&osl, "GET", "/orders/b", &[("Prefer", "lag")], "").header("cell-lag");
+    assert!(lag.unwrap().ends_with("ms"));
+}
+
+#[test]
+fn a_copy_serves_nothing_before_it_is_complete_and_takes_no_writes() {
+    let world = World::start(&["ams", "osl"]);
+    let [ams, osl] = ["ams", "osl"].map(|name| world.server(name).http.clone());
+    let before = put(&ams, "/orders/a", "1");
+    let idle = http(&ams, "PUT", "/orders/idle", &[("Expires-In", "1h idle")], "1");
+    assert_eq!((idle.status, idle.header("cell")), (200, None));
+    world.cut("osl");
+    ended(0, &world.apply(&world.document()));
+    for (method, path, body) in [
+        ("GET", "/orders/a", ""),
+        ("GET", "/orders", ""),
+        ("GET", "/orders?count", ""),
+        ("GET", "/orders?watch", ""),
+        ("POST", "/batch-read", r#"[{"table":"carts","key":"a"},{"table":"orders","key":"a"}]"#),
+    ] {
+        let answer = http(&osl, method, path, &[], body);
+        assert_eq!(problem(&answer), is(503, "filling"), "{path}");
+        assert!(answer.header("retry-after").is_some() && answer.body.contains("\"rows\":0"), "{answer:?}");
+    }
+    assert_eq!(get(&osl, "/carts/a").status, 404);
+    world.mend("osl");
+    world.wait_until_linked();
+    assert_eq!(get(&osl, "/orders/idle").body, "1");
+    assert!(get(&osl, "/orders/a").header("origin-txclock").unwrap().starts_with(&format!("{before}@")));
+
+    let refusal = http(&osl, "PUT", "/orders/a", &[], "2");
+    assert_eq!(problem(&refusal), is(409, "written-elsewhere"));
+    let refusal: Value = serde_json::from_str(&refusal.body).unwrap();
+    assert!(refusal["writer"] == "ams" && refusal["at"][0].as_str().unwrap().starts_with("http://"));
+    assert_eq!(problem(&http(&osl, "DELETE", "/orders?prefix=none", &[], "")), is(409, "written-elsewhere"));
+    let rewind = http(
+        &world.server("osl").admin,
+        "POST",
+        &format!("/admin/tables/orders/rewind?to={before}"),
+        &[],
+        "",
+    );
+    assert_eq!(problem(&rewind), is(409, "written-elsewhere"));
+    let file = world.dir("rows.ndjson");
+    std::fs::write(&file, "{\"id\":\"x\"}\n").unwrap();
+    let url = world.server("osl").url();
+    let import = run(&["import", file.to_str().unwrap(), "--table", "orders", "--key", "id", "--url", &url]);
+    assert!(ended(1, &import).contains("written-elsewhere"));
+
+    // Conditions are about the cell that is asked.
+    put(&ams, "/carts/k", "1");
+    eventually("it arrives", || get(&osl, "/carts/k").status == 200);
+    let etag = get(&osl, "/carts/k").header("etag").unwrap();
+    let written = http(&ams, "PUT", "/carts/k", &[("Copies", "all; within=50s")], "2");
+    assert_eq!(problem(&http(&osl, "PUT", "/carts/k", &[("If-Match", &etag)], "3")), is(412, "stale"));
+    let [time, cell] = ["value-txclock", "cell"].map(|name| written.header(name).unwrap());
+    let headers = [("Condition-TxClock", &time[..]), ("Cell", &cell)];
+    assert_eq!(problem(&http(&osl, "PUT", "/carts/k", &headers, "3")), is(412, "other-cell"));
+    assert_eq!(get(&osl, "/carts/k").body, "2");
+    assert_eq!(http(&ams, "PUT", "/carts/k", &headers, "3").status, 200);
+}

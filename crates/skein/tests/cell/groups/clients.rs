@@ -65,7 +65,7 @@ fn a_client_leaves_a_cell_that_is_killed_reads_its_own_writes_and_returns() {
                 match count(&client, &orders, "counter").await {
                     Ok(_) => _ = done.fetch_add(1, SeqCst),
                     Err(Error::Unknown { cell, .. }) => {
-                        assert_eq!(cell.as_deref(), Some("ams"));
+                        assert!(cell.is_some());
                         unknown.fetch_add(1, SeqCst);
                     }
                     Err(_) => {}

@@ -3,4 +3,6 @@
 mod clients;
 mod commands;
 mod copies;
+mod faults;
+mod links;
 mod world;

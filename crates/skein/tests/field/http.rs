@@ -251,7 +251,7 @@ fn a_browser_gets_a_page_and_a_program_a_problem() {
 
 /// Starts nginx with its default settings as a proxy for a data port, at `/` and below a folder.
 /// `None` if it is not installed.
-fn nginx(dir: &std::path::Path, behind: &str) -> Option<(Process, String)> {
+pub fn nginx(dir: &std::path::Path, behind: &str) -> Option<(Process, String)> {
     let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|name| format!("{name}_temp_path {}/{name};", dir.display()))

@@ -22,4 +22,5 @@ mod http;
 mod imports;
 mod load;
 mod operations;
+mod regions;
 mod space;

@@ -1,0 +1,98 @@
+//! The links between processes: credentials, TLS, and addresses that do not work.
+
+use super::commands::has;
+use super::world::{World, ended, eventually};
+use crate::support::{get, http, put, run, skein};
+use serde_json::json;
+use std::net::TcpListener;
+
+/// Waits until the link into osl waits for this reason, and checks that no row has arrived.
+fn is_refused(world: &World, why: &str) {
+    eventually(&format!("the link waits with {why:?}"), || {
+        ended(0, &world.group("osl", &["status", "shop"])).contains(why)
+    });
+    assert_eq!(get(&world.server("osl").http, "/carts").body.trim(), "[]");
+}
+
+#[test]
+fn a_link_needs_a_trusted_certificate_and_a_token_for_its_group() {
+    let mut world = World::start(&["ams", "osl"]);
+    let (tls, addr) = (world.dir("tls").display().to_string(), world.server("ams").http.clone());
+    ended(0, &run(&["cert", "ca", &tls]));
+    ended(0, &run(&["cert", "peer", "1", "--ca", &tls, "--name", addr.split(':').next().unwrap()]));
+    let [cert, key] = ["pem", "key"].map(|ending| format!("{tls}/peer-0000000000000001.{ending}"));
+    world.restart_with("ams", &["--http-tls-cert", &cert, "--http-tls-key", &key]);
+    eventually("ams serves", || http(&addr, "PUT", "/carts/secret", &[], "1").status == 200);
+
+    let mut document = world.document();
+    document["cells"]["ams"]["at"] = json!(["http://ams.example:7070"]);
+    has(&ended(1, &world.apply(&document)), &["in clear text; use https://"]);
+    let direct = http(&world.server("osl").admin, "PUT", "/admin/groups/shop", &[], &document.to_string());
+    assert_eq!(direct.status, 400, "{direct:?}");
+
+    document["cells"]["ams"]["at"] = json!([format!("https://{addr}")]);
+    let file = world.file(&document);
+    ended(0, &world.group("ams", &["apply", &file]));
+    let user = |words: &[&str]| {
+        let mut command = skein();
+        command.arg("user").args(words).args(["--url", &world.server("ams").admin]);
+        let output = command.env("SKEIN_DIR", world.dir("ams")).output().unwrap();
+        ended(0, &output);
+        output.stdout
+    };
+    let (right, other) =
+        (user(&["add", "osl", "--may", "copy shop"]), user(&["add", "zoo", "--may", "copy zoo"]));
+    has(
+        &ended(1, &world.group("osl", &["plan", &file])),
+        &["warning: osl cannot copy from ams", "unknown CA"],
+    );
+    ended(0, &world.group("osl", &["apply", &file]));
+    is_refused(&world, "groups/ams.pem");
+
+    let credentials = world.dir("osl").join("groups");
+    std::fs::create_dir(&credentials).unwrap();
+    std::fs::copy(format!("{tls}/ca.pem"), credentials.join("ams.pem")).unwrap();
+    is_refused(&world, "asks for a token");
+    for (token, why) in [(&b"nonsense"[..], "refuses the token"), (&other, "403 Forbidden")] {
+        std::fs::write(credentials.join("ams.token"), token).unwrap();
+        is_refused(&world, why);
+    }
+    std::fs::write(credentials.join("ams.token"), &right).unwrap();
+    eventually("the row arrives", || world.rows("osl", "carts").contains_key("secret"));
+    user(&["revoke", "osl"]);
+    eventually("the link stops", || ended(0, &world.group("osl", &["status"])).contains("refuses the token"));
+}
+
+#[test]
+fn no_row_travels_between_tables_with_different_ids() {
+    let world = World::start(&["ams", "osl"]);
+    let (ams, osl) = (world.server("ams"), world.server("osl"));
+    let schema = "table orders { id: 7; }; table carts { id: 2; };";
+    assert_eq!(http(&osl.admin, "PUT", "/admin/schema", &[], schema).status, 200);
+    put(&ams.http, "/carts/a", "1");
+    let (file, both) = (world.file(&world.document()), format!("{},{}", ams.admin, osl.admin));
+    let ids = "table orders has the ID 0x0000000000000001 in ams and 0x0000000000000007 in osl";
+    has(&ended(1, &run(&["group", "apply", &file, "--url", &both])), &["nothing changed", ids]);
+    assert_eq!(get(&ams.admin, "/admin/groups").body, "[]\n");
+    // One cell at a time, the command can only warn.
+    ended(0, &world.group("ams", &["apply", &file]));
+    has(&ended(0, &world.group("osl", &["apply", &file])), &["warning", "with the same ID"]);
+    is_refused(&world, "with the same ID");
+}
+
+#[test]
+fn a_link_passes_addresses_that_hang_refuse_or_lead_elsewhere() {
+    let world = World::start(&["ams", "osl"]);
+    put(&world.server("ams").http, "/carts/a", "1");
+    // The kernel accepts its connections, and no answer ever comes.
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (ams, osl) = (world.server("ams"), world.server("osl"));
+    let mut document = world.document();
+    let hangs = format!("http://{}", silent.local_addr().unwrap());
+    document["cells"]["ams"]["at"] =
+        json!([hangs, "http://127.0.0.1:1", osl.url(), osl.admin_url(), ams.url()]);
+    for server in [ams, osl] {
+        assert_eq!(http(&server.admin, "PUT", "/admin/groups/shop", &[], &document.to_string()).status, 200);
+    }
+    eventually("the row arrives", || world.rows("osl", "carts").contains_key("a"));
+}

@@ -116,8 +116,9 @@ impl PeerState {
     }
 
     fn is_short_of_space(&self) -> bool {
-        let has_room =
-            |drive: &Drive| drive.space.has_room_for(drive.stores.stats().disk_bytes.iter().sum::<u64>() / 4);
+        // A full drive has room for zero bytes, and a young store has no files yet.
+        let wanted = |drive: &Drive| 1 + drive.stores.stats().disk_bytes.iter().sum::<u64>() / 4;
+        let has_room = |drive: &Drive| drive.space.has_room_for(wanted(drive));
         !self.drive_set.in_use().iter().all(|drive| has_room(drive))
     }
 }

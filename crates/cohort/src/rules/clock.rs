@@ -42,6 +42,8 @@ pub struct CohortClock {
     cut: TxClock,
     /// The wall clock at the last step.
     wall: u64,
+    /// The latest time issued or promised at the last step.
+    stepped: TxClock,
 }
 
 /// What a read of the present may wait for.
@@ -82,7 +84,14 @@ impl CohortClock {
     pub fn starting_at(ceiling: TxClock) -> CohortClock {
         let hybrid = HybridClock::starting_after(ceiling);
         // Everything issued before an earlier leader's cuts is applied by now.
-        CohortClock { hybrid, ceiling, outstanding: VecDeque::new(), cut: TxClock::ZERO, wall: u64::MAX }
+        CohortClock {
+            hybrid,
+            ceiling,
+            outstanding: VecDeque::new(),
+            cut: TxClock::ZERO,
+            wall: u64::MAX,
+            stepped: ceiling,
+        }
     }
 
     /// Advances the time, even if the wall clock is behind it.
@@ -90,10 +99,13 @@ impl CohortClock {
         let passed = wall.saturating_sub(self.wall);
         if wall < self.wall || *STEP_MICROS.start() <= passed {
             self.wall = wall;
-            let last = self.hybrid.last();
-            if TxClock(wall) <= last {
-                self.hybrid.promise(TxClock(last.0.saturating_add(passed.min(*STEP_MICROS.end()) / 2)));
+            if TxClock(wall) <= self.hybrid.last() {
+                // A time from another cohort may contain this step already. If each cohort added its
+                // own on top, their times would run away from the wall clock.
+                let step = passed.min(*STEP_MICROS.end()) / 2;
+                self.hybrid.promise(TxClock(self.stepped.0.saturating_add(step)));
             }
+            self.stepped = self.hybrid.last();
         }
     }
 
@@ -405,6 +417,19 @@ mod tests {
         clock.applied(0, TxClock(3 * WALL));
         clock.close(WALL);
         assert_eq!(clock.close(2 * WALL - 1), TxClock(2 * WALL + 500_000));
+    }
+
+    #[test]
+    fn cohorts_that_are_ahead_and_raise_each_other_return_to_the_wall_clock() {
+        let mut clocks = [(); 8].map(|()| CohortClock::starting_at(TxClock(WALL + CEILING_LEAD_MICROS)));
+        clocks.iter_mut().for_each(|clock| clock.applied(0, TxClock(2 * WALL)));
+        let (mut wall, mut cut) = (WALL, TxClock::ZERO);
+        for turn in 0..1_000 {
+            wall += 10_000;
+            cut = clocks[turn % 8].close(wall);
+            clocks.iter_mut().for_each(|clock| _ = clock.cut_at(cut));
+        }
+        assert_eq!(cut, TxClock(wall));
     }
 
     #[test]

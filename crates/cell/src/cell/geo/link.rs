@@ -82,16 +82,18 @@ impl GeoLink<'_> {
             };
         let waits = !memory.is_busy && !group.ranges.iter().any(|range| range.is_opening(&group.me));
         memory.is_busy = false;
-        let (state, mut merges) = self.pull(&group, site, waits, memory).await?;
+        let (state, mut merges) = self.pull(&group, site, TxClock::MAX, waits, memory).await?;
         let own = self.cell.home().site;
         let is_silent =
             |it: &&SiteId| (**it != own || planted::is(Bug::OwnWritesAgain)) && self.run.is_silent(**it);
-        for site in group.sites.keys().filter(is_silent) {
+        // The other cell lacks the writes that have lost to its own. So it passes on only what it had
+        // at a cut up to which its own writes have arrived here.
+        let has_own = !memory.is_busy;
+        for site in group.sites.keys().filter(|_| has_own).filter(is_silent) {
             let progress = self.cell.noted(&group, ProgressKey::Site(*site), None).await?;
-            if (self.after(&group, &progress).iter().zip(&state.marks))
-                .any(|(after, it)| *after < it.of(*site))
-            {
-                merges.extend(self.pull(&group, *site, false, memory).await?.1);
+            let marks = state.marks.iter().map(|it| it.of(*site)).zip(self.after(&group, &progress));
+            if let Some(until) = marks.filter(|(mark, after)| after < mark).map(|(mark, _)| mark).min() {
+                merges.extend(self.pull(&group, *site, until, false, memory).await?.1);
             }
         }
         merges.extend(&memory.lapsed);
@@ -181,6 +183,7 @@ impl GeoLink<'_> {
         group: &GeoGroup,
         site: SiteId,
         after: Vec<TxClock>,
+        until: TxClock,
         waits: bool,
     ) -> Result<(SourceState, SiteChanges), GeoError> {
         let mut strays = Vec::new();
@@ -189,7 +192,7 @@ impl GeoLink<'_> {
             let spans = spans.filter(|span| group.sites.get(&site) == Some(&span.cell));
             strays.extend(spans.map(|span| (position, span.after, span.until)));
         }
-        let wanted = ChangesWanted { site, after, until: self.latest(), strays, waits };
+        let wanted = ChangesWanted { site, after, until: until.min(self.latest()), strays, waits };
         let (until, ranges) = (wanted.until, group.ranges.len());
         let is_sound = |it: &SiteChanges| {
             it.limits.len() == ranges
@@ -203,16 +206,19 @@ impl GeoLink<'_> {
         }
     }
 
-    /// Applies the next writes of a site. Returns the positions of the ranges that need a merge.
+    /// Applies the next writes of a site, up to a time at most. Returns the positions of the ranges
+    /// that need a merge.
     async fn pull(
         &self,
         group: &GeoGroup,
         site: SiteId,
+        until: TxClock,
         waits: bool,
         memory: &mut LinkMemory,
     ) -> Result<(SourceState, BTreeSet<usize>), GeoError> {
         let mut progress: SiteProgress = self.cell.noted(group, ProgressKey::Site(site), None).await?;
-        let (mut state, mut changes) = self.fetch(group, site, self.after(group, &progress), waits).await?;
+        let (mut state, mut changes) =
+            self.fetch(group, site, self.after(group, &progress), until, waits).await?;
         let turn_ends = Instant::now() + TURN;
         loop {
             let (mut after, too_old) =
@@ -224,8 +230,8 @@ impl GeoLink<'_> {
                 .for_each(|(after, limit)| *after = end.min(*limit).max(*after));
             memory.is_busy |= changes.more;
             // The next answer travels while this one is applied.
-            let next =
-                (changes.more && Instant::now() < turn_ends).then(|| self.fetch(group, site, after, false));
+            let next = (changes.more && Instant::now() < turn_ends)
+                .then(|| self.fetch(group, site, after, until, false));
             match join(self.apply(group, site, &mut progress, changes), OptionFuture::from(next)).await {
                 (Err(GeoError::Rows(RequestError::Gone { oldest })), _) => {
                     let after = self.after(group, &progress).into_iter().enumerate();

@@ -21,6 +21,7 @@ mod frames;
 mod history;
 mod logins;
 mod monitoring;
+mod rights;
 mod rows;
 mod scans;
 mod schema;

@@ -29,12 +29,19 @@ pub mod geo {
     pub use crate::cell::geo::CopiesPlan;
     pub use crate::cell::geo::GeoError;
     pub use crate::cell::geo::NewWriter;
+    pub use crate::rules::geo::compare::DifferenceKind;
     pub use crate::rules::geo::copies::{Arrival, CopiesReport, CopiesWanted, CopyState};
     pub use crate::rules::geo::document::{
         ALL_CELLS, GroupDocument, GroupMember, Layout, Share, SharedTable,
     };
     pub use crate::rules::geo::epochs::{EpochId, Epochs, StraySpan};
+    pub use crate::rules::geo::findings::{
+        CheckProgress, CheckRequest, CheckResult, CheckStep, GroupFindings, RowDifference,
+    };
     pub use crate::rules::geo::group::{GeoGroup, GroupRange, Lineage, WriterChange};
+    pub use crate::rules::geo::listings::{
+        DecidedStray, GroupListing, ListedConflict, ListedStray, ListedWrite, StrayDecision,
+    };
     pub use crate::rules::geo::messages::{ANSWER_BYTES_MAX, Links, QUESTION_BYTES_MAX, is_refusal};
     pub use crate::rules::geo::state::{GeoChange, GeoState};
     pub use crate::rules::geo::status::{GroupStatus, LinkStatus, MergeStatus, RangeStatus};
@@ -67,6 +74,7 @@ pub use rules::status::{
     PeerReclaim, PeerStatus, ReplicaStatus, ReportedAlert, ReshardStatus,
 };
 pub use rules::table_events::DroppedTable;
+pub use rules::time_of_day::TimeOfDay;
 pub use skein_cohort::RequestError;
 pub use skein_flock::query;
 pub use skein_raft::CopyRate;

@@ -11,4 +11,5 @@ pub(crate) mod progress;
 pub(crate) mod retention;
 pub(crate) mod status;
 pub(crate) mod table_events;
+pub(crate) mod time_of_day;
 pub(crate) mod wire;

@@ -14,7 +14,8 @@ pub use balance::{Balanced, MoveLimit, balance};
 pub use cancel::{Cancellation, cancel};
 pub use plan::{leaders_after, needs_consent, plan};
 pub use reshard::progress;
-pub use schedule::{BalanceRun, BalanceSchedule, Balancing, TimeOfDay};
+pub use schedule::{BalanceRun, BalanceSchedule, Balancing};
+pub use skein_cell::TimeOfDay;
 pub use spread::{Over, Proposal, SpreadRequest, propose};
 pub use verdict::{CellProblem, Diagnosis, diagnose, explain};
 

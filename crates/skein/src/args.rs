@@ -4,6 +4,7 @@
 mod atlas;
 pub mod backups;
 mod bulk;
+mod group_checks;
 mod groups;
 mod peers;
 mod rows;
@@ -14,6 +15,7 @@ mod tools;
 
 pub use atlas::{AtlasArgs, AtlasVerb, BalanceArgs, Wanted};
 pub use bulk::{ExportArgs, Format, ImportArgs};
+pub use group_checks::{CompareArgs, StraysArgs};
 pub use groups::{GroupArgs, GroupFileArgs, GroupVerb, TakeOverArgs};
 pub use peers::{DrainArgs, ForgetArgs, RejoinArgs};
 pub use rows::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, WatchArgs};

@@ -1,6 +1,8 @@
 //! `skein group`: replication between cells.
 
 mod apply;
+mod check;
+mod lists;
 mod status;
 mod writers;
 
@@ -30,6 +32,14 @@ pub async fn run(args: GroupArgs) -> Result<Exit, Trouble> {
             writers::hand_over(CellAdmin::new(args.admin()?)?, name, to, table.as_deref()).await
         }
         GroupVerb::TakeOver(take_over) => writers::take_over(CellAdmin::new(args.admin()?)?, take_over).await,
+        GroupVerb::Check(compare) => check::check(CellAdmin::all(&args)?, compare).await,
+        GroupVerb::Repair { compare, yes_delete } => {
+            check::repair(CellAdmin::all(&args)?, compare, *yes_delete).await
+        }
+        GroupVerb::Conflicts { name, json } => {
+            lists::conflicts(CellAdmin::new(args.admin()?)?, name, *json).await
+        }
+        GroupVerb::Strays(strays) => lists::strays(CellAdmin::new(args.admin()?)?, strays).await,
         GroupVerb::Remove { name, yes } => remove(CellAdmin::all(&args)?, name, *yes).await,
     }
 }

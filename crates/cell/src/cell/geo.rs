@@ -1,8 +1,11 @@
 //! The cell as a member of groups. `docs/internals/groups.md` tells how they work.
 
+mod checking;
 mod copies;
 mod link;
+mod listing;
 mod merging;
+mod patrol;
 mod progress;
 mod runner;
 mod source;
@@ -179,9 +182,12 @@ impl Cell {
         let request =
             LinkRequest { from: self.cell(), to: member.cell, layout: digest(&layout), known, question };
         let began = Instant::now();
-        let answer = timeout_at(deadline, links.ask(&group.name, cell, member, pack(&request))).await;
+        let request = pack(&request);
+        let sent = request.len();
+        let answer = timeout_at(deadline, links.ask(&group.name, cell, member, request)).await;
         let answer = answer.unwrap_or_else(|_| Err(format!("no answer within {:.1?}", began.elapsed())));
         let answer = answer.map_err(failed)?;
+        let bytes = (sent + answer.len()) as u64;
         let reply =
             blocking(move || unpack::<Result<LinkReply, String>>(&answer, ANSWER_BYTES_MAX).flatten()).await;
         let reply = reply.map_err(|error| error.to_string()).flatten().map_err(failed)?;
@@ -201,7 +207,7 @@ impl Cell {
         match &reply.answer {
             LinkAnswer::OtherLayout(theirs) => Err(failed(layout.difference(theirs, cell))),
             _ if reply.state.marks.len() != group.ranges.len() => Err(GeoError::wrong_answer(cell)),
-            _ => Ok(reply),
+            _ => Ok(LinkReply { bytes, ..reply }),
         }
     }
 

@@ -50,11 +50,13 @@ pub enum AlertKind {
     CellClockAhead,
     /// No history is kept any more for another cell of a group.
     CellLapsed,
+    /// A check has found rows in which this cell differs from another cell of a group.
+    CellsDiffer,
 }
 
 impl AlertKind {
     /// Every kind. Metrics report 0 for those without an alert.
-    pub const ALL: [AlertKind; 21] = [
+    pub const ALL: [AlertKind; 22] = [
         AlertKind::NotServing,
         AlertKind::NoMajority,
         AlertKind::PeerDown,
@@ -76,6 +78,7 @@ impl AlertKind {
         AlertKind::LinkStalled,
         AlertKind::CellClockAhead,
         AlertKind::CellLapsed,
+        AlertKind::CellsDiffer,
     ];
 
     /// The name in metrics, in JSON and in alert rules.
@@ -99,6 +102,7 @@ impl AlertKind {
             AlertKind::LinkStalled => "link-stalled",
             AlertKind::CellClockAhead => "cell-clock-ahead",
             AlertKind::CellLapsed => "cell-lapsed",
+            AlertKind::CellsDiffer => "cells-differ",
             AlertKind::ReplicaRebuilding => "replica-rebuilding",
             AlertKind::BackupLate => "backup-late",
             AlertKind::BackupUnverified => "backup-unverified",
@@ -135,6 +139,7 @@ impl AlertKind {
             | AlertKind::LinkStalled
             | AlertKind::CellClockAhead
             | AlertKind::CellLapsed
+            | AlertKind::CellsDiffer
             | AlertKind::ReplicaRebuilding => false,
         }
     }

@@ -1,11 +1,14 @@
 //! The rules of groups, which copy tables between cells. The code says `geo`, because a group is a
 //! Raft group everywhere else. `docs/internals/groups.md` tells how they work.
 
+pub(crate) mod compare;
 pub(crate) mod copies;
 pub(crate) mod document;
 pub(crate) mod epochs;
+pub(crate) mod findings;
 pub(crate) mod group;
 pub(crate) mod intervals;
+pub(crate) mod listings;
 pub(crate) mod merge;
 pub(crate) mod messages;
 pub(crate) mod state;

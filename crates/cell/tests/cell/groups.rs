@@ -1,5 +1,6 @@
 //! Cells of one host each that form a group, with links that the test can cut.
 
+mod checks;
 mod copies;
 mod world;
 

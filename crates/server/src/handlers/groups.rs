@@ -1,5 +1,7 @@
 //! `/admin/groups` and `/flock/groups`. `skein group` parses the answers with the same types.
 
+mod checks;
+
 use crate::handlers::tables::answer as json;
 use crate::http::conditions::Conditions;
 use crate::http::headers::{RequestHeaders, clip};
@@ -61,6 +63,10 @@ pub(crate) async fn answer(
         (GroupRoute::Routes, _) => json(&view.group_routes(name).await?),
         (GroupRoute::HandOver, _) => hand_over(view, name, query).await,
         (GroupRoute::TakeOver, _) => take_over(view, name, query).await,
+        (GroupRoute::Check | GroupRoute::Repair, _) => checks::step(view, route, name, headers, body).await,
+        (GroupRoute::AllowDeletions, _) => json(&view.allow_deletions(name).await?),
+        (GroupRoute::Strays, Verb::Post) => checks::decide(view, name, headers, body).await,
+        (GroupRoute::Conflicts | GroupRoute::Strays, _) => checks::list(view, route, name, query).await,
     }
 }
 

@@ -238,6 +238,10 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
             "no history is kept for another cell, because it has been away for longer than `keep`, or disk space is short",
             "bring the cell back, which then merges all rows, or take it out of the group",
         ),
+        AlertKind::CellsDiffer => (
+            "a check has found rows in which two cells of a group differ",
+            "`skein group check` names them; run `skein group repair` in both cells",
+        ),
         AlertKind::NoRoomToReclaim => (
             "freeing space temporarily needs more room than there is",
             "make room on that drive, or move cohorts to other peers",

@@ -5,6 +5,7 @@
 
 mod backups;
 pub(crate) mod copies;
+mod group_checks;
 mod groups;
 mod monitoring;
 

@@ -1,6 +1,6 @@
 //! The arguments of `skein group`.
 
-use super::AdminArgs;
+use super::{AdminArgs, CompareArgs, StraysArgs};
 use crate::trouble::{Exit, Trouble};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
@@ -12,6 +12,8 @@ Examples:
   skein group status shop
   skein group hand-over shop --to osl               a planned change of the writer; loses nothing
   skein group take-over shop --at osl --lost ams    after ams has failed
+  skein group strays shop --take all                write again what ams accepted too late
+  skein group check shop                            compare the rows; exits with 1 if any differ
 
 A group copies tables between cells. Each cell gets the same document (more in docs/GROUPS.md):
   {\"cells\":  {\"ams\": {\"cell\": \"0xA1\", \"at\": [\"https://ams:7070\"]},
@@ -22,7 +24,8 @@ For several cells, SKEIN_TOKEN has one token for each, separated by commas and i
 /// Arguments of `skein group`.
 #[derive(Debug, Args)]
 pub struct GroupArgs {
-    /// Admin URL of any peer of a cell. plan, apply, status and remove take one for each cell
+    /// Admin URL of any peer of a cell. plan, apply, status, check, repair and remove take one
+    /// for each cell
     #[arg(
         long,
         visible_alias = "url",
@@ -86,6 +89,27 @@ pub enum GroupVerb {
     },
     /// Make a cell the writer in place of a lost one. Writes that have not arrived become strays
     TakeOver(TakeOverArgs),
+    /// Compare the rows of a cell with those of the others. Exits with 1 unless they are equal
+    Check(CompareArgs),
+    /// Fetch the rows that a cell lacks or has older. Resumes if it was interrupted
+    Repair {
+        /// What to compare.
+        #[command(flatten)]
+        compare: CompareArgs,
+        /// Let a waiting merge delete the rows that another cell deleted while this one was away
+        #[arg(long)]
+        yes_delete: bool,
+    },
+    /// List the writes that have lost to a write in another cell during the last 7 days
+    Conflicts {
+        /// The group
+        name: String,
+        /// Print JSON, one line for each conflict
+        #[arg(long)]
+        json: bool,
+    },
+    /// List, take or drop the writes that a cell accepted after another one had taken over
+    Strays(StraysArgs),
     /// Take cells out of a group. They keep their rows, and accept writes of all of them
     Remove {
         /// The group

@@ -90,6 +90,18 @@ fn render(status: &GroupStatus) -> String {
     }
     let ranges: Vec<String> = status.ranges.iter().map(range_text).collect();
     let _ = writeln!(text, "{}  writers: {}", status.cell, ranges.join(", "));
+    if status.ranges.iter().any(|range| range.writer == ALL_CELLS) {
+        let _ = writeln!(
+            text,
+            "{}  conflicts today: {}",
+            status.cell,
+            thousands(status.findings.conflicts_today)
+        );
+    }
+    if 0 < status.findings.open_strays {
+        let (strays, name) = (thousands(status.findings.open_strays), &status.name);
+        let _ = writeln!(text, "{}  open strays: {strays}; see skein group strays {name}", status.cell);
+    }
     text
 }
 
@@ -106,6 +118,18 @@ fn link_line(status: &GroupStatus, link: &LinkStatus) -> Vec<String> {
             .map_or_else(|| "no complete copy yet".to_owned(), |lag| format!("{lag:.1} s behind")),
         format!("{} rows/s", thousands(link.rows_per_second.round() as u64)),
         state.to_owned(),
+        match status.findings.checks.iter().find(|check| check.with == link.from) {
+            Some(check) if check.differing == 0 => {
+                format!("equal to {} since {}", link.from, date_and_time(check.ended))
+            }
+            Some(check) => format!(
+                "{} rows differ from {} since {}",
+                thousands(check.differing),
+                link.from,
+                date_and_time(check.ended)
+            ),
+            None => "never checked".to_owned(),
+        },
     ]
 }
 

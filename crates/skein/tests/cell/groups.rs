@@ -1,5 +1,6 @@
 //! Groups of cells of real processes.
 
+mod checks;
 mod clients;
 mod commands;
 mod copies;

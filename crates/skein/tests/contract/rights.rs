@@ -41,6 +41,11 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
         "/admin/access" | "/admin/access/tokens" | "/admin/audit" => &["access"],
         "/flock/groups/{group}/link" => &["copy shop"],
         "/admin/groups/{group}" | "/admin/groups/{group}/plan" if !reads => &["access"],
+        "/admin/groups/{group}/check"
+        | "/admin/groups/{group}/repair"
+        | "/admin/groups/{group}/allow-deletions"
+        | "/admin/groups/{group}/conflicts"
+        | "/admin/groups/{group}/strays" => &["access"],
         _ if path.starts_with("/admin/groups") => {
             if reads {
                 &["observe", "operate"]

@@ -101,7 +101,10 @@ fn a_region_is_cut_off_replaced_and_made_the_writer_again() {
     };
     let is_calm = || {
         let status = in_both(&["status", "shop"]);
-        ["not consistent", "waits", "filling", "stray"].iter().all(|it| !status.contains(it)).then_some(())
+        ["not consistent", "waits", "filling", "replacing"]
+            .iter()
+            .all(|it| !status.contains(it))
+            .then_some(())
     };
     ams.says(&["put", "orders", "17", "40"]);
     assert!(in_both(&["plan", "shop.json"]).starts_with("orders  ams -> osl  1 row"));

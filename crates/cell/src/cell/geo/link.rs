@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// Writes wait while their origin lies more than this ahead of the wall clock.
-const AHEAD_MAX: Duration = Duration::from_secs(10);
+pub(super) const AHEAD_MAX: Duration = Duration::from_secs(10);
 /// The shortest time between two requests for changes. It makes intervals worth their cost.
 const ROUND_MIN: Duration = Duration::from_millis(20);
 /// A link works on one thing for about this long before it turns to the others.
@@ -43,6 +43,13 @@ struct LinkMemory {
     is_busy: bool,
     /// The positions of the ranges that need a merge, as found by applying an interval.
     lapsed: BTreeSet<usize>,
+}
+
+impl Cell {
+    /// The latest origin time that this cell accepts now.
+    pub(super) fn latest_origin(&self) -> TxClock {
+        TxClock(self.peer.wall().saturating_add(AHEAD_MAX.as_micros() as u64))
+    }
 }
 
 impl GeoLink<'_> {
@@ -120,17 +127,12 @@ impl GeoLink<'_> {
         merged
     }
 
-    /// The latest origin time that this cell accepts now.
-    pub(super) fn latest(&self) -> TxClock {
-        TxClock(self.cell.peer.wall().saturating_add(AHEAD_MAX.as_micros() as u64))
-    }
-
     fn check_clock(&self, state: &SourceState) -> Result<(), GeoError> {
         // Its watermarks may lie as far ahead of its clock as ours may.
         let marks = state.marks.iter().flat_map(|it| it.0.values());
         let time =
             marks.map(|it| it.0.saturating_sub(AHEAD_MAX.as_micros() as u64)).fold(state.cut.0, u64::max);
-        if time <= self.latest().0 {
+        if time <= self.cell.latest_origin().0 {
             return Ok(());
         }
         let ahead = time.saturating_sub(self.cell.peer.wall()) / 1_000_000;
@@ -192,7 +194,8 @@ impl GeoLink<'_> {
             let spans = spans.filter(|span| group.sites.get(&site) == Some(&span.cell));
             strays.extend(spans.map(|span| (position, span.after, span.until)));
         }
-        let wanted = ChangesWanted { site, after, until: until.min(self.latest()), strays, waits };
+        let wanted =
+            ChangesWanted { site, after, until: until.min(self.cell.latest_origin()), strays, waits };
         let (until, ranges) = (wanted.until, group.ranges.len());
         let is_sound = |it: &SiteChanges| {
             it.limits.len() == ranges

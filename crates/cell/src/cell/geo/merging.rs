@@ -278,13 +278,18 @@ impl Merging<'_> {
             (self.range.share.table, self.link.run.home.origin(stray.info.origin, stray.time));
         let now = self.link.cell.read(table, key.clone(), None, soon()).await?;
         let value = now.value.filter(|_| now.time == stray.time);
-        let cell = self.group.sites.get(&origin.site).cloned().unwrap_or_default();
         tracing::warn!(group = self.group.name, %table, %origin, "a stray write is replaced; see skein group strays");
         metrics::counter!("skein_group_strays_total", "group" => self.group.name.clone()).increment(1);
-        let record = StrayRecord { cell, table, key: key.clone(), origin, is_deletion: value.is_none() };
+        let record = StrayRecord {
+            table,
+            key: key.clone(),
+            origin,
+            is_deletion: value.is_none(),
+            lifetime: stray.info.lifetime,
+        };
         let record_key = record.row_key(&self.group.name);
         self.bytes += value.as_ref().map_or(0, |value| value.bytes.len()) + 2 * key.len();
-        let value = value.map(|value| ([&record_key[..], &[0]].concat().into(), value));
+        let value = value.map(|value| ([&record_key[..], &[StrayRecord::VALUE]].concat().into(), value));
         for (key, value) in value.into_iter().chain([(record_key, encoded(&record))]) {
             self.ops.push(RowOp {
                 lifetime: Some(STRAYS_KEPT),

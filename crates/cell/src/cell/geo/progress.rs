@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skein_cohort::RequestError;
 use skein_model::anchor::place;
-use skein_model::{ContentType, Expect, RowOp, SiteId, TxClock, Value, WriteOp};
+use skein_model::{CellId, ContentType, Expect, RowOp, SiteId, TxClock, Value, WriteOp};
 use std::collections::BTreeMap;
 
 pub(super) use crate::rules::geo::status::PROGRESS;
@@ -29,15 +29,24 @@ pub(super) enum ProgressKey {
     Merge(u64),
     /// The last report about the links.
     Report,
+    /// The numbers of conflicts and of open strays.
+    Counts,
+    /// The last result of a check with this cell.
+    Check(CellId),
+    /// Where the repair from this cell stands.
+    Repair(CellId),
 }
 
 impl ProgressKey {
-    /// `| group's ID u64 be | kind u64 be | site or range u64 be | placement |`
+    /// `| group's ID u64 be | kind u64 be | site, range or cell u64 be | placement |`
     fn of(self, group: &GeoGroup) -> Bytes {
         let [kind, number] = match self {
             ProgressKey::Site(site) => [0, site.0],
             ProgressKey::Merge(range) => [1, range],
             ProgressKey::Report => [2, 0],
+            ProgressKey::Counts => [3, 0],
+            ProgressKey::Check(cell) => [4, cell.0],
+            ProgressKey::Repair(cell) => [5, cell.0],
         };
         place(PROGRESS, [group.id, kind, number].map(u64::to_be_bytes).concat(), group.hash())
     }
@@ -126,6 +135,17 @@ impl Cell {
         Ok(Noted { key, time: value.is_some().then_some(read.time), value })
     }
 
+    /// Writes or deletes a row of a group, whatever it was before.
+    pub(super) async fn put_progress(
+        &self,
+        group: &GeoGroup,
+        key: ProgressKey,
+        value: Option<&impl Serialize>,
+    ) -> Result<(), GeoError> {
+        let op = value.map_or(WriteOp::Delete, |value| WriteOp::Update(encoded(value)));
+        self.commit(vec![RowOp::new(PROGRESS, key.of(group), op)]).await.map(drop)
+    }
+
     /// Reads what has arrived of all sites.
     pub(super) async fn progress(
         &self,
@@ -164,7 +184,12 @@ impl Cell {
     pub(super) async fn forget_progress(&self, group: &GeoGroup) -> Result<(), GeoError> {
         let sites = group.sites.keys().map(|site| ProgressKey::Site(*site));
         let keys = sites.chain(group.ranges.iter().map(|range| ProgressKey::Merge(range.id)));
+        let cells = group.document.cells.values();
+        let keys =
+            keys.chain(cells.flat_map(|it| [ProgressKey::Check(it.cell), ProgressKey::Repair(it.cell)]));
         let delete = |key: ProgressKey| RowOp::new(PROGRESS, key.of(group), WriteOp::Delete);
-        self.commit(keys.chain([ProgressKey::Report]).map(delete).collect()).await.map(drop)
+        self.commit(keys.chain([ProgressKey::Report, ProgressKey::Counts]).map(delete).collect())
+            .await
+            .map(drop)
     }
 }

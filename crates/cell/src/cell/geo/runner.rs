@@ -2,6 +2,7 @@
 //! also completes the group's changes, keeps history for the other cells, and reports.
 
 use super::link::GeoLink;
+use super::patrol::GroupPatrol;
 use super::progress::{GroupProgress, Noted, ProgressKey};
 use super::{GeoError, soon};
 use crate::cell::Cell;
@@ -15,7 +16,7 @@ use crate::rules::geo::messages::SourceState;
 use crate::rules::geo::state::GeoChange;
 use crate::rules::geo::status::{GroupStatus, LinkStatus, MergeStatus, RangeStatus};
 use crate::rules::geo::watermarks::{Home, Watermarks};
-use futures_util::future::{join_all, join3};
+use futures_util::future::{join, join_all, join3};
 use metrics::gauge;
 use skein_model::table_events::MARKERS;
 use skein_model::{Marker, RowOp, SiteId, Slice, TableEvent, TableId, TxClock, WriteOp, locked};
@@ -64,7 +65,10 @@ pub(crate) async fn run(peer: Weak<PeerState>, mut stopping: watch::Receiver<boo
             task.abort();
         }
         for group in led() {
-            let start = || tasks.spawn(GroupRun::new(cell.clone(), group).run());
+            let start = || {
+                let patrol = GroupPatrol { cell: cell.clone(), group: group.clone() };
+                tasks.spawn(join(GroupRun::new(cell.clone(), group).run(), patrol.run()))
+            };
             running.entry((group.id, group.number)).or_insert_with(start);
         }
         drop((cell, routes));
@@ -384,6 +388,7 @@ impl Cell {
         self.refresh(deadline).await?;
         let group = self.group(name)?;
         let noted: Noted<(u64, Vec<LinkStatus>)> = self.noted(&group, ProgressKey::Report, None).await?;
+        let findings = self.findings(&group).await?;
         let (reported, links) = noted.value.unwrap_or_default();
         let age = Duration::from_micros(self.peer.wall().saturating_sub(reported));
         let link = |from: &String| match links.iter().find(|link| link.from == *from) {
@@ -418,6 +423,7 @@ impl Cell {
             version: group.number,
             ranges: group.ranges.iter().map(range).collect(),
             links: group.others().map(link).collect(),
+            findings,
         })
     }
 }

@@ -102,7 +102,7 @@ impl Cell {
             let is_empty = matches!(&answer, LinkAnswer::Changes(it)
                 if !it.more && it.too_old.is_empty() && it.intervals.iter().all(|it| it.rows.is_empty()));
             if !waits || !is_empty || lineage.is_some() || ends <= Instant::now() {
-                return Ok(LinkReply { state: now.state, lineage, answer });
+                return Ok(LinkReply { state: now.state, lineage, answer, bytes: 0 });
             }
             sleep(LOOK.start).await;
             // The replicas on this peer tell of their writes. Those of other cohorts take longer.
@@ -123,6 +123,7 @@ impl Cell {
             Question::State => Ok(LinkAnswer::State),
             Question::Receipts(write) => Ok(LinkAnswer::Receipts(now.receipts(write.site))),
             Question::Routes => self.own_routes(&now.group.name, soon()).await.map(LinkAnswer::Routes),
+            Question::Check(question) => self.answer_check(now, question).await.map(LinkAnswer::Check),
             Question::Changes(wanted) => self.changes(now, wanted).await.map(LinkAnswer::Changes),
             Question::Rows { range, at, from, have } => {
                 self.page_of(&now.group, *range, time(at), from, have).await
@@ -288,6 +289,6 @@ impl Cell {
     }
 }
 
-fn malformed() -> GeoError {
+pub(super) fn malformed() -> GeoError {
     GeoError::Refused("the request names rows outside of the group".to_owned())
 }

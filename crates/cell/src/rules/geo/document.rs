@@ -1,5 +1,6 @@
 //! The document that names the cells and the tables of a group.
 
+use crate::rules::time_of_day::TimeOfDay;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skein_model::{CellId, KeyRange, Lifetime, Schema, TableId};
@@ -101,6 +102,15 @@ impl GroupDocument {
         self.keep.as_deref().and_then(parse_keep).unwrap_or(KEEP_DEFAULT)
     }
 
+    /// The time of the daily check, if there is one.
+    pub(crate) fn checked_at(&self) -> Result<Option<TimeOfDay>, String> {
+        let parse = |text: &String| {
+            let time = text.strip_prefix("daily ").and_then(|time| time.parse().ok());
+            time.ok_or_else(|| format!("\"check\" is a time in UTC such as \"daily 03:00\", not {text:?}"))
+        };
+        self.check.as_ref().map(parse).transpose()
+    }
+
     /// The name of a cell in the group.
     pub fn name_of(&self, cell: CellId) -> Result<&str, String> {
         let found = self.cells.iter().find(|(_, member)| member.cell == cell);
@@ -110,6 +120,7 @@ impl GroupDocument {
     /// Checks the document, and returns its ranges in ascending order.
     pub fn shares(&self, schema: &Schema) -> Result<Vec<Share>, String> {
         self.check_cells()?;
+        self.checked_at()?;
         if let Some(keep) = self.keep.as_deref().filter(|keep| parse_keep(keep).is_none()) {
             return Err(format!("\"keep\" is a duration such as \"7d\" or \"12h\", not {keep:?}"));
         }

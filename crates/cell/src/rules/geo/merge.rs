@@ -9,7 +9,7 @@ use super::watermarks::Watermarks;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skein_model::planted::{self, Bug};
-use skein_model::{Origin, SiteId, TxClock};
+use skein_model::{Lifetime, Origin, SiteId, TableId, TxClock};
 
 /// More deletions without a tombstone than this always wait for an operator.
 const DELETIONS_MAX: u64 = 1_000;
@@ -107,22 +107,31 @@ impl RangeMerge {
 /// A stray write that a merge has replaced. Its value is in a row of its own.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StrayRecord {
-    /// The cell that accepted it.
-    pub(crate) cell: String,
-    pub(crate) table: skein_model::TableId,
+    pub(crate) table: TableId,
     pub(crate) key: Bytes,
     pub(crate) origin: Origin,
     pub(crate) is_deletion: bool,
+    pub(crate) lifetime: Option<Lifetime>,
 }
 
 impl StrayRecord {
-    /// Its key in the table of strays, which is the same in all cells. The value's key is one zero
-    /// longer.
+    /// The length of a [prefix](StrayRecord::row_prefix), and of a key after the group's name.
+    pub(crate) const PREFIX_BYTES: usize = 16;
+    pub(crate) const KEY_BYTES: usize = 32;
+    /// The further byte in the key of its value, and of the note that it was taken or dropped.
+    pub(crate) const VALUE: u8 = 0;
+    pub(crate) const NOTE: u8 = 1;
+
+    /// What follows the group's name in the keys of all strays of a row.
+    pub(crate) fn row_prefix(table: TableId, key: &[u8]) -> Vec<u8> {
+        [table.0, xxhash_rust::xxh3::xxh3_64(key)].map(u64::to_be_bytes).concat()
+    }
+
+    /// Its key in the table of strays, which is the same in all cells.
     ///
-    /// `| group's name | 00 | origin's time u64 be | site u64 be | table u64 be | key's hash u64 be |`
+    /// `| group's name | 00 | table u64 be | key's hash u64 be | time u64 be | site u64 be |`
     pub(crate) fn row_key(&self, group: &str) -> Bytes {
-        let numbers =
-            [self.origin.time.0, self.origin.site.0, self.table.0, xxhash_rust::xxh3::xxh3_64(&self.key)];
-        [group.as_bytes(), &[0], &numbers.map(u64::to_be_bytes).concat()].concat().into()
+        let origin = [self.origin.time.0, self.origin.site.0].map(u64::to_be_bytes).concat();
+        [group.as_bytes(), &[0], &StrayRecord::row_prefix(self.table, &self.key), &origin].concat().into()
     }
 }

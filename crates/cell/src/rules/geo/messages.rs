@@ -5,6 +5,7 @@
 //! | version u8 = 1 | 0: plain, 1: zstd | message, in postcard's encoding |
 //! ```
 
+use super::compare::{CheckAnswer, CheckQuestion};
 use super::copies::Receipt;
 use super::document::{GroupMember, Layout};
 use super::group::Lineage;
@@ -73,6 +74,8 @@ pub(crate) struct LinkRequest {
 pub(crate) enum Question {
     /// Only the [`SourceState`].
     State,
+    /// A part of a check or of a listing.
+    Check(CheckQuestion),
     /// The next writes of one site.
     Changes(ChangesWanted),
     /// The newest versions of the rows of a range, from a key on.
@@ -117,6 +120,9 @@ pub(crate) struct LinkReply {
     /// Present unless the request shows that its sender knows it.
     pub(crate) lineage: Option<Lineage>,
     pub(crate) answer: LinkAnswer,
+    /// The bytes of the request and of this reply, as its receiver has counted them.
+    #[serde(skip)]
+    pub(crate) bytes: u64,
 }
 
 /// The cell that answers, at one consistent cut of the present.
@@ -141,6 +147,8 @@ pub(crate) enum LinkAnswer {
     OtherLayout(Layout),
     /// The history at the requested time is gone.
     Gone,
+    /// To [`Question::Check`].
+    Check(CheckAnswer),
     /// To [`Question::Changes`].
     Changes(SiteChanges),
     /// To [`Question::Rows`]: rows in ascending order, and the key at which the next page begins.

@@ -1,5 +1,6 @@
 //! What a cell reports about a group. Times are microseconds since 1970.
 
+use super::findings::GroupFindings;
 use serde::{Deserialize, Serialize};
 use skein_model::TableId;
 use skein_model::table_events::MARKERS;
@@ -23,6 +24,8 @@ pub struct GroupStatus {
     pub ranges: Vec<RangeStatus>,
     /// The links from the other cells to this one.
     pub links: Vec<LinkStatus>,
+    /// Conflicts, strays and the results of checks.
+    pub findings: GroupFindings,
 }
 
 /// A range of a group.

@@ -116,6 +116,11 @@ impl World {
         }
     }
 
+    /// Lets one cell ask another one again.
+    pub fn mend_one_way(&self, asks: usize, answers: usize) {
+        self.network.lock().unwrap().cuts.remove(&(self.cells[asks].cell(), self.cells[answers].cell()));
+    }
+
     pub async fn become_equal(&self) {
         for (table, cell) in
             [ORDERS, CARTS].into_iter().flat_map(|table| self.cells.iter().map(move |it| (table, it)))

@@ -22,6 +22,14 @@ pub(super) fn describe(route: GroupRoute, verb: Verb) -> Facts {
         (GroupRoute::Status, _) => ("The writers of a group, and its links into this cell.", vec![], None),
         (GroupRoute::Plan, _) => ("What a document would copy. Changes nothing.", vec![], document),
         (GroupRoute::Routes, _) => ("The cohorts, leaders and lag of all cells of a group.", vec![], None),
+        (GroupRoute::Check, _) => ("Compare the next rows with those of another cell.", vec![], document),
+        (GroupRoute::Repair, _) => {
+            ("Fetch the next rows that this cell lacks or has older.", vec![], document)
+        }
+        (GroupRoute::AllowDeletions, _) => ("Let waiting merges delete their rows.", vec![], None),
+        (GroupRoute::Conflicts, _) => ("A page of the conflicts in all cells.", vec!["fromPage"], None),
+        (GroupRoute::Strays, Verb::Post) => ("Take or drop stray writes.", vec![], document),
+        (GroupRoute::Strays, _) => ("A page of the open stray writes in all cells.", vec!["fromPage"], None),
         (GroupRoute::HandOver, _) => ("Make another cell the writer.", vec!["toCell", "groupTable"], None),
         (GroupRoute::TakeOver, _) => {
             ("Make this cell the writer in place of lost ones.", vec!["atCell", "lost", "groupTable"], None)
@@ -38,5 +46,6 @@ pub(super) const PARAMETERS: &[(&str, &str, &str, bool, &str)] = &[
     ("toCell", "to", "query", true, "The name of the new writer."),
     ("atCell", "at", "query", true, "The name of this cell. Any other cell refuses the request."),
     ("lost", "lost", "query", true, "The names of the lost cells, separated by commas."),
+    ("fromPage", "from", "query", false, "The member next of the page before."),
     ("groupTable", "table", "query", false, "Only the ranges of this table."),
 ];

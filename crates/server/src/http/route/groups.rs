@@ -15,6 +15,11 @@ pub(crate) enum GroupRoute {
     Routes,
     HandOver,
     TakeOver,
+    Check,
+    Repair,
+    AllowDeletions,
+    Conflicts,
+    Strays,
 }
 
 impl GroupRoute {
@@ -28,13 +33,17 @@ impl GroupRoute {
             // A document lets other machines read and write tables, as a new user would. A plan
             // counts the rows of any range, and so reveals keys.
             Self::Document | Self::Plan => Needs::OneOf(&[Action::Access]),
+            // These show or change rows of all tables of the group.
+            Self::Check | Self::Repair | Self::AllowDeletions | Self::Conflicts | Self::Strays => {
+                Needs::OneOf(&[Action::Access])
+            }
             Self::HandOver | Self::TakeOver => Needs::OneOf(&[Action::Operate]),
         }
     }
 
     /// See [`Route::is_audited`].
     pub(super) fn is_audited(self) -> bool {
-        !matches!(self, Self::Link | Self::Plan)
+        !matches!(self, Self::Link | Self::Plan | Self::Check)
     }
 }
 
@@ -53,6 +62,17 @@ pub(super) static GROUP_ROUTES: &[RouteSpec] = &[
     read(Route::Group(GroupRoute::Routes), &["/admin/groups/{group}/routes"], ADMIN),
     post(Route::Group(GroupRoute::HandOver), &["/admin/groups/{group}/hand-over"], ADMIN),
     post(Route::Group(GroupRoute::TakeOver), &["/admin/groups/{group}/take-over"], ADMIN),
+    post(Route::Group(GroupRoute::Check), &["/admin/groups/{group}/check"], ADMIN),
+    post(Route::Group(GroupRoute::Repair), &["/admin/groups/{group}/repair"], ADMIN),
+    post(Route::Group(GroupRoute::AllowDeletions), &["/admin/groups/{group}/allow-deletions"], ADMIN),
+    read(Route::Group(GroupRoute::Conflicts), &["/admin/groups/{group}/conflicts"], ADMIN),
+    RouteSpec {
+        route: Route::Group(GroupRoute::Strays),
+        paths: &["/admin/groups/{group}/strays"],
+        ports: ADMIN,
+        verbs: &[Verb::Get, Verb::Head, Verb::Post],
+        allow: "GET, HEAD, POST, OPTIONS",
+    },
 ];
 
 /// Finds the route of a path that does not end in a slash. The key is the name of the group.

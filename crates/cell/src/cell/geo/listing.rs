@@ -1,0 +1,311 @@
+//! Lists the conflicts and the stray writes of all cells of a group, and takes or drops strays.
+
+use super::merging::STRAYS_KEPT;
+use super::progress::encoded;
+use super::source::CHUNK_BYTES;
+use super::{GeoError, soon};
+use crate::cell::Cell;
+use crate::rules::api::ScanRequest;
+use crate::rules::geo::compare::{CheckAnswer, CheckQuestion};
+use crate::rules::geo::findings::{escape, unescape};
+use crate::rules::geo::group::GeoGroup;
+use crate::rules::geo::intervals::BYTES_MAX;
+use crate::rules::geo::listings::{
+    DecidedStray, GroupListing, ListPage, ListedConflict, ListedStray, StrayDecision, StrayEntry, open_strays,
+};
+use crate::rules::geo::merge::StrayRecord;
+use crate::rules::geo::messages::{LinkAnswer, Question};
+use crate::rules::geo::status::STRAYS;
+use crate::rules::wire;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use skein_cohort::RequestError;
+use skein_model::origin::CONFLICTS;
+use skein_model::{Conflict, KeyRange, Lifetime, RowOp, TxClock, WriteOp};
+use std::collections::BTreeMap;
+
+/// How many rows of a system table one cell examines for a page.
+const PAGE_ROWS: usize = 1_000;
+/// A note outlasts its stray, which another cell may record much later.
+const NOTES_KEPT: Lifetime = Lifetime { seconds: 2 * STRAYS_KEPT.seconds, idle: false };
+
+/// The cells that did not answer, with the reasons.
+type SilentCells = BTreeMap<String, String>;
+
+impl Cell {
+    /// A page of the conflicts in all cells, oldest first.
+    pub async fn group_conflicts(
+        &self,
+        name: &str,
+        from: Option<&str>,
+    ) -> Result<GroupListing<ListedConflict>, GeoError> {
+        self.refresh(soon()).await?;
+        let (group, from) = (self.group(name)?, unescape(from.unwrap_or_default()));
+        let own = self.own_conflicts(&group, &from).await?;
+        let page = |answer| if let CheckAnswer::Conflicts(page) = answer { Some(page) } else { None };
+        let (mut pages, missing) = self.ask_others(&group, CheckQuestion::Conflicts(from), page).await;
+        pages.push(own);
+        let ListPage { entries, next } = ListPage::join(pages);
+        let entries = entries.iter().map(|(_, conflict)| group.listed_conflict(conflict)).collect();
+        Ok(GroupListing { entries, next: next.as_deref().map(escape), missing })
+    }
+
+    /// A page of the open stray writes in all cells. Those of one row are on one page.
+    pub async fn group_strays(
+        &self,
+        name: &str,
+        from: Option<&str>,
+    ) -> Result<GroupListing<ListedStray>, GeoError> {
+        self.refresh(soon()).await?;
+        let (group, keys) =
+            (self.group(name)?, KeyRange { start: unescape(from.unwrap_or_default()), end: None });
+        let (ListPage { entries, next }, missing) = self.all_strays(&group, keys, true).await?;
+        let entries = open_strays(entries).iter().flatten().map(|entry| group.listed_stray(entry)).collect();
+        Ok(GroupListing { entries, next: next.as_deref().map(escape), missing })
+    }
+
+    /// Takes or drops a page of the open stray writes. Taking writes the latest stray of each row
+    /// as an ordinary write, together with the note that closes it. So it happens once.
+    pub async fn decide_strays(
+        &self,
+        name: &str,
+        decision: StrayDecision,
+    ) -> Result<GroupListing<DecidedStray>, GeoError> {
+        // If this cell writes now, the notes of all earlier writers are complete.
+        self.refresh(soon()).await?;
+        let group = self.group(name)?;
+        let only = decision.row.as_ref().map(|row| {
+            let (position, key) = group.named_row(row).ok_or_else(|| {
+                GeoError::Refused(format!(
+                    "group {name} has no row {row}; name it as TABLE/KEY, as the list does"
+                ))
+            })?;
+            Ok::<_, GeoError>((group.ranges[position].share.table, key))
+        });
+        let only = only.transpose()?;
+        let keys = match &only {
+            Some((table, key)) => KeyRange::of_prefix(&StrayRecord::row_prefix(*table, key)),
+            None => KeyRange { start: unescape(decision.from.as_deref().unwrap_or_default()), end: None },
+        };
+        let (ListPage { entries, next }, missing) = self.all_strays(&group, keys, decision.take).await?;
+        if let Some((cell, why)) = missing.first_key_value().filter(|_| decision.take) {
+            return Err(GeoError::Refused(format!(
+                "{cell} does not answer ({why}), and may have later strays or have taken these; wait for it, or \
+                 remove it from the group"
+            )));
+        }
+        let (mut decided, mut ops, mut bytes) = (Vec::new(), Vec::new(), 0);
+        for StrayEntry { record, value, .. } in
+            open_strays(entries).into_iter().filter_map(|mut row| row.pop())
+        {
+            if only.as_ref().is_some_and(|(_, key)| *key != record.key) {
+                continue;
+            }
+            let refused = self.refusal_to_take(&group, &record).filter(|_| decision.take);
+            if refused.is_none() {
+                let key = [&record.row_key(name)[..], &[StrayRecord::NOTE]].concat();
+                let note = RowOp::new(STRAYS, key.into(), WriteOp::Create(encoded(&record)));
+                ops.push(RowOp { lifetime: Some(NOTES_KEPT), ..note });
+                bytes += 2 * record.key.len() + value.as_ref().map_or(0, |value| value.bytes.len());
+                let lifetime = record.lifetime.filter(|_| value.is_some());
+                let write = RowOp::new(
+                    record.table,
+                    record.key.clone(),
+                    value.map_or(WriteOp::Delete, WriteOp::Update),
+                );
+                ops.extend(decision.take.then_some(RowOp { lifetime, ..write }));
+            }
+            decided.push(DecidedStray { row: group.row_name(record.table, &record.key), refused });
+            if BYTES_MAX <= bytes || 2 * PAGE_ROWS <= ops.len() {
+                bytes = 0;
+                self.commit(std::mem::take(&mut ops)).await?;
+            }
+        }
+        if !ops.is_empty() {
+            self.commit(ops).await?;
+        }
+        Ok(GroupListing { entries: decided, next: next.as_deref().map(escape), missing })
+    }
+
+    fn refusal_to_take(&self, group: &GeoGroup, record: &StrayRecord) -> Option<String> {
+        let Some(range) = group.position(record.table, &record.key).map(|at| &group.ranges[at]) else {
+            return Some("it is not in the group".to_owned());
+        };
+        match range.writer() {
+            Some(writer) if writer != group.me => Some(format!("{writer} writes it; run this there")),
+            _ if range.is_opening(&group.me) => Some("the writer is changing; try again".to_owned()),
+            _ if self.schema().is_read_only(record.table) => Some("its table is read-only".to_owned()),
+            _ => None,
+        }
+    }
+
+    /// The conflicts from a time on and the open strays, in all cells that answer.
+    pub(super) async fn count_listed(
+        &self,
+        group: &GeoGroup,
+        since: TxClock,
+    ) -> Result<(u64, u64), GeoError> {
+        let (mut conflicts, mut strays) = (0, 0);
+        if group.ranges.iter().any(|range| range.epochs.is_none()) {
+            let count =
+                |answer| if let CheckAnswer::ConflictsSince(count) = answer { Some(count) } else { None };
+            let (counts, _) = self.ask_others(group, CheckQuestion::ConflictsSince(since), count).await;
+            conflicts =
+                counts.into_iter().fold(self.count_conflicts(group, since).await?, u64::saturating_add);
+        }
+        let mut from = group.ranges.iter().any(|range| !range.strays().is_empty()).then(Bytes::new);
+        while let Some(start) = from {
+            let (page, _) =
+                self.all_strays(group, KeyRange { start: start.clone(), end: None }, false).await?;
+            strays += open_strays(page.entries).iter().map(|row| row.len() as u64).sum::<u64>();
+            from = page.next.filter(|next| start < *next);
+        }
+        Ok((conflicts, strays))
+    }
+
+    async fn ask_others<T>(
+        &self,
+        group: &GeoGroup,
+        question: CheckQuestion,
+        content: fn(CheckAnswer) -> Option<T>,
+    ) -> (Vec<T>, SilentCells) {
+        let others: Vec<&String> = group.others().collect();
+        let replies = join_all(others.iter().map(|cell| self.ask_other(group, cell, &question))).await;
+        let (mut answers, mut missing) = (Vec::new(), SilentCells::new());
+        for (cell, reply) in others.into_iter().zip(replies) {
+            match reply.and_then(|answer| content(answer).ok_or_else(|| GeoError::wrong_answer(cell))) {
+                Ok(answer) => answers.push(answer),
+                Err(GeoError::Link { why, .. }) => drop(missing.insert(cell.clone(), why)),
+                Err(error) => drop(missing.insert(cell.clone(), error.to_string())),
+            }
+        }
+        (answers, missing)
+    }
+
+    async fn ask_other(
+        &self,
+        group: &GeoGroup,
+        cell: &str,
+        question: &CheckQuestion,
+    ) -> Result<CheckAnswer, GeoError> {
+        let question = || Question::Check(question.clone());
+        let reply = match self.ask_cell(group, cell, question(), 0, soon()).await {
+            Err(GeoError::Changed) => {
+                self.ask_cell(&*self.group(&group.name)?, cell, question(), 0, soon()).await
+            }
+            reply => reply,
+        };
+        match reply?.answer {
+            LinkAnswer::Check(answer) => Ok(answer),
+            _ => Err(GeoError::wrong_answer(cell)),
+        }
+    }
+
+    /// A page of the conflicts of a group that writes of this cell have won.
+    pub(super) async fn own_conflicts(
+        &self,
+        group: &GeoGroup,
+        from: &Bytes,
+    ) -> Result<ListPage<Conflict>, RequestError> {
+        let request = ScanRequest { keys_only: false, ..ScanRequest::keys(CONFLICTS, from.clone(), None) };
+        let (mut scan, mut entries, mut examined) = (self.scan(request, soon()).await?, Vec::new(), 0);
+        while let chunk = scan.next(PAGE_ROWS + 1, CHUNK_BYTES).await?
+            && !chunk.is_empty()
+        {
+            for row in chunk {
+                if examined == PAGE_ROWS {
+                    return Ok(ListPage { entries, next: Some(row.key) });
+                }
+                examined += 1;
+                let conflict = row.value.and_then(|value| Conflict::decode(&row.key, value.bytes));
+                let Some(mut conflict) = conflict.filter(|it| group.position(it.table, &it.key).is_some())
+                else {
+                    continue;
+                };
+                conflict.winner = self.home().origin(Some(conflict.winner), conflict.winner.time);
+                entries.push((row.key, conflict));
+            }
+        }
+        Ok(ListPage { entries, next: None })
+    }
+
+    /// The number of these conflicts from a time on.
+    pub(super) async fn count_conflicts(
+        &self,
+        group: &GeoGroup,
+        since: TxClock,
+    ) -> Result<u64, RequestError> {
+        let from = Bytes::copy_from_slice(&since.0.to_be_bytes());
+        let request = ScanRequest { keys_only: false, ..ScanRequest::keys(CONFLICTS, from, None) };
+        let (mut scan, mut count) = (self.scan(request, soon()).await?, 0);
+        while let chunk = scan.next(usize::MAX, CHUNK_BYTES).await?
+            && !chunk.is_empty()
+        {
+            let conflicts = chunk.into_iter().filter_map(|row| Conflict::decode(&row.key, row.value?.bytes));
+            count += conflicts.filter(|it| group.position(it.table, &it.key).is_some()).count() as u64;
+        }
+        Ok(count)
+    }
+
+    async fn all_strays(
+        &self,
+        group: &GeoGroup,
+        keys: KeyRange,
+        with_values: bool,
+    ) -> Result<(ListPage<StrayEntry>, SilentCells), GeoError> {
+        let own = self.own_strays(group, &keys, with_values).await?;
+        let page = |answer| if let CheckAnswer::Strays(page) = answer { Some(page) } else { None };
+        let (mut pages, missing) =
+            self.ask_others(group, CheckQuestion::Strays { keys, with_values }, page).await;
+        pages.push(own);
+        Ok((ListPage::join(pages), missing))
+    }
+
+    /// A page of this cell's strays and notes. Keys lack the group's name.
+    pub(super) async fn own_strays(
+        &self,
+        group: &GeoGroup,
+        keys: &KeyRange,
+        with_values: bool,
+    ) -> Result<ListPage<StrayEntry>, RequestError> {
+        let key =
+            |separator: u8, rest: &[u8]| Bytes::from([group.name.as_bytes(), &[separator], rest].concat());
+        let end = keys.end.as_ref().map_or_else(|| key(1, &[]), |end| key(0, end));
+        let request =
+            ScanRequest { keys_only: false, ..ScanRequest::keys(STRAYS, key(0, &keys.start), Some(end)) };
+        let mut scan = self.scan(request, soon()).await?;
+        let mut page = ListPage::<StrayEntry> { entries: Vec::new(), next: None };
+        let (mut examined, mut bytes, mut last_row) = (0, 0, Bytes::new());
+        'scan: while let chunk = scan.next(PAGE_ROWS, CHUNK_BYTES).await?
+            && !chunk.is_empty()
+        {
+            for row in chunk {
+                let key = row.key.slice(group.name.len() + 1..);
+                let (Some(value), Some(suffix)) = (row.value, key.get(StrayRecord::KEY_BYTES..)) else {
+                    continue;
+                };
+                let of_row = key.slice(..StrayRecord::PREFIX_BYTES);
+                if of_row != last_row && (PAGE_ROWS <= examined || BYTES_MAX <= bytes) {
+                    page.next = Some(of_row);
+                    break 'scan;
+                }
+                (examined, bytes, last_row) = (examined + 1, bytes + value.bytes.len(), of_row);
+                if suffix == [StrayRecord::VALUE] {
+                    let entry = page.entries.last_mut().filter(|(of, _)| with_values && key.starts_with(of));
+                    entry.into_iter().for_each(|(_, entry)| entry.value = Some(value.clone()));
+                    continue;
+                }
+                let record: StrayRecord = wire::decode("stray write", &value.bytes)
+                    .map_err(|error| RequestError::Damaged { detail: error.to_string() })?;
+                if group.position(record.table, &record.key).is_some() {
+                    let is_note = suffix == [StrayRecord::NOTE];
+                    page.entries.push((key, StrayEntry { record, value: None, is_note }));
+                }
+            }
+        }
+        // A stray without its value must not pass for a deletion.
+        page.entries
+            .retain(|(_, it)| !with_values || it.is_note || it.record.is_deletion || it.value.is_some());
+        Ok(page)
+    }
+}

@@ -1,0 +1,183 @@
+//! Lists of conflicts and of stray writes. Each cell has a part of them.
+
+use super::group::GeoGroup;
+use super::merge::StrayRecord;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use skein_model::{Conflict, ContentType, Origin, TableId, Value};
+use std::collections::BTreeMap;
+
+/// Entries of a system table, by key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ListPage<T> {
+    pub(crate) entries: Vec<(Bytes, T)>,
+    /// The key at which the next page begins.
+    pub(crate) next: Option<Bytes>,
+}
+
+impl<T> ListPage<T> {
+    /// Joins the pages of several cells, up to the key that all of them have reached.
+    pub(crate) fn join(pages: Vec<ListPage<T>>) -> ListPage<T> {
+        let next = pages.iter().filter_map(|page| page.next.clone()).min();
+        let mut entries: Vec<_> = pages.into_iter().flat_map(|page| page.entries).collect();
+        entries.retain(|(key, _)| next.as_ref().is_none_or(|next| key < next));
+        entries.sort_by(|a, b| a.0.cmp(&b.0));
+        ListPage { entries, next }
+    }
+}
+
+/// A stray write, or the note that it was taken or dropped.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StrayEntry {
+    pub(crate) record: StrayRecord,
+    pub(crate) value: Option<Value>,
+    pub(crate) is_note: bool,
+}
+
+/// The open stray writes of each row, the latest last. A note also closes the earlier strays of its
+/// row, so that one that turns up late cannot replace a later one.
+pub(crate) fn open_strays(entries: Vec<(Bytes, StrayEntry)>) -> Vec<Vec<StrayEntry>> {
+    let mut rows: BTreeMap<(TableId, Bytes), Vec<StrayEntry>> = BTreeMap::new();
+    for (_, entry) in entries {
+        rows.entry((entry.record.table, entry.record.key.clone())).or_default().push(entry);
+    }
+    let open = |mut entries: Vec<StrayEntry>| {
+        let closed = entries.iter().filter(|it| it.is_note).map(|it| it.record.origin).max();
+        entries.retain(|it| closed < Some(it.record.origin));
+        entries.sort_by_key(|it| it.record.origin);
+        entries.dedup_by_key(|it| it.record.origin);
+        entries
+    };
+    rows.into_values().map(open).filter(|entries| !entries.is_empty()).collect()
+}
+
+/// A page of a list that all cells of a group contribute to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupListing<T> {
+    /// The entries. A page may be empty although more follow.
+    pub entries: Vec<T>,
+    /// Asks for the next page.
+    pub next: Option<String>,
+    /// The cells that did not answer, with the reasons.
+    pub missing: BTreeMap<String, String>,
+}
+
+/// A client's write.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedWrite {
+    /// The cell that accepted it.
+    pub cell: String,
+    /// Its time there, which as `Read-TxClock` reads its value.
+    pub time: u64,
+    /// Its origin, `TIME@SITE`.
+    pub origin: String,
+}
+
+/// Two writes of a row, of which neither client saw the other.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedConflict {
+    /// `TABLE/KEY`.
+    pub row: String,
+    /// The write that counts.
+    pub winner: ListedWrite,
+    /// The other one.
+    pub loser: ListedWrite,
+}
+
+/// A write that a cell accepted after another one had taken over.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ListedStray {
+    /// `TABLE/KEY`.
+    pub row: String,
+    /// Where and when it was written.
+    pub written: ListedWrite,
+    /// The type of its value; `None` for a deletion.
+    pub content_type: Option<String>,
+    /// Its value, if that is UTF-8.
+    pub value: Option<String>,
+    /// Any other value, with the escapes of URLs.
+    pub escaped_value: Option<String>,
+}
+
+/// What to do with stray writes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct StrayDecision {
+    /// Whether to write them again. Otherwise they are dropped.
+    pub take: bool,
+    /// Only those of this row, `TABLE/KEY`.
+    pub row: Option<String>,
+    /// The [next page](GroupListing::next).
+    pub from: Option<String>,
+}
+
+/// What has become of the stray writes of a row.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DecidedStray {
+    /// `TABLE/KEY`.
+    pub row: String,
+    /// Why they are still open.
+    pub refused: Option<String>,
+}
+
+impl GeoGroup {
+    fn listed_write(&self, origin: Origin) -> ListedWrite {
+        let cell = self.sites.get(&origin.site).cloned().unwrap_or_default();
+        ListedWrite { cell, time: origin.time.0, origin: origin.to_string() }
+    }
+
+    /// A conflict, for an operator.
+    pub(crate) fn listed_conflict(&self, conflict: &Conflict) -> ListedConflict {
+        let [winner, loser] = [conflict.winner, conflict.loser].map(|origin| self.listed_write(origin));
+        ListedConflict { row: self.row_name(conflict.table, &conflict.key), winner, loser }
+    }
+
+    /// A stray write, for an operator.
+    pub(crate) fn listed_stray(&self, StrayEntry { record, value, .. }: &StrayEntry) -> ListedStray {
+        let text = value.as_ref().and_then(|it| str::from_utf8(&it.bytes).ok());
+        let binary = value.as_ref().filter(|_| text.is_none());
+        ListedStray {
+            row: self.row_name(record.table, &record.key),
+            written: self.listed_write(record.origin),
+            content_type: value.as_ref().map(|it| match &it.content_type {
+                ContentType::Json => "application/json".to_owned(),
+                ContentType::Other(name) => name.to_string(),
+            }),
+            value: text.map(str::to_owned),
+            escaped_value: binary.map(|it| super::findings::escape(&it.bytes)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skein_model::{SiteId, TxClock};
+
+    #[test]
+    fn pages_are_joined_as_far_as_all_cells_have_come() {
+        let page = |keys: &[&'static str], next: Option<&'static str>| ListPage {
+            entries: keys.iter().map(|key| (Bytes::from(*key), ())).collect(),
+            next: next.map(Bytes::from),
+        };
+        let pages = vec![page(&["b", "d", "e"], None), page(&["a", "c"], Some("d")), page(&[], Some("f"))];
+        assert_eq!(ListPage::join(pages), page(&["a", "b", "c"], Some("d")));
+    }
+
+    #[test]
+    fn a_note_closes_its_stray_and_the_earlier_ones_of_its_row() {
+        let entry = |(key, time, is_note): (&'static str, u64, bool)| {
+            let origin = Origin { time: TxClock(time), site: SiteId(1) };
+            let record =
+                StrayRecord { table: TableId(1), key: key.into(), origin, is_deletion: true, lifetime: None };
+            (Bytes::new(), StrayEntry { record, value: None, is_note })
+        };
+        let entries = [("a", 4, false), ("a", 1, false), ("a", 2, true), ("a", 3, false), ("a", 4, false)];
+        let entries = entries.into_iter().chain([("b", 1, false), ("c", 5, false), ("c", 5, true)]);
+        let times = |row: &Vec<StrayEntry>| row.iter().map(|it| it.record.origin.time.0).collect::<Vec<_>>();
+        let open: Vec<_> = open_strays(entries.map(entry).collect()).iter().map(times).collect();
+        assert_eq!(open, [vec![3, 4], vec![1]]);
+    }
+}

@@ -1,0 +1,56 @@
+//! Checks and repairs of a group, and its lists of conflicts and stray writes.
+
+use crate::handlers::tables::answer as json;
+use crate::http::headers::RequestHeaders;
+use crate::http::params::{parameters, text};
+use crate::http::problem::{Answer, Problem};
+use crate::http::request_body::{BodyLimit, RequestBody, read_body};
+use crate::http::route::GroupRoute;
+use crate::state::view::View;
+use serde::de::DeserializeOwned;
+
+/// Has room for a few thousand names of rows.
+const BODY_BYTES_MAX: usize = 4 << 20;
+
+async fn request<T: DeserializeOwned>(
+    view: &View<'_>,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer<T> {
+    let limit = BodyLimit { what: "A request about a group", bytes_max: BODY_BYTES_MAX };
+    let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    serde_json::from_slice(&body).map_err(|why| {
+        Problem::bad_request(format!("The body does not fit this path: {why}. Nothing changed."))
+    })
+}
+
+/// Runs one step of a check or a repair.
+pub(super) async fn step(
+    view: &View<'_>,
+    route: GroupRoute,
+    name: &str,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer {
+    let request = request(view, headers, body).await?;
+    json(&view.check_group(name, request, route == GroupRoute::Repair).await?)
+}
+
+/// Answers with a page of conflicts or of stray writes.
+pub(super) async fn list(view: &View<'_>, route: GroupRoute, name: &str, query: Option<&str>) -> Answer {
+    let [from] = parameters(query, ["from"])?;
+    let from = from.map(|raw| text("from", raw)).transpose()?;
+    match route {
+        GroupRoute::Conflicts => json(&view.group_conflicts(name, from.as_deref()).await?),
+        _ => json(&view.group_strays(name, from.as_deref()).await?),
+    }
+}
+
+pub(super) async fn decide(
+    view: &View<'_>,
+    name: &str,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer {
+    json(&view.decide_strays(name, request(view, headers, body).await?).await?)
+}

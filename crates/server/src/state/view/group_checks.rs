@@ -1,0 +1,56 @@
+//! Checks, repairs and lists of groups. They show and change rows of all tables of a group, so they
+//! need the right `access`.
+
+use super::View;
+use crate::http::problem::Answer;
+use skein_cell::geo::{
+    CheckRequest, CheckStep, DecidedStray, GroupListing, ListedConflict, ListedStray, StrayDecision,
+};
+use skein_model::access::Action;
+
+impl View<'_> {
+    pub(crate) async fn check_group(
+        &self,
+        name: &str,
+        request: CheckRequest,
+        repairs: bool,
+    ) -> Answer<CheckStep> {
+        self.check(&Action::Access)?;
+        Ok(match repairs {
+            true => self.state.cell.repair_group(name, request).await?,
+            false => self.state.cell.check_group(name, request).await?,
+        })
+    }
+
+    pub(crate) async fn allow_deletions(&self, name: &str) -> Answer<u64> {
+        self.check(&Action::Access)?;
+        Ok(self.cell_for_user().allow_deletions(name, self.deadline()).await?)
+    }
+
+    pub(crate) async fn group_conflicts(
+        &self,
+        name: &str,
+        from: Option<&str>,
+    ) -> Answer<GroupListing<ListedConflict>> {
+        self.check(&Action::Access)?;
+        Ok(self.state.cell.group_conflicts(name, from).await?)
+    }
+
+    pub(crate) async fn group_strays(
+        &self,
+        name: &str,
+        from: Option<&str>,
+    ) -> Answer<GroupListing<ListedStray>> {
+        self.check(&Action::Access)?;
+        Ok(self.state.cell.group_strays(name, from).await?)
+    }
+
+    pub(crate) async fn decide_strays(
+        &self,
+        name: &str,
+        decision: StrayDecision,
+    ) -> Answer<GroupListing<DecidedStray>> {
+        self.check(&Action::Access)?;
+        Ok(self.state.cell.decide_strays(name, decision).await?)
+    }
+}

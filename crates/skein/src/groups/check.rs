@@ -1,0 +1,229 @@
+//! `skein group check` and `skein group repair`. They drive the short steps of the server.
+
+use super::{CellAdmin, call, go_on, thousands};
+use crate::args::CompareArgs;
+use crate::output;
+use crate::trouble::{Exit, Trouble};
+use http::Method;
+use indicatif::ProgressBar;
+use serde::Serialize;
+use skein_cell::geo::{CheckProgress, CheckRequest, CheckStep, DifferenceKind, GroupStatus, RowDifference};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::Write as _;
+use std::path::Path;
+use std::time::Instant;
+
+/// How many differences the text names, and how many the JSON.
+const SHOWN_MAX: usize = 20;
+const LISTED_MAX: usize = 1_000;
+/// How many named rows one request takes, and how many bytes of their names.
+const NAMED_MAX: usize = 1_000;
+const NAMED_BYTES_MAX: usize = 1 << 20;
+
+/// The result for one pair of cells.
+#[derive(Default, Serialize)]
+struct PairReport {
+    cell: String,
+    with: String,
+    equal: bool,
+    seconds: f64,
+    #[serde(flatten)]
+    totals: CheckProgress,
+    /// How many rows differ in each way, without the repaired ones.
+    kinds: BTreeMap<DifferenceKind, u64>,
+    differences: Vec<RowDifference>,
+    unknown: Vec<String>,
+}
+
+/// One run of the command.
+struct CheckRun<'a> {
+    args: &'a CompareArgs,
+    repairs: bool,
+    named: Option<Vec<String>>,
+    dump: Option<File>,
+}
+
+fn file_trouble(verb: &str, path: &Path, error: &std::io::Error) -> Trouble {
+    Trouble::new(Exit::Failed, format!("cannot {verb} {}", path.display())).because_of(error)
+}
+
+/// Compares each cell with the others.
+pub(super) async fn check(cells: Vec<CellAdmin>, args: &CompareArgs) -> Result<Exit, Trouble> {
+    CheckRun::new(args, false)?.run(cells).await
+}
+
+/// Repairs each cell from the others. With `yes_delete`, it only gives merges their consent, if
+/// any of them waits for it.
+pub(super) async fn repair(
+    mut cells: Vec<CellAdmin>,
+    args: &CompareArgs,
+    yes_delete: bool,
+) -> Result<Exit, Trouble> {
+    let mut allowed = 0;
+    for cell in cells.iter_mut().filter(|_| yes_delete) {
+        let call = call(Method::POST, &args.name, "/allow-deletions");
+        allowed += cell.ask::<u64>("cannot allow the deletions", call).await?;
+    }
+    match allowed {
+        0 => CheckRun::new(args, true)?.run(cells).await,
+        _ if args.json => {
+            output::out(serde_json::json!({ "deleting": allowed }));
+            Ok(Exit::Done)
+        }
+        _ => {
+            let (rows, name) = (thousands(allowed), &args.name);
+            output::out(format_args!(
+                "the merge goes on and deletes {rows} rows; see skein group status {name}"
+            ));
+            Ok(Exit::Done)
+        }
+    }
+}
+
+impl<'a> CheckRun<'a> {
+    fn new(args: &'a CompareArgs, repairs: bool) -> Result<CheckRun<'a>, Trouble> {
+        let read = |path: &Path| {
+            let text = std::fs::read_to_string(path).map_err(|error| file_trouble("read", path, &error))?;
+            let rows: BTreeSet<&str> = text.lines().filter(|line| !line.is_empty()).collect();
+            Ok::<_, Trouble>(rows.into_iter().map(str::to_owned).collect())
+        };
+        let named = args.keys.as_deref().map(read).transpose()?;
+        let create = |path| File::create(path).map_err(|error| file_trouble("write", path, &error));
+        Ok(CheckRun { args, repairs, named, dump: args.dump.as_deref().map(create).transpose()? })
+    }
+
+    async fn run(mut self, mut cells: Vec<CellAdmin>) -> Result<Exit, Trouble> {
+        let (name, mut exit) = (&self.args.name, Exit::Done);
+        // The later repair of a pair has the last word.
+        let mut reports: BTreeMap<BTreeSet<String>, PairReport> = BTreeMap::new();
+        let is_alone = cells.len() == 1;
+        for cell in &mut cells {
+            let status: GroupStatus =
+                cell.ask("cannot read the group", call(Method::GET, name, "/status")).await?;
+            let others = match &self.args.with {
+                Some(with) if *with == status.cell && !is_alone => Vec::new(),
+                Some(with) => vec![with.clone()],
+                None => status.links.into_iter().map(|link| link.from).collect(),
+            };
+            for with in others {
+                let pair = BTreeSet::from([status.cell.clone(), with.clone()]);
+                if !self.repairs && reports.contains_key(&pair) {
+                    continue;
+                }
+                let report = PairReport { cell: status.cell.clone(), with, ..PairReport::default() };
+                match self.compare(cell, report).await {
+                    Ok(report) => {
+                        let json = || serde_json::json!(report).to_string();
+                        output::out(if self.args.json { json() } else { report.text() });
+                        reports.insert(pair, report);
+                    }
+                    Err(trouble) => exit = go_on(&trouble),
+                }
+            }
+        }
+        for report in reports.values().filter(|report| !report.equal) {
+            exit = Exit::Failed;
+            report.advice(name).into_iter().filter(|_| !self.args.json).for_each(output::out);
+        }
+        Ok(exit)
+    }
+
+    async fn compare(&mut self, cell: &mut CellAdmin, mut report: PairReport) -> Result<PairReport, Trouble> {
+        let (verb, path) = if self.repairs { ("repair", "/repair") } else { ("compare", "/check") };
+        let what = format!("cannot {verb} {} with {}", report.cell, report.with);
+        let mut request =
+            CheckRequest { with: report.with.clone(), deep: self.args.deep, ..Default::default() };
+        let (began, bar, mut named) = (Instant::now(), ProgressBar::new_spinner(), self.named.clone());
+        loop {
+            request.rows = named.as_mut().map(|named| {
+                let mut bytes = 0;
+                let fits = |row: &&String| {
+                    let before = bytes;
+                    bytes += row.len();
+                    before < NAMED_BYTES_MAX
+                };
+                let count = named.iter().rev().take(NAMED_MAX).take_while(fits).count();
+                named.split_off(named.len() - count)
+            });
+            let call = call(Method::POST, &self.args.name, path).body(serde_json::json!(request).to_string());
+            let step: CheckStep = cell.ask(&what, call.slow()).await?;
+            if let Some(row) = &step.resumed_at {
+                output::err(format_args!("{} resumes an interrupted repair at {row}", report.cell));
+            }
+            self.write_dump(&step.differences)?;
+            for difference in step.differences.iter().filter(|it| !it.repaired) {
+                *report.kinds.entry(difference.kind).or_default() += 1;
+            }
+            let room = LISTED_MAX - report.differences.len();
+            report.differences.extend(step.differences.into_iter().take(room));
+            report.unknown.extend(step.unknown);
+            if let Some(named) = &mut named {
+                named.extend(step.remaining);
+            }
+            let totals = step.progress;
+            if totals.next.is_none() && named.as_ref().is_none_or(Vec::is_empty) {
+                bar.finish_and_clear();
+                let equal = totals.differing == 0 && totals.postponed.is_empty();
+                return Ok(PairReport { equal, seconds: began.elapsed().as_secs_f64(), totals, ..report });
+            }
+            let at = totals.next.as_ref().map(|row| format!(", at {row}")).unwrap_or_default();
+            let (rows, differing) = (thousands(totals.rows), thousands(totals.differing + totals.repaired));
+            bar.set_message(format!("{}: {rows} rows, {differing} different{at}", report.with));
+            request.progress = Some(totals);
+        }
+    }
+
+    fn write_dump(&mut self, differences: &[RowDifference]) -> Result<(), Trouble> {
+        let (Some(file), Some(path)) = (&mut self.dump, &self.args.dump) else { return Ok(()) };
+        let lines: String = differences.iter().flat_map(|it| [&it.row[..], "\n"]).collect();
+        file.write_all(lines.as_bytes()).map_err(|error| file_trouble("write", path, &error))
+    }
+}
+
+impl PairReport {
+    fn text(&self) -> String {
+        let PairReport { cell, with, totals, .. } = self;
+        let line = |it: &RowDifference| {
+            let how = match it.kind {
+                DifferenceKind::MissingHere => format!("missing in {cell}"),
+                DifferenceKind::OlderHere => format!("older in {cell}"),
+                DifferenceKind::MissingThere => format!("missing in {with}"),
+                DifferenceKind::OlderThere => format!("older in {with}"),
+                DifferenceKind::Damaged => "different values from the same write".to_owned(),
+            };
+            format!("{}  {how}{}", it.row, if it.repaired { "; repaired" } else { "" })
+        };
+        let mut lines: Vec<String> = self.differences.iter().take(SHOWN_MAX).map(line).collect();
+        if SHOWN_MAX < self.differences.len() {
+            lines.push("and more; --dump FILE names all of them".to_owned());
+        }
+        lines.extend(self.unknown.iter().map(|row| format!("{row}  unknown in {cell} and {with}")));
+        lines.extend(totals.postponed.iter().map(|why| format!("cannot compare yet: {why}")));
+        let rows = format!("{} rows in {cell} and {with}", thousands(totals.rows));
+        let mut summary = match totals.differing {
+            0 if self.equal => format!("equal: {rows}"),
+            0 => format!("incomplete: no difference in {rows}"),
+            differing => format!("different: {} of {rows}", thousands(differing)),
+        };
+        for (count, what) in [(totals.repaired, "repaired"), (totals.in_transit, "left to replication")] {
+            if 0 < count {
+                summary += &format!("; {} {what}", thousands(count));
+            }
+        }
+        lines.push(summary);
+        lines.join("\n")
+    }
+
+    /// What to do about the differences that remain.
+    fn advice(&self, name: &str) -> BTreeSet<String> {
+        let advice = |kind: &DifferenceKind| match kind {
+            DifferenceKind::Damaged => {
+                "read each row with different values in both cells, and write the right one".to_owned()
+            }
+            _ if kind.is_repaired_here() => format!("run skein group repair {name} in {}", self.cell),
+            _ => format!("run skein group repair {name} in {}", self.with),
+        };
+        self.kinds.keys().map(advice).collect()
+    }
+}

@@ -1,0 +1,110 @@
+//! `skein group conflicts` and `skein group strays`.
+
+use super::{CellAdmin, call, moment, thousands};
+use crate::args::StraysArgs;
+use crate::client::{Call, path_segment};
+use crate::output;
+use crate::trouble::{Exit, Trouble};
+use http::Method;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use skein_cell::geo::{DecidedStray, GroupListing, ListedConflict, ListedStray, StrayDecision};
+use std::collections::BTreeMap;
+
+/// How many characters of a value the text shows.
+const SHOWN_MAX: usize = 200;
+
+/// Visits the entries of all pages. Ends with a failure if a cell did not answer.
+async fn walk<T: DeserializeOwned>(
+    cell: &mut CellAdmin,
+    what: &str,
+    page_at: impl Fn(Option<String>) -> Call,
+    mut visit: impl FnMut(T),
+) -> Result<Exit, Trouble> {
+    let (mut from, mut missing) = (None, BTreeMap::new());
+    loop {
+        let page: GroupListing<T> = cell.ask(what, page_at(from)).await?;
+        page.entries.into_iter().for_each(&mut visit);
+        missing.extend(page.missing);
+        from = page.next;
+        if from.is_none() {
+            break;
+        }
+    }
+    for (cell, why) in &missing {
+        output::err(format_args!("{cell} did not answer, so its part is missing: {why}"));
+    }
+    Ok(if missing.is_empty() { Exit::Done } else { Exit::Failed })
+}
+
+/// Prints the list at this path.
+async fn print<T: Serialize + DeserializeOwned>(
+    mut cell: CellAdmin,
+    (name, list): (&str, &str),
+    json: bool,
+    line: fn(&T) -> String,
+) -> Result<Exit, Trouble> {
+    let page_at = |from: Option<String>| {
+        let query = from.map(|from| format!("?from={}", path_segment(&from)));
+        call(Method::GET, name, &format!("/{list}{}", query.unwrap_or_default()))
+    };
+    let mut is_empty = true;
+    let show = |entry: T| {
+        is_empty = false;
+        output::out(if json { serde_json::json!(entry).to_string() } else { line(&entry) });
+    };
+    let exit = walk(&mut cell, &format!("cannot list the {list}"), page_at, show).await?;
+    if is_empty && !json && exit == Exit::Done {
+        output::out(format_args!("no {list}"));
+    }
+    Ok(exit)
+}
+
+pub(super) async fn conflicts(cell: CellAdmin, name: &str, json: bool) -> Result<Exit, Trouble> {
+    let line = |ListedConflict { row, winner, loser }: &ListedConflict| {
+        let (won, lost) = (moment(winner.time), moment(loser.time));
+        format!(
+            "{row}  {} at {won} won over {} at {lost}; read the loser in {} with Read-TxClock: {}",
+            winner.cell, loser.cell, loser.cell, loser.time
+        )
+    };
+    print(cell, (name, "conflicts"), json, line).await
+}
+
+fn stray_line(stray: &ListedStray) -> String {
+    let value = match (&stray.value, &stray.content_type) {
+        (Some(text), _) => {
+            let shown = text.chars().take(SHOWN_MAX).map(|c| if c.is_control() { ' ' } else { c });
+            shown.chain(text.chars().nth(SHOWN_MAX).map(|_| '…')).collect()
+        }
+        (None, Some(content_type)) => format!("({content_type})"),
+        (None, None) => "(deleted)".to_owned(),
+    };
+    format!("{}  written in {} at {}  {value}", stray.row, stray.written.cell, moment(stray.written.time))
+}
+
+pub(super) async fn strays(mut cell: CellAdmin, args: &StraysArgs) -> Result<Exit, Trouble> {
+    let Some(wanted) = args.take.as_ref().or(args.drop.as_ref()) else {
+        return print(cell, (&args.name, "strays"), args.json, stray_line).await;
+    };
+    let (take, row) = (args.take.is_some(), Some(wanted).filter(|row| *row != "all"));
+    let (verb, done) = if take { ("take", "taken") } else { ("drop", "dropped") };
+    let page_at = |from| {
+        let decision = StrayDecision { take, row: row.cloned(), from };
+        call(Method::POST, &args.name, "/strays").body(serde_json::json!(decision).to_string())
+    };
+    let (mut rows, mut is_refused) = (0, false);
+    let count = |stray: DecidedStray| match stray.refused {
+        None => rows += 1,
+        Some(why) => {
+            is_refused = true;
+            output::err(format_args!("{} was not {done}: {why}", stray.row));
+        }
+    };
+    let exit = walk(&mut cell, &format!("cannot {verb} strays"), page_at, count).await?;
+    match row.filter(|_| rows == 0 && !is_refused) {
+        Some(row) => output::out(format_args!("{row} has no open stray")),
+        None => output::out(format_args!("rows {done}: {}", thousands(rows))),
+    }
+    Ok(if is_refused { Exit::Failed } else { exit })
+}

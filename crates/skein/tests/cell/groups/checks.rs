@@ -1,0 +1,93 @@
+//! `skein group check`, `repair`, `conflicts` and `strays`.
+
+use super::world::{World, ended, eventually};
+use crate::support::{get, http, put, said};
+use serde_json::Value;
+use skein_cell::{Cell, CellOptions, TxOutcome};
+use skein_model::{Origin, RowOp, TableId, Transaction, TxClock, WriteOp};
+use std::path::Path;
+use std::time::Duration;
+
+/// Removes orders from the directory of a stopped server, so that no link notices.
+fn lose_orders(dir: &Path, keys: &[&'static str]) {
+    let identity = std::fs::read_to_string(dir.join("skein.id")).unwrap();
+    let id = |name| identity.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+    let options =
+        CellOptions::new(dir.to_owned(), id("host ").parse().unwrap(), id("cell ").parse().unwrap());
+    let options = CellOptions { store: id("store ").parse().unwrap(), disk_reserve_bytes: 0, ..options };
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let cell = Cell::open(options).await.unwrap();
+        let delete = |key: &'static str| RowOp {
+            fence: u64::MAX,
+            ..RowOp::new(TableId(1), key.into(), WriteOp::Delete)
+        };
+        // With one origin among its operations, a transaction passes for that of a link.
+        let pass = RowOp { origin: Some(Origin { time: TxClock(1), site: cell.home().site }), ..delete("~") };
+        let ops: Vec<RowOp> = keys.iter().copied().map(delete).chain([pass]).collect();
+        let tx = Transaction {
+            id: cell.draw_tx_id(&ops),
+            id_from_client: false,
+            condition: None,
+            author: None,
+            ops,
+        };
+        let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
+        assert!(matches!(cell.write(tx, deadline).await.unwrap(), TxOutcome::Committed(_)));
+        cell.shutdown(Duration::from_secs(30)).await;
+    });
+}
+
+#[test]
+fn an_operator_finds_and_repairs_lost_rows_and_sees_conflicts_and_strays() {
+    let mut world = World::start(&["ams", "osl"]);
+    for key in ["1", "2", "a%20b"] {
+        put(&world.server("ams").http, &format!("/orders/{key}"), "1");
+    }
+    world.join();
+    eventually("the cells are equal", || {
+        said(&world.group("osl", &["check", "shop"])).contains("equal: 3 rows in osl and ams")
+    });
+    assert!(ended(0, &world.group("osl", &["status", "shop"])).contains("equal to ams since"));
+
+    world.kill("osl");
+    assert!(ended(1, &world.group("ams", &["check", "shop"])).contains("cannot compare ams with osl"));
+    lose_orders(&world.dir("osl"), &["2", "a b"]);
+    world.restart("osl");
+    world.wait_until_linked();
+    let dump = world.dir("dump").display().to_string();
+    let text = ended(1, &world.group("ams", &["check", "shop", "--dump", &dump]));
+    assert!(text.contains("orders/2  missing in osl") && text.contains("repair shop in osl"), "{text}");
+    assert_eq!(std::fs::read_to_string(&dump).unwrap(), "orders/2\norders/a%20b\n");
+    assert!(ended(0, &world.group("ams", &["status", "shop"])).contains("2 rows differ from osl"));
+
+    std::fs::write(&dump, "orders/a%20b\norders/none\n").unwrap();
+    let text = ended(0, &world.group("osl", &["repair", "shop", "--keys", &dump]));
+    assert!(text.contains("1 repaired") && text.contains("orders/none  unknown"), "{text}");
+    let both = ["repair", "shop", "--deep", "--yes-delete", "--admin-url", &world.server("ams").admin_url()];
+    assert!(ended(0, &world.group("osl", &both)).contains("orders/2  missing in osl; repaired"));
+    let report: Value =
+        serde_json::from_slice(&world.group("ams", &["check", "shop", "--json"]).stdout).unwrap();
+    assert!(report["equal"] == true && report["rows"] == 3 && Some(0) < report["bytes"].as_u64(), "{report}");
+
+    world.cut("ams");
+    let lost = put(&world.server("ams").http, "/carts/7", "\"lost\"");
+    ended(0, &world.group("osl", &["take-over", "shop", "--at", "osl", "--lost", "ams", "--yes"]));
+    put(&world.server("osl").http, "/carts/7", "\"won\"");
+    put(&world.server("ams").http, "/orders/18", "{\"total\":12}");
+    assert!(ended(1, &world.group("osl", &["conflicts", "shop"])).contains("ams did not answer"));
+    world.mend("ams");
+    eventually("the conflict is listed", || {
+        said(&world.group("ams", &["conflicts", "shop"]))
+            .contains(&format!("in ams with Read-TxClock: {lost}"))
+    });
+    let loser =
+        http(&world.server("ams").http, "GET", "/carts/7", &[("Read-TxClock", &lost.to_string())], "");
+    assert_eq!(loser.body, "\"lost\"");
+    eventually("the stray is listed", || {
+        said(&world.group("osl", &["strays", "shop"])).contains("{\"total\":12}")
+    });
+    assert!(ended(1, &world.group("ams", &["strays", "shop", "--take", "all"])).contains("osl writes it"));
+    assert!(ended(0, &world.group("osl", &["strays", "shop", "--take", "all"])).contains("rows taken: 1"));
+    assert_eq!(get(&world.server("osl").http, "/orders/18").body, "{\"total\":12}");
+    assert!(ended(0, &world.group("ams", &["strays", "shop"])).contains("no strays"));
+}

@@ -103,7 +103,7 @@ impl Answer {
         match self.status {
             200..300 | 304 | 422 => Verdict::Settled,
             409 | 412 => match self.refused().kind.as_str() {
-                // One peer's catalog has decided. Another peer may have accepted an earlier attempt.
+                // One peer's catalog has decided. An earlier attempt may have passed another.
                 "written-elsewhere" | "in-group" => Verdict::Final,
                 "other-cell" => Verdict::NotDone(None),
                 _ => Verdict::Settled,

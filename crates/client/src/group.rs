@@ -287,8 +287,8 @@ impl GroupClient {
             .await
     }
 
-    /// Runs a transaction as [`Client::transaction`] does. Each run reads and writes in one cell. If
-    /// that cell has certainly not written it, the next run may be in another one.
+    /// Runs a transaction as [`Client::transaction`] does. Each run reads and writes in one cell.
+    /// If that cell has certainly not written it, the next run may be in another one.
     pub async fn transaction<T, E, F, R>(&self, mut body: F) -> Result<T, E>
     where
         F: FnMut(Transaction) -> R,
@@ -496,7 +496,7 @@ impl Cells {
         *locked(&self.silent_since[cell]) = None;
     }
 
-    /// Avoids a cell until it has been healthy for a while. `table` is the one that it did not serve.
+    /// Avoids a cell until it has been healthy for a while. It has failed to serve `table`.
     fn fail(self: &Arc<Cells>, cell: usize, table: Option<&Table>) {
         if !self.has_failed[cell].swap(true, Ordering::AcqRel) {
             tracing::warn!(

@@ -160,8 +160,8 @@ impl Inner {
         }
     }
 
-    /// Sends a write under the ID that the caller chose, or else under a generated one. Also returns
-    /// the body of the answer.
+    /// Sends a write under the ID that the caller chose, or else under a generated one. Also
+    /// returns the body of the answer.
     pub(crate) async fn write_and_answer(
         &self,
         call: &Call,

@@ -1,3 +1,4 @@
+use super::copies::{Arrival, Receipt};
 use super::document::{GroupDocument, GroupMember, SharedTable};
 use super::group::{GeoGroup, WriterChange};
 use super::intervals::{IntervalBuilder, ROWS_MAX};
@@ -275,4 +276,19 @@ fn a_message_that_expands_beyond_its_limit_is_refused() {
     assert!(packed.len() < 1 << 10 && unpack::<Vec<u8>>(&packed, 2 << 20).is_ok());
     assert!(unpack::<Vec<u8>>(&packed, 1 << 19).is_err());
     assert!(unpack::<LinkAnswer>(&pack(&LinkAnswer::Keys(vec![None; 300_000])), 1 << 20).is_err());
+}
+
+#[test]
+fn a_cell_that_has_begun_a_take_over_vouches_for_no_write_beyond_its_mark() {
+    let [_, _, mut osl] = TestCell::three();
+    let arrival = |cell: &TestCell, time| {
+        let (group, marks) = (cell.group(), marks(&[(1, 60)]));
+        Receipt::of(group, &group.ranges[0], &marks, SiteId(1)).arrival(TxClock(time))
+    };
+    assert_eq!(arrival(&osl, 50), Arrival::Here);
+    let change = WriterChange::TakeOver { lost: ["ams".into()].into() };
+    osl.change(GeoChange::Writer { change, table: None }).unwrap();
+    assert_eq!(arrival(&osl, 50), Arrival::Behind);
+    osl.settle(70, &[(1, 40)]);
+    assert_eq!([40, 50].map(|time| arrival(&osl, time)), [Arrival::Here, Arrival::Stray]);
 }

@@ -10,6 +10,7 @@
 //!   by construction, and plants bugs in it.
 //! * [`cohorts`]: only replicated cohorts, with the real log, Raft and transport.
 //! * [`whole`]: the whole cell.
+//! * [`groups`]: several cells that copy tables to each other.
 //! * [`plan`]: the plan of a run, generated from its seed: the number of peers, cohorts and
 //!   clients, and the faults.
 //! * [`workload`]: clients; [`watcher`]: clients that watch; [`nemesis`]: faults; [`finale`]: the
@@ -27,6 +28,7 @@ pub mod console;
 pub mod derived;
 mod drives;
 pub mod finale;
+pub mod groups;
 pub mod machine;
 pub mod nemesis;
 pub mod net;

@@ -3,7 +3,7 @@
 
 use super::trace::Trace;
 use super::world::{Failure, Outcome};
-use super::{Plan, cohorts, whole};
+use super::{Plan, cohorts, groups, whole};
 use crate::say;
 use serde::{Deserialize, Serialize};
 use skein_model::planted::{self, Bug};
@@ -27,6 +27,8 @@ pub enum What {
     Cell,
     /// Replicated cohorts only, with a catalog that never fails.
     Cohorts,
+    /// Two or three cells in a group.
+    Groups,
 }
 
 impl What {
@@ -35,6 +37,15 @@ impl What {
         match self {
             What::Cell => "cell",
             What::Cohorts => "cohorts",
+            What::Groups => "groups",
+        }
+    }
+
+    /// A one-line summary of the plan of a seed.
+    pub fn plan(self, seed: u64) -> String {
+        match self {
+            What::Cell | What::Cohorts => Plan::draw(seed).brief(),
+            What::Groups => groups::brief(seed),
         }
     }
 }
@@ -137,6 +148,7 @@ fn here(what: What, seed: u64, print: Print, moved: Arc<AtomicU64>) -> Report {
     let result = match what {
         What::Cell => whole::simulate(plan, trace),
         What::Cohorts => cohorts::simulate(plan, trace),
+        What::Groups => groups::simulate(seed, trace),
     };
     let (outcome, why) = match result {
         Ok(outcome) => (outcome, None),

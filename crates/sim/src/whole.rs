@@ -75,51 +75,7 @@ impl System for Whole {
 
     async fn open(&self, place: Place) -> Result<Rc<WholePeer>, NoStart> {
         let machine = place.machine.clone();
-        let segment_bytes = SEGMENT_BYTES >> ((place.seed >> 17) & 1);
-        let options = LogOptions {
-            segment_bytes,
-            cache_bytes: 1 << 20,
-            idle_mark: Duration::from_secs(600),
-            ..LogOptions::default()
-        };
-        let (log, driver) = Log::open_with_manual_driver(machine.drives.log_disk(), options)
-            .map_err(super::cohorts::no_start)?;
-        tokio::spawn(super::cohorts::run_log(driver, machine.clone()));
-        let owner = machine.clone();
-        let clock = machine.clock.clone();
-        let others = place.peers.iter().filter(|(host, _)| *host != machine.host);
-        let options = CellOptions {
-            store: machine.store,
-            peer_addr: Some(SocketAddr::new([0, 0, 0, 0].into(), place.addr.port())),
-            share_peer_addr: Some(place.addr.to_string()),
-            // One live peer of these is enough, because gossip finds the others.
-            hail: others.take(3).map(|(host, addr)| (*host, addr.to_string())).collect(),
-            share_http_addr: format!("{}:7070", Machine::name(machine.index)),
-            log_segment_bytes: segment_bytes,
-            log_cache_bytes: 1 << 20,
-            checkpoint_log_bytes: CHECKPOINT_BYTES_MIN << (3 * (place.seed % 3)),
-            change_logs_bytes_max: CHANGE_LOGS_BYTES[(place.seed >> 8) as usize % CHANGE_LOGS_BYTES.len()],
-            // Entries overlap always, or only with many clients.
-            overlap_from: if (place.seed >> 16) & 1 == 0 { 0 } else { 32 },
-            disk_reserve_bytes: 1,
-            horizon_interval: Duration::from_millis(500),
-            scans_kept_for: Duration::from_secs(3),
-            reclaim_pause: Duration::from_secs(1),
-            reclaim_bytes_min: 256,
-            waiting_max: 1000,
-            network: Arc::new(place.network.clone()),
-            drives: Some(Arc::new(machine.drives.clone())),
-            log: Some(log.clone()),
-            open_log: Arc::new(move |disk, options| {
-                let options = LogOptions { idle_mark: Duration::from_secs(600), ..options };
-                let (log, driver) = Log::open_with_manual_driver(disk, options)?;
-                tokio::spawn(super::cohorts::run_log(driver, owner.clone()));
-                Ok(log)
-            }),
-            seed: Some(place.seed),
-            wall: Arc::new(move || clock.read()),
-            ..CellOptions::new(PathBuf::from(super::drives::DATA_DIRECTORY), machine.host, CELL)
-        };
+        let (options, log) = options(&place, CELL)?;
         let opened = Box::pin(Cell::open(options)).await;
         let cell = opened.map_err(|error| NoStart { damaged: error.is_damage(), why: error.to_string() })?;
         if machine.changes_drives() {
@@ -131,7 +87,58 @@ impl System for Whole {
     fn crashed(&self, _: &Machine) {}
 }
 
-fn trouble(error: RequestError, forgets: bool) -> Trouble {
+/// Opens the log of a peer, and returns it with the options of that peer.
+pub(super) fn options(place: &Place, cell: CellId) -> Result<(CellOptions, Log), NoStart> {
+    let machine = &place.machine;
+    let segment_bytes = SEGMENT_BYTES >> ((place.seed >> 17) & 1);
+    let options = LogOptions {
+        segment_bytes,
+        cache_bytes: 1 << 20,
+        idle_mark: Duration::from_secs(600),
+        ..LogOptions::default()
+    };
+    let (log, driver) =
+        Log::open_with_manual_driver(machine.drives.log_disk(), options).map_err(super::cohorts::no_start)?;
+    tokio::spawn(super::cohorts::run_log(driver, machine.clone()));
+    let owner = machine.clone();
+    let clock = machine.clock.clone();
+    let others = place.peers.iter().filter(|(host, _)| *host != machine.host);
+    let options = CellOptions {
+        store: machine.store,
+        peer_addr: Some(SocketAddr::new([0, 0, 0, 0].into(), place.addr.port())),
+        share_peer_addr: Some(place.addr.to_string()),
+        // One live peer of these is enough, because gossip finds the others.
+        hail: others.take(3).map(|(host, addr)| (*host, addr.to_string())).collect(),
+        share_http_addr: format!("{}:7070", Machine::name(machine.index)),
+        log_segment_bytes: segment_bytes,
+        log_cache_bytes: 1 << 20,
+        checkpoint_log_bytes: CHECKPOINT_BYTES_MIN << (3 * (place.seed % 3)),
+        change_logs_bytes_max: CHANGE_LOGS_BYTES[(place.seed >> 8) as usize % CHANGE_LOGS_BYTES.len()],
+        // Entries overlap always, or only with many clients.
+        overlap_from: if (place.seed >> 16) & 1 == 0 { 0 } else { 32 },
+        disk_reserve_bytes: 1,
+        horizon_interval: Duration::from_millis(500),
+        scans_kept_for: Duration::from_secs(3),
+        reclaim_pause: Duration::from_secs(1),
+        reclaim_bytes_min: 256,
+        waiting_max: 1000,
+        network: Arc::new(place.network.clone()),
+        drives: Some(Arc::new(machine.drives.clone())),
+        log: Some(log.clone()),
+        open_log: Arc::new(move |disk, options| {
+            let options = LogOptions { idle_mark: Duration::from_secs(600), ..options };
+            let (log, driver) = Log::open_with_manual_driver(disk, options)?;
+            tokio::spawn(super::cohorts::run_log(driver, owner.clone()));
+            Ok(log)
+        }),
+        seed: Some(place.seed),
+        wall: Arc::new(move || clock.read()),
+        ..CellOptions::new(PathBuf::from(super::drives::DATA_DIRECTORY), machine.host, cell)
+    };
+    Ok((options, log))
+}
+
+pub(super) fn trouble(error: RequestError, forgets: bool) -> Trouble {
     let why = error.to_string();
     match error {
         RequestError::Unknown { .. } | RequestError::DiskFailed { .. } => Trouble::Unknown(why),

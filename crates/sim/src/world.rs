@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// The port on which peers accept connections from peers.
-const PEER_PORT: u16 = 6278;
+pub(super) const PEER_PORT: u16 = 6278;
 
 /// How long clients continue after all faults have ended, in ms. A cell without faults must serve,
 /// whatever happened before.

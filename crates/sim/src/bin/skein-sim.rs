@@ -10,7 +10,6 @@ use clap::Parser;
 use skein_model::locked;
 use skein_model::planted::Bug;
 use skein_model::probe::Probe;
-use skein_sim::Plan;
 use skein_sim::process::{Print, Report, What, be_the_one, run_apart};
 use skein_sim::say;
 use std::collections::BTreeMap;
@@ -146,7 +145,7 @@ fn one(args: &Args, seed: u64, print: Print, sum: &Mutex<Sum>) {
     say!("seed {seed}: {} {}", if report.why.is_none() { "ok" } else { "FAILED" }, line(&report));
     if let Some(why) = &report.why {
         say!("  because: {why}");
-        say!("  plan:    {}", Plan::draw(seed).brief());
+        say!("  plan:    {}", args.what.plan(seed));
         say!(
             "  again:   cargo run -p skein-sim -- --what {} --first {seed} --seeds 1 --trace",
             args.what.name()

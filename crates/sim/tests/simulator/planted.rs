@@ -20,10 +20,11 @@ fn likely_seed(bug: Bug) -> u64 {
 #[test]
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn every_bug_planted_in_the_server_is_caught_within_200_seeds() {
-    for bug in Bug::ALL.iter().filter(|bug| !bug.is_in_raft() && !bug.is_in_groups()) {
+    for bug in Bug::ALL.iter().filter(|bug| !bug.is_in_raft()) {
+        let what = if bug.is_in_groups() { "groups" } else { "cell" };
         let ran = Command::new(env!("CARGO_BIN_EXE_skein-sim"))
             .args(["--seeds", "200", "--planted", bug.name(), "--jobs", "1"])
-            .args(["--first", &likely_seed(*bug).to_string()])
+            .args(["--what", what, "--first", &likely_seed(*bug).to_string()])
             .env("RUST_BACKTRACE", "0")
             .output()
             .unwrap();

@@ -1,0 +1,228 @@
+//! The clients of a cell. Each value is written once, so it names its write.
+
+use super::stage::{CARTS, OFFERS, ORDERS, Stage, TABLES, TICK_MICROS};
+use crate::system::Trouble;
+use crate::whole::trouble;
+use bytes::Bytes;
+use skein_cell::geo::{Arrival, CopiesPlan, CopiesWanted, CopyState};
+use skein_cell::{Cell, RequestError, ScanRequest, ScanRow, ScanWindow, TxOutcome};
+use skein_check::history::CallId;
+use skein_check::{Answer, Asked, Change, Demand, Row, When};
+use skein_model::{
+    ContentType, KeyRange, Lifetime, Origin, Pick, Refusal, RowOp, Slice, TableId, Transaction, TxClock,
+    TxId, Value, WriteOp,
+};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// A transaction that a client has sent.
+#[derive(Debug, Clone)]
+pub struct ClientWrite {
+    pub id: TxId,
+    pub region: usize,
+    pub changes: BTreeMap<Row, Change>,
+    pub expires: bool,
+    pub invoked: u64,
+    /// The greatest number unless it was acknowledged.
+    pub answered: u64,
+    /// Present if it is known to be committed.
+    pub origin: Option<Origin>,
+    /// Whether its outcome is unknown.
+    pub is_open: bool,
+    /// When a second cell was reported to have it.
+    pub copied_at: Option<u64>,
+    /// The reads of its first row that have waited for it, each with its region and time.
+    pub promised: Vec<(usize, TxClock)>,
+}
+
+struct GroupClient {
+    stage: Rc<Stage>,
+    region: usize,
+    cell: Cell,
+    /// The last row that it has read, and the time of that read.
+    seen: Option<(Row, TxClock)>,
+}
+
+/// Sends requests until the story ends them.
+pub async fn live(stage: Rc<Stage>, region: usize, cell: Cell) {
+    let mut client = GroupClient { stage: stage.clone(), region, cell, seen: None };
+    while stage.clients_run.get() {
+        if stage.regions[region].site.get().is_some() {
+            match stage.draw(12) {
+                0 => client.scan().await,
+                1 | 2 => client.read().await,
+                6 => client.follow().await,
+                // One write right after the other shows whether they keep their order.
+                3..=5 => {
+                    client.write().await;
+                    client.write().await;
+                }
+                _ => client.write().await,
+            }
+        }
+        sleep(Duration::from_millis(stage.draw(300))).await;
+    }
+}
+
+/// All rows of a table that a scan of the present picks, and the time of that scan.
+pub async fn scan(cell: &Cell, table: TableId, pick: Pick) -> Result<(TxClock, Vec<ScanRow>), RequestError> {
+    let window = ScanWindow { pick, since: TxClock::ZERO, until: None };
+    let request = ScanRequest { window, keys_only: false, ..ScanRequest::keys(table, Bytes::new(), None) };
+    let (mut scan, mut rows) = (Box::pin(cell.scan(request, deadline())).await?, Vec::new());
+    while let chunk = Box::pin(scan.next(usize::MAX, 1 << 20)).await?
+        && !chunk.is_empty()
+    {
+        rows.extend(chunk);
+    }
+    Ok((scan.until(), rows))
+}
+
+/// Records whether the write with this number gets its copies (tests 25 and 26).
+async fn await_copies(stage: Rc<Stage>, cell: Cell, plan: CopiesPlan, number: usize, time: TxClock) {
+    let report = cell.await_copies(&plan, time, deadline()).await;
+    let written = report.cells.values().filter(|it| **it == CopyState::Written).count();
+    if report.reached && written < 2 {
+        stage.broken.set(Some(format!("one copy counts as enough: {report:?}")));
+    }
+    stage.count(if report.reached { "writes with copies" } else { "writes without enough copies" });
+    stage.writes.borrow_mut()[number].copied_at = (2 <= written).then(|| stage.micros());
+}
+
+fn deadline() -> Instant {
+    Instant::now() + Duration::from_secs(3)
+}
+
+impl GroupClient {
+    fn row(&self, table: TableId) -> Row {
+        // The first row is hot.
+        let number = if self.stage.draw(5) == 0 { 0 } else { self.stage.draw(self.stage.plan.keys) };
+        Row { table, key: format!("k{number}").into() }
+    }
+
+    fn begin(&self, asked: Asked) -> CallId {
+        self.stage.regions[self.region].history.borrow_mut().begin(0, self.stage.micros(), asked)
+    }
+
+    fn end(&self, call: CallId, answer: Answer) {
+        let history = &self.stage.regions[self.region].history;
+        history.borrow_mut().end(call, self.stage.micros() + TICK_MICROS, answer);
+    }
+
+    async fn read(&mut self) {
+        let row = self.row(self.stage.pick(&[ORDERS, CARTS]));
+        let call = self.begin(Asked::Read { row: row.clone(), at: When::Present });
+        if let Ok(read) = Box::pin(self.cell.read(row.table, row.key.clone(), None, deadline())).await {
+            let value = read.value.map(|value| value.bytes);
+            self.end(call, Answer::Found { read_time: read.read_time, time: read.time, value });
+            self.seen = Some((row, read.read_time));
+            self.stage.count("reads");
+        }
+    }
+
+    /// Reads a row after the last write of another cell, as a client does that switches (test 29).
+    async fn follow(&self) {
+        let is_foreign = |(number, it): (usize, &ClientWrite)| {
+            let row = it.changes.keys().next().filter(|row| row.table != OFFERS && it.region != self.region);
+            Some((number, row?.clone(), it.origin?))
+        };
+        let last = self.stage.writes.borrow().iter().enumerate().rev().find_map(is_foreign);
+        let is_member = self.stage.regions[self.region].shared_tables.get() != 0;
+        let Some((number, row, origin)) = last.filter(|_| is_member) else { return };
+        let (keys, within) = ([(row.table, KeyRange::ALL)], Instant::now() + Duration::from_millis(400));
+        if let Ok(Arrival::Here) = Box::pin(self.cell.await_write(&keys, origin, within)).await
+            && let Ok(read) = Box::pin(self.cell.read(row.table, row.key, None, deadline())).await
+        {
+            self.stage.writes.borrow_mut()[number].promised.push((self.region, read.read_time));
+            self.stage.count("reads after a write of another cell");
+        }
+    }
+
+    async fn scan(&self) {
+        let table = self.stage.pick(&[ORDERS, CARTS]);
+        let call = self.begin(Asked::Scan { table, slice: Slice::ALL, at: When::Present });
+        if let Ok((until, rows)) = scan(&self.cell, table, Pick::Latest).await {
+            let rows = rows.into_iter().filter_map(|row| Some((row.key, row.time, row.value?.bytes)));
+            self.end(call, Answer::Scanned { until, rows: rows.collect(), complete: true });
+            self.stage.count("scans");
+        }
+    }
+
+    async fn write(&mut self) {
+        let (seen, stage) = (self.seen.take(), &self.stage);
+        let region = &stage.regions[self.region];
+        let table =
+            seen.as_ref().map_or(stage.pick(&[ORDERS, ORDERS, CARTS, CARTS, OFFERS]), |it| it.0.table);
+        let is_shared = TABLES[..region.shared_tables.get()].contains(&table);
+        let Some(site) = region.site.get().filter(|_| is_shared || table != ORDERS || self.region == 0)
+        else {
+            return;
+        };
+        let number = stage.writes.borrow().len();
+        let bytes = Bytes::from(number.to_string());
+        let more = (0..stage.pick(&[0, 0, 1, 3])).map(|_| self.row(table));
+        let rows = more.chain([seen.as_ref().map_or_else(|| self.row(table), |it| it.0.clone())]);
+        // Other cells never learn of a deletion from before the table joined the group.
+        let change = || match stage.draw(12) {
+            0..=2 if is_shared => Change::Delete,
+            3 if seen.is_none() => Change::Create(bytes.clone()),
+            _ => Change::Put(bytes.clone()),
+        };
+        let changes: BTreeMap<Row, Change> = rows.map(|row| (row, change())).collect();
+        let expires = table == OFFERS && is_shared && stage.draw(2) == 0;
+        let op = |(row, change): (&Row, &Change)| {
+            let value = Value { content_type: ContentType::Json, bytes: bytes.clone() };
+            let op = match change {
+                Change::Put(_) => WriteOp::Update(value),
+                Change::Create(_) => WriteOp::Create(value),
+                Change::Delete => WriteOp::Delete,
+            };
+            let lifetime = (expires && op != WriteOp::Delete).then_some(Lifetime { seconds: 1, idle: false });
+            RowOp { lifetime, ..RowOp::new(table, row.key.clone(), op) }
+        };
+        let ops: Vec<RowOp> = changes.iter().map(op).collect();
+        let (id, condition) = (self.cell.draw_tx_id(&ops), seen.map(|(_, time)| time));
+        let demand = condition.map_or(Demand::None, |since| Demand::Unchanged { since, held: [].into() });
+        let asked = Asked::Write { id: id.clone(), demand, changes: changes.clone() };
+        let call = (table != OFFERS).then(|| self.begin(asked));
+        stage.writes.borrow_mut().push(ClientWrite {
+            id: id.clone(),
+            region: self.region,
+            changes,
+            expires,
+            invoked: stage.micros(),
+            answered: u64::MAX,
+            origin: None,
+            is_open: true,
+            copied_at: None,
+            promised: Vec::new(),
+        });
+        let wanted = if stage.draw(3) == 0 { CopiesWanted::All } else { CopiesWanted::Count(2) };
+        let copies = self.cell.plan_copies(&ops, wanted).ok().filter(|_| stage.draw(6) == 0);
+        let tx = Transaction { id, id_from_client: true, condition, author: None, ops };
+        let answer = match Box::pin(self.cell.write(tx, deadline())).await.map_err(|it| trouble(it, true)) {
+            Ok(TxOutcome::Committed(time)) => Answer::Committed(time),
+            Ok(TxOutcome::Refused(Refusal::Stale { latest, .. })) => Answer::Stale(latest),
+            Ok(TxOutcome::Refused(_)) => Answer::Collision,
+            Ok(TxOutcome::Aborted) => Answer::Aborted,
+            Err(Trouble::Unknown(why)) => Answer::Unknown(why),
+            Err(Trouble::Nothing(why) | Trouble::Gone(why)) => Answer::Nothing(why),
+            Err(Trouble::Broken(why)) => return stage.broken.set(Some(why)),
+        };
+        {
+            let write = &mut stage.writes.borrow_mut()[number];
+            stage.trace.say(|| format!("{} writes {:?}: {answer:?}", region.name, write.changes));
+            write.is_open = matches!(answer, Answer::Unknown(_));
+            if let Answer::Committed(time) = answer {
+                (write.origin, write.answered) = (Some(Origin { time, site }), stage.micros() + TICK_MICROS);
+                stage.count("commits");
+                if let Some(plan) = copies {
+                    let waits = await_copies(stage.clone(), self.cell.clone(), plan, number, time);
+                    tokio::task::spawn_local(Box::pin(waits));
+                }
+            }
+        }
+        call.into_iter().for_each(|call| self.end(call, answer.clone()));
+    }
+}

@@ -1,0 +1,144 @@
+//! The end of a run: without faults and clients, the cells have to become equal and quiet.
+
+use super::clients::scan;
+use super::stage::{GROUP, OFFERS, Stage, TABLES, soon};
+use bytes::{Buf, Bytes};
+use skein_cell::geo::{GeoError, GeoGroup};
+use skein_cell::{Cell, RequestError, TxStatus};
+use skein_check::{Answer, Asked, Row};
+use skein_model::origin::CONFLICTS;
+use skein_model::table_events::MARKERS;
+use skein_model::{Conflict, Origin, Pick, SiteId, TableId, TxClock};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+const STRAYS: TableId = TableId(MARKERS.0 + 8);
+
+/// A version of a row in one cell.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Held {
+    pub time: TxClock,
+    pub origin: Origin,
+    pub value: Option<Bytes>,
+}
+
+/// The versions of each row, oldest first.
+pub type HeldRows = BTreeMap<Row, Vec<Held>>;
+
+/// What a cell has in the end.
+pub struct Remains {
+    pub region: usize,
+    pub group: Arc<GeoGroup>,
+    pub heads: HeldRows,
+    /// `None` if the history is incomplete.
+    pub versions: Option<HeldRows>,
+    pub conflicts: Vec<Conflict>,
+    /// The listed strays by origin and hash of their key, with their values.
+    pub strays: BTreeMap<(Origin, u64), Option<Bytes>>,
+}
+
+async fn rows(cell: &Cell, pick: Pick) -> Result<HeldRows, RequestError> {
+    let mut rows = HeldRows::new();
+    for table in TABLES {
+        for row in scan(cell, table, pick).await?.1 {
+            let (origin, value) =
+                (cell.home().origin(row.info.origin, row.time), row.value.map(|it| it.bytes));
+            rows.entry(Row { table, key: row.key }).or_default().push(Held { time: row.time, origin, value });
+        }
+    }
+    rows.values_mut().for_each(|versions| versions.sort_by_key(|it| it.time));
+    Ok(rows)
+}
+
+async fn remains(cell: Cell, region: usize) -> Result<Remains, GeoError> {
+    let versions = match rows(&cell, Pick::Between).await {
+        Err(RequestError::Gone { .. }) => None,
+        versions => Some(versions?),
+    };
+    let conflicts = scan(&cell, CONFLICTS, Pick::Latest).await?.1.into_iter();
+    let conflicts = conflicts.filter_map(|row| Conflict::decode(&row.key, row.value?.bytes)).collect();
+    let mut strays = BTreeMap::new();
+    for row in scan(&cell, STRAYS, Pick::Latest).await?.1 {
+        let mut key = &row.key[GROUP.len() + 1..];
+        let [time, site, _, hash] = [(); 4].map(|()| key.get_u64());
+        // The row with the value follows that with the record.
+        let value = row.value.filter(|_| !key.is_empty()).map(|it| it.bytes);
+        strays.insert((Origin { time: TxClock(time), site: SiteId(site) }, hash), value);
+    }
+    let heads = rows(&cell, Pick::Latest).await?;
+    Ok(Remains { region, group: cell.group(GROUP)?, heads, versions, conflicts, strays })
+}
+
+/// Settles all open writes, waits until the cells are equal, and reads all that they have.
+pub async fn conclude(stage: &Stage) -> Result<Vec<Remains>, String> {
+    stage.pause(500).await;
+    let writes = stage.writes.borrow().clone();
+    for (number, write) in writes.into_iter().enumerate() {
+        let (region, id) = (&stage.regions[write.region], write.id.clone());
+        // The checkers of histories want the word of the cell on a refusal, too.
+        if write.origin.is_some() || !region.exists.get() {
+            continue;
+        }
+        let answer = match write.is_open {
+            false => Answer::Aborted,
+            true => match stage
+                .insist("an outcome", write.region, async |cell| cell.tx_status(id, soon()).await)
+                .await?
+            {
+                TxStatus::Committed(time) => Answer::Committed(time),
+                TxStatus::Aborted => Answer::Aborted,
+            },
+        };
+        let settled = &mut stage.writes.borrow_mut()[number];
+        settled.is_open = false;
+        if let Answer::Committed(time) = answer {
+            settled.origin = region.site.get().map(|site| Origin { time, site });
+        }
+        if write.changes.keys().all(|row| row.table != OFFERS) {
+            let mut history = region.history.borrow_mut();
+            let call = history.begin(0, stage.micros(), Asked::Status { id: write.id });
+            history.end(call, stage.micros(), answer);
+        }
+    }
+    stage.until("the cells to be equal and quiet", async || equal(stage).await).await?;
+    let mut all = Vec::new();
+    for region in stage.living() {
+        all.push(stage.insist("all rows", region, async move |cell| remains(cell, region).await).await?);
+    }
+    Ok(all)
+}
+
+async fn equal(stage: &Stage) -> Result<(), String> {
+    let mut statuses = Vec::new();
+    for region in stage.living() {
+        statuses.push(stage.linked(region).await);
+    }
+    let statuses: Vec<_> = statuses.into_iter().collect::<Result<_, _>>()?;
+    for status in &statuses {
+        let last_write = |from: &str| {
+            let writes = stage.writes.borrow();
+            let own = writes.iter().filter(|it| stage.regions[it.region].exists.get());
+            own.filter(|it| stage.regions[it.region].name == from)
+                .filter_map(|it| Some(it.origin?.time.0))
+                .max()
+        };
+        let is_busy = status
+            .links
+            .iter()
+            .any(|it| 0.0 < it.rows_per_second || it.complete_until < last_write(&it.from));
+        if is_busy || status.ranges != statuses[0].ranges {
+            return Err(format!("rows travel, or the writers differ: {status:?}"));
+        }
+    }
+    let mut first = None;
+    for region in stage.living() {
+        let mut heads = stage.on(region, async |cell| rows(&cell, Pick::Latest).await).await?;
+        heads.values_mut().flatten().for_each(|it| it.time = TxClock::ZERO);
+        let first = first.get_or_insert_with(|| heads.clone());
+        if let Some(row) = first.keys().chain(heads.keys()).find(|row| first.get(row) != heads.get(row)) {
+            let name = stage.regions[region].name;
+            return Err(format!("{row:?} is {:?}, but in {name} {:?}", first.get(row), heads.get(row)));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,337 @@
+//! Compares what the cells have in the end with what their clients were told.
+
+use super::clients::ClientWrite;
+use super::ending::{Held, HeldRows, Remains};
+use super::stage::{CARTS, OFFERS, ORDERS, Stage, Story};
+use crate::machine::EPOCH_MICROS;
+use bytes::Bytes;
+use skein_check::{Answer, Asked, Change, Demand, Moment, Row, Truth};
+use skein_model::{Origin, TxClock, TxId};
+use std::collections::BTreeMap;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// A write that the status of a link may not have counted yet is at most this old, in µs.
+const LAG_MICROS: u64 = 2_500_000;
+/// The clocks of a run are at most this far ahead, unless a whole cell has a wrong one.
+const AHEAD_MICROS: u64 = 15_000_000;
+
+/// A committed write of one row.
+#[derive(Debug, Clone, Copy)]
+struct RowWrite<'a> {
+    origin: Origin,
+    value: Option<&'a Bytes>,
+    is_stray: bool,
+    of: &'a ClientWrite,
+}
+
+struct Judge<'a> {
+    stage: &'a Stage,
+    cells: &'a [Remains],
+    writes: &'a [ClientWrite],
+    /// By ascending origin.
+    rows: BTreeMap<&'a Row, Vec<RowWrite<'a>>>,
+}
+
+macro_rules! ensure {
+    ($holds:expr, $($why:tt)+) => {
+        match $holds {
+            true => {}
+            false => return Err(format!($($why)+)),
+        }
+    };
+}
+
+/// The error describes the first broken promise.
+pub fn judge(stage: &Stage, cells: &[Remains]) -> Result<(), String> {
+    let (writes, group) = (stage.writes.borrow(), &cells[0].group);
+    let (spans, mut rows) = (group.ranges[0].strays(), BTreeMap::<_, Vec<_>>::new());
+    for of in writes.iter() {
+        let Some(origin) = of.origin else { continue };
+        let is_timely = origin.time.0 < EPOCH_MICROS + stage.micros() + AHEAD_MICROS;
+        ensure!(is_timely || stage.plan.story == Story::ClockAhead, "one peer's clock has spread: {of:?}");
+        for (row, change) in &of.changes {
+            let is_stray = row.table == ORDERS && group.is_stray(&spans, origin);
+            rows.entry(row).or_default().push(RowWrite { origin, value: change.value(), is_stray, of });
+        }
+    }
+    rows.values_mut().for_each(|writes| writes.sort_by_key(|it| it.origin));
+    let judge = Judge { stage, cells, writes: &writes, rows };
+    judge.winners()?;
+    judge.strays()?;
+    for cell in cells {
+        let in_cell = |why| format!("in {}: {why}", stage.regions[cell.region].name);
+        let is_whole = !stage.plan.forgets && cell.region < stage.plan.cells.len();
+        let Some(versions) = cell.versions.as_ref().filter(|_| is_whole) else {
+            ensure!(!is_whole, "history is gone in region {}", cell.region);
+            continue;
+        };
+        judge.histories(cell, versions).map_err(in_cell)?;
+        judge.serializable(cell, versions).map_err(in_cell)?;
+        judge.one_writer(cell, versions).map_err(in_cell)?;
+        judge.reads_after(cell, versions).map_err(in_cell)?;
+        judge.order(cell, versions).map_err(in_cell)?;
+        judge.conflicts(cell, versions).map_err(in_cell)?;
+    }
+    stage.tally.borrow().require([("commits", 20), ("reads", 1)])
+}
+
+/// The time from which a cell has a write of a row, or a later one.
+fn arrival(versions: &HeldRows, row: &Row, origin: Origin) -> TxClock {
+    versions
+        .get(row)
+        .and_then(|all| all.iter().find(|it| origin <= it.origin))
+        .map_or(TxClock::MAX, |it| it.time)
+}
+
+/// The version of a row that has an origin.
+fn held<'a>(versions: &'a HeldRows, row: &Row, origin: Origin) -> Option<&'a Held> {
+    versions.get(row)?.iter().find(|it| it.origin == origin)
+}
+
+impl Judge<'_> {
+    fn of_row(&self, row: &Row) -> &[RowWrite<'_>] {
+        self.rows.get(row).map_or(&[], |it| it)
+    }
+
+    /// The writes of a row in a destroyed region that may have been committed.
+    fn open(&self, row: &Row) -> impl Iterator<Item = (&ClientWrite, Option<&Bytes>)> {
+        self.writes.iter().filter(|it| it.is_open).filter_map(|it| Some((it, it.changes.get(row)?.value())))
+    }
+
+    fn is_written(&self, row: &Row, version: &Held) -> bool {
+        let is_it = |of: &ClientWrite, value| {
+            value == version.value.as_ref() || (of.expires && version.value.is_none())
+        };
+        self.of_row(row).iter().any(|it| it.origin == version.origin && is_it(it.of, it.value))
+            || self.open(row).any(|(of, value)| is_it(of, value))
+    }
+
+    /// Each row has its greatest valid write, unless that was within the lag of a destroyed region.
+    fn winners(&self) -> Result<(), String> {
+        let heads = &self.cells[0].heads;
+        let away_from = self.stage.facts.borrow().away_from.filter(|_| self.stage.plan.forgets);
+        for (row, versions) in heads {
+            ensure!(self.is_written(row, &versions[0]), "no client has written {row:?} as {versions:?}");
+        }
+        for (row, writes) in &self.rows {
+            let head = heads.get(*row).map(|it| &it[0]);
+            let shown = writes.iter().find(|it| head.is_some_and(|head| head.origin == it.origin));
+            ensure!(shown.is_none_or(|it| !it.is_stray), "a stray write of {row:?} was merged: {shown:?}");
+            let has_to_last = |it: &&RowWrite<'_>| {
+                let region = &self.stage.regions[it.of.region];
+                let is_copied = it.origin.time <= region.copied_until.get() || it.of.copied_at.is_some();
+                !it.is_stray && (region.exists.get() || is_copied)
+            };
+            for write in writes.iter().filter(has_to_last) {
+                let removes = |it: &RowWrite<'_>| !it.is_stray && (it.value.is_none() || it.of.expires);
+                let is_right = match head {
+                    Some(head) if write.origin <= head.origin => true,
+                    // A forgotten deletion does not win over a write that its cell has never seen.
+                    Some(head) => {
+                        let is_unseen =
+                            |from| shown.is_none_or(|it| from < it.of.answered.saturating_add(LAG_MICROS));
+                        let is_later = |it: &&RowWrite<'_>| write.origin <= it.origin;
+                        row.table != ORDERS
+                            && away_from.is_some_and(is_unseen)
+                            && writes
+                                .iter()
+                                .filter(is_later)
+                                .any(|it| removes(it) && it.origin.site != head.origin.site)
+                    }
+                    None => {
+                        writes.iter().any(|it| write.origin <= it.origin && removes(it))
+                            || self.open(row).any(|(of, value)| value.is_none() || of.expires)
+                    }
+                };
+                ensure!(is_right, "lost: {row:?} is {head:?} in the end, in spite of {write:?}");
+            }
+        }
+        Ok(())
+    }
+
+    /// Only a take-over makes strays, and only of writes that it did not promise to have. The last
+    /// stray of each row is listed with its value.
+    fn strays(&self) -> Result<(), String> {
+        let facts = self.stage.facts.borrow();
+        for (row, writes) in &self.rows {
+            let listed = |it: &RowWrite<'_>| {
+                let key = (it.origin, xxh3_64(&row.key));
+                self.cells.iter().find_map(|cell| cell.strays.get(&key)).filter(|_| row.table == ORDERS)
+            };
+            for (at, write) in writes.iter().enumerate() {
+                if let Some(value) = listed(write) {
+                    ensure!(value.as_ref() == write.value, "{row:?} is listed as {value:?}: {write:?}");
+                    self.stage.count("strays listed");
+                }
+                if !write.is_stray {
+                    continue;
+                }
+                let is_promised = (write.of.region == 0 && write.origin.time <= facts.has_until)
+                    || facts.taken_over_at.is_none_or(|at| write.of.copied_at.is_some_and(|it| it < at));
+                ensure!(!is_promised, "a write of {row:?} has become a stray: {write:?}");
+                let is_gone =
+                    |it: &RowWrite<'_>| self.stage.plan.forgets && it.is_stray && it.value.is_none();
+                ensure!(
+                    !self.stage.regions[write.of.region].exists.get()
+                        || writes[at..].iter().any(|it| listed(it).is_some() || is_gone(it)),
+                    "a stray write of {row:?} is not listed: {write:?}"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Each version is a client's write. It comes once, after its origin and after lesser ones.
+    fn histories(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
+        let site = self.stage.regions[cell.region].site.get();
+        for (row, versions) in versions {
+            let is_listed = |it: &Held| cell.strays.contains_key(&(it.origin, xxh3_64(&row.key)));
+            for (at, version) in versions.iter().enumerate() {
+                let before = at.checked_sub(1).map(|at| &versions[at]);
+                if before.is_some_and(is_listed) {
+                    continue;
+                }
+                ensure!(self.is_written(row, version), "no client has written {row:?} as {version:?}");
+                ensure!(
+                    version.origin.time < version.time || Some(version.origin.site) == site,
+                    "a copy of {row:?} is not later than its origin: {version:?}"
+                );
+                let rank = |it: &Held| (it.origin, it.value.is_none());
+                ensure!(
+                    before.is_none_or(|it| rank(it) < rank(version)),
+                    "{row:?} has {version:?} after {before:?}"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// The checks of a single cell. A copy counts as a write that may have happened at any moment.
+    fn serializable(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
+        let region = &self.stage.regions[cell.region];
+        let (mut history, mut truth) = (region.history.borrow().clone(), Truth::default());
+        let all = versions.iter().filter(|(row, _)| row.table != OFFERS);
+        for (number, (row, version)) in
+            (0u64..).zip(all.flat_map(|(row, all)| all.iter().map(move |it| (row, it))))
+        {
+            truth.add(row.clone(), version.time, version.value.clone()).map_err(|it| it.0)?;
+            if Some(version.origin.site) != region.site.get() || version.origin.time != version.time {
+                let changes =
+                    [(row.clone(), version.value.clone().map_or(Change::Delete, Change::Put))].into();
+                let id = TxId::from_be_bytes(&(number + 1).to_be_bytes());
+                let call = history.begin(0, 0, Asked::Write { id, demand: Demand::None, changes });
+                history.end(call, Moment::MAX, Answer::Committed(version.time));
+                self.stage.count("copies");
+            }
+        }
+        use skein_check::{conditions, outcomes, reads, serial};
+        let checks = [outcomes::check, reads::check, conditions::check, serial::check];
+        checks.iter().try_for_each(|check| check(&history, &truth)).map_err(|it| it.0)
+    }
+
+    /// A cell writes an order only when it has all earlier valid writes of that row.
+    fn one_writer(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
+        for (row, writes) in self.rows.iter().filter(|(row, _)| row.table == ORDERS) {
+            let exists = |it: &&RowWrite<'_>| !it.is_stray && self.stage.regions[it.of.region].exists.get();
+            let valid: Vec<_> = writes.iter().filter(exists).collect();
+            for pair in valid.windows(2).filter(|pair| pair[1].of.region == cell.region) {
+                let (earlier, later) = (pair[0], pair[1]);
+                ensure!(
+                    arrival(versions, row, earlier.origin) < later.origin.time
+                        && earlier.of.invoked < later.of.answered,
+                    "two writers of {row:?}: {earlier:?} and {later:?}"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// A read that has waited for a value of another cell shows it, or a later write.
+    fn reads_after(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
+        for (row, writes) in &self.rows {
+            let is_read =
+                |it: &&RowWrite<'_>| it.value.is_some() && it.of.changes.keys().next() == Some(*row);
+            for write in writes.iter().filter(is_read) {
+                let is_early = |it: &(usize, TxClock)| {
+                    it.0 == cell.region && it.1 < arrival(versions, row, write.origin)
+                };
+                ensure!(!write.of.promised.iter().any(is_early), "a read of {row:?} has missed {write:?}");
+            }
+        }
+        Ok(())
+    }
+
+    /// No time shows half a batch, or a write without one that had ended before it began. Of the
+    /// versions of a row that were written during a cut, one travels.
+    fn order(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
+        let facts = self.stage.facts.borrow();
+        let Some(from) = facts.steady_from else { return Ok(()) };
+        let mut copied = Vec::new();
+        for write in self.writes.iter().filter(|it| it.region != cell.region && from < it.invoked) {
+            let Some(origin) = write.origin else { continue };
+            // A third cell cannot pass on a version that has lost there.
+            let is_replaced = |row: &Row| {
+                self.cells.len() == 3
+                    && self.of_row(row).iter().any(|it| origin < it.origin && it.origin.site != origin.site)
+            };
+            let rows = || write.changes.keys();
+            let whole =
+                rows().filter(|row| !is_replaced(row)).map(|row| arrival(versions, row, origin)).max();
+            let seen = rows().filter_map(|row| Some(held(versions, row, origin)?.time)).min();
+            copied.push((write, whole.unwrap_or_default(), seen.unwrap_or(TxClock::MAX)));
+        }
+        for (write, whole, seen) in &copied {
+            ensure!(whole <= seen, "half a batch shows from {seen} to {whole}: {write:?}");
+            let is_late = |it: &&(&ClientWrite, TxClock, TxClock)| {
+                it.0.region == write.region && it.0.answered < write.invoked && *seen < it.1
+            };
+            let late = copied.iter().find(is_late);
+            ensure!(late.is_none(), "{write:?} shows at {seen} without the earlier {late:?}");
+        }
+        for (_, cut) in facts.isolations.iter().filter(|_| self.cells.len() == 2) {
+            for (row, writes) in &self.rows {
+                let is_within = |it: &ClientWrite| {
+                    cut.start < it.invoked && it.answered < cut.end.saturating_sub(200_000)
+                };
+                let others = writes.iter().filter(|it| it.of.region != cell.region && is_within(it.of));
+                let travelled = others.filter(|it| held(versions, row, it.origin).is_some()).count();
+                ensure!(travelled <= 1, "{travelled} versions of {row:?} from one cut have travelled");
+            }
+        }
+        Ok(())
+    }
+
+    /// A listed conflict is one. Of two cells, the winner's lists the loser's last write.
+    fn conflicts(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
+        for conflict in &cell.conflicts {
+            let row = Row { table: conflict.table, key: conflict.key.clone() };
+            let write = |origin| self.of_row(&row).iter().find(|it| it.origin == origin);
+            let is_real = row.table != ORDERS
+                && conflict.loser < conflict.winner
+                && write(conflict.winner).is_some_and(|it| it.of.region == cell.region)
+                && (write(conflict.loser).is_some() || self.open(&row).next().is_some())
+                && held(versions, &row, conflict.loser).is_none();
+            ensure!(is_real, "{conflict:?} is listed, and is none");
+            self.stage.count("conflicts listed");
+        }
+        if self.stage.plan.cells.len() != 2 || self.stage.plan.story == Story::Restore {
+            return Ok(());
+        }
+        for (row, writes) in self.rows.iter().filter(|(row, _)| row.table == CARTS) {
+            let Some(loser) = writes.iter().rfind(|it| it.of.region != cell.region) else { continue };
+            // A merge sees only the newest version, which may be the winner in both cells by then.
+            if loser.of.invoked < self.stage.facts.borrow().linked_at {
+                continue;
+            }
+            // Two deletions agree.
+            let may_agree = loser.value.is_none()
+                && writes.iter().any(|it| loser.origin < it.origin && it.value.is_none());
+            let is_listed = cell.conflicts.iter().any(|it| it.key == row.key && it.loser == loser.origin);
+            ensure!(
+                is_listed || may_agree || held(versions, row, loser.origin).is_some(),
+                "a write of {row:?} has lost, and is not listed: {loser:?}"
+            );
+        }
+        Ok(())
+    }
+}

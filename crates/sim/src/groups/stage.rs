@@ -1,0 +1,306 @@
+//! The plan of a run, and the state that its story, its peers and its clients share.
+
+use super::clients::ClientWrite;
+use super::wan::Wan;
+use crate::machine::Machine;
+use crate::rng::Rng;
+use crate::tally::Tally;
+use crate::trace::Trace;
+use futures_util::future::LocalBoxFuture;
+use skein_backup::Snapshot;
+use skein_cell::Cell;
+use skein_check::History;
+use skein_model::{CellId, SiteId, TableId, TxClock};
+use std::cell::{Cell as Slot, RefCell};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+
+pub const GROUP: &str = "shop";
+/// One cell writes this table.
+pub const ORDERS: TableId = TableId(1);
+/// All cells write this one.
+pub const CARTS: TableId = TableId(2);
+/// All cells write this one, and some of its rows expire. It may join the group later.
+pub const OFFERS: TableId = TableId(3);
+pub const TABLES: [TableId; 3] = [ORDERS, CARTS, OFFERS];
+pub const TICK_MICROS: u64 = 4_000;
+/// How long a story waits for something that has to happen.
+const PATIENCE_MICROS: u64 = 45_000_000;
+
+/// What happens in a run. `stories.rs` tells each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Story {
+    Faults,
+    HandOvers,
+    TakeOver,
+    Lapse,
+    Destruction,
+    Restore,
+    ClockAhead,
+    Growth,
+    Quarrel,
+}
+
+/// A run, as generated from its seed.
+#[derive(Debug)]
+pub struct GroupPlan {
+    pub story: Story,
+    /// The numbers of peers and cohorts of each cell.
+    pub cells: Vec<(usize, usize)>,
+    /// Whether history is kept for seconds only.
+    pub forgets: bool,
+    pub keys: u64,
+    latency_millis: u64,
+    /// The most by which the clocks of two cells differ.
+    skew_millis: u64,
+}
+
+impl GroupPlan {
+    pub fn draw(seed: u64) -> GroupPlan {
+        use Story::*;
+        let mut rng = Rng::new(seed).fork("group", 0);
+        let stories = [Faults, HandOvers, TakeOver, Lapse, Destruction, Restore, ClockAhead, Growth, Quarrel];
+        let story = stories[seed as usize % stories.len()];
+        let count = if matches!(story, Destruction | ClockAhead | Growth) { 3 } else { rng.between(2, 3) };
+        // Peers and cohorts cost time, so most cells are small.
+        let large = rng.below(count + 1);
+        let cells = (0..count).map(|at| match at == large {
+            true => (3, 1 << rng.between(1, 2)),
+            false if rng.one_in(20) => (1, 16),
+            false => (1 + usize::from(rng.one_in(8)), 1 << rng.below(2)),
+        });
+        GroupPlan {
+            story,
+            cells: cells.collect(),
+            forgets: story == Lapse || (matches!(story, TakeOver | Restore) && rng.one_in(3)),
+            keys: rng.between(6, 60),
+            latency_millis: rng.between(10, 120),
+            skew_millis: [0, 300, 5_000][rng.below(3) as usize],
+        }
+    }
+}
+
+/// A cell with its machines.
+pub struct Region {
+    pub name: &'static str,
+    pub id: CellId,
+    pub machines: Range<usize>,
+    /// False before it is built, and after it is destroyed.
+    pub exists: Slot<bool>,
+    /// The backup from which it is about to be restored.
+    pub backup: Slot<Option<Snapshot>>,
+    pub site: Slot<Option<SiteId>>,
+    /// The tables that it has in the group.
+    pub shared_tables: Slot<usize>,
+    /// If it is destroyed: the time up to which another cell has reported to have its writes.
+    pub copied_until: Slot<TxClock>,
+    /// The calls of its clients, except those for [`OFFERS`].
+    pub history: RefCell<History>,
+}
+
+/// What only the run itself can do, with machines by their index.
+#[derive(Debug, Clone, Copy)]
+pub enum Act {
+    Stop(usize),
+    Start(usize),
+    Part(usize, usize),
+    Repair(usize, usize),
+    Jump(usize, i64),
+    /// Lets the first region pull from the second one again.
+    Mend(usize, usize),
+}
+
+/// Work for a peer.
+type PeerJob = Box<dyn FnOnce(Cell) -> LocalBoxFuture<'static, ()>>;
+
+/// What the story has done, as far as the checks depend on it. Moments are in µs of the run.
+#[derive(Default)]
+pub struct Facts {
+    /// When the first copies of the last document were complete.
+    pub linked_at: u64,
+    /// From this moment on no merge is needed, so batches have to arrive whole and in order.
+    pub steady_from: Option<u64>,
+    /// From this moment on a cell may have missed deletions that are forgotten.
+    pub away_from: Option<u64>,
+    /// When the first take-over began.
+    pub taken_over_at: Option<u64>,
+    /// The only take-over has reported to have the first writer's writes up to this time.
+    pub has_until: TxClock,
+    /// A region, and the time in which it could pull from no other.
+    pub isolations: Vec<(usize, Range<u64>)>,
+}
+
+pub struct Stage {
+    pub plan: GroupPlan,
+    pub trace: Trace,
+    /// The true time since the run began, in µs.
+    pub now: Arc<AtomicU64>,
+    pub wan: Wan,
+    /// The cells of the plan, and a spare one for a restore.
+    pub regions: Vec<Region>,
+    pub machines: RefCell<Vec<Machine>>,
+    /// The running peers, by machine.
+    pub jobs: RefCell<BTreeMap<usize, mpsc::UnboundedSender<PeerJob>>>,
+    pub clients_run: Slot<bool>,
+    pub writes: RefCell<Vec<ClientWrite>>,
+    pub facts: RefCell<Facts>,
+    pub tally: RefCell<Tally>,
+    pub broken: Slot<Option<String>>,
+    acts: RefCell<Vec<(u64, Act)>>,
+    rng: RefCell<Rng>,
+}
+
+/// The deadline of an operator's request.
+pub fn soon() -> Instant {
+    Instant::now() + Duration::from_secs(10)
+}
+
+impl Stage {
+    pub fn new(seed: u64, trace: Trace) -> Stage {
+        let (plan, mut rng) = (GroupPlan::draw(seed), Rng::new(seed).fork("stage", 0));
+        let (now, mut machines, mut regions) = (Arc::new(AtomicU64::new(0)), Vec::new(), Vec::new());
+        let spare = (plan.story == Story::Restore).then_some(&(1, 0));
+        for (number, (peers, _)) in plan.cells.iter().chain(spare).enumerate() {
+            let (indexes, skew) = (machines.len()..machines.len() + peers, rng.below(plan.skew_millis));
+            for index in indexes.clone() {
+                let machine = Machine::new(index, now.clone());
+                machine.clock.jump((skew + rng.below(400)) as i64 * 1000);
+                machines.push(machine);
+            }
+            regions.push(Region {
+                name: ["ams", "nyc", "osl"][number % plan.cells.len()],
+                id: CellId(number as u64),
+                machines: indexes,
+                exists: Slot::new(number < plan.cells.len()),
+                backup: Slot::default(),
+                site: Slot::default(),
+                shared_tables: Slot::default(),
+                copied_until: Slot::default(),
+                history: RefCell::default(),
+            });
+        }
+        Stage {
+            wan: Wan::new(rng.fork("wan", 0), plan.latency_millis),
+            plan,
+            trace,
+            now,
+            regions,
+            machines: RefCell::new(machines),
+            jobs: RefCell::default(),
+            clients_run: Slot::new(true),
+            writes: RefCell::default(),
+            facts: RefCell::default(),
+            tally: RefCell::default(),
+            broken: Slot::default(),
+            acts: RefCell::default(),
+            rng: RefCell::new(rng),
+        }
+    }
+
+    pub fn micros(&self) -> u64 {
+        self.now.load(Ordering::Relaxed)
+    }
+
+    /// A random number below this one.
+    pub fn draw(&self, below: u64) -> u64 {
+        self.rng.borrow_mut().below(below)
+    }
+
+    /// A random element of a list that is not empty.
+    pub fn pick<T: Copy>(&self, of: &[T]) -> T {
+        of[self.draw(of.len() as u64) as usize]
+    }
+
+    pub fn count(&self, what: &'static str) {
+        self.tally.borrow_mut().count(what);
+    }
+
+    /// The regions that exist.
+    pub fn living(&self) -> Vec<usize> {
+        (0..self.regions.len()).filter(|it| self.regions[*it].exists.get()).collect()
+    }
+
+    /// The regions that exist, except one.
+    pub fn others(&self, region: usize) -> Vec<usize> {
+        self.living().into_iter().filter(|it| *it != region).collect()
+    }
+
+    pub fn act_in(&self, millis: u64, act: Act) {
+        self.acts.borrow_mut().push((self.micros() + millis * 1000, act));
+    }
+
+    pub fn due_acts(&self) -> Vec<Act> {
+        self.acts.borrow_mut().extract_if(.., |(at, _)| *at <= self.micros()).map(|(_, act)| act).collect()
+    }
+
+    /// Waits until all faults have ended that end by themselves.
+    pub async fn calm(&self) {
+        self.when(|| self.acts.borrow().is_empty()).await;
+    }
+
+    pub async fn pause(&self, millis: u64) {
+        let end = self.micros() + millis * 1000;
+        self.when(|| end <= self.micros()).await;
+    }
+
+    /// The story is polled after each step, so it needs no waker.
+    async fn when(&self, holds: impl Fn() -> bool) {
+        std::future::poll_fn(|_| if holds() { Poll::Ready(()) } else { Poll::Pending }).await;
+    }
+
+    /// Runs a job on a random peer of a region.
+    pub async fn on<T: 'static, E: ToString>(
+        &self,
+        region: usize,
+        job: impl AsyncFnOnce(Cell) -> Result<T, E> + 'static,
+    ) -> Result<T, String> {
+        let (sender, result) = oneshot::channel();
+        let peers: Vec<_> = self
+            .jobs
+            .borrow()
+            .range(self.regions[region].machines.clone())
+            .map(|(_, it)| it.clone())
+            .collect();
+        let job: PeerJob = Box::new(move |cell| {
+            Box::pin(async move { drop(sender.send(job(cell).await.map_err(|error| error.to_string()))) })
+        });
+        let peer = peers.get(self.draw(peers.len() as u64) as usize);
+        peer.and_then(|peer| peer.send(job).ok()).ok_or("no peer runs")?;
+        result.await.map_err(|_| "the peer has stopped")?
+    }
+
+    /// Repeats an attempt until it succeeds. The run fails if that takes too long.
+    pub async fn until<T>(
+        &self,
+        what: &str,
+        attempt: impl AsyncFn() -> Result<T, String>,
+    ) -> Result<T, String> {
+        let end = self.micros() + PATIENCE_MICROS;
+        loop {
+            match attempt().await {
+                Ok(result) => return Ok(result),
+                Err(why) if end < self.micros() => return Err(format!("waited in vain for {what}: {why}")),
+                Err(why) => self.trace.say(|| format!("waiting for {what}: {why}")),
+            }
+            self.pause(250).await;
+        }
+    }
+
+    /// Repeats a job until it succeeds.
+    pub async fn insist<T: 'static, E: ToString>(
+        &self,
+        what: &str,
+        region: usize,
+        job: impl AsyncFnOnce(Cell) -> Result<T, E> + Clone + 'static,
+    ) -> Result<T, String> {
+        let what = format!("{what} in {}", self.regions[region].name);
+        self.trace.say(|| what.clone());
+        self.until(&what, async || self.on(region, job.clone()).await).await
+    }
+}

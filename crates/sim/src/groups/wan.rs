@@ -1,0 +1,101 @@
+//! The network between regions: it delays and loses messages, and is cut in single directions.
+
+use crate::rng::Rng;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use skein_cell::geo::{GroupMember, Links};
+use skein_model::locked;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::oneshot;
+
+/// A request of another cell, and the way back.
+type LinkCall = (Bytes, oneshot::Sender<Bytes>);
+
+/// Clones share the network. A cell's ID is the number of its region.
+#[derive(Clone)]
+pub struct Wan(Arc<Mutex<WanState>>);
+
+struct WanState {
+    rng: Rng,
+    latency_millis: u64,
+    /// One in so many messages is lost.
+    loss: u64,
+    /// The first region of a pair cannot pull from the second one.
+    cuts: BTreeSet<(usize, usize)>,
+    /// By region and machine.
+    listeners: BTreeMap<(usize, usize), UnboundedSender<LinkCall>>,
+}
+
+impl Wan {
+    pub fn new(rng: Rng, latency_millis: u64) -> Wan {
+        let (cuts, listeners) = Default::default();
+        Wan(Arc::new(Mutex::new(WanState { rng, latency_millis, loss: u64::MAX, cuts, listeners })))
+    }
+
+    pub fn listen(&self, region: usize, machine: usize) -> UnboundedReceiver<LinkCall> {
+        let (sender, receiver) = unbounded_channel();
+        locked(&self.0).listeners.insert((region, machine), sender);
+        receiver
+    }
+
+    pub fn cut(&self, target: usize, source: usize, is_cut: bool) {
+        let cuts = &mut locked(&self.0).cuts;
+        _ = if is_cut { cuts.insert((target, source)) } else { cuts.remove(&(target, source)) };
+    }
+
+    pub fn lose_one_in(&self, messages: u64) {
+        locked(&self.0).loss = messages;
+    }
+
+    pub fn heal(&self) {
+        self.lose_one_in(u64::MAX);
+        locked(&self.0).cuts.clear();
+    }
+
+    async fn travel(&self, link: (usize, usize)) -> Result<(), String> {
+        let (millis, is_lost, hangs) = {
+            let WanState { rng, latency_millis, loss, .. } = &mut *locked(&self.0);
+            (rng.between(*latency_millis / 2, *latency_millis), rng.one_in(*loss), rng.one_in(10))
+        };
+        tokio::time::sleep(Duration::from_millis(millis)).await;
+        if !is_lost && !locked(&self.0).cuts.contains(&link) {
+            return Ok(());
+        }
+        if hangs {
+            std::future::pending::<()>().await;
+        }
+        Err("the connection broke".into())
+    }
+}
+
+/// The network as one region uses it.
+pub struct WanLinks {
+    pub wan: Wan,
+    pub region: usize,
+}
+
+impl Links for WanLinks {
+    fn ask<'a>(
+        &'a self,
+        _: &'a str,
+        _: &'a str,
+        member: &'a GroupMember,
+        request: Bytes,
+    ) -> BoxFuture<'a, Result<Bytes, String>> {
+        Box::pin(async move {
+            let (source, (sender, answer)) = (member.cell.0 as usize, oneshot::channel());
+            self.wan.travel((self.region, source)).await?;
+            {
+                let WanState { rng, listeners, .. } = &mut *locked(&self.wan.0);
+                let peers = listeners.iter().filter(|(at, it)| at.0 == source && !it.is_closed());
+                let peers: Vec<_> = peers.map(|(_, it)| it).collect();
+                rng.pick(&peers).and_then(|it| it.send((request, sender)).ok()).ok_or("no peer runs")?;
+            }
+            let answer = answer.await.map_err(|_| "the peer has stopped")?;
+            self.wan.travel((self.region, source)).await.map(|()| answer)
+        })
+    }
+}

@@ -127,6 +127,7 @@ async fn peer(stage: Rc<Stage>, index: usize) -> turmoil::Result {
     for _ in 0..if region.machines.len() == 1 { 2 } else { 1 } {
         spawn_local(Box::pin(clients::live(stage.clone(), number, cell.clone())));
     }
+    spawn_local(clients::rush(stage.clone(), number, cell.clone()));
     loop {
         tokio::select! {
             biased;

@@ -66,6 +66,17 @@ pub async fn live(stage: Rc<Stage>, region: usize, cell: Cell) {
     }
 }
 
+/// Writes orders while the story asks for that, so that some are under way when the writer changes.
+pub async fn rush(stage: Rc<Stage>, region: usize, cell: Cell) {
+    while stage.clients_run.get() {
+        if stage.rush.get() == Some(region) {
+            let mut client = GroupClient { stage: stage.clone(), region, cell: cell.clone(), seen: None };
+            tokio::task::spawn_local(Box::pin(async move { client.write_one_of(&[ORDERS]).await }));
+        }
+        sleep(Duration::from_millis(70)).await;
+    }
+}
+
 /// All rows of a table that a scan of the present picks, and the time of that scan.
 pub async fn scan(cell: &Cell, table: TableId, pick: Pick) -> Result<(TxClock, Vec<ScanRow>), RequestError> {
     let window = ScanWindow { pick, since: TxClock::ZERO, until: None };
@@ -150,10 +161,13 @@ impl GroupClient {
     }
 
     async fn write(&mut self) {
+        self.write_one_of(&[ORDERS, ORDERS, CARTS, CARTS, OFFERS]).await;
+    }
+
+    async fn write_one_of(&mut self, tables: &[TableId]) {
         let (seen, stage) = (self.seen.take(), &self.stage);
         let region = &stage.regions[self.region];
-        let table =
-            seen.as_ref().map_or(stage.pick(&[ORDERS, ORDERS, CARTS, CARTS, OFFERS]), |it| it.0.table);
+        let table = seen.as_ref().map_or(stage.pick(tables), |it| it.0.table);
         let is_shared = TABLES[..region.shared_tables.get()].contains(&table);
         let Some(site) = region.site.get().filter(|_| is_shared || table != ORDERS || self.region == 0)
         else {

@@ -207,7 +207,9 @@ impl Stage {
                 let to = self.regions[self.pick(&self.others(region))].name;
                 // The writes of this peer are allowed by an old catalog, and arrive late.
                 self.part_a_peer(region, 700);
+                self.rush.set(Some(region));
                 self.pause(200).await;
+                self.rush.set(None);
                 self.trace.say(|| format!("{} hands over to {to}", self.regions[region].name));
                 self.on(region, async move |cell| cell.hand_over(GROUP, to, None, soon()).await).await?;
                 self.count("hand-overs");

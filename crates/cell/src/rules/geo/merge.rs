@@ -67,8 +67,11 @@ impl RangeMerge {
         have: &Watermarks,
     ) -> MergeAction {
         match (own, theirs) {
-            // A new version that loses is offered, too, because that lists the conflict.
-            (Some(own), Some(theirs)) if own < theirs || (own != theirs && !have.cover(theirs.origin)) => {
+            // A new version that loses is offered, too, because that lists the conflict. The
+            // writes of one site have no conflicts with each other.
+            (Some(own), Some(theirs))
+                if own < theirs || (own.origin.site != theirs.origin.site && !have.cover(theirs.origin)) =>
+            {
                 MergeAction::Take
             }
             // Links may have skipped the version as a stray.

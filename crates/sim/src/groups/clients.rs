@@ -31,6 +31,8 @@ pub struct ClientWrite {
     pub origin: Option<Origin>,
     /// Whether its outcome is unknown.
     pub is_open: bool,
+    /// Whether a new writer has made it of a stray that it had.
+    pub is_adopted: bool,
     /// When a second cell was reported to have it.
     pub copied_at: Option<u64>,
     /// The reads of its first row that have waited for it, each with its region and time.
@@ -209,6 +211,7 @@ impl GroupClient {
             answered: u64::MAX,
             origin: None,
             is_open: true,
+            is_adopted: false,
             copied_at: None,
             promised: Vec::new(),
         });

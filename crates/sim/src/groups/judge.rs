@@ -43,6 +43,9 @@ macro_rules! ensure {
 
 /// The error describes the first broken promise.
 pub fn judge(stage: &Stage, cells: &[Remains]) -> Result<(), String> {
+    if stage.plan.story == Story::Quarrel {
+        add_adoptions(stage, cells);
+    }
     let (writes, group) = (stage.writes.borrow(), &cells[0].group);
     let (spans, mut rows) = (group.ranges[0].strays(), BTreeMap::<_, Vec<_>>::new());
     for of in writes.iter() {
@@ -73,6 +76,35 @@ pub fn judge(stage: &Stage, cells: &[Remains]) -> Result<(), String> {
         judge.conflicts(cell, versions).map_err(in_cell)?;
     }
     stage.tally.borrow().require([("commits", 20), ("reads", 1)])
+}
+
+/// A cell that takes over while it has strays writes them again. Records these writes.
+fn add_adoptions(stage: &Stage, cells: &[Remains]) {
+    let (mut writes, group) = (stage.writes.borrow_mut(), &cells[0].group);
+    let spans = group.ranges[0].strays();
+    let rows =
+        cells.iter().flat_map(|it| it.versions.iter().flatten()).filter(|(row, _)| row.table == ORDERS);
+    for (row, version) in rows.flat_map(|(row, all)| all.iter().map(move |it| (row, it))) {
+        let of_row = || writes.iter().filter_map(|it| Some((it, it.origin?, it.changes.get(row)?)));
+        let stray = of_row().find(|(_, origin, change)| {
+            group.is_stray(&spans, *origin)
+                && *origin < version.origin
+                && change.value() == version.value.as_ref()
+        });
+        let region = stage.regions.iter().position(|it| it.site.get() == Some(version.origin.site));
+        let is_new = of_row().all(|(_, origin, _)| origin != version.origin);
+        let adopted = stray.zip(region).filter(|_| is_new).map(|((stray, _, change), region)| ClientWrite {
+            region,
+            changes: [(row.clone(), change.clone())].into(),
+            answered: u64::MAX,
+            origin: Some(version.origin),
+            is_adopted: true,
+            copied_at: None,
+            promised: Vec::new(),
+            ..stray.clone()
+        });
+        writes.extend(adopted);
+    }
 }
 
 /// The time from which a cell has a write of a row, or a later one.
@@ -173,7 +205,9 @@ impl Judge<'_> {
                     |it: &RowWrite<'_>| self.stage.plan.forgets && it.is_stray && it.value.is_none();
                 ensure!(
                     !self.stage.regions[write.of.region].exists.get()
-                        || writes[at..].iter().any(|it| listed(it).is_some() || is_gone(it)),
+                        || writes[at..]
+                            .iter()
+                            .any(|it| listed(it).is_some() || is_gone(it) || it.of.is_adopted),
                     "a stray write of {row:?} is not listed: {write:?}"
                 );
             }
@@ -215,7 +249,12 @@ impl Judge<'_> {
             (0u64..).zip(all.flat_map(|(row, all)| all.iter().map(move |it| (row, it))))
         {
             truth.add(row.clone(), version.time, version.value.clone()).map_err(|it| it.0)?;
-            if Some(version.origin.site) != region.site.get() || version.origin.time != version.time {
+            let is_adopted =
+                self.of_row(row).iter().any(|it| it.origin == version.origin && it.of.is_adopted);
+            if is_adopted
+                || Some(version.origin.site) != region.site.get()
+                || version.origin.time != version.time
+            {
                 let changes =
                     [(row.clone(), version.value.clone().map_or(Change::Delete, Change::Put))].into();
                 let id = TxId::from_be_bytes(&(number + 1).to_be_bytes());

@@ -60,7 +60,7 @@ async fn remains(cell: Cell, region: usize) -> Result<Remains, GeoError> {
     let mut strays = BTreeMap::new();
     for row in scan(&cell, STRAYS, Pick::Latest).await?.1 {
         let mut key = &row.key[GROUP.len() + 1..];
-        let [time, site, _, hash] = [(); 4].map(|()| key.get_u64());
+        let [_, hash, time, site] = [(); 4].map(|()| key.get_u64());
         // The row with the value follows that with the record.
         let value = row.value.filter(|_| !key.is_empty()).map(|it| it.bytes);
         strays.insert((Origin { time: TxClock(time), site: SiteId(site) }, hash), value);

@@ -168,6 +168,9 @@ impl GroupClient {
 
     async fn write_one_of(&mut self, tables: &[TableId]) {
         let (seen, stage) = (self.seen.take(), &self.stage);
+        if !stage.clients_run.get() {
+            return;
+        }
         let region = &stage.regions[self.region];
         let table = seen.as_ref().map_or(stage.pick(tables), |it| it.0.table);
         let is_shared = TABLES[..region.shared_tables.get()].contains(&table);

@@ -11,7 +11,7 @@ mod mounts;
 mod real;
 
 pub use mem::MemDrives;
-pub use mounts::{IDENTITY_FILE, LABEL_FILE, Mounts};
+pub use mounts::{IDENTITY_FILE, LABEL_FILE, Mounts, absolute};
 pub use real::RealDrives;
 
 use crate::disk::Disk;

@@ -8,6 +8,7 @@ use crate::rules::drives::{
     DriveChange, DriveChangeError, DriveEntry, DriveState, DriveStatus, Geometry, PRIMARY,
 };
 use skein_storage::blocking;
+use skein_storage::drives::absolute;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
@@ -116,9 +117,6 @@ impl PeerState {
     /// Checks a change, and returns all its errors. Blocks.
     fn plan_drives(&self, change: &DriveChange) -> Result<DrivePlan, Vec<String>> {
         let (set, table) = (&self.drive_set, self.drive_set.table());
-        let absolute = |path: &Path| -> PathBuf {
-            std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).components().collect()
-        };
         let find = |path: &Path| table.drives.iter().find(|(_, it)| it.path == path).map(|(id, _)| *id);
         let (mut plan, mut errors, mut seen) = (DrivePlan::default(), Vec::new(), BTreeSet::new());
         for (given, geometry) in &change.attach {

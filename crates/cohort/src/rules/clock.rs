@@ -100,8 +100,8 @@ impl CohortClock {
         if wall < self.wall || *STEP_MICROS.start() <= passed {
             self.wall = wall;
             if TxClock(wall) <= self.hybrid.last() {
-                // A time from another cohort may contain this step already. If each cohort added its
-                // own on top, their times would run away from the wall clock.
+                // A time from another cohort may contain this step already. If each cohort added
+                // its own on top, their times would run away from the wall clock.
                 let step = passed.min(*STEP_MICROS.end()) / 2;
                 self.hybrid.promise(TxClock(self.stepped.0.saturating_add(step)));
             }

@@ -8,7 +8,7 @@ use crate::trouble::{Exit, Trouble};
 use clap::Args;
 use skein_cell::DirectoryRecovery;
 use skein_storage::disk::{Disk, HeldDir, RealDisk};
-use skein_storage::drives::{LABEL_FILE, RealDrives};
+use skein_storage::drives::{LABEL_FILE, RealDrives, absolute};
 use skein_storage::engine::EngineOptions;
 use std::fs::TryLockError;
 use std::io;
@@ -38,10 +38,6 @@ fn locked_files(path: &Path) -> io::Result<Arc<dyn Disk>> {
         Err(TryLockError::WouldBlock) => Err(io::Error::other("it is in use; stop the server first")),
         _ => Ok(Arc::new(RealDisk::of(Arc::new(held)))),
     }
-}
-
-fn absolute(path: &Path) -> PathBuf {
-    std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).components().collect()
 }
 
 /// Runs `skein drive recover`.

@@ -6,7 +6,7 @@ use crate::engine::EnginePool;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The small file that tells to which peer a further drive belongs.
@@ -39,6 +39,11 @@ pub(super) struct RealMounts(pub(super) EnginePool);
 /// The directory or, if it is missing, its parent.
 fn existing(path: &Path) -> &Path {
     path.parent().filter(|_| !path.exists()).unwrap_or(path)
+}
+
+/// The form in which the path of a drive is recorded and compared. Links are not followed.
+pub fn absolute(path: &Path) -> PathBuf {
+    std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).components().collect()
 }
 
 impl Mounts for RealMounts {

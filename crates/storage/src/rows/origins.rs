@@ -1,7 +1,7 @@
 //! The versions of rows in groups by their origin, as the rows of a table that only scans can read.
 //!
-//! Each version that has an [`Origin`] gets an entry in the keyspace `Tx`. Like an outcome, the entry
-//! stays until the default horizon passes it.
+//! Each version that has an [`Origin`] gets an entry in the keyspace `Tx`. Like an outcome, the
+//! entry stays until the default horizon passes it.
 //!
 //! ```text
 //! | 03 | site u64 be | origin's time u64 be | version's time u64 be | table u64 be | key | -> | 00 |
@@ -14,8 +14,8 @@ use skein_model::{Origin, SiteId, TableId, TxClock};
 /// The table. A row's key is an [`IndexEntry`], and the rest is the version that the entry names.
 /// If retention has dropped that version, the row's time is zero.
 ///
-/// A scan is ascending, and picks [`Between`](skein_model::Pick::Between). It fails if entries after
-/// the start of its window may be gone.
+/// A scan is ascending, and picks [`Between`](skein_model::Pick::Between). It fails if entries
+/// after the start of its window may be gone.
 pub const ORIGINS: TableId = TableId(MARKERS.0 + 5);
 
 /// The first byte of the stored keys.

@@ -93,8 +93,8 @@ impl GeoLink<'_> {
         let own = self.cell.home().site;
         let is_silent =
             |it: &&SiteId| (**it != own || planted::is(Bug::OwnWritesAgain)) && self.run.is_silent(**it);
-        // The other cell lacks the writes that have lost to its own. So it passes on only what it had
-        // at a cut up to which its own writes have arrived here.
+        // The other cell lacks the writes that have lost to its own. So it passes on only what it
+        // had at a cut up to which its own writes have arrived here.
         let has_own = !memory.is_busy;
         for site in group.sites.keys().filter(|_| has_own).filter(is_silent) {
             let progress = self.cell.noted(&group, ProgressKey::Site(*site), None).await?;

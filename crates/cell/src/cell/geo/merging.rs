@@ -59,7 +59,8 @@ impl GeoLink<'_> {
         }
         let mut noted: Noted<RangeMerge> = self.cell.noted(group, ProgressKey::Merge(range.id), None).await?;
         let have = self.cell.progress(group, None).await?.marks(range.id);
-        // The first merge also brings back this cell's own rows: it may have been in the group before.
+        // The first merge also brings back this cell's own rows: it may have been in the group
+        // before.
         let own = if have.has_any() { TxClock::MAX } else { TxClock::ZERO };
         let have = have.with(self.run.home.site, own);
         // Two merges at once could each pass a row before the other one writes it.

@@ -61,9 +61,9 @@ impl Cell {
         self.change_writer(name, change, table, &ranges, to, deadline).await
     }
 
-    /// Makes this cell the writer of the ranges that the lost cells write, or of those of one table.
-    /// First it fetches what the other cells have of the lost ones, so all of these have to answer.
-    /// Later writes of the lost cells become strays.
+    /// Makes this cell the writer of the ranges that the lost cells write, or of those of one
+    /// table. First it fetches what the other cells have of the lost ones, so all of these have to
+    /// answer. Later writes of the lost cells become strays.
     pub async fn take_over(
         &self,
         name: &str,
@@ -177,8 +177,8 @@ impl Cell {
         group.ranges.iter().filter(is_concerned).map(result).collect()
     }
 
-    /// Writes the stray versions that this cell has of a range again, as its writer. Its clients may
-    /// have read them, and the other cells cannot accept them as they are.
+    /// Writes the stray versions that this cell has of a range again, as its writer. Its clients
+    /// may have read them, and the other cells cannot accept them as they are.
     pub(super) async fn adopt_strays(&self, group: &GeoGroup, range: &GroupRange) -> Result<(), GeoError> {
         let (share, strays, home, mut adopted) = (&range.share, range.strays(), self.home(), 0);
         let mut scan = self.scan(copied_scan(share.table, share.keys.clone(), None, false), soon()).await?;

@@ -45,7 +45,8 @@ pub struct GroupRange {
     pub piece_of: Option<u64>,
     /// Its table and keys.
     pub share: Share,
-    /// The versions after this time are in the index by origin. `None` until the first fence is set.
+    /// The versions after this time are in the index by origin. `None` until the first fence is
+    /// set.
     pub indexed_after: Option<TxClock>,
     /// Whether the first copy is complete, or reads need not wait for it.
     pub filled: bool,
@@ -177,7 +178,8 @@ impl GeoGroup {
         })
     }
 
-    /// Whether this cell, which [is opening](GroupRange::is_opening) a range, has all that it needs.
+    /// Whether this cell, which [is opening](GroupRange::is_opening) a range, has all that it
+    /// needs.
     pub fn may_open(&self, range: &GroupRange, marks: &Watermarks) -> bool {
         let needed = range.epochs.iter().flat_map(Epochs::needed);
         let has_all =

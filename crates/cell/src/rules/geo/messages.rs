@@ -35,8 +35,8 @@ pub(crate) const PAGE_BYTES: usize = 4 << 20;
 /// Carries requests to other cells.
 pub trait Links: Send + Sync {
     /// Has any peer of the cell with this name pass the request to
-    /// [`Cell::answer_link`](crate::Cell::answer_link), and returns the answer. The caller drops the
-    /// future at its deadline. The error tells an operator what failed.
+    /// [`Cell::answer_link`](crate::Cell::answer_link), and returns the answer. The caller drops
+    /// the future at its deadline. The error tells an operator what failed.
     fn ask<'a>(
         &'a self,
         group: &'a str,

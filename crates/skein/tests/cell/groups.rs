@@ -4,6 +4,7 @@ mod checks;
 mod clients;
 mod commands;
 mod copies;
+mod damage;
 mod faults;
 mod links;
 mod world;

@@ -1,41 +1,9 @@
 //! `skein group check`, `repair`, `conflicts` and `strays`.
 
+use super::damage::lose_rows;
 use super::world::{World, ended, eventually};
 use crate::support::{get, http, put, said};
 use serde_json::Value;
-use skein_cell::{Cell, CellOptions, TxOutcome};
-use skein_model::{Origin, RowOp, TableId, Transaction, TxClock, WriteOp};
-use std::path::Path;
-use std::time::Duration;
-
-/// Removes orders from the directory of a stopped server, so that no link notices.
-fn lose_orders(dir: &Path, keys: &[&'static str]) {
-    let identity = std::fs::read_to_string(dir.join("skein.id")).unwrap();
-    let id = |name| identity.lines().find_map(|line| line.strip_prefix(name)).unwrap();
-    let options =
-        CellOptions::new(dir.to_owned(), id("host ").parse().unwrap(), id("cell ").parse().unwrap());
-    let options = CellOptions { store: id("store ").parse().unwrap(), disk_reserve_bytes: 0, ..options };
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let cell = Cell::open(options).await.unwrap();
-        let delete = |key: &'static str| RowOp {
-            fence: u64::MAX,
-            ..RowOp::new(TableId(1), key.into(), WriteOp::Delete)
-        };
-        // With one origin among its operations, a transaction passes for that of a link.
-        let pass = RowOp { origin: Some(Origin { time: TxClock(1), site: cell.home().site }), ..delete("~") };
-        let ops: Vec<RowOp> = keys.iter().copied().map(delete).chain([pass]).collect();
-        let tx = Transaction {
-            id: cell.draw_tx_id(&ops),
-            id_from_client: false,
-            condition: None,
-            author: None,
-            ops,
-        };
-        let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
-        assert!(matches!(cell.write(tx, deadline).await.unwrap(), TxOutcome::Committed(_)));
-        cell.shutdown(Duration::from_secs(30)).await;
-    });
-}
 
 #[test]
 fn an_operator_finds_and_repairs_lost_rows_and_sees_conflicts_and_strays() {
@@ -51,7 +19,7 @@ fn an_operator_finds_and_repairs_lost_rows_and_sees_conflicts_and_strays() {
 
     world.kill("osl");
     assert!(ended(1, &world.group("ams", &["check", "shop"])).contains("cannot compare ams with osl"));
-    lose_orders(&world.dir("osl"), &["2", "a b"]);
+    lose_rows(&world.dir("osl"), &["2", "a b"]);
     world.restart("osl");
     world.wait_until_linked();
     let dump = world.dir("dump").display().to_string();

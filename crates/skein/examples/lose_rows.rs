@@ -1,0 +1,11 @@
+//! Removes rows of table 1 behind a group's back, for `bench-compare/groups`: `lose_rows DIR KEY…`
+#![allow(clippy::unwrap_used, reason = "a tool for measurements that cannot go on says where")]
+
+#[path = "../tests/cell/groups/damage.rs"]
+mod damage;
+
+fn main() {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let keys: Vec<&str> = args.iter().skip(1).map(String::as_str).collect();
+    damage::lose_rows(args.first().unwrap().as_ref(), &keys);
+}

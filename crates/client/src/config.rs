@@ -26,9 +26,13 @@ impl From<&str> for Token {
 }
 
 impl Token {
-    /// The token in the variable `SKEIN_TOKEN`, if it is set.
+    /// The token in the variable `SKEIN_TOKEN`, if it is set. A list of tokens, as `skein group`
+    /// takes it, does not count: a server must not see those of other cells.
     pub fn from_env() -> Option<Token> {
-        std::env::var("SKEIN_TOKEN").ok().filter(|token| !token.is_empty()).map(|token| token.as_str().into())
+        std::env::var("SKEIN_TOKEN")
+            .ok()
+            .filter(|token| !token.is_empty() && !token.contains(','))
+            .map(|token| token.as_str().into())
     }
 
     /// The value of the header `Authorization`.

@@ -45,12 +45,15 @@ pub struct GroupConfig {
 
 impl Config {
     /// The defaults for a [`GroupClient`] of these cells, the home cell first. Each is given by its
-    /// name in the group and its contacts.
+    /// name in the group and its contacts. Only the home cell gets the token in `SKEIN_TOKEN`.
     pub fn cells<N: Into<String>, S: Into<String>>(
         cells: impl IntoIterator<Item = (N, impl IntoIterator<Item = S>)>,
     ) -> GroupConfig {
+        let mut cells: Vec<_> =
+            cells.into_iter().map(|(name, contacts)| (name.into(), Config::new(contacts))).collect();
+        cells.iter_mut().skip(1).for_each(|(_, config)| config.token = None);
         GroupConfig {
-            cells: cells.into_iter().map(|(name, contacts)| (name.into(), Config::new(contacts))).collect(),
+            cells,
             deadline: Duration::from_secs(20),
             switch_reads_after: Duration::from_secs(3),
             switch_writes_after: Duration::from_secs(5),

@@ -198,6 +198,14 @@ impl Pool {
         *locked(&self.cell)
     }
 
+    /// Makes every other cell refuse the request, even behind a proxy.
+    pub(crate) fn in_cell(&self, call: Call) -> Call {
+        match self.cell() {
+            Some(cell) => call.header("cell", cell),
+            None => call,
+        }
+    }
+
     /// Whether this is the client's cell. If that is not known yet, this becomes it.
     fn belongs(&self, found: CellId) -> bool {
         let mut cell = locked(&self.cell);

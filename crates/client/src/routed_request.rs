@@ -230,7 +230,8 @@ impl Inner {
         progress: Progress,
     ) -> Result<Answer, Error> {
         let Some(id) = &request.write else { return Ok(refusal) };
-        let call = Call::new(Method::GET, "/tx-status").header("transaction-id", id);
+        // Another cell would record as aborted what has happened in this one.
+        let call = self.pool.in_cell(Call::new(Method::GET, "/tx-status").header("transaction-id", id));
         let ask = RoutedRequest::question(call, request.scope, request.deadline);
         match Box::pin(self.run(&ask)).await {
             Ok(answer) if answer.status == 200 => Ok(answer),

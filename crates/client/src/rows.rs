@@ -294,7 +294,7 @@ impl Client {
     /// Determines the outcome of a transaction: the time at which it was written, or `None` if it
     /// was not. An undecided transaction is aborted by this query, so the answer never changes.
     pub async fn tx_status(&self, id: &TxId) -> Result<Option<TxClock>, Error> {
-        let call = Call::new(Method::GET, "/tx-status").header("transaction-id", id);
+        let call = self.inner.pool.in_cell(Call::new(Method::GET, "/tx-status").header("transaction-id", id));
         let request = RoutedRequest::question(call, RowScope::Anywhere, self.deadline());
         let answer = self.inner.run(&request).await?;
         match answer.status {

@@ -27,19 +27,17 @@ pub async fn run(args: GroupArgs) -> Result<Exit, Trouble> {
         GroupVerb::Status { name, json } => {
             status::status(CellAdmin::all(&args)?, name.as_deref(), *json).await
         }
-        GroupVerb::Routes { name, json } => status::routes(CellAdmin::new(args.admin()?)?, name, *json).await,
+        GroupVerb::Routes { name, json } => status::routes(CellAdmin::one(&args)?, name, *json).await,
         GroupVerb::HandOver { name, to, table } => {
-            writers::hand_over(CellAdmin::new(args.admin()?)?, name, to, table.as_deref()).await
+            writers::hand_over(CellAdmin::one(&args)?, name, to, table.as_deref()).await
         }
-        GroupVerb::TakeOver(take_over) => writers::take_over(CellAdmin::new(args.admin()?)?, take_over).await,
+        GroupVerb::TakeOver(take_over) => writers::take_over(CellAdmin::one(&args)?, take_over).await,
         GroupVerb::Check(compare) => check::check(CellAdmin::all(&args)?, compare).await,
         GroupVerb::Repair { compare, yes_delete } => {
             check::repair(CellAdmin::all(&args)?, compare, *yes_delete).await
         }
-        GroupVerb::Conflicts { name, json } => {
-            lists::conflicts(CellAdmin::new(args.admin()?)?, name, *json).await
-        }
-        GroupVerb::Strays(strays) => lists::strays(CellAdmin::new(args.admin()?)?, strays).await,
+        GroupVerb::Conflicts { name, json } => lists::conflicts(CellAdmin::one(&args)?, name, *json).await,
+        GroupVerb::Strays(strays) => lists::strays(CellAdmin::one(&args)?, strays).await,
         GroupVerb::Remove { name, yes } => remove(CellAdmin::all(&args)?, name, *yes).await,
     }
 }
@@ -55,16 +53,25 @@ impl CellAdmin {
         Ok(CellAdmin { connection: connection(&args, "cannot use --admin-url")?, args })
     }
 
+    /// For a command that addresses one cell.
+    fn one(args: &GroupArgs) -> Result<CellAdmin, Trouble> {
+        CellAdmin::all(args)?;
+        CellAdmin::new(args.admin()?)
+    }
+
     /// One for each `--admin-url`. Each cell has its own users, so `SKEIN_TOKEN` may be a list.
     fn all(args: &GroupArgs) -> Result<Vec<CellAdmin>, Trouble> {
         let cells = args.admin_url.iter().map(|url| CellAdmin::new(AdminArgs { admin_url: url.clone() }));
         let mut cells = cells.collect::<Result<Vec<_>, _>>()?;
         let tokens = std::env::var("SKEIN_TOKEN").unwrap_or_default();
         let tokens: Vec<&str> = tokens.split(',').collect();
-        if 1 < tokens.len() {
+        if tokens != [""] {
             if tokens.len() != cells.len() {
-                return Err(Trouble::new(Exit::Config, format!("SKEIN_TOKEN has {} tokens", tokens.len()))
-                    .next("give one token for each --admin-url, in the same order"));
+                return Err(Trouble::new(
+                    Exit::Config,
+                    format!("SKEIN_TOKEN has {} tokens for {} cells", tokens.len(), cells.len()),
+                )
+                .next("give one token for each --admin-url, in the same order"));
             }
             for (cell, token) in cells.iter_mut().zip(tokens) {
                 cell.connection.use_token(Some(token).filter(|it| !it.is_empty()).map(Into::into));

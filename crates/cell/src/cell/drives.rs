@@ -10,7 +10,7 @@ use crate::rules::drives::{
 use skein_storage::blocking;
 use skein_storage::drives::absolute;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Component, Path};
 use std::sync::Arc;
 use std::time::Duration;
 

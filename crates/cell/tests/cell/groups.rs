@@ -171,3 +171,31 @@ async fn a_cell_takes_over_in_the_middle_of_a_merge_from_the_lost_one() {
     assert_eq!(rows(ams, ORDERS).await.len(), 21);
     world.close().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_write_stays_deleted_if_any_cell_still_knows_the_deletion() {
+    let world = World::open(&[1, 1, 1]).await;
+    let [ams, nyc, osl] = [0, 1, 2].map(|at| &world.cells[at]);
+    osl.put_schema("table orders { id: 1; }; table carts { id: 2; };", None, soon()).await.unwrap();
+    world.join("1s").await;
+    [0, 2].into_iter().for_each(|other| world.cut(1, other, true));
+    let written = world::put(nyc, CARTS, "k", Some("1")).await.unwrap();
+    eventually("the clocks pass it", async || written < ams.now()).await;
+    let deleted = world::put(ams, CARTS, "k", None).await.unwrap();
+    let store = ams.replicas()[0].1.rows();
+    eventually("ams forgets the deletion", async || deleted < store.horizon(CARTS)).await;
+    store.reclaim(&Rows::RECLAIMED).unwrap();
+    world.cut(0, 1, false);
+    for cell in [ams, nyc] {
+        eventually("the two have merged", async || {
+            let status = cell.group_status("shop", soon()).await.unwrap();
+            Some(deleted.0) < status.links[0].complete_until
+        })
+        .await;
+    }
+    world.cut(1, 2, false);
+    for cell in [ams, nyc, osl] {
+        eventually("the row is gone", async || rows(cell, CARTS).await.is_empty()).await;
+    }
+    world.close().await;
+}

@@ -63,7 +63,8 @@ impl Visit {
         let failures = cells.failures.load(Ordering::Acquire);
         let awaited = locked(&cells.recent).awaited(table.name(), key, self.cell, failures);
         request.deadline = self.leaves(patience, request.deadline);
-        request.call = in_cell(client, request.call);
+        request.call = client.inner.pool.in_cell(request.call);
+        let plain = request.call.clone();
         if let Some(write) = awaited.filter(|_| self.purpose != Purpose::Compared) {
             // The answer that the cell is behind has to arrive before the client gives it up.
             let within = request.deadline.saturating_duration_since(Instant::now()).min(patience) / 2;
@@ -73,7 +74,17 @@ impl Visit {
         if self.cell != 0 {
             request.call = request.call.header("prefer", "lag");
         }
-        let answer = client.inner.run(&request).await.and_then(|answer| {
+        let mut answer = client.inner.run(&request).await;
+        let is_outside = match &answer {
+            Ok(answer) => answer.status == 409 && answer.refused().kind == IN_GROUP,
+            Err(error) => super::kind_of(error) == IN_GROUP,
+        };
+        if is_outside && !self.needs_group() {
+            // The awaited write was one of another row, in a part of the table that a group has.
+            request.call = plain;
+            answer = client.inner.run(&request).await;
+        }
+        let answer = answer.and_then(|answer| {
             cells.has_answered(self.cell);
             let is_row = answer.clock("value-txclock").is_some();
             match answer.status {
@@ -103,7 +114,7 @@ impl Visit {
             // The cell refuses this for rows outside of a group.
             call = call.header("copies", 1);
         }
-        let (call, inner) = (in_cell(client, call), &client.inner);
+        let (call, inner) = (client.inner.pool.in_cell(call), &client.inner);
         let waits = client.copies.as_ref().map_or(Duration::ZERO, |copies| copies.1);
         let leaves = self.leaves(self.cells.config.switch_writes_after + waits, deadline);
         let mut result = inner.write_and_answer(&call, scope, given, leaves).await;
@@ -136,13 +147,5 @@ impl Visit {
                 PastWrite { origin, cell: self.cell, failures },
             );
         }
-    }
-}
-
-/// Makes every other cell refuse the request, even behind a proxy.
-fn in_cell(client: &Client, call: Call) -> Call {
-    match client.inner.pool.cell() {
-        Some(cell) => call.header("cell", cell),
-        None => call,
     }
 }

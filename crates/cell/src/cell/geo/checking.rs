@@ -294,7 +294,6 @@ impl Cell {
         question: &CheckQuestion,
     ) -> Result<CheckAnswer, GeoError> {
         let group = &now.group;
-        let share = |position: usize| group.ranges.get(position).map(|it| &it.share).ok_or_else(malformed);
         Ok(match question {
             CheckQuestion::Obstacle(position) => CheckAnswer::Obstacle(self.obstacle(now, *position).await?),
             CheckQuestion::Sums { span: wanted, sum } => {
@@ -314,7 +313,7 @@ impl Cell {
                 }
             }
             CheckQuestion::Remembers { range, since } => {
-                CheckAnswer::Remembers(self.remembers(share(*range)?, now.state.cut.min(*since)).await?)
+                CheckAnswer::Remembers(self.remembers(group, *range, now.state.cut.min(*since)).await?)
             }
             CheckQuestion::Conflicts(from) => CheckAnswer::Conflicts(self.own_conflicts(group, from).await?),
             CheckQuestion::ConflictsSince(time) => {
@@ -378,13 +377,18 @@ impl Cell {
     }
 
     /// Whether all cohorts still have the tombstones of a table after this time.
-    async fn remembers(&self, share: &Share, since: TxClock) -> Result<bool, RequestError> {
+    async fn remembers(&self, group: &GeoGroup, position: usize, since: TxClock) -> Result<bool, GeoError> {
+        let range = group.ranges.get(position).ok_or_else(malformed)?;
+        // A merge brings no tombstones that its source had forgotten.
+        if self.progress(group, None).await?.0.values().any(|site| since < site.of(range.id).merged) {
+            return Ok(false);
+        }
         let keys = KeyRange { start: Bytes::new(), end: Some(Bytes::from_static(&[0])) };
-        let scan = copied_scan(share.table, keys, Some(since), true);
+        let scan = copied_scan(range.share.table, keys, Some(since), true);
         let rows = async { self.scan(scan, soon()).await?.collect().await };
         match rows.await {
             Err(RequestError::Gone { .. }) => Ok(false),
-            rows => rows.map(|_| true),
+            rows => Ok(rows.map(|_| true)?),
         }
     }
 }
@@ -645,7 +649,7 @@ impl Comparison<'_> {
         };
         let BothMarks { own, theirs } = self.marks.clone();
         if let Some(since) = unsent_after(&own, &theirs).filter(|_| has(DifferenceKind::MissingHere))
-            && !self.cell.remembers(self.share(), since.min(self.own_cut)).await?
+            && !self.cell.remembers(&self.group, self.position, since.min(self.own_cut)).await?
         {
             return Err(behind(self.with));
         }
@@ -679,7 +683,7 @@ impl Comparison<'_> {
             }
         }
         // Behind the horizon, a row without a version counts as changed, so it was skipped.
-        if 0 < count && !self.cell.remembers(self.share(), self.own_cut).await? {
+        if 0 < count && !self.cell.remembers(&self.group, self.position, self.own_cut).await? {
             return Err(GeoError::Changed);
         }
         metrics::counter!("skein_group_rows_repaired_total", "group" => self.group.name.clone())

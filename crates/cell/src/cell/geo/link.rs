@@ -109,12 +109,18 @@ impl GeoLink<'_> {
                 && it.epochs.as_ref().is_some_and(|it| it.last_open() == self.source)
         };
         merges.extend(group.ranges.iter().enumerate().filter(|(_, it)| cleans_here(it)).map(|(at, _)| at));
+        let needed = merges.clone();
         merges.extend(self.run.merges_from(self.source));
+        let progress: SiteProgress = self.cell.noted(&group, ProgressKey::Site(site), None).await?;
+        let is_due = |(range, marks): (&GroupRange, _)| progress.of(range.id).is_review_due(marks);
+        merges.extend(
+            group.ranges.iter().zip(&state.marks).enumerate().filter(|(_, it)| is_due(*it)).map(|(at, _)| at),
+        );
         self.check_clock(&state)?;
         // A merge that cannot go on does not hold up the others.
         let mut merged = Ok(());
         for position in merges {
-            match self.merge(&group, position, &state).await {
+            match self.merge(&group, position, &state, needed.contains(&position)).await {
                 Ok(Some(is_done)) => {
                     memory.is_busy = true;
                     memory.lapsed.retain(|it| !is_done || *it != position);

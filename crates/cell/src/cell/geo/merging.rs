@@ -1,7 +1,7 @@
 //! Runs the merge of a range, page by page. `rules/geo/merge.rs` has the rules.
 
 use super::link::{GeoLink, TURN};
-use super::progress::{Arrived, Noted, ProgressKey, encoded};
+use super::progress::{Noted, ProgressKey, encoded};
 use super::source::CHUNK_BYTES;
 use super::{GeoError, copied_scan, soon};
 use crate::rules::geo::group::{GeoGroup, GroupRange};
@@ -42,13 +42,15 @@ struct Merging<'a> {
 }
 
 impl GeoLink<'_> {
-    /// Begins or continues the merge of a range for one turn. Returns whether it is done; `None` if
-    /// it is the turn of another link.
+    /// Begins or continues the merge of a range for one turn. Returns whether a needed one is done;
+    /// `None` if it is the turn of another link. Unless the link needs a merge, a new one is a
+    /// review.
     pub(super) async fn merge(
         &self,
         group: &GeoGroup,
         position: usize,
         state: &SourceState,
+        is_needed: bool,
     ) -> Result<Option<bool>, GeoError> {
         let range = group.ranges.get(position).ok_or(GeoError::Changed)?;
         let is_cleaner = range.awaits_cleaning(&group.me)
@@ -58,7 +60,10 @@ impl GeoLink<'_> {
             return Ok(None);
         }
         let mut noted: Noted<RangeMerge> = self.cell.noted(group, ProgressKey::Merge(range.id), None).await?;
-        let have = self.cell.progress(group, None).await?.marks(range.id);
+        let progress = self.cell.progress(group, None).await?;
+        let have = progress.marks(range.id);
+        let is_review_due = (progress.0.get(&state.site))
+            .is_some_and(|it| it.of(range.id).is_review_due(&state.marks[position]));
         // The first merge also brings back this cell's own rows: it may have been in the group
         // before.
         let own = if have.has_any() { TxClock::MAX } else { TxClock::ZERO };
@@ -66,7 +71,10 @@ impl GeoLink<'_> {
         // Two merges at once could each pass a row before the other one writes it.
         let mut merge = match noted.value.take().filter(|it| it.cleans == range.cleaning) {
             Some(merge) if merge.site == state.site => merge,
-            Some(merge) if !self.run.is_silent(merge.site) => {
+            other
+                if other.as_ref().is_some_and(|it| !self.run.is_silent(it.site))
+                    || !(is_needed || is_review_due) =>
+            {
                 self.run.end_merge(self.source, position);
                 return Ok(None);
             }
@@ -76,6 +84,7 @@ impl GeoLink<'_> {
                 at: state.cut,
                 marks: state.marks[position].clone(),
                 cleans: range.cleaning,
+                is_review: !is_needed,
                 next: Some(range.share.keys.start.clone()),
                 ..RangeMerge::default()
             },
@@ -119,7 +128,7 @@ impl GeoLink<'_> {
         }
         self.finish(group, range, &merge, noted).await?;
         self.run.end_merge(self.source, position);
-        Ok(Some(true))
+        Ok(Some(!merge.is_review))
     }
 
     async fn store(&self, noted: &mut Noted<RangeMerge>, merge: &RangeMerge) -> Result<(), GeoError> {
@@ -167,14 +176,26 @@ impl GeoLink<'_> {
         let former = home.former.into_iter().filter(|(site, _)| merge.marks.of(*site) != TxClock::ZERO);
         let marks = former.fold(merge.marks.clone(), |marks, (site, time)| marks.with(site, time));
         let mut ops = vec![noted.without_value().op()];
-        for (site, mut progress) in self.cell.progress(group, None).await?.0 {
-            let time = marks.of(site);
-            if (site != home.site || planted::is(Bug::OwnWritesAgain))
-                && progress.of(range.id).watermark < time
-            {
-                progress.set(group, range.id, Arrived { watermark: time, merged: time });
-                ops.push(progress.op());
+        let (progress, now) = (self.cell.progress(group, None).await?, self.cell.present_cut().await?);
+        let is_lapse = !merge.is_review
+            && merge.cleans.is_none()
+            && progress.marks(range.id).of(merge.site) != TxClock::ZERO;
+        let review = [Origin { time: merge.at, site: merge.site }, Origin { time: now, site: home.site }];
+        for (site, mut progress) in progress.0 {
+            if site == home.site && !planted::is(Bug::OwnWritesAgain) {
+                continue;
             }
+            let mut arrived = progress.of(range.id);
+            if !merge.is_review && arrived.watermark < marks.of(site) {
+                (arrived.watermark, arrived.merged) = (marks.of(site), marks.of(site));
+            }
+            if site == merge.site && arrived.is_review_due(&merge.marks) {
+                arrived.review = None;
+            } else if site != merge.site && is_lapse {
+                arrived.review = Some(review);
+            }
+            progress.set(group, range.id, arrived);
+            ops.push(progress.op());
         }
         self.cell.commit(ops).await?;
         let RangeMerge { their_rows: rows, deletions, .. } = merge;

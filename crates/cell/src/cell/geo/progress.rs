@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skein_cohort::RequestError;
 use skein_model::anchor::place;
-use skein_model::{CellId, ContentType, Expect, RowOp, SiteId, TxClock, Value, WriteOp};
+use skein_model::{CellId, ContentType, Expect, Origin, RowOp, SiteId, TxClock, Value, WriteOp};
 use std::collections::BTreeMap;
 
 pub(super) use crate::rules::geo::status::PROGRESS;
@@ -87,6 +87,15 @@ pub(super) struct Arrived {
     pub(super) watermark: TxClock,
     /// Writes up to this time came by a merge, so the index by origin lacks some of them.
     pub(super) merged: TxClock,
+    /// A [review](RangeMerge::is_review) against the site's cell is due once it has these writes.
+    pub(super) review: Option<[Origin; 2]>,
+}
+
+impl Arrived {
+    /// Whether the site's cell, which has these watermarks, is ready for a review.
+    pub(super) fn is_review_due(&self, marks: &Watermarks) -> bool {
+        self.review.is_some_and(|writes| writes.iter().all(|write| marks.cover(*write)))
+    }
 }
 
 /// What has arrived of one site, by the ID of the range.

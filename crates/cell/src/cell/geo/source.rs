@@ -200,7 +200,9 @@ impl Cell {
                 }
                 let Some(position) = now.group.position(table, key) else { continue };
                 let within = |after, until| after < origin.time && origin.time <= until;
-                let is_stray = wanted.strays.iter().any(|it| it.0 == position && within(it.1, it.2));
+                let earlier = wanted.strays.partition_point(|it| (it.0, it.1) < (position, origin.time));
+                let is_stray =
+                    wanted.strays[..earlier].last().is_some_and(|it| it.0 == position && within(it.1, it.2));
                 if !within(wanted.after[position], limits[position]) || is_stray {
                     continue;
                 }

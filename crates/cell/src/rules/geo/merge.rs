@@ -46,6 +46,9 @@ pub(crate) struct RangeMerge {
     pub(crate) marks: Watermarks,
     /// The [cleaning](super::group::GroupRange::cleaning) that this merge does.
     pub(crate) cleans: Option<u64>,
+    /// Whether it only looks for deletions that this cell has missed. After a lapse, an old write
+    /// may have met a cell that had forgotten a later deletion, while a third cell still knew it.
+    pub(crate) is_review: bool,
     /// The key at which the next page begins; `None` at the end of a pass.
     pub(crate) next: Option<Bytes>,
     /// Whether this is the second pass, which deletes what the first one has counted.
@@ -67,6 +70,8 @@ impl RangeMerge {
         have: &Watermarks,
     ) -> MergeAction {
         match (own, theirs) {
+            // The link brings it in its order.
+            (_, Some(theirs)) if self.is_review && !have.cover(theirs.origin) => MergeAction::Keep,
             // A new version that loses is offered, too, because that lists the conflict. The
             // writes of one site have no conflicts with each other.
             (Some(own), Some(theirs))

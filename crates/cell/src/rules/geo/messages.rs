@@ -107,7 +107,9 @@ pub(crate) struct ChangesWanted {
     pub(crate) after: Vec<TxClock>,
     /// The latest origin time that the target's clock accepts.
     pub(crate) until: TxClock,
-    /// Ranges with the exclusive start and the inclusive end of the site's stray writes.
+    /// Ranges with the exclusive start and the inclusive end of the site's stray writes, in
+    /// ascending order.
+    #[serde(deserialize_with = "few")]
     pub(crate) strays: Vec<(usize, TxClock, TxClock)>,
     /// Whether to wait a moment if there are none.
     pub(crate) waits: bool,

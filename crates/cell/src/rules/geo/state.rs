@@ -262,6 +262,17 @@ impl GeoState {
         if let Some(before) = before.as_ref().filter(|before| before.me != me) {
             return Err(format!("this cell is {} in group {name}, and cannot be renamed to {me}", before.me));
         }
+        let is_new = |name: &String| before.as_ref().is_none_or(|it| !it.document.cells.contains_key(name));
+        for (cell, member) in document.cells.iter().filter(|(name, _)| is_new(name)) {
+            let is_other =
+                |it: &&Arc<GeoGroup>| it.document.cells.get(cell).is_some_and(|it| it.cell != member.cell);
+            if let Some(other) = self.groups.values().find(is_other) {
+                return Err(format!(
+                    "{cell} is another cell in group {}, and credentials go by that name; choose another one",
+                    other.name
+                ));
+            }
+        }
         let old = before.as_ref().map_or(&[][..], |before| &before.ranges);
         let ranges =
             shares.into_iter().map(|share| self.range(share, &me, old)).collect::<Result<Vec<_>, _>>()?;

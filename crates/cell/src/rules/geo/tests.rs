@@ -128,6 +128,12 @@ fn a_faulty_document_is_refused_with_the_fault() {
         assert!(error.contains(fault), "{error}");
     }
     let before = ams.1.clone();
+    let mut document_of_mail = document(&[("orders", "ams")]);
+    document_of_mail.cells.get_mut("osl").unwrap().cell = CellId(9);
+    let put = GeoChange::Put { document: document_of_mail, cell: CellId(1), if_number: None };
+    let (home, schema) =
+        (Home { site: SiteId(1), former: None }, Schema::parse("table orders { id: 7; };").unwrap());
+    assert!(before.clone().change("mail", &put, home, &schema).unwrap_err().contains("osl is another cell"));
     ams.put(document(&[("orders", "ams")])).unwrap();
     assert_eq!(ams.1, before, "the same document changes nothing");
 }

@@ -43,7 +43,7 @@ impl GroupRoute {
 
     /// See [`Route::is_audited`].
     pub(super) fn is_audited(self) -> bool {
-        !matches!(self, Self::Link | Self::Plan | Self::Check)
+        !matches!(self, Self::Link | Self::Check)
     }
 }
 

@@ -141,21 +141,23 @@ impl View<'_> {
 
     async fn await_write(&self, keys: &[(TableId, KeyRange)], write: Origin, within: Duration) -> Answer<()> {
         let cell = &self.state.cell;
-        let why = if keys.is_empty() && write.site != cell.home().site {
-            "will not arrive, because these rows are in no group of this cell. Read them in the cell that took it"
-        } else {
-            let arrival = tokio::select! {
-                arrival = cell.await_write(keys, write, Instant::now() + within) => arrival?,
-                () = self.stopped() => return Err(RequestError::Closing.into()),
-            };
-            match arrival {
-                Arrival::Here => return Ok(()),
-                Arrival::Behind => {
-                    "has not arrived in time. Try again, or read without After to see an older state"
-                }
-                Arrival::Stray => {
-                    "will not arrive, because a take-over has left it out. See skein group strays, and read without After"
-                }
+        if keys.is_empty() && write.site != cell.home().site {
+            let detail = format!(
+                "The write {write} will not arrive, because these rows are in no group of this cell. Read without After."
+            );
+            return Err(Problem::new(Kind::InGroup, detail));
+        }
+        let arrival = tokio::select! {
+            arrival = cell.await_write(keys, write, Instant::now() + within) => arrival?,
+            () = self.stopped() => return Err(RequestError::Closing.into()),
+        };
+        let why = match arrival {
+            Arrival::Here => return Ok(()),
+            Arrival::Behind => {
+                "has not arrived in time. Try again, or read without After to see an older state"
+            }
+            Arrival::Stray => {
+                "will not arrive, because a take-over has left it out. See skein group strays, and read without After"
             }
         };
         Err(Problem::new(Kind::Behind, format!("The write {write} {why}.")))

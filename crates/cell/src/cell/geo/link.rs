@@ -322,7 +322,9 @@ impl GeoLink<'_> {
         self.run.with(self.source, |it| it.rows += rows as u64);
         counter!("skein_group_rows_applied_total", "group" => group.name.clone(), "from" => self.source.to_owned())
             .increment(rows as u64);
-        let load = Load { bytes, logged: rows as u64, worked: Duration::ZERO };
+        // Unlike other copies, a link has to outrun the writers of its source. So it gives way
+        // less.
+        let load = Load { bytes, logged: rows as u64 / 8, worked: Duration::ZERO };
         let for_writers = if is_behind { self.cell.peer.copy_throttle.charge(load) } else { Duration::ZERO };
         let seconds = group.document.bytes_per_second.map_or(0.0, |rate| bytes as f64 / rate.get() as f64);
         let pause = for_writers.max(Duration::from_secs_f64(seconds));

@@ -12,7 +12,7 @@ use crate::rules::error::RequestError;
 use crate::rules::two_phase::TxState;
 use bytes::Bytes;
 use skein_model::probe::{self, Probe};
-use skein_model::{TxClock, TxId};
+use skein_model::{Origin, Transaction, TxClock, TxId};
 use skein_storage::log::{InlineWrite, Reservation};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -36,7 +36,7 @@ struct Building {
     room: Vec<Reservation>,
     /// Transactions from the lock queue that are judged in this entry.
     admitted: Vec<TxId>,
-    /// Whether the entry contains more than rows that move between cohorts.
+    /// Whether the entry contains a write of a client.
     awaited: bool,
 }
 
@@ -153,7 +153,7 @@ impl Proposer {
         if !request.claim.judge() {
             return;
         }
-        let moves_rows = matches!(request.command, Command::Ownership(_));
+        let is_of_client = request.transaction().is_some_and(is_of_client);
         let before = sequencer.bytes();
         let wall = self.shared.wall();
         let issue = |sequence, after| self.shared.leader_state().clock.issue(sequence, wall, after);
@@ -229,7 +229,7 @@ impl Proposer {
         }
         if before < sequencer.bytes() {
             building.room.push(room);
-            building.awaited |= !moves_rows;
+            building.awaited |= is_of_client;
         }
     }
 
@@ -359,6 +359,12 @@ impl Proposer {
     }
 }
 
+/// Whether a client waits for the transaction. Copies give way to these, and not to their own
+/// writes.
+fn is_of_client(tx: &Transaction) -> bool {
+    tx.ops.first().is_some_and(|op| !op.table.is_reserved() && Origin::is_local(op.origin))
+}
+
 /// Puts a request into the lock queue.
 fn enqueue(
     sequencer: &mut Sequencer,
@@ -378,4 +384,25 @@ fn enqueue(
     request.admitted = false;
     let rows = request.transaction().map(rows_of).unwrap_or_default();
     lock_queue.push(rows, request.until, bytes, request);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skein_model::origin::CONFLICTS;
+    use skein_model::{RowOp, SiteId, TableId, WriteOp};
+
+    #[test]
+    fn links_and_the_server_itself_do_not_count_as_writers() {
+        let counts = |table, origin| {
+            let ops = vec![RowOp { origin, ..RowOp::new(table, "k".into(), WriteOp::Delete) }];
+            let id = TxId::from_be_bytes(&[1]);
+            is_of_client(&Transaction { id, id_from_client: false, condition: None, author: None, ops })
+        };
+        assert!(counts(TableId(1), None) && counts(TableId(1), Some(Origin::here(SiteId(2)))));
+        assert!(
+            !counts(CONFLICTS, None)
+                && !counts(TableId(1), Some(Origin { time: TxClock(1), site: SiteId(2) }))
+        );
+    }
 }

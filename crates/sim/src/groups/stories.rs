@@ -5,7 +5,7 @@ use super::{ending, judge};
 use crate::machine::EPOCH_MICROS;
 use crate::rng::Rng;
 use futures_util::future::join;
-use skein_backup::{BackupError, Job, Target};
+use skein_backup::{Job, Target};
 use skein_cell::geo::{GroupDocument, GroupMember, GroupStatus, NewWriter, SharedTable};
 use skein_cell::{AlertKind, Cell};
 use skein_model::{Cohort, TxClock, locked};
@@ -339,7 +339,7 @@ impl Stage {
             let random = || locked(&rng).draw();
             let job = Job { source: &cell, target: &target, random: &random, patience, progress: &|_| () };
             Box::pin(job.run(true)).await?;
-            Ok::<_, BackupError>(target.find("").await?.snapshot(None).await?)
+            target.find("").await?.snapshot(None).await
         };
         let snapshot = self.insist("a backup", 0, back_up).await?;
         self.pause(if self.plan.forgets { 4_000 } else { 2_000 }).await;

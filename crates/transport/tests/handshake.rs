@@ -249,7 +249,7 @@ async fn refusals_are_said_with_their_reason() {
     foreign.identity.cell = CellId(5);
     let cases = [
         (foreign, Reason::Cell),
-        (Hello { version_min: 7, version_max: 9, ..hello() }, Reason::Version),
+        (Hello { version_min: u16::MAX, version_max: u16::MAX, ..hello() }, Reason::Version),
         (Hello { expected: Some(HostId(4)), ..hello() }, Reason::Host),
         (Hello { identity: identity(1), ..hello() }, Reason::Duplicate),
     ];

@@ -222,7 +222,10 @@ impl Judge<'_> {
             let is_listed = |it: &Held| cell.strays.contains_key(&(it.origin, xxh3_64(&row.key)));
             for (at, version) in versions.iter().enumerate() {
                 let before = at.checked_sub(1).map(|at| &versions[at]);
-                if before.is_some_and(is_listed) {
+                // A merge also copies the deletion with which another cell has replaced a stray.
+                let is_copied_removal =
+                    at == 0 && version.origin.time == TxClock(1) && version.value.is_none();
+                if before.is_some_and(is_listed) || is_copied_removal {
                     continue;
                 }
                 ensure!(self.is_written(row, version), "no client has written {row:?} as {version:?}");

@@ -7,11 +7,13 @@ use std::process::Command;
 fn likely_seed(bug: Bug) -> u64 {
     match bug {
         Bug::ForgottenPromise | Bug::ForgottenOutcome | Bug::IgnoredHold => 3,
-        Bug::LostTableEvent | Bug::LostLogTail => 3,
+        Bug::LostTableEvent | Bug::ReadPastUndecided | Bug::IntervalWithoutCut => 3,
         Bug::StaleShown => 4,
-        Bug::LostDirectory | Bug::ExpiredShown => 5,
-        Bug::HastyAbort => 8,
-        Bug::LostChange => 11,
+        Bug::LostDirectory => 5,
+        Bug::LostCeiling | Bug::LostLogTail => 7,
+        Bug::LostChange => 18,
+        Bug::HastyAbort => 19,
+        Bug::ExpiredShown => 27,
         Bug::SkippedCut => 21,
         _ => 2,
     }

@@ -46,6 +46,11 @@ use tokio::time::Instant;
 /// A write waits for its cell to become the writer until this long before its deadline.
 const OPENS_WITHIN: Duration = Duration::from_millis(500);
 
+/// The deadline of one step of background work.
+fn soon() -> Instant {
+    Instant::now() + Duration::from_secs(10)
+}
+
 /// A handle on a cell, as one of its peers sees it. Clones share it.
 #[derive(Clone)]
 pub struct Cell {

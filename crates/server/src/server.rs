@@ -7,9 +7,9 @@ use crate::handlers::relay;
 use crate::http::route::Port;
 use crate::state::State;
 use crate::state::metrics::MetricsHandle;
+use futures_util::future::BoxFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use skein_cell::Cell;
-use std::future::Future;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -55,14 +55,11 @@ pub struct Server {
 
 impl Server {
     /// Binds both ports. Clients may connect from now on, and get answers once the server runs.
+    /// Needs a tokio runtime.
     ///
     /// Raises the process's limit of open files as far as permitted. If the limit is still too low,
     /// the server allows fewer connections than configured, so that the store has enough files.
-    pub async fn bind(
-        mut config: ServerConfig,
-        cell: Cell,
-        metrics: MetricsHandle,
-    ) -> Result<Server, BindError> {
+    pub fn bind(mut config: ServerConfig, cell: Cell, metrics: MetricsHandle) -> Result<Server, BindError> {
         fit_connections(&mut config, raise_open_files());
         let (data, http_addr) = listen(config.http_addr, "rows", "--http-addr")?;
         let (admin, admin_addr) = listen(config.admin_addr, "the administrator's pages", "--admin-addr")?;
@@ -89,7 +86,12 @@ impl Server {
     /// Serves until `shutdown` completes. Then `/health/ready` turns 503 and the data port accepts
     /// no more connections. Requests in flight may finish within the grace period, and the rest is
     /// cut. The admin port answers until the data port has no connections left.
-    pub async fn run(self, shutdown: impl Future<Output = ()>) {
+    pub fn run(self, shutdown: BoxFuture<'_, ()>) -> BoxFuture<'_, ()> {
+        // Without the boxes, each calling crate would compile all handlers again.
+        Box::pin(self.serve_until(shutdown))
+    }
+
+    async fn serve_until(self, shutdown: BoxFuture<'_, ()>) {
         let Server { state, data, admin, .. } = self;
         let (stop_data, data_stopped) = watch::channel(());
         let (stop_admin, admin_stopped) = watch::channel(());

@@ -118,10 +118,10 @@ async fn peer(stage: Rc<Stage>, index: usize) -> turmoil::Result {
     }
     if let Some(snapshot) = region.backup.take() {
         let shape = RestoreOptions { cohorts: 1 << stage.draw(2), history: stage.draw(2) == 0 };
-        let restored = Box::pin(skein_cell::restore(options()?, &snapshot, shape, &|_| ())).await;
+        let restored = skein_cell::restore(options()?, &snapshot, shape, &|_| ()).await;
         restored.map_err(|error| format!("the restore failed: {error}"))?;
     }
-    let cell = Box::pin(Cell::open(options()?)).await?;
+    let cell = Cell::open(options()?).await?;
     let ((jobs, mut next_job), mut requests) = (unbounded_channel(), stage.wan.listen(number, index));
     stage.jobs.borrow_mut().insert(index, jobs);
     for _ in 0..if region.machines.len() == 1 { 2 } else { 1 } {

@@ -76,7 +76,7 @@ impl System for Whole {
     async fn open(&self, place: Place) -> Result<Rc<WholePeer>, NoStart> {
         let machine = place.machine.clone();
         let (options, log) = options(&place, CELL)?;
-        let opened = Box::pin(Cell::open(options)).await;
+        let opened = Cell::open(options).await;
         let cell = opened.map_err(|error| NoStart { damaged: error.is_damage(), why: error.to_string() })?;
         if machine.changes_drives() {
             tokio::spawn(super::drives::shuffle(cell.clone(), machine.clone(), place.seed));

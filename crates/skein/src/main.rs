@@ -54,6 +54,7 @@ mod users;
 
 use args::{Cli, Command};
 use clap::Parser as _;
+use std::pin::Pin;
 use std::process::ExitCode;
 use tokio::runtime::{Builder, Runtime};
 use trouble::{Exit, Trouble};
@@ -71,17 +72,13 @@ fn main() -> ExitCode {
             runtime.shutdown_timeout(std::time::Duration::from_secs(1));
             outcome
         }),
-        Command::DemoSweeper => {
-            small_runtime().and_then(|runtime| runtime.block_on(demo::directory::sweep()))
-        }
-        Command::Console(args) => {
-            small_runtime().and_then(|runtime| runtime.block_on(open_console::run(args)))
-        }
-        Command::Get(args) => small_runtime().and_then(|runtime| runtime.block_on(rows::get(args))),
-        Command::Put(args) => small_runtime().and_then(|runtime| runtime.block_on(rows::put(args))),
-        Command::Delete(args) => small_runtime().and_then(|runtime| runtime.block_on(rows::delete(args))),
-        Command::History(args) => small_runtime().and_then(|runtime| runtime.block_on(rows::history(args))),
-        Command::Watch(args) => small_runtime().and_then(|runtime| runtime.block_on(rows::watch(args))),
+        Command::DemoSweeper => run(Box::pin(demo::directory::sweep())),
+        Command::Console(args) => run(Box::pin(open_console::run(args))),
+        Command::Get(args) => run(Box::pin(rows::get(args))),
+        Command::Put(args) => run(Box::pin(rows::put(args))),
+        Command::Delete(args) => run(Box::pin(rows::delete(args))),
+        Command::History(args) => run(Box::pin(rows::history(args))),
+        Command::Watch(args) => run(Box::pin(rows::watch(args))),
         Command::Completions(args) => completions::run(&args),
         Command::Man(args) => man::run(&args),
         Command::Init(args) => init::run(&args),
@@ -92,20 +89,20 @@ fn main() -> ExitCode {
             runtime.shutdown_background();
             outcome
         }),
-        Command::Export(args) => small_runtime().and_then(|runtime| runtime.block_on(export::run(args))),
-        Command::Backup(args) => small_runtime().and_then(|runtime| runtime.block_on(backup::run(args))),
+        Command::Export(args) => run(Box::pin(export::run(args))),
+        Command::Backup(args) => run(Box::pin(backup::run(args))),
         Command::Restore(args) => restore::run(&args),
-        Command::Rewind(args) => small_runtime().and_then(|runtime| runtime.block_on(restore::rewind(args))),
-        Command::Status(args) => small_runtime().and_then(|runtime| runtime.block_on(status::run(args))),
-        Command::Atlas(args) => small_runtime().and_then(|runtime| runtime.block_on(atlas::run(args))),
-        Command::Table(args) => small_runtime().and_then(|runtime| runtime.block_on(table::run(args))),
-        Command::Group(args) => small_runtime().and_then(|runtime| runtime.block_on(groups::run(args))),
-        Command::Drain(args) => small_runtime().and_then(|runtime| runtime.block_on(peers::drain(args))),
-        Command::Drive(args) => small_runtime().and_then(|runtime| runtime.block_on(drive::run(args))),
-        Command::Rejoin(args) => small_runtime().and_then(|runtime| runtime.block_on(peers::rejoin(args))),
-        Command::Forget(args) => small_runtime().and_then(|runtime| runtime.block_on(peers::forget(args))),
-        Command::User(args) => small_runtime().and_then(|runtime| runtime.block_on(users::run(args))),
-        Command::Audit(args) => small_runtime().and_then(|runtime| runtime.block_on(audit::run(args))),
+        Command::Rewind(args) => run(Box::pin(restore::rewind(args))),
+        Command::Status(args) => run(Box::pin(status::run(args))),
+        Command::Atlas(args) => run(Box::pin(atlas::run(args))),
+        Command::Table(args) => run(Box::pin(table::run(args))),
+        Command::Group(args) => run(Box::pin(groups::run(args))),
+        Command::Drain(args) => run(Box::pin(peers::drain(args))),
+        Command::Drive(args) => run(Box::pin(drive::run(args))),
+        Command::Rejoin(args) => run(Box::pin(peers::rejoin(args))),
+        Command::Forget(args) => run(Box::pin(peers::forget(args))),
+        Command::User(args) => run(Box::pin(users::run(args))),
+        Command::Audit(args) => run(Box::pin(audit::run(args))),
         Command::Cert(args) => cert::run(&args),
         Command::Tickets(args) => tickets::run(&args),
         Command::Doctor(args) => doctor::run(&args),
@@ -115,7 +112,7 @@ fn main() -> ExitCode {
                 .map(|()| Exit::Done)
                 .map_err(|e| Trouble::new(Exit::Failed, "the benchmark failed").because_of(&e))
         }),
-        Command::Flock(args) => small_runtime().and_then(|runtime| runtime.block_on(flock::run(args))),
+        Command::Flock(args) => run(Box::pin(flock::run(args))),
         Command::FlockLab(args) => small_runtime().and_then(|runtime| {
             let outcome = runtime.block_on(flock_lab::run(args));
             // Do not wait for a simulation that is still running: its result has no reader.
@@ -130,6 +127,11 @@ fn main() -> ExitCode {
             trouble.exit().into()
         }
     }
+}
+
+/// Runs a command that only talks to a server. The box lets all commands share the runtime's code.
+fn run(command: Pin<Box<dyn Future<Output = Result<Exit, Trouble>>>>) -> Result<Exit, Trouble> {
+    small_runtime()?.block_on(command)
 }
 
 /// A single-threaded runtime for the commands that only talk to a server.

@@ -360,7 +360,7 @@ async fn serve(
         shutdown_grace: GRACE,
         ..ServerConfig::default()
     };
-    let server = match Server::bind(server_config, cell.clone(), metrics).await {
+    let server = match Server::bind(server_config, cell.clone(), metrics) {
         Ok(server) => server,
         Err(e) => {
             cell.shutdown(GRACE).await;
@@ -412,7 +412,7 @@ async fn serve(
         // The server still accepts requests here. It forwards them to the new leaders.
         cell.step_down(HAND_OVER_WITHIN).await;
     };
-    server.run(leaving).await;
+    server.run(Box::pin(leaving)).await;
     notifying.abort();
     let lost = match displaced.get() {
         Some(Displaced::Directory(why)) => Some(why.clone()),

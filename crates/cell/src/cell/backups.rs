@@ -8,7 +8,7 @@ pub use scheduler::BackupStatus;
 
 use crate::catalog::backups::{BackupChange, BackupSchedule};
 use crate::catalog::{CatalogError, Command, Freshness};
-use crate::cell::Cell;
+use crate::cell::{Cell, soon};
 use crate::peer::routing::router::unexpected;
 use crate::rules::api::{ScanRequest, ScanWindow, TxOutcome};
 use crate::rules::wire::{RowRequest, RowResponse};
@@ -27,8 +27,6 @@ use tokio::time::Instant;
 
 /// The table in which the cell notes the backups that it wrote, and the state of each target.
 const BACKUPS: TableId = TableId(MARKERS.0 + 2);
-/// The timeout of one step.
-const WITHIN: Duration = Duration::from_secs(10);
 /// A page ends when it has this many bytes before compression.
 const PAGE_BYTES: u64 = 8 << 20;
 /// A page of outcomes ends after this time. Its scan may pass many records that backups leave out.
@@ -37,10 +35,6 @@ const PAGE_WITHIN: Duration = Duration::from_secs(1);
 const CHUNK_BYTES: usize = 256 << 10;
 /// The longest life of a pin.
 const PIN_LASTS_MAX: Duration = Duration::from_secs(3 * 86_400);
-
-fn soon() -> Instant {
-    Instant::now() + WITHIN
-}
 
 impl Source for Cell {
     fn ask(&self, request: Request) -> BoxFuture<'_, Result<Response, SourceError>> {

@@ -17,7 +17,7 @@ pub(super) use runner::run;
 pub use writers::NewWriter;
 
 use crate::catalog::{CatalogError, Command};
-use crate::cell::Cell;
+use crate::cell::{Cell, soon};
 use crate::rules::api::{ScanRequest, ScanWindow, TxOutcome};
 use crate::rules::geo::document::GroupDocument;
 use crate::rules::geo::group::{GeoGroup, digest};
@@ -31,15 +31,7 @@ use skein_cohort::RequestError;
 use skein_model::{KeyRange, Pick, RowOp, TableId, Transaction, TxClock};
 use skein_storage::blocking;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
-
-/// The timeout of one step within this cell.
-const WITHIN: Duration = Duration::from_secs(10);
-
-fn soon() -> Instant {
-    Instant::now() + WITHIN
-}
 
 /// Why something about a group has no result.
 #[derive(Debug, thiserror::Error)]

@@ -1,6 +1,7 @@
 //! How a peer stops.
 
 use crate::cell::Cell;
+use futures_util::future::BoxFuture;
 use skein_model::locked;
 use skein_storage::blocking;
 use std::time::Duration;
@@ -18,10 +19,12 @@ impl Cell {
     /// tells the other peers that it leads nothing until its next start. Rows are still served, so
     /// clients hardly notice. But a request for a cohort without a leader now fails at once,
     /// because it would delay the end.
-    pub async fn step_down(&self, within: Duration) {
-        self.peer.gossip.leave();
-        self.peer.hand_over_all(within).await;
-        self.peer.router.leaders().stop_waiting();
+    pub fn step_down(&self, within: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.peer.gossip.leave();
+            self.peer.hand_over_all(within).await;
+            self.peer.router.leaders().stop_waiting();
+        })
     }
 
     /// Hands over everything that this peer leads, waits for running work for at most `grace`, and
@@ -30,7 +33,11 @@ impl Cell {
     /// Returns `false` if the disk does not respond. Then the process has to end without dropping
     /// the cell, because the drop would wait for the disk. After `true` within `grace`, nothing of
     /// this cell uses the directory any more.
-    pub async fn shutdown(&self, grace: Duration) -> bool {
+    pub fn shutdown(&self, grace: Duration) -> BoxFuture<'_, bool> {
+        Box::pin(self.close_unless_disk_hangs(grace))
+    }
+
+    async fn close_unless_disk_hangs(&self, grace: Duration) -> bool {
         // Closing the stores may take long. Writing a small file shows quickly whether the disk
         // hangs, which an idle log does not notice.
         match tokio::time::timeout(HANGS_AFTER, self.peer.marks.keep()).await {

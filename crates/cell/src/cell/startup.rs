@@ -26,6 +26,7 @@ use crate::peer::state::PeerState;
 use crate::rules::alerts::AlertKind;
 use crate::tasks::hail_file::HailFile;
 use crate::tasks::{self, advertised_addr};
+use futures_util::future::BoxFuture;
 use skein_cohort::{record_replica, remove_replica};
 use skein_flock::Peer;
 use skein_model::locked;
@@ -60,7 +61,12 @@ impl Cell {
     /// rows are served when this returns. Otherwise the peer looks for others in the background.
     ///
     /// `docs/FORMAT.md` describes the store's directory.
-    pub async fn open(options: CellOptions) -> Result<Cell, OpenError> {
+    pub fn open(options: CellOptions) -> BoxFuture<'static, Result<Cell, OpenError>> {
+        // Without the box, each calling crate would compile all tasks of a peer again.
+        Box::pin(Cell::assemble(options))
+    }
+
+    async fn assemble(options: CellOptions) -> Result<Cell, OpenError> {
         let me = ReplicaAddr { store: options.store, host: options.host };
         let (drives, log) = open_drives(&options).await?;
         let disk_space = DiskSpace::new(drives.log_disk(), options.disk_reserve_bytes);
@@ -172,35 +178,37 @@ impl Cell {
         let weak = || Arc::downgrade(peer);
         let stopping = || peer.stopping.subscribe();
         let interval = peer.options.horizon_interval;
+        // One type for all tasks, so that the runtime's code for a task is compiled once.
+        let spawn = |task: BoxFuture<'static, ()>| tokio::spawn(task);
         let mut started = vec![
-            tokio::spawn(tasks::replicas::run(weak(), stopping())),
-            tokio::spawn(tasks::clocks::run(weak(), stopping())),
-            tokio::spawn(tasks::marks::run(weak(), peer.marks.clone(), stopping())),
-            tokio::spawn(tasks::leader_tasks::run(weak(), stopping())),
-            tokio::spawn(tasks::disk_health::run(weak(), stopping())),
-            tokio::spawn(tasks::drive_checks::run(weak(), stopping())),
-            tokio::spawn(tasks::drive_moves::run(weak(), stopping())),
-            tokio::spawn(tasks::log_reclaim::run(weak(), stopping())),
-            tokio::spawn(tasks::retention::run(weak(), interval, stopping())),
-            tokio::spawn(tasks::reclaim::run(weak(), interval, stopping())),
-            tokio::spawn(tasks::resharding::run(weak(), stopping())),
-            tokio::spawn(tasks::closed_times::run(weak(), peer.read_demand.clone(), stopping())),
-            tokio::spawn(tasks::checks::run(weak(), stopping())),
-            tokio::spawn(tasks::tokens::run(weak(), stopping())),
-            tokio::spawn(tasks::expiry::run(weak(), stopping())),
-            tokio::spawn(tasks::facts::run(weak(), stopping())),
+            spawn(Box::pin(tasks::replicas::run(weak(), stopping()))),
+            spawn(Box::pin(tasks::clocks::run(weak(), stopping()))),
+            spawn(Box::pin(tasks::marks::run(weak(), peer.marks.clone(), stopping()))),
+            spawn(Box::pin(tasks::leader_tasks::run(weak(), stopping()))),
+            spawn(Box::pin(tasks::disk_health::run(weak(), stopping()))),
+            spawn(Box::pin(tasks::drive_checks::run(weak(), stopping()))),
+            spawn(Box::pin(tasks::drive_moves::run(weak(), stopping()))),
+            spawn(Box::pin(tasks::log_reclaim::run(weak(), stopping()))),
+            spawn(Box::pin(tasks::retention::run(weak(), interval, stopping()))),
+            spawn(Box::pin(tasks::reclaim::run(weak(), interval, stopping()))),
+            spawn(Box::pin(tasks::resharding::run(weak(), stopping()))),
+            spawn(Box::pin(tasks::closed_times::run(weak(), peer.read_demand.clone(), stopping()))),
+            spawn(Box::pin(tasks::checks::run(weak(), stopping()))),
+            spawn(Box::pin(tasks::tokens::run(weak(), stopping()))),
+            spawn(Box::pin(tasks::expiry::run(weak(), stopping()))),
+            spawn(Box::pin(tasks::facts::run(weak(), stopping()))),
         ];
         if peer.options.links.is_some() {
-            started.push(tokio::spawn(super::geo::run(weak(), stopping())));
+            started.push(spawn(Box::pin(super::geo::run(weak(), stopping()))));
         }
         if let Some(gossip) = gossip {
             started.push(gossip);
-            started.extend(lan.map(|lan| tokio::spawn(tasks::lan_search::run(weak(), lan, stopping()))));
+            started.extend(lan.map(|lan| spawn(Box::pin(tasks::lan_search::run(weak(), lan, stopping())))));
             if peer.options.hails_names() {
-                started.push(tokio::spawn(tasks::hailed_names::run(weak(), stopping())));
+                started.push(spawn(Box::pin(tasks::hailed_names::run(weak(), stopping()))));
             }
-            started.push(tokio::spawn(tasks::catalog_spread::run(weak(), stopping())));
-            started.push(tokio::spawn(tasks::disk_space::run(weak(), stopping())));
+            started.push(spawn(Box::pin(tasks::catalog_spread::run(weak(), stopping()))));
+            started.push(spawn(Box::pin(tasks::disk_space::run(weak(), stopping()))));
         }
         *locked(&peer.tasks) = started;
         Ok(())

@@ -48,7 +48,7 @@ async fn start(drives: &MemDrives) -> Cell {
         disk_reserve_bytes: 1,
         ..CellOptions::new("/a".into(), HostId(1), CellId(1))
     };
-    Box::pin(Cell::open(options)).await.unwrap()
+    Cell::open(options).await.unwrap()
 }
 
 async fn stop(cell: Cell) {

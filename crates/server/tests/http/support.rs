@@ -58,14 +58,14 @@ impl Running {
         let shared = config.clone();
         let (cell, server) = runtime.block_on(async move {
             let cell = Cell::open(options).await.unwrap();
-            let server = Server::bind(shared, cell.clone(), metrics).await.unwrap();
+            let server = Server::bind(shared, cell.clone(), metrics).unwrap();
             (cell, server)
         });
         let (data, admin) = (server.http_addr(), server.admin_addr());
         let (stop, stopped) = oneshot::channel();
-        let server = runtime.spawn(server.run(async move {
+        let server = runtime.spawn(server.run(Box::pin(async move {
             let _ = stopped.await;
-        }));
+        })));
         Running { data, admin, config, stop: Some(stop), server: Some(server), cell, runtime, _dir: dir }
     }
 

@@ -9,7 +9,7 @@ use crate::cell::Cell;
 use crate::peer::options::CellOptions;
 use crate::rules::api::ScanRequest;
 use bytes::Bytes;
-use futures_util::future::{join, try_join_all};
+use futures_util::future::{LocalBoxFuture, join, try_join_all};
 use skein_backup::block::Digest;
 use skein_backup::source::CATALOG_KEYS;
 use skein_backup::{BackupError, Progress, Snapshot};
@@ -37,7 +37,16 @@ pub struct RestoreOptions {
 }
 
 /// Restores a snapshot into the new directory that `options` name.
-pub async fn restore(
+pub fn restore<'a>(
+    options: CellOptions,
+    snapshot: &'a Snapshot,
+    shape: RestoreOptions,
+    progress: Progress<'a>,
+) -> LocalBoxFuture<'a, Result<(), RestoreError>> {
+    Box::pin(fill(options, snapshot, shape, progress))
+}
+
+async fn fill(
     options: CellOptions,
     snapshot: &Snapshot,
     RestoreOptions { cohorts, history }: RestoreOptions,
@@ -94,7 +103,14 @@ pub async fn restore(
 
 /// Opens a restored directory, and compares the digest of each table, and that of the outcomes,
 /// with the snapshot's.
-pub async fn compare_restored(options: CellOptions, snapshot: &Snapshot) -> Result<(), RestoreError> {
+pub fn compare_restored(
+    options: CellOptions,
+    snapshot: &Snapshot,
+) -> LocalBoxFuture<'_, Result<(), RestoreError>> {
+    Box::pin(compare(options, snapshot))
+}
+
+async fn compare(options: CellOptions, snapshot: &Snapshot) -> Result<(), RestoreError> {
     let cell = open(options).await?;
     let compared = async {
         for table in snapshot.tables().into_iter().chain([OUTCOMES]) {

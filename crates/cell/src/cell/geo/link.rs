@@ -90,7 +90,7 @@ impl GeoLink<'_> {
         let waits = !memory.is_busy && !group.ranges.iter().any(|range| range.is_opening(&group.me));
         memory.is_busy = false;
         let (state, mut merges) = self.pull(&group, site, TxClock::MAX, waits, memory).await?;
-        let own = self.cell.home().site;
+        let own = self.run.home.site;
         let is_silent =
             |it: &&SiteId| (**it != own || planted::is(Bug::OwnWritesAgain)) && self.run.is_silent(**it);
         // The other cell lacks the writes that have lost to its own. So it passes on only what it
@@ -104,10 +104,7 @@ impl GeoLink<'_> {
             }
         }
         merges.extend(&memory.lapsed);
-        let cleans_here = |it: &GroupRange| {
-            it.awaits_cleaning(&group.me)
-                && it.epochs.as_ref().is_some_and(|it| it.last_open() == self.source)
-        };
+        let cleans_here = |it: &GroupRange| it.is_cleaned_from(self.source, &group.me);
         merges.extend(group.ranges.iter().enumerate().filter(|(_, it)| cleans_here(it)).map(|(at, _)| at));
         let needed = merges.clone();
         merges.extend(self.run.merges_from(self.source));

@@ -53,8 +53,7 @@ impl GeoLink<'_> {
         is_needed: bool,
     ) -> Result<Option<bool>, GeoError> {
         let range = group.ranges.get(position).ok_or(GeoError::Changed)?;
-        let is_cleaner = range.awaits_cleaning(&group.me)
-            && range.epochs.as_ref().is_some_and(|it| it.last_open() == self.source);
+        let is_cleaner = range.is_cleaned_from(self.source, &group.me);
         if range.cleaning.is_some() && !is_cleaner {
             self.run.end_merge(self.source, position);
             return Ok(None);

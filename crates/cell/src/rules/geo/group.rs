@@ -130,6 +130,11 @@ impl GroupRange {
         self.cleaning.is_some() && !self.adopts_strays(me)
     }
 
+    /// Whether the merge that replaces this cell's stray writes has to come from `source`.
+    pub(crate) fn is_cleaned_from(&self, source: &str, me: &str) -> bool {
+        self.awaits_cleaning(me) && self.epochs.as_ref().is_some_and(|it| it.last_open() == source)
+    }
+
     /// Whether this cell may have stray writes although its own rows are the valid ones. No other
     /// cell can replace them then, so it writes them again.
     pub fn adopts_strays(&self, me: &str) -> bool {

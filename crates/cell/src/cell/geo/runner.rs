@@ -308,9 +308,7 @@ impl GroupRun {
             cell.change_group(&self.name, GeoChange::Pin(low), soon()).await?;
             *pinned = Some(Instant::now());
         }
-        let mut noted = cell.noted(&group, ProgressKey::Report, None).await?;
-        noted.value = Some((cell.peer.wall(), links));
-        cell.commit(vec![noted.op()]).await.map(drop)
+        cell.put_progress(&group, ProgressKey::Report, Some(&(cell.peer.wall(), links))).await
     }
 
     fn low_watermark(&self, group: &GeoGroup, progress: &GroupProgress, links: &[LinkStatus]) -> TxClock {

@@ -7,7 +7,7 @@ use super::{GeoError, copied_scan, soon};
 use crate::cell::Cell;
 use crate::rules::geo::compare::{
     BUCKETS_MAX, BothMarks, CheckAnswer, CheckQuestion, DifferenceKind, KeySpan, RowHashing, RowVerdict,
-    SeenVersion, SpanExtent, SpanWanted, SuspectRow, unsent_after,
+    SPAN_ROWS, SeenVersion, SpanExtent, SpanWanted, SuspectRow, unsent_after,
 };
 use crate::rules::geo::document::Share;
 use crate::rules::geo::findings::{CheckProgress, CheckRequest, CheckResult, CheckStep, RowDifference};
@@ -28,8 +28,7 @@ use tokio::time::{Instant, sleep};
 const STEP: Duration = Duration::from_secs(3);
 /// The same for the number of differences that it has found.
 const DIFFERENCES_MAX: usize = 50_000;
-/// A span ends after this many versions, bytes of keys, or time. The other cell allows for more.
-const SPAN_ROWS: usize = 100_000;
+/// A span also ends after this many bytes of keys, or this time. The other cell allows for more.
 const SPAN_BYTES: usize = 4 << 20;
 const SPAN_TIME: Duration = Duration::from_secs(1);
 /// How many more versions the other cell reads for a span before it ends the span early.

@@ -2,6 +2,7 @@
 //! how.
 
 use super::listings::{ListPage, StrayEntry};
+use super::messages::at_most;
 use super::watermarks::Watermarks;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,8 @@ use std::hash::Hasher;
 const BUCKET_ROWS: usize = 100;
 /// The most buckets of a span.
 pub(crate) const BUCKETS_MAX: usize = 1 << 10;
+/// The most versions in a span of the cell that asks.
+pub(crate) const SPAN_ROWS: usize = 100_000;
 
 /// What a check or a listing asks another cell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +25,11 @@ pub(crate) enum CheckQuestion {
     /// The sums of the buckets of a span, unless the whole span has this sum.
     Sums { span: SpanWanted, sum: u64 },
     /// How some buckets differ from those of the sender.
-    Buckets { span: SpanWanted, known: Fingerprints },
+    Buckets {
+        span: SpanWanted,
+        #[serde(deserialize_with = "of_one_span")]
+        known: Fingerprints,
+    },
     /// Whether a range still has all tombstones after this time.
     Remembers { range: usize, since: TxClock },
     /// Conflicts, from a key of their table on.
@@ -47,6 +54,15 @@ pub(crate) enum CheckAnswer {
 
 /// For some buckets, 32 bits of the hash of each row. Arrays take less room than numbers.
 pub(crate) type Fingerprints = BTreeMap<usize, BTreeSet<[u8; 4]>>;
+
+/// Refuses more fingerprints than a span has. In memory they take many times their bytes.
+fn of_one_span<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Fingerprints, D::Error> {
+    let buckets: Vec<(usize, Vec<[u8; 4]>)> = at_most(BUCKETS_MAX, from)?;
+    if SPAN_ROWS < buckets.iter().map(|(_, prints)| prints.len()).sum() {
+        return Err(serde::de::Error::custom("more fingerprints than a span has rows"));
+    }
+    Ok(buckets.into_iter().map(|(bucket, prints)| (bucket, prints.into_iter().collect())).collect())
+}
 
 /// Consecutive keys of a range, and how to read them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,6 +89,7 @@ pub(crate) struct BucketDifference {
     /// Those of the cell that answers.
     extra: Vec<(Bytes, SeenVersion)>,
     /// Those of the cell that asks.
+    #[serde(deserialize_with = "of_one_span")]
     lacking: Fingerprints,
 }
 
@@ -331,7 +348,7 @@ pub(crate) fn unsent_after(ahead: &Watermarks, behind: &Watermarks) -> Option<Tx
 mod tests {
     use super::DifferenceKind::*;
     use super::*;
-    use crate::rules::geo::messages::pack;
+    use crate::rules::geo::messages::{QUESTION_BYTES_MAX, pack, unpack};
     use proptest::prelude::*;
     use skein_model::SiteId;
 
@@ -389,6 +406,19 @@ mod tests {
         let (suspects, bytes) = exchange(&span(rows(1)), &span(rows(2)));
         assert_eq!(suspects.len(), 10);
         assert!(bytes < 14_000, "{bytes}");
+    }
+
+    #[test]
+    fn a_question_with_more_fingerprints_than_a_span_has_is_refused() {
+        let is_decoded = |buckets: usize, prints: u32| {
+            let known = (0..buckets).map(|it| (it, (0..prints).map(u32::to_le_bytes).collect())).collect();
+            let (keys, at) = (KeyRange::ALL, TxClock(1));
+            let span = SpanWanted { range: 0, keys, at, rows_max: 1, buckets: 1, hashing: HASHING };
+            let question = CheckQuestion::Buckets { span, known };
+            unpack(&pack(&question), QUESTION_BYTES_MAX) == Ok(question)
+        };
+        assert!(is_decoded(BUCKETS_MAX, 1) && is_decoded(1_000, 100));
+        assert!(!is_decoded(BUCKETS_MAX + 1, 1) && !is_decoded(1_000, 101));
     }
 
     #[test]

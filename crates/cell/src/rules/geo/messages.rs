@@ -85,6 +85,7 @@ pub(crate) enum Question {
         at: Option<TxClock>,
         from: Bytes,
         /// The values of the versions that these cover are withheld.
+        #[serde(deserialize_with = "few_marks")]
         have: Watermarks,
     },
     /// The newest versions of some rows.
@@ -104,6 +105,7 @@ pub(crate) enum Question {
 pub(crate) struct ChangesWanted {
     pub(crate) site: SiteId,
     /// For each range, the origin time after which writes are wanted.
+    #[serde(deserialize_with = "few")]
     pub(crate) after: Vec<TxClock>,
     /// The latest origin time that the target's clock accepts.
     pub(crate) until: TxClock,
@@ -229,24 +231,36 @@ impl Copied {
 
 /// Decodes a list whose elements take far more memory than bytes on the wire.
 fn few<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Vec<T>, D::Error> {
-    const ELEMENTS_MAX: usize = 256 << 10;
-    struct Few<T>(Vec<T>);
+    at_most(256 << 10, from)
+}
+
+fn few_marks<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Watermarks, D::Error> {
+    Ok(Watermarks(few::<D, (SiteId, TxClock)>(from)?.into_iter().collect()))
+}
+
+/// Decodes a list, and refuses a longer one before it takes memory. Postcard encodes a map as the
+/// list of its pairs.
+pub(super) fn at_most<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
+    elements_max: usize,
+    from: D,
+) -> Result<Vec<T>, D::Error> {
+    struct Few<T>(Vec<T>, usize);
     impl<'de, T: Deserialize<'de>> serde::de::Visitor<'de> for Few<T> {
         type Value = Vec<T>;
         fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            write!(f, "at most {ELEMENTS_MAX} elements")
+            write!(f, "at most {} elements", self.1)
         }
         fn visit_seq<A: serde::de::SeqAccess<'de>>(mut self, mut list: A) -> Result<Vec<T>, A::Error> {
             while let Some(element) = list.next_element()? {
-                if self.0.len() == ELEMENTS_MAX {
-                    return Err(serde::de::Error::invalid_length(ELEMENTS_MAX + 1, &self));
+                if self.0.len() == self.1 {
+                    return Err(serde::de::Error::invalid_length(self.1 + 1, &self));
                 }
                 self.0.push(element);
             }
             Ok(self.0)
         }
     }
-    from.deserialize_seq(Few(Vec::new()))
+    from.deserialize_seq(Few(Vec::new(), elements_max))
 }
 
 /// Encodes a message. Blocks for as long as compression takes.

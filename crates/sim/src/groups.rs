@@ -3,7 +3,17 @@
 //! The seed chooses a story, the shapes of the cells, and the faults. The story is a future that
 //! the run polls between two steps of the network. It acts through jobs that run on peers.
 
+macro_rules! ensure {
+    ($holds:expr, $($why:tt)+) => {
+        match $holds {
+            true => {}
+            false => return Err(format!($($why)+)),
+        }
+    };
+}
+
 mod clients;
+mod drills;
 mod ending;
 mod judge;
 mod stage;
@@ -12,6 +22,7 @@ mod wan;
 
 use super::machine::{EPOCH_MICROS, Machine};
 use super::net::SimNetwork;
+use super::process::What;
 use super::system::Place;
 use super::trace::Trace;
 use super::world::{Failure, Outcome, PEER_PORT};
@@ -27,13 +38,13 @@ use tokio::sync::mpsc::unbounded_channel;
 use tokio::task::spawn_local;
 
 /// A one-line summary of the plan of a seed.
-pub fn brief(seed: u64) -> String {
-    format!("{:?}", GroupPlan::draw(seed))
+pub fn brief(what: What, seed: u64) -> String {
+    format!("{:?}", GroupPlan::draw(what, seed))
 }
 
 /// Runs a seed.
-pub fn simulate(seed: u64, trace: Trace) -> Result<Outcome, Box<Failure>> {
-    let stage = Rc::new(Stage::new(seed, trace));
+pub fn simulate(what: What, seed: u64, trace: Trace) -> Result<Outcome, Box<Failure>> {
+    let stage = Rc::new(Stage::new(GroupPlan::draw(what, seed), seed, trace));
     super::panics::watch();
     let judged = carry_out(&stage);
     super::panics::stop();

@@ -29,6 +29,10 @@ pub enum What {
     Cohorts,
     /// Two or three cells in a group.
     Groups,
+    /// A short story of a group: a region is destroyed right after a write has got its second copy.
+    Loss,
+    /// The other short stories of a group, in turn.
+    Drills,
 }
 
 impl What {
@@ -38,6 +42,8 @@ impl What {
             What::Cell => "cell",
             What::Cohorts => "cohorts",
             What::Groups => "groups",
+            What::Loss => "loss",
+            What::Drills => "drills",
         }
     }
 
@@ -45,7 +51,7 @@ impl What {
     pub fn plan(self, seed: u64) -> String {
         match self {
             What::Cell | What::Cohorts => Plan::draw(seed).brief(),
-            What::Groups => groups::brief(seed),
+            What::Groups | What::Loss | What::Drills => groups::brief(self, seed),
         }
     }
 }
@@ -148,7 +154,7 @@ fn here(what: What, seed: u64, print: Print, moved: Arc<AtomicU64>) -> Report {
     let result = match what {
         What::Cell => whole::simulate(plan, trace),
         What::Cohorts => cohorts::simulate(plan, trace),
-        What::Groups => groups::simulate(seed, trace),
+        What::Groups | What::Loss | What::Drills => groups::simulate(what, seed, trace),
     };
     let (outcome, why) = match result {
         Ok(outcome) => (outcome, None),

@@ -130,15 +130,26 @@ async fn equal(stage: &Stage) -> Result<(), String> {
             return Err(format!("rows travel, or the writers differ: {status:?}"));
         }
     }
+    equal_heads(stage).await.map(drop)
+}
+
+/// The newest version of each row in a region, without its local time.
+pub async fn heads(stage: &Stage, region: usize) -> Result<HeldRows, String> {
+    let mut heads = stage.on(region, async |cell| rows(&cell, Pick::Latest).await).await?;
+    heads.values_mut().flatten().for_each(|it| it.time = TxClock::ZERO);
+    Ok(heads)
+}
+
+/// The [`heads`] of all regions, if they are the same.
+pub async fn equal_heads(stage: &Stage) -> Result<HeldRows, String> {
     let mut first = None;
     for region in stage.living() {
-        let mut heads = stage.on(region, async |cell| rows(&cell, Pick::Latest).await).await?;
-        heads.values_mut().flatten().for_each(|it| it.time = TxClock::ZERO);
+        let heads = heads(stage, region).await?;
         let first = first.get_or_insert_with(|| heads.clone());
         if let Some(row) = first.keys().chain(heads.keys()).find(|row| first.get(row) != heads.get(row)) {
             let name = stage.regions[region].name;
             return Err(format!("{row:?} is {:?}, but in {name} {:?}", first.get(row), heads.get(row)));
         }
     }
-    Ok(())
+    Ok(first.unwrap_or_default())
 }

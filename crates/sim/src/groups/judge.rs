@@ -32,15 +32,6 @@ struct Judge<'a> {
     rows: BTreeMap<&'a Row, Vec<RowWrite<'a>>>,
 }
 
-macro_rules! ensure {
-    ($holds:expr, $($why:tt)+) => {
-        match $holds {
-            true => {}
-            false => return Err(format!($($why)+)),
-        }
-    };
-}
-
 /// The error describes the first broken promise.
 pub fn judge(stage: &Stage, cells: &[Remains]) -> Result<(), String> {
     if stage.plan.story == Story::Quarrel {

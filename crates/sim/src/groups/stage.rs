@@ -3,6 +3,7 @@
 use super::clients::ClientWrite;
 use super::wan::Wan;
 use crate::machine::Machine;
+use crate::process::What;
 use crate::rng::Rng;
 use crate::tally::Tally;
 use crate::trace::Trace;
@@ -46,6 +47,17 @@ pub enum Story {
     ClockAhead,
     Growth,
     Quarrel,
+    Drill(Drill),
+}
+
+/// A short story that makes its own few writes, and judges them itself. `drills.rs` tells each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Drill {
+    Loss,
+    LongCut,
+    Tie,
+    PeerAhead,
+    Quorum,
 }
 
 /// A run, as generated from its seed.
@@ -63,9 +75,35 @@ pub struct GroupPlan {
 }
 
 impl GroupPlan {
-    pub fn draw(seed: u64) -> GroupPlan {
+    fn of_drill(drill: Drill, mut rng: Rng) -> GroupPlan {
+        let mut small = || (1, 1 + usize::from(rng.one_in(4)));
+        let cells = match drill {
+            Drill::Loss | Drill::Quorum => vec![small(), small(), small()],
+            Drill::LongCut | Drill::Tie => vec![small(), small()],
+            Drill::PeerAhead => vec![(3, 2), (1, 1)],
+        };
+        GroupPlan {
+            story: Story::Drill(drill),
+            cells,
+            forgets: false,
+            keys: 0,
+            latency_millis: rng.between(10, 120),
+            skew_millis: if drill == Drill::Loss { [0, 300, 5_000][rng.below(3) as usize] } else { 0 },
+        }
+    }
+
+    pub fn draw(what: What, seed: u64) -> GroupPlan {
+        let rng = Rng::new(seed).fork("group", 0);
+        let drills = [Drill::LongCut, Drill::Tie, Drill::PeerAhead, Drill::Quorum];
+        match what {
+            What::Loss => GroupPlan::of_drill(Drill::Loss, rng),
+            What::Drills => GroupPlan::of_drill(drills[seed as usize % drills.len()], rng),
+            _ => GroupPlan::with_clients(seed, rng),
+        }
+    }
+
+    fn with_clients(seed: u64, mut rng: Rng) -> GroupPlan {
         use Story::*;
-        let mut rng = Rng::new(seed).fork("group", 0);
         let stories = [Faults, HandOvers, TakeOver, Lapse, Destruction, Restore, ClockAhead, Growth, Quarrel];
         let story = stories[seed as usize % stories.len()];
         let count = if matches!(story, Destruction | ClockAhead | Growth) { 3 } else { rng.between(2, 3) };
@@ -173,8 +211,8 @@ pub fn soon() -> Instant {
 }
 
 impl Stage {
-    pub fn new(seed: u64, trace: Trace) -> Stage {
-        let (plan, mut rng) = (GroupPlan::draw(seed), Rng::new(seed).fork("stage", 0));
+    pub fn new(plan: GroupPlan, seed: u64, trace: Trace) -> Stage {
+        let mut rng = Rng::new(seed).fork("stage", 0);
         let (now, mut machines, mut regions) = (Arc::new(AtomicU64::new(0)), Vec::new(), Vec::new());
         let spare = (plan.story == Story::Restore).then_some(&(1, 0));
         for (number, (peers, _)) in plan.cells.iter().chain(spare).enumerate() {
@@ -198,13 +236,13 @@ impl Stage {
         }
         Stage {
             wan: Wan::new(rng.fork("wan", 0), plan.latency_millis),
+            clients_run: Slot::new(!matches!(plan.story, Story::Drill(_))),
             plan,
             trace,
             now,
             regions,
             machines: RefCell::new(machines),
             jobs: RefCell::default(),
-            clients_run: Slot::new(true),
             rush: Slot::default(),
             writes: RefCell::default(),
             facts: RefCell::default(),
@@ -272,13 +310,17 @@ impl Stage {
         region: usize,
         job: impl AsyncFnOnce(Cell) -> Result<T, E> + 'static,
     ) -> Result<T, String> {
+        self.on_one_of(self.regions[region].machines.clone(), job).await
+    }
+
+    /// Runs a job on the peer of one of these machines.
+    pub async fn on_one_of<T: 'static, E: ToString>(
+        &self,
+        machines: Range<usize>,
+        job: impl AsyncFnOnce(Cell) -> Result<T, E> + 'static,
+    ) -> Result<T, String> {
         let (sender, result) = oneshot::channel();
-        let peers: Vec<_> = self
-            .jobs
-            .borrow()
-            .range(self.regions[region].machines.clone())
-            .map(|(_, it)| it.clone())
-            .collect();
+        let peers: Vec<_> = self.jobs.borrow().range(machines).map(|(_, it)| it.clone()).collect();
         let job: PeerJob = Box::new(move |cell| {
             Box::pin(async move { drop(sender.send(job(cell).await.map_err(|error| error.to_string()))) })
         });

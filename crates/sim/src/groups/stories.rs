@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::Duration;
 
-const HOUR_MICROS: i64 = 3_600_000_000;
+pub const HOUR_MICROS: i64 = 3_600_000_000;
 
 /// Founds the cells, tells the story of the plan, and judges the result.
 pub async fn tell(stage: &Stage) -> Result<(), String> {
@@ -31,8 +31,11 @@ pub async fn tell(stage: &Stage) -> Result<(), String> {
     for region in stage.living() {
         stage.admit_clients(region).await?;
     }
-    stage.pause(600).await;
+    if stage.clients_run.get() {
+        stage.pause(600).await;
+    }
     match plan.story {
+        Story::Drill(_) => stage.join(&stage.living(), 2).await?,
         Story::Growth => stage.join(&[0, 1], 2).await?,
         _ => stage.join(&stage.living(), TABLES.len()).await?,
     }
@@ -41,6 +44,7 @@ pub async fn tell(stage: &Stage) -> Result<(), String> {
         stage.facts.borrow_mut().steady_from = Some(stage.micros());
     }
     match plan.story {
+        Story::Drill(drill) => return stage.drill(drill).await,
         Story::Faults => stage.faults_and_cuts().await,
         Story::HandOvers => stage.hand_overs().await?,
         Story::TakeOver => stage.take_over_from_the_living().await?,
@@ -134,7 +138,7 @@ impl Stage {
         }
     }
 
-    fn isolate(&self, region: usize) {
+    pub fn isolate(&self, region: usize) {
         self.trace.say(|| format!("{} is cut off", self.regions[region].name));
         for other in self.others(region) {
             self.wan.cut(region, other, true);
@@ -142,7 +146,7 @@ impl Stage {
         }
     }
 
-    fn machine_of(&self, region: usize) -> usize {
+    pub fn machine_of(&self, region: usize) -> usize {
         self.pick(&self.regions[region].machines.clone().collect::<Vec<_>>())
     }
 
@@ -180,7 +184,7 @@ impl Stage {
         }
     }
 
-    /// Tests 1 to 5, 7 to 10, 12, 22, 24 and 36.
+    /// Tests 2, 4, 5, 8 to 10, 12, 22, 24 and 36.
     async fn faults_and_cuts(&self) {
         if let Some(region) = self.plan.cells.iter().position(|(peers, _)| *peers == 3) {
             let machine = self.machine_of(region);
@@ -231,7 +235,7 @@ impl Stage {
         join(hand_overs, self.faults(self.draw(5_000))).await.0
     }
 
-    async fn take_over(&self, region: usize, lost: &[usize]) -> Result<Vec<NewWriter>, String> {
+    pub async fn take_over(&self, region: usize, lost: &[usize]) -> Result<Vec<NewWriter>, String> {
         self.trace.say(|| format!("{} takes over from {lost:?}", self.regions[region].name));
         self.facts.borrow_mut().taken_over_at.get_or_insert(self.micros());
         let lost: BTreeSet<String> = lost.iter().map(|it| self.regions[*it].name.to_owned()).collect();
@@ -313,12 +317,17 @@ impl Stage {
             let until = status.links.iter().find(|it| it.from == lost.name).and_then(|it| it.complete_until);
             lost.copied_until.update(|it| it.max(TxClock(until.unwrap_or(0))));
         }
-        lost.exists.set(false);
-        lost.machines.clone().for_each(|machine| self.act_in(0, Act::Stop(machine)));
+        self.demolish(0);
         Ok(())
     }
 
-    /// Tests 11 and 26.
+    /// Stops all machines of a region for good.
+    pub fn demolish(&self, region: usize) {
+        self.regions[region].exists.set(false);
+        self.regions[region].machines.clone().for_each(|machine| self.act_in(0, Act::Stop(machine)));
+    }
+
+    /// Tests 11 and 26, under load and with faults.
     async fn destruction(&self) -> Result<(), String> {
         self.pause(1_000).await;
         self.wan.cut(1 + self.draw(2) as usize, 0, true);

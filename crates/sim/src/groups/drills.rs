@@ -1,0 +1,258 @@
+//! Short stories without clients. Each makes a few writes, and checks one promise with its time
+//! limit. Numbers name the acceptance tests of the design.
+
+use super::ending::{HeldRows, equal_heads, heads};
+use super::stage::{Act, CARTS, Drill, GROUP, ORDERS, Stage, soon};
+use super::stories::HOUR_MICROS;
+use crate::machine::EPOCH_MICROS;
+use futures_util::future::{join, select};
+use skein_cell::geo::{CopiesReport, CopiesWanted, CopyState};
+use skein_cell::{Cell, TxOutcome};
+use skein_check::Row;
+use skein_model::{ContentType, Origin, RowOp, TableId, Transaction, TxClock, Value, WriteOp};
+use std::cell::RefCell;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long a write waits for its copies.
+const COPIES_WITHIN: Duration = Duration::from_secs(2);
+
+/// A committed write of one row. Its value is the number of its region.
+#[derive(Debug, Clone)]
+struct DrillWrite {
+    row: Row,
+    origin: Origin,
+    copies: Option<CopiesReport>,
+}
+
+/// Fails unless the rows have these writes.
+fn has_all(heads: &HeldRows, writes: &[DrillWrite]) -> Result<(), String> {
+    for write in writes {
+        let head = heads.get(&write.row).map(|it| &it[0]);
+        let is_there = head.is_some_and(|it| it.origin == write.origin && it.value.is_some());
+        ensure!(is_there, "lost: the row is {head:?} in spite of {write:?}");
+    }
+    Ok(())
+}
+
+impl Stage {
+    pub async fn drill(&self, drill: Drill) -> Result<(), String> {
+        match drill {
+            Drill::Loss => self.loss().await,
+            Drill::LongCut => self.long_cut().await,
+            Drill::Tie => self.tie().await,
+            Drill::PeerAhead => self.peer_ahead().await,
+            Drill::Quorum => self.quorum().await,
+        }
+    }
+
+    async fn put(
+        &self,
+        region: usize,
+        (table, key): (TableId, String),
+        condition: Option<TxClock>,
+        wanted: Option<CopiesWanted>,
+    ) -> Result<DrillWrite, String> {
+        let write = async move |cell: Cell| {
+            let row = Row { table, key: key.into() };
+            let value = Value { content_type: ContentType::Json, bytes: region.to_string().into() };
+            let ops = vec![RowOp::new(table, row.key.clone(), WriteOp::Update(value))];
+            let plan =
+                wanted.map(|it| cell.plan_copies(&ops, it)).transpose().map_err(|it| it.to_string())?;
+            let tx =
+                Transaction { id: cell.draw_tx_id(&ops), id_from_client: true, condition, author: None, ops };
+            let time = match Box::pin(cell.write(tx, soon())).await {
+                Ok(TxOutcome::Committed(time)) => time,
+                other => return Err(format!("the write of {row:?} ends with {other:?}")),
+            };
+            let copies = match plan {
+                Some(plan) => Some(cell.await_copies(&plan, time, Instant::now() + COPIES_WITHIN).await),
+                None => None,
+            };
+            Ok(DrillWrite { row, origin: Origin { time, site: cell.home().site }, copies })
+        };
+        let write = self.on(region, write).await?;
+        self.trace.say(|| format!("{} has written {write:?}", self.regions[region].name));
+        self.count("commits");
+        Ok(write)
+    }
+
+    /// Waits until all cells are equal and have these writes.
+    async fn everywhere(&self, writes: &[DrillWrite]) -> Result<HeldRows, String> {
+        let attempt = async || equal_heads(self).await.and_then(|all| has_all(&all, writes).map(|()| all));
+        self.until("the writes to be in all cells", attempt).await
+    }
+
+    /// Fails if more than this many seconds have passed since a moment.
+    fn in_time(&self, what: &str, since: u64, seconds: u64) -> Result<(), String> {
+        let millis = (self.micros() - since) / 1000;
+        ensure!(millis <= seconds * 1000, "{what} took {millis} ms instead of at most {seconds} s");
+        Ok(())
+    }
+
+    /// Tests 11 and 26. The region ends in the step in which one of two clients gets its last 200.
+    async fn loss(&self) -> Result<(), String> {
+        if self.draw(3) != 0 {
+            self.wan.cut(1 + self.draw(2) as usize, 0, true);
+        }
+        let confirmed = RefCell::new(Vec::new());
+        let client = async |name: &str| {
+            let mut left = 1 + self.draw(3);
+            for number in 0..20 {
+                self.pause(self.draw(60)).await;
+                let row = (self.pick(&[ORDERS, ORDERS, CARTS]), format!("{name}{number}"));
+                let write = self.put(0, row, None, Some(CopiesWanted::Count(2))).await?;
+                if write.copies.as_ref().is_some_and(|it| it.reached) {
+                    self.count("writes with copies");
+                    confirmed.borrow_mut().push(write);
+                    left -= 1;
+                }
+                if left == 0 {
+                    return Ok(());
+                }
+            }
+            Err("too few writes get a second copy".to_owned())
+        };
+        select(Box::pin(client("a")), Box::pin(client("b"))).await.factor_first().0?;
+        // Answers that are still on their way are lost, too.
+        self.isolate(0);
+        self.demolish(0);
+        let (lost_at, confirmed) = (self.micros(), confirmed.take());
+        if self.draw(4) == 0 {
+            self.everywhere(&confirmed).await?;
+            self.in_time("passing on the writes of a lost cell", lost_at, 10)?;
+            self.count("losses made up before the take-over");
+        }
+        let heir = self.pick(&self.living());
+        self.until("a take-over", async || self.take_over(heir, &[0]).await).await?;
+        let orders: Vec<_> = confirmed.iter().filter(|it| it.row.table == ORDERS).cloned().collect();
+        has_all(&heads(self, heir).await?, &orders)?;
+        self.everywhere(&confirmed).await.map(drop)
+    }
+
+    /// Test 1. An hour takes a minute to simulate, so in most runs all clocks jump instead.
+    async fn long_cut(&self) -> Result<(), String> {
+        self.isolate(0);
+        let mut writes = Vec::new();
+        for number in 0..20 {
+            if number == 10 && self.draw(100) == 0 {
+                self.count("cuts of a whole hour");
+                self.pause(3_600_000).await;
+            } else if number == 10 {
+                (0..self.machines.borrow().len()).for_each(|it| self.act_in(0, Act::Jump(it, HOUR_MICROS)));
+                self.pause(3_000).await;
+            }
+            for (region, table) in [(0, ORDERS), (0, CARTS), (1, CARTS)] {
+                writes.push(self.put(region, (table, format!("{region}-{number}")), None, None).await?);
+            }
+        }
+        let lag = async |region| Ok::<_, String>(self.status(region).await?.links[0].lag_seconds);
+        self.until("the lag to show", async || {
+            let lag = lag(1).await?;
+            (Some(3.0) <= lag).then_some(()).ok_or(format!("it is {lag:?}"))
+        })
+        .await?;
+        self.wan.heal();
+        let healed_at = self.micros();
+        self.everywhere(&writes).await?;
+        for region in self.living() {
+            self.until("a lag below a second", async || {
+                let lag = lag(region).await?;
+                lag.filter(|it| *it < 1.0).ok_or(format!("it is {lag:?}"))
+            })
+            .await?;
+        }
+        self.in_time("catching up", healed_at, 10)?;
+        let listed = self.on(0, async |cell| cell.group_conflicts(GROUP, None).await).await?;
+        ensure!(listed.entries.is_empty() && listed.missing.is_empty(), "conflicts are listed: {listed:?}");
+        Ok(())
+    }
+
+    /// Test 3. A write gets the first time after its condition, if that lies in the future.
+    async fn tie(&self) -> Result<(), String> {
+        self.isolate(0);
+        let tie = async || {
+            let ahead = Some(TxClock(EPOCH_MICROS + self.micros() + 4_000_000));
+            let put = |region| self.put(region, (CARTS, "tie".into()), ahead, None);
+            let (one, other) = join(put(0), put(1)).await;
+            let (one, other) = (one?, other?);
+            ensure!(one.origin.time == other.origin.time, "no tie: {one:?} and {other:?}");
+            Ok(if one.origin.site.0 < other.origin.site.0 { (1, other) } else { (0, one) })
+        };
+        let (region, winner) = self.until("two writes in one microsecond", tie).await?;
+        self.wan.heal();
+        let heads = self.everywhere(std::slice::from_ref(&winner)).await?;
+        let value = &heads[&winner.row][0].value;
+        ensure!(*value == Some(region.to_string().into()), "the row is {value:?} after {winner:?}");
+        Ok(())
+    }
+
+    /// Test 7. Each new leader begins at the ceiling, up to 3 s ahead, whatever made the old one go.
+    /// So times are within a second of the true one only before the hand-over, and from 8 s after it.
+    async fn peer_ahead(&self) -> Result<(), String> {
+        let led_by = async |machine: usize| {
+            let count = async |cell: Cell| {
+                Ok::<_, String>(cell.replicas().iter().filter(|(_, it)| it.leader().borrow().leading).count())
+            };
+            self.on_one_of(machine..machine + 1, count).await
+        };
+        let writes = RefCell::new(Vec::new());
+        // Writes rows in both cohorts. None may get a time that is further ahead, or a second behind.
+        let write_within = async |ahead_millis: u64| {
+            for _ in 0..8 {
+                let (sent, key) = (EPOCH_MICROS + self.micros(), writes.borrow().len().to_string());
+                let write = self.put(0, (ORDERS, key), None, None).await?;
+                let (answered, time) = (EPOCH_MICROS + self.micros(), write.origin.time);
+                writes.borrow_mut().push(write);
+                let is_timely = (sent - 1_000_000..=answered + 1000 * ahead_millis).contains(&time.0);
+                ensure!(is_timely, "between {sent} and {answered} a write has got {time}");
+            }
+            Ok(())
+        };
+        self.until("the first leaders to be on time", async || write_within(1_000).await).await?;
+        let leader = async || {
+            let machine = self.machine_of(0);
+            (0 < led_by(machine).await?).then_some(machine).ok_or("this peer leads nothing".to_owned())
+        };
+        let machine = self.until("a leader", leader).await?;
+        self.act_in(0, Act::Jump(machine, HOUR_MICROS));
+        let jumped_at = self.micros();
+        while 0 < led_by(machine).await? {
+            self.in_time("the hand-over", jumped_at, 5)?;
+            write_within(4_000).await?;
+            self.pause(100).await;
+        }
+        self.in_time("the hand-over", jumped_at, 5)?;
+        // Times advance at half speed until the clock has caught up with them.
+        for ahead_millis in [4_000, 4_000, 4_000, 4_000, 1_000, 1_000] {
+            write_within(ahead_millis).await?;
+            self.pause(2_000).await;
+            ensure!(led_by(machine).await? == 0, "the peer with the wrong clock leads again");
+        }
+        self.everywhere(&writes.take()).await.map(drop)
+    }
+
+    /// Test 25.
+    async fn quorum(&self) -> Result<(), String> {
+        let away = 1 + self.draw(2) as usize;
+        self.isolate(away);
+        let mut writes = Vec::new();
+        for (wanted, is_reached) in [(CopiesWanted::Quorum, true), (CopiesWanted::All, false)] {
+            let began = self.micros();
+            let write = self.put(0, (ORDERS, writes.len().to_string()), None, Some(wanted)).await?;
+            let waited = Duration::from_micros(self.micros() - began);
+            let is_right = write.copies.as_ref().is_some_and(|copies| {
+                let written = |region: usize| {
+                    copies.cells.get(self.regions[region].name).map(|it| *it == CopyState::Written)
+                };
+                copies.reached == is_reached && (0..3).all(|region| written(region) == Some(region != away))
+            });
+            ensure!(is_right, "region {away} is cut off, and a write ends with {write:?}");
+            ensure!(is_reached == (waited < COPIES_WITHIN), "the answer came after {waited:?}: {write:?}");
+            self.in_time("the answer", began, COPIES_WITHIN.as_secs() + 1)?;
+            writes.push(write);
+        }
+        self.wan.heal();
+        self.everywhere(&writes).await.map(drop)
+    }
+}

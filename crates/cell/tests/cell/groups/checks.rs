@@ -211,6 +211,36 @@ async fn a_repair_does_not_bring_back_rows_whose_deletion_a_lapsed_cell_has_miss
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_repair_after_a_merge_does_not_bring_back_a_row_whose_deletion_the_merge_has_skipped() {
+    let world = World::open(&[1, 1, 1]).await;
+    let [ams, nyc, osl] = [0, 1, 2].map(|at| &world.cells[at]);
+    // This cell forgets no tombstone, but it never gets this one.
+    nyc.put_schema("table orders { id: 1; }; table carts { id: 2; };", None, soon()).await.unwrap();
+    world.join("1s").await;
+    [0, 2].into_iter().for_each(|other| world.cut(1, other, true));
+    fill(ams, CARTS, 1).await;
+    eventually("osl has the row", async || rows(osl, CARTS).await.len() == 1).await;
+    world.cut(0, 2, true);
+    let deleted = world::put(ams, CARTS, &key(0), None).await.unwrap();
+    let store = ams.replicas()[0].1.rows();
+    eventually("ams forgets the deletion", async || deleted < store.horizon(CARTS)).await;
+    store.reclaim(&Rows::RECLAIMED).unwrap();
+    world.cut(0, 1, false);
+    eventually("nyc has merged", async || {
+        Some(deleted.0) < nyc.group_status("shop", soon()).await.unwrap().links[0].complete_until
+    })
+    .await;
+    world.mend_one_way(1, 2);
+    eventually("osl is too far behind", async || {
+        let (progress, found) = run(nyc, with("osl"), true).await;
+        assert_eq!((found.len(), rows(nyc, CARTS).await.len()), (0, 0));
+        progress.postponed.iter().any(|it| it.starts_with("carts: osl is so far behind"))
+    })
+    .await;
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_scheduled_check_raises_an_alert_and_all_cells_list_the_conflicts() {
     let world = World::open(&[2, 1]).await;
     let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);

@@ -8,18 +8,13 @@ use crate::load::{Client, Load, TABLES, assert_healthy, serve_new};
 #[cfg(target_os = "linux")]
 use crate::mounted::Mounted;
 use crate::rng::Rng;
+use crate::support::small_disk::{DISK_BYTES, MIB, SmallDisk};
 use crate::support::start::try_start;
 use crate::support::wire::{Connection, ask};
-use crate::support::{Server, said, within};
-use std::fs::{self, File};
-use std::io::{ErrorKind, Write as _};
-use std::path::PathBuf;
-use std::process::Command;
+use crate::support::{Server, within};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-const MIB: u64 = 1 << 20;
-const DISK_BYTES: u64 = 40 * MIB;
 const FLAGS: [&str; 9] = [
     "--solo",
     "--log-segment",
@@ -31,54 +26,6 @@ const FLAGS: [&str; 9] = [
     "--log-level",
     "error",
 ];
-
-/// A small file system in memory, unmounted at the end of the test.
-struct SmallDisk {
-    root: tempfile::TempDir,
-}
-
-impl SmallDisk {
-    /// Mounts the file system. The error says why this process cannot.
-    fn mount() -> Result<SmallDisk, String> {
-        let root = tempfile::tempdir().unwrap();
-        let size = format!("size={DISK_BYTES}");
-        let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", &size, "skein-torture"]).arg(root.path());
-        let mounted = mount.output().map_err(|e| e.to_string())?;
-        if mounted.status.success() { Ok(SmallDisk { root }) } else { Err(said(&mounted)) }
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.root.path().join(name)
-    }
-
-    /// Fills this much space, or all that is left.
-    fn fill(&self, bytes: u64) {
-        let mut file = File::options().append(true).create(true).open(self.path("filler")).unwrap();
-        let piece = [7u8; 64 << 10];
-        for _ in 0..bytes.div_ceil(piece.len() as u64) {
-            match file.write_all(&piece) {
-                Ok(()) => {}
-                Err(e) if e.kind() == ErrorKind::StorageFull => return,
-                Err(e) => panic!("{e}"),
-            }
-        }
-    }
-
-    fn free(&self) {
-        fs::remove_file(self.path("filler")).unwrap();
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        // Use a lazy unmount, because a failed test may still have a server on the disk.
-        let unmounted = Command::new("umount").arg("-l").arg(self.root.path()).output();
-        if !unmounted.as_ref().is_ok_and(|output| output.status.success()) {
-            eprintln!("{} stays mounted: {unmounted:?}", self.root.path().display());
-        }
-    }
-}
 
 #[test]
 fn a_full_disk_refuses_writes_whole_goes_on_reading_and_recovers() {
@@ -269,8 +216,7 @@ fn dropping_a_table_frees_a_full_disk() {
         ask(&server.http, "PUT", path, &[("Content-Type", "application/octet-stream")], &value).status
     };
     (0..200).for_each(|row| assert_eq!(put(&format!("/large/{row:04}")), 200));
-    let free = || rustix::fs::statvfs(disk.root.path()).map(|it| it.f_bavail * it.f_frsize).unwrap();
-    disk.fill(free() - 4 * MIB);
+    disk.leave(4 * MIB);
     within(|| (put("/large/more") == 507).then_some(()));
     // The ceiling runs out meanwhile.
     std::thread::sleep(Duration::from_secs(4));
@@ -278,6 +224,6 @@ fn dropping_a_table_frees_a_full_disk() {
         let reply = ask(&server.admin, method, path, &[], b"");
         assert_eq!(reply.status, 200, "{reply:?}");
     }
-    within(|| (12 * MIB < free() && put("/table/0x1?key=a") == 200).then_some(()));
+    within(|| (12 * MIB < disk.left() && put("/table/0x1?key=a") == 200).then_some(()));
     server.stop();
 }

@@ -1,0 +1,71 @@
+//! A disk that a test can fill.
+
+use super::said;
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write as _};
+use std::path::PathBuf;
+use std::process::Command;
+
+pub const MIB: u64 = 1 << 20;
+pub const DISK_BYTES: u64 = 40 * MIB;
+
+/// A small file system in memory, unmounted at the end of the test.
+pub struct SmallDisk {
+    root: tempfile::TempDir,
+}
+
+impl SmallDisk {
+    /// Mounts the file system. The error says why this process cannot.
+    pub fn mount() -> Result<SmallDisk, String> {
+        let root = tempfile::tempdir().unwrap();
+        let size = format!("size={DISK_BYTES}");
+        let mut mount = Command::new("mount");
+        mount.args(["-t", "tmpfs", "-o", &size, "skein-test"]).arg(root.path());
+        let mounted = mount.output().map_err(|e| e.to_string())?;
+        if mounted.status.success() { Ok(SmallDisk { root }) } else { Err(said(&mounted)) }
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.root.path().join(name)
+    }
+
+    /// Fills this much space, or all that is left.
+    pub fn fill(&self, bytes: u64) {
+        let mut file = File::options().append(true).create(true).open(self.path("filler")).unwrap();
+        let piece = [7u8; 64 << 10];
+        for _ in 0..bytes.div_ceil(piece.len() as u64) {
+            match file.write_all(&piece) {
+                Ok(()) => {}
+                Err(e) if e.kind() == ErrorKind::StorageFull => return,
+                Err(e) => panic!("{e}"),
+            }
+        }
+    }
+
+    /// The free bytes.
+    pub fn left(&self) -> u64 {
+        rustix::fs::statvfs(self.root.path()).map(|it| it.f_bavail * it.f_frsize).unwrap()
+    }
+
+    /// Fills or frees space, so that about this much is left.
+    pub fn leave(&self, bytes: u64) {
+        let left = self.left();
+        self.fill(left.saturating_sub(bytes));
+        let filler = File::options().write(true).open(self.path("filler")).unwrap();
+        filler.set_len(filler.metadata().unwrap().len().saturating_sub(bytes.saturating_sub(left))).unwrap();
+    }
+
+    pub fn free(&self) {
+        fs::remove_file(self.path("filler")).unwrap();
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        // Use a lazy unmount, because a failed test may still have a server on the disk.
+        let unmounted = Command::new("umount").arg("-l").arg(self.root.path()).output();
+        if !unmounted.as_ref().is_ok_and(|output| output.status.success()) {
+            eprintln!("{} stays mounted: {unmounted:?}", self.root.path().display());
+        }
+    }
+}

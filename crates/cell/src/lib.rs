@@ -36,7 +36,8 @@ pub mod geo {
     };
     pub use crate::rules::geo::epochs::{EpochId, Epochs, StraySpan};
     pub use crate::rules::geo::findings::{
-        CheckProgress, CheckRequest, CheckResult, CheckStep, GroupFindings, RowDifference,
+        CheckProgress, CheckRequest, CheckResult, CheckStep, GroupFindings, PeerSums, ReplicaSum,
+        RowDifference,
     };
     pub use crate::rules::geo::group::{GeoGroup, GroupRange, Lineage, WriterChange};
     pub use crate::rules::geo::listings::{

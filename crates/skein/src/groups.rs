@@ -2,6 +2,7 @@
 
 mod apply;
 mod check;
+mod inside;
 mod lists;
 mod status;
 mod writers;
@@ -12,7 +13,7 @@ use crate::args::{AdminArgs, GroupArgs, GroupVerb};
 use crate::atlas::confirmed;
 use crate::client::{Call, Connection, path_segment};
 use crate::output;
-use crate::status::{connection, parse, request};
+use crate::status::{connection, parse, unreachable};
 use crate::trouble::{Exit, Trouble};
 use http::Method;
 use serde::de::DeserializeOwned;
@@ -32,7 +33,8 @@ pub async fn run(args: GroupArgs) -> Result<Exit, Trouble> {
             writers::hand_over(CellAdmin::one(&args)?, name, to, table.as_deref()).await
         }
         GroupVerb::TakeOver(take_over) => writers::take_over(CellAdmin::one(&args)?, take_over).await,
-        GroupVerb::Check(compare) => check::check(CellAdmin::all(&args)?, compare).await,
+        GroupVerb::Check { compare, inside: true } => inside::check(&args, &compare.name).await,
+        GroupVerb::Check { compare, .. } => check::check(CellAdmin::all(&args)?, compare).await,
         GroupVerb::Repair { compare, yes_delete } => {
             check::repair(CellAdmin::all(&args)?, compare, *yes_delete).await
         }
@@ -83,7 +85,20 @@ impl CellAdmin {
     /// Makes a request, and parses its answer. An error begins with `what`, and names the URL.
     async fn ask<T: DeserializeOwned>(&mut self, what: &str, call: Call) -> Result<T, Trouble> {
         let what = format!("{what} at {}", self.args.admin_url);
-        parse(&request(&mut self.connection, &self.args, &what, call).await?, &what)
+        let answer = self.connection.call(call).await.map_err(|it| unreachable(&self.args, &what, &it))?;
+        if answer.status.is_success() {
+            return parse(&answer, &what);
+        }
+        let problem: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+        let detail = problem["detail"].as_str().unwrap_or_default().trim_end_matches(" Nothing changed.");
+        let trouble = Trouble::new(Exit::Failed, what);
+        Err(match problem["type"].as_str().and_then(|it| it.rsplit(':').next()) {
+            Some("group-not-found") => trouble
+                .because("the cell is in no group of this name")
+                .next("skein group status lists its groups, and skein group apply adds it to one"),
+            Some("invalid-group") => trouble.because(detail.trim_end_matches('.')),
+            _ => trouble.because(answer.explanation()),
+        })
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod checking;
 mod copies;
+mod inside;
 mod link;
 mod listing;
 mod merging;

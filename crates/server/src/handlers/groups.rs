@@ -64,6 +64,7 @@ pub(crate) async fn answer(
         (GroupRoute::HandOver, _) => hand_over(view, name, query).await,
         (GroupRoute::TakeOver, _) => take_over(view, name, query).await,
         (GroupRoute::Check | GroupRoute::Repair, _) => checks::step(view, route, name, headers, body).await,
+        (GroupRoute::Sums, _) => checks::sums(view, name, query).await,
         (GroupRoute::AllowDeletions, _) => json(&view.allow_deletions(name).await?),
         (GroupRoute::Strays, Verb::Post) => checks::decide(view, name, headers, body).await,
         (GroupRoute::Conflicts | GroupRoute::Strays, _) => checks::list(view, route, name, query).await,

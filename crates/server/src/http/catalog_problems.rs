@@ -94,7 +94,9 @@ impl From<GeoError> for Box<Problem> {
     fn from(error: GeoError) -> Self {
         let said = error.to_string();
         match error {
-            GeoError::NoGroup(_) => Problem::new(Kind::GroupNotFound, format!("{said}.")),
+            GeoError::NoGroup(name) => {
+                Problem::new(Kind::GroupNotFound, format!("None of its groups has the name {name}."))
+            }
             GeoError::Refused(_) => Problem::new(Kind::InGroup, format!("{said}. Nothing changed.")),
             GeoError::Unfinished(_) => Problem::new(Kind::Behind, format!("{said}.")),
             GeoError::Link { cell, .. } => {

@@ -90,7 +90,14 @@ pub enum GroupVerb {
     /// Make a cell the writer in place of a lost one. Writes that have not arrived become strays
     TakeOver(TakeOverArgs),
     /// Compare the rows of a cell with those of the others. Exits with 1 unless they are equal
-    Check(CompareArgs),
+    Check {
+        /// What to compare.
+        #[command(flatten)]
+        compare: CompareArgs,
+        /// Compare the replicas within one cell instead. Takes one --admin-url for each of its peers
+        #[arg(long, conflicts_with_all = ["with", "deep", "keys", "dump", "json"])]
+        inside: bool,
+    },
     /// Fetch the rows that a cell lacks or has older. Resumes if it was interrupted
     Repair {
         /// What to compare.

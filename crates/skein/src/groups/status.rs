@@ -50,7 +50,7 @@ async fn show(cell: &mut CellAdmin, name: Option<&str>, json: bool) -> Result<()
         output::out(format_args!("the cell at {} is in no group", cell.args.admin_url));
     }
     for group in &names {
-        let call = call(Method::GET, group, "/status");
+        let (what, call) = (&format!("cannot show group {group}"), call(Method::GET, group, "/status"));
         if json {
             output::out(cell.ask::<serde_json::Value>(what, call).await?);
             continue;

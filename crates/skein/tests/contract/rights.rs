@@ -42,6 +42,7 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
         "/flock/groups/{group}/link" => &["copy shop"],
         "/admin/groups/{group}" | "/admin/groups/{group}/plan" if !reads => &["access"],
         "/admin/groups/{group}/check"
+        | "/admin/groups/{group}/sums"
         | "/admin/groups/{group}/repair"
         | "/admin/groups/{group}/allow-deletions"
         | "/admin/groups/{group}/conflicts"

@@ -70,6 +70,7 @@ const ADMIN: &[(&str, &str)] = &[
     ("/admin/groups/{group}/hand-over", "POST"),
     ("/admin/groups/{group}/take-over", "POST"),
     ("/admin/groups/{group}/check", "POST"),
+    ("/admin/groups/{group}/sums", "GET HEAD"),
     ("/admin/groups/{group}/repair", "POST"),
     ("/admin/groups/{group}/allow-deletions", "POST"),
     ("/admin/groups/{group}/conflicts", "GET HEAD"),

@@ -51,10 +51,12 @@ impl Cell {
         let (mut found, mut rows) = (None::<&Arc<GeoGroup>>, Vec::new());
         for op in ops.iter().filter(|op| op.op.writes()) {
             let Some((group, _)) = state.geo.range_of(op.table, &op.key) else {
+                let table =
+                    state.schema.name_of(op.table).map_or_else(|| op.table.to_string(), str::to_owned);
                 return Err(GeoError::Refused(format!(
-                    "row \"{}\" of table {} is in no group, so no other cell gets it; write it without Copies",
+                    "The row \"{}\" of table {table} is in no group, so no other cell gets it. Write it \
+                     without Copies",
                     op.key.escape_ascii(),
-                    op.table
                 )));
             };
             if let Some(other) = found.replace(group).filter(|other| other.id != group.id) {

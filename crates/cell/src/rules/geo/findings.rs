@@ -5,7 +5,8 @@ use super::group::GeoGroup;
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use serde::{Deserialize, Serialize};
-use skein_model::TableId;
+use skein_model::{CellId, GroupId, HostId, TableId};
+use std::collections::{BTreeMap, BTreeSet};
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b':').remove(b'/');
 
@@ -130,4 +131,28 @@ pub struct GroupFindings {
     pub open_strays: u64,
     /// The last results of checks.
     pub checks: Vec<CheckResult>,
+}
+
+/// What the replicas on one peer have of a group at one time.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerSums {
+    /// The peer's cell.
+    pub cell: CellId,
+    /// The peer.
+    pub host: HostId,
+    /// The time.
+    pub at: u64,
+    /// The hosts of each cohort of the cell.
+    pub cohorts: Vec<(GroupId, BTreeSet<HostId>)>,
+    /// For each replica on this peer, the sums by the name of the range.
+    pub replicas: Vec<(GroupId, BTreeMap<String, ReplicaSum>)>,
+}
+
+/// The rows of a range in one replica.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ReplicaSum {
+    /// How many have a value.
+    pub rows: u64,
+    /// The sum of the hashes of their keys, times and values.
+    pub sum: u64,
 }

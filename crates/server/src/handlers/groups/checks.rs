@@ -8,6 +8,7 @@ use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::route::GroupRoute;
 use crate::state::view::View;
 use serde::de::DeserializeOwned;
+use skein_model::TxClock;
 
 /// Has room for a few thousand names of rows.
 const BODY_BYTES_MAX: usize = 4 << 20;
@@ -34,6 +35,16 @@ pub(super) async fn step(
 ) -> Answer {
     let request = request(view, headers, body).await?;
     json(&view.check_group(name, request, route == GroupRoute::Repair).await?)
+}
+
+/// Answers with the sums of this peer's replicas.
+pub(super) async fn sums(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {
+    let [at] = parameters(query, ["at"])?;
+    let at = at
+        .map(str::parse)
+        .transpose()
+        .map_err(|_| Problem::bad_request("The parameter at needs a time in microseconds since 1970."))?;
+    json(&view.sum_replicas(name, at.map(TxClock)).await?)
 }
 
 /// Answers with a page of conflicts or of stray writes.

@@ -23,6 +23,7 @@ pub(super) fn describe(route: GroupRoute, verb: Verb) -> Facts {
         (GroupRoute::Plan, _) => ("What a document would copy. Changes nothing.", vec![], document),
         (GroupRoute::Routes, _) => ("The cohorts, leaders and lag of all cells of a group.", vec![], None),
         (GroupRoute::Check, _) => ("Compare the next rows with those of another cell.", vec![], document),
+        (GroupRoute::Sums, _) => ("Sums of the rows in this peer's own replicas.", vec!["sumsAt"], None),
         (GroupRoute::Repair, _) => {
             ("Fetch the next rows that this cell lacks or has older.", vec![], document)
         }
@@ -46,6 +47,7 @@ pub(super) const PARAMETERS: &[(&str, &str, &str, bool, &str)] = &[
     ("toCell", "to", "query", true, "The name of the new writer."),
     ("atCell", "at", "query", true, "The name of this cell. Any other cell refuses the request."),
     ("lost", "lost", "query", true, "The names of the lost cells, separated by commas."),
+    ("sumsAt", "at", "query", false, "The time of the rows. Without it, the answer only names a time."),
     ("fromPage", "from", "query", false, "The member next of the page before."),
     ("groupTable", "table", "query", false, "Only the ranges of this table."),
 ];

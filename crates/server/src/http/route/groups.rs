@@ -16,6 +16,7 @@ pub(crate) enum GroupRoute {
     HandOver,
     TakeOver,
     Check,
+    Sums,
     Repair,
     AllowDeletions,
     Conflicts,
@@ -34,9 +35,12 @@ impl GroupRoute {
             // counts the rows of any range, and so reveals keys.
             Self::Document | Self::Plan => Needs::OneOf(&[Action::Access]),
             // These show or change rows of all tables of the group.
-            Self::Check | Self::Repair | Self::AllowDeletions | Self::Conflicts | Self::Strays => {
-                Needs::OneOf(&[Action::Access])
-            }
+            Self::Check
+            | Self::Sums
+            | Self::Repair
+            | Self::AllowDeletions
+            | Self::Conflicts
+            | Self::Strays => Needs::OneOf(&[Action::Access]),
             Self::HandOver | Self::TakeOver => Needs::OneOf(&[Action::Operate]),
         }
     }
@@ -63,6 +67,7 @@ pub(super) static GROUP_ROUTES: &[RouteSpec] = &[
     post(Route::Group(GroupRoute::HandOver), &["/admin/groups/{group}/hand-over"], ADMIN),
     post(Route::Group(GroupRoute::TakeOver), &["/admin/groups/{group}/take-over"], ADMIN),
     post(Route::Group(GroupRoute::Check), &["/admin/groups/{group}/check"], ADMIN),
+    read(Route::Group(GroupRoute::Sums), &["/admin/groups/{group}/sums"], ADMIN),
     post(Route::Group(GroupRoute::Repair), &["/admin/groups/{group}/repair"], ADMIN),
     post(Route::Group(GroupRoute::AllowDeletions), &["/admin/groups/{group}/allow-deletions"], ADMIN),
     read(Route::Group(GroupRoute::Conflicts), &["/admin/groups/{group}/conflicts"], ADMIN),

@@ -4,8 +4,9 @@
 use super::View;
 use crate::http::problem::Answer;
 use skein_cell::geo::{
-    CheckRequest, CheckStep, DecidedStray, GroupListing, ListedConflict, ListedStray, StrayDecision,
+    CheckRequest, CheckStep, DecidedStray, GroupListing, ListedConflict, ListedStray, PeerSums, StrayDecision,
 };
+use skein_model::TxClock;
 use skein_model::access::Action;
 
 impl View<'_> {
@@ -20,6 +21,11 @@ impl View<'_> {
             true => self.state.cell.repair_group(name, request).await?,
             false => self.state.cell.check_group(name, request).await?,
         })
+    }
+
+    pub(crate) async fn sum_replicas(&self, name: &str, at: Option<TxClock>) -> Answer<PeerSums> {
+        self.check(&Action::Access)?;
+        Ok(self.state.cell.sum_replicas(name, at).await?)
     }
 
     pub(crate) async fn allow_deletions(&self, name: &str) -> Answer<u64> {

@@ -1,0 +1,78 @@
+//! `skein group check --inside`: compares the replicas of each cohort of one cell.
+
+use super::{CellAdmin, call, thousands};
+use crate::args::{AdminArgs, GroupArgs};
+use crate::output;
+use crate::trouble::{Exit, Trouble};
+use http::Method;
+use skein_cell::geo::{PeerSums, ReplicaSum};
+use skein_model::HostId;
+use skein_server::operating::list;
+use std::collections::{BTreeMap, BTreeSet};
+use tokio::task::JoinSet;
+
+/// Has each named peer sum up its replicas at the same time.
+pub(super) async fn check(args: &GroupArgs, name: &str) -> Result<Exit, Trouble> {
+    let what = &format!("cannot compare the replicas of group {name}");
+    let ask_all = async |query: &str| {
+        let mut asked = JoinSet::new();
+        for url in &args.admin_url {
+            // The peers of a cell have the same users, so one token serves all of them.
+            let mut peer = CellAdmin::new(AdminArgs { admin_url: url.clone() })?;
+            let (what, call) = (what.clone(), call(Method::GET, name, &format!("/sums{query}")).slow());
+            asked.spawn(async move { peer.ask::<PeerSums>(&what, call).await });
+        }
+        asked.join_all().await.into_iter().collect::<Result<Vec<_>, Trouble>>()
+    };
+    let times = ask_all("").await?;
+    if times.iter().any(|it| it.cell != times[0].cell) {
+        return Err(Trouble::new(Exit::Config, what)
+            .because("the admin URLs lead to several cells")
+            .next("give one --admin-url for each peer of one cell"));
+    }
+    let at = times.iter().map(|it| it.at).max().unwrap_or_default();
+    let (lines, is_equal) = compare(&ask_all(&format!("?at={at}")).await?);
+    lines.into_iter().for_each(output::out);
+    Ok(if is_equal { Exit::Done } else { Exit::Failed })
+}
+
+/// The lines of the report, and whether all replicas were read and are equal.
+fn compare(peers: &[PeerSums]) -> (Vec<String>, bool) {
+    let (mut lines, mut unread, mut rows, mut replicas) = (Vec::new(), BTreeSet::new(), 0, 0);
+    for (index, (cohort, hosts)) in peers.first().iter().flat_map(|it| it.cohorts.iter().enumerate()) {
+        let mut ranges = BTreeMap::<&str, BTreeMap<ReplicaSum, BTreeSet<HostId>>>::new();
+        for host in hosts {
+            let mut of_host = peers.iter().filter(|it| it.host == *host).flat_map(|it| &it.replicas);
+            let Some((_, sums)) = of_host.find(|(id, _)| id == cohort) else {
+                unread.insert(*host);
+                continue;
+            };
+            replicas += 1;
+            for (range, sum) in sums {
+                ranges.entry(range).or_default().entry(*sum).or_default().insert(*host);
+            }
+        }
+        for (range, sums) in ranges {
+            rows += sums.keys().map(|it| it.rows).max().unwrap_or(0);
+            if 1 < sums.len() {
+                let side = |(sum, hosts): (&ReplicaSum, &BTreeSet<HostId>)| {
+                    format!("{} rows on {}", thousands(sum.rows), list(hosts))
+                };
+                let sides: Vec<String> = sums.iter().map(side).collect();
+                lines.push(format!("{range}  differs in cohort {index}: {}", sides.join("; ")));
+            }
+        }
+    }
+    let (differs, read) =
+        (!lines.is_empty(), format!("{} rows in {}", thousands(rows), output::count(replicas, "replica")));
+    if !unread.is_empty() {
+        lines
+            .push(format!("not read: the replicas on {}; give one --admin-url for each peer", list(&unread)));
+    }
+    lines.push(match (differs, unread.is_empty()) {
+        (true, _) => format!("different: {read}; replace the peer whose replica differs from the others"),
+        (false, false) => format!("incomplete: no difference in {read}"),
+        (false, true) => format!("equal: {read}"),
+    });
+    (lines, !differs && unread.is_empty())
+}

@@ -7,4 +7,5 @@ mod copies;
 mod damage;
 mod faults;
 mod links;
+mod peers;
 mod world;

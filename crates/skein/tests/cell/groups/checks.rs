@@ -1,5 +1,6 @@
 //! `skein group check`, `repair`, `conflicts` and `strays`.
 
+use super::commands::has;
 use super::damage::lose_rows;
 use super::world::{World, ended, eventually};
 use crate::support::{get, http, put, said};
@@ -31,8 +32,15 @@ fn an_operator_finds_and_repairs_lost_rows_and_sees_conflicts_and_strays() {
     std::fs::write(&dump, "orders/a%20b\norders/none\n").unwrap();
     let text = ended(0, &world.group("osl", &["repair", "shop", "--keys", &dump]));
     assert!(text.contains("1 repaired") && text.contains("orders/none  unknown"), "{text}");
+    // A repair has made its first step when its command and its server are killed.
+    let first = r#"{"with": "ams", "deep": true, "limit": 1}"#;
+    let step = http(&world.server("osl").admin, "POST", "/admin/groups/shop/repair", &[], first);
+    let step: Value = serde_json::from_str(&step.body).unwrap();
+    let resumes =
+        format!("osl resumes an interrupted repair at {}", step["progress"]["next"].as_str().unwrap());
+    world.restart("osl");
     let both = ["repair", "shop", "--deep", "--yes-delete", "--admin-url", &world.server("ams").admin_url()];
-    assert!(ended(0, &world.group("osl", &both)).contains("orders/2  missing in osl; repaired"));
+    has(&ended(0, &world.group("osl", &both)), &[&resumes, "orders/2  missing in osl; repaired"]);
     let report: Value =
         serde_json::from_slice(&world.group("ams", &["check", "shop", "--json"]).stdout).unwrap();
     assert!(report["equal"] == true && report["rows"] == 3 && Some(0) < report["bytes"].as_u64(), "{report}");

@@ -1,7 +1,8 @@
 //! The Rust client with several cells.
 
-use super::world::{World, ended, eventually};
-use skein_client::{Config, Copies, CopyStatus, Error, GroupClient, Table, json};
+use super::world::{World, ended, eventually, stub};
+use crate::support::{get, http};
+use skein_client::{Client, Config, Copies, CopyStatus, Error, GroupClient, Table, TxId, json};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
@@ -32,10 +33,34 @@ async fn count(client: &GroupClient, table: &Table, key: &str) -> Result<u64, Er
     client.transaction(body).await
 }
 
+/// A proxy that has led to ams now leads to osl, which would call each write of ams aborted.
+fn ask_for_an_outcome_behind_a_proxy(runtime: &Runtime, world: &World) {
+    let [ams, osl] = ["ams", "osl"].map(|name| world.server(name).http.clone());
+    let refusals = Arc::new(AtomicU64::new(0));
+    let counted = refusals.clone();
+    let proxy = stub(move |line, headers| {
+        let path = line.split(' ').nth(1).unwrap();
+        let of = |name: &str| headers.iter().copied().filter(|it| it.0 == name).collect::<Vec<_>>();
+        let passed = [of("cell"), of("transaction-id")].concat();
+        let answer = http(if path == "/flock" { &ams } else { &osl }, "GET", path, &passed, "");
+        counted.fetch_add(u64::from(answer.body.contains("other-cell")), SeqCst);
+        (answer.status, answer.body.replace(&ams, of("host")[0].1))
+    });
+    let client = runtime.block_on(Client::connect(Config::new([proxy]))).unwrap();
+    // The client tries until its deadline, because the next request may reach ams.
+    let brief = client.within(Duration::from_millis(300));
+    eventually("osl refuses the question", || {
+        let outcome = runtime.block_on(brief.tx_status(&TxId::from_be_bytes(&[7])));
+        assert!(outcome.is_err(), "{outcome:?}");
+        0 < refusals.load(SeqCst)
+    });
+}
+
 #[test]
 fn a_client_leaves_a_cell_that_is_killed_reads_its_own_writes_and_returns() {
     let (mut world, runtime) = (World::start(&["ams", "osl"]), Runtime::new().unwrap());
     world.join();
+    ask_for_an_outcome_behind_a_proxy(&runtime, &world);
     let client = connect(&runtime, &world, ["ams", "osl"], 2);
     let [orders, carts, local] = [Table::named("orders"), Table::named("carts"), Table::id(9)];
     let one = || json(&1).unwrap();
@@ -89,7 +114,7 @@ fn a_client_leaves_a_cell_that_is_killed_reads_its_own_writes_and_returns() {
     let brief = client.within(Duration::from_millis(500));
     assert!(runtime.block_on(brief.put(&local, "k", one())).is_err());
     assert!(runtime.block_on(brief.get(&local, "k")).is_err());
-    assert_eq!(crate::support::get(&world.server("osl").http, "/table/9?key=k").status, 404);
+    assert_eq!(get(&world.server("osl").http, "/table/9?key=k").status, 404);
 
     let before = done.load(SeqCst);
     world.restart("ams");

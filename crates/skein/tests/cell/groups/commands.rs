@@ -28,6 +28,9 @@ fn an_operator_plans_applies_watches_and_removes_a_group() {
     );
     assert_eq!(get(&ams.admin, "/admin/groups").body, "[]\n");
 
+    let unknown = ended(1, &world.group("ams", &["status", "nosuch"]));
+    has(&unknown, &["cannot show group nosuch", "because: the cell is in no group of this name\n  next: "]);
+
     let first = ended(0, &world.group("ams", &["apply", &file]));
     has(&first, &["ams has the document of shop now", "osl may lack the document"]);
     eventually("the status says why the link waits", || {

@@ -27,6 +27,8 @@ fn a_write_waits_for_its_copies_and_a_read_for_its_write() {
         assert_eq!(problem(&http(&ams, "PUT", path, &[("Copies", copies)], "1")), refusal, "{copies}");
         assert_eq!(get(&ams, path).status, 404);
     }
+    let outside = http(&ams, "PUT", "/notes/no", &[("Copies", "2")], "1").body;
+    assert!(outside.contains(r#""The row \"no\" of table notes is in no group"#), "{outside}");
     assert_eq!(http(&ams, "DELETE", "/orders?prefix=a", &[("Copies", "2")], "").status, 400);
 
     world.cut("osl");
@@ -52,6 +54,13 @@ fn a_write_waits_for_its_copies_and_a_read_for_its_write() {
         assert_eq!((again.status, again.header("origin-txclock")), (202, Some(origin.clone())));
         again.header("copies").unwrap() == "ams=written, nyc=written, osl=unreachable"
     });
+
+    // A row in no group has the writes of its own cell, and never gets those of another.
+    for path in ["/notes/b", "/notes"] {
+        let after = |cell: &str| http(cell, "GET", path, &[("After", &origin)], "");
+        assert_eq!(problem(&after(&nyc)), is(409, "in-group"));
+        assert!(matches!(after(&ams).status, 200 | 404));
+    }
 
     let reads = [
         ("GET", "/orders/b", ""),

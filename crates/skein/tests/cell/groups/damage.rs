@@ -2,6 +2,8 @@
 
 use skein_cell::{Cell, CellOptions, TxOutcome};
 use skein_model::{Origin, RowOp, TableId, Transaction, TxClock, WriteOp};
+use skein_storage::engine::{ENGINE_KEY, Engine as _, EngineOptions, Keyspace, LsmEngine, WriteBatch};
+use std::ops::Bound::Unbounded;
 use std::path::Path;
 use std::time::Duration;
 
@@ -32,4 +34,37 @@ pub fn lose_rows(dir: &Path, keys: &[&str]) {
         assert!(matches!(cell.write(tx, deadline).await.unwrap(), TxOutcome::Committed(_)));
         cell.shutdown(Duration::from_secs(30)).await;
     });
+}
+
+/// Removes a row of table 1 from the store that has it, in a way that Raft does not notice. The
+/// store is written anew, because a further write would need a position in the log.
+pub fn lose_row_of_replica(dir: &Path, key: &str) {
+    let lost = [&1u64.to_be_bytes(), key.as_bytes()].concat();
+    let within =
+        |dir: &Path| std::fs::read_dir(dir).unwrap().map(|it| it.unwrap().path()).filter(|it| it.is_dir());
+    let stores: Vec<_> =
+        within(&dir.join("cohorts")).flat_map(|group| within(&group).collect::<Vec<_>>()).collect();
+    for store in stores.iter().filter(|store| LsmEngine::is_there(store).unwrap()) {
+        let (old, mut batch) = (LsmEngine::open(store, EngineOptions::default()).unwrap(), WriteBatch::new());
+        let (view, position) = (old.view().unwrap(), old.durable_position());
+        if view.get(Keyspace::Head, &lost).unwrap().is_none() {
+            continue;
+        }
+        for keyspace in Keyspace::ALL {
+            for (key, value) in view.range(keyspace, Unbounded, Unbounded).map(Result::unwrap) {
+                let is_engines = keyspace == Keyspace::Meta && key[0] == ENGINE_KEY;
+                if !is_engines && (keyspace, &key[..]) != (Keyspace::Head, &lost[..]) {
+                    batch.push(keyspace, key, value);
+                }
+            }
+        }
+        drop((view, old));
+        std::fs::remove_dir_all(store).unwrap();
+        std::fs::create_dir(store).unwrap();
+        let new = LsmEngine::open(store, EngineOptions::default()).unwrap();
+        new.write(batch, position).unwrap();
+        new.checkpoint().unwrap();
+        return;
+    }
+    panic!("none of {stores:?} has the row {key}");
 }

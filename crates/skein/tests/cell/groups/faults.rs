@@ -1,10 +1,11 @@
 //! Groups whose cells are cut off, killed, restored or full.
 
 use super::commands::has;
-use super::world::{World, ended, eventually};
+use super::world::{SCHEMA, Stop, World, ended, eventually};
+use crate::support::small_disk::{MIB, SmallDisk};
 use crate::support::{Server, get, http, put, run};
-use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 fn delete(server: &Server, path: &str) {
@@ -19,15 +20,6 @@ fn waits(world: &World, cell: &str, why: &str) {
     eventually(&format!("the link into {cell} waits with {why:?}"), || {
         world.status(cell)["links"][0]["waits"].as_str().is_some_and(|waits| waits.contains(why))
     });
-}
-
-/// Stops a loop on another thread, also if the test fails.
-struct Stop<'a>(&'a AtomicBool);
-
-impl Drop for Stop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 #[test]
@@ -49,6 +41,10 @@ fn cells_that_were_cut_off_become_equal_and_a_rewind_reaches_both() {
     world.mend("osl");
     world.become_equal();
     assert_eq!(keys(&world, "ams", "carts"), ["ams", "osl"]);
+    eventually("the lag is below a second", || {
+        world.status("osl")["links"][0]["lagSeconds"].as_f64().is_some_and(|lag| lag < 1.0)
+    });
+    has(&ended(0, &world.group("osl", &["conflicts", "shop"])), &["no conflicts"]);
 
     let before = world.rows("osl", "orders");
     put(&ams.http, "/orders/a", "666");
@@ -59,48 +55,6 @@ fn cells_that_were_cut_off_become_equal_and_a_rewind_reaches_both() {
     ended(0, &rewind(ams));
     world.become_equal();
     assert_eq!(world.rows("osl", "orders"), before);
-}
-
-/// `GROUP_KILLS=100` makes it longer.
-#[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
-fn a_cell_that_is_killed_while_it_catches_up_gets_each_version_once() {
-    let kills = std::env::var("GROUP_KILLS").map_or(10, |kills| kills.parse().unwrap());
-    let mut world = World::start(&["ams", "osl"]);
-    world.join();
-    let (ams, stop) = (world.server("ams").http.clone(), AtomicBool::new(false));
-    let count = |world: &World| {
-        let answer = get(&world.server("osl").http, "/orders?count");
-        serde_json::from_str::<Value>(&answer.body).unwrap()["count"].as_u64()
-    };
-    let batches = std::thread::scope(|scope| {
-        let writer = scope.spawn(|| {
-            let write = |batch: usize| {
-                let op =
-                    |n| json!({"table": "orders", "op": "create", "key": format!("{batch}-{n}"), "value": n});
-                let ops = json!((0..10).map(op).collect::<Vec<_>>()).to_string();
-                assert_eq!(http(&ams, "POST", "/batch-write", &[], &ops).status, 200);
-                std::thread::sleep(std::time::Duration::from_millis(30));
-            };
-            (0..).take_while(|_| !stop.load(Ordering::Relaxed)).map(write).count()
-        });
-        let (stop, mut seen) = (Stop(&stop), 0);
-        for _ in 0..kills {
-            let mut first = None;
-            eventually("the link brings rows", || {
-                let Some(rows) = count(&world) else { return false };
-                assert!(seen <= rows && rows % 10 == 0, "{rows} rows after {seen}");
-                seen = rows;
-                *first.get_or_insert(rows) < rows
-            });
-            world.restart("osl");
-        }
-        drop(stop);
-        writer.join().unwrap()
-    });
-    world.become_equal();
-    let history = get(&world.server("osl").http, "/orders?pick=between&keys").body;
-    assert_eq!(serde_json::from_str::<Vec<Value>>(&history).unwrap().len(), batches * 10);
 }
 
 #[test]
@@ -175,27 +129,58 @@ fn hand_overs_under_load_lose_no_write_and_let_one_cell_write_at_a_time() {
 
 #[test]
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
-fn a_link_into_a_full_disk_waits_and_one_out_of_it_goes_on() {
-    let mut world = World::start(&["ams", "osl"]);
+fn a_cell_short_of_space_drops_the_history_for_others_and_a_link_into_a_full_one_waits() {
+    let disk = match SmallDisk::mount() {
+        Ok(disk) => disk,
+        Err(why) => return eprintln!("NOT TESTED: a full cell, because no small disk can be mounted: {why}"),
+    };
+    let root = tempfile::tempdir().unwrap();
+    std::fs::create_dir(disk.path("osl")).unwrap();
+    std::os::unix::fs::symlink(disk.path("osl"), root.path().join("osl")).unwrap();
+    let flags = ["--log-segment", "256KiB", "--checkpoint-every", "1MiB", "--disk-reserve", "6MiB"];
+    let world = World::start_in(root, &["ams", "osl"], &flags);
+    let (ams, osl) = (world.server("ams"), world.server("osl"));
+    let forgetful = SCHEMA.replace("id: 2;", "id: 2; retain: 1s;");
+    assert_eq!(http(&osl.admin, "PUT", "/admin/schema", &[], &forgetful).status, 200);
     world.join();
-    world.cut("osl");
-    put(&world.server("osl").http, "/carts/before", "1");
-    world.restart_with("osl", &["--disk-reserve", "100000TiB"]);
-    world.mend("osl");
-    for key in 0..20 {
-        put(&world.server("ams").http, &format!("/orders/{key}"), "1");
-    }
-    eventually("the full cell still sends", || world.rows("ams", "carts").contains_key("before"));
-    waits(&world, "osl", "");
-    eventually("it warns that it keeps no history for other cells", || {
-        let status: Value =
-            serde_json::from_str(&get(&world.server("osl").admin, "/admin/status").body).unwrap();
-        let alerts: BTreeSet<_> =
-            status["alerts"].as_array().unwrap().iter().map(|it| it["name"].as_str()).collect();
-        alerts.contains(&Some("cell-lapsed"))
-    });
-    assert!(world.rows("osl", "orders").is_empty());
-    world.restart("osl");
+    let written = put(&osl.http, "/carts/deleted", "1").to_string();
     world.become_equal();
-    assert_eq!(world.rows("osl", "orders").len(), 20);
+
+    world.cut("ams");
+    delete(osl, "/carts/deleted");
+    // Space is short when less than a quarter of the stores is free beyond the reserve.
+    for key in 0..60 {
+        let noise = |at| format!("{:x}", BuildHasherDefault::<DefaultHasher>::new().hash_one((key, at)));
+        put(
+            &osl.http,
+            &format!("/notes/{key}"),
+            &format!("\"{}\"", (0..8_000).map(noise).collect::<String>()),
+        );
+    }
+    let past = || http(&osl.http, "GET", "/carts/deleted", &[("Read-TxClock", &written)], "").status;
+    let warns = || get(&osl.admin, "/admin/status").body.contains("no longer kept for other cells");
+    assert_eq!((past(), warns()), (200, false));
+    eventually("osl warns, and drops the history that it kept for ams", || {
+        disk.leave(7 * MIB);
+        warns() && past() == 410
+    });
+    put(&osl.http, "/carts/before", "1");
+
+    eventually("osl is full", || {
+        disk.leave(3 * MIB);
+        http(&osl.http, "PUT", "/notes/probe", &[], "1").status == 507
+    });
+    world.mend("ams");
+    for key in 0..20 {
+        put(&ams.http, &format!("/orders/{key}"), "1");
+    }
+    eventually("the full cell still sends", || keys(&world, "ams", "carts") == ["before"]);
+    waits(&world, "osl", "cannot write");
+    assert!(world.rows("osl", "orders").is_empty());
+    disk.free();
+    world.become_equal();
+    assert_eq!(
+        (keys(&world, "osl", "orders").len(), keys(&world, "osl", "carts")),
+        (20, vec!["before".into()])
+    );
 }

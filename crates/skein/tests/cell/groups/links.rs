@@ -1,7 +1,8 @@
 //! The links between processes: credentials, TLS, and addresses that do not work.
 
 use super::commands::has;
-use super::world::{World, ended, eventually};
+use super::world::{World, ended, eventually, stub};
+use crate::support::wire::ask;
 use crate::support::{get, http, put, run, skein};
 use serde_json::json;
 use std::net::TcpListener;
@@ -25,8 +26,14 @@ fn a_link_needs_a_trusted_certificate_and_a_token_for_its_group() {
     eventually("ams serves", || http(&addr, "PUT", "/carts/secret", &[], "1").status == 200);
 
     let mut document = world.document();
-    document["cells"]["ams"]["at"] = json!(["http://ams.example:7070"]);
-    has(&ended(1, &world.apply(&document)), &["in clear text; use https://"]);
+    for (url, why) in
+        [("ams:7070", "is not a URL such as https://"), ("http://ams:7070", "in clear text; use https://")]
+    {
+        document["cells"]["ams"]["at"] = json!([url]);
+        let said = ended(1, &world.apply(&document));
+        has(&said, &["skein: nothing changed", "because: \"at\" of ams: ", url, why]);
+        assert!(!said.contains("Nothing changed"), "{said}");
+    }
     let direct = http(&world.server("osl").admin, "PUT", "/admin/groups/shop", &[], &document.to_string());
     assert_eq!(direct.status, 400, "{direct:?}");
 
@@ -64,12 +71,21 @@ fn a_link_needs_a_trusted_certificate_and_a_token_for_its_group() {
 }
 
 #[test]
-fn no_row_travels_between_tables_with_different_ids() {
+fn no_row_travels_between_different_releases_or_tables_with_different_ids() {
     let world = World::start(&["ams", "osl"]);
     let (ams, osl) = (world.server("ams"), world.server("osl"));
     let schema = "table orders { id: 7; }; table carts { id: 2; };";
     assert_eq!(http(&osl.admin, "PUT", "/admin/schema", &[], schema).status, 200);
     put(&ams.http, "/carts/a", "1");
+    // The first byte of a message is its version.
+    let (old, why) = (stub(|_, _| (200, "\0\0".to_owned())), "run the same release of Skein in all cells");
+    let mut document = world.document();
+    document["cells"]["ams"]["at"] = json!([format!("http://{old}")]);
+    has(&ended(0, &world.group("osl", &["apply", &world.file(&document)])), &["warning", why]);
+    is_refused(&world, why);
+    let refusal = ask(&osl.http, "POST", "/flock/groups/shop/link", &[], &[0, 0]).body;
+    assert!(skein_cell::geo::is_refusal(&refusal) && String::from_utf8_lossy(&refusal).contains(why));
+
     let (file, both) = (world.file(&world.document()), format!("{},{}", ams.admin, osl.admin));
     let ids = "table orders has the ID 0x0000000000000001 in ams and 0x0000000000000007 in osl";
     has(&ended(1, &run(&["group", "apply", &file, "--url", &both])), &["nothing changed", ids]);

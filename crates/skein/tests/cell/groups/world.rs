@@ -6,13 +6,15 @@ use crate::support::start::own_loopback;
 use crate::support::{Server, get, http, run, said};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::Output;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-pub const SCHEMA: &str = "table orders { id: 1; }; table carts { id: 2; };";
+pub const SCHEMA: &str = "table orders { id: 1; }; table carts { id: 2; }; table notes { id: 8; };";
 
 /// Waits for a condition, for a minute at most.
 pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
@@ -27,6 +29,15 @@ pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 pub fn ended(code: i32, output: &Output) -> String {
     assert_eq!(output.status.code(), Some(code), "{}", said(output));
     said(output)
+}
+
+/// Stops a loop on another thread, also if the test fails.
+pub struct Stop<'a>(pub &'a AtomicBool);
+
+impl Drop for Stop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
 }
 
 #[derive(Default)]
@@ -57,16 +68,17 @@ pub struct World {
 impl World {
     /// Starts cells with the tables, which are in no group yet.
     pub fn start(names: &[&str]) -> World {
-        World::start_with(names, &[])
+        World::start_in(tempfile::tempdir().unwrap(), names, &[])
     }
 
-    pub fn start_with(names: &[&str], flags: &[&str]) -> World {
+    /// The data directories have the names of the cells.
+    pub fn start_in(root: tempfile::TempDir, names: &[&str], flags: &[&str]) -> World {
         let mut world = World {
             members: Vec::new(),
             flags: flags.iter().map(|flag| flag.to_string()).collect(),
             relays: BTreeMap::new(),
             network: Arc::default(),
-            root: tempfile::tempdir().unwrap(),
+            root,
         };
         for (id, name) in (0xA1..).zip(names) {
             let (id, any) = (format!("{id:#X}"), format!("{}:0", own_loopback()));
@@ -253,6 +265,33 @@ fn relay(from: &str, to: &str, target: &str, network: &Arc<Mutex<Network>>) -> S
                     let _ = sink.shutdown(Shutdown::Both);
                 });
             }
+        }
+    });
+    addr
+}
+
+/// Starts a server that answers each request with a status and a body, and returns its address.
+/// `answer` gets the first line of the request, and its headers.
+pub fn stub(answer: impl Fn(&str, &[(&str, &str)]) -> (u16, String) + Send + Sync + 'static) -> String {
+    let (listener, answer) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(answer));
+    let addr = listener.local_addr().unwrap().to_string();
+    let serve = move |socket: TcpStream| -> Option<()> {
+        let mut reader = BufReader::new(&socket);
+        loop {
+            let head: Vec<String> =
+                (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+            let headers: Vec<_> = head.iter().filter_map(|line| line.split_once(": ")).collect();
+            let length =
+                headers.iter().find(|it| it.0 == "content-length").map_or(0, |it| it.1.parse().unwrap());
+            reader.read_exact(&mut vec![0; length]).ok()?;
+            let (status, body) = answer(head.first()?, &headers);
+            write!(&socket, "HTTP/1.1 {status} Stub\r\ncontent-length: {}\r\n\r\n{body}", body.len()).ok()?;
+        }
+    };
+    std::thread::spawn(move || {
+        for socket in listener.incoming().flatten() {
+            let serve = serve.clone();
+            std::thread::spawn(move || serve(socket));
         }
     });
     addr

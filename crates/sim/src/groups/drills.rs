@@ -187,8 +187,8 @@ impl Stage {
         Ok(())
     }
 
-    /// Test 7. Each new leader begins at the ceiling, up to 3 s ahead, whatever made the old one go.
-    /// So times are within a second of the true one only before the hand-over, and from 8 s after it.
+    /// Test 7. Each new leader begins at the ceiling, up to 3 s ahead. So times are within a
+    /// second of the true one only before the hand-over, and from 8 s after it.
     async fn peer_ahead(&self) -> Result<(), String> {
         let led_by = async |machine: usize| {
             let count = async |cell: Cell| {
@@ -197,7 +197,7 @@ impl Stage {
             self.on_one_of(machine..machine + 1, count).await
         };
         let writes = RefCell::new(Vec::new());
-        // Writes rows in both cohorts. None may get a time that is further ahead, or a second behind.
+        // Writes rows in both cohorts. No time may be further ahead, or a second behind.
         let write_within = async |ahead_millis: u64| {
             for _ in 0..8 {
                 let (sent, key) = (EPOCH_MICROS + self.micros(), writes.borrow().len().to_string());

@@ -94,7 +94,7 @@ pub enum GroupVerb {
         /// What to compare.
         #[command(flatten)]
         compare: CompareArgs,
-        /// Compare the replicas within one cell instead. Takes one --admin-url for each of its peers
+        /// Compare the replicas within one cell instead. Takes one --admin-url for each peer
         #[arg(long, conflicts_with_all = ["with", "deep", "keys", "dump", "json"])]
         inside: bool,
     },

@@ -188,10 +188,10 @@ impl GeoLink<'_> {
             if !merge.is_review && arrived.watermark < marks.of(site) {
                 (arrived.watermark, arrived.merged) = (marks.of(site), marks.of(site));
             }
-            if site == merge.site && arrived.is_review_due(&merge.marks) {
-                arrived.review = None;
-            } else if site != merge.site && is_lapse {
+            if is_lapse {
                 arrived.review = Some(review);
+            } else if site == merge.site && arrived.is_review_due(&merge.marks) {
+                arrived.review = None;
             }
             progress.set(group, range.id, arrived);
             ops.push(progress.op());

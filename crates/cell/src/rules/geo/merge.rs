@@ -48,6 +48,7 @@ pub(crate) struct RangeMerge {
     pub(crate) cleans: Option<u64>,
     /// Whether it only looks for deletions that this cell has missed. After a lapse, an old write
     /// may have met a cell that had forgotten a later deletion, while a third cell still knew it.
+    /// Or it loses in the other cell to a deletion that the merge from there no longer showed.
     pub(crate) is_review: bool,
     /// The key at which the next page begins; `None` at the end of a pass.
     pub(crate) next: Option<Bytes>,

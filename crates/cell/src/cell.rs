@@ -39,6 +39,7 @@ use skein_cohort::{Cohort as CohortHandle, MemoryWrite, RequestError};
 use skein_model::{
     Atlas, CellId, GroupId, HostId, RowOp, Schema, TableId, Transaction, TxClock, TxId, Value, row_hash,
 };
+use skein_raft::{Load, Throttle};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -135,6 +136,19 @@ impl Cell {
     pub async fn refresh(&self, deadline: Instant) -> Result<(), RequestError> {
         let peer = &self.peer;
         peer.catalog_refresh.refresh(&peer.catalog, &peer.router, deadline).await
+    }
+
+    /// Pauses background work that has read bytes or written rows, for as long as this peer's
+    /// writers need it.
+    pub async fn give_way(&self, bytes: usize, written: usize) {
+        let pause = self.pause_for_writers(bytes, written);
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    fn pause_for_writers(&self, bytes: usize, written: usize) -> Duration {
+        self.peer.copy_throttle.charge(Load { bytes, logged: written as u64, worked: Duration::ZERO })
     }
 
     /// Reads one row as of `at`. `None` stands for the present, which includes every write

@@ -84,6 +84,8 @@ pub struct Config {
     pub request_timeout: Span,
     /// Whether each read confirms leadership with a majority instead of relying on the lease.
     pub confirm_reads: bool,
+    /// Whether this peer leads only what no other peer can lead.
+    pub lead_last: bool,
     /// Where the server backs the cell up to.
     pub backup_to: Option<String>,
     /// The key for these backups.
@@ -138,6 +140,7 @@ impl Default for Config {
             share_admin_addr: None,
             request_timeout: Span(Duration::from_secs(5)),
             confirm_reads: false,
+            lead_last: false,
             backup_to: None,
             backup_key_file: None,
             group_credentials: None,
@@ -220,6 +223,8 @@ pub struct CheckedConfig {
     pub request_timeout: Duration,
     /// See [`Config::confirm_reads`].
     pub confirm_reads: bool,
+    /// See [`Config::lead_last`].
+    pub lead_last: bool,
     /// Where the server backs the cell up to.
     pub backup_to: Option<String>,
     /// The key for these backups.
@@ -366,6 +371,7 @@ impl Config {
         }
         lay(&settings.request_timeout, &mut self.request_timeout);
         lay(&settings.confirm_reads, &mut self.confirm_reads);
+        lay(&settings.lead_last, &mut self.lead_last);
         self.backup_to = settings.backup_to.clone().or(self.backup_to);
         self.backup_key_file = settings.backup_key_file.clone().or(self.backup_key_file);
         self.group_credentials = settings.group_credentials.clone().or(self.group_credentials);
@@ -531,6 +537,7 @@ impl Config {
             admin_addr,
             request_timeout: timeout,
             confirm_reads: self.confirm_reads,
+            lead_last: self.lead_last,
             backup_to: self.backup_to.clone(),
             backup_key_file: self.backup_key_file.clone(),
             group_credentials: self.group_credentials.clone(),

@@ -285,6 +285,7 @@ async fn serve(
     options.owner = Some(Arc::new(move || held.check()));
     options.suspend_clock = Some(Arc::new(suspended_for));
     options.confirm_reads = config.confirm_reads;
+    options.lead_last = config.lead_last;
     options.solo = config.solo;
     let credentials = config.group_credentials.clone().unwrap_or_else(|| args.dir.join(CREDENTIALS_DIR));
     options.links = Some(Arc::new(HttpLinks::new(credentials)));

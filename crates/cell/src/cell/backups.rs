@@ -19,7 +19,6 @@ use skein_backup::source::{CATALOG_KEYS, Cut, Page, Request, Response, Source, S
 use skein_cohort::RequestError;
 use skein_model::table_events::MARKERS;
 use skein_model::{Marker, Pick, RowOp, Slice, TableId, Transaction, TxClock, Window, WriteOp};
-use skein_raft::{Load, Throttle};
 use skein_storage::rows::{OUTCOMES, ScanRow};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -194,10 +193,8 @@ impl Cell {
 
     /// Pauses after so many bytes were read, for as long as writers need it.
     async fn yield_to_writers(&self, bytes: usize, urgent: bool) {
-        let load = Load { bytes, logged: 0, worked: Duration::ZERO };
-        let pause = if urgent { Duration::ZERO } else { self.peer.copy_throttle.charge(load) };
-        if !pause.is_zero() {
-            tokio::time::sleep(pause).await;
+        if !urgent {
+            self.give_way(bytes, 0).await;
         }
     }
 

@@ -158,6 +158,7 @@ impl Cell {
                 stopping: peer.stopping.subscribe(),
             };
             peer.gossip.publish(fact::HTTP, Some(peer.options.share_http_addr.clone()));
+            peer.gossip.publish(fact::LEADS_LAST, peer.options.lead_last.then(|| "1".into()));
             peer.gossip.publish(fact::BUILD, Some(peer.options.build.clone()));
             gossip = Some(peer.gossip.start(inbox, setup).await?.0);
         }

@@ -171,6 +171,7 @@ impl Cell {
                 } else {
                     facts.and_then(|it| it.build.clone())
                 },
+                leads_last: if is_me { options.lead_last } else { facts.is_some_and(|it| it.leads_last) },
                 draining: if is_me { peer.gossip.is_draining() } else { facts.is_some_and(|it| it.draining) },
                 seen: if is_me { Some(state.version) } else { facts.and_then(|it| it.seen) },
                 disk_free_bytes: if is_me {

@@ -130,6 +130,8 @@ pub struct CellOptions {
     /// Whether each read of the present is confirmed by a majority. For machines that may be paused
     /// without noticing.
     pub confirm_reads: bool,
+    /// Whether this peer leads only the cohorts that no other peer can lead.
+    pub lead_last: bool,
     /// The wall clock, in microseconds since the Unix epoch.
     pub wall: skein_cohort::WallClock,
     /// For this long a clock has to run unchanged before retention uses it.
@@ -202,6 +204,7 @@ impl CellOptions {
             timing: Timing::default(),
             suspend_clock: None,
             confirm_reads: false,
+            lead_last: false,
             wall: Arc::new(wall_clock),
             clock_settles_after: Duration::from_secs(3600),
             wait_for_decisions: false,

@@ -24,6 +24,8 @@ pub(crate) mod fact {
     pub(crate) const SEEN: &str = "seen";
     /// "1" while it drains or is about to stop.
     pub(crate) const DRAIN: &str = "drain";
+    /// "1" if it leads only what no other peer can lead.
+    pub(crate) const LEADS_LAST: &str = "lead.last";
     /// Free bytes on its drive, as a number that queries can compare.
     pub(crate) const DISK_FREE: &str = "disk.free";
     /// "1" while it should lead nothing because of its disk: the disk is full, hangs, has failed,
@@ -38,7 +40,7 @@ pub(crate) mod fact {
 
     /// Whether a key belongs to the peer or to the gossip protocol.
     pub(crate) fn is_reserved(key: &str) -> bool {
-        [HTTP, BUILD, SEEN, DRAIN, DISK_FREE, BAD_DISK, CLOCK_OFF, BEGAN].contains(&key)
+        [HTTP, BUILD, SEEN, DRAIN, LEADS_LAST, DISK_FREE, BAD_DISK, CLOCK_OFF, BEGAN].contains(&key)
             || key.starts_with("flock.")
     }
 }

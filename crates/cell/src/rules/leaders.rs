@@ -6,22 +6,27 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The preferred leader of each cohort, in the order of the atlas. `None` if no host is suitable.
 ///
-/// Hosts that are `draining` or `avoided` lead nothing. The others lead as equal numbers of cohorts
-/// as the atlas allows. If all cohorts have the same hosts, the numbers differ by one at most. In
-/// general, no chain of hand-overs could bring the most and the least loaded host closer together.
-/// While a cohort moves, hosts in both origin and target come first, then the other hosts of the
-/// origin. Hosts of the target alone do not vote until the end of the move.
+/// Hosts that are `unfit` lead nothing, and those in `last` only what no other host can lead. The
+/// others lead as equal numbers of cohorts as the atlas allows. If all cohorts have the same hosts,
+/// the numbers differ by one at most. In general, no chain of hand-overs could bring the most and
+/// the least loaded host closer together. While a cohort moves, hosts in both origin and target
+/// come first, then the other hosts of the origin. Hosts of the target alone do not vote until the
+/// end of the move.
 ///
 /// The cohorts choose in turn: each takes the least loaded of its hosts, and the smaller ID on a
 /// tie. Then chains of hand-overs even out the rest, as in Harvey et al., "Semi-matchings for
 /// bipartite graphs and load balancing" (2003).
 pub fn preferred_leaders(
     atlas: &Atlas,
-    draining: &BTreeSet<HostId>,
-    avoided: &BTreeSet<HostId>,
+    unfit: &BTreeSet<HostId>,
+    last: &BTreeSet<HostId>,
 ) -> Vec<Option<HostId>> {
-    let fit = |host: &HostId| !draining.contains(host) && !avoided.contains(host);
-    let candidates: Vec<Vec<HostId>> = atlas.cohorts.iter().map(|cohort| candidates(cohort, fit)).collect();
+    let fit = |host: &HostId| !unfit.contains(host);
+    let of = |cohort| match candidates(cohort, |host| fit(host) && !last.contains(host)) {
+        hosts if hosts.is_empty() => candidates(cohort, fit),
+        hosts => hosts,
+    };
+    let candidates: Vec<Vec<HostId>> = atlas.cohorts.iter().map(of).collect();
     let mut chosen = Chosen::default();
     for hosts in &candidates {
         let least = hosts.iter().copied().min_by_key(|host| (chosen.load(*host), *host));

@@ -100,6 +100,9 @@ pub struct PeerStatus {
     pub build: Option<String>,
     /// Whether it hands over its leaderships and accepts no new ones.
     pub draining: bool,
+    /// Whether it leads only what no other peer can lead.
+    #[serde(default)]
+    pub leads_last: bool,
     /// The catalog version that it uses.
     pub seen: Option<u64>,
     /// Free bytes on its drive.

@@ -28,7 +28,17 @@ impl PeerState {
 
     /// The preferred leader of each cohort, in the order of the atlas.
     pub(crate) fn preferred(&self) -> Vec<Option<HostId>> {
-        preferred_leaders(&self.catalog_state().atlas, &self.draining(), &self.avoided())
+        let me = Some(self.me().host).filter(|_| self.options.lead_last);
+        let last = self
+            .gossip
+            .look()
+            .peers
+            .iter()
+            .filter(|(_, it)| it.leads_last)
+            .map(|(host, _)| *host)
+            .chain(me)
+            .collect();
+        preferred_leaders(&self.catalog_state().atlas, &(&self.draining() | &self.avoided()), &last)
     }
 
     /// The hosts that should not lead, because they are unhealthy, away, or have a bad disk.

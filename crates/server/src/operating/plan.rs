@@ -143,8 +143,12 @@ pub fn leaders_after(status: &CellStatus, targets: &[BTreeSet<HostId>]) -> Vec<O
     let those = |wanted: fn(&PeerStatus) -> bool| {
         status.peers.iter().filter(|peer| wanted(peer)).map(|peer| peer.host).collect()
     };
-    let (draining, unwell) = (those(|peer| peer.draining), those(|peer| peer.health != Health::Healthy));
-    preferred_leaders(&Atlas { version: status.atlas_version, cohorts }, &draining, &unwell)
+    let unfit = those(|peer| peer.draining || peer.health != Health::Healthy);
+    preferred_leaders(
+        &Atlas { version: status.atlas_version, cohorts },
+        &unfit,
+        &those(|peer| peer.leads_last),
+    )
 }
 
 /// The number of cohorts that each host leads.

@@ -165,6 +165,10 @@ pub struct Settings {
     #[arg(long, value_name = "BOOL", env = "SKEIN_CONFIRM_READS", value_parser = clap::builder::FalseyValueParser::new(),
         num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub confirm_reads: Option<bool>,
+    /// Lead only the cohorts that no other peer can lead; for peers that are far from the clients
+    #[arg(long, value_name = "BOOL", env = "SKEIN_LEAD_LAST", value_parser = clap::builder::FalseyValueParser::new(),
+        num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub lead_last: Option<bool>,
     /// Back the cell up all the time, to a directory or to s3://BUCKET/PREFIX
     #[arg(long, value_name = "TARGET", env = "SKEIN_BACKUP_TO")]
     pub backup_to: Option<String>,

@@ -18,7 +18,6 @@ use bytes::Bytes;
 use futures_util::future::{OptionFuture, join, try_join_all};
 use skein_cohort::RequestError;
 use skein_model::{Expect, KeyRange, Precedes, RowOp, TxClock};
-use skein_raft::{Load, Throttle};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -364,15 +363,6 @@ impl Cell {
             }
         }
         Ok(span)
-    }
-
-    /// Pauses after reading bytes or writing rows, for as long as this cell's writers need it.
-    pub(super) async fn give_way(&self, bytes: usize, written: usize) {
-        let pause =
-            self.peer.copy_throttle.charge(Load { bytes, logged: written as u64, worked: Duration::ZERO });
-        if !pause.is_zero() {
-            sleep(pause).await;
-        }
     }
 
     /// Whether all cohorts still have the tombstones of a table after this time.

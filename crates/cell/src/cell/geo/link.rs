@@ -12,7 +12,6 @@ use metrics::counter;
 use skein_cohort::RequestError;
 use skein_model::planted::{self, Bug};
 use skein_model::{Expect, Precedes, RowOp, SiteId, TxClock};
-use skein_raft::{Load, Throttle};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -321,8 +320,8 @@ impl GeoLink<'_> {
             .increment(rows as u64);
         // Unlike other copies, a link has to outrun the writers of its source. So it gives way
         // less.
-        let load = Load { bytes, logged: rows as u64 / 8, worked: Duration::ZERO };
-        let for_writers = if is_behind { self.cell.peer.copy_throttle.charge(load) } else { Duration::ZERO };
+        let for_writers =
+            if is_behind { self.cell.pause_for_writers(bytes, rows / 8) } else { Duration::ZERO };
         let seconds = group.document.bytes_per_second.map_or(0.0, |rate| bytes as f64 / rate.get() as f64);
         let pause = for_writers.max(Duration::from_secs_f64(seconds));
         if !pause.is_zero() {

@@ -27,6 +27,8 @@ pub(crate) struct PeerFacts {
     pub(crate) build: Option<String>,
     /// Whether it drains or is about to stop.
     pub(crate) draining: bool,
+    /// Whether it leads only what no other peer can lead.
+    pub(crate) leads_last: bool,
     /// The catalog version that it uses.
     pub(crate) seen: Option<u64>,
     /// Free bytes on its drive.
@@ -47,6 +49,7 @@ impl PeerFacts {
             http: None,
             build: None,
             draining: false,
+            leads_last: false,
             seen: None,
             disk_free: None,
             bad_disk: false,
@@ -140,6 +143,7 @@ impl View {
             http: text(fact::HTTP).map(str::to_owned),
             build: text(fact::BUILD).map(str::to_owned),
             draining: text(fact::DRAIN) == Some("1"),
+            leads_last: text(fact::LEADS_LAST) == Some("1"),
             seen: text(fact::SEEN).and_then(|text| text.parse().ok()),
             disk_free: match record.get(fact::DISK_FREE).and_then(FactValue::decode) {
                 Some(FactValue::Int(bytes)) => bytes.try_into().ok(),

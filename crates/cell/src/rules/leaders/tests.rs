@@ -27,9 +27,16 @@ fn cohorts_on_the_same_hosts_are_led_in_turn() {
 #[test]
 fn a_draining_or_avoided_host_leads_nothing() {
     let atlas = settled(vec![set(1..=3); 4]);
-    let leaders = preferred_leaders(&atlas, &set([1]), &set([2]));
+    let leaders = preferred_leaders(&atlas, &set([1, 2]), &set([]));
     assert_eq!(leaders, [Some(HostId(3)); 4]);
-    assert_eq!(preferred_leaders(&atlas, &set([1, 2]), &set([3])), [None; 4]);
+    assert_eq!(preferred_leaders(&atlas, &set([1, 2, 3]), &set([])), [None; 4]);
+}
+
+#[test]
+fn a_far_host_leads_only_while_no_near_one_can() {
+    let (atlas, far) = (settled(vec![set(1..=3); 2]), set([1, 2]));
+    assert_eq!(preferred_leaders(&atlas, &set([]), &far), [Some(HostId(3)); 2]);
+    assert_eq!(preferred_leaders(&atlas, &set([3]), &far), [1, 2].map(|id| Some(HostId(id))));
 }
 
 #[test]

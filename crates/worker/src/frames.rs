@@ -1,0 +1,35 @@
+//! Frames: a length as `u32` in little-endian order, then that many bytes.
+
+use std::io::{self, Read, Write};
+
+/// The most bytes in a frame, without its length.
+pub const BYTES_MAX: usize = 48 << 20;
+
+/// Reads the next frame from stdin.
+pub fn read() -> io::Result<Vec<u8>> {
+    let mut input = io::stdin().lock();
+    let mut length = [0; 4];
+    input.read_exact(&mut length)?;
+    let length = u32::from_le_bytes(length) as usize;
+    if BYTES_MAX < length {
+        return Err(io::Error::other(format!("the host sent a frame of {length} bytes")));
+    }
+    let mut frame = vec![0; length];
+    input.read_exact(&mut frame)?;
+    Ok(frame)
+}
+
+/// Puts the length before a message.
+pub fn framed(message: &[u8]) -> Vec<u8> {
+    [&(message.len() as u32).to_le_bytes(), message].concat()
+}
+
+/// Answers the first frame with an error, and waits until the host closes stdin. If the worker
+/// left at once, the host could fail to write the code, and would never read the reason.
+pub fn turn_away(error: &str) {
+    if read().is_ok() {
+        let frame = framed(serde_json::json!({ "error": error }).to_string().as_bytes());
+        let _ = io::stdout().write_all(&frame).and_then(|()| io::stdout().flush());
+        let _ = io::copy(&mut io::stdin(), &mut io::sink());
+    }
+}

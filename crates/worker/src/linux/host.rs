@@ -1,0 +1,295 @@
+//! The worker's end of the protocol, which both engines use.
+
+use std::io::{self, ErrorKind};
+use std::process::exit;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use rustix::io::{Errno, write};
+use rustix::time::{ClockId, clock_gettime};
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::frames;
+
+/// The most bytes in a log line or an error. The worker cuts off the rest.
+const LINE_BYTES_MAX: usize = 8 << 10;
+/// The worker drops further log lines when this many bytes of them wait for a report.
+const LOG_BYTES_MAX: usize = 1 << 20;
+/// The most bytes in a report without its log lines.
+const REPORT_BYTES_MAX: usize = frames::BYTES_MAX - 2 * LOG_BYTES_MAX;
+/// Processor time to compile the code, unless the limit of a call is higher.
+const COMPILE_TIME: Duration = Duration::from_secs(2);
+
+/// The lists of a report.
+const LISTS: [&str; 4] = ["write", "emit", "replies", "log"];
+const LOG: usize = 3;
+
+/// The error for a report that does not fit into a frame.
+pub const TOO_LARGE: &str = "the writes, events and replies of the call take more than 46 MiB";
+
+/// The first frame.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Settings {
+    /// The name of the app.
+    pub name: String,
+    /// The limit of the app's heap.
+    pub memory_bytes: usize,
+    /// The limit of processor time for a transaction, or for a workflow between two steps.
+    pub cpu_millis: u64,
+}
+
+impl Settings {
+    /// The error for an app that passed its limit of processor time.
+    pub fn too_slow(&self) -> String {
+        format!("the app used more than its {} ms of processor time", self.cpu_millis)
+    }
+
+    /// The error for an app that passed its limit of memory.
+    pub fn too_big(&self) -> String {
+        format!("out of memory: the app may use {} MiB", self.memory_bytes >> 20)
+    }
+}
+
+/// What waits for the next report.
+#[derive(Default)]
+struct Outbox {
+    /// The items of [`LISTS`] as JSON, with commas between them.
+    lists: [String; 4],
+    /// The host has answered `stop` in this call.
+    stopped: bool,
+}
+
+impl Outbox {
+    fn has_room(&self, bytes: usize) -> bool {
+        self.lists[..LOG].iter().map(String::len).sum::<usize>() + bytes <= REPORT_BYTES_MAX
+    }
+
+    fn push(&mut self, list: usize, item: &str) {
+        let list = &mut self.lists[list];
+        if !list.is_empty() {
+            list.push(',');
+        }
+        list.push_str(item);
+    }
+
+    /// Sends the lists, and `members`, which is a JSON object without its braces.
+    fn send(&mut self, members: &str) {
+        let mut report = String::with_capacity(256);
+        report.push('{');
+        for (name, list) in LISTS.iter().zip(std::mem::take(&mut self.lists)) {
+            if !list.is_empty() {
+                report.extend(["\"", name, "\":[", &list, "],"]);
+            }
+        }
+        if members.is_empty() && report.ends_with(',') {
+            report.pop();
+        }
+        report.extend([members, "}"]);
+        send(report.as_bytes());
+    }
+}
+
+/// The host, as an engine sees it. When the host has gone, any method may end the process.
+#[derive(Default)]
+pub struct Host {
+    settings: OnceLock<Settings>,
+    /// Its holder may write frames. A question holds it until the answer is there, so the watchdog
+    /// never speaks out of turn.
+    outbox: Mutex<Outbox>,
+    /// The processor time, in microseconds, at which the app has to stop; 0 between calls.
+    deadline: AtomicU64,
+}
+
+impl Host {
+    /// Keeps the settings.
+    pub fn configure(&self, settings: Settings) -> &Settings {
+        self.settings.get_or_init(|| settings)
+    }
+
+    /// The settings, while the app's code compiles or runs.
+    pub fn busy(&self) -> Option<&Settings> {
+        self.settings.get().filter(|_| self.deadline.load(Relaxed) != 0)
+    }
+
+    /// Gives the app its whole processor time, from now on.
+    pub fn start_clock(&self) {
+        self.allow(Duration::ZERO);
+    }
+
+    /// Gives the engine time to compile the code.
+    pub fn start_compiling(&self) {
+        self.allow(COMPILE_TIME);
+    }
+
+    fn allow(&self, at_least: Duration) {
+        let limit = self.settings.get().map_or(0, |it| it.cpu_millis.saturating_mul(1000));
+        let limit = limit.max(at_least.as_micros() as u64).max(1);
+        self.deadline.store(processor_micros().saturating_add(limit), Relaxed);
+    }
+
+    /// Whether the app has passed its limit of processor time by more than `grace`.
+    pub fn is_overdue(&self, grace: Duration) -> bool {
+        // The clock comes first: a deadline that is read later is at worst too generous.
+        let now = processor_micros();
+        let deadline = self.deadline.load(Relaxed);
+        deadline != 0 && deadline.saturating_add(grace.as_micros() as u64) < now
+    }
+
+    fn outbox(&self) -> MutexGuard<'_, Outbox> {
+        self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for a call, and starts its clock.
+    pub fn next_call(&self) -> Vec<u8> {
+        let call = receive();
+        self.start_clock();
+        call
+    }
+
+    /// Adds JSON to the list `write` (0), `emit` (1) or `replies` (2) of the next report.
+    pub fn add(&self, list: usize, item: &str) -> Result<(), &'static str> {
+        let mut outbox = self.outbox();
+        if LOG <= list || !outbox.has_room(item.len()) {
+            return Err(TOO_LARGE);
+        }
+        outbox.push(list, item);
+        Ok(())
+    }
+
+    /// Adds a log line to the next report.
+    pub fn log(&self, line: &str) {
+        let mut outbox = self.outbox();
+        if outbox.lists[LOG].len() < LOG_BYTES_MAX {
+            outbox.push(LOG, &json!(shortened(line)).to_string());
+        }
+    }
+
+    /// Sends a report with these members, and returns the answer. `None` means `stop`.
+    pub fn ask(&self, members: &str) -> Result<Option<Vec<u8>>, &'static str> {
+        let mut outbox = self.outbox();
+        if outbox.stopped {
+            return Ok(None);
+        }
+        if !outbox.has_room(members.len()) {
+            return Err(TOO_LARGE);
+        }
+        outbox.send(members);
+        let answer = receive();
+        outbox.stopped = is_stop(&answer);
+        Ok((!outbox.stopped).then_some(answer))
+    }
+
+    /// Sends the manifest. It has no place for the log lines of top-level code.
+    pub fn announce(&self, manifest: &str) -> Result<(), &'static str> {
+        let mut outbox = self.outbox();
+        *outbox = Outbox::default();
+        if !outbox.has_room(manifest.len()) {
+            return Err("the manifest is too large");
+        }
+        self.deadline.store(0, Relaxed);
+        send(manifest.as_bytes());
+        Ok(())
+    }
+
+    /// Ends the call with a report that has these members.
+    pub fn finish(&self, members: &str) {
+        let mut outbox = self.outbox();
+        if outbox.has_room(members.len()) {
+            self.end(&mut outbox, members);
+        } else {
+            self.end_badly(&mut outbox, &format!(r#""error":"{TOO_LARGE}""#));
+        }
+    }
+
+    /// Ends the call with a refusal.
+    pub fn refuse(&self, status: u16, detail: &str) {
+        let members = format!(r#""refuse":{status},"detail":{}"#, json!(shortened(detail)));
+        self.end_badly(&mut self.outbox(), &members);
+    }
+
+    /// Ends the call with an error.
+    pub fn fail(&self, error: &str) {
+        self.end_badly(&mut self.outbox(), &format!(r#""error":{}"#, json!(shortened(error))));
+    }
+
+    /// Ends the call, or the loading of the code, with an error. Then ends the process.
+    pub fn give_up(&self, error: &str) -> ! {
+        self.leave(self.outbox(), error)
+    }
+
+    /// Gives up if `verdict` has an error. The call cannot end while `verdict` runs.
+    pub fn give_up_if(&self, verdict: impl FnOnce(&Settings) -> Option<String>) {
+        let outbox = self.outbox();
+        if let Some(error) = self.busy().and_then(verdict) {
+            self.leave(outbox, &error);
+        }
+    }
+
+    fn leave(&self, mut outbox: MutexGuard<'_, Outbox>, error: &str) -> ! {
+        self.end_badly(&mut outbox, &format!(r#""error":{},"exit":true"#, json!(shortened(error))));
+        exit(1)
+    }
+
+    fn end_badly(&self, outbox: &mut Outbox, members: &str) {
+        outbox.lists[..LOG].fill(String::new());
+        self.end(outbox, members);
+    }
+
+    fn end(&self, outbox: &mut Outbox, members: &str) {
+        self.deadline.store(0, Relaxed);
+        if outbox.stopped {
+            *outbox = Outbox::default();
+            outbox.send("");
+        } else {
+            outbox.send(members);
+        }
+    }
+}
+
+fn is_stop(answer: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Stop {
+        stop: bool,
+    }
+    // Rows are not parsed twice.
+    answer.len() < 64
+        && answer.windows(6).any(|it| it == b"\"stop\"")
+        && serde_json::from_slice(answer).is_ok_and(|it: Stop| it.stop)
+}
+
+fn shortened(text: &str) -> &str {
+    &text[..text.floor_char_boundary(LINE_BYTES_MAX)]
+}
+
+fn processor_micros() -> u64 {
+    // With a deadline for the whole process, the watchdog can read the same clock.
+    let time = clock_gettime(ClockId::ProcessCPUTime);
+    time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1000
+}
+
+/// Reads a frame, or ends the process.
+pub fn receive() -> Vec<u8> {
+    frames::read().unwrap_or_else(|error| match error.kind() {
+        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => exit(0),
+        _ => {
+            eprintln!("The worker ends, because it cannot read from its host: {error}");
+            exit(1)
+        }
+    })
+}
+
+/// Writes a frame in one piece, which the standard library's line buffer would not do.
+fn send(message: &[u8]) {
+    let frame = frames::framed(message);
+    let mut rest = frame.as_slice();
+    while !rest.is_empty() {
+        match write(io::stdout(), rest) {
+            Ok(written @ 1..) => rest = &rest[written..],
+            Err(Errno::INTR) => {}
+            _ => exit(0),
+        }
+    }
+}

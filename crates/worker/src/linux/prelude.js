@@ -1,0 +1,418 @@
+// What the handlers of an app see: `db`, `flow`, `refuse` and `console`. `script.rs` calls the
+// exported functions. The app cannot import this module.
+//
+// Reports are built as text, because that is faster than objects. "Members" are the text of a JSON
+// object without its braces.
+
+const { stringify, parse } = JSON
+const WRITE = 0, EMIT = 1, REPLIES = 2
+
+let native // the functions of `script.rs`
+const handlers = new Map()
+let openDb // the only `db` that works
+let run // the workflow that runs
+
+// ---- Values and keys
+
+/** The members for a value. */
+function pack(value, contentType) {
+  let base64
+  if (value instanceof Uint8Array) {
+    base64 = value.toBase64()
+    contentType ??= value.contentType
+  } else if (contentType !== undefined) {
+    base64 = native.encodeText(typeof value === "string" ? value : json(value))
+  } else return `"value":${json(value)}`
+  return `"base64":"${base64}"${optional("contentType", contentType)}`
+}
+
+function json(value) {
+  const text = stringify(value)
+  if (text === undefined) throw new TypeError(`a value must be JSON or bytes, not ${typeof value}`)
+  return text
+}
+
+function optional(name, value) {
+  return value == null ? "" : `,"${name}":${json(value)}`
+}
+
+/** The value in a message, or undefined. */
+function unpack(message) {
+  const { base64, contentType } = message
+  if (base64 === undefined) return message.value
+  const text = contentType?.startsWith("text/") ? native.decodeText(base64) : undefined
+  if (text !== undefined) return text
+  return Object.defineProperty(Uint8Array.fromBase64(base64), "contentType", {
+    value: contentType ?? undefined,
+    writable: true,
+  })
+}
+
+/** A name or a key as JSON. */
+function quoted(what, text) {
+  if (typeof text === "string") return stringify(text)
+  if (Number.isFinite(text) || typeof text === "bigint") return `"${text}"`
+  throw new TypeError(`${what} must be a string or a number, not ${show(text)}`)
+}
+
+function packKey(key) {
+  if (key instanceof Uint8Array) return `"keyBase64":"${key.toBase64()}"`
+  return `"key":${quoted("a key", key)}`
+}
+
+function unpackKey(message) {
+  return message.keyBase64 === undefined ? message.key : Uint8Array.fromBase64(message.keyBase64)
+}
+
+function row(table, key) {
+  return `"table":${quoted("a table", table)},${packKey(key)}`
+}
+
+/** The members of an event or a call. */
+function addressed(name, data, options) {
+  const key = options?.key == null ? "" : `,${packKey(options.key)}`
+  return `"name":${quoted("a name", name)}${key},${pack(data ?? null, options?.contentType)}`
+}
+
+function show(value) {
+  if (typeof value !== "object" || value instanceof Error) return String(value)
+  try {
+    return stringify(value)
+  } catch {
+    return String(value)
+  }
+}
+
+function log(...values) {
+  native.log(values.map(show).join(" "))
+}
+
+// ---- Questions
+
+/** Asks the host. After `stop`, the worker ignores whatever the script still does. */
+function ask(members) {
+  const answer = native.ask(members)
+  if (answer === undefined) {
+    if (run) run.stopped = true
+    throw new Error("this attempt is over and will be repeated")
+  }
+  if (answer.error === undefined) return answer
+  const error = new Error(answer.error)
+  if (answer.status !== undefined) error.status = answer.status
+  throw error
+}
+
+/** Asks a question after which a workflow has its whole processor time again. */
+function askBetweenSteps(members) {
+  const answer = ask(members)
+  native.startClock()
+  return answer
+}
+
+// ---- Transactions
+
+function check(db) {
+  if (db === undefined || db !== openDb) {
+    throw new Error("a db works only as db.method(), and only until its transaction returns")
+  }
+}
+
+function write(op, table, key, value, options) {
+  const expiry = optional("expiresIn", options?.expiresIn)
+  native.add(WRITE, `{"op":"${op}",${row(table, key)},${pack(value, options?.contentType)}${expiry}}`)
+}
+
+/** Scrambles 32 bits. */
+function mix(bits) {
+  bits = Math.imul(bits ^ (bits >>> 16), 0x85ebca6b)
+  bits = Math.imul(bits ^ (bits >>> 13), 0xc2b2ae35)
+  return bits ^ (bits >>> 16)
+}
+
+class Db {
+  #seed
+  #step
+  #draws = 0
+
+  constructor(call, step) {
+    this.time = call.time
+    this.key = unpackKey(call)
+    this.#seed = call.seed
+    this.#step = step
+  }
+
+  get(table, key) {
+    check(this)
+    return unpack(ask(`"get":{${row(table, key)}}`))
+  }
+
+  put(table, key, value, options) {
+    check(this)
+    write("put", table, key, value, options)
+  }
+
+  create(table, key, value, options) {
+    check(this)
+    write("create", table, key, value, options)
+  }
+
+  delete(table, key) {
+    check(this)
+    native.add(WRITE, `{"op":"delete",${row(table, key)}}`)
+  }
+
+  scan(table, from, to, limit, options) {
+    check(this)
+    let members = `"table":${quoted("a table", table)}`
+    if (from != null) members += `,"from":${quoted("the start of a scan", from)}`
+    if (to != null) members += `,"to":${quoted("the end of a scan", to)}`
+    members += optional("limit", limit) + optional("phantoms", options?.phantoms)
+    return ask(`"scan":{${members}}`).rows.map(it => ({ key: unpackKey(it), value: unpack(it) }))
+  }
+
+  id(table) {
+    check(this)
+    return unpackKey(ask(`"id":${quoted("a table", table)}`))
+  }
+
+  emit(name, data, options) {
+    check(this)
+    const at = options?.at instanceof Date ? options.at.getTime() * 1000 : options?.at
+    const when = optional("in", options?.in) + optional("at", at)
+    native.add(EMIT, `{${addressed(name, data, options)}${when}}`)
+  }
+
+  reply(data, options) {
+    check(this)
+    native.add(REPLIES, `{${pack(data, options?.contentType)}}`)
+  }
+
+  log(...values) {
+    check(this)
+    log(...values)
+  }
+
+  /** A hash of the seed, the step and a counter, so skipped steps do not change later numbers. */
+  random() {
+    check(this)
+    let high = mix(++this.#draws), low = mix(~this.#step)
+    for (let at = 0; at < 32; at += 8) {
+      high = mix(high ^ parseInt(this.#seed.slice(at, at + 8), 16)) + low | 0
+      low = mix(low ^ high)
+    }
+    return ((mix(high) >>> 11) * 2 ** 32 + (low >>> 0)) / 2 ** 53
+  }
+}
+
+/** Calls `f` with a `db` that works until `f` returns. */
+function transact(call, step, f) {
+  try {
+    const result = f((openDb = new Db(call, step)))
+    if (typeof result?.then !== "function") return result
+    throw new TypeError(
+      "a transaction returned a promise. A plain function is a transaction and cannot wait. " +
+        "To wait, export an async function, which is a workflow, and use flow.step",
+    )
+  } finally {
+    openDb = undefined
+  }
+}
+
+/** The members of the last report. */
+function conclude(result) {
+  if (result === undefined) return ""
+  if (!(result instanceof Uint8Array)) return `"reply":${json(result)}`
+  native.add(REPLIES, `{${pack(result)}}`)
+  return ""
+}
+
+// ---- Workflows
+//
+// Operations wait in a queue. `advance` starts the next one only when no other code can run. So
+// their order does not depend on whether a step is carried out or skipped.
+
+/** An object that gets `ended` and `value`, and perhaps `failed`, when `f` has its result. */
+function watch(f) {
+  const state = {}
+  const wait = async () => {
+    try {
+      state.value = await f()
+    } catch (error) {
+      state.value = error
+      state.failed = true
+    }
+    state.ended = true
+  }
+  wait()
+  return state
+}
+
+function checkFlow(flow) {
+  if (flow === undefined || flow !== run?.flow) {
+    throw new Error("a flow works only as flow.method(), and only until its workflow ends")
+  }
+}
+
+/** Queues an operation. `start` gets the functions that settle its promise. */
+function enqueue(flow, start) {
+  checkFlow(flow)
+  if (run.step) throw new Error("within a step, a workflow can only use flow.fetch and flow.log")
+  return new Promise((resolve, reject) => run.queue.push(() => start(resolve, reject)))
+}
+
+/** Queues a question. The workflow may catch its error. */
+function enqueueQuestion(flow, question) {
+  // An error that arises later has no place in the script.
+  const origin = new Error()
+  return enqueue(flow, (resolve, reject) => {
+    try {
+      resolve(question())
+    } catch (error) {
+      error.stack = origin.stack
+      if (!run.stopped) reject(error)
+    }
+  })
+}
+
+function enqueueStep(flow, name, f, mayFetch) {
+  const question = `"step":${quoted("the name of a step", name)}`
+  if (typeof f !== "function") throw new TypeError("a step needs a function")
+  return enqueue(flow, resolve => {
+    run.steps++
+    const answer = askBetweenSteps(question)
+    if (answer.done) return resolve(unpack(answer))
+    run.step = { resolve, mayFetch }
+    run.step.state = watch(f)
+  })
+}
+
+class Flow {
+  constructor(call) {
+    this.time = call.time
+    this.key = unpackKey(call)
+  }
+
+  step(name, f) {
+    return enqueueStep(this, name, f, true)
+  }
+
+  transaction(f) {
+    if (typeof f !== "function") throw new TypeError("a transaction needs a function")
+    return enqueueStep(this, "transaction", () => transact(run.call, run.steps, f), false)
+  }
+
+  async fetch(url, { method, headers, body } = {}) {
+    checkFlow(this)
+    if (!run.step?.mayFetch) throw new Error("flow.fetch works only within flow.step")
+    let members = `"url":${stringify(String(url))}` + optional("headers", headers)
+    members += optional("method", method ?? (body === undefined ? "GET" : "POST"))
+    if (body !== undefined) {
+      const named = Object.entries(headers ?? {}).find(it => it[0].toLowerCase() === "content-type")
+      const plain = typeof body === "string" ? "text/plain; charset=utf-8" : undefined
+      members += `,${pack(body, named?.[1] ?? plain)}`
+    }
+    const answer = ask(`"fetch":{${members}}`)
+    return { status: answer.status, headers: answer.headers, body: answer.text ?? unpack(answer) }
+  }
+
+  call(name, data, options) {
+    const question = `"call":{${addressed(name, data, options)}}`
+    return enqueueQuestion(this, () => {
+      const replies = askBetweenSteps(question).replies.map(unpack)
+      return replies.length > 1 ? replies : replies[0]
+    })
+  }
+
+  sleep(time) {
+    if (typeof time !== "string") throw new TypeError('flow.sleep needs a time such as "10m"')
+    return enqueueQuestion(this, () => void askBetweenSteps(`"sleep":${stringify(time)}`))
+  }
+
+  finish(reply, options) {
+    const item = reply === undefined ? undefined : `{${pack(reply, options?.contentType)}}`
+    return enqueueQuestion(this, () => {
+      if (item) native.add(REPLIES, item)
+      askBetweenSteps('"finish":true')
+    })
+  }
+
+  log(...values) {
+    checkFlow(this)
+    log(...values)
+  }
+}
+
+// ---- For script.rs
+
+export function connect(functions) {
+  native = functions
+  globalThis.console = { log, debug: log, info: log, warn: log, error: log }
+  // It throws by itself, so that a call never goes on because `throw` was forgotten.
+  globalThis.refuse = (status, detail = "") => {
+    if (!Number.isInteger(status) || status < 400 || status > 499) {
+      throw new RangeError(`refuse needs a status from 400 to 499, not ${show(status)}`)
+    }
+    throw Object.assign(new Error(show(detail).toWellFormed()), { name: "Refusal", status })
+  }
+  // Otherwise bytes within JSON would become an object with a member for each byte.
+  Object.defineProperty(Uint8Array.prototype, "toJSON", {
+    value() {
+      return this.toBase64()
+    },
+  })
+}
+
+/** Finds the handlers, and returns the manifest. */
+export function describe(module) {
+  const on = Object.create(null), workflows = []
+  for (const [name, f] of Object.entries(module)) {
+    if (typeof f !== "function") continue
+    const isWorkflow = f[Symbol.toStringTag] === "AsyncFunction"
+    handlers.set(name, { f, isWorkflow })
+    on[name] = []
+    if (isWorkflow) workflows.push(name)
+  }
+  if (module.on !== undefined && (typeof module.on !== "object" || Array.isArray(module.on))) {
+    throw new TypeError('`on` must be an object such as { ship: "table orders" }')
+  }
+  for (const [name, sources] of Object.entries(module.on ?? {})) {
+    if (!handlers.has(name)) throw new TypeError(`\`on\` names ${name}, which is no exported function`)
+    on[name] = [sources].flat()
+    if (on[name].some(it => typeof it !== "string")) {
+      throw new TypeError(`on.${name} must be a string or a list of strings`)
+    }
+  }
+  return stringify({ table: module.table, on, workflows, allow: module.allow, limits: module.limits })
+}
+
+/** Starts a call. Returns the members of the last report, or undefined if `advance` has to go on. */
+export function begin(call) {
+  const handler = handlers.get(call.handler)
+  if (!handler) throw new Error(`the app has no handler ${call.handler}`)
+  const { f, isWorkflow } = handler, data = unpack(call)
+  if (!isWorkflow) return conclude(transact(call, 0, db => f(data, db)))
+  run = { call, flow: new Flow(call), queue: [], steps: 0 }
+  run.state = watch(() => f(data, run.flow))
+}
+
+/** Takes a workflow one operation further when no other code can run. Returns as `begin` does. */
+export function advance() {
+  const { step, state } = run
+  if (run.stopped) return ""
+  if (state.failed) throw state.value
+  if (step) {
+    if (!step.state.ended) throw new Error("a step awaits a promise that can never settle")
+    if (step.state.failed) throw step.state.value
+    const result = step.state.value === undefined ? "{}" : `{${pack(step.state.value)}}`
+    askBetweenSteps(`"done":${result}`)
+    run.step = undefined
+    step.resolve(unpack(parse(result)))
+  } else if (run.queue.length > 0) run.queue.shift()()
+  else if (state.ended) return conclude(state.value)
+  else throw new Error("the workflow awaits a promise that can never settle")
+}
+
+/** Ends a call. */
+export function close() {
+  run = openDb = undefined
+}

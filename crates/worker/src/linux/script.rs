@@ -1,0 +1,219 @@
+//! Runs a JavaScript module with QuickJS. `prelude.js` has the objects that handlers see.
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use rquickjs::{Coerced, Context, Ctx, Error, Exception, FromJs, Function, Module, Object, Runtime, Value};
+
+use super::host::{Host, Settings};
+
+const STACK_BYTES: usize = 512 << 10;
+
+/// Loads the module and runs calls. Returns an error after which the process has to end.
+pub fn serve(host: &Arc<Host>, settings: &Settings, code: Vec<u8>) -> Result<Infallible, String> {
+    let file = format!("{}.js", settings.name);
+    if str::from_utf8(&code).is_err() || code.contains(&0) {
+        return Err(format!("{file}: the code is neither WebAssembly nor text in UTF-8"));
+    }
+    let broken = |error: Error| format!("QuickJS cannot start: {error}");
+    let runtime = Runtime::new().map_err(broken)?;
+    let context = Context::full(&runtime).map_err(broken)?;
+    runtime.set_memory_limit(settings.memory_bytes.max(1));
+    runtime.set_max_stack_size(STACK_BYTES);
+    let interrupted = Rc::new(Cell::new(false));
+    let (clock, flag) = (host.clone(), interrupted.clone());
+    runtime.set_interrupt_handler(Some(Box::new(move || {
+        flag.set(flag.get() || clock.is_overdue(Duration::ZERO));
+        flag.get()
+    })));
+    context.with(|ctx| {
+        let script = Script { ctx, host, settings, file, interrupted };
+        // To free a heap that is full or half changed takes long, and gains nothing.
+        let Err(error) = script.serve(code);
+        host.give_up(&error)
+    })
+}
+
+/// Why a call has no result.
+enum Failure {
+    Refused(u16, String),
+    Thrown(String),
+    /// The state of the script cannot be trusted any more.
+    Fatal(String),
+}
+
+struct Script<'a, 'js> {
+    ctx: Ctx<'js>,
+    host: &'a Arc<Host>,
+    settings: &'a Settings,
+    /// The name of the module in errors.
+    file: String,
+    interrupted: Rc<Cell<bool>>,
+}
+
+/// The functions of the prelude that run a call.
+struct Driver<'js> {
+    begin: Function<'js>,
+    advance: Function<'js>,
+    close: Function<'js>,
+}
+
+impl<'js> Script<'_, 'js> {
+    fn serve(&self, code: Vec<u8>) -> Result<Infallible, String> {
+        let (driver, manifest) = self.load(code).map_err(|error| match self.explain(error) {
+            Failure::Refused(_, text) | Failure::Thrown(text) | Failure::Fatal(text) => text,
+        })?;
+        self.check_time()?;
+        self.host.announce(&manifest)?;
+        loop {
+            let outcome = self.call(&driver, self.host.next_call()).map_err(|error| self.explain(error));
+            if let Err(Failure::Fatal(error)) = outcome {
+                return Err(error);
+            }
+            // What the call has left behind runs now, without a `db` or a `flow`.
+            if let Err(error) = driver.close.call::<_, ()>(()).and_then(|()| self.run_jobs()) {
+                let (Failure::Refused(_, text) | Failure::Thrown(text) | Failure::Fatal(text)) =
+                    self.explain(error);
+                return Err(text);
+            }
+            self.check_time()?;
+            match outcome {
+                Ok(members) => self.host.finish(&members),
+                Err(Failure::Refused(status, detail)) => self.host.refuse(status, &detail),
+                Err(Failure::Thrown(error) | Failure::Fatal(error)) => self.host.fail(&error),
+            }
+        }
+    }
+
+    /// Some built-in functions turn an interruption into a rejected promise, which hides it.
+    fn check_time(&self) -> Result<(), String> {
+        if self.interrupted.get() {
+            Err(format!("{}: {}", self.file, self.settings.too_slow()))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn load(&self, code: Vec<u8>) -> rquickjs::Result<(Driver<'js>, String)> {
+        self.host.start_compiling();
+        let (prelude, _) =
+            Module::declare(self.ctx.clone(), "<skein>", include_str!("prelude.js"))?.eval()?;
+        prelude.get::<_, Function>("connect")?.call::<_, ()>((self.natives()?,))?;
+        let module = Module::declare(self.ctx.clone(), self.file.as_str(), code)?;
+        self.host.start_clock();
+        let (module, evaluated) = module.eval()?;
+        evaluated.finish::<()>()?;
+        let manifest = prelude.get::<_, Function>("describe")?.call((module.namespace()?,))?;
+        self.run_jobs()?;
+        let driver = Driver {
+            begin: prelude.get("begin")?,
+            advance: prelude.get("advance")?,
+            close: prelude.get("close")?,
+        };
+        Ok((driver, manifest))
+    }
+
+    /// The functions through which the prelude reaches the host. The app cannot see them.
+    fn natives(&self) -> rquickjs::Result<Object<'js>> {
+        let ctx = || self.ctx.clone();
+        let natives = Object::new(ctx())?;
+        let host = self.host.clone();
+        let add = move |ctx: Ctx<'js>, list: usize, item: String| {
+            host.add(list, &item).map_err(|error| Exception::throw_range(&ctx, error))
+        };
+        natives.set("add", Function::new(ctx(), add)?)?;
+        let host = self.host.clone();
+        let ask = move |ctx: Ctx<'js>, members: String| match host.ask(&members) {
+            Ok(Some(answer)) => ctx.json_parse(answer),
+            Ok(None) => Ok(Value::new_undefined(ctx)),
+            Err(error) => Err(Exception::throw_range(&ctx, error)),
+        };
+        natives.set("ask", Function::new(ctx(), ask)?)?;
+        let host = self.host.clone();
+        let log = move |line: rquickjs::String<'js>| line.to_string_lossy().map(|line| host.log(&line));
+        natives.set("log", Function::new(ctx(), log)?)?;
+        let host = self.host.clone();
+        natives.set("startClock", Function::new(ctx(), move || host.start_clock())?)?;
+        let encode =
+            |text: rquickjs::String<'js>| text.to_string_lossy().map(|it| BASE64_STANDARD.encode(it));
+        natives.set("encodeText", Function::new(ctx(), encode)?)?;
+        let decode = |base64: String| String::from_utf8(BASE64_STANDARD.decode(base64).ok()?).ok();
+        natives.set("decodeText", Function::new(ctx(), decode)?)?;
+        Ok(natives)
+    }
+
+    /// Runs a call, and returns the members of its last report.
+    fn call(&self, driver: &Driver<'js>, call: Vec<u8>) -> rquickjs::Result<String> {
+        let mut members: Option<String> = driver.begin.call((self.ctx.json_parse(call)?,))?;
+        // Each turn asks the host, or ends a step.
+        loop {
+            if let Some(members) = members {
+                return Ok(members);
+            }
+            self.run_jobs()?;
+            members = driver.advance.call(())?;
+        }
+    }
+
+    /// Runs callbacks of promises until none is left, or one throws.
+    fn run_jobs(&self) -> rquickjs::Result<()> {
+        match self.ctx.drain_jobs() {
+            Ok(()) => Ok(()),
+            Err(error) => Err(self.ctx.throw(error.into_value(&self.ctx)?)),
+        }
+    }
+
+    /// Takes the pending exception, and puts it into words.
+    fn explain(&self, error: Error) -> Failure {
+        let file = &self.file;
+        let thrown = match error {
+            Error::Exception => self.ctx.catch(),
+            Error::WouldBlock => {
+                return Failure::Fatal(format!("{file}: top-level code awaits a promise that never settles"));
+            }
+            Error::Allocation => return Failure::Fatal(format!("{file}: {}", self.settings.too_big())),
+            other => return Failure::Fatal(format!("{file}: {other}")),
+        };
+        let stack = self.property::<String>(&thrown, "stack").unwrap_or_default();
+        let place = place(file, &stack).unwrap_or(file);
+        if self.interrupted.get() {
+            return Failure::Fatal(format!("{place}: {}", self.settings.too_slow()));
+        }
+        let message = self.property::<String>(&thrown, "message");
+        // QuickJS throws `null` if it has no memory for an error.
+        if thrown.is_null() || message.as_ref().is_some_and(|it| it.starts_with("out of memory")) {
+            return Failure::Fatal(format!("{place}: {}", self.settings.too_big()));
+        }
+        if self.property::<String>(&thrown, "name").is_some_and(|name| name == "Refusal")
+            && let Some(status @ 400..500) = self.property(&thrown, "status")
+        {
+            return Failure::Refused(status, message.unwrap_or_default());
+        }
+        let text = if thrown.is_object() && !thrown.is_error() {
+            self.ctx.json_stringify(thrown)
+        } else {
+            Coerced::<rquickjs::String>::from_js(&self.ctx, thrown).map(|text| Some(text.0))
+        };
+        let text = self.quietly(text).flatten().and_then(|text| self.quietly(text.to_string_lossy()));
+        Failure::Thrown(format!("{place}: {}", text.as_deref().unwrap_or("an exception without a text")))
+    }
+
+    fn property<T: FromJs<'js>>(&self, value: &Value<'js>, name: &str) -> Option<T> {
+        self.quietly(value.as_object()?.get(name))
+    }
+
+    /// Drops an exception. The getters of a thrown object may throw, too.
+    fn quietly<T>(&self, result: rquickjs::Result<T>) -> Option<T> {
+        result.inspect_err(|_| drop(self.ctx.catch())).ok()
+    }
+}
+
+/// The innermost `shop.js:3:7` of a stack trace.
+fn place<'a>(file: &str, stack: &'a str) -> Option<&'a str> {
+    let rest = &stack[stack.find(&format!("{file}:"))?..];
+    rest.split([')', '\n']).next()
+}

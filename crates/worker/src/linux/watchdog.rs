@@ -1,0 +1,52 @@
+//! A thread that ends the process when the app takes too much processor time or memory.
+//!
+//! An engine cannot check its limits everywhere: not while it compiles, and not within a long
+//! built-in function. The watchdog also saves WebAssembly the cost of counting fuel.
+
+use std::fs::File;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
+use std::sync::{Arc, Barrier};
+use std::time::Duration;
+use std::{io, thread};
+
+use super::host::Host;
+
+const PAUSE: Duration = Duration::from_millis(25);
+/// Time for QuickJS to stop by itself, because it can name the place in the script.
+const GRACE: Duration = Duration::from_millis(100);
+/// Memory beside the app's heap: the program, compiled code, and copies of large frames.
+const OVERHEAD_BYTES: usize = 256 << 20;
+
+/// Starts the thread. Returns the descriptor of a file that it needs to read.
+pub fn start(host: Arc<Host>) -> io::Result<Option<i32>> {
+    let statm = File::open("/proc/self/statm").ok();
+    let descriptor = statm.as_ref().map(File::as_raw_fd);
+    let page_bytes = rustix::param::page_size();
+    // The start of a thread takes system calls that the sandbox refuses.
+    let started = Arc::new(Barrier::new(2));
+    let barrier = started.clone();
+    thread::Builder::new().name("watchdog".to_owned()).spawn(move || {
+        barrier.wait();
+        loop {
+            thread::sleep(PAUSE);
+            let Some(settings) = host.busy() else { continue };
+            // A heap that grows may be copied.
+            let allowed = settings.memory_bytes.saturating_mul(2).saturating_add(OVERHEAD_BYTES);
+            if statm.as_ref().and_then(resident_pages).is_some_and(|pages| allowed / page_bytes < pages) {
+                host.give_up_if(|settings| Some(settings.too_big()));
+            }
+            if host.is_overdue(GRACE) {
+                host.give_up_if(|settings| host.is_overdue(GRACE).then(|| settings.too_slow()));
+            }
+        }
+    })?;
+    started.wait();
+    Ok(descriptor)
+}
+
+fn resident_pages(statm: &File) -> Option<usize> {
+    let mut text = [0; 128];
+    let length = statm.read_at(&mut text, 0).ok()?;
+    str::from_utf8(&text[..length]).ok()?.split(' ').nth(1)?.parse().ok()
+}

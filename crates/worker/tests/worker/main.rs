@@ -1,0 +1,80 @@
+//! A real worker process, and a host that follows a script.
+
+#![cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
+#![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
+
+mod hostile;
+mod transactions;
+mod wasm;
+mod workflows;
+
+use std::io::{Read, Write};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
+use serde_json::{Value, json};
+
+const SEED: &str = "000102030405060708090a0b0c0d0e0f";
+
+/// The example `worker`, which `cargo test` builds unless it gets `--test`.
+fn program() -> PathBuf {
+    let program = std::env::current_exe().unwrap().parent().unwrap().with_file_name("examples/worker");
+    assert!(program.exists(), "run `cargo build -p skein-worker --example worker` first");
+    program
+}
+
+struct Worker(Child);
+
+impl Worker {
+    /// Returns the worker with its manifest or error.
+    fn load(code: impl AsRef<[u8]>) -> (Worker, Value) {
+        let child = Command::new(program()).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut worker = Worker(child);
+        worker.send(br#"{"name":"shop","memoryBytes":33554432,"cpuMillis":300}"#);
+        worker.send(code.as_ref());
+        let manifest = worker.receive();
+        (worker, manifest)
+    }
+
+    fn start(code: impl AsRef<[u8]>) -> Worker {
+        let (worker, manifest) = Worker::load(code);
+        assert!(manifest.get("error").is_none(), "{manifest}");
+        worker
+    }
+
+    fn send(&mut self, frame: &[u8]) {
+        let input = self.0.stdin.as_mut().unwrap();
+        input.write_all(&[&(frame.len() as u32).to_le_bytes(), frame].concat()).unwrap();
+    }
+
+    fn receive(&mut self) -> Value {
+        let output = self.0.stdout.as_mut().unwrap();
+        let mut length = [0; 4];
+        output.read_exact(&mut length).unwrap();
+        let mut frame = vec![0; u32::from_le_bytes(length) as usize];
+        output.read_exact(&mut frame).unwrap();
+        serde_json::from_slice(&frame).unwrap()
+    }
+
+    /// Sends a message, and returns the next report.
+    fn answer(&mut self, message: Value) -> Value {
+        self.send(message.to_string().as_bytes());
+        self.receive()
+    }
+
+    fn call(&mut self, handler: &str, data: Value) -> Value {
+        self.answer(json!({"handler": handler, "key": "k", "time": 7, "seed": SEED, "value": data}))
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[track_caller]
+fn assert_error(report: &Value, part: &str) {
+    assert!(report["error"].as_str().is_some_and(|it| it.contains(part)), "{report} lacks {part:?}");
+}

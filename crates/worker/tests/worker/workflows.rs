@@ -1,0 +1,110 @@
+//! Workflows in JavaScript.
+
+use serde_json::json;
+
+use crate::{Worker, assert_error};
+
+fn workflow(body: &str) -> Worker {
+    Worker::start(format!("export async function f(data, flow) {{\n{body}\n}}"))
+}
+
+#[test]
+fn steps_run_once_and_are_skipped_later() {
+    let mut worker = workflow(
+        r#"const label = await flow.step("label", () => flow.fetch("https://a/", { body: data }))
+        await flow.transaction(db => db.put("labels", flow.key, label.body))"#,
+    );
+    assert_eq!(worker.call("f", json!(1)), json!({"step": "label"}));
+    assert_eq!(
+        worker.answer(json!({})),
+        json!({"fetch": {"url": "https://a/", "method": "POST", "value": 1}})
+    );
+    let label = json!({"status": 200, "headers": {}, "body": "L"});
+    let report = worker.answer(json!({"status": 200, "headers": {}, "text": "L"}));
+    assert_eq!(report, json!({"done": {"value": label}}));
+    assert_eq!(worker.answer(json!({})), json!({"step": "transaction"}));
+    assert_eq!(worker.answer(json!({"stop": true})), json!({}));
+
+    assert_eq!(worker.call("f", json!(1)), json!({"step": "label"}));
+    assert_eq!(worker.answer(json!({"done": true, "value": label})), json!({"step": "transaction"}));
+    let put = json!({"op": "put", "table": "labels", "key": "k", "value": "L"});
+    assert_eq!(worker.answer(json!({})), json!({"write": [put], "done": {}}));
+    assert_eq!(worker.answer(json!({})), json!({}));
+}
+
+#[test]
+fn operations_run_in_the_order_in_which_they_were_invoked() {
+    let mut worker = workflow(
+        r#"const all = await Promise.all([
+          flow.step("a", async () => { await 0; await 0; return new Date(0) }),
+          flow.sleep("3d"),
+          flow.call("x@one", 1, { key: "k" }),
+          flow.call("x@two"),
+          flow.call("x@bad").catch(error => error.status),
+        ])
+        flow.finish(typeof all[0])
+        return all.slice(2)"#,
+    );
+    assert_eq!(worker.call("f", json!(0)), json!({"step": "a"}));
+    assert_eq!(worker.answer(json!({})), json!({"done": {"value": "1970-01-01T00:00:00.000Z"}}));
+    assert_eq!(worker.answer(json!({})), json!({"sleep": "3d"}));
+    assert_eq!(worker.answer(json!({})), json!({"call": {"name": "x@one", "key": "k", "value": 1}}));
+    worker.answer(json!({"replies": [{"value": 1}]}));
+    worker.answer(json!({"replies": [{"value": 2}, {"value": 3}]}));
+    let report = worker.answer(json!({"error": "no", "status": 409}));
+    assert_eq!(report, json!({"replies": [{"value": "string"}], "finish": true}));
+    assert_eq!(worker.answer(json!({})), json!({"reply": [1, [2, 3], 409]}));
+}
+
+#[test]
+fn a_workflow_cannot_catch_the_failure_of_a_step_or_a_stop() {
+    let mut worker = workflow(
+        r#"try { await flow.transaction(db => { db.put("t", "k", 1); data ? refuse(404, "no") : null.a }) }
+        catch { flow.log("caught") } finally { await flow.sleep("1s") }"#,
+    );
+    worker.call("f", json!(true));
+    assert_eq!(worker.answer(json!({})), json!({"refuse": 404, "detail": "no"}));
+    worker.call("f", json!(false));
+    assert_error(&worker.answer(json!({})), "shop.js:2:");
+    worker.call("f", json!(false));
+    assert_eq!(worker.answer(json!({"stop": true})), json!({}));
+}
+
+#[test]
+fn mistakes_in_workflows_are_explained() {
+    for (body, questions, error) in [
+        ("await new Promise(() => {})", 0, "can never settle"),
+        ("await flow.step('a', () => new Promise(() => {}))", 1, "can never settle"),
+        ("await flow.fetch('https://a/')", 0, "only within flow.step"),
+        ("await flow.step('a', async () => { await 0; await flow.sleep('1s') })", 1, "within a step"),
+        ("await flow.transaction(async db => {})", 1, "cannot wait"),
+        ("let db; await flow.transaction(it => { db = it }); db.get('t', 'k')", 2, "until its transaction"),
+    ] {
+        let mut worker = workflow(body);
+        let mut report = worker.call("f", json!(0));
+        for _ in 0..questions {
+            report = worker.answer(json!({}));
+        }
+        assert_error(&report, error);
+    }
+    let mut worker = workflow("await flow.call('x@y')");
+    worker.call("f", json!(0));
+    assert_error(&worker.answer(json!({"error": "no", "status": 409})), "shop.js:2:");
+}
+
+#[test]
+fn each_stretch_has_its_own_processor_time_and_waiting_takes_none() {
+    let mut worker = workflow(
+        r#"for (let i = 0; i < 8; i++) {
+          for (const end = Date.now() + 70; Date.now() < end; );
+          await flow.sleep("1s")
+        }"#,
+    );
+    let mut report = worker.call("f", json!(0));
+    std::thread::sleep(std::time::Duration::from_millis(600));
+    for _ in 0..8 {
+        assert_eq!(report, json!({"sleep": "1s"}));
+        report = worker.answer(json!({}));
+    }
+    assert_eq!(report, json!({}));
+}

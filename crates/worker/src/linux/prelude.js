@@ -385,7 +385,7 @@ export function describe(module) {
   return stringify({ table: module.table, on, workflows, allow: module.allow, limits: module.limits })
 }
 
-/** Starts a call. Returns the members of the last report, or undefined if `advance` has to go on. */
+/** Starts a call. Returns the members of the last report, or undefined for a workflow. */
 export function begin(call) {
   const handler = handlers.get(call.handler)
   if (!handler) throw new Error(`the app has no handler ${call.handler}`)

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
 mod hostile;
+mod rust;
 mod transactions;
 mod wasm;
 mod workflows;
@@ -28,9 +29,14 @@ struct Worker(Child);
 impl Worker {
     /// Returns the worker with its manifest or error.
     fn load(code: impl AsRef<[u8]>) -> (Worker, Value) {
+        Worker::load_within(code, 300)
+    }
+
+    fn load_within(code: impl AsRef<[u8]>, cpu_millis: u64) -> (Worker, Value) {
         let child = Command::new(program()).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut worker = Worker(child);
-        worker.send(br#"{"name":"shop","memoryBytes":33554432,"cpuMillis":300}"#);
+        let settings = json!({"name": "shop", "memoryBytes": 32 << 20, "cpuMillis": cpu_millis});
+        worker.send(settings.to_string().as_bytes());
         worker.send(code.as_ref());
         let manifest = worker.receive();
         (worker, manifest)

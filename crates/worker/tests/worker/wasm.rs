@@ -83,7 +83,6 @@ fn hostile_modules_are_refused() {
 #[test]
 fn sixteen_mebibytes_of_nested_blocks_are_refused() {
     let number = |n: usize| [0, 7, 14, 21, 28].map(|at| (n >> at) as u8 & 127 | u8::from(at < 28) << 7);
-    // One function is too large to be tried. Several take too long, or too much memory.
     for functions in [1, 4] {
         let depth = (16 << 20) / 3 / functions;
         let body = [vec![0], [2, 0x40].repeat(depth), vec![0x0b; depth + 1]].concat();
@@ -98,7 +97,7 @@ fn sixteen_mebibytes_of_nested_blocks_are_refused() {
             &code,
         ];
         let (_, report) = Worker::load(module.concat());
-        println!("{report}");
-        assert_error(&report, "");
+        // Which limit comes first depends on the machine.
+        assert_error(&report, "the app ");
     }
 }

@@ -1,0 +1,227 @@
+//! The transaction that a handler works in.
+
+use std::fmt::Display;
+
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::values::{key_of, with_key};
+use crate::{Pack, Refused, Unpack, imports};
+
+/// A transaction. It sees its own writes, and commits when the handler returns `Ok`. If rows have
+/// changed meanwhile, the handler runs again.
+pub struct Db {
+    time: u64,
+    key: Option<Vec<u8>>,
+    random: u128,
+    /// The lists that wait for the next report.
+    report: Value,
+}
+
+/// A row that [`Db::scan`] has found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Row<T> {
+    /// Its key.
+    pub key: Vec<u8>,
+    /// Its value.
+    pub value: T,
+}
+
+/// The options of [`Db::scan`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Scan<'a> {
+    /// The start of the range.
+    pub from: Option<&'a str>,
+    /// The end of the range.
+    pub to: Option<&'a str>,
+    /// The most rows.
+    pub limit: Option<usize>,
+    /// Accepts that others may add rows to the range. A transaction that writes has to.
+    pub allow_phantoms: bool,
+}
+
+/// The options of [`Db::emit_with`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Emit<'a> {
+    /// The event runs at the leader of this row.
+    pub key: Option<&'a [u8]>,
+    /// The event waits for a time such as `"10m"`.
+    pub delay: Option<&'a str>,
+    /// The event waits until this time, in microseconds since 1970.
+    pub at: Option<u64>,
+}
+
+impl Db {
+    pub(crate) fn new(call: &Value) -> Db {
+        let seed = call["seed"].as_str().and_then(|seed| u128::from_str_radix(seed, 16).ok());
+        let time = call["time"].as_u64().unwrap_or(0);
+        Db { time, key: key_of(call), random: seed.unwrap_or(0), report: json!({}) }
+    }
+
+    /// The time of the call in microseconds since 1970. It is the same in every repetition.
+    pub fn time(&self) -> u64 {
+        self.time
+    }
+
+    /// The key of the call or event.
+    pub fn key(&self) -> Option<&[u8]> {
+        self.key.as_deref()
+    }
+
+    /// A number from 0 to below 1. The numbers are the same in every repetition, and not secret.
+    pub fn random(&mut self) -> f64 {
+        const ODD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
+        self.random = self.random.wrapping_add(ODD);
+        let mix = |bits: u128| (bits ^ (bits >> 64)).wrapping_mul(ODD);
+        (mix(mix(self.random)) >> 75) as f64 / (1u64 << 53) as f64
+    }
+
+    /// Reads a row. Fails if the table does not exist, or the value is no `T`.
+    pub fn get<T: Unpack>(&mut self, table: &str, key: impl AsRef<[u8]>) -> Result<Option<T>, Refused> {
+        let answer = self.ask("get", with_key(json!({ "table": table }), key.as_ref()))?;
+        let exists = answer.get("value").or(answer.get("base64")).is_some();
+        exists.then(|| T::unpack(&answer)).transpose()
+    }
+
+    /// Reads a range of rows.
+    pub fn scan<T: Unpack>(&mut self, table: &str, options: Scan<'_>) -> Result<Vec<Row<T>>, Refused> {
+        let mut question = json!({ "table": table });
+        set(&mut question, "from", options.from);
+        set(&mut question, "to", options.to);
+        set(&mut question, "limit", options.limit);
+        set(&mut question, "phantoms", options.allow_phantoms.then_some("allowed"));
+        let answer = self.ask("scan", question)?;
+        let rows = answer["rows"].as_array().into_iter().flatten();
+        rows.map(|row| Ok(Row { key: key_of(row).unwrap_or_default(), value: T::unpack(row)? })).collect()
+    }
+
+    /// A new key for the table, in the cohort of the call.
+    pub fn id(&mut self, table: &str) -> Result<String, Refused> {
+        let answer = self.ask("id", json!(table))?;
+        answer["key"].as_str().map(str::to_owned).ok_or_else(|| Refused::error("the new key is not text"))
+    }
+
+    /// Writes a row.
+    pub fn put(
+        &mut self,
+        table: &str,
+        key: impl AsRef<[u8]>,
+        value: &(impl Pack + ?Sized),
+    ) -> Result<(), Refused> {
+        self.write("put", table, key.as_ref(), value.pack()?);
+        Ok(())
+    }
+
+    /// Writes a row that expires after a time such as `"30m"`.
+    pub fn put_expiring(
+        &mut self,
+        table: &str,
+        key: impl AsRef<[u8]>,
+        value: &(impl Pack + ?Sized),
+        expires_in: &str,
+    ) -> Result<(), Refused> {
+        let mut write = value.pack()?;
+        write["expiresIn"] = json!(expires_in);
+        self.write("put", table, key.as_ref(), write);
+        Ok(())
+    }
+
+    /// Writes a row that must not exist yet.
+    pub fn create(
+        &mut self,
+        table: &str,
+        key: impl AsRef<[u8]>,
+        value: &(impl Pack + ?Sized),
+    ) -> Result<(), Refused> {
+        self.write("create", table, key.as_ref(), value.pack()?);
+        Ok(())
+    }
+
+    /// Deletes a row.
+    pub fn delete(&mut self, table: &str, key: impl AsRef<[u8]>) {
+        self.write("delete", table, key.as_ref(), json!({}));
+    }
+
+    /// Sends an event if the transaction commits.
+    pub fn emit(&mut self, name: &str, data: &(impl Pack + ?Sized)) -> Result<(), Refused> {
+        self.emit_with(name, data, Emit::default())
+    }
+
+    /// Sends an event with a key, or for later.
+    pub fn emit_with(
+        &mut self,
+        name: &str,
+        data: &(impl Pack + ?Sized),
+        options: Emit<'_>,
+    ) -> Result<(), Refused> {
+        let mut event = data.pack()?;
+        if let Some(key) = options.key {
+            event = with_key(event, key);
+        }
+        event["name"] = json!(name);
+        set(&mut event, "in", options.delay);
+        set(&mut event, "at", options.at);
+        self.add("emit", event);
+        Ok(())
+    }
+
+    /// Adds a part to the answer. The handler's result is the last part.
+    pub fn reply(&mut self, data: &(impl Pack + ?Sized)) -> Result<(), Refused> {
+        self.add("replies", data.pack()?);
+        Ok(())
+    }
+
+    /// Adds a line to `skein app log`. A panic loses the lines since the last read.
+    pub fn log(&mut self, line: impl Display) {
+        self.add("log", json!(line.to_string()));
+    }
+
+    fn write(&mut self, op: &str, table: &str, key: &[u8], mut write: Value) {
+        (write["op"], write["table"]) = (json!(op), json!(table));
+        self.add("write", with_key(write, key));
+    }
+
+    fn add(&mut self, list: &str, item: Value) {
+        match &mut self.report[list] {
+            Value::Array(items) => items.push(item),
+            absent => *absent = Value::Array(vec![item]),
+        }
+    }
+
+    fn ask(&mut self, name: &str, question: Value) -> Result<Value, Refused> {
+        let mut report = std::mem::replace(&mut self.report, json!({}));
+        report[name] = question;
+        let answer = imports::ask(&report);
+        if answer["stop"] == true {
+            return Err(Refused::error("this attempt is over and will be repeated"));
+        }
+        match answer["error"].as_str() {
+            Some(error) => Err(Refused::error(error)),
+            None => Ok(answer),
+        }
+    }
+
+    /// The last report, for the packed result of the handler.
+    pub(crate) fn conclude(mut self, outcome: Result<Value, Refused>) -> Value {
+        let mut report = match outcome {
+            Ok(mut result) => {
+                match result.get_mut("value").map(Value::take) {
+                    Some(Value::Null) => {}
+                    Some(value) => self.report["reply"] = value,
+                    None => self.add("replies", result),
+                }
+                return self.report;
+            }
+            Err(Refused { status: Some(status), detail }) => json!({ "refuse": status, "detail": detail }),
+            Err(Refused { status: None, detail }) => json!({ "error": detail }),
+        };
+        set(&mut report, "log", self.report.get("log"));
+        report
+    }
+}
+
+fn set(message: &mut Value, name: &str, value: Option<impl Serialize>) {
+    if let Some(value) = value {
+        message[name] = json!(value);
+    }
+}

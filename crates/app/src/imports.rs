@@ -1,0 +1,55 @@
+//! The functions of the worker, as `docs/internals/workers.md` describes them.
+
+#![allow(unsafe_code, reason = "there is no safe way to call an imported function")]
+
+use serde_json::Value;
+
+#[cfg(target_family = "wasm")]
+mod worker {
+    #[link(wasm_import_module = "skein")]
+    unsafe extern "C" {
+        pub fn read(address: *mut u8);
+        pub fn ask(address: *const u8, length: usize) -> usize;
+        pub fn finish(address: *const u8, length: usize);
+    }
+}
+
+/// With these, an app also compiles for the developer's machine, for lints and unit tests.
+#[cfg(not(target_family = "wasm"))]
+mod worker {
+    const NO_WORKER: &str = "a handler runs only in a worker: compile it for wasm32-unknown-unknown";
+
+    pub unsafe fn read(_: *mut u8) {
+        panic!("{NO_WORKER}")
+    }
+
+    pub unsafe fn ask(_: *const u8, _: usize) -> usize {
+        panic!("{NO_WORKER}")
+    }
+
+    pub unsafe fn finish(_: *const u8, _: usize) {
+        panic!("{NO_WORKER}")
+    }
+}
+
+/// Reads the message whose length the worker has just named.
+pub fn read(length: usize) -> Value {
+    let mut message = vec![0; length];
+    // SAFETY: the worker writes as many bytes as it has named.
+    unsafe { worker::read(message.as_mut_ptr()) };
+    serde_json::from_slice(&message).expect("the message of the host is JSON of at most 128 levels")
+}
+
+/// Sends a report with a question, and returns the answer.
+pub fn ask(report: &Value) -> Value {
+    let report = report.to_string();
+    // SAFETY: the worker only reads these bytes, and only during the call.
+    read(unsafe { worker::ask(report.as_ptr(), report.len()) })
+}
+
+/// Sets the last report.
+pub fn finish(report: &Value) {
+    let report = report.to_string();
+    // SAFETY: the worker only reads these bytes, and only during the call.
+    unsafe { worker::finish(report.as_ptr(), report.len()) }
+}

@@ -1,0 +1,96 @@
+//! Handlers of a Skein app in Rust. Each handler is a transaction.
+//!
+//! ```
+//! use skein_app::{Db, Refused, refuse};
+//!
+//! fn take(n: u32, db: &mut Db) -> Result<u32, Refused> {
+//!     let left: u32 = db.get("stock", "apples")?.unwrap_or(0);
+//!     let left = left.checked_sub(n).ok_or_else(|| refuse(409, "too few left"))?;
+//!     db.put("stock", "apples", &left)?;
+//!     Ok(left)
+//! }
+//!
+//! skein_app::app! { take; table = "stock" }
+//! ```
+//!
+//! Give your crate `crate-type = ["cdylib"]`, compile it with
+//! `cargo build --release --target wasm32-unknown-unknown`, and upload the `.wasm` file.
+//!
+//! A handler's data and result are JSON through serde, or [`Bytes`]. Data of another form than the
+//! handler takes gets the status 400. A result of `()` or `None` is no reply.
+
+mod db;
+#[doc(hidden)]
+pub mod exports;
+mod imports;
+mod values;
+
+use std::fmt;
+
+pub use db::{Db, Emit, Row, Scan};
+pub use values::{Bytes, Pack, Unpack};
+
+/// Why a call writes nothing: a refusal from [`refuse`], or an error of [`Db`]. Pass it on with
+/// `?`. For an error the caller gets 500, and an event is tried again.
+#[derive(Debug)]
+pub struct Refused {
+    /// `None` for an error.
+    status: Option<u16>,
+    detail: String,
+}
+
+/// A refusal. The caller gets the status, which must be from 400 to 499, and the detail.
+pub fn refuse(status: u16, detail: impl fmt::Display) -> Refused {
+    if !(400..500).contains(&status) {
+        return Refused::error(format_args!("refuse needs a status from 400 to 499, not {status}"));
+    }
+    Refused { status: Some(status), detail: detail.to_string() }
+}
+
+impl Refused {
+    /// An error that is not the caller's fault.
+    pub fn error(detail: impl fmt::Display) -> Refused {
+        Refused { status: None, detail: detail.to_string() }
+    }
+}
+
+impl fmt::Display for Refused {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.detail)
+    }
+}
+
+impl std::error::Error for Refused {}
+
+/// Exports functions as the handlers of an app. Use it once in a crate.
+///
+/// After a semicolon follow `table`, `on`, `allow` and `limits`, each as JSON and each optional:
+///
+/// ```
+/// # use skein_app::{Db, Refused};
+/// # fn order((): (), _: &mut Db) -> Result<(), Refused> { Ok(()) }
+/// # use order as count;
+/// skein_app::app! { order, count; table = "stock", on = { "count": "every 1h" } }
+/// ```
+#[macro_export]
+macro_rules! app {
+    ($($handler:ident),+ $(,)? $(; $($setting:ident = $value:tt),* $(,)?)?) => {
+        #[allow(unsafe_code, reason = "the worker finds these functions by their names")]
+        const _: () = {
+            #[unsafe(no_mangle)]
+            extern "C" fn skein_manifest() {
+                $crate::exports::manifest(
+                    &[$(stringify!($handler)),+],
+                    $crate::exports::json!({ $($((stringify!($setting)): $value),*)? }),
+                );
+            }
+
+            #[unsafe(no_mangle)]
+            extern "C" fn skein_call(length: usize) {
+                $crate::exports::call(length, &[
+                    $((stringify!($handler), |call, db| $crate::exports::run($handler, call, db))),+
+                ]);
+            }
+        };
+    };
+}

@@ -1,0 +1,85 @@
+//! Values and keys in messages.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::Refused;
+
+/// A value that is not JSON.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Bytes {
+    /// The bytes themselves.
+    pub data: Vec<u8>,
+    /// Their media type, such as `image/png`.
+    pub content_type: Option<String>,
+}
+
+/// What a handler can write, emit and reply: [`Bytes`], and all that serde turns into JSON.
+pub trait Pack {
+    /// A JSON object with `value`, or with `base64`.
+    fn pack(&self) -> Result<Value, Refused>;
+}
+
+impl<T: Serialize + ?Sized> Pack for T {
+    fn pack(&self) -> Result<Value, Refused> {
+        let mut message = json!({});
+        message["value"] = serde_json::to_value(self).map_err(Refused::error)?;
+        Ok(message)
+    }
+}
+
+impl Pack for Bytes {
+    fn pack(&self) -> Result<Value, Refused> {
+        let mut message = json!({ "base64": BASE64_STANDARD.encode(&self.data) });
+        if let Some(content_type) = &self.content_type {
+            message["contentType"] = json!(content_type);
+        }
+        Ok(message)
+    }
+}
+
+/// What a handler can read and take as its data: [`Bytes`], and all that serde reads from JSON.
+pub trait Unpack: Sized {
+    /// Reads `value` or `base64` of a JSON object.
+    fn unpack(message: &Value) -> Result<Self, Refused>;
+}
+
+impl<T: DeserializeOwned> Unpack for T {
+    fn unpack(message: &Value) -> Result<T, Refused> {
+        if message["base64"].as_str().is_some_and(|bytes| !bytes.is_empty()) {
+            return Err(Refused::error("the value is bytes, not JSON"));
+        }
+        T::deserialize(&message["value"]).map_err(Refused::error)
+    }
+}
+
+/// JSON arrives as its text.
+impl Unpack for Bytes {
+    fn unpack(message: &Value) -> Result<Bytes, Refused> {
+        let (data, content_type) = match (message["base64"].as_str(), message.get("value")) {
+            (Some(bytes), _) => {
+                (BASE64_STANDARD.decode(bytes).map_err(Refused::error)?, message["contentType"].as_str())
+            }
+            (None, Some(value)) => (value.to_string().into_bytes(), Some("application/json")),
+            (None, None) => (Vec::new(), None),
+        };
+        Ok(Bytes { data, content_type: content_type.map(str::to_owned) })
+    }
+}
+
+pub fn with_key(mut message: Value, key: &[u8]) -> Value {
+    match str::from_utf8(key) {
+        Ok(text) => message["key"] = json!(text),
+        Err(_) => message["keyBase64"] = json!(BASE64_STANDARD.encode(key)),
+    }
+    message
+}
+
+pub fn key_of(message: &Value) -> Option<Vec<u8>> {
+    match message["key"].as_str() {
+        Some(text) => Some(text.into()),
+        None => BASE64_STANDARD.decode(message["keyBase64"].as_str()?).ok(),
+    }
+}

@@ -1,0 +1,687 @@
+"""Runs the handlers of a Skein app in Python. This file needs only the standard library.
+
+    app = skein_app.App("shop", table="stock")
+
+    @app.handler                    # `def` is a transaction, `async def` a workflow
+    def order(want, db):
+        left = db.get("stock", want["sku"]) or 0
+        if left < want["n"]:
+            raise skein_app.Refused(409, f"only {left} left")
+        db.put("stock", want["sku"], left - want["n"])
+        return {"left": left - want["n"]}
+
+    app.serve("http://localhost:9990")
+
+A value is JSON or `bytes`. Bytes of a type `text/*` arrive as `str`. Bytes within JSON become
+base64. `docs/WORKERS.md` describes the protocol.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import contextvars
+import http.client
+import inspect
+import json
+import logging
+import os
+import queue
+import random
+import selectors
+import socket
+import ssl
+import threading
+import time
+import traceback
+import urllib.parse
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, NamedTuple, TypeVar, overload
+
+__all__ = ["App", "Bytes", "Db", "Error", "Flow", "Refused", "Response", "Row"]
+
+Key = str | bytes | int
+_Message = dict[str, Any]
+_Handler = TypeVar("_Handler", bound=Callable[..., Any])
+
+_PAUSE_SECONDS = 1.0
+# A peer answers a request for work after 30 s at the latest.
+_TIMEOUT_SECONDS = 90.0
+
+_log = logging.getLogger("skein_app")
+_in_step = contextvars.ContextVar("skein_app.in_step", default=False)
+
+
+class Refused(Exception):
+    """Raise this to write nothing. The caller gets the status, from 400 to 499, and the detail."""
+
+    def __init__(self, status: int, detail: str = "") -> None:
+        if not 400 <= status <= 499:
+            raise ValueError(f"a refusal needs a status from 400 to 499, not {status}")
+        super().__init__(detail)
+        self.status = status
+        self.detail = detail
+
+
+class Error(Exception):
+    """The peer has answered with an error. `status` is its HTTP status, if it has one."""
+
+    def __init__(self, detail: str, status: int | None = None) -> None:
+        super().__init__(detail)
+        self.status = status
+
+
+class _Over(BaseException):
+    """Unwinds a handler whose attempt has ended. `except Exception` does not catch it."""
+
+
+class Bytes(bytes):
+    """Bytes with a media type. All bytes arrive in this form."""
+
+    content_type: str | None
+
+    def __new__(cls, data: bytes, content_type: str | None = None) -> Bytes:
+        self = super().__new__(cls, data)
+        self.content_type = content_type
+        return self
+
+
+class Row(NamedTuple):
+    """A row that a scan has found."""
+
+    key: str | bytes
+    value: Any
+
+
+@dataclass(frozen=True)
+class Response:
+    """The answer to `Flow.fetch`. If a step returns it, the workflow gets it as a `dict`."""
+
+    status: int
+    headers: dict[str, str]
+    body: Any
+
+    def __getitem__(self, name: str) -> Any:
+        return vars(self)[name]
+
+
+def _plain(value: object) -> object:
+    if isinstance(value, bytes | bytearray | memoryview):
+        return base64.b64encode(value).decode()
+    if isinstance(value, Response):
+        return vars(value)
+    raise TypeError(f"a value must be JSON or bytes, not {type(value).__name__}")
+
+
+_json = json.JSONEncoder(separators=(",", ":"), allow_nan=False, default=_plain).encode
+
+
+def _present(**members: object) -> _Message:
+    return {name: value for name, value in members.items() if value is not None}
+
+
+def _pack(value: object, content_type: str | None = None) -> _Message:
+    if not isinstance(value, bytes | bytearray | memoryview):
+        if content_type is None:
+            return {"value": value}
+        value = (value if isinstance(value, str) else _json(value)).encode()
+    content_type = content_type or getattr(value, "content_type", None)
+    return _present(base64=_plain(value), contentType=content_type)
+
+
+def _unpack(message: _Message) -> Any:
+    if "base64" not in message:
+        return message.get("value")
+    return _text_or_bytes(base64.b64decode(message["base64"]), message.get("contentType"))
+
+
+def _text_or_bytes(data: bytes, content_type: str | None) -> str | Bytes:
+    if content_type and content_type.startswith("text/"):
+        with contextlib.suppress(UnicodeDecodeError):
+            return data.decode()
+    return Bytes(data, content_type)
+
+
+def _pack_key(key: Key) -> _Message:
+    if isinstance(key, bytes):
+        return {"keyBase64": _plain(key)}
+    if isinstance(key, bool) or not isinstance(key, str | int):
+        raise TypeError(f"a key must be str, bytes or int, not {type(key).__name__}")
+    return {"key": str(key)}
+
+
+def _unpack_key(message: _Message) -> str | bytes:
+    return base64.b64decode(message["keyBase64"]) if "keyBase64" in message else str(message["key"])
+
+
+def _addressed(name: str, data: object, key: Key | None, content_type: str | None) -> _Message:
+    return {"name": name, **({} if key is None else _pack_key(key)), **_pack(data, content_type)}
+
+
+class _Answer(NamedTuple):
+    status: int
+    headers: http.client.HTTPMessage
+    body: bytes
+
+    def problem(self) -> str:
+        try:
+            return f"{self.status}: {json.loads(self.body)['detail']}"
+        except (ValueError, KeyError, TypeError):
+            return f"{self.status}: {self.body[:200].decode(errors='replace')}"
+
+
+class _Connection:
+    """A kept-alive connection to the admin port, for one thread."""
+
+    def __init__(self, url: str, token: str | None, app: str) -> None:
+        parts = urllib.parse.urlsplit(url if "://" in url else f"http://{url}")
+        self._http: http.client.HTTPConnection
+        if parts.scheme == "https":
+            tls = ssl.create_default_context(cafile=os.environ.get("SKEIN_CA") or None)
+            self._http = http.client.HTTPSConnection(
+                parts.netloc, timeout=_TIMEOUT_SECONDS, context=tls
+            )
+        elif parts.scheme == "http":
+            self._http = http.client.HTTPConnection(parts.netloc, timeout=_TIMEOUT_SECONDS)
+        else:
+            raise ValueError(f"{url} starts with neither http:// nor https://")
+        self._url = url
+        self._path = f"{parts.path.rstrip('/')}/admin"
+        self._app = urllib.parse.quote(app, safe="")
+        self._headers = {"Content-Type": "application/json"}
+        if token:
+            self._headers["Authorization"] = f"Bearer {token}"
+        self._used = time.monotonic()
+
+    def request(self, method: str, route: str, body: str, call: str | None = None) -> _Answer:
+        """Raises `OSError` if a later attempt may succeed, and `Error` if none will."""
+        headers = self._headers if call is None else {**self._headers, "Call": call}
+        try:
+            self._drop_if_closed()
+            self._http.request(method, f"{self._path}/{route}/{self._app}", body.encode(), headers)
+            response = self._http.getresponse()
+            answer = _Answer(response.status, response.headers, response.read())
+        except ssl.SSLCertVerificationError as error:
+            raise Error(f"{self._url}: {error}; name the cell's ca.pem in SKEIN_CA") from None
+        except (OSError, http.client.HTTPException) as error:
+            self._http.close()
+            raise OSError(f"{self._url} does not answer: {error!r}") from None
+        self._used = time.monotonic()
+        if answer.status >= 500 or answer.status == 429:
+            raise OSError(f"{self._url} answers {answer.problem()}")
+        # These three concern only one attempt.
+        if answer.status >= 300 and not (call and answer.status in (400, 410, 413)):
+            advice = {
+                401: "; pass a token, or set SKEIN_TOKEN",
+                404: "; check that this is the admin port, and that the app still exists",
+            }.get(answer.status, "")
+            raise Error(f"{self._url} answers {answer.problem()}{advice}", answer.status)
+        return answer
+
+    def _drop_if_closed(self) -> None:
+        # The peer may close an idle connection during a long step. No report is sent twice, so
+        # the worker has to notice that beforehand.
+        if self._http.sock and time.monotonic() - self._used > 1:
+            with selectors.DefaultSelector() as selector:
+                selector.register(self._http.sock, selectors.EVENT_READ)
+                closed = selector.select(0)
+            if closed:
+                self._http.close()
+
+    def interrupt(self) -> None:
+        """Wakes the thread that waits for an answer."""
+        if sock := self._http.sock:
+            with contextlib.suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        self._http.close()
+
+
+class _Attempt:
+    """One attempt at a call: the lists that wait for a report, and how it has ended."""
+
+    def __init__(self, connection: _Connection, call: _Answer) -> None:
+        self.id: str = call.headers["Call"]
+        self.time = int(call.headers["Call-Time"])
+        self.seed: str = call.headers["Call-Seed"]
+        self.key: str | bytes | None = None
+        if (key := call.headers["Key"]) is not None:
+            self.key = raw = urllib.parse.unquote_to_bytes(key)
+            with contextlib.suppress(UnicodeDecodeError):
+                self.key = raw.decode()
+        # The members of the last report, once the attempt has ended.
+        self.outcome: _Message | None = None
+        # The peer wants no last report.
+        self.dropped = False
+        self._connection = connection
+        self._lists: dict[str, list[str]] = {}
+
+    def check(self) -> None:
+        if self.outcome is not None:
+            raise _Over("the attempt of this db or flow has ended")
+
+    def add(self, name: str, item: object) -> None:
+        self.check()
+        # As text, because the handler may still change the object.
+        text = _json(item)
+        self._lists.setdefault(name, []).append(text)
+
+    def report(self, members: _Message) -> str:
+        parts = [f'"{name}":{_json(value)}' for name, value in members.items()]
+        parts += [f'"{name}":[{",".join(items)}]' for name, items in self._lists.items()]
+        self._lists = {}
+        return f"{{{','.join(parts)}}}"
+
+    def ask(self, name: str, question: object) -> _Message:
+        self.check()
+        report = self.report({name: question})
+        message: _Message = {"stop": True}
+        try:
+            answer = self._connection.request("POST", "work", report, self.id)
+            if answer.status == 200:
+                message = json.loads(answer.body)
+            else:
+                _log.warning("The peer drops a call with %s", answer.problem())
+        except (OSError, Error) as error:
+            # If the cause lasts, the next request for work meets it again.
+            _log.warning("The worker drops a call: %s", error)
+        if message.get("stop"):
+            self.outcome, self.dropped = {}, True
+            raise _Over
+        if "error" in message:
+            raise Error(message["error"], message.get("status"))
+        return message
+
+    def succeed(self, result: object) -> None:
+        self.check()
+        if isinstance(result, bytes | bytearray | memoryview):
+            self.add("replies", _pack(result))
+            result = None
+        self.outcome = _present(reply=json.loads(_json(result)))
+
+    def fail(self, error: BaseException) -> None:
+        if self.outcome is not None:
+            return
+        self._lists = {name: items for name, items in self._lists.items() if name == "log"}
+        if isinstance(error, Refused):
+            self.outcome = {"refuse": error.status, "detail": str(error.detail)}
+            return
+        _log.error("A handler has failed", exc_info=error)
+        frames = [it for it in traceback.extract_tb(error.__traceback__) if it.filename != __file__]
+        place = "".join(f"{os.path.basename(it.filename)}:{it.lineno}: " for it in frames[-1:])
+        self.outcome = {"error": f"{place}{type(error).__name__}: {error}"}
+
+
+class Db:
+    """A transaction. It sees its own writes, and runs again if rows that it has read change.
+
+    Attributes:
+        time: The time of the call in microseconds since 1970; the same in every repetition.
+        key: The key of the call or event, or None.
+    """
+
+    def __init__(self, attempt: _Attempt, step: int) -> None:
+        self.time = attempt.time
+        self.key = attempt.key
+        self._open: _Attempt | None = attempt
+        self._seed = f"{attempt.seed}/{step}"
+        self._random: random.Random | None = None
+
+    @property
+    def _attempt(self) -> _Attempt:
+        if self._open is None:
+            raise RuntimeError("a db works only until its transaction returns")
+        return self._open
+
+    def _run(self, function: Callable[[Db], Any]) -> Any:
+        try:
+            result = function(self)
+        finally:
+            self._open = None
+        if inspect.isawaitable(result):
+            if inspect.iscoroutine(result):
+                result.close()
+            raise TypeError("a transaction cannot wait; use an `async def` handler and flow.step")
+        return result
+
+    def get(self, table: str, key: Key) -> Any:
+        """The value of a row, or None."""
+        return _unpack(self._attempt.ask("get", {"table": table, **_pack_key(key)}))
+
+    def put(
+        self,
+        table: str,
+        key: Key,
+        value: object,
+        *,
+        expires_in: str | None = None,
+        content_type: str | None = None,
+    ) -> None:
+        """Writes a row. `expires_in` is a time such as "30m"."""
+        self._write("put", table, key, _pack(value, content_type), expires_in)
+
+    def create(
+        self,
+        table: str,
+        key: Key,
+        value: object,
+        *,
+        expires_in: str | None = None,
+        content_type: str | None = None,
+    ) -> None:
+        """Writes a row that must not exist yet."""
+        self._write("create", table, key, _pack(value, content_type), expires_in)
+
+    def delete(self, table: str, key: Key) -> None:
+        """Deletes a row."""
+        self._write("delete", table, key, {}, None)
+
+    def _write(self, op: str, table: str, key: Key, value: _Message, expiry: str | None) -> None:
+        write = _present(op=op, table=table, expiresIn=expiry)
+        self._attempt.add("write", write | _pack_key(key) | value)
+
+    def scan(
+        self,
+        table: str,
+        start: str | None = None,
+        end: str | None = None,
+        limit: int | None = None,
+        *,
+        phantoms: str | None = None,
+    ) -> list[Row]:
+        """Reads a range of rows. A transaction that writes must pass `phantoms="allowed"`."""
+        if isinstance(start, bytes) or isinstance(end, bytes):
+            raise TypeError("the bounds of a scan must be text")
+        question = _present(table=table, to=end, limit=limit, phantoms=phantoms, **{"from": start})
+        rows = self._attempt.ask("scan", question)["rows"]
+        return [Row(_unpack_key(row), _unpack(row)) for row in rows]
+
+    def id(self, table: str) -> str:
+        """A new key for the table, in the cohort of the call."""
+        return str(self._attempt.ask("id", table)["key"])
+
+    def emit(
+        self,
+        name: str,
+        data: object = None,
+        *,
+        key: Key | None = None,
+        delay: str | None = None,
+        at: int | datetime | None = None,
+        content_type: str | None = None,
+    ) -> None:
+        """Sends an event if the transaction commits.
+
+        `delay` is a time such as "10m". `at` is a datetime, or microseconds since 1970.
+        """
+        if isinstance(at, datetime):
+            at = round(at.timestamp() * 1_000_000)
+        when = _present(at=at, **{"in": delay})
+        self._attempt.add("emit", _addressed(name, data, key, content_type) | when)
+
+    def reply(self, data: object, *, content_type: str | None = None) -> None:
+        """Adds a part to the answer. The handler's result is the last part, unless it is None."""
+        self._attempt.add("replies", _pack(data, content_type))
+
+    def log(self, *values: object) -> None:
+        """Adds a line to `skein app log`."""
+        self._attempt.add("log", " ".join(map(str, values)))
+
+    def random(self) -> float:
+        """A number from 0 to below 1. The numbers are the same in every repetition."""
+        self._random = self._random or random.Random(self._seed)
+        return self._random.random()
+
+
+class Flow:
+    """A workflow. Each attempt must await the same operations in the same order.
+
+    Operations run one at a time, also under `asyncio.gather`. An exception within a step ends the
+    call, even if the workflow catches it. `time` and `key` are those of `Db`.
+    """
+
+    def __init__(self, attempt: _Attempt) -> None:
+        self.time = attempt.time
+        self.key = attempt.key
+        self._attempt = attempt
+        self._lock = asyncio.Lock()
+        self._steps = 0
+
+    async def _run(self, handler: Callable[..., Any], data: object) -> None:
+        try:
+            result = await handler(data, self)
+            async with self._turn():
+                self._attempt.succeed(result)
+        except BaseException as error:
+            # This comes before asyncio cancels the other tasks, which would hide the cause.
+            self._attempt.fail(error)
+
+    @contextlib.asynccontextmanager
+    async def _turn(self) -> AsyncIterator[None]:
+        if _in_step.get():
+            raise RuntimeError("within a step, a workflow can only use flow.fetch and flow.log")
+        async with self._lock:
+            # A skipped step must let other tasks queue up, as a step that waits does. Otherwise
+            # the branches of a `gather` would ask in another order when the workflow is repeated.
+            await asyncio.sleep(0)
+            yield
+
+    async def step(self, name: str, function: Callable[[], Any]) -> Any:
+        """Runs `function`, which may be async, until it succeeds once.
+
+        The result is stored as JSON or bytes, and has that form the first time, too.
+        """
+        async with self._turn():
+            self._steps += 1
+            outside = _in_step.set(True)
+            try:
+                answer = self._attempt.ask("step", name)
+                if answer.get("done"):
+                    return _unpack(answer)
+                result = function()
+                if inspect.isawaitable(result):
+                    result = await result
+                stored = {} if result is None else json.loads(_json(_pack(result)))
+                self._attempt.ask("done", stored)
+                return _unpack(stored)
+            except BaseException as error:
+                self._attempt.fail(error)
+                raise _Over from None
+            finally:
+                _in_step.reset(outside)
+
+    async def transaction(self, function: Callable[[Db], Any]) -> Any:
+        """A step in which `function` gets a `Db`."""
+        return await self.step("transaction", lambda: Db(self._attempt, self._steps)._run(function))
+
+    async def fetch(
+        self,
+        url: str,
+        *,
+        method: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        body: object = None,
+    ) -> Response:
+        """Lets the peer send a request, within a step. The method is POST if there is a body."""
+        if not _in_step.get():
+            raise RuntimeError("flow.fetch works only within flow.step")
+        method = method or ("GET" if body is None else "POST")
+        question = _present(url=url, method=method, headers=dict(headers) if headers else None)
+        if body is not None:
+            named = {name.lower(): value for name, value in (headers or {}).items()}
+            plain = "text/plain; charset=utf-8" if isinstance(body, str) else None
+            question |= _pack(body, named.get("content-type", plain))
+        answer = self._attempt.ask("fetch", question)
+        content = answer["text"] if "text" in answer else _unpack(answer)
+        return Response(answer["status"], answer.get("headers", {}), content)
+
+    async def call(
+        self,
+        name: str,
+        data: object = None,
+        *,
+        key: Key | None = None,
+        content_type: str | None = None,
+    ) -> Any:
+        """Waits for "app@handler". Returns its reply, a list of several, or None.
+
+        Raises `Error` with a `status` if that call fails.
+        """
+        async with self._turn():
+            answer = self._attempt.ask("call", _addressed(name, data, key, content_type))
+        replies = [_unpack(reply) for reply in answer["replies"]]
+        return replies if len(replies) > 1 else next(iter(replies), None)
+
+    async def sleep(self, duration: str) -> None:
+        """Waits for a time such as "3d", without holding a worker."""
+        async with self._turn():
+            self._attempt.ask("sleep", duration)
+
+    async def finish(self, reply: object = None, *, content_type: str | None = None) -> None:
+        """Answers the caller, while the workflow goes on."""
+        async with self._turn():
+            if reply is not None:
+                self._attempt.add("replies", _pack(reply, content_type))
+            self._attempt.ask("finish", True)
+
+    def log(self, *values: object) -> None:
+        """Adds a line to `skein app log`."""
+        self._attempt.add("log", " ".join(map(str, values)))
+
+
+class App:
+    """The handlers of an app.
+
+    Args:
+        name: The name of the app.
+        table: The table whose rows the keys of calls name.
+        allow: What the app may use, such as `{"fetch": ["api.post.example"]}`.
+        limits: Limits other than the default ones.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        table: str | None = None,
+        allow: Mapping[str, Any] | None = None,
+        limits: Mapping[str, Any] | None = None,
+    ) -> None:
+        self.name = name
+        self._settings = _present(table=table, allow=allow, limits=limits)
+        self._handlers: dict[str, Callable[..., Any]] = {}
+        self._on: dict[str, list[str]] = {}
+
+    @overload
+    def handler(self, function: _Handler, /) -> _Handler: ...
+    @overload
+    def handler(self, /, *, on: str | Sequence[str] = ()) -> Callable[[_Handler], _Handler]: ...
+    def handler(self, function: Any = None, /, *, on: str | Sequence[str] = ()) -> Any:
+        """Makes a function a handler. `on` names what it listens to, such as "table orders"."""
+
+        def add(function: _Handler) -> _Handler:
+            if function.__name__ in self._handlers:
+                raise ValueError(f"{self.name} already has a handler {function.__name__}")
+            self._handlers[function.__name__] = function
+            self._on[function.__name__] = [on] if isinstance(on, str) else list(on)
+            return function
+
+        return add if function is None else add(function)
+
+    def serve(self, admin_url: str, token: str | None = None, threads: int = 4) -> None:
+        """Uploads the manifest, and runs calls until Ctrl-C. Waits for a peer that is away.
+
+        Args:
+            admin_url: The admin port of a peer. For https, `SKEIN_CA` may name the cell's CA.
+            token: The token of a user; by default the variable `SKEIN_TOKEN`.
+            threads: The number of calls that run at the same time.
+
+        Raises:
+            Error: The peer refuses the manifest or the token, or no longer knows the app.
+        """
+        if threads < 1:
+            raise ValueError("a worker needs at least one thread")
+        token = token or os.environ.get("SKEIN_TOKEN")
+        connections = [_Connection(admin_url, token, self.name) for _ in range(threads)]
+        ended = threading.Event()
+        failures: queue.Queue[Exception] = queue.Queue()
+
+        def work(connection: _Connection) -> None:
+            try:
+                self._work(connection, ended)
+            except Exception as error:
+                failures.put(error)
+            finally:
+                connection.close()
+
+        try:
+            self._upload(connections[0])
+            for connection in connections:
+                threading.Thread(target=work, args=(connection,), daemon=True).start()
+            while True:
+                # On Windows, Ctrl-C does not end a wait without a timeout.
+                with contextlib.suppress(queue.Empty):
+                    raise failures.get(timeout=_PAUSE_SECONDS)
+        except KeyboardInterrupt:
+            pass
+        finally:
+            ended.set()
+            for connection in connections:
+                connection.interrupt()
+
+    def _upload(self, connection: _Connection) -> None:
+        workflows = [name for name, it in self._handlers.items() if inspect.iscoroutinefunction(it)]
+        manifest = _json({**self._settings, "on": self._on, "workflows": workflows})
+        while True:
+            try:
+                connection.request("PUT", "apps", manifest)
+                return
+            except OSError as error:
+                _log.warning("%s; the worker tries again", error)
+                time.sleep(_PAUSE_SECONDS)
+
+    def _work(self, connection: _Connection, ended: threading.Event) -> None:
+        call, report, away = None, "", False
+        while not ended.is_set():
+            try:
+                answer = connection.request("POST", "work", report, call)
+            except OSError as error:
+                if not away and not ended.is_set():
+                    _log.warning("%s; the worker tries again", error)
+                call, report, away = None, "", True
+                ended.wait(_PAUSE_SECONDS)
+                continue
+            call, report, away = None, "", False
+            if answer.status == 200:
+                if "Call" not in answer.headers:
+                    raise Error("the answer is no call; check that this is the admin port")
+                attempt = _Attempt(connection, answer)
+                self._run(attempt, answer)
+                if not attempt.dropped:
+                    call, report = attempt.id, attempt.report(attempt.outcome or {})
+            elif answer.status != 204:
+                _log.warning("The peer drops a call with %s", answer.problem())
+
+    def _run(self, attempt: _Attempt, call: _Answer) -> None:
+        try:
+            handler = self._handlers.get(call.headers["Handler"])
+            if handler is None:
+                raise LookupError(f"this worker has no handler {call.headers['Handler']}")
+            data = _data(call)
+            if inspect.iscoroutinefunction(handler):
+                asyncio.run(Flow(attempt)._run(handler, data))
+            else:
+                attempt.succeed(Db(attempt, 0)._run(lambda db: handler(data, db)))
+        except BaseException as error:
+            attempt.fail(error)
+
+
+def _data(call: _Answer) -> Any:
+    content_type = call.headers["Content-Type"]
+    is_json = call.headers.get_content_type().endswith(("/json", "+json"))
+    if not call.body and (is_json or content_type is None):
+        return None
+    return json.loads(call.body) if is_json else _text_or_bytes(call.body, content_type)

@@ -1,0 +1,154 @@
+"""The worker for apps, against a peer that follows a script."""
+
+import asyncio
+import json
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import pytest
+
+import skein_app
+
+HANG_UP = None
+
+
+def call(handler, data, content_type="application/json"):
+    headers = {"Call": "c", "Handler": handler, "Key": "a%20b", "Call-Time": "7", "Call-Seed": "0"}
+    return 200, headers | {"Content-Type": content_type}, data
+
+
+def serve(app, *answers):
+    """Gives the answers in turn, then 403. Returns the bodies of all requests."""
+    script = iter([(201, {}, {}), *answers])
+    bodies = []
+
+    class Peer(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+        disable_nagle_algorithm = True
+
+        def do_POST(self):
+            body = self.rfile.read(int(self.headers["Content-Length"]))
+            route = "apps" if self.command == "PUT" else "work"
+            assert self.path == f"/admin/{route}/shop"
+            assert self.headers["Authorization"] == "Bearer t"
+            assert ("Call" in self.headers) == (bool(body) and route == "work")
+            bodies.append(json.loads(body) if body else None)
+            answer = next(script, (403, {}, {"detail": "no right"}))
+            if answer is HANG_UP:
+                self.close_connection = True
+                return
+            status, headers, data = answer if isinstance(answer, tuple) else (200, {}, answer)
+            data = data if isinstance(data, bytes) else json.dumps(data).encode()
+            self.send_response(status)
+            for name, value in (headers | {"Content-Length": len(data)}).items():
+                self.send_header(name, value)
+            self.end_headers()
+            self.wfile.write(data)
+
+        do_PUT = do_POST
+
+        def log_message(self, *_):
+            pass
+
+    with HTTPServer(("127.0.0.1", 0), Peer) as peer:
+        threading.Thread(target=peer.serve_forever, args=(0.01,), daemon=True).start()
+        with pytest.raises(skein_app.Error, match="403: no right"):
+            app.serve(f"http://127.0.0.1:{peer.server_port}", token="t", threads=1)
+        peer.shutdown()
+    return bodies
+
+
+def test_transactions_commit_refuse_fail_and_outlive_the_peer():
+    app = skein_app.App("shop", table="stock")
+
+    @app.handler(on="every 1h")
+    def order(n, db):
+        left = db.get("stock", db.key) or 0
+        db.put("stock", db.key, left - n)
+        db.log("left", left)
+        if left < n:
+            raise skein_app.Refused(409, "too few")
+        return left - n
+
+    order_2, get = call("order", 2), {"get": {"table": "stock", "key": "a b"}}
+    bodies = serve(
+        app,
+        *(order_2, {"value": 5}),
+        *(order_2, {}),
+        *(order_2, {"stop": True}),
+        *(order_2, HANG_UP, HANG_UP, (204, {}, b"")),
+        *(order_2, {"error": "no table"}, (410, {}, {})),
+    )
+    assert bodies[0] == {"table": "stock", "on": {"order": ["every 1h"]}, "workflows": []}
+    put = {"op": "put", "table": "stock", "key": "a b", "value": 3}
+    assert bodies[1:4] == [None, get, {"reply": 3, "write": [put], "log": ["left 5"]}]
+    assert bodies[4:6] == [get, {"refuse": 409, "detail": "too few", "log": ["left 0"]}]
+    assert bodies[6:13] == [get, None, get, None, None, None, get]
+    assert bodies[13]["error"].startswith("test_app_protocol.py:")
+    assert bodies[13]["error"].endswith("no table")
+    assert bodies[14:] == [None]
+
+
+def test_bytes_keep_their_type():
+    app = skein_app.App("shop")
+
+    @app.handler
+    def keep(data, db):
+        db.emit("e", "é", key=b"\xff", delay="1m", content_type="text/plain")
+        db.reply(db.scan("t", "a", limit=1)[0].value)
+        return data
+
+    rows = {"rows": [{"key": "a", "base64": "w6k=", "contentType": "text/csv"}]}
+    bodies = serve(app, call("keep", b"\0\1", "a/b"), rows)
+    event = {"name": "e", "keyBase64": "/w==", "base64": "w6k=", "contentType": "text/plain"}
+    scan = {"table": "t", "from": "a", "limit": 1}
+    assert bodies[2] == {"scan": scan, "emit": [event | {"in": "1m"}]}
+    assert bodies[3] == {"replies": [{"value": "é"}, {"base64": "AAE=", "contentType": "a/b"}]}
+
+
+def test_a_workflow_skips_steps_and_cannot_catch_their_failures():
+    app = skein_app.App("shop")
+
+    @app.handler
+    async def ship(data, flow):
+        label = await flow.step("label", lambda: flow.fetch("https://a/", body=data))
+        try:
+            await flow.transaction(lambda db: db.put("labels", 1, label["body"] / data))
+        except BaseException:
+            pass
+        await flow.finish("ok")
+        return await flow.call("x@y")
+
+    label = {"status": 200, "headers": {}, "body": 4}
+    bodies = serve(
+        app,
+        *(call("ship", 0), {}, {"status": 200, "headers": {}, "value": 4}, {}, {}),
+        *(call("ship", 2), {"done": True, "value": label}, {}, {}, {}, {"replies": [{"value": 9}]}),
+    )
+    assert bodies[0]["workflows"] == ["ship"]
+    fetch = {"fetch": {"url": "https://a/", "method": "POST", "value": 0}}
+    steps = [{"step": "label"}, {"step": "transaction"}]
+    assert bodies[2:6] == [steps[0], fetch, {"done": {"value": label}}, steps[1]]
+    assert "ZeroDivisionError" in bodies[6]["error"]
+    assert bodies[7:] == [
+        *steps,
+        {"done": {}, "write": [{"op": "put", "table": "labels", "key": "1", "value": 2}]},
+        {"finish": True, "replies": [{"value": "ok"}]},
+        {"call": {"name": "x@y", "value": None}},
+        {"reply": 9},
+    ]
+
+
+def test_branches_ask_in_the_same_order_when_steps_are_skipped():
+    app = skein_app.App("shop")
+
+    @app.handler
+    async def both(_, flow):
+        async def branch(names):
+            for name in names:
+                await flow.step(name, lambda: asyncio.sleep(0.01))
+
+        await asyncio.gather(branch("ac"), branch("bd"))
+
+    bodies = serve(app, call("both", 0), *[{}] * 8, call("both", 0), *[{"done": True}] * 4)
+    assert "".join(body.get("step", "") for body in bodies if body) == "abcdabcd"

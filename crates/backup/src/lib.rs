@@ -24,6 +24,7 @@ pub use frame::Key;
 pub use manifest::{BackupId, Coverage, Kind, Manifest, TablePart, moment};
 pub use prune::Pruned;
 pub use snapshot::{Snapshot, TableReader};
+pub use target::http::public_tls;
 pub use target::{Repository, Target};
 pub use timeline::{Keep, Timeline};
 pub use verify::{Depth, Verified};

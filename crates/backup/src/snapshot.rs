@@ -7,6 +7,7 @@ use crate::source::{CATALOG_KEYS, Cut};
 use crate::target::patiently;
 use crate::{BackupError, BackupId, Coverage, Kind, Manifest, Repository, TablePart};
 use bytes::Bytes;
+use skein_model::apps::APP_TABLES;
 use skein_model::{KeyRange, Schema, TableId, TxClock};
 use skein_storage::rows::ScanRow;
 use std::cmp::Reverse;
@@ -49,10 +50,11 @@ impl Snapshot {
         &self.chain[0].cut
     }
 
-    /// The tables, in ascending order.
+    /// The tables, with those of apps, in ascending order.
     pub fn tables(&self) -> Vec<TableId> {
         let exists = |table: &&TablePart| {
-            !table.id.is_reserved() && table.dropped.is_none_or(|dropped| self.at < dropped)
+            (!table.id.is_reserved() || APP_TABLES.contains(&table.id))
+                && table.dropped.is_none_or(|dropped| self.at < dropped)
         };
         self.chain[0].tables.iter().filter(exists).map(|table| table.id).collect()
     }

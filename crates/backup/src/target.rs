@@ -9,7 +9,7 @@
 //! Each file is written once, with one request. Nothing depends on locks, conditional requests or
 //! the target's clock.
 
-mod http;
+pub(crate) mod http;
 
 use crate::frame::{Framing, Key};
 use crate::{BackupError, BackupId, Manifest, Timeline};

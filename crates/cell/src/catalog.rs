@@ -11,7 +11,8 @@
 //! * `recent`: makes sure that a repeated request takes effect once;
 //! * [`handle`](Catalog): the catalog as one peer sees it.
 
-pub mod audit;
+pub mod apps;
+mod audit;
 pub mod backups;
 mod bootstrap;
 pub mod command;

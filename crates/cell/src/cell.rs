@@ -2,6 +2,7 @@
 
 mod access;
 mod administration;
+mod apps;
 mod backups;
 mod decommission;
 mod drives;
@@ -19,6 +20,7 @@ mod tables;
 mod watch;
 pub use access::AccessChanged;
 pub use administration::{PutAtlasError, PutSchemaError};
+pub use apps::LedSlice;
 pub use backups::{BackupStatus, RestoreError, RestoreOptions, compare_restored, restore};
 pub use health::Displaced;
 pub use scans::Scan;
@@ -226,6 +228,8 @@ impl Cell {
     /// If all rows and the ID belong to one cohort, the transaction is one log entry there.
     /// Otherwise a coordinator runs it over several cohorts; see `rules/coordinator.rs`.
     pub async fn write(&self, mut tx: Transaction, deadline: Instant) -> Result<TxOutcome, RequestError> {
+        // No replica could read such a row back from its log.
+        tx.ops.iter().try_for_each(RowOp::check_size).map_err(|detail| RequestError::TooLarge { detail })?;
         let router = &self.peer.router;
         let (mut ambiguous, mut pause) = (None, Backoff::for_rows());
         loop {

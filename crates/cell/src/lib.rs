@@ -53,7 +53,7 @@ pub mod geo {
 pub use catalog::backups::BackupSchedule;
 pub use catalog::supervisor;
 pub use cell::{
-    AccessChanged, BackupStatus, Cell, Displaced, PutAtlasError, PutSchemaError, RestoreError,
+    AccessChanged, BackupStatus, Cell, Displaced, LedSlice, PutAtlasError, PutSchemaError, RestoreError,
     RestoreOptions, Scan, TableError, TablePut, TableWish, Watch, WatchEvent, WatchRequest, compare_restored,
     restore,
 };
@@ -76,7 +76,8 @@ pub use rules::status::{
 };
 pub use rules::table_events::DroppedTable;
 pub use rules::time_of_day::TimeOfDay;
-pub use skein_cohort::RequestError;
+pub use skein_cohort::{EventArrivals, RequestError};
 pub use skein_flock::query;
 pub use skein_raft::CopyRate;
 pub use skein_storage::rows::ScanRow;
+pub use skein_transport::CallError;

@@ -27,6 +27,7 @@ pub use cohort::{Cohort, CohortOptions, Read, Scan, ScanOptions};
 pub use leader::memory_tables::{MemoryTables, MemoryWrite};
 pub use leader::proposer::Room;
 pub use leader::sequencer;
+pub use replica::arrivals::EventArrivals;
 pub use replica::change_log;
 pub use replica::pins::KEPT_FOR;
 pub use replica::recent::{Changes, ChangesAt, Watched};

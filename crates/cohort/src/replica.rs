@@ -1,6 +1,7 @@
 //! The state of every replica, leader or not.
 
 pub(crate) mod applied;
+pub(crate) mod arrivals;
 pub(crate) mod backlog;
 pub mod change_log;
 pub mod pins;

@@ -21,6 +21,7 @@
 //! | `read T` | the same, and also scans, history and watches |
 //! | `write T` | to create, put and delete rows |
 //! | `copy G` | to read the rows of the group `G`, as its other cells do |
+//! | `call A` | to call the handlers of the app `A`, and to send it events |
 //! | `observe`, `operate`, `schema`, `backup` | [`Action`] describes these |
 //! | `access`, `all` | everything, because a user who can change the list can take any right |
 //!

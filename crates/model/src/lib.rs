@@ -3,7 +3,8 @@
 //!
 //! Nothing here opens a file, reads a clock or generates random numbers. The caller passes all of
 //! these as arguments. Read in this order: [`ids`], [`clock`], [`row`], [`tx`], [`anchor`],
-//! [`window`], [`schema`], [`atlas`], [`access`], [`table_events`], [`origin`], [`frames`].
+//! [`window`], [`schema`], [`atlas`], [`access`], [`table_events`], [`origin`], [`apps`],
+//! [`frames`].
 #![forbid(unsafe_code)]
 
 #[macro_use]
@@ -11,6 +12,7 @@ mod named;
 
 pub mod access;
 pub mod anchor;
+pub mod apps;
 pub mod atlas;
 pub mod clock;
 pub mod failpoint;

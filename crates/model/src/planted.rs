@@ -66,6 +66,14 @@ named! {
         IntervalWithoutCut = "interval-without-cut",
         /// Cohorts accept writes that a change of the writer has forbidden.
         IgnoredFence = "ignored-fence",
+        /// The transaction of a handler does not hold the rows that it has only read.
+        LostHold = "lost-hold",
+        /// The transaction of a handler does not require that its event is still there.
+        EventTwice = "event-twice",
+        /// A call that has met a conflict answers with the reply of that attempt.
+        StaleReply = "stale-reply",
+        /// A transaction over several cohorts fires no triggers.
+        LostTrigger = "lost-trigger",
         /// A leader commits an entry of an earlier term as soon as a majority has it (figure 8 of
         /// the Raft paper).
         CountedReplicas = "counted-replicas",
@@ -86,6 +94,11 @@ impl Bug {
     /// Whether the bug shows only in a group of several cells.
     pub const fn is_in_groups(self) -> bool {
         Bug::ClockNotRaised as u8 <= self as u8 && self as u8 <= Bug::IgnoredFence as u8
+    }
+
+    /// Whether the bug shows only in a cell with apps.
+    pub const fn is_in_apps(self) -> bool {
+        Bug::LostHold as u8 <= self as u8 && self as u8 <= Bug::LostTrigger as u8
     }
 
     /// Whether the bug breaks a rule of Raft. The tests of the Raft core find these bugs: a

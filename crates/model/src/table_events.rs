@@ -1,11 +1,14 @@
-//! Events that concern a whole table: it is emptied, dropped, restored, purged or fenced.
+//! Events that concern a whole table: it is emptied, dropped, restored, purged or fenced, or its
+//! triggers change.
 //!
 //! An event is an ordinary transaction that writes one *marker* to each cohort, so it has one
 //! commit time. A marker locks the whole table in its cohort. The store keeps no row for it, but
 //! adds the event to the table's [`TableState`]. `docs/internals/tables.md` has the whole picture.
 
+use crate::apps::{QueueId, Trigger};
 use crate::{ContentType, Slice, TableId, TxClock, Value};
 use bytes::{Buf, BufMut, Bytes};
+use std::collections::BTreeMap;
 
 /// The table to which markers are written.
 pub const MARKERS: TableId = TableId(0xFFFF_FFFF_0000_0000);
@@ -32,6 +35,8 @@ named! {
         Purged = "purged",
         /// The table refuses writes that an earlier version of the cell's groups has allowed.
         Fenced = "fenced",
+        /// A trigger of the table is added or removed.
+        Triggered = "triggered",
     }
 }
 
@@ -44,7 +49,8 @@ pub struct Marker {
     pub event: TableEvent,
     /// A cohort accepts the marker only if it owns this whole slice.
     pub slice: Slice,
-    /// The new [fence](TableState::fence) of [`TableEvent::Fenced`]; otherwise zero.
+    /// The new [fence](TableState::fence) of [`TableEvent::Fenced`]. For
+    /// [`TableEvent::Triggered`]: `| queue u32 | version u31 | on u1 |`. Otherwise zero.
     pub fence: u64,
 }
 
@@ -52,6 +58,13 @@ impl Marker {
     /// A marker without a fence.
     pub fn new(table: TableId, event: TableEvent, slice: Slice) -> Marker {
         Marker { table, event, slice, fence: 0 }
+    }
+
+    /// The marker that adds or removes a trigger.
+    pub fn of_trigger(trigger: &Trigger, slice: Slice) -> Marker {
+        let fence =
+            u64::from(trigger.queue.0) << 32 | u64::from(trigger.since << 1 | u32::from(trigger.is_on));
+        Marker { table: trigger.table, event: TableEvent::Triggered, slice, fence }
     }
 
     /// The key in [`MARKERS`]. Its placement is chosen so that the key falls into the slice.
@@ -96,22 +109,33 @@ pub struct TableState {
     /// When the table was emptied or purged, in ascending order.
     emptied: Vec<TxClock>,
     fence: u64,
+    /// For each queue, the greatest lower half of the markers of its trigger.
+    triggers: BTreeMap<u32, u32>,
 }
 
 impl TableState {
     /// Adds the event of a marker that was committed at this time.
     pub fn mark(&mut self, marker: &Marker, time: TxClock) {
-        self.fence = self.fence.max(marker.fence);
-        self.record(marker.event, time);
+        self.record(marker.event, marker.fence, time);
     }
 
     /// Markers that lead to this state, with their times.
     pub fn markers(&self, table: TableId) -> impl Iterator<Item = (Marker, TxClock)> {
         let marker = move |event| Marker::new(table, event, Slice::ALL);
         let fenced = (Marker { fence: self.fence, ..marker(TableEvent::Fenced) }, TxClock::ZERO);
+        let triggers = self.triggers.iter().map(move |(queue, state)| {
+            let fence = u64::from(*queue) << 32 | u64::from(*state);
+            (Marker { fence, ..marker(TableEvent::Triggered) }, TxClock::ZERO)
+        });
         self.events()
             .map(move |(event, time)| (marker(event), time))
             .chain((0 < self.fence).then_some(fenced))
+            .chain(triggers)
+    }
+
+    /// The queues that get an event for each write of the table.
+    pub fn triggers(&self) -> impl Iterator<Item = QueueId> {
+        self.triggers.iter().filter(|(_, state)| *state & 1 == 1).map(|(queue, _)| QueueId(*queue))
     }
 
     /// The least [`RowOp::fence`](crate::RowOp::fence) of writes. Zero unless the table has been in
@@ -120,14 +144,18 @@ impl TableState {
         self.fence
     }
 
-    fn record(&mut self, event: TableEvent, time: TxClock) {
+    fn record(&mut self, event: TableEvent, fence: u64, time: TxClock) {
         match event {
-            TableEvent::Fenced => {}
+            TableEvent::Fenced => self.fence = self.fence.max(fence),
+            TableEvent::Triggered => {
+                let state = self.triggers.entry((fence >> 32) as u32).or_default();
+                *state = (fence as u32).max(*state);
+            }
             TableEvent::Dropped => self.dropped = self.dropped.max(time),
             TableEvent::Restored => self.restored = self.restored.max(time),
             TableEvent::Purged => {
                 self.purged = self.purged.max(time);
-                self.record(TableEvent::Emptied, time);
+                self.record(TableEvent::Emptied, 0, time);
             }
             TableEvent::Emptied => {
                 if let Err(position) = self.emptied.binary_search(&time) {
@@ -185,10 +213,8 @@ impl TableState {
     pub fn decode(mut encoded: &[u8]) -> Option<TableState> {
         let mut state = TableState::default();
         while let Ok(event) = encoded.try_get_u8() {
-            match (*TableEvent::ALL.get(usize::from(event))?, encoded.try_get_u64_le().ok()?) {
-                (TableEvent::Fenced, fence) => state.fence = fence,
-                (event, time) => state.record(event, TxClock(time)),
-            }
+            let number = encoded.try_get_u64_le().ok()?;
+            state.record(*TableEvent::ALL.get(usize::from(event))?, number, TxClock(number));
         }
         Some(state)
     }
@@ -211,18 +237,21 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn the_order_of_events_does_not_matter(events in prop::collection::vec((0..5usize, 1..30u64), 0..12)) {
-            let (mut one, mut other) = (TableState::default(), TableState::default());
-            let mark = |state: &mut TableState, (event, time): &(usize, u64)| {
-                let event = TableEvent::ALL[*event];
-                let fence = if event == TableEvent::Fenced { *time } else { 0 };
-                state.mark(&Marker { table: TableId(1), event, slice: Slice::ALL, fence }, TxClock(*time));
-            };
-            events.iter().for_each(|event| mark(&mut one, event));
-            events.iter().rev().chain(&events).for_each(|event| mark(&mut other, event));
-            prop_assert_eq!(&one, &other);
-            prop_assert_eq!(TableState::decode(&one.encode()), Some(other));
+            #[test]
+            fn the_order_of_events_does_not_matter(events in prop::collection::vec((0..6usize, 1..30u64), 0..12)) {
+                let (mut one, mut other) = (TableState::default(), TableState::default());
+                let mark = |state: &mut TableState, (event, time): &(usize, u64)| {
+                    let event = TableEvent::ALL[*event];
+                    let fence = match event {
+    TableEvent::Fenced => *time,
+    TableEvent::Triggered => (*time % 3) << 32 | *time,
+    _ => 0 };
+                    state.mark(&Marker { table: TableId(1), event, slice: Slice::ALL, fence }, TxClock(*time));
+                };
+                events.iter().for_each(|event| mark(&mut one, event));
+                events.iter().rev().chain(&events).for_each(|event| mark(&mut other, event));
+                prop_assert_eq!(&one, &other);
+                prop_assert_eq!(TableState::decode(&one.encode()), Some(other));
+            }
         }
-    }
 }

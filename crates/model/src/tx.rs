@@ -208,6 +208,22 @@ impl RowOp {
         RowOp { table, key, op, expect: Vec::new(), or_skip: false, lifetime: None, origin: None, fence: 0 }
     }
 
+    /// Checks the key and the value against their limits.
+    ///
+    /// # Errors
+    /// Names the size and the limit.
+    pub fn check_size(&self) -> Result<(), String> {
+        use crate::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+        let value = if let WriteOp::Create(it) | WriteOp::Update(it) = &self.op { it.bytes.len() } else { 0 };
+        for (what, bytes, max) in [("key", self.key.len(), KEY_BYTES_MAX), ("value", value, VALUE_BYTES_MAX)]
+        {
+            if max < bytes {
+                return Err(format!("a {what} has {bytes} bytes; the limit is {max}"));
+            }
+        }
+        Ok(())
+    }
+
     /// What is stored with the version that the operation writes.
     pub fn info(&self, author: Option<UserNumber>) -> VersionInfo {
         VersionInfo { author, lifetime: self.lifetime, origin: self.origin }

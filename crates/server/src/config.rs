@@ -5,6 +5,7 @@ use skein_cell::MemoryBudget;
 use skein_model::access::{SecretHash, TokenId};
 use skein_transport::Https;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// Who may use a server whose cell has no users. Once there is a user, every request needs one.
@@ -48,6 +49,11 @@ pub struct ServerConfig {
     pub share_admin_addr: Option<String>,
     /// The files of the web console, with their paths below `/console/`.
     pub console: &'static [(&'static str, &'static [u8])],
+    /// The program that runs a built-in worker of an app when it is given the argument `work`.
+    pub worker: PathBuf,
+    /// Apps get more than one built-in worker only while the memory limits of all workers stay
+    /// below this sum.
+    pub worker_bytes: u64,
     /// How long a request waits for a quorum. After that its answer is `timed-out`.
     pub request_timeout: Duration,
     /// Requests that take at least this long are logged, and listed in `/admin/stats`.
@@ -89,6 +95,9 @@ impl Default for ServerConfig {
             share_http_addr: "localhost:7070".to_owned(),
             share_admin_addr: None,
             console: &[],
+            // It stays the running program, even if an upgrade replaces the file.
+            worker: "/proc/self/exe".into(),
+            worker_bytes: 256 << 20,
             request_timeout: Duration::from_secs(5),
             slow_request: Duration::from_secs(1),
             log: RecentLog::default(),

@@ -6,9 +6,9 @@ use crate::connection::Handler;
 use crate::connection::limits::Connection;
 use crate::handlers::row::RowName;
 use crate::handlers::{
-    access, admin, atlas, audit, backups, batch, batch_read, catalog_keys, console, delete_range, drives,
-    flock, groups, health, monitor, openapi, rewind, row, scan, schema, slow, status, table, table_names,
-    tables, tx_status, watch, welcome,
+    access, admin, apps, atlas, audit, backups, batch, batch_read, catalog_keys, console, delete_range,
+    drives, flock, groups, health, monitor, openapi, rewind, row, scan, schema, slow, status, table,
+    table_names, tables, tx_status, watch, welcome,
 };
 use crate::http::body::Body;
 use crate::http::conditions::Conditions;
@@ -18,7 +18,7 @@ use crate::http::params::{Place, RawParams, key_bytes};
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::http::reply::{JSON, empty, number_value, whole};
 use crate::http::request_body::{RequestBody, discard};
-use crate::http::route::{Found, Label, Needs, Port, Route, Verb, find};
+use crate::http::route::{AppRoute, Found, Label, Needs, Port, Route, Verb, find};
 use crate::state::State;
 use crate::state::view::View;
 use bytes::Bytes;
@@ -103,7 +103,9 @@ async fn handle(
     tracing::debug!(
         id = ?id, method = %parts.method, path = parts.uri.path(), status = response.status().as_u16(), ?took, "answered"
     );
-    if state.config.slow_request <= took && !matches!(label, Label::Watch | Label::Link) {
+    if state.config.slow_request <= took
+        && !matches!(label, Label::Watch | Label::Link | Label::Run | Label::Work)
+    {
         let phases = phases.finish(started, took);
         let ended =
             slow::Ended { port, parts: &parts, id: &id, label, status: response.status(), took, phases };
@@ -140,7 +142,10 @@ fn log_change(
 ///
 /// Logs are read by more people than rows are, so warnings name no path, which contains the key.
 fn log_problem(state: &State, problem: &Problem, parts: &Parts, id: &HeaderValue, label: Label) {
-    if !problem.kind.status().is_server_error() || problem.kind == Kind::NotReady {
+    // The failures of apps are in their own logs, and may show rows.
+    if !problem.status.is_server_error()
+        || matches!(problem.kind, Kind::NotReady | Kind::AppFailed | Kind::RunFailed)
+    {
         return;
     }
     if let Some(held_back) = state.problem_log.may_log(problem.kind, Instant::now()) {
@@ -237,6 +242,9 @@ async fn answer(
     match found.spec.route {
         Route::Table | Route::Row | Route::Scan => {
             row_or_scan(&view, verb, found, path, query, headers, body, &mut seen.label).await
+        }
+        Route::App(route @ AppRoute::Call) if verb == Verb::Post => {
+            Box::pin(apps::answer(&view, (route, verb), found, query, &headers, body)).await
         }
         // Other routes are rarer. Boxed, they take no room in the future that each connection has.
         _ => Box::pin(other(&view, port, verb, found, path, query, &headers, body)).await,
@@ -363,6 +371,9 @@ async fn other(
         }
         (Route::Group(route), _) => {
             Box::pin(groups::answer(view, (route, verb), found.key, query, headers, body)).await
+        }
+        (Route::App(route), _) => {
+            Box::pin(apps::answer(view, (route, verb), found, query, headers, body)).await
         }
         (Route::Flock, _) => flock::flock(view, headers).await,
         (Route::CatalogKey, Verb::Put) => catalog_keys::put(view, found.key, headers, body).await,

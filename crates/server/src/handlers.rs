@@ -4,6 +4,7 @@
 
 pub mod access;
 pub(crate) mod admin;
+pub mod apps;
 pub(crate) mod atlas;
 pub mod audit;
 pub(crate) mod backups;

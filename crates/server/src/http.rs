@@ -2,6 +2,7 @@
 //! and the table of routes. Nothing here knows a connection or a cell; only the cell's errors have
 //! their answers here.
 
+mod app_problems;
 pub(crate) mod body;
 mod catalog_problems;
 pub(crate) mod conditions;

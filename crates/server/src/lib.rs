@@ -9,6 +9,7 @@
 //! 5. `connection`: accepts connections, keeps their limits, and reads requests from them;
 //! 6. `http`: headers, conditions, parameters, bodies, problems, JSON and the table of routes.
 //!
+//! `platform` starts the workers of apps, and sends their requests.
 //! [`operating`] has pure functions that the commands of `skein` use, too.
 //!
 //! `docs/HTTP.md` defines the interface. The table that routes requests also builds
@@ -28,12 +29,13 @@ pub mod fuzzing;
 mod handlers;
 mod http;
 pub mod operating;
+mod platform;
 mod recent_log;
 mod server;
 mod state;
 
 pub use config::{Access, ServerConfig};
-pub use handlers::{access, audit, groups, tables};
+pub use handlers::{access, apps, audit, groups, tables};
 pub use recent_log::RecentLog;
 pub use server::{BindError, Server};
 pub use state::metrics::{MetricsHandle, install_metrics};

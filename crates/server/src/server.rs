@@ -121,6 +121,7 @@ impl Server {
         let _ = stop_data.send(());
         join(data).await;
         state.connections.drain(Port::Data, state.config.shutdown_grace).await;
+        state.stop_apps();
         let _ = stop_admin.send(());
         join(admin).await;
         state.connections.drain(Port::Admin, TICK).await;

@@ -13,12 +13,14 @@ pub(crate) mod view;
 use crate::config::{Access, ServerConfig};
 use crate::connection::limits::Connections;
 use crate::http::route::Port;
+use crate::platform::Machine;
 use ::metrics::{Gauge, gauge};
 use log_limits::{LogLimit, ProblemLogLimits};
 use logins::Issuers;
 use metrics::{MetricsHandle, RequestMetrics};
 use rates::RateLimits;
 use request_ids::RequestIds;
+use skein_apps::Apps;
 use skein_cell::Cell;
 use skein_cell::catalog::CatalogState;
 use skein_model::TxClock;
@@ -32,6 +34,7 @@ use view::View;
 pub(crate) struct State {
     /// Private, so that requests reach the cell only through their [`View`].
     cell: Cell,
+    apps: Apps,
     /// The newest catalog, which has the cell's users.
     catalog: watch::Receiver<Arc<CatalogState>>,
     /// The user of all requests while the cell has no users.
@@ -78,6 +81,10 @@ impl State {
             local: Principal::local_key(),
             rates: RateLimits::default(),
             issuers: Issuers::new(),
+            apps: Apps::start(
+                cell.clone(),
+                Box::new(Machine::new(config.worker.clone(), config.worker_bytes)),
+            ),
             cell,
             connections: Arc::new(Connections::new(&config)),
             config,
@@ -113,6 +120,11 @@ impl State {
     /// Makes long waits end and `/health/ready` answer 503.
     pub(crate) fn stop(&self) {
         self.stopping.send_replace(true);
+    }
+
+    /// Ends the workers and the tasks of apps.
+    pub(crate) fn stop_apps(&self) {
+        self.apps.stop();
     }
 
     /// Counts a request as in flight until the guard is dropped, also if its client goes away.

@@ -11,6 +11,7 @@
 //! allocator (`docs/BENCHMARKS.md`). jemalloc saves a little more, but needs make to build.
 
 mod allocator;
+mod apps;
 mod args;
 mod atlas;
 mod audit;
@@ -63,6 +64,10 @@ use trouble::{Exit, Trouble};
 const VERSION: &str = env!("SKEIN_VERSION");
 
 fn main() -> ExitCode {
+    // Servers start their workers in this way. It is no command for people.
+    if std::env::args_os().skip(1).eq(["work"]) {
+        return skein_worker::run();
+    }
     completions::answer_shell();
     let cli = Cli::parse_from(args::modern_spelling(std::env::args_os()));
     let outcome = match cli.command {
@@ -96,6 +101,7 @@ fn main() -> ExitCode {
         Command::Status(args) => run(Box::pin(status::run(args))),
         Command::Atlas(args) => run(Box::pin(atlas::run(args))),
         Command::Table(args) => run(Box::pin(table::run(args))),
+        Command::App(args) => run(Box::pin(apps::run(args))),
         Command::Group(args) => run(Box::pin(groups::run(args))),
         Command::Drain(args) => run(Box::pin(peers::drain(args))),
         Command::Drive(args) => run(Box::pin(drive::run(args))),

@@ -354,6 +354,7 @@ async fn serve(
         share_http_addr,
         share_admin_addr: config.share_admin_addr.clone(),
         console: skein_console::FILES,
+        worker_bytes: memory::Available::detect(Path::new("/")).bytes / 10,
         request_timeout: config.request_timeout,
         slow_request: config.slow_request,
         log: crate::log::RECENT.clone(),

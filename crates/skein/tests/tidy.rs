@@ -11,6 +11,7 @@ const FLOORS: &[(&str, &[&str])] = &[
     ("raft", &["core", "shell", "group"]),
     ("cohort", &["rules", "replica", "leader", "cohort"]),
     ("cell", &["rules", "catalog", "peer", "tasks", "cell"]),
+    ("apps", &["rules", "workers", "runtime"]),
     ("server", &["http", "connection", "state", "handlers", "dispatch", "server"]),
 ];
 

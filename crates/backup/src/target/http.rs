@@ -16,25 +16,29 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of a request with its whole answer. Neither is larger than some megabytes.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
+/// TLS for servers outside of the cell. It trusts the system's certificates, or those in
+/// `SSL_CERT_FILE`.
+pub fn public_tls() -> Result<rustls::ClientConfig, rustls::Error> {
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    Ok(tls)
+}
+
 #[derive(Debug, Clone)]
 pub(super) struct Http(Client<HttpsConnector<connect::HttpConnector>, HttpRequestBody>);
 
 impl Http {
-    /// A client that trusts the system's certificates, or those in `SSL_CERT_FILE`.
     pub(super) fn new() -> Result<Http, rustls::Error> {
-        let mut roots = rustls::RootCertStore::empty();
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        let tls =
-            rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-                .with_safe_default_protocol_versions()?
-                .with_root_certificates(roots)
-                .with_no_client_auth();
         let mut tcp = connect::HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
         let https = HttpsConnectorBuilder::new()
-            .with_tls_config(tls)
+            .with_tls_config(public_tls()?)
             .https_or_http()
             .enable_http1()
             .wrap_connector(tcp);

@@ -23,7 +23,7 @@ pub enum AuditSubject {
     Atlas,
     /// The schema.
     Schema,
-    /// The access list and the tokens.
+    /// The access list, the tokens, and the apps, which act as users.
     Access,
     /// The members of the cell, and its groups.
     Members,
@@ -103,6 +103,7 @@ fn describe(command: &Command, before: &CatalogState) -> Option<(AuditSubject, S
         Command::Forget { host } => about(AuditSubject::Members, format!("forgot host {host}")),
         Command::ChangeAccess { change, .. } => about(AuditSubject::Access, describe_access(change, before)?),
         Command::Geo { group, change } => about(AuditSubject::Members, super::geo::describe(group, change)?),
+        Command::Apps(change) => about(AuditSubject::Access, super::apps::describe(change)?),
         Command::Join { .. }
         | Command::Present { .. }
         | Command::Backups(_)

@@ -146,6 +146,8 @@ pub enum Command {
         /// The change.
         change: crate::rules::geo::state::GeoChange,
     },
+    /// Changes the apps.
+    Apps(skein_model::apps::AppChange),
 }
 
 /// A change of users or tokens.
@@ -265,6 +267,8 @@ pub enum Subject {
     Key(String),
     /// The document of a group.
     Group(String),
+    /// An app.
+    App(String),
 }
 
 impl std::fmt::Display for Subject {
@@ -274,6 +278,7 @@ impl std::fmt::Display for Subject {
             Subject::Schema => f.write_str("the schema"),
             Subject::Key(key) => write!(f, "key {key:?}"),
             Subject::Group(name) => write!(f, "group {name}"),
+            Subject::App(name) => write!(f, "app {name}"),
         }
     }
 }
@@ -454,6 +459,12 @@ pub enum Refusal {
     /// A group cannot be changed in this way.
     #[error("{detail}")]
     BadGroup {
+        /// The reason, and the way out.
+        detail: String,
+    },
+    /// An app cannot be changed in this way.
+    #[error("{detail}")]
+    BadApp {
         /// The reason, and the way out.
         detail: String,
     },

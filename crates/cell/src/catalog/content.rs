@@ -82,6 +82,7 @@ impl Content {
             }
             Command::Backups(change) => super::backups::change(&self.state, change),
             Command::Geo { group, change } => super::geo::change(&self.state, group, change)?,
+            Command::Apps(change) => super::apps::change(&self.state, change)?,
             Command::DeleteKey { key, expect } => return self.keys.delete(key, *expect),
             Command::Bootstrap(bootstrap) => Some(first_state(&self.state, index, bootstrap)?),
             Command::PutAtlas { targets, if_version } => put_atlas(&self.state, index, targets, *if_version)?,
@@ -148,6 +149,7 @@ fn first_state(before: &CatalogState, index: u64, bootstrap: &Bootstrap) -> Resu
         division: 0,
         backups: Default::default(),
         geo: Default::default(),
+        apps: Arc::default(),
     };
     use_schema(&mut state, parse_schema(&bootstrap.schema)?);
     for cohort in &bootstrap.cohorts {
@@ -281,6 +283,7 @@ fn put_schema(
 
 fn use_schema(state: &mut CatalogState, schema: Schema) {
     schema.tables().for_each(|(_, table)| state.table_ids.add(table.id));
+    Arc::make_mut(&mut state.apps).follow(&schema);
     state.schema = Arc::new(schema);
 }
 

@@ -7,6 +7,7 @@ use super::table_ids::TableIds;
 use crate::rules::geo::state::GeoState;
 use serde::{Deserialize, Serialize};
 use skein_model::access::AccessState;
+use skein_model::apps::AppState;
 use skein_model::{Atlas, Cohort, GroupId, HostId, Schema, StoreId};
 use skein_raft::ReplicaAddr;
 use std::collections::{BTreeMap, BTreeSet};
@@ -105,6 +106,8 @@ pub struct CatalogState {
     pub backups: BackupState,
     /// The groups that copy tables between this cell and others.
     pub geo: GeoState,
+    /// The apps.
+    pub apps: Arc<AppState>,
 }
 
 impl Default for CatalogState {
@@ -127,6 +130,7 @@ impl Default for CatalogState {
             division: 0,
             backups: BackupState::default(),
             geo: GeoState::default(),
+            apps: Arc::default(),
         }
     }
 }
@@ -327,6 +331,7 @@ struct Body {
     division: u64,
     backups: BackupState,
     geo: GeoState,
+    apps: Arc<AppState>,
 }
 
 impl From<CatalogState> for Body {
@@ -349,6 +354,7 @@ impl From<CatalogState> for Body {
             division: state.division,
             backups: state.backups,
             geo: state.geo,
+            apps: state.apps,
         }
     }
 }
@@ -376,6 +382,7 @@ impl TryFrom<Body> for CatalogState {
             division: body.division,
             backups: body.backups,
             geo: body.geo,
+            apps: body.apps,
         };
         state.check()?;
         Ok(state)

@@ -17,6 +17,7 @@ use futures_util::future::{BoxFuture, join, try_join_all};
 use skein_backup::block;
 use skein_backup::source::{CATALOG_KEYS, Cut, Page, Request, Response, Source, SourceError};
 use skein_cohort::RequestError;
+use skein_model::apps::APP_TABLES;
 use skein_model::table_events::MARKERS;
 use skein_model::{Marker, Pick, RowOp, Slice, TableId, Transaction, TxClock, Window, WriteOp};
 use skein_storage::rows::{OUTCOMES, ScanRow};
@@ -139,6 +140,7 @@ impl Cell {
             tables: tables
                 .into_iter()
                 .filter(|id| !id.is_reserved() && state.schema.is_backed_up(*id))
+                .chain(APP_TABLES.into_iter().filter(|_| state.apps.version != 0))
                 .collect(),
             schema_version: state.schema_version,
             authors: state.access.authors(),

@@ -211,7 +211,7 @@ impl Cell {
 
     /// Runs a transaction of a link. Fails with [`GeoError::Changed`] if a condition or a fence
     /// stops it.
-    async fn commit(&self, ops: Vec<RowOp>) -> Result<TxClock, GeoError> {
+    pub(super) async fn commit(&self, ops: Vec<RowOp>) -> Result<TxClock, GeoError> {
         let tx = Transaction {
             id: self.draw_tx_id(&ops),
             id_from_client: false,

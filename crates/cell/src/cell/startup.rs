@@ -117,6 +117,7 @@ impl Cell {
             gossip,
             facts: Default::default(),
             server: Default::default(),
+            apps: Default::default(),
             groups: Groups::default(),
             router,
             read_demand: FollowerReadDemand::default(),

@@ -118,8 +118,13 @@ impl Cell {
 
     /// The position of the cohort, or part, that has a row, and its leader if known.
     pub fn cohort_of(&self, table: TableId, key: &[u8]) -> Option<(usize, Option<HostId>)> {
+        self.cohort_at(row_hash(table, key))
+    }
+
+    /// Like [`Cell::cohort_of`], for the rows with this hash.
+    pub fn cohort_at(&self, hash: u32) -> Option<(usize, Option<HostId>)> {
         let routes = self.peer.routes.borrow();
-        let part = routes.part_for(row_hash(table, key));
+        let part = routes.part_for(hash);
         let group = routes.group(part)?;
         let role = routes.local(part).map(|cohort| *cohort.leader().borrow());
         let leader = role.and_then(|role| role.leader).map(|leader| leader.host);

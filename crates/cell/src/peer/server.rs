@@ -51,6 +51,8 @@ pub(crate) trait Services: Send + Sync + 'static {
     fn reclaim(&self, body: Bytes) -> BoxFuture<'static, Result<Bytes, Failure>>;
     /// Handles a request for this peer's HTTP server.
     fn server(&self, body: Bytes) -> BoxFuture<'static, Result<Bytes, Failure>>;
+    /// Handles a request for this peer's runtime of apps.
+    fn apps(&self, body: Bytes) -> BoxFuture<'static, Result<Bytes, Failure>>;
     /// Returns the state of this peer.
     fn status(&self) -> BoxFuture<'static, Result<Bytes, Failure>>;
 }
@@ -206,6 +208,7 @@ impl Handler for PeerServer {
             service::CLOSED => services.closed(body),
             service::RECLAIM => services.reclaim(body),
             service::SERVER => services.server(body),
+            service::APPS => services.apps(body),
             other => {
                 let failure = fail(failure::REFUSED, format!("this release has no service {other}"));
                 Box::pin(std::future::ready(Err(failure)))

@@ -47,6 +47,14 @@ fn at_once(answer: Failure) -> BoxFuture<'static, Result<Bytes, Failure>> {
     Box::pin(std::future::ready(Err(answer)))
 }
 
+/// The answer of a part that starts after the cell, if it runs.
+fn passed_on(answer: Option<BoxFuture<'static, Bytes>>) -> BoxFuture<'static, Result<Bytes, Failure>> {
+    match answer {
+        Some(answer) => Box::pin(async move { Ok(answer.await) }),
+        None => at_once(fail(failure::NOT_READY, "its HTTP server does not run")),
+    }
+}
+
 impl Services for PeerServices {
     fn admit(&self, other: &PeerInfo) -> Result<(), String> {
         let Some(peer) = self.0.upgrade() else { return Err("the peer is stopping".into()) };
@@ -173,10 +181,11 @@ impl Services for PeerServices {
     }
 
     fn server(&self, body: Bytes) -> BoxFuture<'static, Result<Bytes, Failure>> {
-        match self.0.upgrade().and_then(|peer| peer.server.get().map(|answer| answer(body))) {
-            Some(answer) => Box::pin(async move { Ok(answer.await) }),
-            None => at_once(fail(failure::NOT_READY, "its HTTP server does not run")),
-        }
+        passed_on(self.0.upgrade().and_then(|peer| peer.server.get().map(|answer| answer(body))))
+    }
+
+    fn apps(&self, body: Bytes) -> BoxFuture<'static, Result<Bytes, Failure>> {
+        passed_on(self.0.upgrade().and_then(|peer| peer.apps.get().map(|answer| answer(body))))
     }
 
     fn status(&self) -> BoxFuture<'static, Result<Bytes, Failure>> {

@@ -71,6 +71,8 @@ pub(crate) struct PeerState {
     pub(crate) facts: PublishedFacts,
     /// Set when the HTTP server starts.
     pub(crate) server: OnceLock<ServerHandler>,
+    /// Set when the runtime of apps starts.
+    pub(crate) apps: OnceLock<ServerHandler>,
     pub(crate) groups: Groups,
     pub(crate) router: Router,
     /// The cohorts of which clients read here although another peer leads.

@@ -52,11 +52,13 @@ pub enum AlertKind {
     CellLapsed,
     /// A check has found rows in which this cell differs from another cell of a group.
     CellsDiffer,
+    /// The events of an app wait for long or fail for good, or a trigger has lost its table.
+    AppStalled,
 }
 
 impl AlertKind {
     /// Every kind. Metrics report 0 for those without an alert.
-    pub const ALL: [AlertKind; 22] = [
+    pub const ALL: [AlertKind; 23] = [
         AlertKind::NotServing,
         AlertKind::NoMajority,
         AlertKind::PeerDown,
@@ -79,6 +81,7 @@ impl AlertKind {
         AlertKind::CellClockAhead,
         AlertKind::CellLapsed,
         AlertKind::CellsDiffer,
+        AlertKind::AppStalled,
     ];
 
     /// The name in metrics, in JSON and in alert rules.
@@ -103,6 +106,7 @@ impl AlertKind {
             AlertKind::CellClockAhead => "cell-clock-ahead",
             AlertKind::CellLapsed => "cell-lapsed",
             AlertKind::CellsDiffer => "cells-differ",
+            AlertKind::AppStalled => "app-stalled",
             AlertKind::ReplicaRebuilding => "replica-rebuilding",
             AlertKind::BackupLate => "backup-late",
             AlertKind::BackupUnverified => "backup-unverified",
@@ -140,6 +144,7 @@ impl AlertKind {
             | AlertKind::CellClockAhead
             | AlertKind::CellLapsed
             | AlertKind::CellsDiffer
+            | AlertKind::AppStalled
             | AlertKind::ReplicaRebuilding => false,
         }
     }

@@ -12,6 +12,7 @@
 //! service RECLAIM  request: postcard of AskReclaim; answer: postcard of PeerReclaim
 //! service MARK     one-way message: postcard of number and ID: (u64, u64)
 //! service SERVER   request and answer: JSON that the HTTP server defines
+//! service APPS     request and answer: what the crate skein-apps defines
 //! ```
 
 use crate::rules::alerts::Alert;
@@ -51,6 +52,8 @@ pub(crate) mod service {
     pub(crate) const MARK: u8 = 9;
     /// Requests that the HTTP server of a peer passes on to that of another one.
     pub(crate) const SERVER: u8 = 10;
+    /// Requests between the runtimes of apps.
+    pub(crate) const APPS: u8 = 11;
 }
 
 /// The largest number of rows in one chunk of a scan.

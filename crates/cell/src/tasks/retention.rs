@@ -13,6 +13,7 @@ use crate::rules::table_events::DroppedTable;
 use crate::tasks::periodic::Periodic;
 use crate::tasks::transactions;
 use skein_cohort::{Cohort, RequestError};
+use skein_model::apps::APP_TABLES;
 use skein_model::planted::{self, Bug};
 use skein_model::table_events::DROPPED;
 use skein_model::{GroupId, Retain, TableEvent, TableId, TxClock, TxId, row_hash};
@@ -29,6 +30,8 @@ const WARNING_PERIOD: Duration = Duration::from_secs(60);
 
 /// The progress of links changes many times a second, and only its recent versions are read.
 const PROGRESS_RETAIN: Retain = Retain::Micros(600_000_000);
+/// Only backups read the history of events.
+const APPS_RETAIN: Retain = Retain::Micros(10_000_000);
 
 /// Runs until the peer stops.
 pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: watch::Receiver<bool>) {
@@ -41,6 +44,8 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: wat
         let mut tables: BTreeMap<TableId, Retain> =
             state.schema.tables().map(|(_, table)| (table.id, table.retain)).collect();
         tables.extend((state.geo.version != 0).then_some((PROGRESS, PROGRESS_RETAIN)));
+        tables
+            .extend(APP_TABLES.iter().filter(|_| state.apps.version != 0).map(|table| (*table, APPS_RETAIN)));
         // A resharding is identified by the version in which it began.
         let over = if state.resharding.is_none() { state.version } else { 0 };
         let (clock, now) = (peer.clocks.settled(), Instant::now());

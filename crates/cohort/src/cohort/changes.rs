@@ -1,10 +1,11 @@
 //! Recent changes, for watchers.
 
 use super::Cohort;
+use crate::replica::arrivals::EventArrivals;
 use crate::replica::recent::{Changes, ChangesAt, Watched};
 use crate::rules::error::RequestError;
 use bytes::Bytes;
-use skein_model::{TableId, TxClock, locked};
+use skein_model::{Slice, TableId, TxClock, locked};
 use skein_storage::rows::{ChunkBudget, ScanRow};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -13,6 +14,11 @@ use tokio::time::Instant;
 const CLOSE_EVERY: Duration = Duration::from_millis(100);
 
 impl Cohort {
+    /// The events of a slice that this replica applies from now on.
+    pub fn event_arrivals(&self, slice: Slice) -> EventArrivals {
+        self.inner.shared.arrivals.listen(slice)
+    }
+
     /// The writes to the watched rows after `at`, up to the latest closed time. Returns as soon as
     /// there are any, or at `until`. Any replica can answer. The leader closes times itself.
     ///

@@ -2,13 +2,14 @@
 
 use super::{Cohort, Submitted, has_all};
 use crate::leader::proposer::{Claim, Command, Request, Rise, WaitedFor};
-use crate::leader::sequencer::{Latest, Observed, depends_on_rows, has_changes, is_slow};
+use crate::leader::sequencer::{Fired, Latest, Observed, depends_on_rows, has_changes, is_slow};
 use crate::replica::shared::{Leadership, Reply};
 use crate::rules::entry::Outcome;
 use crate::rules::error::RequestError;
 use crate::rules::ownership::OwnedSlices;
 use crate::rules::recorded::{fingerprint, recorded};
 use skein_model::planted::{self, Bug};
+use skein_model::table_events::MARKERS;
 use skein_model::{
     Expect, Marker, Precedes, Refusal, Retain, RowOp, TableId, Transaction, TxClock, TxId, WriteOp,
 };
@@ -50,7 +51,7 @@ impl Cohort {
                 self.wait_visible(&leadership, &outcome, &tx.id, deadline).await?;
                 return Ok(outcome);
             }
-            if let Err(dropped) = check_tables(&rows, &tx) {
+            if let Err(dropped) = check_tables(&rows, &tx, &mut observed) {
                 return self.confirm(&leadership, deadline).await.and(Err(dropped));
             }
             if depends {
@@ -303,17 +304,23 @@ impl Cohort {
 }
 
 /// Refuses a transaction with rows of a dropped table, and one that a fence stops. The refusal is
-/// valid only if this replica still leads afterwards.
-pub(super) fn check_tables(rows: &Rows, tx: &Transaction) -> Result<(), RequestError> {
-    for op in &tx.ops {
+/// valid only if this replica still leads afterwards. Notes the triggers that the transaction fires.
+pub(super) fn check_tables(
+    rows: &Rows,
+    tx: &Transaction,
+    observed: &mut Observed,
+) -> Result<(), RequestError> {
+    for (position, op) in tx.ops.iter().enumerate() {
         let state = match Marker::of(op.table, &op.key) {
             Some(marker) => rows.table_state(marker.table),
             None => rows.usable_table(op.table, TxClock::MAX)?,
         };
-        if state.is_some_and(|state| op.fence < state.fence() && op.op.writes())
-            && !planted::is(Bug::IgnoredFence)
-        {
+        let Some(state) = state else { continue };
+        if op.fence < state.fence() && op.op.writes() && !planted::is(Bug::IgnoredFence) {
             return Err(RequestError::Fenced);
+        }
+        if op.table != MARKERS {
+            observed.fired.extend(Fired::by(position, op, &state));
         }
     }
     Ok(())

@@ -26,10 +26,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 mod latest;
 mod locks;
 mod ownership;
+mod triggers;
 
 pub use latest::Latest;
 pub use locks::{PARTS_BYTES_MAX, PARTS_MAX};
 pub use ownership::OwnershipCommand;
+pub use triggers::Fired;
 
 /// The number of applied entries whose writes the sequencer remembers.
 pub const MEMORY: u64 = 64;
@@ -46,12 +48,15 @@ pub struct Observed {
     /// The results of changes that take long, by the position of the operation. They were computed
     /// from `values`.
     pub results: BTreeMap<usize, Result<Value, PatchFault>>,
+    /// The triggers that its operations fire.
+    pub fired: Vec<Fired>,
 }
 
 impl Observed {
-    /// The bytes that changes may add to an entry besides those of the transaction.
+    /// The bytes that changes and triggers may add to an entry besides those of the transaction.
     pub fn bytes(&self) -> usize {
-        self.values.iter().flatten().map(|value| value.bytes.len()).sum()
+        let values = self.values.iter().flatten().map(|value| value.bytes.len());
+        values.chain(self.fired.iter().map(|it| it.bytes)).sum()
     }
 }
 
@@ -296,7 +301,7 @@ impl Sequencer {
         let sequence = self.sequence;
         let mut issue = |after| issue(sequence, after);
         let planned = if depends { self.plan(&mut issue, tx, observed) } else { Ok(Plan::default()) };
-        let Plan { time, after, skipped, values, conflicts } = match planned {
+        let mut plan = match planned {
             Ok(plan) => plan,
             Err(Stop::Look(verdict)) => return verdict,
             Err(Stop::Refused { refusal, newest_entry }) => {
@@ -309,7 +314,9 @@ impl Sequencer {
                 return self.record(&tx.id, fingerprint, outcome);
             }
         };
-        let time = time.unwrap_or_else(|| issue(after.max(tx.condition.unwrap_or_default())));
+        let time = plan.time.unwrap_or_else(|| issue(plan.after.max(tx.condition.unwrap_or_default())));
+        plan.add_events(tx, observed, time);
+        let Plan { skipped, values, added, .. } = plan;
         let outcome = Outcome::Committed(time);
         let written = || {
             let (ops, skipped) = (tx.ops.iter().enumerate(), &skipped);
@@ -317,8 +324,8 @@ impl Sequencer {
         };
         let writes = written().count();
         let (builder, proposed) = self.open();
-        builder.decision(&tx.id, fingerprint, &outcome, writes + conflicts.len());
-        for Write { table, key, value, info } in &conflicts {
+        builder.decision(&tx.id, fingerprint, &outcome, writes + added.len());
+        for Write { table, key, value, info } in &added {
             builder.write(*table, key, value.as_ref(), info);
         }
         let mut rows = Vec::with_capacity(writes);
@@ -445,7 +452,7 @@ impl Sequencer {
                 Err(why) => return Err(refused(Refusal::Change { op: position as u32, why })),
             }
         }
-        Ok(Plan { time, after, skipped, values, conflicts })
+        Ok(Plan { time, after, skipped, values, added: conflicts })
     }
 
     /// Checks the transaction's conditions against its rows, as they count at a time.
@@ -549,8 +556,21 @@ struct Plan {
     skipped: BTreeSet<usize>,
     /// The new values of the rows that it changes, by the position of the operation.
     values: BTreeMap<usize, Value>,
-    /// The records of copies that have lost a conflict.
-    conflicts: Vec<Write>,
+    /// The rows that the cohort adds: records of copies that have lost a conflict, and events.
+    added: Vec<Write>,
+}
+
+impl Plan {
+    /// Adds the events of the triggers that the transaction fires.
+    fn add_events(&mut self, tx: &Transaction, observed: &Observed, time: TxClock) {
+        let (skipped, values) = (&self.skipped, &self.values);
+        let written = |position: usize| match &tx.ops[position].op {
+            _ if skipped.contains(&position) => None,
+            WriteOp::Create(value) | WriteOp::Update(value) => Some(Some(value)),
+            _ => Some(values.get(&position)),
+        };
+        self.added.extend(triggers::events(&observed.fired, &tx.ops, time, written));
+    }
 }
 
 /// Why there is no plan.

@@ -156,16 +156,21 @@ impl RowsMachine {
         if self.shared.change_logs.any() {
             record_changes(&self.shared, &joined, &steps, change.as_ref());
         }
+        let commits = || {
+            let decided =
+                joined.counting().flat_map(|entry| &entry.decisions).filter_map(|it| match it.outcome {
+                    Outcome::Committed(time) => Some((time, &it.writes[..])),
+                    _ => None,
+                });
+            steps.committed.iter().map(|(held, time)| (*time, &held.writes[..])).chain(decided)
+        };
+        // No scan finds an event before it is announced.
+        self.shared.arrivals.announce(commits());
         // This comes before the clock counts the entry as applied. A time that is closed afterwards
         // then names this position.
         let names = |recent: &mut Recent| {
-            for (held, time) in &steps.committed {
-                held.writes.iter().for_each(|write| recent.add(*time, write.table, &write.key));
-            }
-            for decision in joined.counting().flat_map(|entry| &entry.decisions) {
-                if let Outcome::Committed(time) = decision.outcome {
-                    decision.writes.iter().for_each(|write| recent.add(time, write.table, &write.key));
-                }
+            for (time, writes) in commits() {
+                writes.iter().for_each(|write| recent.add(time, write.table, &write.key));
             }
         };
         // Prepared rows block readers before the clock lets any read at their time.

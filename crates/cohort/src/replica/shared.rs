@@ -23,6 +23,7 @@
 //! * A reader of a named time needs no lease: times at or below the ceiling are settled for all
 //!   later leaders.
 
+use crate::replica::arrivals::Arrivals;
 use crate::replica::backlog::Backlog;
 use crate::replica::change_log::ChangeLogs;
 use crate::replica::pins::Pins;
@@ -149,6 +150,7 @@ pub(crate) struct Shared {
     pub(crate) closed: Mutex<ClosedTime>,
     /// Recently written rows, for watchers. Locked after `closed` where both are needed.
     pub(crate) recent: Mutex<Recent>,
+    pub(crate) arrivals: Arrivals,
     /// Changes when the closed time may have risen.
     pub(crate) closed_watch: watch::Sender<()>,
     /// The cohort's ownership according to the applied entries.
@@ -195,6 +197,7 @@ impl Shared {
             backlog: Backlog::new(),
             closed: Mutex::default(),
             recent: Mutex::default(),
+            arrivals: Arrivals::default(),
             closed_watch: watch::channel(()).0,
             ownership: Mutex::default(),
             owned: Mutex::default(),

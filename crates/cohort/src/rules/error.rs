@@ -176,6 +176,12 @@ pub enum RequestError {
         /// The reason, and the way out.
         detail: String,
     },
+    /// A key, a value or the whole transaction does not fit into a log entry.
+    #[error("{detail}")]
+    TooLarge {
+        /// The size and the limit.
+        detail: String,
+    },
 }
 
 /// The delay that an overloaded peer asks clients for.

@@ -43,6 +43,8 @@ pub(super) struct Grants {
     cell: BTreeSet<CellRight>,
     /// The groups that the user may copy.
     pub(super) copies: BTreeSet<String>,
+    /// The apps that the user may call.
+    pub(super) calls: BTreeSet<String>,
     /// The rights to all tables.
     everywhere: BTreeSet<RowRight>,
     /// Ranges by ascending start. None overlaps another one of its table and right.
@@ -63,6 +65,9 @@ impl Grants {
                 }
                 Right::Copy(group) => {
                     grants.copies.insert(group.clone());
+                }
+                Right::Call(app) => {
+                    grants.calls.insert(app.clone());
                 }
                 Right::Rows(right, scope) => {
                     grants.add(*right, scope, tables);

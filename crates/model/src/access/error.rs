@@ -41,7 +41,7 @@ pub enum AccessFault {
     Semicolon,
     /// A field is neither a right nor, in a user, a role or a limit.
     #[error(
-        "Unknown right, expected\nget <table>; read <table>; write <table>; copy <group>;\nobserve; operate; schema; backup; access; all;\nor for a user also\n<role>; limit: <number>/s; cert: <name>;\nbut found"
+        "Unknown right, expected\nget <table>; read <table>; write <table>; copy <group>; call <app>;\nobserve; operate; schema; backup; access; all;\nor for a user also\n<role>; limit: <number>/s; cert: <name>;\nbut found"
     )]
     Field,
     /// A field goes on where its semicolon should be.

@@ -184,6 +184,9 @@ impl<'a> AccessParser<'a, '_> {
         } else if word == "copy" && self.cursor.token == Token::Word {
             rules.rights.insert(Right::Copy(self.cursor.word().to_owned()));
             self.cursor.advance();
+        } else if word == "call" && self.cursor.token == Token::Word {
+            rules.rights.insert(Right::Call(self.cursor.word().to_owned()));
+            self.cursor.advance();
         } else if word == "limit" {
             let before = rules.limit.replace(self.limit()?);
             if !is_user {

@@ -39,6 +39,8 @@ pub enum Action<'a> {
     Backup,
     /// Read the rows of the group with this name, as another cell of the group does.
     Copy(&'a str),
+    /// Call a handler of the app with this name, or send it an event.
+    Call(&'a str),
     /// See or change the access list and the tokens.
     Access,
 }
@@ -223,6 +225,9 @@ impl Principal {
             Action::Copy(group) => {
                 self.has(CellRight::Access) || self.user.grants.iter().any(|it| it.copies.contains(group))
             }
+            Action::Call(app) => {
+                self.has(CellRight::Access) || self.user.grants.iter().any(|it| it.calls.contains(app))
+            }
             Action::Access => self.has(CellRight::Access),
         }
     }
@@ -242,6 +247,7 @@ impl Principal {
             Action::Schema => (CellRight::Schema.name(), None),
             Action::Backup => (CellRight::Backup.name(), None),
             Action::Copy(_) => ("copy", None),
+            Action::Call(_) => ("call", None),
             Action::Access => (CellRight::Access.name(), None),
         };
         Err(Forbidden { user: self.user.name.clone(), needs, allowed })

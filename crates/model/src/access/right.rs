@@ -43,6 +43,8 @@ pub enum Right {
     Cell(CellRight),
     /// To read the rows of the group with this name, as another cell of the group does.
     Copy(String),
+    /// To call the handlers of the app with this name, and to send it events.
+    Call(String),
 }
 
 /// The rows that a right is about.
@@ -73,6 +75,7 @@ impl fmt::Display for Right {
             }
             Right::Cell(right) => f.write_str(right.name()),
             Right::Copy(group) => write!(f, "copy {group}"),
+            Right::Call(app) => write!(f, "call {app}"),
         }
     }
 }

@@ -173,6 +173,15 @@ impl AccessState {
         Some(Principal::of(user.clone(), self.version, Credential::Certificate(name.into()), None))
     }
 
+    /// The user as which an app runs. `None` if the cell has users, and none has the app's name.
+    pub fn of_app(&self, name: &str) -> Option<Principal> {
+        if !self.has_users() {
+            return Some(Principal::open(self.version));
+        }
+        let user = self.list.users.values().find(|user| *user.name == *name)?;
+        Some(Principal::of(user.clone(), self.version, Credential::Nothing, None))
+    }
+
     /// The issuer whose tokens have this URL, and its name.
     pub fn issuer(&self, url: &str) -> Option<(&str, &IssuerRules)> {
         let found = self.list.issuers.iter().find(|(_, issuer)| issuer.url == url);

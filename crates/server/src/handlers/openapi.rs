@@ -1,5 +1,6 @@
 //! `/openapi.json`, built from the table of routes, so that it lists exactly what is served.
 
+mod apps;
 mod groups;
 
 use crate::http::problem::Kind;
@@ -34,7 +35,7 @@ pub(crate) fn document(port: Port) -> String {
 
 fn path_item(spec: &RouteSpec, path: &str) -> Value {
     let mut item = Map::new();
-    let in_path: Vec<Value> = ["table", "name", "key", "catalogKey", "fact", "group"]
+    let in_path: Vec<Value> = ["table", "name", "key", "catalogKey", "fact", "group", "app", "handler"]
         .iter()
         .filter(|name| path.contains(&format!("{{{name}}}")))
         .map(|name| reference("parameters", name))
@@ -339,6 +340,7 @@ fn facts(route: Route, verb: Verb) -> Facts {
         },
         (Route::Monitor(route), _) => monitor(route, verb),
         (Route::Group(route), _) => groups::describe(route, verb),
+        (Route::App(route), _) => apps::describe(route, verb),
         (Route::Drain, _) => of_a_peer(plain("Make a peer hand over what it leads.", json, None)),
         (Route::Drives, Verb::Post) => Facts {
             parameters: vec!["host"],
@@ -475,7 +477,7 @@ fn parameters() -> Value {
         parameter("clip", "query", "Most bytes of each value; clipped is the size of a longer one.");
     all["rowKey"]["required"] = true.into();
     all["requiredHost"]["required"] = true.into();
-    for (reference, name, place, is_required, what) in groups::PARAMETERS {
+    for (reference, name, place, is_required, what) in groups::PARAMETERS.iter().chain(apps::PARAMETERS) {
         all[*reference] = parameter(name, place, what);
         all[*reference]["required"] = (*is_required).into();
     }

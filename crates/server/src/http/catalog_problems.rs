@@ -64,6 +64,7 @@ fn refused(refusal: Refusal, said: String) -> Box<Problem> {
         Refusal::BadAtlas { .. } => nothing(Kind::InvalidAtlas),
         Refusal::UnknownHosts { .. } | Refusal::CohortCount { .. } => nothing(Kind::AtlasUnsupported),
         Refusal::BadGroup { .. } => nothing(Kind::InvalidGroup),
+        Refusal::BadApp { .. } => nothing(Kind::InvalidApp),
         Refusal::BadSchema { .. } => Problem::new(Kind::InvalidSchema, said),
         Refusal::OtherStore { .. } | Refusal::StoreTaken { .. } => nothing(Kind::OtherStore),
         Refusal::LastCopies { .. } => nothing(Kind::LastCopies),

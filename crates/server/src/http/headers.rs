@@ -42,6 +42,8 @@ pub(crate) struct RequestHeaders<'a> {
     pub(crate) cell: Option<&'a HeaderValue>,
     pub(crate) copies: Option<&'a HeaderValue>,
     pub(crate) after: Option<&'a HeaderValue>,
+    /// The attempt that an external worker reports on.
+    pub(crate) call: Option<&'a HeaderValue>,
     /// Who makes the request.
     pub(crate) authorization: Option<&'a HeaderValue>,
     /// Where a request comes from; see [`crate::http::origin`].
@@ -76,6 +78,7 @@ impl<'a> RequestHeaders<'a> {
                 "cell" => keep_first(&mut picked.cell, value).then_some("Cell"),
                 "copies" => keep_first(&mut picked.copies, value).then_some("Copies"),
                 "after" => keep_first(&mut picked.after, value).then_some("After"),
+                "call" => keep_first(&mut picked.call, value).then_some("Call"),
                 "prefer" => push(&mut picked.prefer, value),
                 "content-type" => keep_first(&mut picked.content_type, value).then_some("Content-Type"),
                 "if-match" => push(&mut picked.if_match, value),

@@ -20,6 +20,7 @@ pub(crate) enum Kind {
     InvalidDrives,
     InvalidAccess,
     InvalidGroup,
+    InvalidApp,
     AtlasUnsupported,
     Unauthenticated,
     CrossSite,
@@ -31,6 +32,7 @@ pub(crate) enum Kind {
     RowNotFound,
     KeyNotFound,
     GroupNotFound,
+    AppNotFound,
     MethodNotAllowed,
     SlowRequest,
     TransactionUndecided,
@@ -48,8 +50,10 @@ pub(crate) enum Kind {
     OtherStore,
     WrittenElsewhere,
     InGroup,
+    AppRefused,
     PeersUnguarded,
     HistoryGone,
+    CallGone,
     Stale,
     OtherCell,
     TooLarge,
@@ -58,6 +62,8 @@ pub(crate) enum Kind {
     TransactionIdReused,
     Internal,
     Damaged,
+    AppFailed,
+    RunFailed,
     DiskFailed,
     NoLeader,
     AccessChanged,
@@ -66,6 +72,7 @@ pub(crate) enum Kind {
     NotReady,
     Filling,
     Overloaded,
+    QueueFull,
     RateLimited,
     ShuttingDown,
     NoAtlas,
@@ -82,7 +89,7 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// All types, in the order of their statuses.
-    pub(crate) const ALL: [Kind; 65] = [
+    pub(crate) const ALL: [Kind; 72] = [
         Kind::BadRequest,
         Kind::FutureTime,
         Kind::InvalidSchema,
@@ -90,6 +97,7 @@ impl Kind {
         Kind::InvalidDrives,
         Kind::InvalidAccess,
         Kind::InvalidGroup,
+        Kind::InvalidApp,
         Kind::AtlasUnsupported,
         Kind::Unauthenticated,
         Kind::CrossSite,
@@ -101,6 +109,7 @@ impl Kind {
         Kind::RowNotFound,
         Kind::KeyNotFound,
         Kind::GroupNotFound,
+        Kind::AppNotFound,
         Kind::MethodNotAllowed,
         Kind::SlowRequest,
         Kind::TransactionUndecided,
@@ -118,8 +127,10 @@ impl Kind {
         Kind::OtherStore,
         Kind::WrittenElsewhere,
         Kind::InGroup,
+        Kind::AppRefused,
         Kind::PeersUnguarded,
         Kind::HistoryGone,
+        Kind::CallGone,
         Kind::Stale,
         Kind::OtherCell,
         Kind::TooLarge,
@@ -129,6 +140,8 @@ impl Kind {
         Kind::RateLimited,
         Kind::Internal,
         Kind::Damaged,
+        Kind::AppFailed,
+        Kind::RunFailed,
         Kind::DiskFailed,
         Kind::RowsLocked,
         Kind::NoLeader,
@@ -138,6 +151,7 @@ impl Kind {
         Kind::NotReady,
         Kind::Filling,
         Kind::Overloaded,
+        Kind::QueueFull,
         Kind::ShuttingDown,
         Kind::NoAtlas,
         Kind::NotHere,
@@ -236,6 +250,15 @@ impl Kind {
             Kind::OutcomeUnknown => (S::GATEWAY_TIMEOUT, "outcome-unknown", "The outcome is not known yet"),
             Kind::TimedOut => (S::GATEWAY_TIMEOUT, "timed-out", "No quorum answered in time"),
             Kind::DiskFull => (S::INSUFFICIENT_STORAGE, "disk-full", "The disk is full"),
+            Kind::InvalidApp => (S::BAD_REQUEST, "invalid-app", "The app is not valid"),
+            Kind::AppNotFound => {
+                (S::NOT_FOUND, "app-not-found", "The app, or this part of it, does not exist")
+            }
+            Kind::AppRefused => (S::CONFLICT, "app-refused", "The app refused"),
+            Kind::CallGone => (S::GONE, "call-gone", "The attempt is over"),
+            Kind::AppFailed => (S::INTERNAL_SERVER_ERROR, "app-failed", "The app failed"),
+            Kind::RunFailed => (S::INTERNAL_SERVER_ERROR, "run-failed", "The run failed"),
+            Kind::QueueFull => (S::SERVICE_UNAVAILABLE, "queue-full", "Too many events wait"),
             Kind::CatalogFull => (S::INSUFFICIENT_STORAGE, "catalog-full", "The catalog is full"),
         }
     }
@@ -258,6 +281,8 @@ impl Kind {
 #[derive(Debug)]
 pub(crate) struct Problem {
     pub(crate) kind: Kind,
+    /// That of its kind, unless an app has chosen it.
+    pub(crate) status: StatusCode,
     /// Names what is wrong, and says what to do next.
     pub(crate) detail: String,
     /// Additional members of the document, with their values as JSON.
@@ -274,6 +299,7 @@ impl Problem {
     pub(crate) fn new(kind: Kind, detail: impl Into<String>) -> Box<Problem> {
         Box::new(Problem {
             kind,
+            status: kind.status(),
             detail: detail.into(),
             members: Vec::new(),
             headers: Vec::new(),
@@ -354,7 +380,7 @@ impl Problem {
     pub(crate) fn into_response(self, request_id: &str) -> Response<Body> {
         let bytes = self.document(request_id);
         let mut response = Response::new(Body::full(bytes));
-        *response.status_mut() = self.kind.status();
+        *response.status_mut() = self.status;
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
         if self.close {
@@ -371,7 +397,7 @@ impl Problem {
         out.extend_from_slice(b"\",\"title\":");
         push_string(&mut out, self.kind.title());
         out.extend_from_slice(b",\"status\":");
-        out.extend_from_slice(self.kind.status().as_str().as_bytes());
+        out.extend_from_slice(self.status.as_str().as_bytes());
         out.extend_from_slice(b",\"detail\":");
         push_string(&mut out, &self.detail);
         for (name, value) in &self.members {
@@ -423,6 +449,9 @@ impl From<RequestError> for Box<Problem> {
                 Kind::MemoryTable,
                 format!("{said}. Read and write single rows at the present. Nothing changed."),
             ),
+            RequestError::TooLarge { .. } => {
+                Problem::new(Kind::TooLarge, format!("{said}. Nothing changed."))
+            }
             RequestError::LargerThanTable { .. } => Problem::new(
                 Kind::TooLarge,
                 format!("{said}. Raise the table's size, or the server's --memory. Nothing changed."),

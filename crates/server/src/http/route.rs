@@ -1,9 +1,11 @@
 //! The table of routes: which paths each port serves, and with which methods. `/openapi.json` is
 //! built from the same table.
 
+mod apps;
 mod groups;
 mod label;
 mod monitor;
+pub(crate) use apps::{AppRoute, app_and_handler};
 pub(crate) use groups::GroupRoute;
 pub(crate) use label::Label;
 pub(crate) use monitor::MonitorRoute;
@@ -43,6 +45,7 @@ pub(crate) enum Route {
     Status,
     Monitor(MonitorRoute),
     Group(GroupRoute),
+    App(AppRoute),
     /// All of the users' keys in the catalog.
     Catalog,
     CatalogKey,
@@ -122,6 +125,7 @@ impl Route {
             Route::Status | Route::Metrics => SEE,
             Route::Monitor(route) => route.needs(reads),
             Route::Group(route) => route.needs(verb),
+            Route::App(route) => route.needs(verb),
             Route::Drives if reads => Needs::OneOf(&[Action::Observe, Action::Operate]),
             Route::Drives => OPERATE,
             Route::Drain | Route::Rejoin | Route::Forget => OPERATE,
@@ -131,7 +135,10 @@ impl Route {
 
     /// Whether the answer may be a stored value, or hold some.
     pub(crate) fn shows_values(self) -> bool {
-        matches!(self, Route::Table | Route::BatchRead | Route::Catalog | Route::CatalogKey)
+        matches!(
+            self,
+            Route::Table | Route::BatchRead | Route::Catalog | Route::CatalogKey | Route::App(AppRoute::Code)
+        )
     }
 
     /// Whether the answer shows the catalog, so that the peer has to fetch its newest version
@@ -149,6 +156,7 @@ impl Route {
                 | Route::Group(
                     GroupRoute::List | GroupRoute::Document | GroupRoute::HandOver | GroupRoute::TakeOver
                 )
+                | Route::App(AppRoute::List | AppRoute::Document | AppRoute::Code | AppRoute::Replay)
                 | Route::Flock
                 | Route::Access
                 | Route::Tokens
@@ -253,7 +261,7 @@ const fn post(route: Route, paths: &'static [&'static str], ports: &'static [Por
 
 /// All routes.
 pub(crate) fn routes() -> impl Iterator<Item = &'static RouteSpec> {
-    ROUTES.iter().chain(groups::GROUP_ROUTES)
+    ROUTES.iter().chain(groups::GROUP_ROUTES).chain(apps::APP_ROUTES)
 }
 
 static ROUTES: [RouteSpec; 44] = [
@@ -395,13 +403,16 @@ pub(crate) fn find(port: Port, path: &str) -> Option<Found<'_>> {
     // The admin port has no `/NAME/KEY`, so no table can hide one of its routes.
     if port == Port::Data && !RESERVED_NAMES.contains(&first) {
         return match second {
+            key if app_and_handler(first).is_some() => apps::find(first, key),
             "" => Some(Found { spec: spec(Route::Scan), table: first, key: "" }),
             key if key.contains('/') => None,
             key => Some(Found { spec: spec(Route::Row), table: first, key }),
         };
     }
     let path = path.strip_suffix('/').unwrap_or(path);
-    if let Some(found) = groups::find(port, path) {
+    if let Some(found) = named(groups::GROUP_ROUTES, "{group}", port, path)
+        .or_else(|| named(&apps::APP_ROUTES[2..], "{app}", port, path))
+    {
         return Some(found);
     }
     if let Some(key) = path.strip_prefix("/admin/facts/").filter(|_| port == Port::Admin) {
@@ -424,6 +435,21 @@ pub(crate) fn find(port: Port, path: &str) -> Option<Found<'_>> {
     }
     let spec = ROUTES.iter().find(|spec| spec.ports.contains(&port) && spec.paths.contains(&pattern))?;
     Some(Found { spec, table, key: "" })
+}
+
+/// Finds the route of a path that does not end in a slash. The key is what stands for `name`.
+fn named<'a>(specs: &'static [RouteSpec], name: &str, port: Port, path: &'a str) -> Option<Found<'a>> {
+    specs.iter().filter(|spec| spec.ports.contains(&port)).find_map(|spec| {
+        let pattern = spec.paths.first()?;
+        let key = match pattern.split_once(name) {
+            Some((before, after)) => {
+                let name = path.strip_prefix(before)?.strip_suffix(after)?;
+                (!name.is_empty() && !name.contains('/')).then_some(name)?
+            }
+            None => (*pattern == path).then_some("")?,
+        };
+        Some(Found { spec, table: "", key })
+    })
 }
 
 /// The routes of rows, scans and keys, found without a search.

@@ -3,6 +3,7 @@
 //! Handlers get a [`View`] and nothing else, so each access to the cell passes one of its methods.
 //! A method is named for what the request does, not for how the cell does it.
 
+mod apps;
 mod backups;
 pub(crate) mod copies;
 mod group_checks;

@@ -47,6 +47,13 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
         | "/admin/groups/{group}/allow-deletions"
         | "/admin/groups/{group}/conflicts"
         | "/admin/groups/{group}/strays" => &["access"],
+        "/admin/apps" | "/admin/apps/{app}" | "/admin/apps/{app}/status" | "/{app}@" if reads => &["observe"],
+        _ if path.starts_with("/admin/apps") || path.starts_with("/admin/work") => &["access"],
+        // Without a run, a DELETE is malformed for every user.
+        "/{app}@" => {
+            &["observe", "operate", "schema", "backup", "read airports", "copy shop", "copy zoo", "call shop"]
+        }
+        _ if path.starts_with("/{app}@") => &["call shop"],
         _ if path.starts_with("/admin/groups") => {
             if reads {
                 &["observe", "operate"]
@@ -61,8 +68,17 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
 #[test]
 fn every_route_and_method_asks_for_its_right_and_no_other_opens_it() {
     let cell = Locked::new();
-    let rights =
-        ["observe", "operate", "schema", "backup", "access", "read airports", "copy shop", "copy zoo"];
+    let rights = [
+        "observe",
+        "operate",
+        "schema",
+        "backup",
+        "access",
+        "read airports",
+        "copy shop",
+        "copy zoo",
+        "call shop",
+    ];
     let users = rights.map(|right| (right, cell.user(&right.replace(' ', "_"), right)));
     let revoked = cell.user("gone", "all");
     assert!(cell.command(&["revoke", "gone"]).0);
@@ -74,6 +90,7 @@ fn every_route_and_method_asks_for_its_right_and_no_other_opens_it() {
                 let target =
                     path.replace("{table}", "orders").replace("{name}", "orders").replace("{group}", "shop");
                 let target = target.replace("{key}", "a").replace("{catalogKey}", "a").replace("{fact}", "a");
+                let target = target.replace("{app}", "shop").replace("{handler}", "a");
                 // By its ID, because the requests before it on the admin port drop `orders`.
                 let target = if path == "/table/{table}" { "/table/0x77?key=a".to_owned() } else { target };
                 let status = |headers: &[(&str, &str)]| {

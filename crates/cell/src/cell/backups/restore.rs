@@ -5,15 +5,17 @@
 
 use crate::catalog::KeyExpect;
 use crate::catalog::backups::{BackupChange, Restored};
-use crate::cell::Cell;
+use crate::cell::{Cell, soon};
 use crate::peer::options::CellOptions;
 use crate::rules::api::ScanRequest;
+use crate::rules::wire;
 use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, join, try_join_all};
 use skein_backup::block::Digest;
 use skein_backup::source::CATALOG_KEYS;
 use skein_backup::{BackupError, Progress, Snapshot};
 use skein_cohort::clock::CEILING_LEAD_MICROS;
+use skein_model::apps::{AppChange, CODE, STATE_KEY};
 use skein_model::{Cohort, GroupId, KeyRange, TableId, TxClock, TxId, row_hash};
 use skein_storage::blocking;
 use skein_storage::rows::{Horizons, OUTCOMES, Refill, Rows, RowsError, ScanRow};
@@ -52,7 +54,7 @@ async fn fill(
     RestoreOptions { cohorts, history }: RestoreOptions,
     progress: Progress<'_>,
 ) -> Result<(), RestoreError> {
-    let cell = open(options).await?;
+    let cell = open(options.clone()).await?;
     // The old cell's times may have been this far ahead of the wall clock.
     let start = TxClock(cell.peer.wall().max(snapshot.newest.0) + CEILING_LEAD_MICROS);
     let founded = found(&cell, snapshot, cohorts, start).await;
@@ -76,7 +78,7 @@ async fn fill(
         let mut reader = snapshot.read(table, KeyRange::ALL);
         let mut next = reader.next_versions().await?;
         while let Some(versions) = next {
-            if let Pass::Rows(_) | Pass::Heads = pass {
+            if matches!(pass, Pass::Rows(_) | Pass::Heads) && !table.is_reserved() {
                 let is_row = |(row, successor): &&(ScanRow, Option<TxClock>)| {
                     successor.is_none() && row.is_live_at(snapshot.at)
                 };
@@ -98,7 +100,17 @@ async fn fill(
         blocking(move || store.finish(&replaced, &horizons)).await??;
         drives.promote(group)?;
     }
-    Ok(())
+    if cell.apps().triggers.is_empty() {
+        return Ok(());
+    }
+    drop((cell, drives));
+    // The triggers have to be in force before the first client writes.
+    let cell = open(options).await?;
+    let marked =
+        async { Ok::<_, RestoreError>(cell.commit(cell.apps().markers(&cell.slices(soon()).await?)).await?) };
+    let marked = marked.await;
+    cell.shutdown(WITHIN).await;
+    marked.map(drop)
 }
 
 /// Opens a restored directory, and compares the digest of each table, and that of the outcomes,
@@ -215,6 +227,13 @@ async fn found(
                 keys.map(|(key, value)| cell.catalog().put_key(key, value, KeyExpect::Absent, soon())),
             )
             .await?;
+        }
+    }
+    if snapshot.tables().contains(&CODE) {
+        let rows = snapshot.read(CODE, KeyRange::of_prefix(STATE_KEY)).next().await?.unwrap_or_default();
+        if let Some(value) = rows.first().and_then(|row| row.value.as_ref()) {
+            cell.change_apps(AppChange::Restored(wire::decode("list of apps", &value.bytes)?), soon())
+                .await?;
         }
     }
     // Every cohort has to lead, and to apply an entry, before it can answer this.

@@ -537,6 +537,7 @@ pub(crate) fn attempt(error: RequestError, host: HostId) -> Attempt<RowResponse>
         | RequestError::TableDropped { .. }
         | RequestError::MemoryTable { .. }
         | RequestError::LargerThanTable { .. }
+        | RequestError::TooLarge { .. }
         | RequestError::StaleHandoff => Attempt::Final(error),
         // No request about rows gets these from a replica.
         RequestError::Members { .. }

@@ -250,7 +250,7 @@ impl Proposer {
                 "this write needs {bytes} bytes in one log entry; the limit is {max}. Larger log segments \
                  raise it (--log-segment)"
             );
-            return Err(RequestError::Full { detail });
+            return Err(RequestError::TooLarge { detail });
         }
         self.log.hold(bytes as u64).map_err(RequestError::from)
     }

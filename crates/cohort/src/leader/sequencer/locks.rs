@@ -8,6 +8,7 @@ use super::{Latest, Observed, Plan, ProposedState, ProposedTx, Sequencer, Stop, 
 use crate::rules::entry::{Intent, Outcome, Step, Write};
 use crate::rules::lock_table::{Lock, PreparedTx};
 use crate::rules::two_phase::{Begin, TxDecision, TxKnowledge, TxQuery, TxRequest, TxState, rule};
+use skein_model::planted::{self, Bug};
 use skein_model::{Transaction, TxClock, TxId, WriteOp, row_hash};
 use std::sync::Arc;
 
@@ -142,9 +143,12 @@ impl Sequencer {
         if PARTS_MAX <= self.locks.len() || PARTS_BYTES_MAX <= self.locks.bytes() {
             return Verdict::TooMany;
         }
-        let Plan { time, after: latest, skipped, mut values, conflicts } = plan;
-        let after = latest.max(tx.condition.unwrap_or_default());
-        let prepared = prepare.then(|| time.unwrap_or_else(|| issue(after)));
+        let after = plan.after.max(tx.condition.unwrap_or_default());
+        let prepared = prepare.then(|| plan.time.unwrap_or_else(|| issue(after)));
+        if let Some(time) = prepared.filter(|_| !planted::is(Bug::LostTrigger)) {
+            plan.add_events(tx, observed, time);
+        }
+        let Plan { after: latest, skipped, mut values, added, .. } = plan;
         // Whatever is already prepared or staged of this attempt stays.
         let present = self.locks.get(&tx.id).filter(|part| part.attempt.number == begin.attempt);
         let (staged, participants) = match (&begin.stage, present) {
@@ -152,7 +156,7 @@ impl Sequencer {
             (_, Some(part)) => (part.attempt.staged, part.participants.clone()),
             (_, None) => (None, Vec::new()),
         };
-        let (mut holds, mut writes) = (Vec::new(), conflicts);
+        let (mut holds, mut writes) = (Vec::new(), added);
         for (position, op) in tx.ops.iter().enumerate().filter(|_| prepare) {
             if skipped.contains(&position) {
                 continue;

@@ -191,7 +191,7 @@ fn oracle(rights: &[Written], action: &Action<'_>, keys: &[Vec<u8>]) -> bool {
         Action::Schema => cell("schema"),
         Action::Backup => cell("backup"),
         Action::Access => cell("access"),
-        Action::Copy(_) => cell("access"),
+        Action::Copy(_) | Action::Call(_) => cell("access"),
     }
 }
 

@@ -1,6 +1,6 @@
 //! The routes of groups: the link between cells, and their administration.
 
-use super::{ADMIN, DATA, Found, Needs, Port, Route, RouteSpec, Verb, post, read};
+use super::{ADMIN, DATA, Needs, Route, RouteSpec, Verb, post, read};
 use skein_model::access::Action;
 
 /// A route that concerns groups.
@@ -79,18 +79,3 @@ pub(super) static GROUP_ROUTES: &[RouteSpec] = &[
         allow: "GET, HEAD, POST, OPTIONS",
     },
 ];
-
-/// Finds the route of a path that does not end in a slash. The key is the name of the group.
-pub(super) fn find(port: Port, path: &str) -> Option<Found<'_>> {
-    GROUP_ROUTES.iter().filter(|spec| spec.ports.contains(&port)).find_map(|spec| {
-        let pattern = spec.paths.first()?;
-        let key = match pattern.split_once("{group}") {
-            Some((before, after)) => {
-                let name = path.strip_prefix(before)?.strip_suffix(after)?;
-                (!name.is_empty() && !name.contains('/')).then_some(name)?
-            }
-            None => (*pattern == path).then_some("")?,
-        };
-        Some(Found { spec, table: "", key })
-    })
-}

@@ -1,6 +1,6 @@
 //! The names of routes in metrics and logs.
 
-use super::{GroupRoute, MonitorRoute, Route};
+use super::{AppRoute, GroupRoute, MonitorRoute, Route};
 
 /// The label of a request in the metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,12 +38,16 @@ pub(crate) enum Label {
     Audit,
     Link,
     Groups,
+    Call,
+    Run,
+    Work,
+    Apps,
     Unknown,
 }
 
 impl Label {
     /// All labels. `ALL[label as usize]` is the label.
-    pub(crate) const ALL: [Label; 34] = [
+    pub(crate) const ALL: [Label; 38] = [
         Label::Row,
         Label::Scan,
         Label::Watch,
@@ -77,6 +81,10 @@ impl Label {
         Label::Audit,
         Label::Link,
         Label::Groups,
+        Label::Call,
+        Label::Run,
+        Label::Work,
+        Label::Apps,
         Label::Unknown,
     ];
 
@@ -116,6 +124,10 @@ impl Label {
             Route::Audit => Label::Audit,
             Route::Group(GroupRoute::Link) => Label::Link,
             Route::Group(_) => Label::Groups,
+            Route::App(AppRoute::Call) => Label::Call,
+            Route::App(AppRoute::Run) => Label::Run,
+            Route::App(AppRoute::Work) => Label::Work,
+            Route::App(_) => Label::Apps,
         }
     }
 
@@ -154,6 +166,10 @@ impl Label {
             Label::Audit => "audit",
             Label::Link => "link",
             Label::Groups => "groups",
+            Label::Call => "call",
+            Label::Run => "run",
+            Label::Work => "work",
+            Label::Apps => "apps",
             Label::Unknown => "unknown",
         }
     }

@@ -16,6 +16,7 @@ use MetricKind::{Counter, Gauge, Histogram};
 #[rustfmt::skip]
 pub(crate) const METRICS: &[(MetricKind, &str, &str)] = &[
     (Gauge, "skein_alerts", "Present faults, by name. OPERATIONS.md says what to do about each."),
+    (Counter, "skein_app_attempts_total", "Calls and events that this peer ran, by app, handler and outcome: done or failed."),
     (Counter, "skein_backup_bytes_total", "Bytes that this peer wrote to its target for backups."),
     (Counter, "skein_backup_failures_total", "Failed steps of backups, by step."),
     (Gauge, "skein_backup_last_success_seconds", "Time of the last increment or full backup, since 1970."),
@@ -46,6 +47,8 @@ pub(crate) const METRICS: &[(MetricKind, &str, &str)] = &[
     (Gauge, "skein_drives_failed", "Drives that are missing, out of date or broken."),
     (Counter, "skein_entries_total", "Log entries proposed by the cohorts that this peer leads."),
     (Histogram, "skein_entry_transactions", "Transactions per log entry."),
+    (Gauge, "skein_events_oldest_seconds", "For how long the oldest event of a handler has been due, in the cohorts led here."),
+    (Gauge, "skein_events_waiting", "Events of a handler in the cohorts led here, also those that are due later."),
     (Counter, "skein_flock_dropped_total", "Gossip messages dropped because the queue was full."),
     (Counter, "skein_follower_reads_total", "Reads of the past answered from a replica on this peer without asking the leader."),
     (Counter, "skein_forwards_total", "Requests for rows that this peer forwarded to the leader of their cohort."),

@@ -1,0 +1,9 @@
+//! Decisions, errors and formats, without IO.
+
+pub(crate) mod error;
+pub(crate) mod manifest;
+pub(crate) mod protocol;
+pub(crate) mod queue;
+pub(crate) mod rows;
+pub(crate) mod schedule;
+pub(crate) mod status;

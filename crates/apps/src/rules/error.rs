@@ -1,0 +1,78 @@
+//! Why a call has no reply.
+
+use serde::{Deserialize, Serialize};
+use skein_cell::RequestError;
+
+/// Why a request about an app has no result. Nothing was written, unless the variant says so.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum AppError {
+    /// There is no such app, handler or run.
+    #[error("{0}")]
+    NotFound(String),
+    /// The code or its manifest is wrong, so that no repetition helps.
+    #[error("{0}")]
+    Invalid(String),
+    /// The request does not fit the handler.
+    #[error("{0}")]
+    BadRequest(String),
+    /// The handler has refused.
+    #[error("{detail}")]
+    Refused {
+        /// The HTTP status, from 400 to 499.
+        status: u16,
+        /// The handler's reason.
+        detail: String,
+    },
+    /// The handler or its worker has failed.
+    #[error("{0}")]
+    Failed(String),
+    /// The handler has exceeded a limit of its transaction.
+    #[error("{0}")]
+    TooLarge(String),
+    /// An event of the run has failed, or the run was stopped. Its other events may have written.
+    #[error("{0}")]
+    RunFailed(String),
+    /// Too many events wait already.
+    #[error("{0}")]
+    QueueFull(String),
+    /// The time was over before the handler had ended.
+    #[error("{0}")]
+    TimedOut(String),
+    /// The call may or may not have been committed.
+    #[error("{0}")]
+    Unknown(String),
+    /// The transaction ID belongs to a different call.
+    #[error("the Transaction-ID belongs to a different call")]
+    IdReused,
+    /// Rows could not be read or written.
+    #[error(transparent)]
+    Rows(RequestError),
+}
+
+impl AppError {
+    pub(crate) fn no_app(name: &str) -> AppError {
+        AppError::NotFound(format!("there is no app {name:?}; skein app list shows the apps"))
+    }
+
+    /// Whether waiting may help, so that an event's attempt does not count.
+    pub(crate) fn passes(&self) -> bool {
+        use RequestError::*;
+        match self {
+            AppError::Rows(
+                WrittenElsewhere { .. } | InGroup { .. } | TableDropped { .. } | MemoryTable { .. },
+            ) => false,
+            other => matches!(other, AppError::Rows(_) | AppError::Unknown(_)),
+        }
+    }
+}
+
+impl From<RequestError> for AppError {
+    fn from(error: RequestError) -> AppError {
+        match error {
+            // The caller does not know the ID of that transaction.
+            RequestError::Unknown { why, .. } => AppError::Unknown(why),
+            RequestError::TooLarge { detail } => AppError::TooLarge(detail),
+            error => AppError::Rows(error),
+        }
+    }
+}

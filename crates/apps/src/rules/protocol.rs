@@ -1,0 +1,435 @@
+//! The messages between a peer and a worker. `docs/WORKERS.md` defines them.
+
+use super::error::AppError;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize, de};
+use serde_json::value::RawValue;
+use skein_model::limits::{CONTENT_TYPE_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use skein_model::patch::too_deep_at;
+use skein_model::{ContentType, TxClock, Value};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The longest report. The largest transaction fits into it as base64.
+pub const REPORT_BYTES_MAX: usize = 48 << 20;
+/// The most items of a list in a report.
+const ITEMS_MAX: usize = 50_000;
+const HEADERS_BYTES_MAX: usize = 64 << 10;
+/// The answer that ends an attempt.
+pub(crate) const STOP: Bytes = Bytes::from_static(br#"{"stop":true}"#);
+
+/// What a worker is asked to run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Call {
+    /// The handler's name.
+    pub handler: String,
+    /// The key of the call or event.
+    pub key: Option<Bytes>,
+    /// Its time, which is the same in every repetition.
+    pub time: TxClock,
+    /// Names it, and is the same in every repetition.
+    pub seed: u128,
+    /// The handler's argument.
+    pub data: Value,
+}
+
+/// A message to a worker.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ToWorker {
+    /// Begins an attempt.
+    Call(Call),
+    /// The JSON that answers a question.
+    Answer(Bytes),
+}
+
+impl ToWorker {
+    /// The message as a built-in worker gets it.
+    pub fn into_json(self) -> Bytes {
+        match self {
+            ToWorker::Answer(json) => json,
+            ToWorker::Call(Call { handler, key, time, seed, data }) => {
+                let call = Object::new().with("handler", &handler).with("time", &time.0);
+                call.with("seed", &format!("{seed:032x}")).key(key.as_deref()).value(Some(&data)).end()
+            }
+        }
+    }
+}
+
+/// Writes a JSON object. Stored JSON is copied without being parsed.
+pub(crate) struct Object(Vec<u8>);
+
+impl Object {
+    pub(crate) fn new() -> Object {
+        let mut json = Vec::with_capacity(192);
+        json.push(b'{');
+        Object(json)
+    }
+
+    pub(crate) fn raw(mut self, name: &str, json: &[u8]) -> Object {
+        let comma: &[u8] = if self.0.len() == 1 { b"\"" } else { b",\"" };
+        [comma, name.as_bytes(), b"\":", json].iter().for_each(|part| self.0.extend_from_slice(part));
+        self
+    }
+
+    pub(crate) fn with(self, name: &str, value: &(impl Serialize + ?Sized)) -> Object {
+        let mut object = self.raw(name, b"");
+        // Writing to memory does not fail, and all maps here have texts as keys.
+        let _ = serde_json::to_writer(&mut object.0, value);
+        object
+    }
+
+    pub(crate) fn key(self, key: Option<&[u8]>) -> Object {
+        match key.map(|key| (key, std::str::from_utf8(key))) {
+            None => self,
+            Some((_, Ok(text))) => self.with("key", text),
+            Some((key, Err(_))) => self.with("keyBase64", &BASE64.encode(key)),
+        }
+    }
+
+    pub(crate) fn value(self, value: Option<&Value>) -> Object {
+        match value {
+            None => self,
+            Some(Value { content_type: ContentType::Json, bytes }) => self.raw("value", bytes),
+            Some(Value { content_type: ContentType::Other(name), bytes }) => {
+                self.with("base64", &BASE64.encode(bytes)).with("contentType", &**name)
+            }
+        }
+    }
+
+    pub(crate) fn end(mut self) -> Bytes {
+        self.0.push(b'}');
+        self.0.into()
+    }
+}
+
+/// A JSON array of JSON texts.
+pub(crate) fn array(items: impl Iterator<Item = Bytes>) -> Bytes {
+    [&b"["[..], &items.collect::<Vec<_>>().join(&b","[..]), b"]"].concat().into()
+}
+
+pub(crate) fn json(bytes: Bytes) -> Value {
+    Value { content_type: ContentType::Json, bytes }
+}
+
+/// What a worker sends.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Report {
+    #[serde(deserialize_with = "bounded")]
+    pub(crate) write: Vec<Item>,
+    #[serde(deserialize_with = "bounded")]
+    pub(crate) emit: Vec<Item>,
+    #[serde(deserialize_with = "bounded")]
+    pub(crate) replies: Vec<Item>,
+    #[serde(deserialize_with = "bounded")]
+    pub(crate) log: Vec<String>,
+    get: Option<Box<Item>>,
+    scan: Option<ScanQuestion>,
+    id: Option<String>,
+    step: Option<String>,
+    done: Option<Box<Item>>,
+    fetch: Option<Box<Item>>,
+    sleep: Option<String>,
+    call: Option<Box<Item>>,
+    finish: bool,
+    #[serde(deserialize_with = "even_null")]
+    reply: Option<Box<RawValue>>,
+    refuse: Option<u16>,
+    detail: Option<String>,
+    error: Option<String>,
+    /// Whether the worker must not get another call.
+    pub(crate) exit: bool,
+}
+
+/// An object within a report. Each place uses some of the members.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub(crate) struct Item {
+    pub(crate) op: String,
+    pub(crate) table: String,
+    pub(crate) name: String,
+    key: Option<String>,
+    key_base64: Option<String>,
+    #[serde(deserialize_with = "even_null")]
+    value: Option<Box<RawValue>>,
+    base64: Option<String>,
+    content_type: Option<String>,
+    pub(crate) expires_in: Option<String>,
+    #[serde(rename = "in")]
+    pub(crate) delay: Option<String>,
+    pub(crate) at: Option<u64>,
+    pub(crate) url: String,
+    pub(crate) method: Option<String>,
+    headers: Option<Box<RawValue>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct ScanQuestion {
+    pub(crate) table: String,
+    pub(crate) from: Option<String>,
+    pub(crate) to: Option<String>,
+    pub(crate) limit: Option<usize>,
+    pub(crate) phantoms: Option<String>,
+}
+
+/// What a report asks for.
+#[derive(Debug)]
+pub(crate) enum Request {
+    Get(Box<Item>),
+    Scan(ScanQuestion),
+    Id(String),
+    Flow(FlowQuestion),
+    /// The call is over. It may have a last reply.
+    End(Result<Option<Value>, AppError>),
+}
+
+/// A question that only a workflow may ask.
+#[derive(Debug)]
+pub(crate) enum FlowQuestion {
+    Step(String),
+    Done(Box<Item>),
+    Fetch(Box<Item>),
+    Sleep(String),
+    Call(Box<Item>),
+    Finish,
+}
+
+fn even_null<'de, D: Deserializer<'de>>(json: D) -> Result<Option<Box<RawValue>>, D::Error> {
+    Deserialize::deserialize(json).map(Some)
+}
+
+/// Reads a list of at most [`ITEMS_MAX`] items. An item takes far more memory than its JSON.
+fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(json: D) -> Result<Vec<T>, D::Error> {
+    struct List<T>(Vec<T>);
+    impl<'de, T: Deserialize<'de>> de::Visitor<'de> for List<T> {
+        type Value = Vec<T>;
+
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("a list")
+        }
+
+        fn visit_seq<A: de::SeqAccess<'de>>(mut self, mut items: A) -> Result<Vec<T>, A::Error> {
+            while let Some(item) = items.next_element()? {
+                if self.0.len() == ITEMS_MAX {
+                    return Err(de::Error::custom(format!("a list has at most {ITEMS_MAX} items")));
+                }
+                self.0.push(item);
+            }
+            Ok(self.0)
+        }
+    }
+    json.deserialize_seq(List(Vec::new()))
+}
+
+impl Report {
+    /// Accepts any bytes. The error is for the author of the worker.
+    pub(crate) fn parse(json: &[u8]) -> Result<Report, String> {
+        let is_object = json.trim_ascii_start().starts_with(b"{");
+        let report = is_object.then(|| serde_json::from_slice::<Report>(json).map_err(|why| why.to_string()));
+        let report = report.unwrap_or_else(|| Err("it is no JSON object".to_owned())).and_then(|report| {
+            let ends = [report.reply.is_some(), report.refuse.is_some(), report.error.is_some()];
+            match report.questions() + ends.iter().filter(|it| **it).count() {
+                2.. => Err("it has more than one question or result".to_owned()),
+                _ if report.refuse.is_some_and(|it| !(400..500).contains(&it)) => {
+                    Err("a refusal has a status from 400 to 499".to_owned())
+                }
+                _ => Ok(report),
+            }
+        });
+        report.map_err(|why| format!("the worker's report is malformed: {}", clipped(why)))
+    }
+
+    fn questions(&self) -> usize {
+        let items = [&self.get, &self.done, &self.fetch, &self.call].map(Option::is_some);
+        let texts = [&self.id, &self.step, &self.sleep].map(Option::is_some);
+        items.into_iter().chain(texts).chain([self.scan.is_some(), self.finish]).filter(|it| *it).count()
+    }
+
+    /// Whether the worker waits for an answer.
+    pub(crate) fn is_question(&self) -> bool {
+        self.questions() != 0
+    }
+
+    /// Takes the question or the result out of the report.
+    pub(crate) fn request(&mut self) -> Request {
+        let flow = (self.step.take().map(FlowQuestion::Step))
+            .or(self.done.take().map(FlowQuestion::Done))
+            .or(self.fetch.take().map(FlowQuestion::Fetch))
+            .or(self.sleep.take().map(FlowQuestion::Sleep))
+            .or(self.call.take().map(FlowQuestion::Call))
+            .or(self.finish.then_some(FlowQuestion::Finish));
+        let detail = self.detail.take();
+        let refusal = |status| AppError::Refused { status, detail: clipped(detail.unwrap_or_default()) };
+        let error = self.refuse.map(refusal).or(self.error.take().map(|why| AppError::Failed(clipped(why))));
+        (self.get.take().map(Request::Get))
+            .or(self.scan.take().map(Request::Scan))
+            .or(self.id.take().map(Request::Id))
+            .or(flow.map(Request::Flow))
+            .or(error.map(|error| Request::End(Err(error))))
+            .unwrap_or_else(|| Request::End(Item { value: self.reply.take(), ..Item::default() }.value()))
+    }
+}
+
+/// Shortens a text of a worker to what logs and errors can carry.
+pub(crate) fn clipped(mut text: String) -> String {
+    const BYTES_MAX: usize = 2000;
+    if BYTES_MAX < text.len() {
+        text.truncate(text.floor_char_boundary(BYTES_MAX));
+        text.push('…');
+    }
+    text
+}
+
+fn decoded(text: &str) -> Result<Bytes, AppError> {
+    BASE64.decode(text).map(Bytes::from).map_err(|why| AppError::Failed(format!("bad base64: {why}")))
+}
+
+impl Item {
+    /// Takes the key out of the item.
+    pub(crate) fn key(&mut self) -> Result<Option<Bytes>, AppError> {
+        let key = self.key.take().map(|key| Ok(key.into())).or(self.key_base64.as_deref().map(decoded));
+        match key.transpose()? {
+            Some(key) if key.is_empty() => Err(AppError::Failed("a key cannot be empty".to_owned())),
+            Some(key) if KEY_BYTES_MAX < key.len() => {
+                Err(AppError::TooLarge(format!("a key has at most {KEY_BYTES_MAX} bytes")))
+            }
+            key => Ok(key),
+        }
+    }
+
+    /// The headers of a request.
+    pub(crate) fn headers(&self) -> Result<BTreeMap<String, String>, AppError> {
+        let json = Some(self.headers.as_deref().map_or("{}", RawValue::get));
+        let headers =
+            json.filter(|it| it.len() <= HEADERS_BYTES_MAX).and_then(|it| serde_json::from_str(it).ok());
+        headers.ok_or_else(|| {
+            AppError::Failed(format!("headers are an object of texts, of at most {HEADERS_BYTES_MAX} bytes"))
+        })
+    }
+
+    /// Takes the data of an event out of the item.
+    pub(crate) fn data(&mut self) -> Result<Value, AppError> {
+        let data = self.value()?.unwrap_or_else(|| json("null".into()));
+        check_data(&data).map(|()| data)
+    }
+
+    /// Takes the value out of the item.
+    pub(crate) fn value(&mut self) -> Result<Option<Value>, AppError> {
+        let value = match (self.value.take(), &self.base64) {
+            (Some(value), _) => json(String::from(Box::<str>::from(value)).into()),
+            (None, Some(text)) => typed(self.content_type.as_deref(), decoded(text)?)?,
+            (None, None) => return Ok(None),
+        };
+        if VALUE_BYTES_MAX < value.bytes.len() {
+            return Err(AppError::TooLarge(format!("a value has at most {VALUE_BYTES_MAX} bytes")));
+        }
+        if value.content_type == ContentType::Json && too_deep_at(&value.bytes).is_some() {
+            return Err(AppError::TooLarge("a value nests too deeply".to_owned()));
+        }
+        Ok(Some(value))
+    }
+}
+
+/// Refuses data that would leave no room in the row of an event for its key and its failure.
+pub(crate) fn check_data(data: &Value) -> Result<(), AppError> {
+    const BYTES_MAX: usize = VALUE_BYTES_MAX - (64 << 10);
+    if BYTES_MAX < data.bytes.len() {
+        return Err(AppError::TooLarge(format!("the data of an event has at most {BYTES_MAX} bytes")));
+    }
+    Ok(())
+}
+
+fn is_json(bytes: &[u8]) -> bool {
+    serde_json::from_slice::<&RawValue>(bytes).is_ok()
+}
+
+fn typed(name: Option<&str>, bytes: Bytes) -> Result<Value, AppError> {
+    let Some(name) = name else { return Ok(Value { content_type: ContentType::binary(), bytes }) };
+    let is_fit = name.contains('/') && name.bytes().all(|it| it == b' ' || it.is_ascii_graphic());
+    if !is_fit || CONTENT_TYPE_BYTES_MAX < name.len() {
+        return Err(AppError::Failed("a content type has the form type/subtype".to_owned()));
+    }
+    match name.split(';').next().is_some_and(|it| it.trim().eq_ignore_ascii_case("application/json")) {
+        true if is_json(&bytes) => Ok(json(bytes)),
+        true => Err(AppError::Failed("bytes of the type application/json have to be JSON".to_owned())),
+        false => Ok(Value { content_type: ContentType::Other(name.into()), bytes }),
+    }
+}
+
+/// Reads a delay such as `10m`. The error is for its author.
+pub fn parse_delay(text: &str) -> Result<Duration, String> {
+    const TEN_YEARS: Duration = Duration::from_secs(3653 * 86_400);
+    let delay = humantime::parse_duration(text).ok().filter(|delay| *delay <= TEN_YEARS);
+    delay.ok_or_else(|| {
+        format!("{:?} is no delay; write 500ms, 10m or 3d, up to ten years", clipped(text.into()))
+    })
+}
+
+/// A request of a workflow to another server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Fetch {
+    /// Where to.
+    pub url: String,
+    /// The method.
+    pub method: String,
+    /// The headers, with an `Idempotency-Key`.
+    pub headers: BTreeMap<String, String>,
+    /// The body.
+    pub body: Option<Value>,
+    /// The hosts that the app may reach.
+    pub allowed: Vec<String>,
+}
+
+/// The response to a [`Fetch`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Fetched {
+    /// The status.
+    pub status: u16,
+    /// The headers, with names in lower case.
+    pub headers: BTreeMap<String, String>,
+    /// The body.
+    pub body: Bytes,
+}
+
+impl Fetched {
+    /// The answer to the worker.
+    pub(crate) fn into_json(self) -> Bytes {
+        let head = Object::new().with("status", &self.status).with("headers", &self.headers);
+        let says_json = self.headers.get("content-type").is_some_and(|it| it.contains("json"));
+        match std::str::from_utf8(&self.body) {
+            Ok(_) if says_json && is_json(&self.body) => head.raw("value", &self.body),
+            Ok(text) => head.with("text", text),
+            Err(_) => head.with("base64", &BASE64.encode(&self.body)),
+        }
+        .end()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn null_is_a_value_and_anything_ambiguous_is_malformed() {
+        let reply = |json: &str| match Report::parse(json.as_bytes()).unwrap().request() {
+            Request::End(reply) => reply.unwrap().map(|value| value.bytes),
+            other => panic!("{other:?}"),
+        };
+        assert_eq!([reply("{}"), reply(r#"{"reply":null}"#)], [None, Some("null".into())]);
+        for wrong in ["", "[]", r#"{"refuse":200}"#, r#"{"id":"t","reply":1}"#, r#"{"eror":"x"}"#] {
+            assert!(Report::parse(wrong.as_bytes()).is_err(), "{wrong}");
+        }
+        let endless = format!(r#"{{"replies":[{{}}{}]}}"#, ",{}".repeat(ITEMS_MAX));
+        assert!(Report::parse(endless.as_bytes()).unwrap_err().contains("at most"));
+    }
+
+    #[test]
+    fn bytes_cannot_pass_for_json() {
+        assert!(typed(Some("Application/JSON; x=1"), "{".into()).is_err());
+        assert!(typed(Some("a/b\r\nSet-Cookie: x"), "".into()).is_err());
+        assert_eq!(typed(Some("application/json"), "1".into()), Ok(json("1".into())));
+    }
+}

@@ -1,0 +1,237 @@
+//! Decides which events of one handler run next, in one slice.
+//!
+//! The events with one hash form a *lane*, and run one after the other. Lanes run in parallel. Only
+//! the keys of due events are kept here. Every event before `unread` is among them, so the table is
+//! read from there on, and never past deleted events.
+
+use skein_model::TxClock;
+use skein_model::apps::EventKey;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The most events in memory. Lanes that wait hold up the others only if they have this many.
+const EVENTS_MAX: usize = 100_000;
+/// The table is read again when fewer lanes are ready.
+const READY_MIN: usize = 2048;
+/// New events stay in the table when more lanes are ready.
+const READY_MAX: usize = 8192;
+
+/// What has become of an event that was handed out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Handled {
+    /// Its row is gone.
+    Gone,
+    /// Its lane waits until this time of the wall clock.
+    Later(TxClock),
+}
+
+/// The waiting events of one handler in one slice.
+#[derive(Debug, Default)]
+pub(crate) struct Queue {
+    events: BTreeSet<(u32, EventKey)>,
+    /// The first event of each lane that neither runs nor waits.
+    ready: BTreeSet<EventKey>,
+    /// The lanes that run or wait, and whether they run.
+    busy: BTreeMap<u32, bool>,
+    timers: BTreeSet<(TxClock, u32)>,
+    /// The number of lists that were handed out and are not finished.
+    running: usize,
+    unread: Option<EventKey>,
+    /// The approximate number of events from `unread` on.
+    unread_count: u64,
+}
+
+impl Queue {
+    /// A queue whose table has this first event.
+    pub(crate) fn starting_at(first: EventKey) -> Queue {
+        Queue { unread: Some(first), unread_count: 1, ..Queue::default() }
+    }
+
+    /// Takes note of an event that was written.
+    pub(crate) fn arrived(&mut self, key: EventKey, now: TxClock) {
+        if self.events.contains(&(key.hash, key)) {
+            return;
+        }
+        let has_room = self.ready.len() < READY_MAX && self.events.len() < EVENTS_MAX;
+        if self.unread.is_none_or(|unread| key < unread) && key.due <= now && has_room {
+            return self.insert(key);
+        }
+        self.unread = Some(self.unread.map_or(key, |unread| unread.min(key)));
+        self.unread_count += 1;
+    }
+
+    /// The key from which the table has to be read now.
+    pub(crate) fn wants(&self, now: TxClock) -> Option<EventKey> {
+        self.unread.filter(|unread| unread.due <= now && self.has_room())
+    }
+
+    fn has_room(&self) -> bool {
+        self.ready.len() < READY_MIN && self.events.len() < EVENTS_MAX
+    }
+
+    /// Takes the next keys of the table, in their order. Events that arrived during the read have
+    /// to be reported before any is started.
+    pub(crate) fn loaded(&mut self, keys: &[EventKey], is_all: bool, now: TxClock) {
+        let due = keys.partition_point(|key| key.due <= now);
+        let due = if is_all { due } else { due.min(keys.len().saturating_sub(1)) };
+        keys[..due].iter().for_each(|key| self.insert(*key));
+        self.unread = keys.get(due).copied();
+        let seen = (keys.len() - due) as u64;
+        self.unread_count =
+            if is_all { seen } else { self.unread_count.saturating_sub(due as u64).max(seen) };
+    }
+
+    /// Takes the result of a count of all events in the table.
+    pub(crate) fn counted(&mut self, events: u64) {
+        if self.unread.is_some() {
+            self.unread_count = events.saturating_sub(self.events.len() as u64);
+        }
+    }
+
+    fn lane(&self, hash: u32) -> impl Iterator<Item = EventKey> {
+        self.events.range((hash, EventKey::default())..).take_while(move |it| it.0 == hash).map(|it| it.1)
+    }
+
+    fn insert(&mut self, key: EventKey) {
+        let first = self.lane(key.hash).next();
+        self.events.insert((key.hash, key));
+        if !self.busy.contains_key(&key.hash) && first.is_none_or(|first| key < first) {
+            first.map(|first| self.ready.remove(&first));
+            self.ready.insert(key);
+        }
+    }
+
+    fn release(&mut self, hash: u32) {
+        self.busy.remove(&hash);
+        let first = self.lane(hash).next();
+        self.ready.extend(first);
+    }
+
+    /// Hands out up to `size` events in their order, unless `at_once` lists are running.
+    pub(crate) fn start(&mut self, now: TxClock, size: usize, at_once: usize) -> Option<Vec<EventKey>> {
+        while let Some((time, hash)) = self.timers.first().copied().filter(|(time, _)| *time <= now) {
+            self.timers.remove(&(time, hash));
+            self.release(hash);
+        }
+        let mut keys = Vec::new();
+        while self.running < at_once
+            && keys.len() < size
+            && let Some(first) = self.ready.pop_first()
+        {
+            self.busy.insert(first.hash, true);
+            keys.extend(self.lane(first.hash).take(size - keys.len()));
+        }
+        keys.sort();
+        self.running += usize::from(!keys.is_empty());
+        Some(keys).filter(|keys| !keys.is_empty())
+    }
+
+    /// Takes back all events of a list.
+    pub(crate) fn finished(&mut self, events: &[(EventKey, Handled)]) {
+        self.running -= 1;
+        for (key, handled) in events {
+            match handled {
+                Handled::Gone => _ = self.events.remove(&(key.hash, *key)),
+                Handled::Later(time) if self.busy.insert(key.hash, false) == Some(true) => {
+                    self.timers.insert((*time, key.hash));
+                }
+                Handled::Later(_) => {}
+            }
+        }
+        for (key, _) in events {
+            if self.busy.get(&key.hash) == Some(&true) {
+                self.release(key.hash);
+            }
+        }
+    }
+
+    /// When there is something to do although nothing has happened.
+    pub(crate) fn wakes_at(&self) -> Option<TxClock> {
+        let unread = self.unread.filter(|_| self.has_room()).map(|key| key.due);
+        unread.into_iter().chain(self.timers.first().map(|(time, _)| *time)).min()
+    }
+
+    /// The approximate number of all events, also of those that run or are due later.
+    pub(crate) fn waiting(&self) -> u64 {
+        self.events.len() as u64 + self.unread_count
+    }
+
+    /// The earliest time at which an event is or was due. Looks at all events in memory.
+    pub(crate) fn oldest(&self) -> Option<TxClock> {
+        self.events.iter().map(|(_, key)| key).chain(&self.unread).map(|key| key.due).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn key(due: u64, hash: u32) -> EventKey {
+        EventKey { due: TxClock(due), hash, ..EventKey::default() }
+    }
+
+    #[test]
+    fn an_event_that_waits_holds_up_its_own_row_only() {
+        let (mut queue, now) = (Queue::default(), TxClock(10));
+        [key(1, 7), key(2, 7), key(3, 8), key(50, 9)].into_iter().for_each(|key| queue.arrived(key, now));
+        let started: Vec<_> = std::iter::from_fn(|| queue.start(now, 1, 99)).flatten().collect();
+        assert_eq!(started, [key(1, 7), key(3, 8)]);
+        queue.finished(&[(key(1, 7), Handled::Later(TxClock(20)))]);
+        queue.finished(&[(key(3, 8), Handled::Gone)]);
+        assert_eq!(
+            (queue.start(now, 9, 99), queue.wakes_at(), queue.waiting()),
+            (None, Some(TxClock(20)), 3)
+        );
+        assert_eq!(queue.start(TxClock(20), 9, 99), Some(vec![key(1, 7), key(2, 7)]));
+        assert_eq!((queue.wants(TxClock(49)), queue.wants(TxClock(50))), (None, Some(key(50, 9))));
+    }
+
+    #[test]
+    fn a_backlog_stays_in_the_table() {
+        let mut queue = Queue::default();
+        (1..50_000).for_each(|n| queue.arrived(key(n, n as u32), TxClock::MAX));
+        assert_eq!(
+            (queue.events.len(), queue.waiting(), queue.wants(TxClock::MAX)),
+            (READY_MAX, 49_999, None)
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn each_event_runs_once_and_after_those_before_it_in_its_lane(
+            steps in prop::collection::vec((0..4u8, 0..4u32, 1..4usize), 0..200),
+        ) {
+            let (mut queue, mut table) = (Queue::default(), BTreeSet::new());
+            let mut running: Vec<Vec<EventKey>> = Vec::new();
+            let rest = (0..3000).map(|n| (1 + (n % 3) as u8, 1, 2));
+            for (now, (what, hash, size)) in (1..).map(TxClock).zip(steps.into_iter().chain(rest)) {
+                match what {
+                    0 => {
+                        // The events of lane 0 are due later.
+                        let new = key(now.0 + if hash == 0 { 9 } else { 0 }, hash);
+                        table.insert(new);
+                        queue.arrived(new, now);
+                    }
+                    1 => if let Some(from) = queue.wants(now) {
+                        let keys: Vec<_> = table.range(from..).take(size + 1).copied().collect();
+                        queue.loaded(&keys, keys.len() <= size, now);
+                    }
+                    2 => if let Some(keys) = queue.start(now, size, 3) {
+                        for key in &keys {
+                            prop_assert!(table.contains(key) && key.due <= now);
+                            prop_assert!(running.iter().flatten().all(|it| it.hash != key.hash));
+                            prop_assert!(table.range(..key).all(|it| it.hash != key.hash || keys.contains(it)));
+                        }
+                        running.push(keys);
+                    }
+                    _ => if let Some(keys) = running.pop() {
+                        let handled = if hash == 0 { Handled::Later(TxClock(now.0 + 5)) } else { Handled::Gone };
+                        table.retain(|it| handled != Handled::Gone || !keys.contains(it));
+                        queue.finished(&keys.iter().map(|key| (*key, handled)).collect::<Vec<_>>());
+                    }
+                }
+            }
+            prop_assert_eq!((table.len(), queue.waiting()), (0, 0));
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! The rows of events and runs. `docs/FORMAT.md` draws them.
+
+use super::error::AppError;
+use super::protocol::json;
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use skein_cell::RequestError;
+use skein_model::anchor::place;
+use skein_model::apps::{EVENTS, EventKey, RUNS, RowChange};
+use skein_model::{ContentType, Lifetime, Patch, RowOp, TxClock, Value, WriteOp};
+use std::time::Duration;
+
+/// The first byte of a value in postcard's encoding. Zero stands for a [`RowChange`].
+const FORMAT: u8 = 1;
+
+pub(crate) fn encode(value: &impl Serialize) -> Value {
+    // Writing to memory does not fail.
+    let bytes = postcard::to_extend(value, vec![FORMAT]).unwrap_or_default().into();
+    Value { content_type: ContentType::binary(), bytes }
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, AppError> {
+    bytes.strip_prefix(&[FORMAT]).and_then(|it| postcard::from_bytes(it).ok()).ok_or_else(unreadable)
+}
+
+fn unreadable() -> AppError {
+    AppError::Rows(RequestError::Damaged { detail: "a record of an app has an unknown format".to_owned() })
+}
+
+pub(crate) fn later(time: TxClock, by: Duration) -> TxClock {
+    TxClock(time.0.saturating_add(by.as_micros() as u64))
+}
+
+/// The SHA-256 of some texts, each of which counts by itself.
+pub(crate) fn digest(parts: &[&[u8]]) -> [u8; 32] {
+    let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
+    for part in parts {
+        digest.update(&(part.len() as u64).to_le_bytes());
+        digest.update(part);
+    }
+    digest.finish().as_ref().try_into().unwrap_or_default()
+}
+
+/// The first half of a [`digest`].
+pub(crate) fn number_of(parts: &[&[u8]]) -> u128 {
+    digest(parts)[..16].iter().fold(0, |number, byte| number << 8 | u128::from(*byte))
+}
+
+/// What a handler gets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Input {
+    Data(Value),
+    Change(RowChange),
+    /// A tick of a schedule. Until the next tick exists, it names the
+    /// [version](skein_model::apps::App::schedules) of the schedule.
+    Tick(Option<u32>),
+}
+
+/// The value of an event's row.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Event {
+    pub(crate) input: Input,
+    pub(crate) key: Option<Bytes>,
+    /// Its first key, which names it for good.
+    pub(crate) first: EventKey,
+    pub(crate) time: TxClock,
+    pub(crate) place: Option<RunPlace>,
+    /// The number of events that led to it.
+    pub(crate) depth: u8,
+    /// The number of failed attempts since its last progress.
+    pub(crate) attempts: u8,
+    pub(crate) not_before: TxClock,
+    /// Why the last attempt has failed.
+    pub(crate) error: String,
+    pub(crate) flow: FlowState,
+}
+
+/// How far a workflow has come.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FlowState {
+    /// The version of the app with which it began.
+    pub(crate) version: Option<u64>,
+    /// The name of each finished step, and the answer to the worker.
+    pub(crate) steps: Vec<(String, Bytes)>,
+    /// The number of events that it has emitted.
+    pub(crate) emitted: u32,
+    /// Whether a step has written, emitted, called or fetched.
+    pub(crate) has_effects: bool,
+    pub(crate) replies: Vec<Value>,
+    /// The run that it waits for, the name of that step, and since when.
+    pub(crate) awaits: Option<(RunId, String, TxClock)>,
+}
+
+impl Event {
+    pub(crate) fn new(first: EventKey, input: Input, key: Option<Bytes>) -> Event {
+        let (not_before, error, flow) = Default::default();
+        Event {
+            input,
+            key,
+            first,
+            time: first.due,
+            place: None,
+            depth: 0,
+            attempts: 0,
+            not_before,
+            error,
+            flow,
+        }
+    }
+
+    /// The event of a write at a time.
+    pub(crate) fn of_change(first: EventKey, change: RowChange, time: TxClock) -> Event {
+        let key = Some(change.key.clone());
+        Event { time, ..Event::new(first, Input::Change(change), key) }
+    }
+
+    /// Reads the version of an event's row that has this time.
+    pub(crate) fn decode(key: EventKey, time: TxClock, value: &Value) -> Result<Event, AppError> {
+        match RowChange::of_event(&value.bytes) {
+            Some(change) => Ok(Event::of_change(key, change, time)),
+            None => decode(&value.bytes),
+        }
+    }
+
+    /// The operation that stores the event.
+    pub(crate) fn op(&self, key: EventKey) -> RowOp {
+        RowOp::new(EVENTS, key.in_table(EVENTS), WriteOp::Update(encode(self)))
+    }
+
+    pub(crate) fn seed(&self) -> u128 {
+        number_of(&[&self.first.prefix(), &self.first.hash.to_le_bytes()])
+    }
+}
+
+/// Names a call or an event with all that it has emitted. Its last four bytes are the hash of its
+/// rows. Its text has 32 hexadecimal digits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RunId(pub(crate) u128);
+
+impl RunId {
+    pub(crate) fn at(number: u128, hash: u32) -> RunId {
+        RunId(number >> 32 << 32 | u128::from(hash))
+    }
+
+    pub(crate) fn hash(self) -> u32 {
+        self.0 as u32
+    }
+
+    /// `| run u128 be | { position u32 be } … | 0 u32 | placement |`. The head has no positions.
+    /// The keys of a run are in the order in which its events were emitted, depth first.
+    pub(crate) fn key(self, path: &[u32]) -> Bytes {
+        let path = path.iter().chain(&[0]).flat_map(|position| position.to_be_bytes());
+        place(RUNS, self.0.to_be_bytes().into_iter().chain(path).collect(), self.hash())
+    }
+
+    /// Reads the text of an ID.
+    pub fn parse(text: &str) -> Option<RunId> {
+        u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32).map(RunId)
+    }
+}
+
+impl std::fmt::Display for RunId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:032x}", self.0)
+    }
+}
+
+/// What an event or a call has come to.
+pub(crate) type Ending = Result<Vec<Value>, AppError>;
+
+/// The place of an event in its run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RunPlace {
+    pub(crate) run: RunId,
+    /// When the rows of the run expire.
+    pub(crate) ends: TxClock,
+    /// The most events of the run.
+    pub(crate) limit: u32,
+    /// Its position among its siblings, from 1, after those of its ancestors.
+    pub(crate) path: Vec<u32>,
+    /// Whether a client or a workflow can ask how the run has ended.
+    pub(crate) has_caller: bool,
+}
+
+/// The first row of a run. It is JSON, so that a leader can add to `events` without a conflict.
+/// The run is over when it has that many further rows.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RunHead {
+    pub(crate) events: u64,
+    pub(crate) app: String,
+    /// The caller. Empty if an event has begun the run.
+    pub(crate) user: String,
+    /// Tells a repeated call from another one with the same transaction ID.
+    pub(crate) fingerprint: u64,
+    pub(crate) ends: u64,
+    /// Why the remaining events are dropped.
+    pub(crate) stopped: Option<String>,
+}
+
+impl RunHead {
+    pub(crate) fn decode(value: &Value) -> Result<RunHead, AppError> {
+        serde_json::from_slice(&value.bytes).map_err(|_| unreadable())
+    }
+}
+
+impl RunPlace {
+    /// How long the rows of a run stay after its first events are due.
+    pub(crate) const KEPT: Duration = Duration::from_secs(9 * 86_400);
+
+    /// The place above the first events of a run.
+    pub(crate) fn root(run: RunId, ends: TxClock, limit: u32) -> RunPlace {
+        RunPlace { run, ends, limit, path: Vec::new(), has_caller: true }
+    }
+
+    /// The place of the event that is emitted after `earlier` others.
+    pub(crate) fn child(&self, earlier: u32) -> RunPlace {
+        RunPlace { path: [&self.path[..], &[earlier + 1]].concat(), ..*self }
+    }
+
+    fn op(&self, path: &[u32], op: WriteOp, now: TxClock) -> RowOp {
+        // The head goes first, so that no reader finds it without some of the replies.
+        let spare = if path.is_empty() { 1 } else { 600 };
+        let seconds =
+            (self.ends.0.saturating_sub(now.0) / 1_000_000 + spare).min(Lifetime::SECONDS_MAX.into());
+        RowOp {
+            lifetime: Some(Lifetime { seconds: seconds as u32, idle: false }),
+            ..RowOp::new(RUNS, self.run.key(path), op)
+        }
+    }
+
+    /// Writes the head.
+    pub(crate) fn begin(&self, head: RunHead, now: TxClock) -> RowOp {
+        let head = serde_json::to_vec(&RunHead { ends: self.ends.0, ..head }).unwrap_or_default();
+        self.op(&[], WriteOp::Update(json(head.into())), now)
+    }
+
+    /// Counts more events. It is refused beyond the limit.
+    pub(crate) fn grow(&self, events: usize, now: TxClock) -> RowOp {
+        let add =
+            Patch::Add { by: events as i64, min: None, max: Some(self.limit.into()), at: "/events".into() };
+        self.op(&[], WriteOp::Change(add), now)
+    }
+
+    /// Has the remaining events dropped. The head then stays, because they may be due in years.
+    pub(crate) fn stop(&self, why: &str, now: TxClock) -> RowOp {
+        let patch = serde_json::json!({ "stopped": why }).to_string();
+        let lifetime = Some(Lifetime { seconds: Lifetime::SECONDS_MAX, idle: false });
+        RowOp { lifetime, ..self.op(&[], WriteOp::Change(Patch::Merge(patch.into())), now) }
+    }
+
+    /// Writes what the event at this place has come to.
+    pub(crate) fn end(&self, ending: &Ending, now: TxClock) -> RowOp {
+        self.op(&self.path, WriteOp::Update(encode(ending)), now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skein_model::row_hash;
+
+    #[test]
+    fn the_rows_of_a_run_lie_together_in_the_order_of_its_tree() {
+        let run = RunId::at(u128::MAX / 3, 77);
+        let keys = [&[][..], &[1], &[1, 1], &[1, 1, 5], &[1, 2], &[1, 256], &[2]].map(|path| run.key(path));
+        assert!(keys.is_sorted() && keys.iter().all(|key| row_hash(RUNS, key) == 77));
+        assert_eq!(RunId::parse(&run.to_string()), Some(run));
+    }
+}

@@ -1,0 +1,238 @@
+//! The runtime of apps on one peer.
+
+mod admin;
+mod attempt;
+mod calls;
+mod dead;
+mod dispatcher;
+mod draft;
+mod events;
+mod peers;
+mod pools;
+mod runs;
+mod stats;
+mod workflow;
+
+pub use admin::{AdminError, Upload};
+pub use calls::{CallMode, CallRequest, Called};
+pub use dead::Replayed;
+
+use crate::rules::error::AppError;
+use crate::rules::protocol::Call;
+use crate::workers::{CallId, Desk, Platform, Reported};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use skein_cell::catalog::CatalogState;
+use skein_cell::{Cell, ReadReply, RequestError, ScanRequest, ScanRow, TxOutcome};
+use skein_model::access::UserNumber;
+use skein_model::apps::{App, CODE};
+use skein_model::{Refusal, RowOp, TableId, Transaction, TxClock};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// The deadline of one step of background work.
+fn soon() -> Instant {
+    Instant::now() + Duration::from_secs(5)
+}
+
+/// A handle on the apps of a cell, as one peer runs them. Clones share it.
+///
+/// Its callers check the rights of clients. It checks those of apps.
+#[derive(Clone)]
+pub struct Apps(Arc<Runtime>);
+
+struct Runtime {
+    cell: Cell,
+    catalog: watch::Receiver<Arc<CatalogState>>,
+    platform: Box<dyn Platform>,
+    pools: pools::Pools,
+    desk: Desk,
+    loans: peers::Loans,
+    lanes: calls::Lanes,
+    watchers: runs::RunWatchers,
+    stats: stats::Stats,
+    stopping: watch::Sender<bool>,
+}
+
+impl Apps {
+    /// Starts to hand out the events of the cohorts that this peer leads, until [`Apps::stop`].
+    /// Needs a tokio runtime. In a cell without apps it only waits for the first one.
+    pub fn start(cell: Cell, platform: Box<dyn Platform>) -> Apps {
+        let (pools, desk, loans, lanes, watchers, stats) = Default::default();
+        let (catalog, stopping) = (cell.catalog().state(), watch::channel(false).0);
+        let apps = Apps(Arc::new(Runtime {
+            cell,
+            catalog,
+            platform,
+            pools,
+            desk,
+            loans,
+            lanes,
+            watchers,
+            stats,
+            stopping,
+        }));
+        let runtime = Arc::downgrade(&apps.0);
+        apps.0.cell.answer_apps(move |request| Box::pin(peers::answer(runtime.upgrade().map(Apps), request)));
+        apps.spawn(Box::pin(apps.clone().supervise()));
+        apps
+    }
+
+    /// Ends all workers and tasks. The next leaders repeat the events that were running.
+    pub fn stop(&self) {
+        self.0.stopping.send_replace(true);
+        self.0.pools.clear();
+    }
+
+    /// An app. If this peer does not know it, it asks for the newest catalog first.
+    pub fn app<'a>(&'a self, name: &'a str, deadline: Instant) -> BoxFuture<'a, Result<Arc<App>, AppError>> {
+        Box::pin(async move {
+            if let Ok(app) = self.known_app(name) {
+                return Ok(app);
+            }
+            self.refresh(deadline).await?;
+            self.known_app(name)
+        })
+    }
+
+    /// Waits for the next call of an external worker, for at most `within`.
+    pub fn take_call<'a>(
+        &'a self,
+        app: &'a str,
+        within: Duration,
+    ) -> BoxFuture<'a, Result<Option<(CallId, Call)>, AppError>> {
+        Box::pin(async move {
+            let found = self.app(app, soon()).await?;
+            if found.versions().all(|version| version.code.is_some()) {
+                return Err(AppError::BadRequest(format!(
+                    "app {app} has code, so its peers run it themselves"
+                )));
+            }
+            let (id, pool) = (self.random_u128(), self.pool(app, None));
+            Ok(self.0.desk.offer(&pool, app, id, within).await.map(|call| (id, call)))
+        })
+    }
+
+    /// Takes a report of an external worker.
+    pub fn report<'a>(&'a self, app: &'a str, call: CallId, json: Bytes) -> BoxFuture<'a, Reported> {
+        Box::pin(self.0.desk.report(app, call, json))
+    }
+
+    fn state(&self) -> Arc<CatalogState> {
+        self.0.catalog.borrow().clone()
+    }
+
+    fn known_app(&self, name: &str) -> Result<Arc<App>, AppError> {
+        self.0.catalog.borrow().apps.apps.get(name).cloned().ok_or_else(|| AppError::no_app(name))
+    }
+
+    /// The time by which events become due.
+    pub fn now(&self) -> TxClock {
+        self.0.cell.wall()
+    }
+
+    fn random_u128(&self) -> u128 {
+        u128::from(self.0.cell.random_u64()) << 64 | u128::from(self.0.cell.random_u64())
+    }
+
+    /// Runs a task until it ends or the runtime stops.
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        let mut stopping = self.0.stopping.subscribe();
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                _ = stopping.wait_for(|stopping| *stopping) => {}
+                () = task => {}
+            }
+        });
+    }
+
+    // The futures of the cell are large, so each of them is boxed in one place.
+
+    fn refresh(&self, deadline: Instant) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(self.0.cell.refresh(deadline))
+    }
+
+    fn read(
+        &self,
+        table: TableId,
+        key: Bytes,
+        at: Option<TxClock>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<ReadReply, RequestError>> {
+        Box::pin(self.0.cell.read(table, key, at, deadline))
+    }
+
+    /// The first rows of a scan, and its time. It ends early after `bytes_max` bytes of values.
+    fn scan(
+        &self,
+        request: ScanRequest,
+        (rows_max, bytes_max): (usize, usize),
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(Vec<ScanRow>, TxClock), RequestError>> {
+        Box::pin(async move {
+            let (mut scan, mut rows, mut bytes) = (self.0.cell.scan(request, deadline).await?, Vec::new(), 0);
+            while rows.len() < rows_max && bytes <= bytes_max {
+                let more = scan.next(rows_max - rows.len(), 1 << 20).await?;
+                if more.is_empty() {
+                    break;
+                }
+                bytes += value_bytes(&more);
+                rows.extend(more);
+            }
+            Ok((rows, scan.until()))
+        })
+    }
+
+    /// A time at which reads see all that has been committed. `None` if a cohort does not answer.
+    async fn snapshot(&self, deadline: Instant) -> Option<TxClock> {
+        self.scan(with_prefix(CODE, b"none"), (0, 0), deadline).await.ok().map(|(_, time)| time)
+    }
+
+    fn count(&self, request: ScanRequest, deadline: Instant) -> BoxFuture<'_, Result<u64, RequestError>> {
+        Box::pin(async move { self.0.cell.scan(request, deadline).await?.count().await })
+    }
+
+    /// Runs a transaction. The inner error tells why it was refused, if that is known.
+    fn commit(
+        &self,
+        ops: Vec<RowOp>,
+        author: Option<UserNumber>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Result<TxClock, Option<Refusal>>, AppError>> {
+        let tx = Transaction {
+            id: self.0.cell.draw_tx_id(&ops),
+            id_from_client: false,
+            condition: None,
+            author,
+            ops,
+        };
+        Box::pin(async move {
+            Ok(match self.0.cell.write(tx, deadline).await? {
+                TxOutcome::Committed(time) => Ok(time),
+                TxOutcome::Refused(refusal) => Err(Some(refusal)),
+                TxOutcome::Aborted => Err(None),
+            })
+        })
+    }
+
+    /// Pauses after so many conflicts in a row, for a random time that grows with them.
+    async fn back_off(&self, conflicts: u32) {
+        if 1 < conflicts {
+            let micros = self.0.cell.random_u64() % (500 << conflicts.min(7));
+            tokio::time::sleep(Duration::from_micros(micros)).await;
+        }
+    }
+}
+
+fn value_bytes(rows: &[ScanRow]) -> usize {
+    rows.iter().filter_map(|row| row.value.as_ref()).map(|value| value.bytes.len()).sum()
+}
+
+/// A scan of the present rows whose keys begin with a prefix.
+fn with_prefix(table: TableId, prefix: &[u8]) -> ScanRequest {
+    let keys = skein_model::KeyRange::of_prefix(prefix);
+    ScanRequest { keys_only: false, ..ScanRequest::keys(table, keys.start, keys.end) }
+}

@@ -1,0 +1,263 @@
+//! Uploads, rollbacks and removals.
+//!
+//! The catalog decides which version is in force. Then one transaction *settles* the change: it
+//! tells all cohorts of the triggers, and creates the first ticks of new schedules.
+
+use super::pools::code_key;
+use super::{Apps, soon};
+use crate::rules::error::AppError;
+use crate::rules::manifest::AppDocument;
+use crate::rules::rows::digest;
+use crate::workers::WorkerKind;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use skein_cell::catalog::{CatalogError, Refusal};
+use skein_cell::{Cell, RequestError};
+use skein_model::apps::{App, AppChange, AppLimits, AppState, AppVersion, CODE, Code, Manifest, STATE_KEY};
+use skein_model::{ContentType, Expect, RowOp, Value, WriteOp, is_table_name};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The pause before a change is settled again, or by a peer that did not make it.
+const SETTLE_AFTER: Duration = Duration::from_millis(200);
+
+/// What a user uploads.
+#[derive(Debug, Clone)]
+pub enum Upload {
+    /// JavaScript or WebAssembly.
+    Code(Bytes),
+    /// The manifest of an app with external workers, as JSON.
+    Manifest(Bytes),
+}
+
+/// Why an app was not changed.
+#[derive(Debug, thiserror::Error)]
+pub enum AdminError {
+    /// The upload is wrong, or rows could not be written.
+    #[error(transparent)]
+    App(#[from] AppError),
+    /// The catalog could not be changed, or has refused.
+    #[error(transparent)]
+    Catalog(#[from] CatalogError),
+}
+
+impl From<RequestError> for AdminError {
+    fn from(error: RequestError) -> AdminError {
+        AdminError::App(error.into())
+    }
+}
+
+fn binary(bytes: Bytes) -> WriteOp {
+    WriteOp::Update(Value { content_type: ContentType::binary(), bytes })
+}
+
+impl Apps {
+    /// Puts an upload in force, unless it equals the present version. With `if_number`, only while
+    /// that is the app's version. Returns when all cohorts know its triggers.
+    ///
+    /// `cell` names the user for the audit.
+    pub fn put<'a>(
+        &'a self,
+        cell: &'a Cell,
+        name: &'a str,
+        upload: Upload,
+        if_number: Option<u64>,
+    ) -> BoxFuture<'a, Result<Arc<App>, AdminError>> {
+        Box::pin(async move {
+            if !is_table_name(name) || 64 < name.len() {
+                let why = format!(
+                    "{name:?} is no name for an app: use up to 64 letters, digits and _, and no word of the server"
+                );
+                return Err(AppError::Invalid(why).into());
+            }
+            self.refresh(soon()).await?;
+            let before = self.known_app(name).ok();
+            let number = if_number.unwrap_or(before.as_ref().map_or(0, |it| it.version.number));
+            let (code, worker, manifest) = match &upload {
+                Upload::Manifest(json) => (None, None, json.clone()),
+                Upload::Code(bytes) => {
+                    let loaded = self.0.platform.launch(name, bytes.clone(), AppLimits::default()).await;
+                    let (worker, manifest) = loaded.map_err(AppError::Invalid)?;
+                    (
+                        Some(Code { id: self.0.cell.random_u64(), digest: digest(&[bytes]) }),
+                        Some(worker),
+                        manifest,
+                    )
+                }
+            };
+            let manifest = AppDocument::parse(&manifest).map_err(AppError::Invalid)?;
+            let is_same = |it: &AppVersion| {
+                (it.number, it.code.map(|it| it.digest)) == (number, code.map(|it| it.digest))
+            };
+            if let Some(app) =
+                before.as_ref().filter(|app| is_same(&app.version) && app.version.manifest == manifest)
+            {
+                return self.settled(cell).await.map(|()| app.clone());
+            }
+            if let (Some(code), Upload::Code(bytes)) = (&code, upload) {
+                let stored =
+                    self.commit(vec![RowOp::new(CODE, code_key(code), binary(bytes))], None, soon()).await?;
+                stored
+                    .map_err(|_| AppError::TimedOut("the code could not be stored; try again".to_owned()))?;
+            }
+            let app = self.put_version(cell, name, before, number + 1, code, manifest).await;
+            if let Err(AdminError::Catalog(CatalogError::Refused(_))) = &app {
+                self.delete_code(code.iter()).await;
+            }
+            let app = app?;
+            // The worker that has checked the code takes the first call.
+            if let Some(worker) = worker
+                .filter(|_| app.version.code == code && app.version.manifest.limits == AppLimits::default())
+            {
+                self.pool(name, Some(&app.version)).add(worker, WorkerKind::BuiltIn);
+            }
+            Ok(app)
+        })
+    }
+
+    /// Puts an earlier version in force again, as a new one. `None` stands for the previous one.
+    pub fn roll_back<'a>(
+        &'a self,
+        cell: &'a Cell,
+        name: &'a str,
+        to: Option<u64>,
+    ) -> BoxFuture<'a, Result<Arc<App>, AdminError>> {
+        Box::pin(async move {
+            self.refresh(soon()).await?;
+            let app = self.known_app(name)?;
+            let Some(old) = app.earlier.iter().rfind(|it| to.is_none_or(|to| it.number == to)).cloned()
+            else {
+                let kept: Vec<String> = app.versions().map(|it| it.number.to_string()).collect();
+                let why = format!("app {name} has no such earlier version; it keeps {}", kept.join(", "));
+                return Err(AppError::NotFound(why).into());
+            };
+            let number = app.version.number + 1;
+            self.put_version(cell, name, Some(app), number, old.code, old.manifest.clone()).await
+        })
+    }
+
+    /// Removes an app. Its waiting events are dropped.
+    pub fn remove<'a>(&'a self, cell: &'a Cell, name: &'a str) -> BoxFuture<'a, Result<(), AdminError>> {
+        Box::pin(async move {
+            self.refresh(soon()).await?;
+            let app = self.known_app(name)?;
+            cell.change_apps(AppChange::Remove(name.to_owned()), soon()).await?;
+            self.settled(cell).await?;
+            self.delete_code(app.versions().filter_map(|it| it.code.as_ref())).await;
+            Ok(())
+        })
+    }
+
+    /// The code of the version in force; `None` if the app has external workers.
+    pub fn code<'a>(&'a self, app: &'a App) -> BoxFuture<'a, Result<Option<Bytes>, AppError>> {
+        Box::pin(async move {
+            let Some(code) = &app.version.code else { return Ok(None) };
+            Ok(self.read(CODE, code_key(code), None, soon()).await?.value.map(|value| value.bytes))
+        })
+    }
+
+    async fn put_version(
+        &self,
+        cell: &Cell,
+        name: &str,
+        before: Option<Arc<App>>,
+        number: u64,
+        code: Option<Code>,
+        manifest: Manifest,
+    ) -> Result<Arc<App>, AdminError> {
+        let version = AppVersion { number, code, manifest, time: self.now() };
+        let put = cell.change_apps(AppChange::Put(name.to_owned(), version.clone()), soon()).await;
+        self.refresh(soon()).await.ok();
+        // Several external workers may upload the same manifest when they start.
+        let is_there = |app: Arc<App>| {
+            code.is_none() && app.version.code.is_none() && app.version.manifest == version.manifest
+        };
+        if !(matches!(put, Err(CatalogError::Refused(Refusal::Stale { .. })))
+            && self.known_app(name).is_ok_and(is_there))
+        {
+            put?;
+        }
+        self.settled(cell).await?;
+        let app = self.known_app(name)?;
+        let old = before.iter().flat_map(|it| it.versions()).filter_map(|it| it.code.as_ref());
+        self.delete_code(old.filter(|old| app.versions().all(|it| it.code != Some(**old)))).await;
+        Ok(app)
+    }
+
+    fn delete_code<'a>(&self, code: impl Iterator<Item = &'a Code>) -> BoxFuture<'_, ()> {
+        let keys: std::collections::BTreeSet<Bytes> = code.map(code_key).collect();
+        let ops: Vec<RowOp> = keys.into_iter().map(|key| RowOp::new(CODE, key, WriteOp::Delete)).collect();
+        Box::pin(async move {
+            if !ops.is_empty()
+                && let Err(error) = self.commit(ops, None, soon()).await
+            {
+                tracing::warn!(%error, "code that no app needs any more stays on disk");
+            }
+        })
+    }
+
+    /// Settles the present state, and tries again for a while.
+    async fn settled(&self, cell: &Cell) -> Result<(), AdminError> {
+        let (wanted, until) = (self.state().apps.version, soon());
+        loop {
+            let why = match self.settle(cell).await {
+                _ if wanted <= self.state().apps.settled => return Ok(()),
+                Ok(()) => "other changes came in between".to_owned(),
+                Err(error) => error.to_string(),
+            };
+            if until <= Instant::now() {
+                let why = format!("the app has changed, but not all cohorts know its triggers yet: {why}");
+                return Err(AppError::Unknown(why).into());
+            }
+            self.back_off(4).await;
+        }
+    }
+
+    pub(super) fn leads_first_slice(&self) -> bool {
+        self.0.cell.led_slices().iter().any(|led| led.slice.has(0))
+    }
+
+    /// Settles the changes that their makers have not, until the runtime stops.
+    pub(super) async fn keep_settled(&self) {
+        let mut catalog = self.0.catalog.clone();
+        while catalog.wait_for(|state| state.apps.settled < state.apps.version).await.is_ok() {
+            sleep(SETTLE_AFTER).await;
+            if self.leads_first_slice()
+                && let Err(error) = self.settle(&self.0.cell).await
+            {
+                tracing::debug!(%error, "cannot tell the cohorts of triggers and schedules; retrying");
+            }
+        }
+    }
+
+    async fn settle(&self, cell: &Cell) -> Result<(), AdminError> {
+        let state = self.state().apps.clone();
+        if state.version <= state.settled {
+            return Ok(());
+        }
+        // The copy tells which schedules have their ticks. Its condition lets one peer create them.
+        let read = self.read(CODE, STATE_KEY.into(), None, soon()).await?;
+        let copy: Option<AppState> =
+            read.value.as_ref().and_then(|value| postcard::from_bytes(&value.bytes).ok());
+        let copied = copy.map_or(0, |copy| copy.version);
+        if copied < state.version {
+            let expect =
+                vec![if read.value.is_some() { Expect::VersionIn(vec![read.time]) } else { Expect::Absent }];
+            let copy = binary(postcard::to_stdvec(&*state).unwrap_or_default().into());
+            let mut ops = vec![RowOp { expect, ..RowOp::new(CODE, STATE_KEY.into(), copy) }];
+            for app in state.apps.values() {
+                let new = app.schedules.iter().filter(|(_, since)| copied < **since);
+                ops.extend(
+                    new.filter_map(|(handler, since)| self.next_tick(app, handler, *since, self.now())),
+                );
+            }
+            ops.extend(state.markers(&self.0.cell.slices(soon()).await?));
+            if self.commit(ops, None, soon()).await?.is_err() {
+                return Ok(());
+            }
+        }
+        cell.change_apps(AppChange::Settled(state.version), soon()).await?;
+        Ok(self.refresh(soon()).await?)
+    }
+}

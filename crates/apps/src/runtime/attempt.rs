@@ -1,0 +1,452 @@
+//! One attempt of a handler: the conversation with its worker.
+
+use super::draft::{Draft, Emitted, Row, Seen};
+use super::stats::Running;
+use super::{Apps, value_bytes};
+use crate::rules::error::AppError;
+use crate::rules::manifest::{Listener, addressed, check_callable, listeners};
+use crate::rules::protocol::{
+    Call, FlowQuestion, Item, Object, Report, Request, ScanQuestion, ToWorker, array, clipped, parse_delay,
+};
+use crate::rules::rows::{later, number_of};
+use crate::workers::{Lease, WorkerError};
+use base64::Engine as _;
+use bytes::Bytes;
+use skein_cell::catalog::CatalogState;
+use skein_cell::{RequestError, ScanRequest};
+use skein_model::access::{Action, Principal, TableRef};
+use skein_model::apps::{App, AppVersion};
+use skein_model::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, VALUE_BYTES_MAX};
+use skein_model::{KeyRange, Lifetime, RowOp, TableId, TxClock, Value, WriteOp, row_hash};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// The most events in a chain.
+const DEPTH_MAX: u8 = 64;
+/// The most rows of a scan that names no limit.
+const SCAN_ROWS: usize = 1000;
+/// The size of the replies of one call or event. They fit into one row.
+const REPLY_BYTES_MAX: usize = VALUE_BYTES_MAX - (64 << 10);
+/// How much longer than its processor time a built-in worker may take before it is ended.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// Why an attempt has no result.
+#[derive(Debug)]
+pub(super) enum Stop {
+    /// A row has changed, or the worker had gone before it began. The attempt does not count.
+    Again,
+    /// The worker has died.
+    Died(String),
+    /// The handler has failed or refused, or the cell could not serve it.
+    Error(AppError),
+}
+
+impl<E: Into<AppError>> From<E> for Stop {
+    fn from(error: E) -> Stop {
+        Stop::Error(error.into())
+    }
+}
+
+pub(super) fn failed(why: impl Into<String>) -> Stop {
+    Stop::Error(AppError::Failed(clipped(why.into())))
+}
+
+fn too_large(what: &str, limit: usize) -> Stop {
+    Stop::Error(AppError::TooLarge(format!("one transaction of a handler has at most {limit} {what}")))
+}
+
+/// What a handler may do and see.
+pub(super) struct Scope {
+    pub(super) state: Arc<CatalogState>,
+    pub(super) app: Arc<App>,
+    pub(super) version: Arc<AppVersion>,
+    pub(super) user: Principal,
+    /// The time of all reads; `None` for the present.
+    pub(super) snapshot: Option<TxClock>,
+    pub(super) may_write: bool,
+    /// The hash of the row that the call is about.
+    pub(super) home: Option<u32>,
+    pub(super) depth: u8,
+    /// When the attempt has taken too long.
+    pub(super) deadline: Instant,
+}
+
+impl Scope {
+    pub(super) fn new(state: Arc<CatalogState>, app: Arc<App>, deadline: Instant) -> Result<Scope, AppError> {
+        let name = &app.name;
+        let user = state.access.of_app(name).ok_or_else(|| {
+            AppError::Failed(format!(
+                "app {name} runs as the user {name}, and there is none; add it with skein user add"
+            ))
+        })?;
+        let version = app.version.clone();
+        Ok(Scope {
+            state,
+            app,
+            version,
+            user,
+            snapshot: None,
+            may_write: true,
+            home: None,
+            depth: 0,
+            deadline,
+        })
+    }
+
+    pub(super) fn check(&self, action: Action<'_>) -> Result<(), Stop> {
+        self.user.check(&action).map_err(|why| failed(why.to_string()))
+    }
+
+    fn table(&self, name: &str) -> Result<TableId, Stop> {
+        match self.state.schema.table(name) {
+            Some(table) if table.memory.is_none() => Ok(table.id),
+            Some(_) => Err(failed(format!("table {name} is kept in memory, so handlers cannot use it"))),
+            None => Err(failed(format!("there is no table {name:?}"))),
+        }
+    }
+
+    fn row(&self, item: &mut Item) -> Result<Row, Stop> {
+        Ok((self.table(&item.table)?, item.key()?.ok_or_else(|| failed("a row needs a key"))?))
+    }
+
+    /// Checks that rows may be read now, and logs the read if the schema wants that.
+    fn begin_read(&self, table: TableId, keys: impl FnOnce() -> KeyRange) -> Result<(), Stop> {
+        if self.state.geo.version == 0 && !self.state.schema.audits_reads(table) {
+            return Ok(());
+        }
+        let keys = keys();
+        if self.state.schema.audits_reads(table) {
+            tracing::info!(target: "audit", user = self.user.name(), %table, keys = keys.to_string(), "rows were read");
+        }
+        match self.state.geo.filling(table, &keys) {
+            Some((_, range)) => {
+                let detail = format!("this cell is getting its first copy of {}", range.share);
+                Err(RequestError::Unreachable { detail }.into())
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// The handlers that get an event that this app sends.
+    pub(super) fn recipients(&self, name: &str) -> Result<Vec<Listener>, Stop> {
+        if DEPTH_MAX <= self.depth + 1 {
+            return Err(AppError::TooLarge(format!("a chain of events has at most {DEPTH_MAX} links")).into());
+        }
+        let apps = &self.state.apps;
+        let found = match name.split_once('@') {
+            None => listeners(apps, &self.app, name),
+            Some((app, name)) => {
+                if app != self.app.name {
+                    self.check(Action::Call(app))?;
+                    if let Some(app) = apps.apps.get(app).filter(|_| self.check(Action::Access).is_err()) {
+                        check_callable(app, name)?;
+                    }
+                }
+                apps.apps.get(app).map(|app| addressed(apps, app, name)).unwrap_or_default()
+            }
+        };
+        if found.is_empty() { Err(failed(format!("no handler is on the event {name:?}"))) } else { Ok(found) }
+    }
+}
+
+/// An attempt whose worker may still run.
+pub(super) struct Attempt<'a> {
+    apps: &'a Apps,
+    pub(super) scope: Scope,
+    /// The calls before this one that share its commit.
+    earlier: &'a Draft,
+    pub(super) draft: Draft,
+    pub(super) replies: Vec<Value>,
+    lease: Option<Lease>,
+    running: Option<Running>,
+    handler: String,
+    seed: u128,
+    /// The number of keys that it has drawn.
+    pub(super) drawn: u64,
+}
+
+impl<'a> Attempt<'a> {
+    pub(super) fn new(apps: &'a Apps, scope: Scope, earlier: &'a Draft) -> Attempt<'a> {
+        let (draft, replies, lease, running, handler, seed, drawn) = Default::default();
+        Attempt { apps, scope, earlier, draft, replies, lease, running, handler, seed, drawn }
+    }
+
+    pub(super) fn into_parts(self) -> (Draft, Scope) {
+        (self.draft, self.scope)
+    }
+
+    /// Runs a handler that is one transaction.
+    pub(super) async fn run(&mut self, lease: Lease, call: Call) -> Result<(), Stop> {
+        if self.begin(lease, call).await?.is_some() {
+            self.dismiss().await;
+            return Err(failed("only a workflow has steps; declare the handler as one"));
+        }
+        Ok(())
+    }
+
+    /// Runs a handler until it ends, or asks what only a workflow may ask.
+    pub(super) async fn begin(&mut self, lease: Lease, call: Call) -> Result<Option<FlowQuestion>, Stop> {
+        (self.lease, self.handler, self.seed) = (Some(lease), call.handler.clone(), call.seed);
+        self.running = Some(self.apps.0.stats.handler(&self.scope.app, &call.handler).begin());
+        self.converse(ToWorker::Call(call)).await
+    }
+
+    /// Answers a workflow, and goes on as [`Attempt::begin`] does.
+    pub(super) async fn answer(&mut self, json: Bytes) -> Result<Option<FlowQuestion>, Stop> {
+        self.converse(ToWorker::Answer(json)).await
+    }
+
+    /// Frees a worker that waits for an answer.
+    pub(super) async fn dismiss(&mut self) {
+        self.running = None;
+        if let Some(lease) = self.lease.take() {
+            lease.dismiss().await;
+        }
+    }
+
+    async fn converse(&mut self, mut message: ToWorker) -> Result<Option<FlowQuestion>, Stop> {
+        loop {
+            let mut report = self.exchange(message).await.inspect_err(|_| self.lease = None)?;
+            let request = report.request();
+            if let Request::End(_) = request {
+                self.running = None;
+                if let Some(lease) = self.lease.take().filter(|_| !report.exit) {
+                    lease.release();
+                }
+            }
+            self.apps.0.stats.log(
+                self.apps,
+                &self.scope.app.name,
+                &self.handler,
+                std::mem::take(&mut report.log),
+            );
+            if let Request::End(Err(error)) = request {
+                return Err(error.into());
+            }
+            if let Err(stop) = self.take_effects(report).await {
+                self.dismiss().await;
+                return Err(stop);
+            }
+            let answer = match request {
+                Request::Flow(question) => return Ok(Some(question)),
+                Request::End(reply) => return self.end(reply?).map(|()| None),
+                Request::Get(item) => self.get(*item).await,
+                Request::Scan(question) => self.scan(question).await,
+                Request::Id(table) => self.draw_key(&table),
+            };
+            message = ToWorker::Answer(match answer {
+                Ok(json) => json,
+                Err(Stop::Error(AppError::Failed(why))) => Object::new().with("error", &why).end(),
+                Err(stop) => {
+                    self.dismiss().await;
+                    return Err(stop);
+                }
+            });
+        }
+    }
+
+    async fn exchange(&mut self, message: ToWorker) -> Result<Report, Stop> {
+        let (limits, now) = (self.scope.version.manifest.limits, Instant::now());
+        let patience = match self.scope.version.code {
+            Some(_) => Duration::from_millis(limits.cpu_millis.into()) + GRACE,
+            None => Duration::from_secs(limits.worker_seconds.into()),
+        };
+        let (lease, deadline) = (self.lease.as_mut().ok_or(Stop::Again)?, self.scope.deadline);
+        let late = || AppError::TimedOut("the handler did not end in time".to_owned()).into();
+        if deadline <= now {
+            return Err(late());
+        }
+        match timeout_at(deadline.min(now + patience), lease.exchange(message)).await {
+            Ok(Ok(json)) => Report::parse(&json).map_err(failed),
+            Ok(Err(WorkerError::Gone)) => Err(Stop::Again),
+            Ok(Err(WorkerError::Died(why))) => Err(Stop::Died(format!("the worker has ended: {why}"))),
+            Err(_) if deadline < now + patience => Err(late()),
+            Err(_) => {
+                Err(failed(format!("the worker was silent for {patience:?}, which is the app's limit")))
+            }
+        }
+    }
+
+    fn end(&mut self, reply: Option<Value>) -> Result<(), Stop> {
+        self.replies.extend(reply);
+        self.check_limits()?;
+        self.check_scans()
+    }
+
+    /// Refuses a transaction whose writes rest on a scan, unless the handler knows the risk.
+    pub(super) fn check_scans(&self) -> Result<(), Stop> {
+        if self.draft.has_strict_scan && self.draft.has_effects() {
+            return Err(failed(
+                "a transaction that writes does not notice rows that are added to a scanned range; scan with \
+                 {phantoms: \"allowed\"}, and if additions matter, also read a row that each of them changes",
+            ));
+        }
+        Ok(())
+    }
+
+    fn check_limits(&self) -> Result<(), Stop> {
+        let Draft { reads, writes, emits, bytes, .. } = &self.draft;
+        let replies = self.replies.iter().map(|it| it.bytes.len() + 300).sum();
+        let counts = [
+            (reads.len(), "rows to read", BATCH_OPS_MAX),
+            (writes.len(), "rows to write", BATCH_OPS_MAX),
+            (emits.len(), "events", BATCH_OPS_MAX),
+            (*bytes, "bytes of rows and events", BATCH_BYTES_MAX),
+            (replies, "bytes of replies", REPLY_BYTES_MAX),
+        ];
+        counts.iter().find(|(count, _, limit)| limit < count).map_or(Ok(()), |it| Err(too_large(it.1, it.2)))
+    }
+
+    async fn take_effects(&mut self, report: Report) -> Result<(), Stop> {
+        let has_effects = !report.write.is_empty() || !report.emit.is_empty();
+        if has_effects && !self.scope.may_write {
+            return Err(AppError::BadRequest(
+                "the handler writes, which GET does not allow; use POST".into(),
+            )
+            .into());
+        }
+        for item in report.write {
+            self.write(item).await?;
+            self.check_limits_soon()?;
+        }
+        for mut item in report.emit {
+            let (key, data) = (item.key()?, item.data()?);
+            let delay = item.delay.as_deref().map(parse_delay).transpose().map_err(failed)?;
+            let due = item.at.map(TxClock).or(delay.map(|delay| later(self.apps.now(), delay)));
+            for to in self.scope.recipients(&item.name)? {
+                self.draft.bytes += data.bytes.len() + key.as_ref().map_or(0, Bytes::len);
+                self.draft.emits.push(Emitted { to, key: key.clone(), due, data: data.clone() });
+            }
+            self.check_limits_soon()?;
+        }
+        for mut item in report.replies {
+            self.replies.extend(item.value()?);
+        }
+        self.check_limits()
+    }
+
+    /// Like [`Attempt::check_limits`], and cheap enough for each item of a report.
+    fn check_limits_soon(&self) -> Result<(), Stop> {
+        let is_within = self.draft.writes.len().max(self.draft.emits.len()) <= BATCH_OPS_MAX;
+        if is_within { Ok(()) } else { self.check_limits() }
+    }
+
+    async fn write(&mut self, mut item: Item) -> Result<(), Stop> {
+        let (row, name) = (self.scope.row(&mut item)?, &item.table.clone());
+        self.scope.check(Action::Write(TableRef::Table(row.0), &row.1))?;
+        if self.scope.state.schema.is_read_only(row.0) {
+            return Err(failed(format!("table {name} takes no writes")));
+        }
+        if item.op == "create" && self.read(&row).await?.is_some() {
+            let detail = format!("the row \"{}\" of table {name} exists already", row.1.escape_ascii());
+            return Err(AppError::Refused { status: 409, detail }.into());
+        }
+        let lifetime = match item.expires_in.as_deref() {
+            Some(text) => {
+                Lifetime::parse(text).ok_or_else(|| failed("expiresIn is a time such as 30m, or never"))?
+            }
+            None => self.scope.state.schema.expire(row.0),
+        };
+        let (op, lifetime) = match (item.value()?, &item.op[..]) {
+            (Some(value), "put" | "create") => (WriteOp::Update(value), lifetime),
+            (None, "delete") => (WriteOp::Delete, None),
+            _ => return Err(failed("a write is a put or a create with a value, or a delete without one")),
+        };
+        self.scope.home.get_or_insert_with(|| row_hash(row.0, &row.1));
+        self.draft.write(RowOp { lifetime, ..RowOp::new(row.0, row.1, op) });
+        Ok(())
+    }
+
+    /// Reads a row for the transaction, whatever the rights of the app.
+    pub(super) async fn read(&mut self, row: &Row) -> Result<Option<Value>, Stop> {
+        if let Some(written) = self.draft.written(row).or_else(|| self.earlier.written(row)) {
+            return Ok(written);
+        }
+        let read = self.apps.read(row.0, row.1.clone(), self.scope.snapshot, self.scope.deadline).await?;
+        self.saw(row, (read.time, read.value.is_some()))?;
+        Ok(read.value)
+    }
+
+    fn saw(&mut self, row: &Row, seen: Seen) -> Result<(), Stop> {
+        if self.draft.reads.get(row).or(self.earlier.reads.get(row)).is_some_and(|before| *before != seen) {
+            return Err(Stop::Again);
+        }
+        // The key may share the memory of a whole scan.
+        self.draft.reads.insert((row.0, Bytes::copy_from_slice(&row.1)), seen);
+        self.draft.bytes += row.1.len();
+        Ok(())
+    }
+
+    async fn get(&mut self, mut item: Item) -> Result<Bytes, Stop> {
+        let row = self.scope.row(&mut item)?;
+        self.scope.check(Action::Get(TableRef::Table(row.0), &row.1))?;
+        let only_it = || KeyRange { start: row.1.clone(), end: Some([&row.1[..], &[0]].concat().into()) };
+        self.scope.begin_read(row.0, only_it)?;
+        self.scope.home.get_or_insert_with(|| row_hash(row.0, &row.1));
+        Ok(Object::new().value(self.read(&row).await?.as_ref()).end())
+    }
+
+    async fn scan(&mut self, question: ScanQuestion) -> Result<Bytes, Stop> {
+        let ScanQuestion { table, from, to, limit, phantoms } = question;
+        let table = self.scope.table(&table)?;
+        let keys = KeyRange { start: from.unwrap_or_default().into(), end: to.map(Bytes::from) };
+        self.scope.check(Action::Read {
+            table: TableRef::Table(table),
+            start: &keys.start,
+            end: keys.end.as_deref(),
+        })?;
+        self.scope.begin_read(table, || keys.clone())?;
+        self.draft.scans += 1;
+        self.draft.has_strict_scan |= phantoms.as_deref() != Some("allowed");
+        if !self.earlier.reads.is_empty() || !self.earlier.writes.is_empty() {
+            // No commit can vouch for a whole range, so a call that scans does not share one.
+            return Err(Stop::Again);
+        }
+        let is_within = |row: &&Row| row.0 == table && keys.contains(&row.1);
+        let own: Vec<Row> = self.draft.writes.keys().filter(is_within).cloned().collect();
+        let wanted = limit.unwrap_or(SCAN_ROWS + 1).min(BATCH_OPS_MAX + 1);
+        let mut request = ScanRequest { keys_only: false, ..ScanRequest::keys(table, keys.start, keys.end) };
+        request.window.until = self.scope.snapshot;
+        let (stored, _) =
+            self.apps.scan(request, (wanted + own.len(), VALUE_BYTES_MAX), self.scope.deadline).await?;
+        if VALUE_BYTES_MAX < value_bytes(&stored) {
+            return Err(failed(format!(
+                "a scan returns at most {VALUE_BYTES_MAX} bytes; give it a lower limit"
+            )));
+        }
+        let mut rows: BTreeMap<_, _> =
+            stored.into_iter().map(|row| (row.key, (Some(row.time), row.value))).collect();
+        rows.extend(own.iter().map(|row| (row.1.clone(), (None, self.draft.written(row).flatten()))));
+        let rows: Vec<_> = rows.into_iter().filter(|(_, (_, value))| value.is_some()).take(wanted).collect();
+        if limit.is_none() && SCAN_ROWS < rows.len() {
+            return Err(failed(format!("the range has more than {SCAN_ROWS} rows; give the scan a limit")));
+        }
+        let known = self.draft.reads.len();
+        for (key, (time, _)) in &rows {
+            time.map_or(Ok(()), |time| self.saw(&(table, key.clone()), (time, true)))?;
+        }
+        self.draft.scanned += self.draft.reads.len() - known;
+        let rows =
+            rows.iter().map(|(key, (_, value))| Object::new().key(Some(key)).value(value.as_ref()).end());
+        Ok(Object::new().raw("rows", &array(rows)).end())
+    }
+
+    /// A new key whose row lies in the cohort of the call, in cells of up to 256 cohorts.
+    fn draw_key(&mut self, table: &str) -> Result<Bytes, Stop> {
+        let table = self.scope.table(table)?;
+        self.drawn += 1;
+        let number = number_of(&[&self.seed.to_le_bytes(), &self.drawn.to_le_bytes()]);
+        let mut key = [0; 16];
+        for attempt in 0..1 << 16 {
+            let random = number.wrapping_add(attempt).to_le_bytes();
+            // Twelve bytes fill the key exactly.
+            let _ = base64::engine::general_purpose::URL_SAFE_NO_PAD.encode_slice(&random[..12], &mut key);
+            if self.scope.home.is_none_or(|home| row_hash(table, &key) as u8 == home as u8) {
+                break;
+            }
+        }
+        Ok(Object::new().key(Some(&key)).end())
+    }
+}

@@ -1,0 +1,477 @@
+//! Calls, and the events that clients send.
+//!
+//! Calls with the same key take turns at the leader of its row. Those that wait together run one
+//! after the other, each on the writes of those before it, and share one commit.
+
+use super::Apps;
+use super::attempt::{Attempt, Scope, Stop};
+use super::draft::{Draft, Emitted};
+use crate::rules::error::AppError;
+use crate::rules::manifest::{Listener, addressed, check_callable};
+use crate::rules::protocol::{Call, check_data};
+use crate::rules::rows::{Ending, RunHead, RunId, RunPlace, later, number_of};
+use crate::workers::Waiter;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use skein_cell::RequestError;
+use skein_model::access::UserNumber;
+use skein_model::apps::{App, RUNS};
+use skein_model::planted::{self, Bug};
+use skein_model::{Expect, RowOp, TxClock, TxId, Value, locked};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+/// No further call joins a commit after this time, or beyond these numbers of rows and bytes.
+const SHARED_WITHIN: Duration = Duration::from_millis(5);
+const SHARED_ROWS_MAX: usize = 1000;
+const SHARED_BYTES_MAX: usize = 1 << 20;
+/// The least time that a commit gets.
+const COMMIT_WITHIN: Duration = Duration::from_secs(1);
+/// How long the reply to a forwarded call is kept, in case its peer has to ask again.
+const FORWARDED_KEPT: Duration = Duration::from_secs(600);
+
+/// How a client wants a handler to run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CallMode {
+    /// Now, and only reading, perhaps at a time in the past.
+    Read(Option<TxClock>),
+    /// Now, if the handler is one transaction. Otherwise as an event.
+    Now,
+    /// As an event.
+    Queued {
+        /// Not before this time.
+        due: Option<TxClock>,
+        /// Whether the replies are kept.
+        has_record: bool,
+    },
+}
+
+/// A request of a client to `app@name`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CallRequest {
+    /// The app.
+    pub app: String,
+    /// A handler, or an event that handlers are on.
+    pub name: String,
+    /// Names a row of the app's table.
+    pub key: Option<Bytes>,
+    /// The handler's argument.
+    pub data: Value,
+    /// The client's user.
+    pub user: String,
+    /// Whether that user may start triggers and schedules by hand.
+    pub is_admin: bool,
+    /// A request that is repeated with the same ID takes effect once.
+    pub id: Option<TxId>,
+    /// How it runs.
+    pub mode: CallMode,
+}
+
+/// What has become of a [`CallRequest`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Called {
+    /// It is done.
+    Replied(Vec<Value>),
+    /// It is durable, and [`Apps::replies`] tells the rest.
+    Began(RunId),
+    /// It is durable, and has no record.
+    Queued,
+}
+
+/// A request on its way.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct RoutedCall {
+    request: CallRequest,
+    run: RunId,
+    time: TxClock,
+    /// A client can choose the ID of its run, and must not choose random numbers with it.
+    seed: u128,
+    /// Whether another peer may run it, too. A row of its run then lets only one of them commit.
+    is_forwarded: bool,
+    /// Whether another peer may be running it. Then even a failure has to be committed.
+    is_ambiguous: bool,
+}
+
+impl RoutedCall {
+    fn is_guarded(&self) -> bool {
+        self.request.id.is_some() || self.is_forwarded
+    }
+
+    fn head(&self, events: usize) -> RunHead {
+        let CallRequest { app, name, data, user, id, .. } = &self.request;
+        let fingerprint = id.as_ref().map_or(0, |_| number_of(&[name.as_bytes(), &data.bytes]) as u64);
+        RunHead {
+            events: events as u64,
+            app: app.clone(),
+            user: user.clone(),
+            fingerprint,
+            ..RunHead::default()
+        }
+    }
+
+    /// The answer if the call's run has this head already.
+    fn repeats(&self, head: &Value) -> Result<Called, AppError> {
+        let is_same = RunHead::decode(head)?.fingerprint == self.head(0).fingerprint;
+        if is_same { Ok(Called::Began(self.run)) } else { Err(AppError::IdReused) }
+    }
+}
+
+struct PendingCall {
+    call: RoutedCall,
+    arrived: Instant,
+    deadline: Instant,
+    /// Whether a worker has died during it.
+    has_killed: bool,
+    /// The answer of an attempt that was not committed.
+    stale: Option<Result<Called, AppError>>,
+    answer: oneshot::Sender<Result<Called, AppError>>,
+}
+
+type LaneName = (String, u32);
+
+/// The calls that wait for their turn, by app and hash. A lane is here while its task runs.
+#[derive(Default)]
+pub(super) struct Lanes(Mutex<BTreeMap<LaneName, VecDeque<PendingCall>>>);
+
+/// Calls that have run, and share a commit.
+#[derive(Default)]
+struct Turn {
+    calls: Vec<(PendingCall, Result<Called, AppError>)>,
+    draft: Draft,
+    /// The rows of runs and events.
+    own_ops: Vec<RowOp>,
+    author: Option<UserNumber>,
+    /// Whether a handler has written or emitted.
+    has_effects: bool,
+}
+
+impl Apps {
+    /// Runs a call, or stores an event. It goes on if the future is dropped.
+    pub fn call(&self, request: CallRequest, deadline: Instant) -> BoxFuture<'_, Result<Called, AppError>> {
+        Box::pin(async move {
+            let app = self.app(&request.app, deadline).await?;
+            let number = match &request.id {
+                Some(id) => number_of(&[app.name.as_bytes(), request.user.as_bytes(), id.as_be_bytes()]),
+                None => self.random_u128(),
+            };
+            let run =
+                RunId::at(number, request.key.as_ref().map_or(number as u32, |key| self.hash_of(&app, key)));
+            let stays_here = request.key.is_none() && !matches!(request.mode, CallMode::Queued { .. });
+            let leader = self.0.cell.cohort_at(run.hash()).and_then(|(_, leader)| leader);
+            let mut call = RoutedCall {
+                request,
+                run,
+                time: self.now(),
+                seed: self.random_u128(),
+                is_forwarded: false,
+                is_ambiguous: false,
+            };
+            if let Some(leader) = leader.filter(|leader| !stays_here && *leader != self.0.cell.host()) {
+                call.is_forwarded = !matches!(call.request.mode, CallMode::Read(_));
+                match self.forward(leader, call.clone(), deadline).await {
+                    Ok(answer) => return answer,
+                    Err(may_have_arrived) => call.is_ambiguous = may_have_arrived && call.is_forwarded,
+                }
+            }
+            let is_ambiguous = call.is_ambiguous;
+            match self.call_here(call, deadline).await {
+                Err(
+                    error @ (AppError::Rows(_)
+                    | AppError::TimedOut(_)
+                    | AppError::QueueFull(_)
+                    | AppError::NotFound(_)),
+                ) if is_ambiguous => Err(unknown_after(&error)),
+                answer => answer,
+            }
+        })
+    }
+
+    pub(super) async fn call_here(&self, call: RoutedCall, deadline: Instant) -> Result<Called, AppError> {
+        let CallRequest { name, mode, .. } = &call.request;
+        let mut app = self.app(&call.request.app, deadline).await?;
+        if !app.version.manifest.handlers.contains_key(name)
+            && addressed(&self.state().apps, &app, name).is_empty()
+        {
+            self.refresh(deadline).await?;
+            app = self.known_app(&app.name)?;
+        }
+        if !call.request.is_admin {
+            check_callable(&app, name)?;
+        }
+        match (app.version.manifest.handlers.get(name).map(|it| it.is_workflow), *mode) {
+            (Some(false), CallMode::Now | CallMode::Read(_)) => {}
+            (Some(true), CallMode::Read(_)) => {
+                return Err(AppError::BadRequest(format!("{name} is a workflow, which writes; use POST")));
+            }
+            (None, CallMode::Read(_)) => return Err(no_handler(&app, name)),
+            (_, CallMode::Now) => return self.enqueue(&app, &call, None, true, deadline).await,
+            (_, CallMode::Queued { due, has_record }) => {
+                return self
+                    .enqueue(&app, &call, due, has_record || call.request.id.is_some(), deadline)
+                    .await;
+            }
+        }
+        let takes_turns = call.request.key.is_some() && *mode == CallMode::Now;
+        let lane = takes_turns.then(|| (app.name.clone(), call.run.hash()));
+        let (answer, answered) = oneshot::channel();
+        let pending =
+            PendingCall { call, arrived: Instant::now(), deadline, has_killed: false, stale: None, answer };
+        let first = match lane.clone() {
+            None => Some(pending),
+            Some(lane) => match locked(&self.0.lanes.0).entry(lane) {
+                Entry::Occupied(waiting) => {
+                    waiting.into_mut().push_back(pending);
+                    None
+                }
+                Entry::Vacant(free) => {
+                    free.insert(VecDeque::new());
+                    Some(pending)
+                }
+            },
+        };
+        if let Some(first) = first {
+            self.spawn(Box::pin(self.clone().run_lane(lane, first)));
+        }
+        answered.await.unwrap_or_else(|_| Err(AppError::Unknown("the peer is stopping".to_owned())))
+    }
+
+    async fn enqueue(
+        &self,
+        app: &Arc<App>,
+        call: &RoutedCall,
+        due: Option<TxClock>,
+        has_record: bool,
+        deadline: Instant,
+    ) -> Result<Called, AppError> {
+        let (CallRequest { name, key, data, .. }, run) = (&call.request, call.run);
+        if call.is_ambiguous && !has_record {
+            return Err(AppError::Unknown("the leader did not answer".to_owned()));
+        }
+        check_data(data)?;
+        let listeners = addressed(&self.state().apps, app, name);
+        if listeners.is_empty() {
+            return Err(no_handler(app, name));
+        }
+        let is_full = |it: &&Listener| {
+            u64::from(it.app.version.manifest.limits.waiting_events)
+                <= self.0.stats.waiting(run.hash(), it.queue)
+        };
+        let full = listeners.iter().find(is_full).map(|it| it.app.version.manifest.limits.waiting_events);
+        if full.is_none() {
+            let now = self.now();
+            let ends = later(due.map_or(now, |due| due.max(now)), RunPlace::KEPT);
+            let root = Some(RunPlace::root(run, ends, app.version.manifest.limits.run_events))
+                .filter(|_| has_record);
+            let head = root.as_ref().map(|root| root.begin(call.head(listeners.len()), now));
+            let mut ops = Vec::from_iter(head.map(|head| RowOp { expect: vec![Expect::Absent], ..head }));
+            let emits =
+                listeners.into_iter().map(|to| Emitted { to, key: key.clone(), due, data: data.clone() });
+            ops.extend(self.event_ops(emits.collect(), root.as_ref().map(|root| (root, 0)), 0, run.hash()));
+            if self.commit(ops, None, deadline).await?.is_ok() {
+                return Ok(if has_record { Called::Began(run) } else { Called::Queued });
+            }
+        }
+        match (self.read(RUNS, run.key(&[]), None, deadline).await?.value, full) {
+            (Some(head), _) => call.repeats(&head),
+            (None, Some(limit)) => Err(AppError::QueueFull(format!(
+                "{limit} events of {}@{name} wait in this cohort, which is the app's limit",
+                app.name
+            ))),
+            (None, None) => {
+                Err(RequestError::Unreachable { detail: "not all cohorts took part in time".into() }.into())
+            }
+        }
+    }
+
+    /// Runs a call, and all that join its lane.
+    async fn run_lane(self, lane: Option<LaneName>, first: PendingCall) {
+        let (mut waiting, mut conflicts, mut wants_snapshot) = (VecDeque::from([first]), 0, false);
+        loop {
+            if let Some(lane) = &lane {
+                let mut lanes = locked(&self.0.lanes.0);
+                waiting.extend(lanes.get_mut(lane).map(std::mem::take).unwrap_or_default());
+                if waiting.is_empty() {
+                    lanes.remove(lane);
+                }
+            }
+            let Some(deadline) = waiting.front().map(|it| it.deadline) else { return };
+            // The snapshot is taken after the calls have arrived, so it is recent enough for them.
+            let snapshot = if wants_snapshot { self.snapshot(deadline).await } else { None };
+            let mut turn = self.take_turn(&mut waiting, snapshot).await;
+            let calls = std::mem::take(&mut turn.calls);
+            let is_past = |it: &PendingCall| matches!(it.call.request.mode, CallMode::Read(Some(_)));
+            let has_snapshot = snapshot.is_some() || calls.iter().any(|(it, _)| is_past(it));
+            let deadline =
+                calls.iter().map(|(it, _)| it.deadline).fold(Instant::now() + COMMIT_WITHIN, Instant::max);
+            wants_snapshot = !turn.has_effects && !calls.is_empty();
+            match self.commit_turn(turn, has_snapshot, deadline).await {
+                Ok(true) if !calls.is_empty() => {
+                    (conflicts, wants_snapshot) = (0, false);
+                    calls.into_iter().for_each(|(pending, answer)| self.answer(pending, answer));
+                }
+                Ok(_) => {
+                    for (pending, answer) in calls.into_iter().rev() {
+                        let stale = Some(answer).filter(|_| planted::is(Bug::StaleReply));
+                        waiting.push_front(PendingCall { stale, ..pending });
+                    }
+                    conflicts += 1;
+                    self.back_off(conflicts).await;
+                }
+                Err(error) => {
+                    calls.into_iter().for_each(|(pending, _)| self.answer(pending, Err(error.clone())))
+                }
+            }
+        }
+    }
+
+    /// Returns whether the answers of a turn are valid.
+    async fn commit_turn(&self, turn: Turn, has_snapshot: bool, deadline: Instant) -> Result<bool, AppError> {
+        let Turn { draft, own_ops, author, has_effects, .. } = turn;
+        if !has_effects && !has_snapshot && !self.is_consistent(&draft, deadline).await? {
+            return Ok(false);
+        }
+        if draft.writes.is_empty() && own_ops.is_empty() {
+            return Ok(true);
+        }
+        // Without effects, only the record of the answer is written.
+        let is_needed = |op: &RowOp| has_effects || op.table == RUNS;
+        let ops = draft.into_ops().into_iter().filter(is_needed).chain(own_ops).collect();
+        Ok(self.commit(ops, author, deadline).await?.is_ok())
+    }
+
+    fn answer(&self, pending: PendingCall, answer: Result<Called, AppError>) {
+        let CallRequest { app, name, .. } = &pending.call.request;
+        if let Ok(app) = self.known_app(app) {
+            self.0.stats.ended(self, &app, name, pending.arrived.elapsed(), answer.as_ref().err());
+        }
+        let _ = pending.answer.send(pending.stale.filter(|_| answer.is_ok()).unwrap_or(answer));
+    }
+
+    /// Runs as many waiting calls as can share a commit.
+    async fn take_turn(&self, waiting: &mut VecDeque<PendingCall>, snapshot: Option<TxClock>) -> Turn {
+        let (mut turn, began) = (Turn::default(), Instant::now());
+        while let Some(mut pending) = waiting.pop_front() {
+            match self.add_to_turn(&mut turn, &pending, snapshot).await {
+                Ok(answer) => turn.calls.push((pending, answer)),
+                Err(Stop::Error(error)) if pending.call.is_ambiguous => {
+                    self.answer(pending, Err(unknown_after(&error)))
+                }
+                Err(Stop::Error(error)) => self.answer(pending, Err(error)),
+                Err(stop) => {
+                    pending.has_killed |= matches!(stop, Stop::Died(_));
+                    waiting.push_front(pending);
+                    break;
+                }
+            }
+            let rows = turn.draft.reads.len() + turn.draft.writes.len() + turn.own_ops.len();
+            let is_large = SHARED_ROWS_MAX < rows || SHARED_BYTES_MAX < turn.draft.bytes;
+            if is_large || turn.draft.scans != 0 || SHARED_WITHIN < began.elapsed() {
+                break;
+            }
+        }
+        turn
+    }
+
+    /// Runs a call. The answer is valid once the turn is committed. An error is valid at once.
+    async fn add_to_turn(
+        &self,
+        turn: &mut Turn,
+        pending: &PendingCall,
+        snapshot: Option<TxClock>,
+    ) -> Result<Result<Called, AppError>, Stop> {
+        let (call, deadline) = (&pending.call, pending.deadline);
+        let CallRequest { app, name, key, data, mode, .. } = &call.request;
+        if deadline <= Instant::now() {
+            return Err(
+                AppError::TimedOut("the call waited too long for its turn, or met conflicts".into()).into()
+            );
+        }
+        let mut scope = Scope::new(self.state(), self.known_app(app)?, deadline)?;
+        if scope.version.manifest.handlers.get(name).is_none_or(|handler| handler.is_workflow) {
+            return Err(no_handler(&scope.app, name).into());
+        }
+        (scope.home, scope.may_write) = (key.as_ref().map(|_| call.run.hash()), *mode == CallMode::Now);
+        scope.snapshot = if let CallMode::Read(Some(time)) = mode { Some(*time) } else { snapshot };
+        let mut attempt = Attempt::new(self, scope, &turn.draft);
+        if call.is_guarded()
+            && let Some(head) = attempt.read(&(RUNS, call.run.key(&[]))).await?
+        {
+            return Ok(call.repeats(&head));
+        }
+        let pool = self.pool(app, Some(&attempt.scope.version));
+        let no_worker =
+            || AppError::TimedOut(format!("no worker of {app} was free in time; see skein app top {app}"));
+        let lease = timeout_at(deadline, pool.take(Waiter::Call)).await.map_err(|_| no_worker())?;
+        let time = if let CallMode::Read(Some(time)) = mode { *time } else { call.time };
+        let message =
+            Call { handler: name.clone(), key: key.clone(), time, seed: call.seed, data: data.clone() };
+        let ran = match lease {
+            Ok(lease) => attempt.run(lease, message).await,
+            Err(why) => Err(AppError::Failed(why).into()),
+        };
+        let ending: Ending = match ran {
+            Ok(()) => Ok(std::mem::take(&mut attempt.replies)),
+            Err(Stop::Died(why)) if pending.has_killed => Err(AppError::Failed(why)),
+            Err(Stop::Error(error)) if !matches!(error, AppError::Rows(_) | AppError::TimedOut(_)) => {
+                Err(error)
+            }
+            Err(stop) => return Err(stop),
+        };
+        let (mut draft, scope) = attempt.into_parts();
+        if ending.is_err() {
+            draft.discard_effects();
+        }
+        // A trigger has to see each value that a handler has written.
+        let has_trigger = |table| scope.state.apps.triggers.iter().any(|it| it.table == table);
+        let hides_a_value =
+            draft.writes.keys().any(|row| turn.draft.writes.contains_key(row) && has_trigger(row.0));
+        if hides_a_value || (SHARED_BYTES_MAX < draft.bytes && !turn.calls.is_empty()) {
+            return Err(Stop::Again);
+        }
+        (turn.has_effects, turn.author) = (turn.has_effects || draft.has_effects(), scope.user.author());
+        let answer = self.record(call, ending, &scope, &mut draft, &mut turn.own_ops);
+        turn.draft.absorb(draft);
+        Ok(answer)
+    }
+
+    /// Adds the events of a call to its transaction, and the rows of its run if it needs them.
+    fn record(
+        &self,
+        call: &RoutedCall,
+        ending: Ending,
+        scope: &Scope,
+        draft: &mut Draft,
+        ops: &mut Vec<RowOp>,
+    ) -> Result<Called, AppError> {
+        let has_effects = draft.has_effects();
+        self.0.stats.emitted(&scope.app, &call.request.name, &draft.emits);
+        ops.extend(self.detach_delayed(&scope.app, &mut draft.emits, (call.run.hash(), 0)));
+        let (has_id, has_events) = (call.request.id.is_some(), !draft.emits.is_empty());
+        let is_final = matches!(ending, Ok(_) | Err(AppError::Refused { .. }));
+        if has_events || call.is_ambiguous || (has_id && is_final) || (call.is_forwarded && has_effects) {
+            let (now, kept) =
+                (self.now(), if has_id || has_events { RunPlace::KEPT } else { FORWARDED_KEPT });
+            let root = RunPlace::root(call.run, later(now, kept), scope.version.manifest.limits.run_events);
+            let (place, emits) = (root.child(0), std::mem::take(&mut draft.emits));
+            draft.write(root.begin(call.head(1 + emits.len()), now));
+            ops.push(place.end(&ending, now));
+            ops.extend(self.event_ops(emits, Some((&place, 0)), 1, call.run.hash()));
+        }
+        if has_events { Ok(Called::Began(call.run)) } else { ending.map(Called::Replied) }
+    }
+}
+
+/// The error for a call that another peer may have committed.
+fn unknown_after(error: &AppError) -> AppError {
+    AppError::Unknown(format!("the leader did not answer, and then {error}"))
+}
+
+fn no_handler(app: &App, name: &str) -> AppError {
+    let handlers: Vec<&str> = app.version.manifest.handlers.keys().map(String::as_str).collect();
+    AppError::NotFound(format!("app {} has no handler {name:?}; it has {}", app.name, handlers.join(", ")))
+}

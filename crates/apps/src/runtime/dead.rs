@@ -1,0 +1,152 @@
+//! Lists, retries and drops dead events, and sends old rows to a trigger.
+
+use super::{Apps, soon, with_prefix};
+use crate::rules::error::AppError;
+use crate::rules::rows::{Event, decode};
+use crate::rules::status::DeadEvent;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use skein_cell::{ScanRequest, ScanRow};
+use skein_model::apps::{App, ChangedValue, DEAD, EventKey, RowChange};
+use skein_model::{Expect, RowOp, TxClock, WriteOp, row_hash};
+
+/// The rows and bytes that are read at once.
+const PAGE: (usize, usize) = (1000, 4 << 20);
+
+/// How far a replay has come.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replayed {
+    /// The number of rows that have become events.
+    pub rows: usize,
+    /// The key from which to go on; `None` at the end.
+    pub next: Option<Bytes>,
+}
+
+fn id_of(row: &ScanRow) -> String {
+    row.key.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn event_of(row: &ScanRow) -> Result<Event, AppError> {
+    decode(row.value.as_ref().map_or(&[][..], |value| &value.bytes))
+}
+
+impl Apps {
+    /// The first thousand dead events of each handler of an app.
+    pub fn dead<'a>(&'a self, app: &'a App) -> BoxFuture<'a, Result<Vec<DeadEvent>, AppError>> {
+        Box::pin(async move {
+            let mut dead = Vec::new();
+            for (handler, queue) in &app.queues {
+                for row in self.scan(with_prefix(DEAD, &queue.0.to_be_bytes()), PAGE, soon()).await?.0 {
+                    let Event { key, error, .. } = event_of(&row)?;
+                    let key = key.map(|key| {
+                        String::from_utf8(key.to_vec()).unwrap_or_else(|_| key.escape_ascii().to_string())
+                    });
+                    dead.push(DeadEvent {
+                        id: id_of(&row),
+                        handler: handler.clone(),
+                        key,
+                        time: row.time.0,
+                        error,
+                    });
+                }
+            }
+            Ok(dead)
+        })
+    }
+
+    /// Takes one dead event of an app off the list, or all. With `retries`, they run again with the
+    /// version in force, outside of their runs. Returns their number.
+    pub fn clear_dead<'a>(
+        &'a self,
+        app: &'a App,
+        id: Option<&'a str>,
+        retries: bool,
+    ) -> BoxFuture<'a, Result<usize, AppError>> {
+        Box::pin(async move {
+            let (mut cleared, began) = (0, self.0.cell.now());
+            for queue in app.queues.values() {
+                let mut request = with_prefix(DEAD, &queue.0.to_be_bytes());
+                loop {
+                    let (rows, _) = self.scan(request.clone(), PAGE, soon()).await?;
+                    let Some(last) = rows.last() else { break };
+                    request.key = [&last.key[..], &[0]].concat().into();
+                    let mut ops = Vec::new();
+                    // An event that is retried and dies again meanwhile stays dead.
+                    let rows: Vec<_> = rows
+                        .iter()
+                        .filter(|row| id.map_or(row.time <= began, |id| id == id_of(row)))
+                        .collect();
+                    for row in &rows {
+                        let deletion = RowOp::new(DEAD, row.key.clone(), WriteOp::Delete);
+                        ops.push(RowOp { expect: vec![Expect::VersionIn(vec![row.time])], ..deletion });
+                        let mut event =
+                            Event { place: None, attempts: 0, not_before: TxClock::ZERO, ..event_of(row)? };
+                        event.flow.version = None;
+                        ops.extend(
+                            EventKey::of_row(DEAD, &row.key).filter(|_| retries).map(|key| event.op(key)),
+                        );
+                    }
+                    if !ops.is_empty() && self.commit(ops, None, soon()).await?.is_err() {
+                        return Err(AppError::Unknown(format!(
+                            "the list changed after {cleared} events; repeat the request"
+                        )));
+                    }
+                    cleared += rows.len();
+                }
+            }
+            match id {
+                Some(_) if cleared == 0 => {
+                    Err(AppError::NotFound(format!("app {} has no dead event with this ID", app.name)))
+                }
+                _ => Ok(cleared),
+            }
+        })
+    }
+
+    /// Sends the next rows of a table that were last written after a time to a trigger on it.
+    pub fn replay<'a>(
+        &'a self,
+        app: &'a App,
+        (handler, table): (&'a str, Option<&'a str>),
+        since: TxClock,
+        from: Bytes,
+    ) -> BoxFuture<'a, Result<Replayed, AppError>> {
+        Box::pin(async move {
+            let tables = app.version.manifest.handlers.get(handler).into_iter().flat_map(|it| &it.tables);
+            let (tables, state): (Vec<_>, _) =
+                (tables.filter(|it| table.is_none_or(|table| *it == table)).collect(), self.state());
+            let found = if let [table] = tables[..] {
+                state.schema.table(table).zip(app.queues.get(handler))
+            } else {
+                None
+            };
+            let Some((table, queue)) = found.map(|(table, queue)| (table.id, *queue)) else {
+                let why = format!(
+                    "{handler:?} has to be a handler of {} that is on one table; if it is on several, name one",
+                    app.name
+                );
+                return Err(AppError::BadRequest(why));
+            };
+            let mut request = ScanRequest { keys_only: false, ..ScanRequest::keys(table, from, None) };
+            request.window.since = since;
+            let (rows, due) = self.scan(request, PAGE, soon()).await?;
+            let next = rows.last().map(|row| [&row.key[..], &[0]].concat().into());
+            let event = |ScanRow { key, time, value, .. }| {
+                let first =
+                    EventKey { queue, due, id: self.0.cell.random_u64(), hash: row_hash(table, &key) };
+                let value =
+                    value.filter(|it: &skein_model::Value| it.bytes.len() <= RowChange::COPIED_BYTES_MAX);
+                let change =
+                    RowChange { table, key, value: value.map_or(ChangedValue::Large, ChangedValue::Copied) };
+                Event::of_change(first, change, time).op(first)
+            };
+            let ops: Vec<RowOp> = rows.into_iter().map(event).collect();
+            let rows = ops.len();
+            if 0 < rows && self.commit(ops, None, soon()).await?.is_err() {
+                return Err(AppError::TimedOut("not all cohorts took part in time".to_owned()));
+            }
+            Ok(Replayed { rows, next })
+        })
+    }
+}

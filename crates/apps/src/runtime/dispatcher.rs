@@ -1,0 +1,217 @@
+//! Hands out the events of the slices that this peer leads.
+//!
+//! A dispatcher reads the first event of each queue when it begins, and then hears of new events
+//! from its replica. It keeps nothing durable. Two dispatchers of one slice do no harm.
+
+use super::stats::Depth;
+use super::{Apps, soon, with_prefix};
+use crate::rules::queue::{Handled, Queue};
+use futures_util::future::{BoxFuture, join3};
+use skein_cell::{EventArrivals, LedSlice, RequestError, ScanRequest};
+use skein_model::apps::{EVENTS, EventKey, QueueId};
+use skein_model::{Slice, TxClock};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep};
+
+/// The interval at which a peer with apps checks what it leads.
+const LOOK: Duration = Duration::from_millis(100);
+/// The longest sleep of a dispatcher. The clock may jump meanwhile.
+const SLEEP_MAX: Duration = Duration::from_millis(500);
+/// The number of keys that are read at once.
+const KEYS_AT_ONCE: usize = 2048;
+/// The most events of one handler that run at once in a slice, and the most lists of changes.
+const EVENTS_AT_ONCE: usize = 256;
+const LISTS_AT_ONCE: usize = 2;
+
+/// The result of a task of a dispatcher.
+enum Done {
+    Handled(QueueId, Vec<(EventKey, Handled)>),
+    Counted(QueueId, u64),
+}
+
+struct Dispatcher {
+    apps: Apps,
+    slice: Slice,
+    queues: BTreeMap<QueueId, Queue>,
+    tasks: JoinSet<Done>,
+    /// The time of the latest write or scan that it knows of.
+    written: TxClock,
+    /// When it last looked for the oldest events.
+    surveyed: Option<Instant>,
+}
+
+impl Drop for Dispatcher {
+    fn drop(&mut self) {
+        self.apps.0.stats.forget(self.slice);
+    }
+}
+
+impl Apps {
+    /// Runs until the runtime stops.
+    pub(super) async fn supervise(self) {
+        if self.0.catalog.clone().wait_for(|state| state.apps.version != 0).await.is_ok() {
+            join3(self.keep_dispatchers(), self.keep_settled(), self.keep_watch()).await;
+        }
+    }
+
+    async fn keep_dispatchers(&self) {
+        let (mut tasks, mut running) = (JoinSet::new(), Vec::<(LedSlice, AbortHandle)>::new());
+        loop {
+            let led = self.0.cell.led_slices();
+            running.iter().filter(|(slice, _)| !led.contains(slice)).for_each(|(_, task)| task.abort());
+            running.retain(|(_, task)| !task.is_finished());
+            while let Some(ended) = tasks.try_join_next() {
+                if let Ok(Err(error)) = ended {
+                    tracing::debug!(%error, "a dispatcher of events begins again");
+                }
+            }
+            for led in led {
+                if running.iter().all(|(slice, _)| slice.slice != led.slice)
+                    && let Some(arrivals) = self.0.cell.event_arrivals(led)
+                {
+                    let (queues, own_tasks, written, surveyed) = Default::default();
+                    let dispatcher = Dispatcher {
+                        apps: self.clone(),
+                        slice: led.slice,
+                        queues,
+                        tasks: own_tasks,
+                        written,
+                        surveyed,
+                    };
+                    running.push((led, tasks.spawn(dispatcher.run(arrivals))));
+                }
+            }
+            sleep(LOOK).await;
+        }
+    }
+}
+
+impl Dispatcher {
+    /// Runs until it may have missed an event.
+    async fn run(mut self, mut arrivals: EventArrivals) -> Result<(), RequestError> {
+        let mut from = EventKey::default();
+        while let Some(first) = self.keys(from, None, 1).await?.pop() {
+            self.queues.insert(first.queue, Queue::starting_at(first));
+            let (apps, request) = (self.apps.clone(), self.request(first, Some(first.queue)));
+            self.spawn(Box::pin(async move {
+                Done::Counted(first.queue, apps.count(request, soon()).await.unwrap_or(0))
+            }));
+            from = EventKey::first_of(QueueId(first.queue.0 + 1));
+        }
+        loop {
+            self.load().await;
+            loop {
+                match arrivals.try_recv() {
+                    Ok(arrival) => self.arrived(arrival),
+                    Err(tokio::sync::mpsc::error::TryRecvError::Empty) => break,
+                    Err(_) => return Ok(()),
+                }
+            }
+            while let Some(done) = self.tasks.try_join_next() {
+                let Ok(done) = done else { return Ok(()) };
+                self.done(done);
+            }
+            let pause = self.start();
+            tokio::select! {
+                biased;
+                arrival = arrivals.recv() => self.arrived(arrival.ok_or(RequestError::Closing)?),
+                Some(done) = self.tasks.join_next() => self.done(done.map_err(|_| RequestError::Closing)?),
+                () = sleep(pause) => {}
+            }
+        }
+    }
+
+    /// The time of its queues. The events of triggers are due at a time of the cohort, which may be
+    /// ahead of the wall clock. Events that have to wait check the wall clock themselves.
+    fn now(&self) -> TxClock {
+        self.apps.now().max(self.written)
+    }
+
+    fn spawn(&mut self, task: BoxFuture<'static, Done>) {
+        self.tasks.spawn(task);
+    }
+
+    /// A scan of the keys from one on, in one queue or in all.
+    fn request(&self, from: EventKey, queue: Option<QueueId>) -> ScanRequest {
+        let end = queue.and_then(|queue| with_prefix(EVENTS, &queue.0.to_be_bytes()).end);
+        ScanRequest { slice: self.slice, ..ScanRequest::keys(EVENTS, from.prefix().into(), end) }
+    }
+
+    async fn keys(
+        &mut self,
+        from: EventKey,
+        queue: Option<QueueId>,
+        most: usize,
+    ) -> Result<Vec<EventKey>, RequestError> {
+        let (rows, time) = self.apps.scan(self.request(from, queue), (most, 0), soon()).await?;
+        self.written = self.written.max(time);
+        Ok(rows.iter().filter_map(|row| EventKey::of_row(EVENTS, &row.key)).collect())
+    }
+
+    /// Reads further events for the queues that need them.
+    async fn load(&mut self) {
+        let now = self.now();
+        for from in self.queues.values().filter_map(|queue| queue.wants(now)).collect::<Vec<_>>() {
+            match self.keys(from, Some(from.queue), KEYS_AT_ONCE).await {
+                Ok(keys) => {
+                    let now = self.now();
+                    self.queues.entry(from.queue).or_default().loaded(&keys, keys.len() < KEYS_AT_ONCE, now);
+                }
+                Err(error) => {
+                    self.apps.0.stats.hindered(from.queue, error.into());
+                    sleep(LOOK).await;
+                }
+            }
+        }
+    }
+
+    fn arrived(&mut self, (key, time): (EventKey, TxClock)) {
+        self.written = self.written.max(time);
+        let now = self.now();
+        self.queues.entry(key.queue).or_default().arrived(key, now);
+    }
+
+    fn done(&mut self, done: Done) {
+        match done {
+            Done::Handled(queue, events) => self.queues.entry(queue).or_default().finished(&events),
+            Done::Counted(queue, events) => self.queues.entry(queue).or_default().counted(events),
+        }
+    }
+
+    /// Starts all events that can run, and publishes the lengths of the queues. Returns how long
+    /// there is nothing to do.
+    fn start(&mut self) -> Duration {
+        let (now, state, mut started) = (self.apps.now(), self.apps.state(), Vec::new());
+        for (id, queue) in self.queues.iter_mut().filter(|(_, queue)| queue.waiting() != 0) {
+            let batch = match state.apps.owner(*id) {
+                Some((app, name)) => {
+                    app.version.manifest.handlers.get(name).and_then(|handler| handler.batch)
+                }
+                // The events of a removed app are dropped, and that is cheaper in lists.
+                None => Some(1000),
+            };
+            let at_once = if batch.is_some() { LISTS_AT_ONCE } else { EVENTS_AT_ONCE };
+            started.extend(std::iter::from_fn(|| queue.start(now, batch.unwrap_or(1).into(), at_once)));
+        }
+        for keys in started {
+            let (queue, handling) = (keys[0].queue, self.apps.clone().handle(keys, self.written));
+            self.spawn(Box::pin(async move { Done::Handled(queue, handling.await) }));
+        }
+        let surveys = self.surveyed.is_none_or(|at| SLEEP_MAX <= at.elapsed());
+        self.surveyed = self.surveyed.filter(|_| !surveys).or_else(|| Some(Instant::now()));
+        self.apps.0.stats.publish(self.slice, |depths| {
+            for (id, queue) in &self.queues {
+                let depth: &mut Depth = depths.entry(*id).or_default();
+                depth.waiting = queue.waiting();
+                depth.oldest = if surveys || depth.waiting == 0 { queue.oldest() } else { depth.oldest };
+            }
+        });
+        let wakes_at = self.queues.values().filter_map(Queue::wakes_at).min();
+        if self.queues.values().any(|queue| queue.wants(self.now()).is_some()) {
+            return Duration::ZERO;
+        }
+        wakes_at.map_or(SLEEP_MAX, |time| SLEEP_MAX.min(Duration::from_micros(time.0.saturating_sub(now.0))))
+    }
+}

@@ -1,0 +1,153 @@
+//! A transaction that a handler is putting together.
+//!
+//! Reads see the present and take no locks. The commit requires that each row is still as it was
+//! read, so the transaction is strictly serializable at the time of its commit.
+
+use super::Apps;
+use crate::rules::error::AppError;
+use crate::rules::manifest::Listener;
+use crate::rules::rows::{Event, Input, RunPlace};
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use skein_model::apps::EventKey;
+use skein_model::planted::{self, Bug};
+use skein_model::{Expect, RowOp, TableId, TxClock, Value, WriteOp, row_hash};
+use std::collections::BTreeMap;
+use tokio::time::Instant;
+
+pub(super) type Row = (TableId, Bytes);
+
+/// The time of a row's version, and whether it is a value.
+pub(super) type Seen = (TxClock, bool);
+
+/// An event that is sent if the transaction commits.
+#[derive(Debug, Clone)]
+pub(super) struct Emitted {
+    pub(super) to: Listener,
+    pub(super) key: Option<Bytes>,
+    /// `None` stands for the time of the commit.
+    pub(super) due: Option<TxClock>,
+    pub(super) data: Value,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Draft {
+    pub(super) reads: BTreeMap<Row, Seen>,
+    pub(super) writes: BTreeMap<Row, RowOp>,
+    pub(super) emits: Vec<Emitted>,
+    /// The size of the keys and values in `reads`, `writes` and `emits`.
+    pub(super) bytes: usize,
+    /// The number of scans.
+    pub(super) scans: usize,
+    /// Whether a scan has not allowed phantoms.
+    pub(super) has_strict_scan: bool,
+    /// The number of rows in `reads` that scans have returned.
+    pub(super) scanned: usize,
+}
+
+impl Draft {
+    /// What the transaction has made of a row, if it has written it.
+    pub(super) fn written(&self, row: &Row) -> Option<Option<Value>> {
+        match &self.writes.get(row)?.op {
+            WriteOp::Update(value) => Some(Some(value.clone())),
+            _ => Some(None),
+        }
+    }
+
+    pub(super) fn write(&mut self, op: RowOp) {
+        let bytes = |op: &RowOp| {
+            op.key.len() + if let WriteOp::Update(value) = &op.op { value.bytes.len() } else { 0 }
+        };
+        self.bytes += bytes(&op);
+        self.bytes -= self.writes.insert((op.table, op.key.clone()), op).as_ref().map_or(0, bytes);
+    }
+
+    pub(super) fn has_effects(&self) -> bool {
+        !self.writes.is_empty() || !self.emits.is_empty()
+    }
+
+    /// Forgets the effects. What was read still has to hold, because it has led to the answer.
+    pub(super) fn discard_effects(&mut self) {
+        self.writes.clear();
+        self.emits.clear();
+    }
+
+    /// Adds a transaction that has seen this one's writes.
+    pub(super) fn absorb(&mut self, next: Draft) {
+        self.reads.extend(next.reads);
+        self.writes.extend(next.writes);
+        self.bytes += next.bytes;
+        self.scans += next.scans;
+        self.scanned += next.scanned;
+    }
+
+    /// The operations of the commit.
+    pub(super) fn into_ops(mut self) -> Vec<RowOp> {
+        let expect = |(time, is_live): Seen| {
+            vec![if is_live { Expect::VersionIn(vec![time]) } else { Expect::Absent }]
+        };
+        let mut ops = Vec::with_capacity(self.writes.len() + self.reads.len());
+        for (row, op) in self.writes {
+            ops.push(RowOp { expect: self.reads.remove(&row).map(expect).unwrap_or_default(), ..op });
+        }
+        let holds = self.reads.into_iter().filter(|_| !planted::is(Bug::LostHold));
+        ops.extend(holds.map(|((table, key), seen)| RowOp {
+            expect: expect(seen),
+            ..RowOp::new(table, key, WriteOp::Hold)
+        }));
+        ops
+    }
+}
+
+impl Apps {
+    /// Whether all that a transaction without a snapshot has read was true at one moment.
+    pub(super) async fn is_consistent(&self, draft: &Draft, deadline: Instant) -> Result<bool, AppError> {
+        if draft.scans + draft.reads.len() - draft.scanned <= 1 {
+            return Ok(true);
+        } else if draft.scans != 0 {
+            return Ok(false);
+        }
+        for rows in draft.reads.iter().collect::<Vec<_>>().chunks(64) {
+            let again = try_join_all(
+                rows.iter().map(|((table, key), _)| self.read(*table, key.clone(), None, deadline)),
+            );
+            if again.await?.iter().zip(rows).any(|(now, (_, seen))| (now.time, now.value.is_some()) != **seen)
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// The hash of the row that a key names for an app.
+    pub(super) fn hash_of(&self, app: &skein_model::apps::App, key: &[u8]) -> u32 {
+        let catalog = self.0.catalog.borrow();
+        let table = app.version.manifest.table.as_deref().and_then(|name| catalog.schema.table(name));
+        row_hash(table.map_or(TableId(0), |table| table.id), key)
+    }
+
+    /// A hash of its own lane in the same cohort.
+    pub(super) fn beside(&self, hash: u32) -> u32 {
+        (self.0.cell.random_u64() as u32) << 16 | hash & 0xffff
+    }
+
+    /// The operations that create events. `parent` is the place above them, with the number of
+    /// events that it has emitted before. Events without a key lie in the cohort of `home`.
+    pub(super) fn event_ops(
+        &self,
+        emits: Vec<Emitted>,
+        parent: Option<(&RunPlace, u32)>,
+        depth: u8,
+        home: u32,
+    ) -> Vec<RowOp> {
+        let (now, first_id) = (self.now(), self.0.cell.random_u64() >> 1);
+        let op = |(number, Emitted { to, key, due, data }): (u32, Emitted)| {
+            let hash = key.as_ref().map_or_else(|| self.beside(home), |key| self.hash_of(&to.app, key));
+            let (not_before, due) = (due.unwrap_or_default(), due.map_or(now, |due| due.max(now)));
+            let first = EventKey { queue: to.queue, due, id: first_id + u64::from(number), hash };
+            let place = parent.map(|(place, earlier)| place.child(earlier + number));
+            Event { place, depth, not_before, ..Event::new(first, Input::Data(data), key) }.op(first)
+        };
+        (0..).zip(emits).map(op).collect()
+    }
+}

@@ -1,0 +1,576 @@
+//! Runs events. The transaction with a handler's effects also deletes its event, and requires that
+//! the event is as it was read. So the effects happen once, however often the handler runs.
+
+use super::attempt::{Attempt, Scope, Stop};
+use super::draft::{Draft, Emitted};
+use super::workflow::Fetches;
+use super::{Apps, soon};
+use crate::rules::error::AppError;
+use crate::rules::protocol::{Call, Object, array, clipped, json};
+use crate::rules::queue::Handled;
+use crate::rules::rows::{Ending, Event, Input, RunHead, RunId, RunPlace, encode, later};
+use crate::rules::schedule::Schedule;
+use crate::workers::{Lease, Waiter};
+use bytes::Bytes;
+use skein_cell::RequestError;
+use skein_model::access::{Action, TableRef};
+use skein_model::apps::{App, ChangedValue, DEAD, EVENTS, EventKey, QueueId, RowChange};
+use skein_model::planted::{self, Bug};
+use skein_model::{Expect, Lifetime, Refusal, RowOp, TxClock, WriteOp};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// After this many failed attempts an event is dead.
+const ATTEMPTS_MAX: u8 = 8;
+/// The pause after the first failure, and the longest one. It grows fourfold each time.
+const RETRY: std::ops::Range<Duration> = Duration::from_millis(100)..Duration::from_secs(300);
+/// The pause when the cell cannot serve an event.
+const PAUSE: Duration = Duration::from_millis(300);
+/// After this many conflicts an event lets others run.
+const CONFLICTS_MAX: u32 = 8;
+/// After this time without a worker, an event checks whether its app has changed.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+const DEAD_KEPT: Lifetime = Lifetime { seconds: 14 * 86_400, idle: false };
+
+/// An event as it was read.
+#[derive(Debug, Clone)]
+pub(super) struct StoredEvent {
+    pub(super) key: EventKey,
+    /// The time of the row's version.
+    pub(super) time: TxClock,
+    pub(super) event: Event,
+}
+
+impl StoredEvent {
+    fn guarded(&self, op: RowOp) -> RowOp {
+        let guard = Some(Expect::VersionIn(vec![self.time])).filter(|_| !planted::is(Bug::EventTwice));
+        RowOp { expect: Vec::from_iter(guard), ..op }
+    }
+
+    fn deletion(&self) -> RowOp {
+        self.guarded(deletion(self.key))
+    }
+}
+
+fn deletion(key: EventKey) -> RowOp {
+    RowOp::new(EVENTS, key.in_table(EVENTS), WriteOp::Delete)
+}
+
+/// What a commit makes of an event.
+pub(super) enum Fate {
+    /// It is stored again.
+    Stays,
+    /// It is stored again, with a later time. That frees its lane.
+    Sleeps(TxClock),
+    /// It is over.
+    Ends(Ending),
+    /// It has failed for good.
+    Dies(AppError),
+}
+
+/// The handler of an event.
+pub(super) struct Owner {
+    pub(super) app: Arc<App>,
+    pub(super) name: String,
+}
+
+/// What an event keeps from one attempt to the next, on this peer only.
+#[derive(Default)]
+struct Carried {
+    lease: Option<Lease>,
+    fetches: Fetches,
+    /// Whether the next attempt is no repetition after a conflict.
+    has_waited: bool,
+    /// Whether the last attempt had no effects.
+    has_only_read: bool,
+    /// Whether the next attempt reads one moment, so that busy rows cannot hold it up.
+    wants_snapshot: bool,
+}
+
+impl Apps {
+    /// Runs events of one queue in their order. No read before `written` is sure to find them.
+    pub(super) async fn handle(self, keys: Vec<EventKey>, written: TxClock) -> Vec<(EventKey, Handled)> {
+        let all = |handled| keys.iter().map(|key| (*key, handled)).collect();
+        if 1 < keys.len() {
+            match self.run_batch(&keys, written).await {
+                Ok(true) => return all(Handled::Gone),
+                Err(Stop::Again) => return all(Handled::Later(later(self.now(), RETRY.start / 10))),
+                Err(Stop::Error(error)) if error.passes() => {
+                    return all(Handled::Later(later(self.now(), PAUSE)));
+                }
+                // One at a time, a bad event fails alone.
+                Ok(false) | Err(_) => {}
+            }
+        }
+        let (mut results, mut waiting) = (Vec::new(), BTreeMap::new());
+        for key in keys {
+            let handled = match waiting.get(&key.hash) {
+                Some(handled) => *handled,
+                None => self.handle_one(key, written).await,
+            };
+            waiting.extend((handled != Handled::Gone).then_some((key.hash, handled)));
+            results.push((key, handled));
+        }
+        results
+    }
+
+    async fn handle_one(&self, key: EventKey, written: TxClock) -> Handled {
+        let (mut carried, mut conflicts) = (Carried::default(), 0);
+        while conflicts < CONFLICTS_MAX {
+            match self.attempt_event(key, written, &mut carried).await {
+                Ok(handled) => return handled,
+                Err(Stop::Again) if std::mem::take(&mut carried.has_waited) => {}
+                Err(Stop::Again) => {
+                    (conflicts, carried.wants_snapshot) = (conflicts + 1, carried.has_only_read);
+                    self.back_off(conflicts).await;
+                }
+                Err(stop) => {
+                    tracing::debug!(?stop, "an event cannot run now; retrying");
+                    self.0.stats.hindered(key.queue, stop);
+                    return Handled::Later(later(self.now(), PAUSE));
+                }
+            }
+        }
+        Handled::Later(later(self.now(), RETRY.start))
+    }
+
+    async fn read_event(&self, key: EventKey, written: TxClock) -> Result<Option<StoredEvent>, AppError> {
+        loop {
+            let read = self.read(EVENTS, key.in_table(EVENTS), None, soon()).await?;
+            match read.value {
+                Some(value) => {
+                    return Ok(Some(StoredEvent {
+                        key,
+                        time: read.time,
+                        event: Event::decode(key, read.time, &value)?,
+                    }));
+                }
+                None if written <= read.read_time => return Ok(None),
+                None => sleep(Duration::from_millis(1)).await,
+            }
+        }
+    }
+
+    /// The handler that has a queue. `None` if its app was removed.
+    pub(super) async fn owner(&self, queue: QueueId) -> Result<Option<Owner>, RequestError> {
+        let known = || {
+            self.state()
+                .apps
+                .owner(queue)
+                .map(|(app, name)| Owner { app: app.clone(), name: name.to_owned() })
+        };
+        if known().is_none() {
+            self.refresh(soon()).await?;
+        }
+        Ok(known())
+    }
+
+    /// The scope of an event. A workflow keeps its version as long as the app has it.
+    fn scope_of(&self, owner: &Owner, event: &Event) -> Result<Scope, AppError> {
+        let mut scope = Scope::new(self.state(), owner.app.clone(), soon())?;
+        let began_with = owner.app.versions().find(|it| Some(it.number) == event.flow.version);
+        scope.version = began_with.unwrap_or(&owner.app.version).clone();
+        (scope.home, scope.depth) = (Some(event.first.hash), event.depth);
+        if !scope.version.manifest.handlers.contains_key(&owner.name) {
+            return Err(AppError::Failed(format!("version {} has no such handler", scope.version.number)));
+        }
+        Ok(scope)
+    }
+
+    async fn attempt_event(
+        &self,
+        key: EventKey,
+        written: TxClock,
+        carried: &mut Carried,
+    ) -> Result<Handled, Stop> {
+        let held = carried.lease.take();
+        let Some(owner) = self.owner(key.queue).await? else {
+            self.commit(vec![deletion(key)], None, soon()).await?.map_err(|_| Stop::Again)?;
+            return Ok(Handled::Gone);
+        };
+        let Some(mut stored) = self.read_event(key, written).await? else { return Ok(Handled::Gone) };
+        if self.now() < stored.event.not_before {
+            return Ok(Handled::Later(stored.event.not_before));
+        }
+        if self.is_obsolete(&owner, &mut stored.event).await? {
+            self.commit(vec![stored.deletion()], None, soon()).await?.map_err(|_| Stop::Again)?;
+            return Ok(Handled::Gone);
+        }
+        if stored.event.flow.awaits.is_some() {
+            drop(held);
+            carried.has_waited = true;
+            return self.await_callee(&owner, stored).await;
+        }
+        let (nothing, mut began) = (Draft::default(), Instant::now());
+        let ran = async {
+            let mut scope = self.scope_of(&owner, &stored.event)?;
+            let pool = self.pool(&owner.app.name, Some(&scope.version));
+            let Some(lease) = held.filter(|it| it.is_from(&pool)).or_else(|| pool.try_take()) else {
+                return Ok(Err(pool));
+            };
+            if std::mem::take(&mut carried.wants_snapshot) {
+                scope.snapshot = self.snapshot(soon()).await;
+            }
+            let call = self.call_for(&owner, &scope, std::slice::from_ref(&stored)).await?;
+            (began, scope.deadline) = (Instant::now(), Instant::now() + time_allowed(&scope));
+            let mut attempt = Attempt::new(self, scope, &nothing);
+            let ran = match attempt.scope.version.manifest.handlers[&owner.name].is_workflow {
+                true => {
+                    self.run_workflow(&owner, &mut attempt, (lease, call), &mut stored, &mut carried.fetches)
+                        .await
+                }
+                false => attempt.run(lease, call).await.map(|()| None),
+            };
+            carried.has_waited = carried.fetches.take_news();
+            carried.has_only_read = ran.is_err() || !attempt.draft.has_effects();
+            match ran {
+                Ok(Some(handled)) => Ok(Ok(handled)),
+                Ok(None) => {
+                    let replies = [
+                        std::mem::take(&mut stored.event.flow.replies),
+                        std::mem::take(&mut attempt.replies),
+                    ];
+                    let (draft, scope) = attempt.into_parts();
+                    self.commit_event(
+                        &owner,
+                        &mut stored,
+                        Some((draft, &scope)),
+                        Fate::Ends(Ok(replies.concat())),
+                    )
+                    .await?;
+                    self.0.stats.ended(self, &owner.app, &owner.name, began.elapsed(), None);
+                    Ok(Ok(Handled::Gone))
+                }
+                // The handler may have failed over rows that did not fit together.
+                Err(Stop::Error(error))
+                    if !error.passes()
+                        && attempt.scope.snapshot.is_none()
+                        && !self.is_consistent(&attempt.draft, soon()).await? =>
+                {
+                    Err(Stop::Again)
+                }
+                Err(stop) => Err(stop),
+            }
+        };
+        let error = match ran.await {
+            Ok(Ok(handled)) => return Ok(handled),
+            Ok(Err(pool)) => {
+                // The event is read again afterwards, so waiting events take no memory.
+                let name = stored.key;
+                drop(stored);
+                carried.has_waited = true;
+                let Ok(Err(why)) = timeout(WAIT_MAX, pool.take(Waiter::Event))
+                    .await
+                    .map(|it| it.map(|it| carried.lease = Some(it)))
+                else {
+                    return Err(Stop::Again);
+                };
+                self.0.stats.hindered(name.queue, AppError::Failed(why).into());
+                return Ok(Handled::Later(later(self.now(), WAIT_MAX / 5)));
+            }
+            Err(Stop::Died(why)) => AppError::Failed(why),
+            Err(Stop::Error(error)) if !error.passes() => error,
+            Err(stop) => return Err(stop),
+        };
+        let handled = self.fail_event(&owner, &mut stored, error.clone()).await?;
+        self.0.stats.ended(self, &owner.app, &owner.name, began.elapsed(), Some(&error));
+        Ok(handled)
+    }
+
+    /// Whether an event's run was stopped, or its schedule replaced. Detaches it from a run whose
+    /// rows have expired.
+    async fn is_obsolete(&self, owner: &Owner, event: &mut Event) -> Result<bool, Stop> {
+        if let Input::Tick(Some(since)) = event.input {
+            if owner.app.schedules.get(&owner.name).is_some_and(|it| *it == since) {
+                return Ok(false);
+            }
+            self.refresh(soon()).await?;
+            let is_current =
+                self.known_app(&owner.app.name).is_ok_and(|it| it.schedules.get(&owner.name) == Some(&since));
+            return if is_current { Err(Stop::Again) } else { Ok(true) };
+        }
+        let Some(place) = &event.place else { return Ok(false) };
+        let head = self.head(place.run).await?;
+        if head.is_none() || place.ends <= self.now() {
+            event.place = None;
+        }
+        Ok(head.is_some_and(|head| head.stopped.is_some()))
+    }
+
+    async fn fail_event(
+        &self,
+        owner: &Owner,
+        stored: &mut StoredEvent,
+        error: AppError,
+    ) -> Result<Handled, Stop> {
+        let event = &mut stored.event;
+        (event.attempts, event.error) = (event.attempts + 1, clipped(error.to_string()));
+        let pause = RETRY.end.min(RETRY.start * 4u32.pow(u32::from(event.attempts) - 1));
+        event.not_before = later(self.now(), pause);
+        let (not_before, name) = (event.not_before, format!("{}@{}", owner.app.name, owner.name));
+        let place = event.place.as_ref().filter(|place| place.has_caller);
+        let is_first = place.map(|place| place.path.len() == 1 && !event.flow.has_effects);
+        let fate = match (&error, is_first) {
+            (AppError::Refused { .. }, Some(true)) => Fate::Ends(Err(error)),
+            (AppError::Refused { status, detail }, Some(false)) => {
+                Fate::Ends(Err(AppError::RunFailed(format!("{name} has refused with {status}: {detail}"))))
+            }
+            // No repetition helps with these.
+            (AppError::Refused { .. } | AppError::TooLarge(_) | AppError::Invalid(_), _) => Fate::Dies(error),
+            _ if ATTEMPTS_MAX <= event.attempts => Fate::Dies(error),
+            _ => Fate::Stays,
+        };
+        let (stays, dies) = (matches!(fate, Fate::Stays), matches!(fate, Fate::Dies(_)));
+        self.commit_event(owner, stored, None, fate).await?;
+        if dies {
+            self.0.stats.log(
+                self,
+                &owner.app.name,
+                &owner.name,
+                vec![format!("an event is dead: {}", stored.event.error)],
+            );
+        }
+        Ok(if stays { Handled::Later(not_before) } else { Handled::Gone })
+    }
+
+    /// Runs changes as one list. `false` if they have to run one at a time.
+    async fn run_batch(&self, keys: &[EventKey], written: TxClock) -> Result<bool, Stop> {
+        let Some(owner) = self.owner(keys[0].queue).await? else {
+            let dropped = self.commit(keys.iter().copied().map(deletion).collect(), None, soon()).await?;
+            return Ok(dropped.is_ok());
+        };
+        let pool = self.pool(&owner.app.name, Some(&owner.app.version));
+        let lease = timeout(WAIT_MAX, pool.take(Waiter::Event))
+            .await
+            .map_err(|_| Stop::Again)?
+            .map_err(Stop::Died)?;
+        let (mut events, began) = (Vec::with_capacity(keys.len()), Instant::now());
+        for key in keys {
+            let Some(stored) = self.read_event(*key, written).await? else { continue };
+            let is_small =
+                matches!(&stored.event.input, Input::Change(it) if it.value != ChangedValue::Large);
+            if !is_small || stored.event.attempts != 0 || stored.event.flow.version.is_some() {
+                return Ok(false);
+            }
+            events.push(stored);
+        }
+        let Some(first) = events.first() else { return Ok(true) };
+        let (mut scope, nothing) = (self.scope_of(&owner, &first.event)?, Draft::default());
+        if scope.version.manifest.handlers[&owner.name].batch.is_none() {
+            return Ok(false);
+        }
+        let call = self.call_for(&owner, &scope, &events).await?;
+        scope.deadline = Instant::now() + time_allowed(&scope);
+        let mut attempt = Attempt::new(self, scope, &nothing);
+        attempt.run(lease, call).await?;
+        let (draft, scope) = attempt.into_parts();
+        let others = events[1..].iter().map(StoredEvent::deletion).collect();
+        self.commit_event_with(
+            &owner,
+            &mut events[0],
+            Some((draft, &scope)),
+            Fate::Ends(Ok(Vec::new())),
+            others,
+        )
+        .await?;
+        self.0.stats.handler(&owner.app, &owner.name).record(began.elapsed(), events.len() as u64);
+        self.0.cell.give_way(0, events.len() / 8).await;
+        Ok(true)
+    }
+
+    /// What the worker gets for one event, or for several changes.
+    async fn call_for(&self, owner: &Owner, scope: &Scope, events: &[StoredEvent]) -> Result<Call, Stop> {
+        let (event, mut changes) = (&events[0].event, Vec::new());
+        let takes_lists = scope.version.manifest.handlers[&owner.name].batch.is_some();
+        for StoredEvent { event, .. } in events {
+            if let Input::Change(change) = &event.input {
+                changes.push(self.show_change(scope, change, event.time).await?);
+            }
+        }
+        let data = match &event.input {
+            Input::Data(data) => data.clone(),
+            Input::Tick(_) => json(Object::new().with("time", &event.time.0).end()),
+            Input::Change(_) if takes_lists => json(array(changes.into_iter())),
+            Input::Change(_) => json(changes.pop().unwrap_or_default()),
+        };
+        let key = event.key.clone().filter(|_| events.len() == 1);
+        Ok(Call { handler: owner.name.clone(), key, time: event.time, seed: event.seed(), data })
+    }
+
+    async fn show_change(&self, scope: &Scope, change: &RowChange, time: TxClock) -> Result<Bytes, Stop> {
+        let RowChange { table, key, value } = change;
+        scope.check(Action::Get(TableRef::Table(*table), key))?;
+        let name = scope.state.schema.name_of(*table).map_or_else(|| table.to_string(), str::to_owned);
+        let shown = Object::new().with("table", &name).key(Some(key)).with("time", &time.0);
+        let shown = match value {
+            ChangedValue::Copied(value) => shown.value(Some(value)),
+            ChangedValue::Deleted => shown.with("deleted", &true),
+            ChangedValue::Expired => shown.with("deleted", &true).with("expired", &true),
+            ChangedValue::Large => {
+                let read = match self.read(*table, key.clone(), Some(time), soon()).await {
+                    Err(RequestError::Gone { .. }) => self.read(*table, key.clone(), None, soon()).await?,
+                    read => read?,
+                };
+                match read.value.filter(|_| read.time == time) {
+                    Some(value) => shown.value(Some(&value)),
+                    None => shown.with("gone", &true),
+                }
+            }
+        };
+        Ok(shown.end())
+    }
+
+    /// Commits the fate of an event together with the effects of its handler.
+    pub(super) async fn commit_event(
+        &self,
+        owner: &Owner,
+        stored: &mut StoredEvent,
+        effects: Option<(Draft, &Scope)>,
+        fate: Fate,
+    ) -> Result<(), Stop> {
+        self.commit_event_with(owner, stored, effects, fate, Vec::new()).await
+    }
+
+    /// Like [`Apps::commit_event`], with further operations. After an error `stored` is unchanged.
+    pub(super) async fn commit_event_with(
+        &self,
+        owner: &Owner,
+        stored: &mut StoredEvent,
+        effects: Option<(Draft, &Scope)>,
+        fate: Fate,
+        mut ops: Vec<RowOp>,
+    ) -> Result<(), Stop> {
+        let (mut event, now) = (stored.event.clone(), self.now());
+        if let Input::Tick(since) = &mut event.input {
+            ops.extend(
+                since
+                    .take()
+                    .and_then(|since| self.next_tick(&owner.app, &owner.name, since, now.max(event.time))),
+            );
+        }
+        let author = effects.as_ref().and_then(|(_, scope)| scope.user.author());
+        if let Some((mut draft, scope)) = effects {
+            if scope.snapshot.is_some() && !draft.has_effects() {
+                draft.reads.clear();
+            }
+            let emits = std::mem::take(&mut draft.emits);
+            ops.extend(self.children(owner, &mut event, emits));
+            ops.extend(draft.into_ops());
+        }
+        let ending = match &fate {
+            Fate::Stays => None,
+            Fate::Sleeps(due) => {
+                event.not_before = *due;
+                ops.push(event.op(EventKey { due: *due, id: self.0.cell.random_u64(), ..stored.key }));
+                None
+            }
+            Fate::Ends(ending) => Some(ending.clone()),
+            Fate::Dies(error) => {
+                let key = EventKey { due: now, id: self.0.cell.random_u64(), ..stored.key }.in_table(DEAD);
+                ops.push(RowOp {
+                    lifetime: Some(DEAD_KEPT),
+                    ..RowOp::new(DEAD, key, WriteOp::Update(encode(&event)))
+                });
+                let (app, name) = (&owner.app.name, &owner.name);
+                Some(Err(AppError::RunFailed(format!(
+                    "{app}@{name} has failed: {error}; see skein app dead {app}"
+                ))))
+            }
+        };
+        let ended = ending.zip(event.place.as_ref());
+        ops.extend(ended.as_ref().map(|(ending, place)| place.end(ending, now)));
+        // With the event's row first, its cohort is the anchor, and no client seems to wait.
+        ops.insert(
+            0,
+            if let Fate::Stays = fate { stored.guarded(event.op(stored.key)) } else { stored.deletion() },
+        );
+        match (self.commit(ops, author, soon()).await?, &event.place) {
+            (Ok(time), place) => {
+                place.iter().for_each(|place| self.0.watchers.notify(place.run));
+                (stored.time, stored.event) = (time, event);
+                self.0.cell.give_way(0, 1).await;
+                Ok(())
+            }
+            (Err(Some(Refusal::Change { .. })), Some(place)) => {
+                self.stop_run(
+                    place,
+                    &format!("the run has more than {} events, which is its limit", place.limit),
+                )
+                .await?;
+                self.0.stats.log(
+                    self,
+                    &owner.app.name,
+                    &owner.name,
+                    vec![format!("run {} has too many events", place.run)],
+                );
+                Err(Stop::Again)
+            }
+            (Err(_), _) => Err(Stop::Again),
+        }
+    }
+
+    /// The operations that create the events that an event has emitted. They join its run, or begin
+    /// one, so that their number is limited.
+    fn children(&self, owner: &Owner, event: &mut Event, mut emits: Vec<Emitted>) -> Vec<RowOp> {
+        if emits.is_empty() {
+            return Vec::new();
+        }
+        self.0.stats.emitted(&owner.app, &owner.name, &emits);
+        let parent = (event.first.hash, event.depth);
+        let Some(place) = &event.place else { return self.begin_run(&owner.app, parent, emits, false).1 };
+        let mut ops =
+            if place.has_caller { self.detach_delayed(&owner.app, &mut emits, parent) } else { Vec::new() };
+        let (count, earlier) = (emits.len(), event.flow.emitted);
+        ops.extend(self.event_ops(emits, Some((place, earlier)), event.depth + 1, place.run.hash()));
+        ops.push(place.grow(count, self.now()));
+        event.flow.emitted += count as u32;
+        ops
+    }
+
+    /// The operations that give the delayed ones of some events a run of their own, so that no
+    /// caller waits for them.
+    pub(super) fn detach_delayed(
+        &self,
+        app: &App,
+        emits: &mut Vec<Emitted>,
+        parent: (u32, u8),
+    ) -> Vec<RowOp> {
+        let delayed: Vec<_> = emits.extract_if(.., |it| it.due.is_some()).collect();
+        if delayed.is_empty() { Vec::new() } else { self.begin_run(app, parent, delayed, false).1 }
+    }
+
+    /// The operations that begin a run below an event with this hash and depth.
+    pub(super) fn begin_run(
+        &self,
+        app: &App,
+        (hash, depth): (u32, u8),
+        emits: Vec<Emitted>,
+        has_caller: bool,
+    ) -> (RunId, Vec<RowOp>) {
+        let (run, now) = (RunId::at(self.random_u128(), hash), self.now());
+        let last = emits.iter().filter_map(|it| it.due).fold(now, TxClock::max);
+        let root = RunPlace::root(run, later(last, RunPlace::KEPT), app.version.manifest.limits.run_events);
+        let root = RunPlace { has_caller, ..root };
+        let head = RunHead { events: emits.len() as u64, app: app.name.clone(), ..RunHead::default() };
+        let mut ops = self.event_ops(emits, Some((&root, 0)), depth + 1, run.hash());
+        ops.push(root.begin(head, now));
+        (run, ops)
+    }
+
+    /// The operation that creates the first tick of a schedule after a time.
+    pub(super) fn next_tick(&self, app: &App, handler: &str, since: u32, after: TxClock) -> Option<RowOp> {
+        let due = Schedule::parse(app.version.manifest.handlers.get(handler)?.schedule.as_ref()?)
+            .ok()?
+            .next(after)?;
+        let (id, hash) = (self.0.cell.random_u64(), self.0.cell.random_u64() as u32);
+        let key = EventKey { queue: *app.queues.get(handler)?, due, id, hash };
+        Some(Event { not_before: due, ..Event::new(key, Input::Tick(Some(since)), None) }.op(key))
+    }
+}
+
+/// How long one transaction or step of an event may take.
+pub(super) fn time_allowed(scope: &Scope) -> Duration {
+    Duration::from_secs(u64::from(scope.version.manifest.limits.worker_seconds) + 5)
+}

@@ -1,0 +1,217 @@
+//! Requests between the runtimes of peers: forwarded calls, borrowed workers, and figures.
+
+use super::calls::{Called, RoutedCall};
+use super::stats::PeerFigures;
+use super::{Apps, soon};
+use crate::rules::error::AppError;
+use crate::rules::protocol::ToWorker;
+use crate::rules::status::LogLine;
+use crate::workers::{Lease, Waiter, Worker, WorkerError};
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use skein_cell::CallError;
+use skein_model::{HostId, locked};
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+
+/// How long a peer holds a request for a worker.
+const LEND_WITHIN: Duration = Duration::from_secs(1);
+/// A worker that its borrower has not used for this long is taken back.
+const LOAN_LASTS: Duration = Duration::from_secs(30);
+/// How long the figures of a peer may take.
+const FIGURES_WITHIN: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Serialize, Deserialize)]
+enum PeerRequest {
+    /// Answered by `Result<Called, AppError>`.
+    Call(Box<RoutedCall>, Duration),
+    /// The peer has external workers of an app.
+    Announce(String, HostId),
+    /// Asks for such a worker. Answered by the ID of a loan, if there is one.
+    Borrow(String),
+    /// Answered by `Result<Bytes, WorkerError>`.
+    Exchange(u64, ToWorker, Duration),
+    /// Ends a loan.
+    Return(u64),
+    /// Answered by [`PeerFigures`].
+    Figures(String),
+    /// Asks for the log of an app after a time. Answered by a list of [`LogLine`].
+    Log(String, u64),
+}
+
+/// The workers that other peers have borrowed, each with the moment of its last use.
+#[derive(Default)]
+pub(super) struct Loans(Mutex<BTreeMap<u64, (Lease, Instant)>>);
+
+impl Loans {
+    /// Takes back the workers whose borrowers have gone.
+    pub(super) fn tidy(&self) {
+        locked(&self.0).retain(|_, (_, used)| used.elapsed() < LOAN_LASTS);
+    }
+}
+
+fn encode(message: &impl Serialize) -> Bytes {
+    // Writing to memory does not fail.
+    postcard::to_stdvec(message).unwrap_or_default().into()
+}
+
+/// Answers another peer. An empty answer says that nothing was done.
+pub(super) async fn answer(apps: Option<Apps>, request: Bytes) -> Bytes {
+    let (Some(apps), Ok(request)) = (apps, postcard::from_bytes(&request)) else { return Bytes::new() };
+    if *apps.0.stopping.borrow() {
+        return Bytes::new();
+    }
+    let loans = &apps.0.loans.0;
+    let lend = |id, lease| locked(loans).insert(id, (lease, Instant::now()));
+    match request {
+        PeerRequest::Call(call, within) => encode(&apps.call_here(*call, Instant::now() + within).await),
+        PeerRequest::Announce(app, host) => {
+            apps.announced(app, host);
+            Bytes::new()
+        }
+        PeerRequest::Borrow(app) => {
+            let lease = timeout(LEND_WITHIN, apps.pool(&app, None).take(Waiter::Peer))
+                .await
+                .ok()
+                .and_then(Result::ok);
+            let id = apps.0.cell.random_u64();
+            encode(&lease.map(|lease| lend(id, lease)).map(|_| id))
+        }
+        PeerRequest::Exchange(id, message, within) => {
+            let Some((mut lease, _)) = locked(loans).remove(&id) else { return Bytes::new() };
+            let report = timeout(within, lease.exchange(message)).await;
+            lend(id, lease);
+            encode(&report.unwrap_or_else(|_| Err(WorkerError::Died("it did not answer".to_owned()))))
+        }
+        PeerRequest::Return(id) => {
+            let lease = locked(loans).remove(&id);
+            drop(lease);
+            Bytes::new()
+        }
+        PeerRequest::Figures(app) => encode(&apps.own_figures(&app)),
+        PeerRequest::Log(app, after) => encode(&apps.0.stats.lines(&app, after)),
+    }
+}
+
+impl Apps {
+    /// The error tells whether the request may have been carried out.
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        host: HostId,
+        request: &PeerRequest,
+        deadline: Instant,
+    ) -> Result<T, bool> {
+        let answer = match host == self.0.cell.host() {
+            true => Ok(boxed_answer(self.clone(), encode(request)).await),
+            false => self.0.cell.ask_apps(host, encode(request), deadline).await,
+        };
+        match answer {
+            Ok(answer) => postcard::from_bytes(&answer).map_err(|_| !answer.is_empty()),
+            Err(error) => Err(!matches!(error, CallError::NotSent { .. })),
+        }
+    }
+
+    /// Sends a request whose answer does not matter.
+    fn tell(&self, host: HostId, request: PeerRequest) {
+        let apps = self.clone();
+        self.spawn(Box::pin(async move { drop(apps.0.cell.ask_apps(host, encode(&request), soon()).await) }));
+    }
+
+    /// Has a leader run a call. The outer error tells whether it may have done so.
+    pub(super) async fn forward(
+        &self,
+        leader: HostId,
+        call: RoutedCall,
+        deadline: Instant,
+    ) -> Result<Result<Called, AppError>, bool> {
+        // Leaves time for the answer to arrive, even if it is an error.
+        let within = deadline.saturating_duration_since(Instant::now()) / 16 * 15;
+        self.ask(leader, &PeerRequest::Call(Box::new(call), within), deadline).await
+    }
+
+    /// Tells the other peers that this one has external workers of an app.
+    pub(super) fn announce(&self, app: &str) {
+        let me = self.0.cell.host();
+        for host in self.state().members.keys().filter(|host| **host != me) {
+            self.tell(*host, PeerRequest::Announce(app.to_owned(), me));
+        }
+    }
+
+    pub(super) async fn borrow(&self, host: HostId, app: &str) -> Option<Box<dyn Worker>> {
+        let loan: Option<u64> = self.ask(host, &PeerRequest::Borrow(app.to_owned()), soon()).await.ok()?;
+        let within = Duration::from_secs(
+            self.known_app(app).map_or(0, |it| it.version.manifest.limits.worker_seconds.into()),
+        );
+        Some(Box::new(BorrowedWorker { apps: self.clone(), host, loan: loan?, within, has_begun: false }))
+    }
+
+    /// Asks all members of the cell. `None` for those that do not answer.
+    async fn ask_all<T: DeserializeOwned>(&self, request: PeerRequest) -> Vec<(HostId, Option<T>)> {
+        let (request, deadline) = (&request, Instant::now() + FIGURES_WITHIN);
+        let hosts: Vec<HostId> = self.state().members.keys().copied().collect();
+        join_all(
+            hosts.into_iter().map(|host| async move { (host, self.ask(host, request, deadline).await.ok()) }),
+        )
+        .await
+    }
+
+    pub(super) async fn all_figures(&self, app: &str) -> Vec<(HostId, Option<PeerFigures>)> {
+        self.ask_all(PeerRequest::Figures(app.to_owned())).await
+    }
+
+    /// The lines that an app has logged after a time, on the peers that answer. Each peer keeps the
+    /// latest thousand.
+    pub fn log<'a>(&'a self, app: &'a str, after: u64) -> BoxFuture<'a, Result<Vec<LogLine>, AppError>> {
+        Box::pin(async move {
+            self.app(app, soon()).await?;
+            let answers = self.ask_all::<Vec<LogLine>>(PeerRequest::Log(app.to_owned(), after)).await;
+            let mut lines: Vec<LogLine> =
+                answers.into_iter().filter_map(|(_, lines)| lines).flatten().collect();
+            lines.sort_by_key(|line| line.time);
+            Ok(lines)
+        })
+    }
+}
+
+fn boxed_answer(apps: Apps, request: Bytes) -> BoxFuture<'static, Bytes> {
+    Box::pin(answer(Some(apps), request))
+}
+
+/// An external worker whose request waits at another peer.
+struct BorrowedWorker {
+    apps: Apps,
+    host: HostId,
+    loan: u64,
+    within: Duration,
+    has_begun: bool,
+}
+
+impl Worker for BorrowedWorker {
+    fn exchange(&mut self, message: ToWorker) -> BoxFuture<'_, Result<Bytes, WorkerError>> {
+        Box::pin(async move {
+            let had_begun = std::mem::replace(&mut self.has_begun, true);
+            let request = PeerRequest::Exchange(self.loan, message, self.within);
+            match self.apps.ask(self.host, &request, Instant::now() + self.within + LEND_WITHIN).await {
+                Ok(report) => report,
+                Err(false) if !had_begun => Err(WorkerError::Gone),
+                Err(_) => Err(WorkerError::Died(format!("its peer {} does not answer", self.host))),
+            }
+        })
+    }
+
+    fn is_usable(&mut self) -> bool {
+        !self.has_begun
+    }
+}
+
+impl Drop for BorrowedWorker {
+    fn drop(&mut self) {
+        if tokio::runtime::Handle::try_current().is_ok() {
+            self.apps.tell(self.host, PeerRequest::Return(self.loan));
+        }
+    }
+}

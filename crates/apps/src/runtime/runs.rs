@@ -1,0 +1,160 @@
+//! Finds out whether a run is over, and gathers its replies.
+
+use super::{Apps, value_bytes, with_prefix};
+use crate::rules::error::AppError;
+use crate::rules::rows::{Ending, RunHead, RunId, RunPlace, decode};
+use futures_util::future::BoxFuture;
+use skein_cell::ScanRequest;
+use skein_model::apps::RUNS;
+use skein_model::limits::BATCH_BYTES_MAX;
+use skein_model::{Expect, RowOp, Slice, TxClock, Value, locked};
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+/// The shortest and the longest pause between two looks at a run whose events end on other peers.
+const LOOK: std::ops::Range<Duration> = Duration::from_millis(2)..Duration::from_millis(250);
+/// The rows of a larger run are counted before they are read.
+const FEW_EVENTS: u64 = 32;
+
+/// The runs that something on this peer waits for.
+#[derive(Default)]
+pub(super) struct RunWatchers(Mutex<BTreeMap<RunId, watch::Sender<()>>>);
+
+impl RunWatchers {
+    /// Tells the watchers of a run that one of its events has ended.
+    pub(super) fn notify(&self, run: RunId) {
+        if let Some(watchers) = locked(&self.0).get(&run) {
+            watchers.send_replace(());
+        }
+    }
+
+    /// Forgets the runs without watchers.
+    pub(super) fn tidy(&self) {
+        locked(&self.0).retain(|_, watchers| !watchers.is_closed());
+    }
+}
+
+impl Apps {
+    /// The replies of a run of an app, in the order in which its events were emitted. `None` if it
+    /// is not over by `until`. With a `user`, only that user's runs are found.
+    pub fn replies<'a>(
+        &'a self,
+        app: &'a str,
+        run: RunId,
+        user: Option<&'a str>,
+        until: Instant,
+    ) -> BoxFuture<'a, Result<Option<Vec<Value>>, AppError>> {
+        Box::pin(async move {
+            self.head_of(app, run, user).await?;
+            self.await_run(run, until).await?.transpose()
+        })
+    }
+
+    /// Has the remaining events of a run dropped. Returns `false` if it is over already.
+    pub fn cancel<'a>(
+        &'a self,
+        app: &'a str,
+        run: RunId,
+        user: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<bool, AppError>> {
+        Box::pin(async move {
+            let head = self.head_of(app, run, user).await?;
+            if self.ending_of(run).await?.is_some() {
+                return Ok(false);
+            }
+            self.stop_run(&RunPlace::root(run, TxClock(head.ends), 0), "the run was cancelled")
+                .await
+                .map(|()| true)
+        })
+    }
+
+    pub(super) async fn stop_run(&self, place: &RunPlace, why: &str) -> Result<(), AppError> {
+        let stop = RowOp { expect: vec![Expect::Live], or_skip: true, ..place.stop(why, self.now()) };
+        let stopped = self.commit(vec![stop], None, super::soon()).await?;
+        self.0.watchers.notify(place.run);
+        stopped
+            .map(drop)
+            .map_err(|_| AppError::TimedOut("the run could not be stopped; try again".to_owned()))
+    }
+
+    pub(super) async fn head(&self, run: RunId) -> Result<Option<RunHead>, AppError> {
+        self.read(RUNS, run.key(&[]), None, super::soon())
+            .await?
+            .value
+            .as_ref()
+            .map(RunHead::decode)
+            .transpose()
+    }
+
+    async fn head_of(&self, app: &str, run: RunId, user: Option<&str>) -> Result<RunHead, AppError> {
+        let is_it = |head: &RunHead| head.app == app && user.is_none_or(|user| head.user == user);
+        self.head(run).await?.filter(is_it).ok_or_else(|| unknown(run))
+    }
+
+    /// What a run has come to; `None` if it is not over by `until`.
+    pub(super) async fn await_run(&self, run: RunId, until: Instant) -> Result<Option<Ending>, AppError> {
+        let mut news = locked(&self.0.watchers.0).entry(run).or_default().subscribe();
+        let mut pause = LOOK.start;
+        loop {
+            let began = Instant::now();
+            if let Some(ending) = self.ending_of(run).await? {
+                return Ok(Some(ending));
+            }
+            let now = Instant::now();
+            if until <= now {
+                return Ok(None);
+            }
+            // Looking at a large run takes a while, and leaves most of the time to its events.
+            if LOOK.start < now - began {
+                sleep_until(until.min(now + (now - began) * 3)).await;
+            }
+            let _ = timeout_at(until.min(now + pause), news.changed()).await;
+            pause = LOOK.end.min(pause * 3 / 2);
+        }
+    }
+
+    async fn ending_of(&self, run: RunId) -> Result<Option<Ending>, AppError> {
+        const SLICES: u32 = 1 << 31;
+        let Some(head) = self.head(run).await? else { return Ok(Some(Err(unknown(run)))) };
+        if let Some(why) = head.stopped {
+            return Ok(Some(Err(AppError::RunFailed(why))));
+        }
+        // The smallest slice that has the rows, so that only their cohort is asked.
+        let slice = Slice::try_from((run.hash() % SLICES, SLICES)).unwrap_or(Slice::ALL);
+        let request = ScanRequest { slice, ..with_prefix(RUNS, &run.0.to_be_bytes()) };
+        if FEW_EVENTS < head.events && self.count(request.clone(), super::soon()).await? <= head.events {
+            return Ok(None);
+        }
+        let (rows, _) = self.scan(request, (usize::MAX, BATCH_BYTES_MAX), super::soon()).await?;
+        if BATCH_BYTES_MAX < value_bytes(&rows) {
+            let why =
+                format!("the replies have more than {BATCH_BYTES_MAX} bytes; write large results to rows");
+            return Ok(Some(Err(AppError::RunFailed(why))));
+        }
+        let mut values = rows.iter().filter_map(|row| row.value.as_ref());
+        let Some(head) = values.next().filter(|_| rows[0].key == run.key(&[])) else {
+            return Ok(Some(Err(unknown(run))));
+        };
+        if rows.len() as u64 <= RunHead::decode(head)?.events {
+            return Ok(None);
+        }
+        let endings = values.map(|value| decode::<Ending>(&value.bytes)).collect::<Result<Vec<_>, _>>()?;
+        let has_others = 1 < endings.len();
+        Ok(Some(match endings.into_iter().collect::<Result<Vec<_>, _>>() {
+            // A plain refusal would say that nothing was written.
+            Err(AppError::Refused { status, detail }) if has_others => {
+                Err(AppError::RunFailed(format!("one of its handlers has refused with {status}: {detail}")))
+            }
+            ending => ending.map(|replies| replies.concat()),
+        }))
+    }
+}
+
+fn unknown(run: RunId) -> AppError {
+    AppError::NotFound(format!(
+        "there is no run {run} here; runs are kept for nine days, for the user that began them"
+    ))
+}

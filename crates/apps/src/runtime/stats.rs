@@ -1,0 +1,373 @@
+//! The figures, logs and alerts of apps.
+
+use super::attempt::Stop;
+use super::draft::Emitted;
+use super::{Apps, soon, with_prefix};
+use crate::rules::error::AppError;
+use crate::rules::manifest::sources;
+use crate::rules::protocol::clipped;
+use crate::rules::status::{AppStatus, HandlerStatus, LogLine};
+use futures_util::future::{BoxFuture, try_join_all};
+use metrics::{Counter, counter, gauge};
+use serde::{Deserialize, Serialize};
+use skein_cell::ScanRequest;
+use skein_model::apps::{App, DEAD, EventKey, QueueId};
+use skein_model::{Slice, TxClock, locked};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Rates are those of the last complete window and the present one.
+const WINDOW: Duration = Duration::from_secs(5);
+const LINES_KEPT: usize = 1000;
+/// An event that has been due for this long raises an alert.
+const STALLED_AFTER: Duration = Duration::from_secs(60);
+/// Dead events are looked for in every so many rounds of a second.
+const DEAD_EVERY: u32 = 10;
+
+/// The events of one handler in one slice.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Depth {
+    pub(super) waiting: u64,
+    /// The earliest time at which one is due.
+    pub(super) oldest: Option<TxClock>,
+}
+
+impl Depth {
+    fn plus(self, other: Depth) -> Depth {
+        Depth {
+            waiting: self.waiting + other.waiting,
+            oldest: self.oldest.into_iter().chain(other.oldest).min(),
+        }
+    }
+
+    fn overdue(self, now: TxClock) -> Duration {
+        Duration::from_micros(self.oldest.map_or(0, |due| now.0.saturating_sub(due.0)))
+    }
+}
+
+/// What a handler has done for a while. In [`PeerFigures`], the numbers are those of one second.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct Activity {
+    done: f64,
+    failed: f64,
+    /// How many took 2^(n/4) µs, by n.
+    durations: BTreeMap<u8, f64>,
+    emitted: BTreeMap<QueueId, f64>,
+}
+
+impl Activity {
+    fn add(&mut self, other: &Activity, factor: f64) {
+        (self.done, self.failed) = (self.done + other.done * factor, self.failed + other.failed * factor);
+        other
+            .durations
+            .iter()
+            .for_each(|(at, count)| *self.durations.entry(*at).or_default() += count * factor);
+        other.emitted.iter().for_each(|(to, count)| *self.emitted.entry(*to).or_default() += count * factor);
+    }
+
+    fn quantile_millis(&self, quantile: f64) -> f64 {
+        let mut below = self.durations.values().sum::<f64>() * quantile;
+        let reached = self.durations.iter().find(|(_, count)| {
+            below -= *count;
+            below <= 0.0
+        });
+        reached.map_or(0.0, |(at, _)| (f64::from(*at) / 4.0).exp2().round() / 1000.0)
+    }
+}
+
+pub(super) struct HandlerStats {
+    running: AtomicU64,
+    /// The start of the present window, that window, and the one before it.
+    windows: Mutex<(Instant, Activity, Activity)>,
+    done: Counter,
+    failed: Counter,
+}
+
+/// Counts as running until it is dropped.
+pub(super) struct Running(Arc<HandlerStats>);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.running.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl HandlerStats {
+    pub(super) fn begin(self: Arc<Self>) -> Running {
+        self.running.fetch_add(1, Ordering::Relaxed);
+        Running(self)
+    }
+
+    fn with<T>(&self, change: impl FnOnce(&mut (Instant, Activity, Activity)) -> T) -> T {
+        let (mut windows, now) = (locked(&self.windows), Instant::now());
+        if windows.0 + 2 * WINDOW <= now {
+            *windows = (now, Activity::default(), Activity::default());
+        } else if windows.0 + WINDOW <= now {
+            *windows = (windows.0 + WINDOW, Activity::default(), std::mem::take(&mut windows.1));
+        }
+        change(&mut windows)
+    }
+
+    /// Counts calls or events that have ended together.
+    pub(super) fn record(&self, took: Duration, count: u64) {
+        self.done.increment(count);
+        self.with(|(_, window, _)| {
+            window.done += count as f64;
+            *window.durations.entry(((took.as_micros() as f64).log2() * 4.0).round() as u8).or_default() +=
+                1.0;
+        });
+    }
+
+    fn each_second(&self) -> Activity {
+        self.with(|(began, window, before)| {
+            let (mut sum, seconds) = (Activity::default(), (began.elapsed() + WINDOW).as_secs_f64());
+            [window, before].iter().for_each(|it| sum.add(it, 1.0 / seconds));
+            sum
+        })
+    }
+}
+
+/// The part of one peer in the status of an app.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct PeerFigures {
+    workers: u64,
+    /// The events that wait, the number that run, and the activity.
+    handlers: BTreeMap<QueueId, (Depth, u64, Activity)>,
+}
+
+#[derive(Default)]
+pub(super) struct Stats {
+    handlers: Mutex<BTreeMap<QueueId, Arc<HandlerStats>>>,
+    depths: Mutex<Vec<(Slice, BTreeMap<QueueId, Depth>)>>,
+    /// The last reason why events of a queue could not run, and when that was.
+    obstacles: Mutex<BTreeMap<QueueId, (String, Instant)>>,
+    logs: Mutex<BTreeMap<String, VecDeque<LogLine>>>,
+}
+
+impl Stats {
+    pub(super) fn handler(&self, app: &App, name: &str) -> Arc<HandlerStats> {
+        let new = || {
+            let count = |outcome| counter!("skein_app_attempts_total", "app" => app.name.clone(), "handler" => name.to_owned(), "outcome" => outcome);
+            let windows = Mutex::new((Instant::now(), Activity::default(), Activity::default()));
+            Arc::new(HandlerStats {
+                running: AtomicU64::new(0),
+                windows,
+                done: count("done"),
+                failed: count("failed"),
+            })
+        };
+        locked(&self.handlers)
+            .entry(app.queues.get(name).copied().unwrap_or_default())
+            .or_insert_with(new)
+            .clone()
+    }
+
+    /// Counts a call or an attempt of an event, and logs its failure.
+    pub(super) fn ended(&self, apps: &Apps, app: &App, name: &str, took: Duration, error: Option<&AppError>) {
+        let stats = self.handler(app, name);
+        let Some(error) = error.filter(|it| !matches!(it, AppError::Refused { .. })) else {
+            return stats.record(took, 1);
+        };
+        stats.failed.increment(1);
+        stats.with(|(_, window, _)| window.failed += 1.0);
+        self.log(apps, &app.name, name, vec![format!("failed: {error}")]);
+    }
+
+    pub(super) fn emitted(&self, app: &App, name: &str, events: &[Emitted]) {
+        if !events.is_empty() {
+            let count = |window: &mut Activity| {
+                events.iter().for_each(|it| *window.emitted.entry(it.to.queue).or_default() += 1.0)
+            };
+            self.handler(app, name).with(|(_, window, _)| count(window));
+        }
+    }
+
+    pub(super) fn hindered(&self, queue: QueueId, stop: Stop) {
+        let why = match stop {
+            Stop::Error(error) => error.to_string(),
+            Stop::Died(why) => why,
+            Stop::Again => return,
+        };
+        locked(&self.obstacles).insert(queue, (why, Instant::now()));
+    }
+
+    pub(super) fn log(&self, apps: &Apps, app: &str, handler: &str, lines: Vec<String>) {
+        if lines.is_empty() {
+            return;
+        }
+        let (now, host, mut logs) = (apps.now().0, apps.0.cell.host().to_string(), locked(&self.logs));
+        let log = logs.entry(app.to_owned()).or_default();
+        for text in lines.into_iter().rev().take(LINES_KEPT).rev() {
+            // Each line has a time of its own, so that a reader can continue after it.
+            let time = log.back().map_or(now, |last| now.max(last.time + 1));
+            log.push_back(LogLine {
+                time,
+                host: host.clone(),
+                handler: handler.to_owned(),
+                text: clipped(text),
+            });
+            log.drain(..log.len().saturating_sub(LINES_KEPT));
+        }
+    }
+
+    pub(super) fn lines(&self, app: &str, after: u64) -> Vec<LogLine> {
+        locked(&self.logs).get(app).into_iter().flatten().filter(|line| after < line.time).cloned().collect()
+    }
+
+    pub(super) fn publish(&self, slice: Slice, update: impl FnOnce(&mut BTreeMap<QueueId, Depth>)) {
+        let mut depths = locked(&self.depths);
+        let at = depths.iter().position(|it| it.0 == slice).unwrap_or_else(|| {
+            depths.push((slice, BTreeMap::new()));
+            depths.len() - 1
+        });
+        update(&mut depths[at].1);
+    }
+
+    pub(super) fn forget(&self, slice: Slice) {
+        locked(&self.depths).retain(|it| it.0 != slice);
+    }
+
+    /// The number of a queue's events in the slice with this hash, if this peer leads it.
+    pub(super) fn waiting(&self, hash: u32, queue: QueueId) -> u64 {
+        let depths = locked(&self.depths);
+        depths.iter().find(|it| it.0.has(hash)).and_then(|it| it.1.get(&queue)).map_or(0, |it| it.waiting)
+    }
+
+    fn depth(&self, queue: QueueId) -> Depth {
+        locked(&self.depths)
+            .iter()
+            .filter_map(|it| it.1.get(&queue).copied())
+            .fold(Depth::default(), Depth::plus)
+    }
+}
+
+impl Apps {
+    pub(super) fn own_figures(&self, app: &str) -> PeerFigures {
+        let (Ok(app), stats) = (self.known_app(app), &self.0.stats) else { return PeerFigures::default() };
+        let of = |(name, queue): (&String, &QueueId)| {
+            let handler = stats.handler(&app, name);
+            (*queue, (stats.depth(*queue), handler.running.load(Ordering::Relaxed), handler.each_second()))
+        };
+        PeerFigures {
+            workers: self.0.pools.workers(&app.name) as u64,
+            handlers: app.queues.iter().map(of).collect(),
+        }
+    }
+
+    /// The present state of an app on all peers.
+    pub fn status<'a>(&'a self, app: &'a str) -> BoxFuture<'a, Result<AppStatus, AppError>> {
+        Box::pin(async move {
+            let (app, state) = (self.app(app, soon()).await?, self.state());
+            let dead = app
+                .queues
+                .values()
+                .map(|queue| self.count(with_prefix(DEAD, &queue.0.to_be_bytes()), soon()));
+            let (dead, figures) = (try_join_all(dead).await?, self.all_figures(&app.name).await);
+            let peers = || figures.iter().filter_map(|(_, it)| it.as_ref());
+            let mut handlers = BTreeMap::new();
+            for ((name, queue), dead) in app.queues.iter().zip(dead) {
+                let (mut depth, mut running, mut rates) = (Depth::default(), 0, Activity::default());
+                for (more, in_workers, activity) in peers().filter_map(|peer| peer.handlers.get(queue)) {
+                    (depth, running) = (depth.plus(*more), running + in_workers);
+                    rates.add(activity, 1.0);
+                }
+                let handler = app.version.manifest.handlers.get(name);
+                let named = |(to, rate): (&QueueId, &f64)| {
+                    state.apps.owner(*to).map(|(app, name)| (format!("{}@{name}", app.name), *rate))
+                };
+                let status = HandlerStatus {
+                    on: handler.map(sources).unwrap_or_default(),
+                    waiting: depth.waiting,
+                    running,
+                    dead,
+                    oldest_seconds: depth.overdue(self.now()).as_secs_f64(),
+                    done_per_second: rates.done,
+                    failed_per_second: rates.failed,
+                    p50_millis: rates.quantile_millis(0.5),
+                    p99_millis: rates.quantile_millis(0.99),
+                    emits_per_second: rates.emitted.iter().filter_map(named).collect(),
+                };
+                handlers
+                    .extend((handler.is_some() || 0 < dead + depth.waiting).then(|| (name.clone(), status)));
+            }
+            let missing =
+                figures.iter().filter(|(_, it)| it.is_none()).map(|(host, _)| host.to_string()).collect();
+            let workers = peers().map(|peer| peer.workers).sum();
+            Ok(AppStatus { app: app.name.clone(), version: app.version.number, workers, handlers, missing })
+        })
+    }
+
+    /// Sets metrics and alerts, and tidies up, until the runtime stops.
+    pub(super) async fn keep_watch(&self) {
+        let (mut of_cell, mut gauges) = (BTreeMap::new(), Vec::<metrics::Gauge>::new());
+        for round in 0u32.. {
+            sleep(Duration::from_secs(1)).await;
+            self.0.loans.tidy();
+            self.0.watchers.tidy();
+            if round % DEAD_EVERY == 0 {
+                of_cell = self.alerts_of_cell().await.unwrap_or(of_cell);
+            }
+            // A removed handler has no events.
+            gauges.drain(..).for_each(|gauge| gauge.set(0));
+            let (mut alerts, now) = (of_cell.clone(), self.now());
+            for (app, (name, queue)) in
+                self.state().apps.apps.values().flat_map(|app| app.queues.iter().map(move |it| (app, it)))
+            {
+                let (depth, labels) =
+                    (self.0.stats.depth(*queue), [("app", app.name.clone()), ("handler", name.clone())]);
+                let both =
+                    [gauge!("skein_events_waiting", &labels), gauge!("skein_events_oldest_seconds", &labels)];
+                both[0].set(depth.waiting as f64);
+                both[1].set(depth.overdue(now));
+                gauges.extend(both);
+                if STALLED_AFTER < depth.overdue(now) {
+                    let obstacle = locked(&self.0.stats.obstacles)
+                        .get(queue)
+                        .filter(|it| it.1.elapsed() < STALLED_AFTER)
+                        .cloned();
+                    let why = obstacle
+                        .map_or_else(|| "its workers are missing, too slow, or fail".to_owned(), |it| it.0);
+                    let detail = format!(
+                        "events have been due for more than a minute: {why}; see skein app top {}",
+                        app.name
+                    );
+                    alerts.insert(format!("{}@{name}", app.name), detail);
+                }
+            }
+            self.0.cell.set_app_alerts(alerts);
+        }
+    }
+
+    /// The alerts that concern no single peer. The leader of the first slice raises them.
+    async fn alerts_of_cell(&self) -> Result<BTreeMap<String, String>, AppError> {
+        let (mut alerts, state, mut from) = (BTreeMap::new(), self.state(), QueueId(0));
+        if !self.leads_first_slice() {
+            return Ok(alerts);
+        }
+        loop {
+            let request = ScanRequest::keys(DEAD, from.0.to_be_bytes().to_vec().into(), None);
+            let Some(row) = self.scan(request, (1, 0), soon()).await?.0.pop() else { break };
+            let Some(EventKey { queue, .. }) = EventKey::of_row(DEAD, &row.key) else { break };
+            if let Some((app, name)) = state.apps.owner(queue) {
+                let detail = format!(
+                    "events have failed for good; retry or drop them with skein app dead {}",
+                    app.name
+                );
+                alerts.insert(format!("{}@{name}, dead events", app.name), detail);
+            }
+            from = QueueId(queue.0 + 1);
+        }
+        for app in state.apps.apps.values() {
+            let tables = app.version.manifest.handlers.values().flat_map(|handler| &handler.tables);
+            for table in tables.filter(|table| state.schema.table(table).is_none()) {
+                let detail =
+                    "the table of a trigger does not exist; create it, or upload the app without the trigger";
+                alerts.insert(format!("{}, table {table}", app.name), detail.to_owned());
+            }
+        }
+        Ok(alerts)
+    }
+}

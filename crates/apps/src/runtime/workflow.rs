@@ -1,0 +1,277 @@
+//! Runs workflows. Each finished step is committed into the row of the event. A workflow that has
+//! to wait gives up its worker, and later runs again from its beginning, past the finished steps.
+
+use super::Apps;
+use super::attempt::{Attempt, Stop, failed};
+use super::draft::Emitted;
+use super::events::{Fate, Owner, StoredEvent, time_allowed};
+use crate::rules::error::AppError;
+use crate::rules::protocol::{Call, Fetch, FlowQuestion, Item, Object, array, parse_delay};
+use crate::rules::queue::Handled;
+use crate::rules::rows::{Event, encode, later, number_of};
+use crate::workers::Lease;
+use bytes::Bytes;
+use skein_model::limits::VALUE_BYTES_MAX;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The most steps of a workflow. Each one writes the results of all earlier ones again.
+const STEPS_MAX: usize = 1000;
+/// The most requests of one step.
+const FETCHES_MAX: usize = 32;
+/// The shortest and the longest time for which a workflow waits before it looks at a run again.
+const LOOK: std::ops::Range<Duration> = Duration::from_secs(1)..Duration::from_secs(60);
+const NOTHING: Bytes = Bytes::from_static(b"{}");
+
+/// The responses that the open step of a workflow has got so far.
+#[derive(Default)]
+pub(super) struct Fetches {
+    step: usize,
+    /// The digest of each request, and its response.
+    answers: Vec<(u128, Bytes)>,
+    has_news: bool,
+}
+
+impl Fetches {
+    /// Whether a response has come since the last call.
+    pub(super) fn take_news(&mut self) -> bool {
+        std::mem::take(&mut self.has_news)
+    }
+}
+
+/// Where an attempt stands among the steps.
+#[derive(Default)]
+struct Position {
+    /// The number of steps that it has passed.
+    passed: usize,
+    /// The step that it carries out, and the number of its requests.
+    open: Option<(String, usize)>,
+}
+
+/// What follows a question.
+enum Next {
+    Answer(Bytes),
+    /// The workflow has given up its worker.
+    Wait(Handled),
+}
+
+impl Apps {
+    /// Runs a workflow until it ends or has to wait. `None` if it has ended, which the caller
+    /// commits.
+    pub(super) async fn run_workflow(
+        &self,
+        owner: &Owner,
+        attempt: &mut Attempt<'_>,
+        (lease, call): (Lease, Call),
+        stored: &mut StoredEvent,
+        fetches: &mut Fetches,
+    ) -> Result<Option<Handled>, Stop> {
+        let (mut position, mut question) = (Position::default(), attempt.begin(lease, call).await?);
+        while let Some(asked) = question {
+            match self.carry_out(owner, attempt, asked, &mut position, stored, fetches).await {
+                Ok(Next::Answer(json)) => question = attempt.answer(json).await?,
+                Ok(Next::Wait(handled)) => return Ok(Some(handled)),
+                Err(stop) => {
+                    attempt.dismiss().await;
+                    return Err(stop);
+                }
+            }
+        }
+        if position.open.is_some() || attempt.draft.has_effects() {
+            return Err(failed("the workflow has ended in the middle of a step"));
+        }
+        Ok(None)
+    }
+
+    async fn carry_out(
+        &self,
+        owner: &Owner,
+        attempt: &mut Attempt<'_>,
+        question: FlowQuestion,
+        position: &mut Position,
+        stored: &mut StoredEvent,
+        fetches: &mut Fetches,
+    ) -> Result<Next, Stop> {
+        let name = match (&question, &position.open) {
+            (FlowQuestion::Done(_) | FlowQuestion::Fetch(_), Some((name, _))) => name.clone(),
+            (FlowQuestion::Done(_) | FlowQuestion::Fetch(_), None) => {
+                return Err(failed("fetch works only within a step"));
+            }
+            (_, Some((name, _))) => {
+                return Err(failed(format!("{name} has not ended, and steps do not nest")));
+            }
+            _ if attempt.draft.has_effects() => return Err(failed("a workflow writes only within a step")),
+            (FlowQuestion::Step(name), None) => format!("step {name:?}"),
+            (FlowQuestion::Sleep(_), None) => "a sleep".to_owned(),
+            (FlowQuestion::Call(item), None) => format!("a call of {:?}", item.name),
+            (FlowQuestion::Finish, None) => "its finish".to_owned(),
+        };
+        if let Some((done, answer)) = stored.event.flow.steps.get(position.passed) {
+            if *done != name {
+                return Err(failed(format!(
+                    "the workflow has come to {name} where it had {done}; it must repeat itself"
+                )));
+            }
+            position.passed += 1;
+            attempt.replies.clear();
+            return Ok(Next::Answer(answer.clone()));
+        }
+        if STEPS_MAX <= position.passed {
+            return Err(AppError::TooLarge(format!(
+                "a workflow has at most {STEPS_MAX} steps; let it emit an event"
+            ))
+            .into());
+        }
+        let mut next = stored.clone();
+        let (event, mut ops, mut fate) = (&mut next.event, Vec::new(), Fate::Stays);
+        event.flow.replies.append(&mut attempt.replies);
+        match question {
+            FlowQuestion::Step(_) => {
+                attempt.replies = event.flow.replies.split_off(stored.event.flow.replies.len());
+                // Keys that are drawn in different steps differ, also after a repetition.
+                (position.open, attempt.drawn) = (Some((name, 0)), (position.passed as u64) << 32);
+                return Ok(Next::Answer(NOTHING));
+            }
+            FlowQuestion::Fetch(item) => {
+                attempt.replies = event.flow.replies.split_off(stored.event.flow.replies.len());
+                return self.fetch(attempt, *item, position, event, fetches).await;
+            }
+            FlowQuestion::Done(mut item) => {
+                attempt.check_scans()?;
+                event
+                    .flow
+                    .steps
+                    .push((name, Object::new().with("done", &true).value(item.value()?.as_ref()).end()));
+            }
+            FlowQuestion::Sleep(delay) => {
+                fate = Fate::Sleeps(later(self.now(), parse_delay(&delay).map_err(failed)?));
+                event.flow.steps.push((name, NOTHING));
+            }
+            FlowQuestion::Call(mut item) => {
+                let (key, data) = (item.key()?, item.data()?);
+                let emits = attempt.scope.recipients(&item.name)?.into_iter();
+                let emits: Vec<_> =
+                    emits.map(|to| Emitted { to, key: key.clone(), due: None, data: data.clone() }).collect();
+                self.0.stats.emitted(&owner.app, &owner.name, &emits);
+                let (run, begin) = self.begin_run(&owner.app, (event.first.hash, event.depth), emits, true);
+                (event.flow.awaits, ops) = (Some((run, name, self.now())), begin);
+            }
+            FlowQuestion::Finish => {
+                let replies = std::mem::take(&mut event.flow.replies);
+                ops.extend(event.place.take().map(|place| place.end(&Ok(replies), self.now())));
+                event.flow.steps.push((name, NOTHING));
+            }
+        }
+        (event.attempts, event.flow.version) = (0, Some(attempt.scope.version.number));
+        let has_fetched = fetches.step == position.passed && !fetches.answers.is_empty();
+        event.flow.has_effects |= has_fetched || event.flow.awaits.is_some() || attempt.draft.has_effects();
+        check_size(event)?;
+        if let Some(place) = &stored.event.place
+            && self.head(place.run).await?.is_some_and(|head| head.stopped.is_some())
+        {
+            return Err(Stop::Again);
+        }
+        let (sleeps, awaits) = (matches!(fate, Fate::Sleeps(_)), event.flow.awaits.is_some());
+        if sleeps || awaits {
+            attempt.dismiss().await;
+        }
+        let effects = (std::mem::take(&mut attempt.draft), &attempt.scope);
+        self.commit_event_with(owner, &mut next, Some(effects), fate, ops).await?;
+        stored.event.place.iter().for_each(|place| self.0.watchers.notify(place.run));
+        (*stored, *position) = (next, Position { passed: position.passed + 1, open: None });
+        (attempt.scope.deadline, attempt.scope.snapshot) =
+            (Instant::now() + time_allowed(&attempt.scope), None);
+        Ok(match (sleeps, awaits) {
+            (true, _) => Next::Wait(Handled::Gone),
+            (_, true) => Next::Wait(Handled::Later(self.now())),
+            _ => Next::Answer(NOTHING),
+        })
+    }
+
+    /// Answers from an earlier attempt, or sends the request and has the workflow repeated.
+    async fn fetch(
+        &self,
+        attempt: &mut Attempt<'_>,
+        mut item: Item,
+        position: &mut Position,
+        event: &Event,
+        fetches: &mut Fetches,
+    ) -> Result<Next, Stop> {
+        if fetches.step != position.passed {
+            *fetches = Fetches { step: position.passed, ..Fetches::default() };
+        }
+        let Some((_, number)) = &mut position.open else { return Err(Stop::Again) };
+        *number += 1;
+        let (body, mut headers, Item { url, method, .. }) = (item.value()?, item.headers()?, item);
+        let method = method.unwrap_or_else(|| if body.is_some() { "POST" } else { "GET" }.to_owned());
+        let request =
+            number_of(&[method.as_bytes(), url.as_bytes(), body.as_ref().map_or(b"", |it| &it.bytes)]);
+        if let Some((sent, answer)) = fetches.answers.get(*number - 1) {
+            if *sent != request {
+                let why = "a step runs again after each response, and has made a different request this \
+                           time; draw random numbers and times in an earlier step";
+                return Err(AppError::Invalid(why.to_owned()).into());
+            }
+            return Ok(Next::Answer(answer.clone()));
+        }
+        if FETCHES_MAX < *number || VALUE_BYTES_MAX < fetches.answers.iter().map(|it| it.1.len()).sum() {
+            let why = format!(
+                "a step makes at most {FETCHES_MAX} requests, with {VALUE_BYTES_MAX} bytes of responses"
+            );
+            return Err(AppError::TooLarge(why).into());
+        }
+        attempt.dismiss().await;
+        if !headers.keys().any(|name| name.eq_ignore_ascii_case("idempotency-key")) {
+            headers
+                .insert("idempotency-key".into(), format!("{:032x}-{}-{number}", event.seed(), fetches.step));
+        }
+        let allowed = attempt.scope.version.manifest.fetch.clone();
+        let response = self.0.platform.fetch(Fetch { url, method, headers, body, allowed }).await;
+        let answer = response.map_or_else(|why| Object::new().with("error", &why).end(), |it| it.into_json());
+        fetches.answers.push((request, answer));
+        fetches.has_news = true;
+        Err(Stop::Again)
+    }
+
+    /// Waits a moment for the run that a workflow has called, and commits its replies. If it takes
+    /// longer, the workflow sleeps for a quarter of the time that it has waited.
+    pub(super) async fn await_callee(&self, owner: &Owner, mut stored: StoredEvent) -> Result<Handled, Stop> {
+        let Some((run, name, since)) = stored.event.flow.awaits.clone() else { return Err(Stop::Again) };
+        let waited = Duration::from_micros(self.now().0.saturating_sub(since.0));
+        let Some(ending) = self.await_run(run, Instant::now() + LOOK.start.saturating_sub(waited)).await?
+        else {
+            let due = later(self.now(), (waited / 4).clamp(LOOK.start / 4, LOOK.end));
+            return self
+                .commit_event(owner, &mut stored, None, Fate::Sleeps(due))
+                .await
+                .map(|()| Handled::Gone);
+        };
+        let failure = |error: AppError| {
+            let status = if let AppError::Refused { status, .. } = error { status } else { 500 };
+            Object::new().with("error", &error.to_string()).with("status", &status).end()
+        };
+        let replies =
+            ending.map(|replies| array(replies.iter().map(|it| Object::new().value(Some(it)).end())));
+        let answer = replies.map_or_else(failure, |replies| Object::new().raw("replies", &replies).end());
+        stored.event.flow.awaits = None;
+        stored.event.flow.steps.push((name, answer));
+        if let (Err(error), Some((_, answer))) =
+            (check_size(&stored.event), stored.event.flow.steps.last_mut())
+        {
+            *answer = failure(error);
+        }
+        self.commit_event(owner, &mut stored, None, Fate::Stays).await?;
+        Err(Stop::Again)
+    }
+}
+
+/// Refuses an event whose row would have no room for a failure.
+fn check_size(event: &Event) -> Result<(), AppError> {
+    const BYTES_MAX: usize = VALUE_BYTES_MAX - (16 << 10);
+    if BYTES_MAX < encode(event).bytes.len() {
+        let why =
+            format!("the data of a workflow and the results of its steps have at most {BYTES_MAX} bytes");
+        return Err(AppError::TooLarge(why));
+    }
+    Ok(())
+}

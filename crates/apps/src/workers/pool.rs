@@ -1,0 +1,227 @@
+//! The free workers of one app, and the calls and events that wait for them.
+
+use super::{Worker, WorkerError};
+use crate::rules::protocol::{STOP, ToWorker};
+use bytes::Bytes;
+use skein_model::locked;
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, timeout};
+
+/// How long a built-in worker may take to abandon a call.
+const STOPS_WITHIN: Duration = Duration::from_secs(1);
+
+/// Where a worker comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WorkerKind {
+    /// A process of this peer.
+    BuiltIn,
+    /// A request to this peer. It takes one call.
+    External,
+    /// A request to another peer, which wants it back unless it is used at once.
+    Borrowed,
+}
+
+/// What waits for a worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Waiter {
+    Call,
+    Event,
+    Peer,
+}
+
+/// The order in which waiters get workers. Calls get more, because their clients wait.
+const TURNS: [Waiter; 5] = [Waiter::Call, Waiter::Event, Waiter::Call, Waiter::Peer, Waiter::Call];
+
+/// A worker that counts for its pool until it is dropped.
+struct Member {
+    worker: Box<dyn Worker>,
+    kind: WorkerKind,
+    counts: Arc<Counts>,
+}
+
+#[derive(Default)]
+struct Counts {
+    /// The workers of this peer, free or not.
+    workers: AtomicUsize,
+    /// Whether no further worker can be had, so that waiters need not ask for one.
+    is_full: AtomicBool,
+    /// Whether an external worker has come since this was last reset.
+    was_offered: AtomicBool,
+    wanted: Notify,
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.counts.workers.fetch_sub(usize::from(self.kind != WorkerKind::Borrowed), Ordering::Relaxed);
+        if self.kind == WorkerKind::BuiltIn {
+            self.counts.wanted.notify_one();
+        }
+    }
+}
+
+#[derive(Default)]
+struct PoolState {
+    /// The free workers, each with the moment since when. The last one is used first, so that
+    /// needless ones stay free until they are ended.
+    free: Vec<(Member, Instant)>,
+    waiting: [VecDeque<oneshot::Sender<Result<Lease, String>>>; 3],
+    turn: usize,
+}
+
+/// The workers that have one version of an app's code, or the external ones of an app.
+#[derive(Default)]
+pub(crate) struct Pool {
+    state: Mutex<PoolState>,
+    counts: Arc<Counts>,
+}
+
+impl Pool {
+    /// Adds a new worker.
+    pub(crate) fn add(self: &Arc<Pool>, worker: Box<dyn Worker>, kind: WorkerKind) {
+        self.counts.workers.fetch_add(usize::from(kind != WorkerKind::Borrowed), Ordering::Relaxed);
+        self.counts.was_offered.fetch_or(kind == WorkerKind::External, Ordering::Relaxed);
+        self.give(Member { worker, kind, counts: self.counts.clone() });
+    }
+
+    fn give(self: &Arc<Pool>, mut member: Member) {
+        let (mut state, is_borrowed) = (locked(&self.state), member.kind == WorkerKind::Borrowed);
+        for _ in TURNS {
+            state.turn = (state.turn + 1) % TURNS.len();
+            let class = TURNS[state.turn];
+            while !(is_borrowed && class == Waiter::Peer)
+                && let Some(waiter) = state.waiting[class as usize].pop_front()
+            {
+                let Err(Ok(mut unwanted)) = waiter.send(Ok(self.lease(member))) else { return };
+                let Some(back) = unwanted.member.take() else { return };
+                member = back;
+            }
+        }
+        if !is_borrowed {
+            state.free.push((member, Instant::now()));
+        }
+    }
+
+    fn lease(self: &Arc<Pool>, member: Member) -> Lease {
+        Lease { pool: self.clone(), member: Some(member), is_in_call: false }
+    }
+
+    fn take_free(self: &Arc<Pool>, state: &mut PoolState) -> Option<Lease> {
+        loop {
+            let (mut member, _) = state.free.pop()?;
+            if member.worker.is_usable() {
+                return Some(self.lease(member));
+            }
+        }
+    }
+
+    /// A worker, if one is free.
+    pub(crate) fn try_take(self: &Arc<Pool>) -> Option<Lease> {
+        self.take_free(&mut locked(&self.state))
+    }
+
+    /// Waits for a worker. Fails if none can be started.
+    pub(crate) async fn take(self: &Arc<Pool>, class: Waiter) -> Result<Lease, String> {
+        let (sender, receiver) = oneshot::channel();
+        {
+            let mut state = locked(&self.state);
+            if let Some(lease) = self.take_free(&mut state) {
+                return Ok(lease);
+            }
+            state.waiting[class as usize].push_back(sender);
+        }
+        if !self.counts.is_full.load(Ordering::Relaxed) {
+            self.wake();
+        }
+        receiver.await.unwrap_or_else(|_| Err("the peer is stopping".to_owned()))
+    }
+
+    /// Ends the wait in [`Pool::woken`].
+    pub(crate) fn wake(&self) {
+        self.counts.wanted.notify_one();
+    }
+
+    /// Waits until the pool may need another worker. If it `is_full`, only a lost worker counts.
+    pub(crate) async fn woken(&self, is_full: bool) {
+        self.counts.is_full.store(is_full, Ordering::Relaxed);
+        self.counts.wanted.notified().await;
+    }
+
+    /// Whether a call or an event of this peer waits.
+    pub(crate) fn is_wanted(&self) -> bool {
+        let state = locked(&self.state);
+        state.waiting[..Waiter::Peer as usize].iter().flatten().any(|waiter| !waiter.is_closed())
+    }
+
+    /// Tells all waiters why no worker can be started.
+    pub(crate) fn fail(&self, why: &str) {
+        let waiting = std::mem::take(&mut locked(&self.state).waiting);
+        waiting.into_iter().flatten().for_each(|waiter| drop(waiter.send(Err(why.to_owned()))));
+    }
+
+    /// The number of this peer's workers, free or not.
+    pub(crate) fn workers(&self) -> usize {
+        self.counts.workers.load(Ordering::Relaxed)
+    }
+
+    /// Whether an external worker has come since the last call.
+    pub(crate) fn take_offered(&self) -> bool {
+        self.counts.was_offered.swap(false, Ordering::Relaxed)
+    }
+
+    /// Ends the workers that have gone or were free for this long, and forgets waiters that have
+    /// given up.
+    pub(crate) fn tidy(&self, free_for: Duration) {
+        let mut state = locked(&self.state);
+        state.free.retain_mut(|(member, since)| member.worker.is_usable() && since.elapsed() < free_for);
+        state.waiting.iter_mut().for_each(|waiting| waiting.retain(|waiter| !waiter.is_closed()));
+    }
+}
+
+/// The sole use of a worker. Dropping it returns the worker, or ends it in the middle of a call.
+pub(crate) struct Lease {
+    pool: Arc<Pool>,
+    member: Option<Member>,
+    is_in_call: bool,
+}
+
+impl Lease {
+    pub(crate) fn is_from(&self, pool: &Arc<Pool>) -> bool {
+        Arc::ptr_eq(&self.pool, pool)
+    }
+
+    /// Sends a message, and waits for the next report.
+    pub(crate) async fn exchange(&mut self, message: ToWorker) -> Result<Bytes, WorkerError> {
+        self.is_in_call = true;
+        self.member.as_mut().ok_or(WorkerError::Gone)?.worker.exchange(message).await
+    }
+
+    /// Returns the worker after its last report.
+    pub(crate) fn release(mut self) {
+        self.is_in_call = false;
+    }
+
+    /// Ends the attempt of a worker that waits for an answer.
+    pub(crate) async fn dismiss(mut self) {
+        // An external worker learns of it when it is dropped.
+        if self.member.as_ref().is_some_and(|it| it.kind == WorkerKind::BuiltIn)
+            && let Ok(Ok(report)) = timeout(STOPS_WITHIN, self.exchange(ToWorker::Answer(STOP))).await
+            && *report == *b"{}"
+        {
+            self.release();
+        }
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        if let Some(mut member) = self.member.take().filter(|_| !self.is_in_call)
+            && member.worker.is_usable()
+        {
+            self.pool.give(member);
+        }
+    }
+}

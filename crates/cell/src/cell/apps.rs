@@ -1,0 +1,98 @@
+//! What the runtime of apps needs from a peer, besides rows. The crate `skein-apps` has the rest.
+
+use crate::catalog::{CatalogError, Command};
+use crate::cell::Cell;
+use crate::rules::alerts::AlertKind;
+use crate::rules::wire::service;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use skein_cohort::{EventArrivals, RequestError};
+use skein_model::apps::{AppChange, AppState};
+use skein_model::{GroupId, HostId, Slice, TxClock};
+use skein_transport::CallError;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// Rows of a cohort that this peer leads. Another term or another number of slices gives another
+/// value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LedSlice {
+    /// The rows.
+    pub slice: Slice,
+    group: GroupId,
+    term: u64,
+}
+
+impl Cell {
+    /// The apps, as far as this peer knows.
+    pub fn apps(&self) -> Arc<AppState> {
+        self.peer.catalog_state().apps.clone()
+    }
+
+    /// Changes the apps. Returns when the peers that can be reached know of it.
+    pub fn change_apps(
+        &self,
+        change: AppChange,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), CatalogError>> {
+        Box::pin(async move {
+            let outcome =
+                self.peer.catalog.change_for(self.requester(), Command::Apps(change), deadline).await?;
+            self.catch_up(outcome, deadline).await;
+            Ok(())
+        })
+    }
+
+    /// The slices of all cohorts.
+    pub async fn slices(&self, deadline: Instant) -> Result<Vec<Slice>, RequestError> {
+        let routes = self.peer.router.routes(deadline).await?;
+        (0..routes.len()).map(|part| Ok(routes.place(part)?.slice)).collect()
+    }
+
+    /// The slices that this peer leads.
+    pub fn led_slices(&self) -> Vec<LedSlice> {
+        let routes = self.peer.routes.borrow().clone();
+        let led = |part| {
+            let role = Some(*routes.local(part)?.leader().borrow()).filter(|role| role.leading)?;
+            let place = routes.place(part).ok()?;
+            Some(LedSlice { slice: place.slice, group: place.group, term: role.term })
+        };
+        (0..routes.len()).filter_map(led).collect()
+    }
+
+    /// The events that are written to a slice from now on. `None` if its replica has gone.
+    pub fn event_arrivals(&self, led: LedSlice) -> Option<EventArrivals> {
+        Some(self.peer.router.replica(led.group)?.event_arrivals(led.slice))
+    }
+
+    /// The wall clock. Unlike [`Cell::now`], which on a follower is seconds ahead, it suits timers.
+    pub fn wall(&self) -> TxClock {
+        TxClock(self.peer.wall())
+    }
+
+    /// A random number. It is not fit for secrets.
+    pub fn random_u64(&self) -> u64 {
+        self.peer.random_u64()
+    }
+
+    /// Replaces this peer's alerts about apps. The map has the details by subject.
+    pub fn set_app_alerts(&self, alerts: BTreeMap<String, String>) {
+        self.peer.alerts.set(AlertKind::AppStalled, alerts);
+    }
+
+    /// Like [`Cell::answer_servers`], for [`Cell::ask_apps`].
+    pub fn answer_apps(&self, answer: impl Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync + 'static) {
+        let _ = self.peer.apps.set(Box::new(answer));
+    }
+
+    /// Sends a request to the runtime of apps on another peer, which defines its form.
+    pub fn ask_apps(
+        &self,
+        host: HostId,
+        body: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Bytes, CallError>> {
+        Box::pin(self.peer.client.request(host, service::APPS, body, deadline))
+    }
+}

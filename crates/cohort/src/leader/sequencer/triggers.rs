@@ -1,0 +1,56 @@
+//! Adds the events of triggers to the writes that fire them.
+
+use crate::rules::entry::Write;
+use skein_model::apps::{ChangedValue, EVENTS, QueueId, RowChange};
+use skein_model::{Expect, Origin, RowOp, TableState, TxClock, Value, VersionInfo, WriteOp};
+
+/// An operation whose table has a trigger.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Fired {
+    /// The position of the operation in its transaction.
+    position: usize,
+    queue: QueueId,
+    /// The most bytes that the event adds to an entry.
+    pub(super) bytes: usize,
+}
+
+impl Fired {
+    /// The triggers that an operation fires, if it takes place. A copy from another cell fires
+    /// none, because it has done so in the cell of its client.
+    pub(crate) fn by(position: usize, op: &RowOp, state: &TableState) -> impl Iterator<Item = Fired> {
+        const OVERHEAD_BYTES: usize = 400;
+        let fires = op.op.writes() && (Origin::is_local(op.origin) || expires(op));
+        let value = match &op.op {
+            WriteOp::Create(value) | WriteOp::Update(value) => value.bytes.len(),
+            WriteOp::Change(_) => usize::MAX,
+            WriteOp::Delete | WriteOp::Hold => 0,
+        };
+        let bytes = OVERHEAD_BYTES + op.key.len() + value.min(RowChange::COPIED_BYTES_MAX);
+        state.triggers().filter(move |_| fires).map(move |queue| Fired { position, queue, bytes })
+    }
+}
+
+fn expires(op: &RowOp) -> bool {
+    matches!(op.expect[..], [Expect::Expired(_)])
+}
+
+/// The events of a transaction. `written` tells what an operation writes: `None` if it is skipped.
+pub(super) fn events<'a>(
+    fired: &'a [Fired],
+    ops: &'a [RowOp],
+    time: TxClock,
+    written: impl Fn(usize) -> Option<Option<&'a Value>> + 'a,
+) -> impl Iterator<Item = Write> + 'a {
+    fired.iter().filter_map(move |Fired { position, queue, .. }| {
+        let op = ops.get(*position)?;
+        let value = match written(*position)? {
+            None if expires(op) => ChangedValue::Expired,
+            None => ChangedValue::Deleted,
+            Some(value) if RowChange::COPIED_BYTES_MAX < value.bytes.len() => ChangedValue::Large,
+            Some(value) => ChangedValue::Copied(value.clone()),
+        };
+        let (key, value) =
+            RowChange { table: op.table, key: op.key.clone(), value }.event(*queue, time, *position);
+        Some(Write { table: EVENTS, key, value: Some(value), info: VersionInfo::default() })
+    })
+}

@@ -1,0 +1,48 @@
+//! Tells the dispatchers on this peer of new events, so that they need not search for them.
+
+use crate::rules::entry::Write;
+use skein_model::apps::{EVENTS, EventKey};
+use skein_model::{Slice, TxClock, locked};
+use std::sync::Mutex;
+use tokio::sync::mpsc;
+
+/// A listener that is further behind is dropped, and has to read the table again.
+const UNREAD_MAX: usize = 64 << 10;
+
+/// The keys of events as they are written, with the times of the writes. It is closed as soon as
+/// one is left out.
+pub type EventArrivals = mpsc::Receiver<(EventKey, TxClock)>;
+
+type Listener = (Slice, mpsc::Sender<(EventKey, TxClock)>);
+
+/// The listeners of one replica.
+#[derive(Default)]
+pub(crate) struct Arrivals(Mutex<Vec<Listener>>);
+
+impl Arrivals {
+    pub(crate) fn listen(&self, slice: Slice) -> EventArrivals {
+        let (sender, receiver) = mpsc::channel(UNREAD_MAX);
+        let mut listeners = locked(&self.0);
+        listeners.retain(|(_, it)| !it.is_closed());
+        listeners.push((slice, sender));
+        receiver
+    }
+
+    /// Announces the events among applied writes.
+    pub(crate) fn announce<'a>(&self, commits: impl Iterator<Item = (TxClock, &'a [Write])>) {
+        let mut listeners = locked(&self.0);
+        if listeners.is_empty() {
+            return;
+        }
+        let mut events = Vec::new();
+        for (time, writes) in commits {
+            let written = writes.iter().filter(|it| it.table == EVENTS && it.value.is_some());
+            events.extend(written.filter_map(|it| Some((EventKey::of_row(EVENTS, &it.key)?, time))));
+        }
+        events.sort_by_key(|(_, time)| *time);
+        listeners.retain(|(slice, listener)| {
+            let mut own = events.iter().filter(|(key, _)| slice.has(key.hash));
+            own.all(|event| listener.try_send(*event).is_ok())
+        });
+    }
+}

@@ -1,0 +1,324 @@
+//! What the catalog knows about apps. `docs/internals/apps.md` tells how they run.
+
+mod event;
+
+pub use event::{ChangedValue, EventKey, RowChange};
+
+use crate::table_events::MARKERS;
+use crate::{Marker, RowOp, Schema, Slice, TableId, TxClock, WriteOp};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The events that wait for their handlers, by [`EventKey`].
+pub const EVENTS: TableId = TableId(MARKERS.0 + 11);
+/// The records of runs, with their replies.
+pub const RUNS: TableId = TableId(MARKERS.0 + 12);
+/// The events that have failed for good.
+pub const DEAD: TableId = TableId(MARKERS.0 + 13);
+/// The code of apps, and a copy of the [`AppState`] for backups.
+pub const CODE: TableId = TableId(MARKERS.0 + 14);
+/// All tables of apps, in ascending order.
+pub const APP_TABLES: [TableId; 4] = [EVENTS, RUNS, DEAD, CODE];
+/// The key in [`CODE`] of the copy of the [`AppState`].
+pub const STATE_KEY: &[u8] = b"apps";
+
+/// The most apps of a cell.
+const APPS_MAX: usize = 256;
+/// The most names that the handlers of one app ever have.
+const QUEUES_MAX: usize = 1024;
+/// How many versions of an app are kept.
+const VERSIONS_KEPT: usize = 10;
+
+/// Names the events of one handler. No ID is used twice.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct QueueId(pub u32);
+
+/// What an app says about itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// The table whose rows the keys of calls name.
+    pub table: Option<String>,
+    /// The handlers by name.
+    pub handlers: BTreeMap<String, Handler>,
+    /// The hosts that its workflows may fetch from.
+    pub fetch: Vec<String>,
+    /// Its limits.
+    pub limits: AppLimits,
+}
+
+/// One function of an app, and what starts it besides calls.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Handler {
+    /// Whether it is a workflow, and not one transaction.
+    pub is_workflow: bool,
+    /// The events that it listens to, as `app@name`.
+    pub events: BTreeSet<String>,
+    /// The tables whose writes trigger it.
+    pub tables: BTreeSet<String>,
+    /// If present, it gets lists of up to this many changes.
+    pub batch: Option<u16>,
+    /// The text of its schedule.
+    pub schedule: Option<String>,
+}
+
+/// The limits that an app can set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default, deny_unknown_fields)]
+pub struct AppLimits {
+    /// The processor time of a transaction in a built-in worker.
+    pub cpu_millis: u32,
+    /// The memory of a built-in worker.
+    pub memory_bytes: u64,
+    /// How long an external worker may be silent during an event.
+    pub worker_seconds: u32,
+    /// The most events of one run.
+    pub run_events: u32,
+    /// Clients cannot add events for a handler while this many wait in the cohort.
+    pub waiting_events: u32,
+}
+
+impl Default for AppLimits {
+    fn default() -> AppLimits {
+        AppLimits {
+            cpu_millis: 1000,
+            memory_bytes: 64 << 20,
+            worker_seconds: 60,
+            run_events: 1_000_000,
+            waiting_events: 1_000_000,
+        }
+    }
+}
+
+/// Uploaded code.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Code {
+    /// Names its row in [`CODE`]. Each upload has a new ID, so deleting old code harms no upload.
+    pub id: u64,
+    /// The SHA-256 of the code.
+    pub digest: [u8; 32],
+}
+
+/// One upload.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AppVersion {
+    /// Counts the uploads and rollbacks of the app, from 1.
+    pub number: u64,
+    /// `None` if external workers run the handlers.
+    pub code: Option<Code>,
+    /// What the app says about itself.
+    pub manifest: Manifest,
+    /// When it was put in force.
+    pub time: TxClock,
+}
+
+/// An app.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct App {
+    /// Its name, which is also that of its user.
+    pub name: String,
+    /// The version in force.
+    pub version: Arc<AppVersion>,
+    /// Some earlier versions, the oldest first.
+    pub earlier: Vec<Arc<AppVersion>>,
+    /// The queues of all handlers that it has or had.
+    pub queues: BTreeMap<String, QueueId>,
+    /// For each handler with a schedule, the [`AppState::version`] that brought the schedule.
+    pub schedules: BTreeMap<String, u32>,
+}
+
+impl App {
+    /// All versions that are kept, the oldest first.
+    pub fn versions(&self) -> impl DoubleEndedIterator<Item = &Arc<AppVersion>> {
+        self.earlier.iter().chain([&self.version])
+    }
+}
+
+/// Whether the writes of a table become events of a queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trigger {
+    /// The table.
+    pub table: TableId,
+    /// The queue.
+    pub queue: QueueId,
+    /// `false` for a trigger that was removed.
+    pub is_on: bool,
+    /// The [`AppState::version`] of the last change.
+    pub since: u32,
+}
+
+/// The apps of a cell.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AppState {
+    /// Rises with each change. Zero if the cell never had an app.
+    pub version: u32,
+    /// The cohorts have the triggers and the schedules of this version.
+    pub settled: u32,
+    /// The apps by name.
+    pub apps: BTreeMap<String, Arc<App>>,
+    /// All triggers, with removed ones that some cohort may still have.
+    pub triggers: Vec<Trigger>,
+    queues: u32,
+}
+
+/// A change of the [`AppState`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AppChange {
+    /// Puts a version in force, if its number follows that of the present one.
+    Put(String, AppVersion),
+    /// Removes an app. Its events are dropped when they are due.
+    Remove(String),
+    /// The cohorts have the triggers and the schedules of this version.
+    Settled(u32),
+    /// Gives a restored cell its apps.
+    Restored(AppState),
+}
+
+impl AppState {
+    /// The app and the name of the handler that have a queue.
+    pub fn owner(&self, queue: QueueId) -> Option<(&Arc<App>, &str)> {
+        self.apps.values().find_map(|app| Some((app, &app.queues.iter().find(|it| *it.1 == queue)?.0[..])))
+    }
+
+    /// The operations that tell the cohorts of these slices of the triggers that are not settled.
+    pub fn markers(&self, slices: &[Slice]) -> Vec<RowOp> {
+        let triggers = self.triggers.iter().filter(|it| self.settled < it.since);
+        let markers = triggers.flat_map(|it| slices.iter().map(move |slice| Marker::of_trigger(it, *slice)));
+        markers.map(|it| RowOp::new(MARKERS, it.key(), WriteOp::Update(Marker::value()))).collect()
+    }
+
+    /// Applies a change. The error is for the user; the state is then of no use.
+    pub fn change(&mut self, change: &AppChange, schema: &Schema) -> Result<(), String> {
+        match change {
+            AppChange::Put(name, version) => self.put(name, version, schema)?,
+            AppChange::Remove(name) => {
+                self.apps.remove(name).ok_or_else(|| format!("there is no app {name}"))?;
+            }
+            AppChange::Settled(version) => {
+                self.settled = self.settled.max(*version);
+                self.triggers.retain(|it| it.is_on || *version < it.since);
+                return Ok(());
+            }
+            AppChange::Restored(state) => *self = AppState { settled: 0, ..state.clone() },
+        }
+        self.version += 1;
+        self.bind_triggers(schema, self.version);
+        Ok(())
+    }
+
+    /// Moves the triggers to the tables that have their names in a new schema.
+    pub fn follow(&mut self, schema: &Schema) {
+        self.version += u32::from(self.bind_triggers(schema, self.version + 1));
+    }
+
+    fn put(&mut self, name: &str, version: &AppVersion, schema: &Schema) -> Result<(), String> {
+        let handlers = &version.manifest.handlers;
+        for table in handlers.values().flat_map(|it| &it.tables).chain(&version.manifest.table) {
+            let found = schema.table(table);
+            let found =
+                found.ok_or_else(|| format!("there is no table {table}; skein table create makes it"))?;
+            if found.memory.is_some() {
+                return Err(format!("table {table} is kept in memory, so it takes no part in transactions"));
+            }
+        }
+        let before = self.apps.remove(name);
+        if APPS_MAX <= self.apps.len() {
+            return Err(format!("a cell can have {APPS_MAX} apps at most; remove one first"));
+        }
+        let before = before.as_deref();
+        let earlier: Vec<_> = before.into_iter().flat_map(App::versions).cloned().collect();
+        let earlier = earlier[earlier.len().saturating_sub(VERSIONS_KEPT - 1)..].to_vec();
+        let (mut queues, mut schedules) =
+            (before.map(|it| it.queues.clone()).unwrap_or_default(), BTreeMap::new());
+        for (name, handler) in handlers {
+            queues.entry(name.clone()).or_insert_with(|| {
+                self.queues += 1;
+                QueueId(self.queues)
+            });
+            let schedule =
+                |app: &App| app.version.manifest.handlers.get(name).and_then(|it| it.schedule.clone());
+            let kept =
+                before.filter(|it| schedule(it) == handler.schedule).and_then(|it| it.schedules.get(name));
+            let since = kept.copied().unwrap_or(self.version + 1);
+            schedules.extend(handler.schedule.as_ref().map(|_| (name.clone(), since)));
+        }
+        if QUEUES_MAX < queues.len() {
+            return Err(format!(
+                "the handlers of {name} have had more than {QUEUES_MAX} names; remove the app first"
+            ));
+        }
+        let app =
+            App { name: name.to_owned(), version: Arc::new(version.clone()), earlier, queues, schedules };
+        self.apps.insert(name.to_owned(), Arc::new(app));
+        Ok(())
+    }
+
+    /// Returns whether any trigger has changed.
+    fn bind_triggers(&mut self, schema: &Schema, since: u32) -> bool {
+        let mut wanted = BTreeSet::new();
+        for app in self.apps.values() {
+            for (name, handler) in &app.version.manifest.handlers {
+                let tables = handler.tables.iter().filter_map(|table| schema.table(table));
+                wanted.extend(tables.filter_map(|table| Some((table.id, *app.queues.get(name)?))));
+            }
+        }
+        let before = self.triggers.clone();
+        for trigger in &mut self.triggers {
+            let is_on = wanted.remove(&(trigger.table, trigger.queue));
+            if is_on != trigger.is_on {
+                (trigger.is_on, trigger.since) = (is_on, since);
+            }
+        }
+        self.triggers.extend(wanted.into_iter().map(|(table, queue)| Trigger {
+            table,
+            queue,
+            is_on: true,
+            since,
+        }));
+        self.triggers != before
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(number: u64, tables: &[&str], schedule: Option<&str>) -> AppChange {
+        let tables = tables.iter().map(|it| it.to_string()).collect();
+        let handler = Handler { tables, schedule: schedule.map(Into::into), ..Handler::default() };
+        let (handlers, limits) = ([("ship".into(), handler)].into(), AppLimits::default());
+        let manifest = Manifest { table: None, handlers, fetch: Vec::new(), limits };
+        AppChange::Put("shop".into(), AppVersion { number, code: None, manifest, time: TxClock::ZERO })
+    }
+
+    fn triggers(state: &AppState) -> Vec<(u64, bool, u32)> {
+        state.triggers.iter().map(|it| (it.table.0, it.is_on, it.since)).collect()
+    }
+
+    #[test]
+    fn a_trigger_follows_the_name_of_its_table_and_stays_listed_until_the_cohorts_have_dropped_it() {
+        let schema = |id| Schema::parse(&format!("table orders {{ id: {id}; }};")).unwrap();
+        let mut state = AppState::default();
+        assert!(state.clone().change(&put(1, &["other"], None), &schema(1)).is_err());
+        state.change(&put(1, &["orders"], None), &schema(1)).unwrap();
+        state.follow(&schema(1));
+        assert_eq!((state.version, triggers(&state)), (1, vec![(1, true, 1)]));
+        state.follow(&schema(2));
+        state.change(&AppChange::Settled(1), &schema(2)).unwrap();
+        assert_eq!((state.version, triggers(&state)), (2, vec![(1, false, 2), (2, true, 2)]));
+        state.change(&AppChange::Settled(2), &schema(2)).unwrap();
+        assert_eq!(triggers(&state), [(2, true, 2)]);
+    }
+
+    #[test]
+    fn an_upload_keeps_the_queue_of_a_handler_and_its_unchanged_schedule() {
+        let mut state = AppState::default();
+        let mut upload = |number, schedule| {
+            state.change(&put(number, &[], Some(schedule)), &Schema::default()).unwrap();
+            let app = &state.apps["shop"];
+            (app.queues["ship"].0, app.schedules["ship"], app.versions().count())
+        };
+        assert_eq!([upload(1, "every 1h"), upload(2, "every 1h")], [(1, 1, 1), (1, 1, 2)]);
+        assert_eq!((3..20).map(|number| upload(number, "every 2h")).last(), Some((1, 3, VERSIONS_KEPT)));
+    }
+}

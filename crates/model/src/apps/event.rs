@@ -1,0 +1,108 @@
+//! The rows of events, as far as a cohort has to know them.
+
+use super::{EVENTS, QueueId};
+use crate::anchor::place;
+use crate::{ContentType, TableId, TxClock, Value, row_hash};
+use bytes::{Buf, BufMut, Bytes};
+use serde::{Deserialize, Serialize};
+
+/// Names an event. The order is that in which a queue hands its events out.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct EventKey {
+    /// The queue.
+    pub queue: QueueId,
+    /// The event does not run before this time.
+    pub due: TxClock,
+    /// Tells apart the events of one time.
+    pub id: u64,
+    /// The [`row_hash`] of the event, which equals that of the row that it is about.
+    pub hash: u32,
+}
+
+impl EventKey {
+    /// The least key of a queue.
+    pub fn first_of(queue: QueueId) -> EventKey {
+        EventKey { queue, ..EventKey::default() }
+    }
+
+    /// The start of the row's key, from which a scan finds this event and all later ones.
+    pub fn prefix(&self) -> Vec<u8> {
+        let mut key = Vec::with_capacity(24);
+        key.put_u32(self.queue.0);
+        key.put_u64(self.due.0);
+        key.put_u64(self.id);
+        key
+    }
+
+    /// `| queue u32 be | due u64 be | id u64 be | placement |`
+    pub fn in_table(&self, table: TableId) -> Bytes {
+        place(table, self.prefix(), self.hash)
+    }
+
+    /// The inverse of [`EventKey::in_table`].
+    pub fn of_row(table: TableId, key: &[u8]) -> Option<EventKey> {
+        let mut rest = key;
+        let (queue, due) = (QueueId(rest.try_get_u32().ok()?), TxClock(rest.try_get_u64().ok()?));
+        Some(EventKey { queue, due, id: rest.try_get_u64().ok()?, hash: row_hash(table, key) })
+    }
+}
+
+/// A write that has fired a trigger. Its time is that of the event's first version.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RowChange {
+    /// The row's table.
+    pub table: TableId,
+    /// The row's key.
+    pub key: Bytes,
+    /// What was written.
+    pub value: ChangedValue,
+}
+
+/// What a write has made of a row.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ChangedValue {
+    /// It was deleted.
+    Deleted,
+    /// It was deleted because it had expired.
+    Expired,
+    /// It has this value.
+    Copied(Value),
+    /// It has a value that is too large to copy. The history of the row has it.
+    Large,
+}
+
+impl RowChange {
+    /// The longest value that an event copies, in bytes.
+    pub const COPIED_BYTES_MAX: usize = 16 << 10;
+    /// The first byte of an event that a cohort has written. Other events have another one.
+    const TAG: u8 = 0;
+
+    /// The key and the value of the event in [`EVENTS`]. `position` is that of the write in its
+    /// transaction. `time` is after all earlier writes of the row, and not after this one.
+    pub fn event(&self, queue: QueueId, time: TxClock, position: usize) -> (Bytes, Value) {
+        let key = EventKey { queue, due: time, id: position as u64, hash: row_hash(self.table, &self.key) };
+        // Writing to memory does not fail.
+        let bytes = postcard::to_extend(self, vec![RowChange::TAG]).unwrap_or_default().into();
+        (key.in_table(EVENTS), Value { content_type: ContentType::binary(), bytes })
+    }
+
+    /// The change in the value of an event, if a cohort has written that.
+    pub fn of_event(value: &[u8]) -> Option<RowChange> {
+        postcard::from_bytes(value.strip_prefix(&[RowChange::TAG])?).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_event_of_a_write_lies_with_its_row() {
+        let change = RowChange { table: TableId(7), key: "apples".into(), value: ChangedValue::Expired };
+        let (key, value) = change.event(QueueId(3), TxClock(99), 2);
+        let hash = row_hash(TableId(7), b"apples");
+        let expected = EventKey { queue: QueueId(3), due: TxClock(99), id: 2, hash };
+        assert_eq!(EventKey::of_row(EVENTS, &key), Some(expected));
+        assert_eq!(RowChange::of_event(&value.bytes), Some(change));
+    }
+}

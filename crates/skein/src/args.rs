@@ -1,6 +1,7 @@
 //! The command line. Every setting is an `Option`, so that [`crate::config`] can tell a flag that
 //! was not given from a default.
 
+mod apps;
 mod atlas;
 pub mod backups;
 mod bulk;
@@ -13,6 +14,7 @@ mod serve;
 mod table;
 mod tools;
 
+pub use apps::{AppArgs, AppFileArgs, AppVerb, DeadArgs, ReplayArgs};
 pub use atlas::{AtlasArgs, AtlasVerb, BalanceArgs, Wanted};
 pub use bulk::{ExportArgs, Format, ImportArgs};
 pub use group_checks::{CompareArgs, StraysArgs};
@@ -100,6 +102,9 @@ pub enum Command {
     /// Create, list, change, empty, drop and restore tables
     #[command(after_help = table::TABLE_HELP)]
     Table(TableArgs),
+    /// Upload code that runs beside the rows; watch its handlers, its log and its events
+    #[command(after_help = apps::APP_HELP)]
+    App(AppArgs),
     /// Copy tables between cells, and change which cell writes them
     #[command(after_help = groups::GROUP_HELP)]
     Group(GroupArgs),

@@ -1,0 +1,234 @@
+//! `skein app`: uploads apps, and looks after their versions and events.
+
+mod follow;
+mod top;
+
+use crate::args::{AdminArgs, AppArgs, AppFileArgs, AppVerb, DeadArgs, ReplayArgs};
+use crate::atlas::confirmed;
+use crate::client::{Answer, Call, Connection, path_segment};
+use crate::output;
+use crate::status::{columns, connection, parse, request};
+use crate::trouble::{Exit, Trouble};
+use crate::units::date_and_time;
+use http::Method;
+use serde::de::DeserializeOwned;
+use skein_apps::DeadEvent;
+use skein_server::apps::{AppInfo, Cleared, ReplayPage};
+use std::path::Path;
+
+const NO_APPS: &str = "there are no apps; skein app put FILE uploads one";
+
+/// Runs `skein app`.
+pub async fn run(AppArgs { admin, verb }: AppArgs) -> Result<Exit, Trouble> {
+    let admin = &mut AppAdmin { connection: connection(&admin, "cannot use --admin-url")?, args: admin };
+    let outcome = match &verb {
+        AppVerb::Put(file) => put(admin, file).await,
+        AppVerb::List { json } => list(admin, *json).await,
+        AppVerb::Dev(file) => follow::dev(admin, file).await,
+        AppVerb::Log { app, follow } => follow::log(admin, app, *follow).await,
+        AppVerb::Top { app, json } => top::top(admin, app.as_deref(), *json).await,
+        AppVerb::Rollback { app, to } => roll_back(admin, app, *to).await,
+        AppVerb::Dead(args) => dead(admin, args).await,
+        AppVerb::Replay(args) => replay(admin, args).await,
+        AppVerb::Remove { app, yes } => remove(admin, app, *yes).await,
+    };
+    Ok(outcome.unwrap_or_else(|trouble| complain(&trouble)))
+}
+
+/// The admin port of a cell.
+struct AppAdmin {
+    args: AdminArgs,
+    connection: Connection,
+}
+
+impl AppAdmin {
+    async fn request(&mut self, what: &str, call: Call) -> Result<Answer, Trouble> {
+        request(&mut self.connection, &self.args, what, call).await
+    }
+
+    async fn ask<T: DeserializeOwned>(&mut self, what: &str, call: Call) -> Result<T, Trouble> {
+        parse(&self.request(what, call).await?, what)
+    }
+
+    async fn apps(&mut self) -> Result<Vec<AppInfo>, Trouble> {
+        self.ask("cannot list the apps", Call::new(Method::GET, "/admin/apps")).await
+    }
+}
+
+/// A request about an app. `rest` follows the app's name in the path.
+fn call(method: Method, app: &str, rest: &str) -> Call {
+    Call::new(method, format!("/admin/apps/{}{rest}", path_segment(app)))
+}
+
+/// Text from an app, with escapes for all that could control a terminal. Lines after the first get
+/// `indent`, so that a stack trace stays readable and no line looks like one of the command.
+fn harmless(text: &str, indent: &str) -> String {
+    let mut shown = String::new();
+    for c in text.trim_end().chars() {
+        match c {
+            '\n' => shown.extend(["\n", indent]),
+            c if c.is_control() => shown.extend(c.escape_default()),
+            c => shown.push(c),
+        }
+    }
+    shown
+}
+
+/// Prints an error, which may quote an app.
+fn complain(trouble: &Trouble) -> Exit {
+    output::err(harmless(&trouble.render(), ""));
+    trouble.exit()
+}
+
+fn app_name(AppFileArgs { file, name }: &AppFileArgs) -> String {
+    name.clone().unwrap_or_else(|| file.file_stem().unwrap_or_default().to_string_lossy().into_owned())
+}
+
+fn read(file: &Path) -> Result<Vec<u8>, Trouble> {
+    std::fs::read(file)
+        .map_err(|e| Trouble::new(Exit::Failed, format!("cannot read {}", file.display())).because_of(&e))
+}
+
+fn summary(AppInfo { name, version, handlers, .. }: &AppInfo) -> String {
+    harmless(&format!("{name}: version {version} with {handlers}"), "  ")
+}
+
+async fn upload(admin: &mut AppAdmin, args: &AppFileArgs, code: Vec<u8>) -> Result<(), Trouble> {
+    let name = app_name(args);
+    let what = format!("cannot upload {} as app {name}", args.file.display());
+    let uploaded = admin.ask(&what, call(Method::PUT, &name, "").body(code)).await;
+    let app = uploaded.map_err(|trouble| match skein_model::is_table_name(&name) {
+        true => trouble,
+        false => trouble.next("choose another name with --name"),
+    })?;
+    output::out(summary(&app));
+    Ok(())
+}
+
+async fn put(admin: &mut AppAdmin, args: &AppFileArgs) -> Result<Exit, Trouble> {
+    upload(admin, args, read(&args.file)?).await.map(|()| Exit::Done)
+}
+
+async fn list(admin: &mut AppAdmin, json: bool) -> Result<Exit, Trouble> {
+    let apps = admin.apps().await?;
+    let line = |app: &AppInfo| {
+        let earlier = app.versions.iter().filter(|it| it.version != app.version);
+        let earlier: Vec<String> = earlier.map(|it| it.version.to_string()).collect();
+        [
+            app.name.clone(),
+            app.version.to_string(),
+            app.versions.last().map_or_else(|| "-".to_owned(), |it| date_and_time(it.time)),
+            if earlier.is_empty() { "-".to_owned() } else { earlier.join(",") },
+            if app.built_in { "built-in" } else { "external" }.to_owned(),
+            harmless(&app.handlers, "  "),
+        ]
+    };
+    let head = ["NAME", "VERSION", "SINCE", "EARLIER", "WORKERS", "HANDLERS"].map(str::to_owned);
+    let lines: Vec<_> = [head].into_iter().chain(apps.iter().map(line)).collect();
+    match json {
+        true => output::out(serde_json::json!(apps)),
+        false if apps.is_empty() => output::out(NO_APPS),
+        false => output::out(columns(&lines).trim_end()),
+    }
+    Ok(Exit::Done)
+}
+
+async fn roll_back(admin: &mut AppAdmin, app: &str, to: Option<u64>) -> Result<Exit, Trouble> {
+    let query = to.map(|to| format!("?to={to}")).unwrap_or_default();
+    let call = call(Method::POST, app, &format!("/rollback{query}"));
+    let app: AppInfo = admin.ask(&format!("cannot roll back app {app}"), call).await?;
+    output::out(summary(&app));
+    output::out(format_args!("it is a copy of version {}", to.unwrap_or(app.version.saturating_sub(2))));
+    Ok(Exit::Done)
+}
+
+async fn dead(admin: &mut AppAdmin, DeadArgs { app, retry, drop, json }: &DeadArgs) -> Result<Exit, Trouble> {
+    let (id, method, verb, done) = match (retry, drop) {
+        (Some(id), _) => (id, Method::POST, "retry", "queued again"),
+        (_, Some(id)) => (id, Method::DELETE, "drop", "dropped"),
+        _ => return list_dead(admin, app, *json).await,
+    };
+    let query = if id == "all" { String::new() } else { format!("?id={}", path_segment(id)) };
+    let what = format!("cannot {verb} dead events of app {app}");
+    let Cleared { events } = admin.ask(&what, call(method, app, &format!("/dead{query}"))).await?;
+    output::out(format_args!("{app}: {} {done}", output::count(events, "event")));
+    Ok(Exit::Done)
+}
+
+async fn list_dead(admin: &mut AppAdmin, app: &str, json: bool) -> Result<Exit, Trouble> {
+    let what = format!("cannot list the dead events of app {app}");
+    let mut events: Vec<DeadEvent> = admin.ask(&what, call(Method::GET, app, "/dead")).await?;
+    events.sort_by_key(|event| event.time);
+    if json {
+        output::out(serde_json::json!(events));
+    } else if events.is_empty() {
+        output::out(format_args!("{app} has no dead events"));
+    } else {
+        events.iter().map(dead_entry).for_each(output::out);
+        output::out(format_args!("\nto run them again:  skein app dead {app} --retry all"));
+    }
+    Ok(Exit::Done)
+}
+
+fn dead_entry(DeadEvent { id, handler, key, time, error }: &DeadEvent) -> String {
+    let key = key.as_ref().map(|key| format!("  key {key:?}")).unwrap_or_default();
+    harmless(&format!("{}  {handler}{key}\nID {id}\n{error}", date_and_time(*time)), "    ")
+}
+
+async fn replay(admin: &mut AppAdmin, args: &ReplayArgs) -> Result<Exit, Trouble> {
+    let ReplayArgs { app, handler, since, table } = args;
+    let mut path = format!("/replay?handler={}", path_segment(handler));
+    path.extend(table.as_ref().map(|table| format!("&table={}", path_segment(table))));
+    path.extend(since.map(|since| format!("&since={}", since.0)));
+    let (mut rows, mut from) = (0, String::new());
+    loop {
+        let what = match rows {
+            0 => format!("cannot send rows to {app}@{handler}"),
+            _ => format!("cannot send more than {} to {app}@{handler}", output::count(rows, "row")),
+        };
+        let page: ReplayPage = admin.ask(&what, call(Method::POST, app, &format!("{path}{from}"))).await?;
+        rows += page.rows;
+        let Some(next) = page.next else { break };
+        from = format!("&from={next}");
+    }
+    output::out(format_args!("{app}: {} queued for {handler}", output::count(rows, "row")));
+    Ok(Exit::Done)
+}
+
+async fn remove(admin: &mut AppAdmin, app: &str, yes: bool) -> Result<Exit, Trouble> {
+    let what = format!("cannot remove app {app}");
+    if !yes {
+        // A wrong name is reported before the question.
+        admin.request(&what, call(Method::GET, app, "")).await?;
+        output::err(format_args!(
+            "This removes app {app} with all its versions, and drops its events. The rows of its tables stay."
+        ));
+        if !confirmed()? {
+            output::err("nothing changed");
+            return Ok(Exit::Done);
+        }
+    }
+    admin.request(&what, call(Method::DELETE, app, "")).await?;
+    output::out(format_args!("{app}: removed"));
+    Ok(Exit::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dead_event_cannot_control_the_terminal_or_forge_an_entry() {
+        let event = DeadEvent {
+            id: "0a".into(),
+            handler: "ship".into(),
+            key: Some("a\nb".into()),
+            time: 0,
+            error: "\x1b[2J\u{9b}no\r\nat ship\n".into(),
+        };
+        assert_eq!(
+            dead_entry(&event),
+            "1970-01-01T00:00:00Z  ship  key \"a\\nb\"\n    ID 0a\n    \\u{1b}[2J\\u{9b}no\\r\n    at ship"
+        );
+    }
+}

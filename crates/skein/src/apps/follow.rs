@@ -1,0 +1,137 @@
+//! `skein app log` and `skein app dev`.
+
+use super::{AppAdmin, app_name, call, complain, harmless, read, upload};
+use crate::args::AppFileArgs;
+use crate::output;
+use crate::trouble::{Exit, Trouble};
+use crate::units::date_and_time;
+use http::Method;
+use skein_apps::LogLine;
+use std::collections::BTreeMap;
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+use tokio::time::sleep;
+
+/// Interval between two looks at the log and the file.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// Peers answer at different moments, so a line may arrive after a later one of another peer. Each
+/// request therefore reaches this many microseconds behind the newest line.
+const OVERLAP: u64 = 3_000_000;
+
+/// The time of the last line of each peer that has been shown.
+#[derive(Default)]
+struct LogCursor(BTreeMap<String, u64>);
+
+impl LogCursor {
+    /// The lines that earlier calls have not returned.
+    async fn next(&mut self, admin: &mut AppAdmin, app: &str) -> Result<Vec<LogLine>, Trouble> {
+        let after = self.0.values().max().map_or(0, |newest| newest.saturating_sub(OVERLAP));
+        let call = call(Method::GET, app, &format!("/log?after={after}"));
+        Ok(self.advance(admin.ask(&format!("cannot read the log of app {app}"), call).await?))
+    }
+
+    fn advance(&mut self, mut lines: Vec<LogLine>) -> Vec<LogLine> {
+        lines.retain(|line| self.0.get(&line.host).is_none_or(|shown| *shown < line.time));
+        self.0.extend(lines.iter().map(|line| (line.host.clone(), line.time)));
+        lines
+    }
+}
+
+/// Fails when nobody reads the output any more.
+fn print(lines: &[LogLine]) -> io::Result<()> {
+    lines.iter().try_for_each(|LogLine { time, handler, text, .. }| {
+        writeln!(
+            io::stdout(),
+            "{}  {}",
+            date_and_time(*time),
+            harmless(&format!("{handler}  {text}"), "    ")
+        )
+    })
+}
+
+/// The last error of a step that is repeated, so that a lasting one is printed once.
+#[derive(Default)]
+struct LastTrouble(Option<Trouble>);
+
+impl LastTrouble {
+    fn report<T>(&mut self, outcome: Result<T, Trouble>) -> Option<T> {
+        let trouble = outcome.as_ref().err();
+        if self.0.as_ref() != trouble {
+            self.0 = trouble.cloned();
+            trouble.map(complain);
+        }
+        outcome.ok()
+    }
+}
+
+pub(super) async fn log(admin: &mut AppAdmin, app: &str, follow: bool) -> Result<Exit, Trouble> {
+    let (mut cursor, mut last) = (LogCursor::default(), LastTrouble::default());
+    let mut lines = cursor.next(admin, app).await?;
+    if lines.is_empty() {
+        output::err(format_args!("the log of {app} has no lines yet"));
+    }
+    while print(&lines).is_ok() {
+        if !follow {
+            return Ok(Exit::Done);
+        }
+        sleep(LOOK_EVERY).await;
+        // The peer may be restarting.
+        lines = last.report(cursor.next(admin, app).await).unwrap_or_default();
+    }
+    Ok(Exit::Interrupted)
+}
+
+/// What a save changes. `None` while the file is missing, as it is during some editors' saves.
+fn stamp(file: &Path) -> Option<(SystemTime, u64)> {
+    let metadata = std::fs::metadata(file).ok()?;
+    Some((metadata.modified().ok()?, metadata.len()))
+}
+
+pub(super) async fn dev(admin: &mut AppAdmin, args: &AppFileArgs) -> Result<Exit, Trouble> {
+    let (app, file) = (app_name(args), &args.file);
+    let (mut cursor, mut last) = (LogCursor::default(), LastTrouble::default());
+    // A wrong path, address or token ends the command. Wrong code does not.
+    read(file)?;
+    let mut exists = admin.apps().await?.iter().any(|it| it.name == app);
+    if exists {
+        // The old lines belong to other code.
+        cursor.next(admin, &app).await?;
+    }
+    output::err(format_args!("uploading {} at every save; Ctrl-C ends this", file.display()));
+    let (mut seen, mut tried) = (stamp(file), None);
+    loop {
+        // A file that has changed since the last look may be half written.
+        let before = std::mem::replace(&mut seen, stamp(file));
+        if seen == before && seen != tried {
+            tried = seen;
+            match async { upload(admin, args, read(file)?).await }.await {
+                Ok(()) => exists = true,
+                Err(trouble) => {
+                    complain(&trouble);
+                    output::err("waiting for the next save");
+                }
+            }
+        }
+        if exists && print(&last.report(cursor.next(admin, &app).await).unwrap_or_default()).is_err() {
+            return Ok(Exit::Interrupted);
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_line_of_another_peer_is_shown_and_none_is_shown_twice() {
+        let line =
+            |host: &str, time| LogLine { time, host: host.into(), handler: "h".into(), text: "t".into() };
+        let mut cursor = LogCursor::default();
+        assert_eq!(cursor.advance(vec![line("a", 1), line("a", 5)]).len(), 2);
+        let all = vec![line("a", 1), line("b", 3), line("a", 5), line("a", 6)];
+        assert_eq!(cursor.advance(all.clone()), [line("b", 3), line("a", 6)]);
+        assert_eq!(cursor.advance(all), []);
+    }
+}

@@ -9,6 +9,7 @@ export const MENU = [
   { name: "rows", title: "Rows", key: "r", group: "Data" },
   { name: "changes", title: "Changes", key: "c" },
   { name: "schema", title: "Schema", key: "s" },
+  { name: "apps", title: "Apps", key: "e" },
   { name: "access", title: "Access", key: "u" },
   { name: "atlas", title: "Atlas", key: "a", group: "Cell" },
   { name: "peers", title: "Peers", key: "p" },

@@ -171,6 +171,51 @@ export interface LogLine {
   fields: Record<string, unknown>;
 }
 
+export interface AppInfo {
+  name: string;
+  version: number;
+  handlers: string;
+  builtIn: boolean;
+  versions: { version: number; time: number }[];
+}
+
+export interface AppStatus {
+  app: string;
+  version: number;
+  workers: number;
+  handlers: Record<string, HandlerStatus>;
+  missing: string[];
+}
+
+export interface HandlerStatus {
+  on: string[];
+  waiting: number;
+  running: number;
+  dead: number;
+  oldestSeconds: number;
+  donePerSecond: number;
+  failedPerSecond: number;
+  p50Millis: number;
+  p99Millis: number;
+  /** By the receiver, as `app@handler`. */
+  emitsPerSecond: Record<string, number>;
+}
+
+export interface AppLine {
+  time: number;
+  host: string;
+  handler: string;
+  text: string;
+}
+
+export interface DeadEvent {
+  id: string;
+  handler: string;
+  key: string | null;
+  time: number;
+  error: string;
+}
+
 export interface BackupTarget {
   target: string;
   host: string;

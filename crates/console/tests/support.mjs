@@ -68,11 +68,13 @@ export async function solo(flags = []) {
   ]);
   const failure = await Promise.race([server.failed, until("the server", () => existsSync(ready))]);
   if (failure instanceof Error) throw failure;
-  const url = `http://${JSON.parse(readFileSync(ready, "utf8")).admin}/`;
+  const { admin, http } = JSON.parse(readFileSync(ready, "utf8"));
+  const url = `http://${admin}/`;
   await ask(url, "PUT", "admin/tables/stock");
   const row = (key) => `table/stock?key=${encodeURIComponent(key)}`;
   return {
     url,
+    dataUrl: `http://${http}/`,
     dir,
     put: (key, value, headers = { "Content-Type": "application/json" }) =>
       ask(url, "PUT", row(key), value, headers),

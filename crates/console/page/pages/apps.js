@@ -1,0 +1,238 @@
+// The apps of the cell, and for one of them its handlers, its dead events and its log.
+
+/** @import { AppInfo, AppLine, AppStatus, DeadEvent, HandlerStatus, Page, Visit } from "../types.js" */
+import * as api from "../api.js";
+import { flow } from "../flow.js";
+import * as format from "../format.js";
+import * as ui from "../ui.js";
+import { guard, html, nothing, repeat } from "../vendor/lit.js";
+
+const LINES_MAX = 200;
+const DEAD_SHOWN = 20;
+/** Peers answer at different moments, so a line may arrive after a later one of another peer. Each
+ * request therefore reaches this many microseconds behind the newest line. */
+const OVERLAP = 3e6;
+
+/** @param {AppInfo} app */
+const appLine = ({ name, version, versions, builtIn, handlers }) =>
+  html`<tr>
+    <td><a href=${ui.link("apps", { app: name })} data-step>${name}</a></td>
+    <td class="number">${version}</td>
+    <td>${ui.when(versions.at(-1)?.time)}</td>
+    <td>${builtIn ? "built-in" : "external"}</td>
+    <td class="wide wrap">${handlers}</td>
+  </tr>`;
+
+/** @returns {Page<AppInfo[]>} */
+const allApps = () => ({
+  every: 2,
+  load: () => api.get("admin/apps"),
+  view: (apps) => [
+    ui.heading("Apps", "Code that the cell runs beside its rows."),
+    html`<div class="card">
+      ${
+        apps.length
+          ? ui.table("Apps", ["App", ">Version", "Uploaded", "Workers", "Handlers"], apps.map(appLine))
+          : ui.empty(
+              "No apps yet",
+              "An app is a file of functions, in JavaScript or WebAssembly.",
+              ui.code("skein app put shop.js"),
+            )
+      }
+    </div>`,
+  ],
+});
+
+/** @param {[string, HandlerStatus]} entry */
+function handlerLine([name, it]) {
+  const counts = [it.waiting, it.running, it.donePerSecond, it.failedPerSecond, it.dead].map(format.count);
+  const times = [it.oldestSeconds, it.p50Millis / 1000, it.p99Millis / 1000];
+  const emits = Object.entries(it.emitsPerSecond).map(([to, rate]) => `${to} ${format.count(rate)}/s`);
+  return html`<tr>
+    <th scope="row" class="mono">${name}</th>
+    <td>${it.on.join(", ") || html`<span class="muted">calls</span>`}</td>
+    ${[...counts, ...times.map((it) => format.duration(it || undefined))].map((text) => html`<td class="number">${text}</td>`)}
+    <td class="wrap">${emits.join(", ")}</td>
+  </tr>`;
+}
+
+const HANDLER_COLUMNS = "Handler,On,>Waiting,>Running,>Done/s,>Failed/s,>Dead,>Oldest,>p50,>p99,Emits to";
+
+/** @param {AppLine} line */
+const lineId = ({ host, time }) => `${host} ${time}`;
+
+/** @param {AppLine} line */
+const logLine = ({ time, host, handler, text }) =>
+  html`<li>
+    <span class="muted">${ui.when(time, format.moment(time, "ms").slice(5))}</span>
+    <span class="datum cut" title="${handler} on ${format.ids(host)}">${handler}</span>
+    <span class="lines">${text}</span>
+  </li>`;
+
+/** A part of the page that needs more rights than the figures do.
+ * @template T @param {T[] | Error} list @param {(list: T[]) => unknown} view */
+function part(list, view) {
+  if (!(list instanceof Error)) return view(list);
+  if (api.kindOf(list) === "forbidden") return ui.empty("Not shown", ui.prose(list.message));
+  return html`<div class="padded">${ui.failure(list)}</div>`;
+}
+
+/** @param {Visit} visit @param {string} name
+ * @returns {Page<[AppInfo, AppStatus, DeadEvent[] | Error, AppLine[] | Error]>} */
+function oneApp(visit, name) {
+  const path = `admin/apps/${encodeURIComponent(name)}`;
+  /** The newest first. @type {AppLine[]} */
+  let lines = [];
+  let isPaused = false;
+  /** @type {AppStatus | undefined} */
+  let before;
+  /** The list can be long, so it is loaded again only when a count changes.
+   * @type {{counts: string, events: DeadEvent[]} | undefined} */
+  let dead;
+  /** A missing right is not tried again. @type {Error | undefined} */
+  let refusal;
+
+  /** @template T @param {() => Promise<T>} load */
+  async function withRight(load) {
+    const result = refusal ?? (await api.attempt(load()));
+    if (result instanceof Error && api.kindOf(result) === "forbidden") refusal = result;
+    return result;
+  }
+
+  async function loadLines() {
+    if (isPaused) return lines;
+    /** @type {AppLine[]} */
+    const found = await api.get(`${path}/log?after=${lines.length ? lines[0].time - OVERLAP : 0}`);
+    const known = new Set(lines.map(lineId));
+    const fresh = found.slice(-LINES_MAX).filter((line) => !known.has(lineId(line)));
+    if (fresh.length) lines = [...fresh, ...lines].sort((a, b) => b.time - a.time).slice(0, LINES_MAX);
+    return lines;
+  }
+
+  /** @param {AppStatus} status */
+  async function loadDead({ handlers }) {
+    const counts = `${Object.values(handlers).map((it) => it.dead)}`;
+    if (dead?.counts === counts) return dead.events;
+    /** @type {DeadEvent[]} */
+    const events = await api.get(`${path}/dead`);
+    dead = { counts, events: events.sort((a, b) => b.time - a.time) };
+    return events;
+  }
+
+  /** @param {"Retry" | "Drop"} verb @param {DeadEvent} [event] all if it is missing */
+  const clear = (verb, event) =>
+    visit.act(async () => {
+      const question = event ? `Drop this event of ${event.handler}?` : `Drop all dead events of ${name}?`;
+      const text = html`<p>A dropped event never runs. You cannot undo this.</p>`;
+      if (verb === "Drop" && !(await ui.dialog(question, text, { action: verb, danger: true }))) return;
+      const url = `${path}/dead${event ? `?${new URLSearchParams({ id: event.id })}` : ""}`;
+      const answer = await api
+        .request(verb === "Drop" ? "DELETE" : "POST", url)
+        .finally(() => (dead = undefined));
+      const { events } = await answer.json();
+      ui.toast(`${format.plural(events, "event")} ${verb === "Drop" ? "dropped" : "queued again"}`);
+    });
+
+  /** @param {DeadEvent} event */
+  const deadLine = (event) =>
+    html`<tr>
+      <td>${ui.when(event.time)}</td>
+      <td class="mono">${event.handler}</td>
+      <td class="mono cut">${event.key === null ? nothing : format.keyText(event.key)}</td>
+      <td class="wide wrap"><pre>${event.error}</pre></td>
+      <td>
+        <button class="small" @click=${clear("Retry", event)}>Retry</button>
+        <button class="small" @click=${clear("Drop", event)}>Drop</button>
+      </td>
+    </tr>`;
+
+  /** @param {DeadEvent[]} events */
+  const deadList = (events) => [
+    ui.table(
+      "Dead events",
+      ["Given up", "Handler", "Key", "Last error", "Actions"],
+      repeat(events.slice(0, DEAD_SHOWN), (it) => it.id, deadLine),
+    ),
+    DEAD_SHOWN < events.length
+      ? html`<footer class="muted">
+          <p><code>skein app dead ${name}</code> lists more of them.</p>
+        </footer>`
+      : nothing,
+  ];
+
+  /** @param {AppLine[]} lines */
+  const lineList = (lines) =>
+    lines.length
+      ? html`<ul class="log of-app">
+          ${guard([lines], () => repeat(lines, lineId, logLine))}
+        </ul>`
+      : ui.empty("No lines", "What handlers log appears here, and so do their failures.");
+
+  return {
+    title: `${name} · Apps`,
+    every: 1,
+    async load() {
+      /** @type {[AppInfo, AppStatus, AppLine[] | Error]} */
+      const [app, status, lines] = await Promise.all([
+        api.get(path),
+        api.get(`${path}/status`),
+        withRight(loadLines),
+      ]);
+      // An arrow stays when its events pause, so that the picture does not jump.
+      for (const [handler, old] of Object.entries(
+        before?.version === status.version ? before.handlers : {},
+      )) {
+        const rates = status.handlers[handler]?.emitsPerSecond ?? {};
+        for (const to of Object.keys(old.emitsPerSecond)) rates[to] ??= 0;
+      }
+      before = status;
+      return [app, status, await withRight(() => loadDead(status)), lines];
+    },
+    view([app, status, events, lines]) {
+      const handlers = Object.entries(status.handlers);
+      const deadCount = handlers.reduce((sum, [, it]) => sum + it.dead, 0);
+      const workers =
+        status.workers || !app.builtIn
+          ? `${format.plural(status.workers, "worker")}.`
+          : "The next call or event starts a worker.";
+      const clearAll = html`<button @click=${clear("Retry")}>Retry all</button>
+        <button @click=${clear("Drop")}>Drop all</button>`;
+      const pause = html`<label class="check"
+        ><input type="checkbox" .checked=${isPaused} @change=${() => (isPaused = !isPaused)} />Pause</label
+      >`;
+      return [
+        ui.heading(
+          html`<a href="#/apps">Apps</a> <span class="muted">/</span> ${name}`,
+          html`Version ${app.version}, uploaded ${ui.when(app.versions.at(-1)?.time)}. ${workers}`,
+        ),
+        ui.missing(status.missing),
+        app.builtIn || status.workers
+          ? nothing
+          : ui.notice(
+              "warn",
+              "No worker is there",
+              ui.prose(`Events wait until an external worker asks \`/admin/work/${name}\`.`),
+            ),
+        ui.card(
+          "Handlers",
+          [flow(status), ui.table("Handlers", HANDLER_COLUMNS.split(","), handlers.map(handlerLine))],
+          html`<span class="muted">Rates and durations of the last 5 to 10 seconds</span>`,
+        ),
+        deadCount
+          ? ui.card(
+              format.plural(deadCount, "dead event"),
+              part(events, deadList),
+              refusal ? nothing : clearAll,
+            )
+          : nothing,
+        ui.card("Log, newest first", part(lines, lineList), refusal ? nothing : pause),
+      ];
+    },
+  };
+}
+
+/** @param {Visit} visit */
+export function open(visit) {
+  const name = visit.params.get("app");
+  return name ? oneApp(visit, name) : allApps();
+}

@@ -11,6 +11,7 @@
 //! * [`cohorts`]: only replicated cohorts, with the real log, Raft and transport.
 //! * [`whole`]: the whole cell.
 //! * [`groups`]: several cells that copy tables to each other.
+//! * [`apps`]: the whole cell with an app, whose calls and events are checked.
 //! * [`plan`]: the plan of a run, generated from its seed: the number of peers, cohorts and
 //!   clients, and the faults.
 //! * [`workload`]: clients; [`watcher`]: clients that watch; [`nemesis`]: faults; [`finale`]: the
@@ -22,6 +23,7 @@
 //!   the same result.
 #![forbid(unsafe_code)]
 
+pub mod apps;
 mod backups;
 pub mod cohorts;
 pub mod console;

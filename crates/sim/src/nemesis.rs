@@ -532,7 +532,7 @@ impl<S: System> Nemesis<S> {
     fn aim_elsewhere(&mut self, asked: usize) {
         let before = self.aim.clone();
         if S::RENUMBERS && self.rng.one_in(2) {
-            let cohorts = 1usize << self.rng.below(4);
+            let cohorts = 1usize << self.rng.below(u64::from(S::COHORTS_MAX.ilog2()) + 1);
             let some = self.aim.clone();
             self.aim = some.into_iter().cycle().take(cohorts).collect();
         }

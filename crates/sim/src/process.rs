@@ -3,7 +3,7 @@
 
 use super::trace::Trace;
 use super::world::{Failure, Outcome};
-use super::{Plan, cohorts, groups, whole};
+use super::{Plan, apps, cohorts, groups, whole};
 use crate::say;
 use serde::{Deserialize, Serialize};
 use skein_model::planted::{self, Bug};
@@ -33,6 +33,8 @@ pub enum What {
     Loss,
     /// The other short stories of a group, in turn.
     Drills,
+    /// The whole cell with an app.
+    Apps,
 }
 
 impl What {
@@ -44,6 +46,7 @@ impl What {
             What::Groups => "groups",
             What::Loss => "loss",
             What::Drills => "drills",
+            What::Apps => "apps",
         }
     }
 
@@ -52,6 +55,7 @@ impl What {
         match self {
             What::Cell | What::Cohorts => Plan::draw(seed).brief(),
             What::Groups | What::Loss | What::Drills => groups::brief(self, seed),
+            What::Apps => apps::plan(seed).brief(),
         }
     }
 }
@@ -155,6 +159,7 @@ fn here(what: What, seed: u64, print: Print, moved: Arc<AtomicU64>) -> Report {
         What::Cell => whole::simulate(plan, trace),
         What::Cohorts => cohorts::simulate(plan, trace),
         What::Groups | What::Loss | What::Drills => groups::simulate(what, seed, trace),
+        What::Apps => apps::simulate(seed, trace),
     };
     let (outcome, why) = match result {
         Ok(outcome) => (outcome, None),

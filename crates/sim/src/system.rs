@@ -2,6 +2,7 @@
 
 use super::machine::Machine;
 use super::net::SimNetwork;
+use super::shared::{Phase, Shared};
 use bytes::Bytes;
 use skein_check::{Answer, Row, When};
 use skein_model::{Atlas, GroupId, HostId, Slice, StoreId, TableEvent, TableId, Transaction, TxClock, TxId};
@@ -85,11 +86,34 @@ pub trait System: 'static {
     /// Whether it rebuilds replicas that have lost data.
     const REBUILDS: bool = false;
 
+    /// The most cohorts that an administrator asks for. A power of two.
+    const COHORTS_MAX: usize = 8;
+    /// The minimum that must happen in a valid run.
+    const ENOUGH: &[(&str, u64)] = &[
+        ("commits", 20),
+        ("reads", 20),
+        ("conditional puts", 1),
+        ("creations", 1),
+        ("deletions", 1),
+        ("scans", 1),
+        ("reads back in time", 1),
+    ];
+
     /// Starts a peer with the data on its machine.
     fn open(&self, place: Place) -> impl Future<Output = Result<Rc<Self::Peer>, NoStart>>;
 
     /// Called when a machine has lost power, its process, or its disk.
     fn crashed(&self, machine: &Machine);
+
+    /// Starts the clients of the peer on the machine with this index.
+    fn start_clients(&self, shared: &Rc<Shared>, peer: &Rc<Self::Peer>, index: usize) {
+        super::world::start_clients(shared, peer, index);
+    }
+
+    /// What its clients still have to do before a phase can end, if anything.
+    fn unfinished(&self, _: Phase) -> Option<String> {
+        None
+    }
 }
 
 /// A running peer.

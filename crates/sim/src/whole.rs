@@ -52,7 +52,7 @@ pub struct Whole;
 
 /// A peer of the cell.
 pub struct WholePeer {
-    cell: Cell,
+    pub(super) cell: Cell,
     log: Log,
     machine: Machine,
     forgets: bool,

@@ -26,18 +26,8 @@ pub(super) const PEER_PORT: u16 = 6278;
 /// How long clients continue after all faults have ended, in ms. A cell without faults must serve,
 /// whatever happened before.
 const CALM_MILLIS: u64 = 6_000;
-/// How much longer they continue at most, until they have done [`ENOUGH`], in ms.
+/// How much longer they continue at most, until they have done [`System::ENOUGH`], in ms.
 const CATCH_UP_MILLIS: u64 = 30_000;
-/// The minimum that must happen in a valid run.
-const ENOUGH: [(&str, u64); 7] = [
-    ("commits", 20),
-    ("reads", 20),
-    ("conditional puts", 1),
-    ("creations", 1),
-    ("deletions", 1),
-    ("scans", 1),
-    ("reads back in time", 1),
-];
 
 /// A successful run.
 #[derive(Debug, Clone)]
@@ -66,7 +56,7 @@ pub fn run<S: System>(system: S, mut plan: Plan, trace: Trace) -> Result<Outcome
     plan.faults.retain(|fault| S::REBUILDS || !matches!(fault, Fault::Torn | Fault::OlderCopy));
     let shared = Shared::new(plan, trace);
     super::panics::watch();
-    let judged = carry_out(&Rc::new(system), &shared).and_then(|()| judge(&shared));
+    let judged = carry_out(&Rc::new(system), &shared).and_then(|()| judge::<S>(&shared));
     super::panics::stop();
     let outcome = Outcome {
         tally: shared.tally.borrow().clone(),
@@ -108,6 +98,18 @@ fn carry_out<S: System>(system: &Rc<S>, shared: &Rc<Shared>) -> Result<(), Strin
         |shared: &Shared| shared.atlases.borrow().iter().all(|a| a.as_ref().is_some_and(|a| !a.is_empty()));
     until(&mut sim, shared, 60_000, |shared| began(shared), |sim| nemesis.wait(sim))
         .map_err(|why| format!("{why}: not all peers have the first atlas: {:?}", shared.atlases.borrow()))?;
+    let unfinished = |shared: &Shared| system.unfinished(shared.phase.get());
+    let finish = |sim: &mut _, nemesis: &mut Nemesis<S>| match unfinished(shared) {
+        None => Ok(()),
+        Some(_) => {
+            until(sim, shared, plan.heal_millis, |it| unfinished(it).is_none(), |sim| nemesis.nurse(sim))
+                .map_err(|why| match shared.broken.borrow().is_some() {
+                    true => why,
+                    false => format!("{why}: still waiting for {}", unfinished(shared).unwrap_or_default()),
+                })
+        }
+    };
+    finish(&mut sim, &mut nemesis)?;
     shared.trace.say(|| "chaos begins".into());
     shared.phase.set(Phase::Chaos);
     let end = shared.millis() + plan.chaos_millis;
@@ -116,11 +118,13 @@ fn carry_out<S: System>(system: &Rc<S>, shared: &Rc<Shared>) -> Result<(), Strin
     let end = shared.millis() + CALM_MILLIS;
     // Clients whose peers crashed often need more time.
     let enough = |shared: &Shared| {
-        end + CATCH_UP_MILLIS <= shared.millis() || shared.tally.borrow().require(ENOUGH).is_ok()
+        end + CATCH_UP_MILLIS <= shared.millis()
+            || shared.tally.borrow().require(S::ENOUGH.iter().copied()).is_ok()
     };
     let calm = |shared: &Shared| end <= shared.millis() && enough(shared);
     until(&mut sim, shared, u64::MAX, calm, |sim| nemesis.nurse(sim))?;
     shared.phase.set(Phase::Healing);
+    finish(&mut sim, &mut nemesis)?;
     let first = shared.rng.fork("finale", 0).below(plan.peers as u64) as usize;
     shared.orders.borrow_mut()[first].push_back(Order::Finale);
     let healed = |shared: &Shared| shared.ending.borrow().complete;
@@ -194,18 +198,24 @@ async fn peer<S: System>(
         }
     };
     shared.trace.say(|| format!("peer-{index} is up"));
+    system.start_clients(&shared, &peer, index);
+    tokio::task::spawn_local(watch(shared.clone(), peer.clone(), index));
+    Box::pin(administrate(shared, peer, index)).await
+}
+
+/// Starts the clients that read, write and watch rows.
+pub(super) fn start_clients<P: Peer>(shared: &Rc<Shared>, peer: &Rc<P>, index: usize) {
+    let starts = shared.machines.borrow()[index].starts;
     for n in 0..shared.plan.clients as u64 {
         let number = (starts << 16) | ((index as u64) << 8) | n;
         tokio::task::spawn_local(Box::pin(Client::new(shared.clone(), peer.clone(), number).live()));
     }
     let hurried = Client::new(shared.clone(), peer.clone(), (starts << 16) | ((index as u64) << 8) | 0xFF);
     tokio::task::spawn_local(Box::pin(hurried.race_elections(index)));
-    if S::Peer::WATCHES && !shared.rng.fork("watched", index as u64 | starts << 8).one_in(3) {
+    if P::WATCHES && !shared.rng.fork("watched", index as u64 | starts << 8).one_in(3) {
         let number = (starts << 8) | index as u64;
         tokio::task::spawn_local(Box::pin(watcher::live(shared.clone(), peer.clone(), number)));
     }
-    tokio::task::spawn_local(watch(shared.clone(), peer.clone(), index));
-    Box::pin(administrate(shared, peer, index)).await
 }
 
 /// Checks the state of the peer regularly.
@@ -364,7 +374,7 @@ fn without(goal: &[BTreeSet<HostId>], gone: HostId, hosts: &BTreeSet<HostId>) ->
 }
 
 /// Compares what clients saw with the final data, and checks that enough happened.
-fn judge(shared: &Shared) -> Result<(), String> {
+fn judge<S: System>(shared: &Shared) -> Result<(), String> {
     let mut ending = shared.ending.borrow_mut();
     if 0 < shared.tally.borrow().get(Fault::Schema.name()) {
         let missing = skein_check::forgotten::restore(&mut shared.history.borrow_mut(), &mut ending.truth);
@@ -377,7 +387,7 @@ fn judge(shared: &Shared) -> Result<(), String> {
     check_keys(&shared.keys.borrow())?;
     let mut tally = shared.tally.borrow_mut();
     tally.add("versions at the end", ending.truth.versions().count() as u64);
-    tally.require(ENOUGH)?;
+    tally.require(S::ENOUGH.iter().copied())?;
     let forgot = [Fault::Torn, Fault::OlderCopy, Fault::Rot].iter().any(|fault| 0 < tally.get(fault.name()));
     if !forgot && probe::counts().any(|(probe, count)| probe == Probe::ReplicaRebuilt && 0 < count) {
         return Err("a replica was rebuilt, and had lost nothing".into());

@@ -8,12 +8,15 @@ fn likely_seed(bug: Bug) -> u64 {
     match bug {
         Bug::ForgottenPromise | Bug::ForgottenOutcome | Bug::IgnoredHold => 3,
         Bug::LostTableEvent | Bug::ReadPastUndecided | Bug::IntervalWithoutCut => 3,
+        Bug::LostHold => 1,
+        Bug::EventTwice => 7,
         Bug::StaleShown => 4,
         Bug::LostDirectory => 5,
-        Bug::LostCeiling | Bug::LostLogTail => 7,
-        Bug::LostChange => 18,
-        Bug::HastyAbort => 19,
-        Bug::ExpiredShown => 27,
+        Bug::LostLogTail => 11,
+        Bug::LostCeiling => 12,
+        Bug::LostChange => 25,
+        Bug::HastyAbort => 30,
+        Bug::ExpiredShown => 49,
         Bug::SkippedCut => 21,
         _ => 2,
     }
@@ -23,7 +26,11 @@ fn likely_seed(bug: Bug) -> u64 {
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn every_bug_planted_in_the_server_is_caught_within_200_seeds() {
     for bug in Bug::ALL.iter().filter(|bug| !bug.is_in_raft()) {
-        let what = if bug.is_in_groups() { "groups" } else { "cell" };
+        let what = match bug {
+            _ if bug.is_in_groups() => "groups",
+            _ if bug.is_in_apps() => "apps",
+            _ => "cell",
+        };
         let ran = Command::new(env!("CARGO_BIN_EXE_skein-sim"))
             .args(["--seeds", "200", "--planted", bug.name(), "--jobs", "1"])
             .args(["--what", what, "--first", &likely_seed(*bug).to_string()])

@@ -1,0 +1,205 @@
+//! The whole cell with an app, under the faults of the [nemesis](crate::nemesis).
+//!
+//! The app has no code. Its handlers run in tasks that speak the protocol of workers. Each attempt
+//! of a handler writes an *effect*: a row under a key that no other attempt uses. So the rows tell
+//! which attempts were committed, and how often.
+
+mod clients;
+mod handlers;
+mod judge;
+mod operator;
+
+use super::machine::Machine;
+use super::plan::{Fault, Plan};
+use super::rng::Rng;
+use super::shared::{Phase, Shared};
+use super::system::{NoStart, Place, System};
+use super::trace::Trace;
+use super::whole::{Whole, WholePeer};
+use super::world::{Failure, Outcome, run};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use skein_apps::{AppError, Apps, CallRequest, Called, Fetch, Fetched, Platform, Worker};
+use skein_cell::Cell;
+use skein_model::apps::AppLimits;
+use skein_model::{ContentType, TableId, Value};
+use std::cell::RefCell;
+use std::future::ready;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::task::spawn_local;
+use tokio::time::Instant;
+
+type Json = serde_json::Value;
+
+/// The name of the app.
+const APP: &str = "shop";
+/// The table of the rows that handlers read and change.
+const STATE: TableId = TableId(20);
+/// The table of the effects.
+const EFFECTS: TableId = TableId(21);
+/// The table with the triggers.
+const NOTES: TableId = TableId(22);
+/// The articles, and the stock with which each begins.
+const STOCKS: [(&str, u64); 2] = [("apples", 25), ("pears", 10_000)];
+/// Two rows. A call reads both, and sets one of them to the greater value plus one.
+const PAIR: [&str; 2] = ["left", "right"];
+/// The number of workers on a peer that has any.
+const WORKERS: u64 = 8;
+
+/// The plan of a seed. It is shorter than that of a plain cell, and has fewer kinds of faults.
+pub fn plan(seed: u64) -> Plan {
+    let (mut plan, mut rng) = (Plan::draw(seed), Rng::new(seed).fork("apps", 0));
+    plan.faults.retain(|it| !matches!(it, Fault::Schema | Fault::Torn | Fault::OlderCopy | Fault::Move));
+    plan.faults = rng.sample(&plan.faults, 5);
+    if seed.is_multiple_of(2) {
+        plan.faults.push(Fault::Move);
+    }
+    plan.peers = rng.between(3, 5) as usize;
+    plan.atlas = (0..1 << rng.below(3)).map(|_| Plan::hosts(&mut rng, plan.peers)).collect();
+    Plan { clients: 2, chaos_millis: 12_000, pause_millis: rng.between(500, 1000), ..plan }
+}
+
+/// Runs a seed.
+pub fn simulate(seed: u64, trace: Trace) -> Result<Outcome, Box<Failure>> {
+    run(CellWithApp::default(), plan(seed), trace)
+}
+
+/// A request of a client, which others may repeat if it has a transaction ID.
+#[derive(Debug, Clone)]
+struct Asked {
+    request: CallRequest,
+    /// The answer to each sending. `None` if there was none.
+    answers: Vec<Option<Result<Called, AppError>>>,
+    /// The number of requests that had been acknowledged when it was first sent.
+    after: usize,
+}
+
+/// What clients and the operator have done and seen.
+#[derive(Debug, Default)]
+struct Ledger {
+    /// The requests. The data of each has its position as `id`.
+    asked: Vec<Asked>,
+    /// The positions of the requests, in the order in which they were acknowledged.
+    acknowledged: Vec<usize>,
+    has_app: bool,
+    /// Whether the upload with the triggers was answered.
+    has_triggers: bool,
+    /// The number of requests on their way.
+    under_way: usize,
+    /// What the operator waits for.
+    waiting_for: String,
+    is_judged: bool,
+}
+
+/// A running peer, as its clients and workers see it.
+#[derive(Clone)]
+struct Site {
+    shared: Rc<Shared>,
+    ledger: Rc<RefCell<Ledger>>,
+    cell: Cell,
+    apps: Apps,
+}
+
+#[derive(Default)]
+struct CellWithApp(Rc<RefCell<Ledger>>);
+
+impl System for CellWithApp {
+    type Peer = WholePeer;
+
+    const RENUMBERS: bool = true;
+    const COHORTS_MAX: usize = 16;
+    const ENOUGH: &[(&str, u64)] =
+        &[("calls answered", 20), ("events acknowledged", 10), ("commits", 10), ("ticks run", 2)];
+
+    async fn open(&self, place: Place) -> Result<Rc<WholePeer>, NoStart> {
+        Whole.open(place).await
+    }
+
+    fn crashed(&self, _: &Machine) {}
+
+    fn start_clients(&self, shared: &Rc<Shared>, peer: &Rc<WholePeer>, index: usize) {
+        let (cell, apps) = (peer.cell.clone(), Apps::start(peer.cell.clone(), Box::new(NoProcesses)));
+        let site = Site { shared: shared.clone(), ledger: self.0.clone(), cell, apps };
+        let starts = shared.machines.borrow()[index].starts;
+        let rng = |name, number: u64| shared.rng.fork(name, starts << 16 | (index as u64) << 8 | number);
+        for number in 0..shared.plan.clients as u64 {
+            spawn_local(Box::pin(site.clone().be_client(rng("client", number))));
+        }
+        let has_rival = shared.plan.seed % 6 == 1;
+        // The peers without workers have to borrow them.
+        if has_rival || index == 1 || shared.rng.fork("has workers", index as u64).one_in(2) {
+            for number in 0..WORKERS {
+                spawn_local(Box::pin(site.clone().be_worker(rng("worker", number))));
+            }
+            // An old and a new leader hand out the same events only for a moment. A second runtime
+            // on the same peer does so all the time.
+            if has_rival {
+                let rival =
+                    Site { apps: Apps::start(peer.cell.clone(), Box::new(NoProcesses)), ..site.clone() };
+                for number in 0..WORKERS / 2 {
+                    spawn_local(Box::pin(rival.clone().be_worker(rng("rival", number))));
+                }
+            }
+        }
+        if index == 0 && has_rival {
+            spawn_local(Box::pin(site.clone().watch_effects()));
+        }
+        if index == 0 {
+            spawn_local(Box::pin(site.operate()));
+        }
+    }
+
+    fn unfinished(&self, phase: Phase) -> Option<String> {
+        let ledger = self.0.borrow();
+        let is_done = if phase == Phase::Beginning { ledger.has_app } else { ledger.is_judged };
+        (!is_done).then(|| ledger.waiting_for.clone())
+    }
+}
+
+/// A machine that starts no workers and reaches no other servers.
+struct NoProcesses;
+
+impl Platform for NoProcesses {
+    fn launch<'a>(
+        &'a self,
+        _: &'a str,
+        _: Bytes,
+        _: AppLimits,
+    ) -> BoxFuture<'a, Result<(Box<dyn Worker>, Bytes), String>> {
+        Box::pin(ready(Err("the simulator starts no processes".to_owned())))
+    }
+
+    fn has_room(&self, _: usize, _: AppLimits) -> bool {
+        false
+    }
+
+    fn fetch(&self, _: Fetch) -> BoxFuture<'_, Result<Fetched, String>> {
+        Box::pin(ready(Err("the simulator has no other servers".to_owned())))
+    }
+}
+
+fn soon() -> Instant {
+    Instant::now() + Duration::from_secs(5)
+}
+
+async fn pause(millis: u64) {
+    tokio::time::sleep(Duration::from_millis(millis)).await;
+}
+
+fn value_of(json: &Json) -> Value {
+    Value { content_type: ContentType::Json, bytes: json.to_string().into() }
+}
+
+/// Bytes that are no JSON give `null`, which no check accepts.
+fn parsed(bytes: &[u8]) -> Json {
+    serde_json::from_slice(bytes).unwrap_or_default()
+}
+
+fn number(json: &Json) -> u64 {
+    json.as_u64().unwrap_or(0)
+}
+
+fn text(json: &Json) -> &str {
+    json.as_str().unwrap_or_default()
+}

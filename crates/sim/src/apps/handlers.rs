@@ -1,0 +1,192 @@
+//! The workers of the app, and its handlers. `docs/WORKERS.md` defines what they send.
+
+use super::{APP, Json, PAIR, STOCKS, Site, number, parsed, pause, text};
+use crate::rng::Rng;
+use crate::shared::Phase;
+use serde_json::json;
+use skein_apps::{Call, CallId, Reported};
+use std::time::Duration;
+
+/// How long a workflow sleeps, in ms.
+const SLEEP_MILLIS: u64 = 400;
+
+/// The manifest of the app, with or without its triggers and its schedule.
+pub(super) fn manifest(has_triggers: bool, has_schedule: bool) -> Json {
+    let only_if = |is_on: bool, source: &str| if is_on { json!([source]) } else { json!([]) };
+    json!({
+        "table": "state",
+        "on": {
+            "order": [], "raise": [], "look": [], "count": [], "note": [], "poison": [],
+            "fan": [], "leaf": [], "twig": [], "flow": [],
+            "hear": only_if(has_triggers, "table notes"),
+            "hear-lists": only_if(has_triggers, "table notes batch 5"),
+            "tick": only_if(has_schedule, "every 1s"),
+        },
+        "workflows": ["flow"],
+        "limits": { "workerSeconds": 1 },
+    })
+}
+
+/// One attempt, as its worker sees it. Its methods return `None` when the attempt is over.
+struct Conversation<'a> {
+    site: &'a Site,
+    call: CallId,
+    rng: &'a mut Rng,
+    /// The writes for the next report.
+    writes: Vec<Json>,
+}
+
+impl Site {
+    /// Takes one call after the other.
+    pub(super) async fn be_worker(self, mut rng: Rng) {
+        loop {
+            if !self.ledger.borrow().has_app {
+                pause(100).await;
+                continue;
+            }
+            match self.apps.take_call(APP, Duration::from_secs(rng.between(1, 30))).await {
+                Ok(Some((id, call))) => {
+                    let mut attempt =
+                        Conversation { site: &self, call: id, rng: &mut rng, writes: Vec::new() };
+                    if let Some(last) = attempt.handle(call).await {
+                        attempt.ask(last).await;
+                    }
+                }
+                Ok(None) => {}
+                Err(_) => pause(200).await,
+            }
+        }
+    }
+}
+
+impl Conversation<'_> {
+    /// Sends a report. During the chaos the worker may be slow, fail, or die.
+    async fn ask(&mut self, mut report: Json) -> Option<Json> {
+        let shared = &self.site.shared;
+        match if shared.phase.get() == Phase::Chaos { self.rng.below(400) } else { u64::MAX } {
+            0 => {
+                shared.count("workers that fell silent");
+                return None;
+            }
+            1 => pause(self.rng.between(900, 1500)).await,
+            2..5 => report = json!({ "error": "the worker has a bad day" }),
+            5..60 => pause(self.rng.below(60)).await,
+            _ => {}
+        }
+        report["write"] = std::mem::take(&mut self.writes).into();
+        let reported = self.site.apps.report(APP, self.call, report.to_string().into());
+        if shared.phase.get() == Phase::Chaos && self.rng.one_in(200) {
+            shared.count("workers that died");
+            futures_util::FutureExt::now_or_never(reported);
+            return None;
+        }
+        match reported.await {
+            Reported::Answer(json) => Some(parsed(&json)).filter(|answer| answer["stop"] != true),
+            Reported::Ended | Reported::Unknown => None,
+            Reported::Malformed(why) => {
+                shared.break_with(why);
+                None
+            }
+        }
+    }
+
+    async fn get(&mut self, key: &str) -> Option<Json> {
+        let mut answer = self.ask(json!({ "get": { "table": "state", "key": key } })).await?;
+        if !answer["error"].is_null() {
+            self.site.shared.break_with(format!("a handler cannot read {key}: {answer}"));
+        }
+        Some(answer["value"].take())
+    }
+
+    fn put(&mut self, table: &str, key: &str, value: Json) {
+        self.writes.push(json!({ "op": "put", "table": table, "key": key, "value": value }));
+    }
+
+    /// Writes an effect, and returns it. No other attempt writes or reads its row.
+    fn effect(&mut self, name: &str, result: Json) -> Json {
+        let attempt = format!("{:016x}", self.rng.draw());
+        let effect = json!({ "name": name, "attempt": attempt, "result": result });
+        self.put("effects", &attempt, effect.clone());
+        effect
+    }
+
+    /// Runs a handler, and returns its last report. A handler replies with its effects.
+    async fn handle(&mut self, call: Call) -> Option<Json> {
+        let data = parsed(&call.data.bytes);
+        let (id, mut emit, mut result) = (text(&data["id"]), Vec::new(), Json::Null);
+        match &call.handler[..] {
+            "order" => {
+                let (article, stock) = STOCKS.into_iter().find(|it| data["article"] == it.0)?;
+                let stock = self.get(article).await?.as_u64().unwrap_or(stock);
+                let Some(left) = stock.checked_sub(number(&data["n"])) else {
+                    self.effect(id, Json::Null);
+                    return Some(json!({ "refuse": 409, "detail": format!("only {stock} are left") }));
+                };
+                self.put("state", article, left.into());
+                result = left.into();
+            }
+            "raise" | "look" => {
+                let pair = [number(&self.get(PAIR[0]).await?), number(&self.get(PAIR[1]).await?)];
+                if call.handler == "look" {
+                    return Some(json!({ "reply": pair }));
+                }
+                result = (pair[0].max(pair[1]) + 1).into();
+                self.put("state", text(&data["row"]), result.clone());
+            }
+            "note" => self.put("notes", text(&data["key"]), data["note"].clone()),
+            "fan" => emit.extend((0..number(&data["n"])).map(|n| self.event("leaf", format!("{id}/{n}")))),
+            "leaf" => emit.push(self.event("twig", format!("{id}/twig"))),
+            "flow" => return self.flow(id).await,
+            "hear" | "hear-lists" => return self.hear(&call.handler, data).await,
+            "tick" => {
+                self.site.shared.count("ticks run");
+                self.effect(&format!("tick {}", data["time"]), Json::Null);
+                return Some(json!({}));
+            }
+            "poison" => return Some(json!({ "error": "this event always fails" })),
+            // The leader may change meanwhile.
+            _ => pause(self.rng.below(80)).await,
+        }
+        Some(json!({ "reply": self.effect(id, result), "emit": emit }))
+    }
+
+    /// An event that stays in the cohort of its run, or goes to any.
+    fn event(&mut self, name: &str, id: String) -> Json {
+        let key = self.rng.one_in(2).then(|| format!("lane-{}", self.rng.below(32)));
+        json!({ "name": name, "key": key, "value": { "id": id } })
+    }
+
+    /// A step, a sleep, a call, and another step.
+    async fn flow(&mut self, id: &str) -> Option<Json> {
+        let first = self.step(&format!("{id}/first")).await?;
+        self.ask(json!({ "sleep": format!("{SLEEP_MILLIS}ms") })).await?;
+        let callee = self.event("leaf", format!("{id}/0"));
+        let called = self.ask(json!({ "call": callee })).await?;
+        let last = self.step(&format!("{id}/last")).await?;
+        let mut replies = vec![json!({ "value": first })];
+        replies.extend(
+            called["replies"].as_array().cloned().unwrap_or_else(|| vec![json!({ "value": called })]),
+        );
+        Some(json!({ "replies": replies, "reply": last }))
+    }
+
+    async fn step(&mut self, name: &str) -> Option<Json> {
+        let mut stored = self.ask(json!({ "step": name })).await?;
+        if stored["done"] == true {
+            return Some(stored["value"].take());
+        }
+        let effect = self.effect(name, Json::Null);
+        self.ask(json!({ "done": { "value": effect } })).await.map(|_| effect)
+    }
+
+    /// Appends the time and the mark of each change to a list for its row.
+    async fn hear(&mut self, handler: &str, data: Json) -> Option<Json> {
+        for change in data.as_array().map_or(std::slice::from_ref(&data), Vec::as_slice) {
+            let key = format!("{handler} {}", text(&change["key"]));
+            let mut heard = self.get(&key).await?.as_array().cloned().unwrap_or_default();
+            heard.push(json!([change["time"], change["value"]["mark"]]));
+            self.put("state", &key, heard.into());
+        }
+        Some(json!({}))
+    }
+}

@@ -1,0 +1,158 @@
+//! The operator uploads the app, adds its triggers under load, and in the end waits for all events
+//! and has the rows judged. If its peer crashes, it goes on where the ledger says.
+
+use super::handlers::manifest;
+use super::judge::{Evidence, Version, by_name};
+use super::{APP, EFFECTS, NOTES, STATE, Site, parsed, pause, soon};
+use crate::shared::Phase;
+use serde_json::json;
+use skein_apps::{AppError, CallMode, Called, Upload};
+use skein_cell::{RequestError, ScanRequest, ScanRow};
+use skein_model::apps::EVENTS;
+use skein_model::{Pick, TableId};
+use std::fmt::Display;
+
+/// If the same events wait for so many looks, all clocks jump ahead by the longest pause between
+/// two attempts of an event. That saves simulating those minutes.
+const IDLE_LOOKS: u32 = 10;
+const SKIPPED_MICROS: i64 = 300_000_000;
+
+impl Site {
+    pub(super) async fn operate(self) {
+        let mut rng = self.shared.rng.fork("operator", 0);
+        if !self.ledger.borrow().has_app {
+            let tables = [("state", STATE), ("effects", EFFECTS), ("notes", NOTES)];
+            let schema =
+                tables.map(|(name, id)| format!("table {name} {{ id: {}; retain: 3000d; }};", id.0)).concat();
+            self.insist("the schema", async || Box::pin(self.cell.put_schema(&schema, None, soon())).await)
+                .await;
+            self.upload(false, true).await;
+            self.ledger.borrow_mut().has_app = true;
+        }
+        if !self.ledger.borrow().has_triggers {
+            if self.shared.plan.seed.is_multiple_of(3) {
+                let mode = CallMode::Queued { due: None, has_record: false };
+                self.send(self.enter("poison", None, mode, None, json!({})), &mut rng).await;
+            }
+            pause(rng.below(4000)).await;
+            self.upload(true, true).await;
+            self.ledger.borrow_mut().has_triggers = true;
+        }
+        while self.shared.phase.get() == Phase::Chaos || self.shared.phase.get() == Phase::Beginning {
+            pause(100).await;
+        }
+        if self.ledger.borrow().is_judged {
+            return;
+        }
+        self.upload(true, false).await;
+        while 0 < self.ledger.borrow().under_way {
+            self.wait_for("the requests under way".into()).await;
+        }
+        self.drain().await;
+        let evidence = self.insist("the rows and the replies", async || self.gather().await).await;
+        match evidence.judge(&self.ledger.borrow(), &mut self.shared.tally.borrow_mut()) {
+            Ok(()) => self.shared.trace.say(|| "the app has kept its promises".into()),
+            Err(why) => self.shared.break_with(why),
+        }
+        // A dead event is an alert, and the cell has to end without any.
+        let clear = async || self.apps.clear_dead(&*self.apps.app(APP, soon()).await?, None, false).await;
+        self.insist("an empty list of dead events", clear).await;
+        self.ledger.borrow_mut().is_judged = true;
+    }
+
+    /// Ends the run at the first double effect. A workflow that runs twice doubles with each sleep,
+    /// so the run would not reach its end.
+    pub(super) async fn watch_effects(self) {
+        while matches!(self.shared.phase.get(), Phase::Beginning | Phase::Chaos) {
+            pause(1000).await;
+            if let Err(why) = by_name(&self.versions(EFFECTS).await.unwrap_or_default()) {
+                self.shared.break_with(why);
+            }
+        }
+    }
+
+    async fn wait_for(&self, what: String) {
+        self.shared.trace.say(|| format!("operator: waiting for {what}"));
+        self.ledger.borrow_mut().waiting_for = what;
+        pause(200).await;
+    }
+
+    /// Repeats a request until it succeeds.
+    async fn insist<T, E: Display>(&self, what: &str, request: impl AsyncFn() -> Result<T, E>) -> T {
+        loop {
+            match request().await {
+                Ok(result) => return result,
+                Err(error) => self.wait_for(format!("{what}: {error}")).await,
+            }
+        }
+    }
+
+    async fn upload(&self, has_triggers: bool, has_schedule: bool) {
+        let upload = Upload::Manifest(manifest(has_triggers, has_schedule).to_string().into());
+        self.insist("an upload", async || self.apps.put(&self.cell, APP, upload.clone(), None).await).await;
+        self.shared.trace.say(|| format!("operator: triggers {has_triggers}, schedule {has_schedule}"));
+    }
+
+    /// Waits until no event is left.
+    async fn drain(&self) {
+        let (mut before, mut idle) = (Vec::new(), 0);
+        loop {
+            let events = self.insist("the events", async || self.scan(EVENTS, Pick::Latest).await).await;
+            let events: Vec<_> = events.into_iter().map(|row| (row.key, row.time)).collect();
+            let Some(first) = events.first() else { return };
+            self.wait_for(format!("{} events, such as {first:x?}", events.len())).await;
+            idle = if events == before { idle + 1 } else { 0 };
+            if idle == IDLE_LOOKS {
+                self.shared.count("pauses of events skipped");
+                self.shared.machines.borrow().iter().for_each(|machine| machine.clock.jump(SKIPPED_MICROS));
+                idle = 0;
+            }
+            before = events;
+        }
+    }
+
+    async fn scan(&self, table: TableId, pick: Pick) -> Result<Vec<ScanRow>, RequestError> {
+        let mut request =
+            ScanRequest { keys_only: false, ..ScanRequest::keys(table, Default::default(), None) };
+        request.window.pick = pick;
+        let (mut scan, mut rows) = (Box::pin(self.cell.scan(request, soon())).await?, Vec::new());
+        while let more @ [_, ..] = &Box::pin(scan.next(1000, 1 << 20)).await?[..] {
+            rows.extend_from_slice(more);
+        }
+        Ok(rows)
+    }
+
+    /// All versions of a table, the oldest first.
+    async fn versions(&self, table: TableId) -> Result<Vec<Version>, RequestError> {
+        let version = |ScanRow { key, time, value, .. }| Version {
+            time,
+            key: String::from_utf8_lossy(&key).into_owned(),
+            value: value.map(|value| parsed(&value.bytes)).unwrap_or_default(),
+        };
+        let mut versions: Vec<_> = self.scan(table, Pick::Between).await?.into_iter().map(version).collect();
+        versions.sort_by_key(|version| version.time);
+        Ok(versions)
+    }
+
+    async fn gather(&self) -> Result<Evidence, AppError> {
+        let answers: Vec<_> = self.ledger.borrow().asked.iter().flat_map(|it| it.answers.clone()).collect();
+        let mut evidence = Evidence {
+            state: self.versions(STATE).await?,
+            effects: self.versions(EFFECTS).await?,
+            notes: self.versions(NOTES).await?,
+            dead: self.apps.dead(&*self.apps.app(APP, soon()).await?).await?,
+            runs: Default::default(),
+        };
+        let runs = answers
+            .iter()
+            .filter_map(|it| if let Some(Ok(Called::Began(run))) = it { Some(*run) } else { None });
+        let replies = runs.map(async |run| (run, self.apps.replies(APP, run, None, soon()).await));
+        for (run, replies) in futures_util::future::join_all(replies).await {
+            if let Err(error @ AppError::Rows(_)) = replies {
+                return Err(error);
+            }
+            evidence.runs.insert(run, replies);
+        }
+        Ok(evidence)
+    }
+}

@@ -6,6 +6,7 @@
 mod support;
 
 mod addresses;
+mod apps;
 mod backups;
 mod balance;
 mod commands;

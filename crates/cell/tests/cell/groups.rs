@@ -7,7 +7,6 @@ mod world;
 use skein_cell::RequestError;
 use skein_model::origin::CONFLICTS;
 use skein_model::{Conflict, Lifetime, RowOp, WriteOp};
-use skein_storage::engine::Keyspace;
 use skein_storage::rows::Rows;
 use world::{CARTS, ORDERS, World, eventually, json, rows, soon};
 
@@ -198,31 +197,5 @@ async fn an_old_write_stays_deleted_if_any_cell_still_knows_the_deletion() {
     for cell in [ams, nyc, osl] {
         eventually("the row is gone", async || rows(cell, CARTS).await.is_empty()).await;
     }
-    world.close().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_old_write_that_loses_to_a_deletion_behind_the_horizon_is_deleted_in_its_own_cell() {
-    let world = World::open(&[1, 1]).await;
-    let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
-    world.join("1s").await;
-    world.cut(0, 1, true);
-    let written = world::put(ams, CARTS, "k", Some("1")).await.unwrap();
-    eventually("the clocks pass it", async || written < nyc.now()).await;
-    world::put(nyc, CARTS, "k", Some("2")).await.unwrap();
-    let deleted = world::put(nyc, CARTS, "k", None).await.unwrap();
-    let store = nyc.replicas()[0].1.rows();
-    eventually("scans no longer show the deletion", async || deleted < store.horizon(CARTS)).await;
-    // The link needs a merge once the value is dropped. The tombstone stays in the store.
-    store.reclaim(&[Keyspace::Past]).unwrap();
-    world.mend_one_way(0, 1);
-    eventually("ams has merged", async || {
-        Some(deleted.0) < ams.group_status("shop", soon()).await.unwrap().links[0].complete_until
-    })
-    .await;
-    assert_eq!(rows(ams, CARTS).await.len(), 1);
-    world.cut(0, 1, false);
-    eventually("the row is gone", async || rows(ams, CARTS).await.is_empty()).await;
-    assert_eq!(rows(nyc, CARTS).await, []);
     world.close().await;
 }

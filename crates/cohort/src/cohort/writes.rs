@@ -304,7 +304,7 @@ impl Cohort {
 }
 
 /// Refuses a transaction with rows of a dropped table, and one that a fence stops. The refusal is
-/// valid only if this replica still leads afterwards. Notes the triggers that the transaction fires.
+/// valid only if this replica still leads afterwards. Notes the triggers that it fires.
 pub(super) fn check_tables(
     rows: &Rows,
     tx: &Transaction,

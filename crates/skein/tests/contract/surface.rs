@@ -23,6 +23,9 @@ const DATA: &[(&str, &str)] = &[
     ("/flock/groups/{group}/link", "POST"),
     ("/catalog/{catalogKey}", "GET HEAD PUT DELETE"),
     ("/catalog", "GET HEAD"),
+    ("/{app}@", "GET HEAD DELETE"),
+    ("/{app}@{handler}", "GET HEAD POST"),
+    ("/{app}@{handler}/{key}", "GET HEAD POST"),
     ("/metrics", "GET HEAD"),
     ("/health/live", "GET HEAD"),
     ("/health/ready", "GET HEAD"),
@@ -75,6 +78,15 @@ const ADMIN: &[(&str, &str)] = &[
     ("/admin/groups/{group}/allow-deletions", "POST"),
     ("/admin/groups/{group}/conflicts", "GET HEAD"),
     ("/admin/groups/{group}/strays", "GET HEAD POST"),
+    ("/admin/apps", "GET HEAD"),
+    ("/admin/apps/{app}", "GET HEAD PUT DELETE"),
+    ("/admin/apps/{app}/code", "GET HEAD"),
+    ("/admin/apps/{app}/status", "GET HEAD"),
+    ("/admin/apps/{app}/log", "GET HEAD"),
+    ("/admin/apps/{app}/rollback", "POST"),
+    ("/admin/apps/{app}/dead", "GET HEAD POST DELETE"),
+    ("/admin/apps/{app}/replay", "POST"),
+    ("/admin/work/{app}", "POST"),
     ("/admin/drain", "POST"),
     ("/admin/drives", "GET HEAD POST"),
     ("/admin/treode/drives", "GET HEAD POST"),
@@ -99,6 +111,8 @@ fn example(table: &Table, path: &str) -> String {
         .replace("{key}", "k")
         .replace("{fact}", "k")
         .replace("{group}", "g")
+        .replace("{app}", "a")
+        .replace("{handler}", "h")
         .replace("{catalogKey}", "k")
 }
 
@@ -143,7 +157,7 @@ fn every_method_that_is_listed_is_served_and_no_other() {
         for (path, methods) in served {
             let methods: Vec<&str> = methods.split(' ').collect();
             for slash in ["", "/"] {
-                if path.ends_with("ey}") && slash == "/" {
+                if (path.ends_with("ey}") || path.ends_with('@')) && slash == "/" {
                     continue;
                 }
                 let path = format!("{}{slash}", example(&table, path));
@@ -166,11 +180,15 @@ fn every_method_that_is_listed_is_served_and_no_other() {
                         table.solo.admin("PUT", &format!("/admin/tables/{}", table.name()), &[], &id);
                     }
                     if methods.contains(&method) {
-                        // This cell is in no group, and the answer to a HEAD has no body to say so.
-                        let lacks_group = path.starts_with("/admin/groups/g")
-                            && reply.status == 404
-                            && (method == "HEAD" || reply.text().contains("group-not-found"));
-                        let is_served = lacks_group || !matches!(reply.status, 404 | 405 | 500..);
+                        // This cell has no group or app, and a HEAD has no body to say so.
+                        let lacks = |paths: &[&str], problem| {
+                            paths.iter().any(|it| path.starts_with(it))
+                                && reply.status == 404
+                                && (method == "HEAD" || reply.text().contains(problem))
+                        };
+                        let is_served = lacks(&["/admin/groups/g"], "group-not-found")
+                            || lacks(&["/a@", "/admin/apps/a", "/admin/work/a"], "app-not-found")
+                            || !matches!(reply.status, 404 | 405 | 500..);
                         assert!(is_served, "{method} {path}: {reply:?}");
                     } else {
                         assert_eq!(

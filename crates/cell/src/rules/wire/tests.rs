@@ -41,6 +41,7 @@ fn errors() -> Vec<RequestError> {
         RequestError::Fenced,
         RequestError::WrittenElsewhere { group: detail(), writer: detail() },
         RequestError::InGroup { detail: detail() },
+        RequestError::TooLarge { detail: detail() },
     ]
 }
 

@@ -196,7 +196,7 @@ fn a_transaction_that_no_log_record_can_hold_is_refused_and_harms_nobody() {
             futures_util::future::join_all(beside),
         )
         .await;
-        assert!(is_full(&refused), "{refused:?}");
+        assert!(matches!(refused, Err(RequestError::TooLarge { .. })), "{refused:?}");
         assert!(beside.iter().all(Result::is_ok), "{beside:?}");
     });
     let events = journal.events();

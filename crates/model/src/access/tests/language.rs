@@ -109,8 +109,7 @@ fn each_fault_is_found_where_it_is() {
         ("issuer a { url: b; audience: \"\"; roles: d; keys: e; };", Issuer),
         // Not built yet.
         ("user a { apps; };", Field),
-        ("user a { call shop; };", Field),
-        ("user a { call eu; };", Field),
+        ("user a { sell shop; };", Field),
         ("issuer \"https://login.example\" { roles: groups; };", Name),
     ];
     for (text, fault) in cases {
@@ -136,7 +135,7 @@ role clerk { read patients };
                            ^
 
 Unknown right, expected
-get <table>; read <table>; write <table>; copy <group>;
+get <table>; read <table>; write <table>; copy <group>; call <app>;
 observe; operate; schema; backup; access; all;
 or for a user also
 <role>; limit: <number>/s; cert: <name>;

@@ -1,5 +1,6 @@
 // A pipeline: upload -> resize.py (an external worker) -> keep. It needs the tables photos and thumbs.
-//   curl -H 'Content-Type: image/x-portable-graymap' --data-binary @goose.pgm localhost:7070/photos@upload/goose
+//   curl -H 'Content-Type: image/x-portable-graymap' --data-binary @goose.pgm \
+//     localhost:7070/photos@upload/goose
 export const table = "photos"
 export const on = { keep: "resize@resized" }
 

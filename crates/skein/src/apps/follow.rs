@@ -38,7 +38,7 @@ impl LogCursor {
     }
 }
 
-/// Fails when nobody reads the output any more.
+/// Fails when standard output is closed.
 fn print(lines: &[LogLine]) -> io::Result<()> {
     lines.iter().try_for_each(|LogLine { time, handler, text, .. }| {
         writeln!(

@@ -5,7 +5,7 @@ mod pool;
 
 pub(crate) use external::Desk;
 pub use external::{CallId, Reported};
-pub(crate) use pool::{Lease, Pool, Waiter, WorkerKind};
+pub(crate) use pool::{Habit, Lease, Pool, Waiter, WorkerKind};
 
 use crate::rules::protocol::{Fetch, Fetched, ToWorker};
 use bytes::Bytes;

@@ -34,8 +34,8 @@ pub(crate) struct Machine {
 
 impl Machine {
     pub(crate) fn new(program: PathBuf, budget: u64) -> Machine {
-        // A worker also waits, for rows of other peers.
-        let workers_max = std::thread::available_parallelism().map_or(1, |cores| cores.get()).max(2);
+        // A worker waits for half of its time: for its peer, for rows, and for the commits of steps.
+        let workers_max = 2 * std::thread::available_parallelism().map_or(1, |cores| cores.get());
         Machine { program, reserved: Arc::default(), budget, workers_max, client: fetch::Fetcher::default() }
     }
 

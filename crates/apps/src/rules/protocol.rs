@@ -14,6 +14,9 @@ use std::time::Duration;
 
 /// The longest report. The largest transaction fits into it as base64.
 pub const REPORT_BYTES_MAX: usize = 48 << 20;
+/// The size of an event's data, and of a handler's replies. Their row also needs room for a key and
+/// a failure.
+pub(crate) const DATA_BYTES_MAX: usize = VALUE_BYTES_MAX - (64 << 10);
 /// The most items of a list in a report.
 const ITEMS_MAX: usize = 50_000;
 const HEADERS_BYTES_MAX: usize = 64 << 10;
@@ -33,6 +36,8 @@ pub struct Call {
     pub seed: u128,
     /// The handler's argument.
     pub data: Value,
+    /// Answers to questions that a built-in worker is expected to ask, as a JSON object.
+    pub ahead: Option<Bytes>,
 }
 
 /// A message to a worker.
@@ -49,8 +54,9 @@ impl ToWorker {
     pub fn into_json(self) -> Bytes {
         match self {
             ToWorker::Answer(json) => json,
-            ToWorker::Call(Call { handler, key, time, seed, data }) => {
+            ToWorker::Call(Call { handler, key, time, seed, data, ahead }) => {
                 let call = Object::new().with("handler", &handler).with("time", &time.0);
+                let call = ahead.iter().fold(call, |call, ahead| call.raw("ahead", ahead));
                 call.with("seed", &format!("{seed:032x}")).key(key.as_deref()).value(Some(&data)).end()
             }
         }
@@ -333,11 +339,10 @@ impl Item {
     }
 }
 
-/// Refuses data that would leave no room in the row of an event for its key and its failure.
+/// Refuses data that does not fit into the row of an event.
 pub(crate) fn check_data(data: &Value) -> Result<(), AppError> {
-    const BYTES_MAX: usize = VALUE_BYTES_MAX - (64 << 10);
-    if BYTES_MAX < data.bytes.len() {
-        return Err(AppError::TooLarge(format!("the data of an event has at most {BYTES_MAX} bytes")));
+    if DATA_BYTES_MAX < data.bytes.len() {
+        return Err(AppError::TooLarge(format!("the data of an event has at most {DATA_BYTES_MAX} bytes")));
     }
     Ok(())
 }

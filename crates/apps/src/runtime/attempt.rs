@@ -6,10 +6,11 @@ use super::{Apps, value_bytes};
 use crate::rules::error::AppError;
 use crate::rules::manifest::{Listener, addressed, check_callable, listeners};
 use crate::rules::protocol::{
-    Call, FlowQuestion, Item, Object, Report, Request, ScanQuestion, ToWorker, array, clipped, parse_delay,
+    Call, DATA_BYTES_MAX, FlowQuestion, Item, Object, Report, Request, ScanQuestion, ToWorker, array,
+    clipped, parse_delay,
 };
 use crate::rules::rows::{later, number_of};
-use crate::workers::{Lease, WorkerError};
+use crate::workers::{Habit, Lease, WorkerError};
 use base64::Engine as _;
 use bytes::Bytes;
 use skein_cell::catalog::CatalogState;
@@ -27,8 +28,8 @@ use tokio::time::{Instant, timeout_at};
 const DEPTH_MAX: u8 = 64;
 /// The most rows of a scan that names no limit.
 const SCAN_ROWS: usize = 1000;
-/// The size of the replies of one call or event. They fit into one row.
-const REPLY_BYTES_MAX: usize = VALUE_BYTES_MAX - (64 << 10);
+/// A larger row is not sent ahead again, because the next call may not need it.
+const AHEAD_BYTES_MAX: usize = 64 << 10;
 /// How much longer than its processor time a built-in worker may take before it is ended.
 const GRACE: Duration = Duration::from_secs(1);
 
@@ -162,15 +163,18 @@ pub(super) struct Attempt<'a> {
     lease: Option<Lease>,
     running: Option<Running>,
     handler: String,
+    key: Option<Bytes>,
     seed: u128,
+    /// What the handler has asked for.
+    asked: Habit,
     /// The number of keys that it has drawn.
     pub(super) drawn: u64,
 }
 
 impl<'a> Attempt<'a> {
     pub(super) fn new(apps: &'a Apps, scope: Scope, earlier: &'a Draft) -> Attempt<'a> {
-        let (draft, replies, lease, running, handler, seed, drawn) = Default::default();
-        Attempt { apps, scope, earlier, draft, replies, lease, running, handler, seed, drawn }
+        let (draft, replies, lease, running, handler, key, seed, asked, drawn) = Default::default();
+        Attempt { apps, scope, earlier, draft, replies, lease, running, handler, key, seed, asked, drawn }
     }
 
     pub(super) fn into_parts(self) -> (Draft, Scope) {
@@ -178,12 +182,47 @@ impl<'a> Attempt<'a> {
     }
 
     /// Runs a handler that is one transaction.
-    pub(super) async fn run(&mut self, lease: Lease, call: Call) -> Result<(), Stop> {
-        if self.begin(lease, call).await?.is_some() {
+    pub(super) async fn run(&mut self, lease: Lease, mut call: Call) -> Result<(), Stop> {
+        let pool = lease.pool().clone();
+        let habit = pool.habit(&call.handler);
+        (self.key, self.seed) = (call.key.clone(), call.seed);
+        call.ahead = self.answer_ahead(&habit).await?;
+        let ran = self.begin(lease, call).await;
+        if self.asked != habit && self.scope.version.code.is_some() {
+            pool.set_habit(&self.handler, self.asked.clone());
+        }
+        if ran?.is_some() {
             self.dismiss().await;
             return Err(failed("only a workflow has steps; declare the handler as one"));
         }
         Ok(())
+    }
+
+    /// Answers what the handler has asked in earlier calls, which saves round trips to the worker.
+    /// The row counts as read even if this call ignores it. That can only cause a conflict.
+    async fn answer_ahead(&mut self, habit: &Habit) -> Result<Option<Bytes>, Stop> {
+        if *habit == Habit::default() {
+            return Ok(None);
+        }
+        let (mut ahead, version) = (Object::new(), self.scope.version.clone());
+        if habit.reads_own_row
+            && let (Some(name), Some(key)) = (&version.manifest.table, self.key.clone())
+            && let Ok(table) = self.scope.table(name)
+            && !self.scope.state.schema.audits_reads(table)
+        {
+            match self.get(name, (table, key)).await {
+                Ok(row) => ahead = ahead.with("table", name).raw("row", &row),
+                // The handler gets this error if it asks.
+                Err(Stop::Error(AppError::Failed(_))) => {}
+                Err(stop) => return Err(stop),
+            }
+        }
+        if let Some(table) = habit.draws_for.as_ref().filter(|_| self.scope.home.is_some())
+            && let Ok(key) = self.draw_key(table)
+        {
+            ahead = ahead.with("idTable", table).raw("id", &key);
+        }
+        Ok(Some(ahead.end()))
     }
 
     /// Runs a handler until it ends, or asks what only a workflow may ask.
@@ -232,7 +271,10 @@ impl<'a> Attempt<'a> {
             let answer = match request {
                 Request::Flow(question) => return Ok(Some(question)),
                 Request::End(reply) => return self.end(reply?).map(|()| None),
-                Request::Get(item) => self.get(*item).await,
+                Request::Get(mut item) => match self.scope.row(&mut item) {
+                    Ok(row) => self.get(&item.table, row).await,
+                    Err(stop) => Err(stop),
+                },
                 Request::Scan(question) => self.scan(question).await,
                 Request::Id(table) => self.draw_key(&table),
             };
@@ -294,7 +336,7 @@ impl<'a> Attempt<'a> {
             (writes.len(), "rows to write", BATCH_OPS_MAX),
             (emits.len(), "events", BATCH_OPS_MAX),
             (*bytes, "bytes of rows and events", BATCH_BYTES_MAX),
-            (replies, "bytes of replies", REPLY_BYTES_MAX),
+            (replies, "bytes of replies", DATA_BYTES_MAX),
         ];
         counts.iter().find(|(count, _, limit)| limit < count).map_or(Ok(()), |it| Err(too_large(it.1, it.2)))
     }
@@ -379,13 +421,16 @@ impl<'a> Attempt<'a> {
         Ok(())
     }
 
-    async fn get(&mut self, mut item: Item) -> Result<Bytes, Stop> {
-        let row = self.scope.row(&mut item)?;
+    async fn get(&mut self, table: &str, row: Row) -> Result<Bytes, Stop> {
         self.scope.check(Action::Get(TableRef::Table(row.0), &row.1))?;
         let only_it = || KeyRange { start: row.1.clone(), end: Some([&row.1[..], &[0]].concat().into()) };
         self.scope.begin_read(row.0, only_it)?;
         self.scope.home.get_or_insert_with(|| row_hash(row.0, &row.1));
-        Ok(Object::new().value(self.read(&row).await?.as_ref()).end())
+        let answer = Object::new().value(self.read(&row).await?.as_ref()).end();
+        self.asked.reads_own_row |= self.key.as_ref() == Some(&row.1)
+            && self.scope.version.manifest.table.as_deref() == Some(table)
+            && answer.len() <= AHEAD_BYTES_MAX;
+        Ok(answer)
     }
 
     async fn scan(&mut self, question: ScanQuestion) -> Result<Bytes, Stop> {
@@ -434,8 +479,9 @@ impl<'a> Attempt<'a> {
     }
 
     /// A new key whose row lies in the cohort of the call, in cells of up to 256 cohorts.
-    fn draw_key(&mut self, table: &str) -> Result<Bytes, Stop> {
-        let table = self.scope.table(table)?;
+    fn draw_key(&mut self, name: &str) -> Result<Bytes, Stop> {
+        let table = self.scope.table(name)?;
+        self.asked.draws_for.get_or_insert_with(|| name.to_owned());
         self.drawn += 1;
         let number = number_of(&[&self.seed.to_le_bytes(), &self.drawn.to_le_bytes()]);
         let mut key = [0; 16];

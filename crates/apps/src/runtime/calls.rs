@@ -408,8 +408,14 @@ impl Apps {
             || AppError::TimedOut(format!("no worker of {app} was free in time; see skein app top {app}"));
         let lease = timeout_at(deadline, pool.take(Waiter::Call)).await.map_err(|_| no_worker())?;
         let time = if let CallMode::Read(Some(time)) = mode { *time } else { call.time };
-        let message =
-            Call { handler: name.clone(), key: key.clone(), time, seed: call.seed, data: data.clone() };
+        let message = Call {
+            handler: name.clone(),
+            key: key.clone(),
+            time,
+            seed: call.seed,
+            data: data.clone(),
+            ahead: None,
+        };
         let ran = match lease {
             Ok(lease) => attempt.run(lease, message).await,
             Err(why) => Err(AppError::Failed(why).into()),

@@ -10,7 +10,7 @@ use crate::rules::protocol::{Call, Object, array, clipped, json};
 use crate::rules::queue::Handled;
 use crate::rules::rows::{Ending, Event, Input, RunHead, RunId, RunPlace, encode, later};
 use crate::rules::schedule::Schedule;
-use crate::workers::{Lease, Waiter};
+use crate::workers::{Lease, Pool, Waiter};
 use bytes::Bytes;
 use skein_cell::RequestError;
 use skein_model::access::{Action, TableRef};
@@ -30,7 +30,7 @@ const RETRY: std::ops::Range<Duration> = Duration::from_millis(100)..Duration::f
 const PAUSE: Duration = Duration::from_millis(300);
 /// After this many conflicts an event lets others run.
 const CONFLICTS_MAX: u32 = 8;
-/// After this time without a worker, an event checks whether its app has changed.
+/// After this time without a worker, an event checks whether it still has to run.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 const DEAD_KEPT: Lifetime = Lifetime { seconds: 14 * 86_400, idle: false };
 
@@ -207,7 +207,8 @@ impl Apps {
         let ran = async {
             let mut scope = self.scope_of(&owner, &stored.event)?;
             let pool = self.pool(&owner.app.name, Some(&scope.version));
-            let Some(lease) = held.filter(|it| it.is_from(&pool)).or_else(|| pool.try_take()) else {
+            let Some(lease) = held.filter(|it| Arc::ptr_eq(it.pool(), &pool)).or_else(|| pool.try_take())
+            else {
                 return Ok(Err(pool));
             };
             if std::mem::take(&mut carried.wants_snapshot) {
@@ -261,10 +262,8 @@ impl Apps {
                 let name = stored.key;
                 drop(stored);
                 carried.has_waited = true;
-                let Ok(Err(why)) = timeout(WAIT_MAX, pool.take(Waiter::Event))
-                    .await
-                    .map(|it| it.map(|it| carried.lease = Some(it)))
-                else {
+                let waited = self.await_worker(&owner.app, &pool).await;
+                let Some(Err(why)) = waited.map(|it| it.map(|it| carried.lease = Some(it))) else {
                     return Err(Stop::Again);
                 };
                 self.0.stats.hindered(name.queue, AppError::Failed(why).into());
@@ -277,6 +276,19 @@ impl Apps {
         let handled = self.fail_event(&owner, &mut stored, error.clone()).await?;
         self.0.stats.ended(self, &owner.app, &owner.name, began.elapsed(), Some(&error));
         Ok(handled)
+    }
+
+    /// Waits for a worker. `None` after a while, or as soon as the app has another version.
+    async fn await_worker(&self, app: &App, pool: &Arc<Pool>) -> Option<Result<Lease, String>> {
+        let mut catalog = self.0.catalog.clone();
+        let replaced = catalog.wait_for(|state| {
+            state.apps.apps.get(&app.name).is_none_or(|now| now.version.number != app.version.number)
+        });
+        tokio::select! {
+            biased;
+            lease = pool.take(Waiter::Event) => Some(lease),
+            _ = timeout(WAIT_MAX, replaced) => None,
+        }
     }
 
     /// Whether an event's run was stopped, or its schedule replaced. Detaches it from a run whose
@@ -342,10 +354,7 @@ impl Apps {
             return Ok(dropped.is_ok());
         };
         let pool = self.pool(&owner.app.name, Some(&owner.app.version));
-        let lease = timeout(WAIT_MAX, pool.take(Waiter::Event))
-            .await
-            .map_err(|_| Stop::Again)?
-            .map_err(Stop::Died)?;
+        let lease = self.await_worker(&owner.app, &pool).await.ok_or(Stop::Again)?.map_err(Stop::Died)?;
         let (mut events, began) = (Vec::with_capacity(keys.len()), Instant::now());
         for key in keys {
             let Some(stored) = self.read_event(*key, written).await? else { continue };
@@ -396,7 +405,7 @@ impl Apps {
             Input::Change(_) => json(changes.pop().unwrap_or_default()),
         };
         let key = event.key.clone().filter(|_| events.len() == 1);
-        Ok(Call { handler: owner.name.clone(), key, time: event.time, seed: event.seed(), data })
+        Ok(Call { handler: owner.name.clone(), key, time: event.time, seed: event.seed(), data, ahead: None })
     }
 
     async fn show_change(&self, scope: &Scope, change: &RowChange, time: TxClock) -> Result<Bytes, Stop> {

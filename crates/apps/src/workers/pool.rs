@@ -4,7 +4,7 @@ use super::{Worker, WorkerError};
 use crate::rules::protocol::{STOP, ToWorker};
 use bytes::Bytes;
 use skein_model::locked;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -35,6 +35,15 @@ pub(crate) enum Waiter {
 
 /// The order in which waiters get workers. Calls get more, because their clients wait.
 const TURNS: [Waiter; 5] = [Waiter::Call, Waiter::Event, Waiter::Call, Waiter::Peer, Waiter::Call];
+
+/// The questions that a handler usually asks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Habit {
+    /// Whether it reads the row that the call's key names.
+    pub(crate) reads_own_row: bool,
+    /// The table for which it draws its first key.
+    pub(crate) draws_for: Option<String>,
+}
 
 /// A worker that counts for its pool until it is dropped.
 struct Member {
@@ -77,9 +86,18 @@ struct PoolState {
 pub(crate) struct Pool {
     state: Mutex<PoolState>,
     counts: Arc<Counts>,
+    habits: Mutex<BTreeMap<String, Habit>>,
 }
 
 impl Pool {
+    pub(crate) fn habit(&self, handler: &str) -> Habit {
+        locked(&self.habits).get(handler).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn set_habit(&self, handler: &str, habit: Habit) {
+        locked(&self.habits).insert(handler.to_owned(), habit);
+    }
+
     /// Adds a new worker.
     pub(crate) fn add(self: &Arc<Pool>, worker: Box<dyn Worker>, kind: WorkerKind) {
         self.counts.workers.fetch_add(usize::from(kind != WorkerKind::Borrowed), Ordering::Relaxed);
@@ -189,8 +207,8 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    pub(crate) fn is_from(&self, pool: &Arc<Pool>) -> bool {
-        Arc::ptr_eq(&self.pool, pool)
+    pub(crate) fn pool(&self) -> &Arc<Pool> {
+        &self.pool
     }
 
     /// Sends a message, and waits for the next report.

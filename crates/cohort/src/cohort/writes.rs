@@ -51,7 +51,7 @@ impl Cohort {
                 self.wait_visible(&leadership, &outcome, &tx.id, deadline).await?;
                 return Ok(outcome);
             }
-            if let Err(dropped) = check_tables(&rows, &tx, &mut observed) {
+            if let Err(dropped) = consult_tables(&rows, &tx, &mut observed) {
                 return self.confirm(&leadership, deadline).await.and(Err(dropped));
             }
             if depends {
@@ -305,7 +305,7 @@ impl Cohort {
 
 /// Refuses a transaction with rows of a dropped table, and one that a fence stops. The refusal is
 /// valid only if this replica still leads afterwards. Notes the triggers that it fires.
-pub(super) fn check_tables(
+pub(super) fn consult_tables(
     rows: &Rows,
     tx: &Transaction,
     observed: &mut Observed,

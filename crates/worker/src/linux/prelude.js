@@ -11,6 +11,7 @@ let native // the functions of `script.rs`
 const handlers = new Map()
 let openDb // the only `db` that works
 let run // the workflow that runs
+let ahead = {} // answers that came with the call and are still valid
 
 // ---- Values and keys
 
@@ -102,6 +103,13 @@ function ask(members) {
   throw error
 }
 
+/** Uses up an answer that came with the call. */
+function take(name) {
+  const answer = ahead[name]
+  ahead[name] = undefined
+  return answer
+}
+
 /** Asks a question after which a workflow has its whole processor time again. */
 function askBetweenSteps(members) {
   const answer = ask(members)
@@ -118,6 +126,7 @@ function check(db) {
 }
 
 function write(op, table, key, value, options) {
+  ahead.row = undefined
   const expiry = optional("expiresIn", options?.expiresIn)
   native.add(WRITE, `{"op":"${op}",${row(table, key)},${pack(value, options?.contentType)}${expiry}}`)
 }
@@ -130,20 +139,22 @@ function mix(bits) {
 }
 
 class Db {
+  #key
   #seed
   #step
   #draws = 0
 
   constructor(call, step) {
     this.time = call.time
-    this.key = unpackKey(call)
+    this.key = this.#key = unpackKey(call)
     this.#seed = call.seed
     this.#step = step
   }
 
   get(table, key) {
     check(this)
-    return unpack(ask(`"get":{${row(table, key)}}`))
+    const known = table === ahead.table && key === this.#key && take("row")
+    return unpack(known || ask(`"get":{${row(table, key)}}`))
   }
 
   put(table, key, value, options) {
@@ -158,6 +169,7 @@ class Db {
 
   delete(table, key) {
     check(this)
+    ahead.row = undefined
     native.add(WRITE, `{"op":"delete",${row(table, key)}}`)
   }
 
@@ -172,7 +184,8 @@ class Db {
 
   id(table) {
     check(this)
-    return unpackKey(ask(`"id":${quoted("a table", table)}`))
+    const known = table === ahead.idTable && take("id")
+    return unpackKey(known || ask(`"id":${quoted("a table", table)}`))
   }
 
   emit(name, data, options) {
@@ -390,6 +403,7 @@ export function begin(call) {
   const handler = handlers.get(call.handler)
   if (!handler) throw new Error(`the app has no handler ${call.handler}`)
   const { f, isWorkflow } = handler, data = unpack(call)
+  ahead = call.ahead ?? {}
   if (!isWorkflow) return conclude(transact(call, 0, db => f(data, db)))
   run = { call, flow: new Flow(call), queue: [], steps: 0 }
   run.state = watch(() => f(data, run.flow))

@@ -44,7 +44,7 @@ pub(super) async fn work(
         () = view.stopped() => None,
         taken = apps.take_call(app, WAIT) => taken?,
     };
-    let Some((id, Call { handler, key, time, seed, data })) = taken else {
+    let Some((id, Call { handler, key, time, seed, data, .. })) = taken else {
         return Ok(empty(StatusCode::NO_CONTENT));
     };
     // The user may have been revoked while it waited.

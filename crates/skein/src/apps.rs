@@ -7,6 +7,7 @@ use crate::args::{AdminArgs, AppArgs, AppFileArgs, AppVerb, DeadArgs, ReplayArgs
 use crate::atlas::confirmed;
 use crate::client::{Answer, Call, Connection, path_segment};
 use crate::output;
+use crate::rows::printable;
 use crate::status::{columns, connection, parse, request};
 use crate::trouble::{Exit, Trouble};
 use crate::units::date_and_time;
@@ -63,15 +64,8 @@ fn call(method: Method, app: &str, rest: &str) -> Call {
 /// Text from an app, with escapes for all that could control a terminal. Lines after the first get
 /// `indent`, so that a stack trace stays readable and no line looks like one of the command.
 fn harmless(text: &str, indent: &str) -> String {
-    let mut shown = String::new();
-    for c in text.trim_end().chars() {
-        match c {
-            '\n' => shown.extend(["\n", indent]),
-            c if c.is_control() => shown.extend(c.escape_default()),
-            c => shown.push(c),
-        }
-    }
-    shown
+    let lines: Vec<_> = text.trim_end().split('\n').map(|line| printable(line.as_bytes())).collect();
+    lines.join(&format!("\n{indent}"))
 }
 
 /// Prints an error, which may quote an app.

@@ -135,7 +135,8 @@ impl Answer {
             }
             _ => "",
         };
-        format!("{} {text}{way_in}", self.status).trim_end().to_owned()
+        let colon = if text.is_empty() { "" } else { ": " };
+        format!("{}{colon}{text}{way_in}", self.status)
     }
 
     /// The `type` of the problem document, if there is one.
@@ -362,9 +363,9 @@ mod tests {
             body: Bytes::from_static(body.as_bytes()),
         };
         let problem = answer(r#"{"type":"urn:x:table-not-found","title":"No such table","detail":"add it"}"#);
-        assert_eq!(problem.explanation(), "404 Not Found No such table: add it");
+        assert_eq!(problem.explanation(), "404 Not Found: No such table: add it");
         assert_eq!(problem.problem_type().as_deref(), Some("urn:x:table-not-found"));
-        assert_eq!(answer("plain\n").explanation(), "404 Not Found plain");
+        assert_eq!(answer("plain\n").explanation(), "404 Not Found: plain");
         assert_eq!(answer("").explanation(), "404 Not Found");
     }
 

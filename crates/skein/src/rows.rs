@@ -242,7 +242,7 @@ fn summary(value: &Value) -> String {
 }
 
 /// Stored bytes as text that neither breaks the line nor controls the terminal.
-fn printable(bytes: &[u8]) -> String {
+pub(crate) fn printable(bytes: &[u8]) -> String {
     let mut text = String::new();
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {

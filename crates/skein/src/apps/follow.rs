@@ -6,7 +6,7 @@ use crate::output;
 use crate::trouble::{Exit, Trouble};
 use crate::units::date_and_time;
 use http::Method;
-use skein_apps::LogLine;
+use skein_apps::{AppStatus, LogLine};
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::path::Path;
@@ -68,6 +68,10 @@ impl LastTrouble {
 pub(super) async fn log(admin: &mut AppAdmin, app: &str, follow: bool) -> Result<Exit, Trouble> {
     let (mut cursor, mut last) = (LogCursor::default(), LastTrouble::default());
     let mut lines = cursor.next(admin, app).await?;
+    let status = admin.ask::<AppStatus>("cannot read the status", call(Method::GET, app, "/status")).await;
+    for host in status.map(|status| status.missing).unwrap_or_default() {
+        output::err(format_args!("peer {host} does not answer, so its lines are missing"));
+    }
     if lines.is_empty() {
         output::err(format_args!("the log of {app} has no lines yet"));
     }

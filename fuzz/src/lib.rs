@@ -35,7 +35,7 @@ use std::str::from_utf8;
 pub type Target = fn(&[u8]);
 
 /// All of them by name; the name is also that of the directory with its seeds.
-pub const TARGETS: [(&str, Target); 28] = [
+pub const TARGETS: [(&str, Target); 29] = [
     ("schema", schema),
     ("access", access),
     ("atlas", atlas),
@@ -64,6 +64,7 @@ pub const TARGETS: [(&str, Target); 28] = [
     ("flock_memory", flock_memory),
     ("chunks", chunks),
     ("backup", backup),
+    ("apps", apps),
 ];
 
 /// A schema text: it reads again as the same schema, or its errors can be printed.
@@ -248,6 +249,11 @@ pub fn frame(data: &[u8]) {
 pub fn greeting(data: &[u8]) {
     skein_transport::hello::fuzz(data);
     skein_transport::lan::fuzz(data);
+}
+
+/// Manifests and schedules of apps, and the reports of their workers.
+pub fn apps(data: &[u8]) {
+    skein_apps::fuzzing::manifests_and_reports(data);
 }
 
 /// What the replicas of a group say to each other, pieces of snapshots included.

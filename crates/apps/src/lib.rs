@@ -10,6 +10,8 @@
 //! may run any call or event, also at the same time as another peer. Leaders only make it fast.
 #![forbid(unsafe_code)]
 
+#[doc(hidden)]
+pub mod fuzzing;
 mod rules;
 mod runtime;
 mod workers;

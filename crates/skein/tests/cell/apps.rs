@@ -4,6 +4,7 @@ mod examples;
 mod faults;
 mod hostile;
 mod rights;
+mod waiting;
 
 use crate::peers::{Ground, Peer};
 use crate::support::shared::{problem, problem_saying, written};
@@ -82,6 +83,31 @@ fn calls_take_turns_repeat_safely_and_read_the_past() {
     assert_eq!(ok(post(&peer, "/lab@list", json!({"phantoms": "allowed"}))), json!(["a", "own"]));
     problem_saying(&post(&peer, "/lab@list", json!({})), 500, "app-failed", "phantoms");
     problem_saying(&post(&peer, "/lab@twice", json!(1)), 409, "app-refused", "exists already");
+}
+
+/// The first call of a handler teaches the peer what to send ahead with the later ones.
+#[test]
+fn answers_that_come_with_a_call_are_those_that_its_questions_would_get() {
+    let ground = Ground::new();
+    let peer = solo(&ground, &["t", "u"]);
+    let code = "export const table = 't'
+        export function look(first, db) {
+            if (first === 'put') db.put('t', db.key, 'own')
+            if (first === 'delete') db.delete('t', db.key)
+            const others = [db.get('u', db.key), db.get('t', 'other')]
+            const ids = [db.id('u'), db.id('u')]
+            return { others, own: db.get('t', db.key), ids }
+        }";
+    upload(&peer, "a", code);
+    let mut ids = std::collections::BTreeSet::new();
+    for (first, own) in [("", json!(0)), ("", json!(1)), ("put", json!("own")), ("delete", Value::Null)] {
+        peer.put("/t/k", &(ids.len() / 2).to_string());
+        let reply = ok(post(&peer, "/a@look/k", json!(first)));
+        assert_eq!((&reply["own"], &reply["others"]), (&own, &json!([null, null])));
+        ids.extend(reply["ids"].as_array().unwrap().iter().map(Value::to_string));
+    }
+    assert_eq!(ids.len(), 8);
+    assert_eq!(ok(post(&peer, "/a@look/k", json!("")))["own"], Value::Null);
 }
 
 #[test]

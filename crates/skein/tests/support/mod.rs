@@ -2,6 +2,7 @@
 #![allow(dead_code, reason = "each test file uses its own part")]
 #![allow(clippy::unwrap_used, reason = "clippy does not see that helpers of tests are tests")]
 
+pub mod clock;
 pub mod shared;
 pub mod small_disk;
 pub mod start;

@@ -166,6 +166,12 @@ impl Rows {
             let version = codec::encode_version(time, write.value, &write.info, &mut out);
             latest = latest.max(Some(time));
             replays |= rows[row].head.as_ref().is_some_and(|(head, _)| time <= *head);
+            if let Row { key, head: Some((_, head)), head_changed: true, .. } = &rows[row]
+                && let Ok(Some(end)) = codec::decode_end(head)
+            {
+                // This version may have been a head before a crash, and `Tx` may have its end.
+                batch.delete(Keyspace::Tx, codec::end_key(end, key));
+            }
             rows[row].place(time, version, write, &mut past, &mut out)?;
         }
         for commit in &changes.commits {

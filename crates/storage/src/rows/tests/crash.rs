@@ -103,3 +103,21 @@ proptest! {
         assert_same(&rows, &model, time_of(steps.len()));
     }
 }
+
+#[test]
+fn a_replay_in_larger_batches_leaves_no_end_of_a_superseded_value() {
+    let write = |rows: &Rows, position: u64, times: &[u64]| {
+        let (value, lifetime) = (value(1), Some(skein_model::Lifetime { seconds: 1, idle: false }));
+        let info = VersionInfo { lifetime, ..VersionInfo::default() };
+        let mut changes = Changes::at(position, Bytes::new());
+        let write = Write { table: TABLES[1], key: b"a", value: Some(&value), info };
+        changes.versions.extend(times.iter().map(|time| (TxClock(*time), write)));
+        rows.apply(changes).unwrap();
+    };
+    let engine = Arc::new(MemEngine::new());
+    write(&Rows::open(engine.clone()).unwrap(), 1, &[10]);
+    // `Tx` is durable, and `Head` is not.
+    let rows = Rows::open(Arc::new(engine.crash_in_checkpoint(2))).unwrap();
+    write(&rows, 2, &[10, 20]);
+    assert_eq!(rows.expired(None, TxClock::MAX, 10).unwrap().len(), 1);
+}

@@ -26,7 +26,7 @@ use skein_cell::catalog::CatalogState;
 use skein_cell::{Cell, ReadReply, RequestError, ScanRequest, ScanRow, TxOutcome};
 use skein_model::access::UserNumber;
 use skein_model::apps::{App, CODE};
-use skein_model::{Refusal, RowOp, TableId, Transaction, TxClock};
+use skein_model::{PatchFault, Refusal, RowOp, TableId, Transaction, TxClock, WriteOp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -195,23 +195,43 @@ impl Apps {
         Box::pin(async move { self.0.cell.scan(request, deadline).await?.count().await })
     }
 
-    /// Runs a transaction. The inner error tells why it was refused, if that is known.
+    /// Runs a transaction. The inner error tells why it was refused, if that is known. What an
+    /// index does not allow is an [`AppError::Refused`], because no repetition helps.
     fn commit(
         &self,
         ops: Vec<RowOp>,
         author: Option<UserNumber>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Result<TxClock, Option<Refusal>>, AppError>> {
-        let tx = Transaction {
-            id: self.0.cell.draw_tx_id(&ops),
-            id_from_client: false,
-            condition: None,
-            author,
-            ops,
+        let write = move |ops: Vec<RowOp>| {
+            let id = self.0.cell.draw_tx_id(&ops);
+            self.0
+                .cell
+                .write(Transaction { id, id_from_client: false, condition: None, author, ops }, deadline)
         };
+        let is_read = |op: &&RowOp| !op.expect.is_empty() && !op.or_skip;
+        let hold = |op: &RowOp| RowOp {
+            expect: op.expect.clone(),
+            ..RowOp::new(op.table, op.key.clone(), WriteOp::Hold)
+        };
+        let has_indexes = !self.0.catalog.borrow().schema.configs().is_empty();
+        let holds: Vec<_> = ops.iter().take_while(|_| has_indexes).filter(is_read).map(hold).collect();
         Box::pin(async move {
-            Ok(match self.0.cell.write(tx, deadline).await? {
+            Ok(match write(ops).await? {
                 TxOutcome::Committed(time) => Ok(time),
+                TxOutcome::Refused(Refusal::Change {
+                    why: why @ (PatchFault::Duplicate | PatchFault::TooManyTerms),
+                    ..
+                }) => {
+                    // The handler may have computed the value from rows that have changed since.
+                    if holds.is_empty() || matches!(Box::pin(write(holds)).await?, TxOutcome::Committed(_)) {
+                        return Err(AppError::Refused {
+                            status: 409,
+                            detail: format!("nothing was written: {why}"),
+                        });
+                    }
+                    Err(None)
+                }
                 TxOutcome::Refused(refusal) => Err(Some(refusal)),
                 TxOutcome::Aborted => Err(None),
             })

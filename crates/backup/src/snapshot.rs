@@ -50,13 +50,18 @@ impl Snapshot {
         &self.chain[0].cut
     }
 
-    /// The tables, with those of apps, in ascending order.
+    /// The tables, with those of apps and of parts, in ascending order.
     pub fn tables(&self) -> Vec<TableId> {
         let exists = |table: &&TablePart| {
             (!table.id.is_reserved() || APP_TABLES.contains(&table.id))
                 && table.dropped.is_none_or(|dropped| self.at < dropped)
         };
-        self.chain[0].tables.iter().filter(exists).map(|table| table.id).collect()
+        let mut tables: Vec<_> = self.chain[0].tables.iter().filter(exists).map(|table| table.id).collect();
+        let has_owner = |id: &TableId| id.owner_of_parts().is_some_and(|owner| tables.contains(&owner));
+        let parts: Vec<_> = self.chain[0].tables.iter().map(|table| table.id).filter(has_owner).collect();
+        tables.extend(parts);
+        tables.sort();
+        tables
     }
 
     /// The schemas of the backups before and after that moment.

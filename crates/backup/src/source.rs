@@ -106,6 +106,21 @@ pub struct Replacement {
     pub end: Option<Bytes>,
     /// The rows; see [`crate::block`].
     pub blocks: Vec<Bytes>,
+    /// A part that the large value of a later request needs.
+    pub part: Option<SavedPart>,
+}
+
+/// A part of a large value in a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedPart {
+    /// The key of its row.
+    pub key: Bytes,
+    /// Its upload.
+    pub upload: skein_model::large::UploadId,
+    /// Its number in the upload.
+    pub number: u32,
+    /// Its bytes.
+    pub bytes: Bytes,
 }
 
 /// Why a cell gave no answer.

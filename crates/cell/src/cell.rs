@@ -9,6 +9,8 @@ mod drives;
 mod follower_reads;
 pub(crate) mod geo;
 mod health;
+mod indexes;
+mod large;
 mod monitoring;
 mod reclaim;
 mod scans;
@@ -23,6 +25,8 @@ pub use administration::{PutAtlasError, PutSchemaError};
 pub use apps::LedSlice;
 pub use backups::{BackupStatus, RestoreError, RestoreOptions, compare_restored, restore};
 pub use health::Displaced;
+pub use indexes::{IndexQuery, IndexScan};
+pub use large::{Download, Upload, UploadError, keys_of_parts};
 pub use scans::Scan;
 pub use tables::{TableError, TablePut, TableWish};
 pub use watch::{Watch, WatchEvent, WatchRequest};
@@ -32,11 +36,12 @@ use crate::peer::phases::RequestPhase;
 use crate::peer::routing::find_leader::Attempt;
 use crate::peer::routing::router::{Backoff, attempt, unexpected};
 use crate::peer::state::PeerState;
-use crate::rules::api::{ReadReply, TxOutcome, TxStatus};
+use crate::rules::api::{ReadReply, ScanRequest, TxOutcome, TxStatus};
 use crate::rules::geo::state::Admission;
 use crate::rules::wire::{RowRequest, RowResponse};
 use crate::tasks::transactions;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use skein_cohort::{Cohort as CohortHandle, MemoryWrite, RequestError};
 use skein_model::{
     Atlas, CellId, GroupId, HostId, RowOp, Schema, TableId, Transaction, TxClock, TxId, Value, row_hash,
@@ -251,7 +256,10 @@ impl Cell {
             }
             let Some(part) = routes.part_of(&tx) else {
                 RequestPhase::Transaction.enter(Instant::now());
-                return Box::pin(transactions::run(self.peer.clone(), routes, tx, deadline)).await;
+                let cell = self.clone();
+                let claim = Box::new(move |tx, terms, until| cell.claim(tx, terms, until));
+                return Box::pin(transactions::run(self.peer.clone(), routes, tx, Some(claim), deadline))
+                    .await;
             };
             if let Some(cohort) = routes.local(part)
                 && cohort.leader().borrow().leading
@@ -259,6 +267,13 @@ impl Cell {
                 match cohort.write(tx.clone(), ambiguous.is_some(), deadline).await {
                     Ok(outcome) => return Ok(outcome.into()),
                     Err(RequestError::IdReused { id }) => return Err(RequestError::IdReused { id }),
+                    Err(RequestError::Unclaimed { terms }) => {
+                        let id = tx.id.clone();
+                        let unknown = |why| RequestError::Unknown { id, why };
+                        let claimed = self.claim(tx, terms, deadline).await;
+                        tx = claimed.map_err(|error| ambiguous.clone().map_or(error, unknown))?;
+                        continue;
+                    }
                     Err(RequestError::Fenced) => {
                         Box::pin(self.pass_fence(&admission, &mut pause, deadline)).await?;
                         continue;
@@ -282,6 +297,7 @@ impl Cell {
                 Err(RequestError::Moved { ambiguous: Some(why) }) => {
                     return Err(RequestError::Unknown { id, why });
                 }
+                Err(RequestError::Unclaimed { terms }) => tx = self.claim(tx, terms, deadline).await?,
                 Err(RequestError::Fenced) => {
                     Box::pin(self.pass_fence(&admission, &mut pause, deadline)).await?;
                     ambiguous = Some("the group of its table changed while it was sent".to_owned());
@@ -289,6 +305,47 @@ impl Cell {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Runs a transaction of the server itself. Returns its time; `None` if it was not written.
+    fn write_own(
+        &self,
+        ops: Vec<RowOp>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Option<TxClock>, RequestError>> {
+        let tx = Transaction {
+            id: self.draw_tx_id(&ops),
+            id_from_client: false,
+            condition: None,
+            author: None,
+            ops,
+        };
+        Box::pin(async move {
+            Ok(match self.write(tx, deadline).await? {
+                TxOutcome::Committed(time) => Some(time),
+                TxOutcome::Refused(_) | TxOutcome::Aborted => None,
+            })
+        })
+    }
+
+    /// Like [`Cell::read`]. Its callers share one copy of that large future's code.
+    fn boxed_read(
+        &self,
+        table: TableId,
+        key: Bytes,
+        at: Option<TxClock>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<ReadReply, RequestError>> {
+        Box::pin(self.read(table, key, at, deadline))
+    }
+
+    /// The same for [`Cell::scan`].
+    fn boxed_scan(
+        &self,
+        request: ScanRequest,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Scan, RequestError>> {
+        Box::pin(self.scan(request, deadline))
     }
 
     /// Prepares another attempt of a transaction that a fence has stopped, or returns its error.

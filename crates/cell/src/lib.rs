@@ -53,9 +53,9 @@ pub mod geo {
 pub use catalog::backups::BackupSchedule;
 pub use catalog::supervisor;
 pub use cell::{
-    AccessChanged, BackupStatus, Cell, Displaced, LedSlice, PutAtlasError, PutSchemaError, RestoreError,
-    RestoreOptions, Scan, TableError, TablePut, TableWish, Watch, WatchEvent, WatchRequest, compare_restored,
-    restore,
+    AccessChanged, BackupStatus, Cell, Displaced, Download, IndexQuery, IndexScan, LedSlice, PutAtlasError,
+    PutSchemaError, RestoreError, RestoreOptions, Scan, TableError, TablePut, TableWish, Upload, UploadError,
+    Watch, WatchEvent, WatchRequest, compare_restored, keys_of_parts, restore,
 };
 pub use peer::drives::DirectoryRecovery;
 pub use peer::memory::{MemoryBudget, Permit};
@@ -69,6 +69,7 @@ pub use rules::drives::{
     DriveChange, DriveChangeError, DriveLabel, DriveState, DriveStatus, DriveTable, Geometry,
 };
 pub use rules::facts::{FactError, FactValue};
+pub use rules::indexes::IndexState;
 pub use rules::leaders;
 pub use rules::status::{
     CatalogMember, CatalogStatus, CellStatus, CohortState, CohortStatus, CopyStatus, Health, MoveStatus,

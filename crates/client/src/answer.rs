@@ -48,6 +48,13 @@ struct Problem {
 }
 
 impl Answer {
+    /// Takes the place of an answer with a large value, which is not read.
+    pub(crate) fn too_large(size: u64) -> Answer {
+        let detail = format!("The value has {size} bytes, so it has to be read with `download`.");
+        let problem = serde_json::json!({ "type": "urn:skein:problem:too-large", "detail": detail });
+        Answer { status: 413, headers: HeaderMap::new(), body: problem.to_string().into() }
+    }
+
     /// Parses an HTTP/1.1 message whose body extends to its end. `None` if it is invalid.
     pub(crate) fn parse(message: Bytes) -> Option<Answer> {
         let mut parsed = [httparse::EMPTY_HEADER; HEADERS_MAX];

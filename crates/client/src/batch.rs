@@ -173,7 +173,7 @@ impl Batch {
                             body.extend_from_slice(b",\"contentType\":\"application/json\"");
                         }
                     }
-                    ContentType::Other(name) => {
+                    ContentType::Other(name) | ContentType::Large(name) => {
                         push_base64(&mut body, "base64", &value.bytes);
                         body.extend_from_slice(b",\"contentType\":");
                         push_string(&mut body, name)?;

@@ -19,6 +19,9 @@
 //! with the time span over which each is known to be valid, so that a transaction only takes rows
 //! from it that were valid at the same moment.
 //!
+//! **Queries** ([`Client::query`]) find rows by an index. **Large values** are streams:
+//! [`Client::upload`] and [`Client::download`].
+//!
 //! **Several cells** that form a group have a [`GroupClient`], which switches between them.
 //!
 //! ```no_run
@@ -27,7 +30,7 @@
 //!
 //! Read in this order: `client`, `routed_request` (routing and retries), `pool`, `shared` and
 //! `socket` (connections), `topology`, `rows`, `batch`, `transaction`, `cache`, `scan`, `watch`,
-//! `group`.
+//! `query`, `large`, `group`.
 #![forbid(unsafe_code)]
 
 mod answer;
@@ -38,7 +41,9 @@ mod config;
 mod copies;
 mod error;
 mod group;
+mod large;
 mod pool;
+mod query;
 mod routed_request;
 mod rows;
 mod scan;
@@ -55,6 +60,8 @@ pub use config::{Config, Token};
 pub use copies::{Copies, CopyReport, CopyStatus};
 pub use error::{Error, Refused, WriteCertainty};
 pub use group::{CellRow, CellWrite, GroupClient, GroupConfig, Latest};
+pub use large::{Download, UploadOptions};
+pub use query::{Query, QueryRows};
 pub use rows::{Row, Table, Written, json, typed};
 pub use scan::{Scan, ScanOptions, ScannedRow};
 pub use shared::{Gone, SharedConnection};

@@ -17,7 +17,8 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use skein_model::CellId;
-use skein_model::frames::REQUEST_BYTES_MAX;
+use skein_model::frames::{OWN_CONNECTION, REQUEST_BYTES_MAX};
+use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::locked;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -261,6 +262,9 @@ impl Pool {
                     let answer = answer
                         .ok_or_else(|| Fault::Ambiguous(format!("{address} sent an invalid response")))?;
                     self.worked(address, None);
+                    if answer.status == 400 && answer.header(OWN_CONNECTION).is_some() {
+                        break;
+                    }
                     return Ok(answer);
                 }
                 Ok(Err(gone)) if gone.sent => {
@@ -276,6 +280,11 @@ impl Pool {
         }
         let (sender, response) = self.start(address, call, request_id, until).await?;
         let (head, body) = response.into_parts();
+        // Only the answers with a value offer ranges.
+        let size = hyper::body::Body::size_hint(&body).lower();
+        if (VALUE_BYTES_MAX as u64) < size && head.headers.contains_key("accept-ranges") {
+            return Ok(Answer::too_large(size));
+        }
         let ambiguous = |why: String| {
             self.failed(address);
             Fault::Ambiguous(format!("the response from {address} ended early: {why}"))

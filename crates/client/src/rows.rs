@@ -54,7 +54,7 @@ impl Table {
         Ok(format!("/table/{}", percent_encode(self.name.as_bytes(), ENCODED)))
     }
 
-    fn row_path(&self, key: &[u8]) -> Result<String, Error> {
+    pub(crate) fn row_path(&self, key: &[u8]) -> Result<String, Error> {
         check_key(key)?;
         Ok(format!("{}?key={}", self.path()?, encode(key)))
     }
@@ -76,7 +76,8 @@ pub(crate) fn check_key(key: &[u8]) -> Result<(), Error> {
 /// The state of a row at a point in time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Row {
-    /// The value; `None` if the row has none.
+    /// The value; `None` if the row has none. See [`ScannedRow::value`](crate::ScannedRow::value)
+    /// for a large one in a list.
     pub value: Option<Value>,
     /// The time of the version, which is a write or a deletion; zero if there is none.
     pub time: TxClock,
@@ -180,6 +181,7 @@ impl Client {
                 match &value.content_type {
                     ContentType::Json => None,
                     ContentType::Other(name) => Some(&**name),
+                    ContentType::Large(_) => return Err(only_a_size()),
                 }
             }
         };
@@ -418,7 +420,7 @@ impl Inner {
     }
 }
 
-fn media_type(name: &str) -> Result<HeaderValue, Error> {
+pub(crate) fn media_type(name: &str) -> Result<HeaderValue, Error> {
     let why = || format!("{name:?} is not a valid media type");
     HeaderValue::from_str(name).map_err(|_| Error::Invalid { what: "content type", why: why() })
 }
@@ -433,7 +435,16 @@ pub(crate) fn check_value(value: &Value) -> Result<(), Error> {
             let why = format!("it has {} bytes; the limit is {CONTENT_TYPE_BYTES_MAX}", name.len());
             Err(Error::Invalid { what: "content type", why })
         }
+        ContentType::Large(_) => Err(only_a_size()),
         _ => Ok(()),
+    }
+}
+
+/// The error for writing a large value that a scan has returned.
+fn only_a_size() -> Error {
+    Error::Invalid {
+        what: "value",
+        why: "it is large, and has no bytes here; download and upload it".to_owned(),
     }
 }
 
@@ -460,7 +471,7 @@ fn time_of(answer: &Answer) -> Result<TxClock, Error> {
     answer.clock("value-txclock").ok_or_else(|| unusable("Value-TxClock is missing"))
 }
 
-fn unusable(detail: &str) -> Error {
+pub(crate) fn unusable(detail: &str) -> Error {
     Error::Unusable { detail: detail.to_owned() }
 }
 

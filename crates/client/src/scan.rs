@@ -16,6 +16,7 @@ use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use serde::Deserialize;
 use serde_json::value::RawValue;
+use skein_model::large::{Extent, LargeManifest};
 use skein_model::{ContentType, KeyRange, Pick, TxClock, Value};
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -94,6 +95,9 @@ pub struct ScannedRow {
     /// The value. `None` is a deletion, which only [`Pick::Between`] and [`Pick::Through`] return.
     /// With these a stored JSON `null` looks the same. Line breaks inside JSON are returned as
     /// blanks.
+    ///
+    /// Of a value above 16 MiB there is only [its size](Value::large_size), with the type
+    /// [`ContentType::Large`]. [`Client::download`] reads it.
     pub value: Option<Value>,
     /// The user that wrote the version, if the cell has users.
     pub author: Option<String>,
@@ -468,6 +472,11 @@ struct Line<'a> {
     /// Whether the value has another type than JSON, and is encoded as [`Typed`].
     #[serde(default)]
     encoded: bool,
+    /// Whether the value is large. Then `clipped` is its size.
+    #[serde(default)]
+    large: bool,
+    #[serde(default)]
+    clipped: u64,
 }
 
 /// The encoding of a value with another type than JSON.
@@ -493,9 +502,10 @@ pub(crate) fn parse(line: &Bytes, pick: Pick) -> Result<ScannedRow, String> {
         None
     } else if row.encoded {
         let typed: Typed<'_> = serde_json::from_str(text).map_err(|why| why.to_string())?;
-        Some(Value {
-            content_type: ContentType::Other(typed.content_type.as_ref().into()),
-            bytes: decode(&typed.base64)?,
+        let name = typed.content_type.as_ref().into();
+        Some(match row.large {
+            true => LargeManifest(vec![Extent { upload: 0, bytes: 0..row.clipped }]).into_value(name),
+            false => Value { content_type: ContentType::Other(name), bytes: decode(&typed.base64)? },
         })
     } else {
         Some(Value { content_type: ContentType::Json, bytes: line.slice_ref(text.as_bytes()) })

@@ -13,6 +13,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// The value of the `Upgrade` header that switches a connection to frames.
 pub const PROTOCOL: &str = "skein-shared";
+/// A header of the refusal that takes the place of a streamed answer.
+pub const OWN_CONNECTION: &str = "own-connection";
 /// Longest request in a frame, in bytes. Longer requests need a connection of their own.
 pub const REQUEST_BYTES_MAX: usize = 128 << 10;
 /// Takes the place of a request number, with an empty message: the server accepts no further

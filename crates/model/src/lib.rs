@@ -4,7 +4,7 @@
 //! Nothing here opens a file, reads a clock or generates random numbers. The caller passes all of
 //! these as arguments. Read in this order: [`ids`], [`clock`], [`row`], [`tx`], [`anchor`],
 //! [`window`], [`schema`], [`atlas`], [`access`], [`table_events`], [`origin`], [`apps`],
-//! [`frames`].
+//! [`index`], [`large`], [`frames`].
 #![forbid(unsafe_code)]
 
 #[macro_use]
@@ -18,8 +18,10 @@ pub mod clock;
 pub mod failpoint;
 pub mod frames;
 pub mod ids;
+pub mod index;
 pub mod key_range;
 pub mod language;
+pub mod large;
 pub mod limits;
 mod lock;
 pub mod number;
@@ -46,7 +48,7 @@ pub use schema::{
     RESERVED_NAMES, Retain, Schema, SchemaError, SchemaFault, SchemaProblem, TableSchema, TableSettings,
     is_table_name,
 };
-pub use table_events::{Marker, TableEvent, TableState};
+pub use table_events::{Marker, TableConfig, TableEvent, TableState};
 pub use tx::{
     ContentType, Expect, Lifetime, Refusal, RowOp, Transaction, TxId, TxIdError, Value, VersionInfo, WriteOp,
 };

@@ -2,7 +2,9 @@
 
 /// Longest row key in bytes.
 pub const KEY_BYTES_MAX: usize = 16 << 10;
-/// Longest value in bytes.
+/// Longest key of any stored row in bytes. The key of an index row contains that of its row.
+pub const STORED_KEY_BYTES_MAX: usize = KEY_BYTES_MAX + crate::index::KEY_OVERHEAD_MAX;
+/// Longest value that its row holds, in bytes. Longer ones are [large](crate::large).
 pub const VALUE_BYTES_MAX: usize = 16 << 20;
 /// Most operations in one batch.
 pub const BATCH_OPS_MAX: usize = 10_000;

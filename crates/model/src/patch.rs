@@ -47,7 +47,7 @@ pub enum PatchFault {
     #[error("its value is not JSON")]
     NotJson,
     /// Bytes are appended to other values only.
-    #[error("its value is JSON, and bytes can only be appended to others")]
+    #[error("its value is JSON, and only other values can be changed as bytes")]
     IsJson,
     /// The place of the number has something else.
     #[error("it has no whole number of 64 bits there")]
@@ -67,10 +67,16 @@ pub enum PatchFault {
     /// The patch would take too long.
     #[error("the patch has too many steps for a value of this size")]
     TooMuchWork,
+    /// The result does not fit into an index.
+    #[error("an indexed member would have more than {} distinct elements", crate::index::TERMS_MAX)]
+    TooManyTerms,
+    /// A unique index does not allow the new value. This also refuses writes of whole values.
+    #[error("another row has the same value in a unique member")]
+    Duplicate,
 }
 
 impl PatchFault {
-    const ALL: [PatchFault; 8] = [
+    const ALL: [PatchFault; 10] = [
         PatchFault::NotJson,
         PatchFault::IsJson,
         PatchFault::NotANumber,
@@ -79,6 +85,8 @@ impl PatchFault {
         PatchFault::TestFailed,
         PatchFault::TooLarge,
         PatchFault::TooMuchWork,
+        PatchFault::TooManyTerms,
+        PatchFault::Duplicate,
     ];
 
     /// The number that stands for it in stored records.
@@ -184,7 +192,7 @@ fn append(old: Option<&Value>, added: &Value) -> Result<Value, PatchFault> {
     if old.content_type == ContentType::Json {
         return Err(PatchFault::IsJson);
     }
-    if VALUE_BYTES_MAX < old.bytes.len() + added.bytes.len() {
+    if old.large_size().is_some() || VALUE_BYTES_MAX < old.bytes.len() + added.bytes.len() {
         return Err(PatchFault::TooLarge);
     }
     let bytes = [&old.bytes[..], &added.bytes[..]].concat().into();
@@ -578,8 +586,9 @@ fn node(json: &str) -> Node<'_> {
 /// The members of an object, in their order.
 struct Members<'a>(Vec<(Cow<'a, str>, &'a str)>);
 
+/// The bytes of a JSON string. They are not UTF-8 if it has half of a surrogate pair.
 #[derive(Deserialize)]
-struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
+pub(crate) struct Unescaped<'a>(#[serde(borrow)] pub(crate) Cow<'a, [u8]>);
 
 impl<'de: 'a, 'a> Deserialize<'de> for Members<'a> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Members<'a>, D::Error> {
@@ -598,7 +607,11 @@ impl<'de> Visitor<'de> for MembersVisitor {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Members<'de>, A::Error> {
         let mut members = Vec::new();
-        while let Some((Name(name), member)) = map.next_entry::<Name<'de>, &'de RawValue>()? {
+        while let Some((Unescaped(name), member)) = map.next_entry::<Unescaped<'de>, &'de RawValue>()? {
+            let name = match name {
+                Cow::Borrowed(name) => String::from_utf8_lossy(name),
+                Cow::Owned(name) => String::from_utf8_lossy(&name).into_owned().into(),
+            };
             members.push((name, member.get()));
         }
         Ok(Members(members))

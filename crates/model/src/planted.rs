@@ -74,6 +74,14 @@ named! {
         StaleReply = "stale-reply",
         /// A transaction over several cohorts fires no triggers.
         LostTrigger = "lost-trigger",
+        /// An index follows the version that was looked up, although a newer one is proposed.
+        LostIndexRow = "lost-index-row",
+        /// The row of an index lies in another cohort than its row.
+        MisplacedIndexRow = "misplaced-index-row",
+        /// A write adds a term to a unique index without a claim.
+        UnclaimedTerm = "unclaimed-term",
+        /// Parts are deleted although their row refers to them.
+        LostPart = "lost-part",
         /// A leader commits an entry of an earlier term as soon as a majority has it (figure 8 of
         /// the Raft paper).
         CountedReplicas = "counted-replicas",
@@ -99,6 +107,11 @@ impl Bug {
     /// Whether the bug shows only in a cell with apps.
     pub const fn is_in_apps(self) -> bool {
         Bug::LostHold as u8 <= self as u8 && self as u8 <= Bug::LostTrigger as u8
+    }
+
+    /// Whether only indexes or large values can show it.
+    pub const fn is_in_data(self) -> bool {
+        Bug::LostIndexRow as u8 <= self as u8 && self as u8 <= Bug::LostPart as u8
     }
 
     /// Whether the bug breaks a rule of Raft. The tests of the Raft core find these bugs: a

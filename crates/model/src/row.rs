@@ -71,6 +71,12 @@ impl Slice {
         Ok(Slice { slice: number, nslices: count })
     }
 
+    /// The smallest slice that has the rows with this [`row_hash`].
+    pub fn around(hash: u32) -> Slice {
+        const SLICES: u32 = 1 << 31;
+        Slice { slice: hash % SLICES, nslices: SLICES }
+    }
+
     /// The slice's number, below [`Slice::nslices`].
     pub fn slice(self) -> u32 {
         self.slice

@@ -8,6 +8,7 @@
 //! table login { id : 0x5; expire : 30m idle; };   # rows expire; see `Lifetime`
 //! table thumb { id : 0x6; keep : memory; size : 256MiB; };
 //! table y2020 { id : 0x7; writes : no; backup : no; };
+//! table users { id : 0x8; index : city "/address/city"; unique : email; compress : zstd; };
 //! ```
 //!
 //! The retention can also be `yesterday`, the default. White space is free. `resource "regex";` is
@@ -20,7 +21,8 @@ mod parse;
 #[cfg(test)]
 mod tests;
 
-use crate::{Lifetime, TableId, TxClock};
+use crate::index::Index;
+use crate::{Lifetime, TableConfig, TableId, TxClock};
 use std::collections::{BTreeMap, HashMap};
 
 pub use edit::TableSettings;
@@ -135,6 +137,9 @@ pub struct Schema {
     /// The tables with settings that concern single requests. Mostly there are none, and then a
     /// look-up costs nothing.
     special: BTreeMap<TableId, TableSchema>,
+    /// The tables with indexes or compression.
+    configs: BTreeMap<TableId, TableConfig>,
+    indexes: BTreeMap<TableId, BTreeMap<String, Index>>,
 }
 
 impl Schema {
@@ -143,13 +148,23 @@ impl Schema {
     ///
     /// Takes time and memory in proportion to the text, whatever it contains.
     pub fn parse(text: &str) -> Result<Schema, SchemaError> {
-        let by_name = parse::parse(text)?;
+        let parse::Parsed { tables: by_name, configs, indexes } = parse::parse(text)?;
         let by_id = by_name.values().map(|table| (table.id, *table)).collect();
         let is_special = |table: &&TableSchema| {
             table.audits_reads || table.expire.is_some() || table.memory.is_some() || table.read_only
         };
         let special = by_name.values().filter(is_special).map(|table| (table.id, *table)).collect();
-        Ok(Schema { text: text.to_owned(), by_name, by_id, special })
+        Ok(Schema { text: text.to_owned(), by_name, by_id, special, configs, indexes })
+    }
+
+    /// The tables that have indexes or compression.
+    pub fn configs(&self) -> &BTreeMap<TableId, TableConfig> {
+        &self.configs
+    }
+
+    /// The indexes of a table with their names.
+    pub fn indexes(&self, id: TableId) -> impl Iterator<Item = (&str, &Index)> {
+        self.indexes.get(&id).into_iter().flatten().map(|(name, index)| (name.as_str(), index))
     }
 
     /// The original text, including comments.

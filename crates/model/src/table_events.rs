@@ -1,13 +1,15 @@
 //! Events that concern a whole table: it is emptied, dropped, restored, purged or fenced, or its
-//! triggers change.
+//! triggers or its configuration change.
 //!
 //! An event is an ordinary transaction that writes one *marker* to each cohort, so it has one
 //! commit time. A marker locks the whole table in its cohort. The store keeps no row for it, but
 //! adds the event to the table's [`TableState`]. `docs/internals/tables.md` has the whole picture.
 
 use crate::apps::{QueueId, Trigger};
+use crate::index::Index;
 use crate::{ContentType, Slice, TableId, TxClock, Value};
 use bytes::{Buf, BufMut, Bytes};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The table to which markers are written.
@@ -37,6 +39,28 @@ named! {
         Fenced = "fenced",
         /// A trigger of the table is added or removed.
         Triggered = "triggered",
+        /// The table gets the [`TableConfig`] in the marker's value.
+        Configured = "configured",
+    }
+}
+
+/// The settings of a table that its cohorts have to know.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableConfig {
+    /// The indexes that writes maintain, in ascending order.
+    pub indexes: Vec<Index>,
+    /// Whether stores compress new values.
+    pub compresses: bool,
+}
+
+impl TableConfig {
+    /// The value of a marker of [`TableEvent::Configured`].
+    pub fn value(&self) -> Value {
+        // Writing to memory does not fail.
+        Value {
+            content_type: ContentType::binary(),
+            bytes: postcard::to_stdvec(self).unwrap_or_default().into(),
+        }
     }
 }
 
@@ -80,7 +104,7 @@ impl Marker {
         crate::anchor::place(MARKERS, key, self.slice.slice())
     }
 
-    /// The value of every marker.
+    /// The value of a marker that carries nothing.
     pub fn value() -> Value {
         Value { content_type: ContentType::Json, bytes: Bytes::from_static(b"null") }
     }
@@ -111,12 +135,39 @@ pub struct TableState {
     fence: u64,
     /// For each queue, the greatest lower half of the markers of its trigger.
     triggers: BTreeMap<u32, u32>,
+    /// The latest configuration, and its time.
+    config: (TxClock, TableConfig),
 }
 
 impl TableState {
     /// Adds the event of a marker that was committed at this time.
     pub fn mark(&mut self, marker: &Marker, time: TxClock) {
         self.record(marker.event, marker.fence, time);
+    }
+
+    /// Adds the value of a marker of [`TableEvent::Configured`]. Returns the bytes after it; `None`
+    /// if it is malformed.
+    pub fn configure<'a>(&mut self, value: &'a [u8], time: TxClock) -> Option<&'a [u8]> {
+        let (config, rest) = postcard::take_from_bytes(value).ok()?;
+        if self.config.0 < time {
+            self.config = (time, config);
+        }
+        Some(rest)
+    }
+
+    /// The configuration in force.
+    pub fn config(&self) -> &TableConfig {
+        &self.config.1
+    }
+
+    /// When the table was last configured; zero if never.
+    pub fn configured(&self) -> TxClock {
+        self.config.0
+    }
+
+    /// The value for one of its [markers](TableState::markers).
+    pub fn value_of(&self, marker: &Marker) -> Value {
+        if marker.event == TableEvent::Configured { self.config().value() } else { Marker::value() }
     }
 
     /// Markers that lead to this state, with their times.
@@ -151,6 +202,7 @@ impl TableState {
                 let state = self.triggers.entry((fence >> 32) as u32).or_default();
                 *state = (fence as u32).max(*state);
             }
+            TableEvent::Configured => {}
             TableEvent::Dropped => self.dropped = self.dropped.max(time),
             TableEvent::Restored => self.restored = self.restored.max(time),
             TableEvent::Purged => {
@@ -169,7 +221,11 @@ impl TableState {
         use TableEvent::*;
         let latest = [(Dropped, self.dropped), (Restored, self.restored), (Purged, self.purged)];
         let emptied = self.emptied.iter().map(|time| (Emptied, *time));
-        latest.into_iter().chain(emptied).filter(|(_, time)| *time != TxClock::ZERO)
+        latest
+            .into_iter()
+            .chain(emptied)
+            .chain([(Configured, self.configured())])
+            .filter(|(_, time)| *time != TxClock::ZERO)
     }
 
     /// When the table was dropped, unless it was restored or purged since.
@@ -199,12 +255,15 @@ impl TableState {
         1 < passed
     }
 
-    /// `| { event u8 | time or fence u64 le } … |`
+    /// `| { event u8 | time or fence u64 le | perhaps a configuration } … |`
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         for (marker, time) in self.markers(MARKERS) {
             out.put_u8(marker.event as u8);
             out.put_u64_le(time.0.max(marker.fence));
+            if marker.event == TableEvent::Configured {
+                out.put(self.config().value().bytes);
+            }
         }
         out.into()
     }
@@ -214,7 +273,10 @@ impl TableState {
         let mut state = TableState::default();
         while let Ok(event) = encoded.try_get_u8() {
             let number = encoded.try_get_u64_le().ok()?;
-            state.record(*TableEvent::ALL.get(usize::from(event))?, number, TxClock(number));
+            match *TableEvent::ALL.get(usize::from(event))? {
+                TableEvent::Configured => encoded = state.configure(encoded, TxClock(number))?,
+                event => state.record(event, number, TxClock(number)),
+            }
         }
         Some(state)
     }
@@ -238,7 +300,7 @@ mod tests {
 
     proptest! {
             #[test]
-            fn the_order_of_events_does_not_matter(events in prop::collection::vec((0..6usize, 1..30u64), 0..12)) {
+            fn the_order_of_events_does_not_matter(events in prop::collection::vec((0..7usize, 1..30u64), 0..12)) {
                 let (mut one, mut other) = (TableState::default(), TableState::default());
                 let mark = |state: &mut TableState, (event, time): &(usize, u64)| {
                     let event = TableEvent::ALL[*event];
@@ -247,6 +309,10 @@ mod tests {
     TableEvent::Triggered => (*time % 3) << 32 | *time,
     _ => 0 };
                     state.mark(&Marker { table: TableId(1), event, slice: Slice::ALL, fence }, TxClock(*time));
+                    if event == TableEvent::Configured {
+                        let indexes = vec![Index::new(TableId(1), format!("/{time}"), false)];
+                        state.configure(&TableConfig { indexes, compresses: true }.value().bytes, TxClock(*time));
+                    }
                 };
                 events.iter().for_each(|event| mark(&mut one, event));
                 events.iter().rev().chain(&events).for_each(|event| mark(&mut other, event));

@@ -1,6 +1,7 @@
 //! What a client can write: values, operations on rows, and transactions of such operations.
 
 use crate::access::UserNumber;
+use crate::index::Claim;
 use crate::limits::TX_ID_DIGITS_MAX;
 use crate::patch::{Patch, PatchFault};
 use crate::{Origin, Precedes, TableId, TxClock};
@@ -18,9 +19,20 @@ pub enum ContentType {
     Json,
     /// Any other media type, as the client named it.
     Other(Arc<str>),
+    /// A large value of this media type. The bytes are only its
+    /// [manifest](crate::large::LargeManifest).
+    Large(Arc<str>),
 }
 
 impl ContentType {
+    /// The media type.
+    pub fn name(&self) -> &str {
+        match self {
+            ContentType::Json => "application/json",
+            ContentType::Other(name) | ContentType::Large(name) => name,
+        }
+    }
+
     /// The type of bytes that have no other one.
     pub fn binary() -> ContentType {
         ContentType::Other("application/octet-stream".into())
@@ -161,9 +173,19 @@ pub enum Expect {
     Expired(TxClock),
     /// The row's latest version loses to the [origin](RowOp::origin) of the operation.
     Precedes(Precedes),
+    /// Always holds. The server adds it, so that the operation may add a term to a unique index.
+    Claimed(Box<Claim>),
+    /// Always holds. On the first operation, it gives the digest of a request whose operations
+    /// differ between repetitions. Transactions with the same ID are compared by it alone.
+    StandsFor(u64),
 }
 
 impl Expect {
+    /// The row is as a read has found it: with the value of this version, or without a value.
+    pub fn unchanged(version: Option<TxClock>) -> Expect {
+        version.map_or(Expect::Absent, |time| Expect::VersionIn(vec![time]))
+    }
+
     /// Whether the precondition holds for a row whose latest version has this `time` (zero: never
     /// written) and is a value (`live`) or a tombstone.
     pub fn holds(&self, time: TxClock, live: bool) -> bool {
@@ -173,6 +195,7 @@ impl Expect {
             Expect::VersionIn(times) => live && times.contains(&time),
             Expect::VersionNotIn(times) => !live || !times.contains(&time),
             Expect::NotAfter(limit) => time <= *limit,
+            Expect::Claimed(_) | Expect::StandsFor(_) => true,
             // The caller knows the end of the value, and its origin.
             Expect::Expired(_) | Expect::Precedes(_) => false,
         }
@@ -213,10 +236,10 @@ impl RowOp {
     /// # Errors
     /// Names the size and the limit.
     pub fn check_size(&self) -> Result<(), String> {
-        use crate::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+        use crate::limits::{KEY_BYTES_MAX, STORED_KEY_BYTES_MAX, VALUE_BYTES_MAX};
+        let key_max = if self.table.is_reserved() { STORED_KEY_BYTES_MAX } else { KEY_BYTES_MAX };
         let value = if let WriteOp::Create(it) | WriteOp::Update(it) = &self.op { it.bytes.len() } else { 0 };
-        for (what, bytes, max) in [("key", self.key.len(), KEY_BYTES_MAX), ("value", value, VALUE_BYTES_MAX)]
-        {
+        for (what, bytes, max) in [("key", self.key.len(), key_max), ("value", value, VALUE_BYTES_MAX)] {
             if max < bytes {
                 return Err(format!("a {what} has {bytes} bytes; the limit is {max}"));
             }

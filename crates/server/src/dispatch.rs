@@ -7,11 +7,11 @@ use crate::connection::limits::Connection;
 use crate::handlers::row::RowName;
 use crate::handlers::{
     access, admin, apps, atlas, audit, backups, batch, batch_read, catalog_keys, console, delete_range,
-    drives, flock, groups, health, monitor, openapi, rewind, row, scan, schema, slow, status, table,
-    table_names, tables, tx_status, watch, welcome,
+    drives, flock, groups, health, large, monitor, openapi, query, rewind, row, scan, schema, slow, status,
+    table, table_names, tables, tx_status, watch, welcome,
 };
 use crate::http::body::Body;
-use crate::http::conditions::Conditions;
+use crate::http::encoding;
 use crate::http::headers::{RequestHeaders, SERVER_TX_CLOCK, X_REQUEST_ID, clip, sane_request_id};
 use crate::http::origin;
 use crate::http::params::{Place, RawParams, key_bytes};
@@ -78,7 +78,13 @@ async fn handle(
         log_change(conn, &parts, &id, &user, answered.as_ref().err().map(|problem| &**problem));
     }
     let mut response = match answered {
-        Ok(response) => response,
+        Ok(mut response) => {
+            // A watch has to send each change at once, and links compress by themselves.
+            if label != Label::Watch && label != Label::Link {
+                encoding::compress(&parts.headers, &mut response, &state.config.memory);
+            }
+            response
+        }
         Err(mut problem) => {
             // A stranger must not make the server read a large body.
             let is_large = body.size_hint().exact().is_none_or(|length| STRANGERS_BODY_BYTES_MAX < length);
@@ -212,8 +218,8 @@ async fn answer(
         origin::check_destination(&headers)?;
     }
     let query = parts.uri.query();
-    if changes {
-        headers.check_body()?;
+    if changes && !matches!(found.spec.route, Route::Table | Route::Row) {
+        headers.refuse_partial_body()?;
     }
     if verb == Verb::Options && state.asks_for_users() {
         // Before anything is looked up, so that strangers learn nothing about tables.
@@ -233,6 +239,9 @@ async fn answer(
         }
     };
     let view = state.view(&user);
+    if let Some(coding) = headers.content_encoding.filter(|_| changes) {
+        body.decode(coding, &state.config)?;
+    }
     if let Some(cell) = headers.cell {
         view.check_cell(cell)?;
     }
@@ -286,12 +295,15 @@ async fn row_or_scan(
         _ => None,
     };
     match key {
-        Some(key) if reads => {
-            let condition = headers.condition_clock()?;
-            let conditions = Conditions::parse(&headers)?;
-            row::get(view, RowName { table, key }, at, &headers, condition, conditions).await
+        Some(key) if let Some(id) = params.upload => {
+            Box::pin(large::resume::answer(view, verb, (RowName { table, key }, id), &headers, body)).await
         }
-        Some(key) => row::write(view, verb, RowName { table, key }, query, &headers, body).await,
+        Some(key) if reads => row::get(view, verb, RowName { table, key }, at, &headers).await,
+        Some(key) => row::write(view, verb, RowName { table, key }, (path, query), &headers, body).await,
+        None if reads && params.by.is_some() => {
+            *label = Label::Scan;
+            Box::pin(query::query(view, table, path, query, &headers)).await
+        }
         None if reads => {
             if params.watch.is_some() {
                 *label = Label::Watch;

@@ -34,7 +34,7 @@ pub(crate) struct Machine {
 
 impl Machine {
     pub(crate) fn new(program: PathBuf, budget: u64) -> Machine {
-        // A worker waits for half of its time: for its peer, for rows, and for the commits of steps.
+        // A worker waits for half of its time: for its peer, for rows, and for commits of steps.
         let workers_max = 2 * std::thread::available_parallelism().map_or(1, |cores| cores.get());
         Machine { program, reserved: Arc::default(), budget, workers_max, client: fetch::Fetcher::default() }
     }

@@ -35,6 +35,9 @@ enum ExportError {
     /// The stream ended inside a row, or contains something that is not a row.
     #[error("the response is invalid at row {row}: {detail}")]
     Malformed { row: u64, detail: String },
+    /// A row has a large value.
+    #[error("row {row} has a large value, which does not fit into a line")]
+    Large { row: u64 },
     /// The output could not be written.
     #[error("cannot write {to}")]
     Write { to: String, source: io::Error },
@@ -77,6 +80,7 @@ pub async fn run(args: ExportArgs) -> Result<Exit, Trouble> {
         }
         Err(error) => Err(failed().because_of(&error).next(match error {
             ExportError::Write { .. } => "free some space there, then run the command again",
+            ExportError::Large { .. } => "copy this table with skein backup, or single values with skein get",
             _ => "the output is incomplete; run the command again",
         })),
     }
@@ -208,7 +212,9 @@ impl Rows {
         let text = std::str::from_utf8(&self.rest).map_err(|e| self.malformed(e.to_string()))?;
         let row: ScanRow<'_> = serde_json::from_str(text).map_err(|e| self.malformed(e.to_string()))?;
         let value = row.value.get();
-        if row.encoded {
+        if row.large {
+            return Err(ExportError::Large { row: self.count + 1 });
+        } else if row.encoded {
             return Ok(ExportedRow { text, value, exact: value });
         }
         // Everything between the colon and the closing brace. The JSON parser drops the white space
@@ -233,6 +239,8 @@ struct ScanRow<'a> {
     value: &'a RawValue,
     #[serde(default)]
     encoded: bool,
+    #[serde(default)]
+    large: bool,
 }
 
 struct ExportedRow<'a> {

@@ -515,6 +515,8 @@ impl Import {
             Notes::None => {
                 trouble.next("an import from standard input cannot be resumed; import from a file instead")
             }
+            _ if matches!(&error, LaneError::Refused(why) if why.contains("unique member")) => trouble
+                .next("remove the duplicate from the file or the table, and run the same command again"),
             _ if matches!(error, LaneError::Read(_)) => trouble.next(
                 "correct the file and run the same command again; a changed file is imported from its \
                  first line",

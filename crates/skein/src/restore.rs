@@ -13,9 +13,11 @@ use crate::{init, output};
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use serde_json::json;
+use skein_backup::source::SavedPart;
 use skein_backup::source::{self, Replacement};
 use skein_backup::{BackupError, Snapshot, block, moment};
 use skein_cell::{CellOptions, RestoreError, RestoreOptions};
+use skein_model::large::LargeManifest;
 use skein_model::{CellId, HostId, KeyRange, TxClock};
 use skein_server::tables::RewindBody;
 use std::path::Path;
@@ -185,7 +187,9 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, Trouble> {
             );
         }
         let settings = schema.name_of(id).and_then(|name| schema.settings().remove(name)).unwrap_or_default();
-        let kept = settings.into_iter().filter(|(field, _)| field == "audit" || field == "retain");
+        let kept = settings.into_iter().filter(|(field, _)| {
+            matches!(field.split(' ').next(), Some("audit" | "retain" | "compress" | "index" | "unique"))
+        });
         let wish = kept.map(|(field, value)| (field, Some(value))).collect();
         request(&mut admin, &args.admin, what, with_wish(Method::PUT, &into, &wish)).await?;
     }
@@ -200,6 +204,33 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, Trouble> {
     let put = |part: &Replacement| about(Method::PUT, &into, "/rows").body(source::encode(part));
     while let Some(mut found) = reader.next().await.map_err(cannot("restore"))? {
         found.iter_mut().filter(|_| !args.replace).for_each(|row| row.info.lifetime = None);
+        for row in &found {
+            for extent in row.value.as_ref().and_then(LargeManifest::of).unwrap_or_default().0 {
+                let (parts, keys) = skein_cell::keys_of_parts(id, row.key.clone(), &extent)
+                    .map_err(|error| failed(error.to_string()))?;
+                let (mut reader, mut numbers) = (snapshot.read(parts, keys), extent.parts());
+                while let Some(saved) = reader.next().await.map_err(cannot("restore"))? {
+                    for (value, number) in saved.into_iter().filter_map(|it| it.value).zip(&mut numbers) {
+                        let part = Some(SavedPart {
+                            key: row.key.clone(),
+                            upload: extent.upload,
+                            number,
+                            bytes: value.bytes,
+                        });
+                        let only_part = Replacement {
+                            start: Bytes::new(),
+                            end: Some(Bytes::new()),
+                            blocks: Vec::new(),
+                            part,
+                        };
+                        changes.send(&mut admin, &args.admin, what, put(&only_part)).await?;
+                    }
+                }
+                if !numbers.is_empty() {
+                    return Err(failed("the backup lacks a part of a large value".to_owned()));
+                }
+            }
+        }
         let mut bytes = 0;
         let ends_part = |row: &skein_cell::ScanRow| {
             bytes =
@@ -214,14 +245,16 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, Trouble> {
                     &mut admin,
                     &args.admin,
                     what,
-                    put(&Replacement { start, end: Some(end.clone()), blocks }),
+                    put(&Replacement { start, end: Some(end.clone()), blocks, part: None }),
                 )
                 .await?;
             rows.inc(part.len() as u64);
             start = end;
         }
     }
-    changes.send(&mut admin, &args.admin, what, put(&Replacement { start, end, blocks: Vec::new() })).await?;
+    changes
+        .send(&mut admin, &args.admin, what, put(&Replacement { start, end, blocks: Vec::new(), part: None }))
+        .await?;
     let Some(name) = &args.name else { return Ok(changes.report(table, snapshot.at)) };
     let rename = with_wish(Method::PATCH, &into, &Wish::from([("name".to_owned(), Some(name.clone()))]));
     request(&mut admin, &args.admin, what, rename).await?;

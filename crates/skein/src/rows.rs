@@ -5,16 +5,22 @@ use crate::client::Target;
 use crate::output;
 use crate::trouble::{Exit, Trouble};
 use bytes::Bytes;
-use skein_client::{Client, Config, Error, ScanOptions, ScannedRow, Table, WatchOptions, typed};
+use skein_client::{
+    Client, Config, Error, ScanOptions, ScannedRow, Table, UploadOptions, WatchOptions, typed,
+};
+use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::{ContentType, Pick, TableId, TxClock, Value};
 use std::ffi::OsStr;
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::{Duration, UNIX_EPOCH};
+use tokio::io::{AsyncRead, ReadBuf};
 
 /// A wrong address is reported after this time. Requests have the client's usual deadline.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
-/// How much of standard input is read: more than any value may have.
-const INPUT_BYTES_MAX: u64 = 64 << 20;
+/// How much of standard input is read at once. If there is that much, the value is large.
+const INPUT_BYTES_MAX: u64 = VALUE_BYTES_MAX as u64 + 1;
 
 /// One command's connection to a table.
 struct OpenTable {
@@ -91,7 +97,12 @@ pub async fn get(args: GetArgs) -> Result<Exit, Trouble> {
         Some(time) => open.client.get_at(&open.table, key, time).await,
         None => open.client.get(&open.table, key).await,
     };
-    let row = row.map_err(|e| open.trouble(&e))?;
+    let row = match row {
+        Err(Error::Refused(refused)) if refused.kind == "too-large" => {
+            return download(&open, key, args.at).await;
+        }
+        row => row.map_err(|e| open.trouble(&e))?,
+    };
     let Some(value) = row.value else {
         let trouble = Trouble::new(Exit::Failed, open.what);
         return Err(match args.at {
@@ -105,12 +116,50 @@ pub async fn get(args: GetArgs) -> Result<Exit, Trouble> {
     Ok(if print(&[&value.bytes[..], end].concat())? { Exit::Done } else { Exit::Interrupted })
 }
 
+/// Prints a large value.
+async fn download(open: &OpenTable, key: &[u8], at: Option<TxClock>) -> Result<Exit, Trouble> {
+    let found = open.client.download(&open.table, key, at).await.map_err(|e| open.trouble(&e))?;
+    let mut download =
+        found.ok_or_else(|| Trouble::new(Exit::Failed, &open.what).because("it has no value"))?;
+    while let Some(bytes) = download.next().await.map_err(|e| open.trouble(&e))? {
+        if !print(&bytes)? {
+            return Ok(Exit::Interrupted);
+        }
+    }
+    Ok(Exit::Done)
+}
+
+/// A reader that blocks. The command has nothing else to do meanwhile.
+struct Input<R>(R);
+
+impl<R: io::Read + Unpin> AsyncRead for Input<R> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Poll::Ready(self.0.read(buffer.initialize_unfilled()).map(|read| buffer.advance(read)))
+    }
+}
+
 /// Runs `skein put`.
 pub async fn put(args: PutArgs) -> Result<Exit, Trouble> {
     let value = value_of(&args)?;
     let open = OpenTable::of_row("write", &args.row).await?;
     let (client, table, key) = (&open.client, &open.table, args.row.key.as_encoded_bytes());
     let written = match args.if_unchanged_since {
+        unchanged_since if VALUE_BYTES_MAX < value.bytes.len() => {
+            let all = Input(io::Cursor::new(value.bytes).chain(io::stdin()));
+            client
+                .upload(
+                    table,
+                    key,
+                    &args.media_type,
+                    all,
+                    UploadOptions { create: args.create, unchanged_since },
+                )
+                .await
+        }
         Some(time) => client.put_if(table, key, value, time).await,
         None if args.create => client.create(table, key, value).await,
         None => client.put(table, key, value).await,
@@ -127,14 +176,15 @@ fn value_of(args: &PutArgs) -> Result<Value, Trouble> {
             output::err("type the value, and end it with Ctrl-D");
         }
         let read = io::stdin().take(INPUT_BYTES_MAX).read_to_end(&mut bytes);
-        if read.map_err(|e| wrong().because("cannot read standard input").because_of(&e))? as u64
-            == INPUT_BYTES_MAX
-        {
-            return Err(wrong().because("standard input is larger than a value may be"));
-        }
+        read.map_err(|e| wrong().because("cannot read standard input").because_of(&e))?;
     }
     if args.media_type != "application/json" {
         return Ok(typed(&args.media_type, bytes));
+    }
+    if VALUE_BYTES_MAX < bytes.len() {
+        return Err(wrong()
+            .because("standard input is larger than JSON may be")
+            .next("name its type, as in --type video/mp4"));
     }
     serde_json::from_slice::<serde::de::IgnoredAny>(&bytes).map_err(|e| {
         wrong()
@@ -235,8 +285,9 @@ fn exact_time(time: TxClock) -> String {
 fn summary(value: &Value) -> String {
     match &value.content_type {
         ContentType::Json => printable(&value.bytes),
-        ContentType::Other(name) => {
-            format!("({}, {})", printable(name.as_bytes()), output::count(value.bytes.len(), "byte"))
+        ContentType::Other(name) | ContentType::Large(name) => {
+            let size = value.large_size().map_or(value.bytes.len(), |size| size as usize);
+            format!("({}, {})", printable(name.as_bytes()), output::count(size, "byte"))
         }
     }
 }

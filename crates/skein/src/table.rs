@@ -42,7 +42,17 @@ pub async fn run(args: TableArgs) -> Result<Exit, Trouble> {
                     .next("name one, as in --retain 7d"));
             }
             let text = |TableBody { id, name }| format!("changed {name} ({id})");
-            send(&args, &what, with_wish(Method::PATCH, table, &wish), text).await
+            send(&args, &what, with_wish(Method::PATCH, table, &wish), text).await?;
+            if args.json || (settings.index.is_empty() && settings.unique.is_empty()) {
+                return Ok(Exit::Done);
+            }
+            let states = |line: TableLine| {
+                let state = |(name, state): (&String, &String)| {
+                    format!("the index {name} {}\n", if state == "ready" { "is ready" } else { state })
+                };
+                line.indexes.iter().map(state).collect()
+            };
+            send(&args, "cannot show its indexes", about(Method::GET, table, ""), states).await
         }
         TableVerb::Rename { table, name } => {
             let call =
@@ -100,7 +110,8 @@ const FREEING: &str = "the peers are freeing its disk space";
 pub type Wish = BTreeMap<String, Option<String>>;
 
 fn wish(settings: &TableSettingArgs) -> Wish {
-    let TableSettingArgs { retain, expire, audit, keep, size, writes, backup } = settings;
+    let TableSettingArgs { retain, expire, audit, keep, size, writes, backup, compress, index, unique } =
+        settings;
     let given = [
         ("retain", retain),
         ("expire", expire),
@@ -109,10 +120,22 @@ fn wish(settings: &TableSettingArgs) -> Wish {
         ("size", size),
         ("writes", writes),
         ("backup", backup),
+        ("compress", compress),
     ]
     .into_iter();
-    let value = |value: &String| (value != "default").then(|| value.clone());
-    given.filter_map(|(name, given)| Some((name.to_owned(), value(given.as_ref()?)))).collect()
+    let value = |value: &str| (value != "default").then(|| value.to_owned());
+    let mut wish: Wish =
+        given.filter_map(|(name, given)| Some((name.to_owned(), value(given.as_ref()?)))).collect();
+    for (kind, other, given) in [("index", "unique", index), ("unique", "index", unique)] {
+        for text in given {
+            let (name, pointer) =
+                text.split_once('=').map_or((&text[..], Some(format!("/{text}"))), |it| (it.0, value(it.1)));
+            // The name may have belonged to the other kind.
+            wish.entry(format!("{other} {name}")).or_insert(None);
+            wish.insert(format!("{kind} {name}"), pointer);
+        }
+    }
+    wish
 }
 
 #[derive(Deserialize)]
@@ -167,7 +190,13 @@ fn render(tables: &[TableLine]) -> String {
         return "there are no tables; skein table create NAME makes one\n".to_owned();
     }
     let cells = |table: &TableLine| {
-        let settings = table.settings.iter().map(|(name, value)| format!("{name} {value}"));
+        let settings = table.settings.iter().map(|(name, value)| {
+            let state = name
+                .split_once(' ')
+                .and_then(|(_, index)| table.indexes.get(index))
+                .filter(|it| *it != "ready");
+            format!("{name} {value}{}", state.map_or_else(String::new, |state| format!(" {state}")))
+        });
         let dropped = table.dropped.map(|_| dropped(table.restorable_until));
         [
             table.name.clone().unwrap_or_else(|| "(no name)".to_owned()),

@@ -11,6 +11,7 @@
 mod apply;
 mod chunk;
 mod codec;
+mod compression;
 mod digest;
 mod extract;
 mod garbage;
@@ -43,10 +44,11 @@ use crate::engine::{Engine, EngineError, EngineStats, Keyspace, VerifyReport, Vi
 use bytes::Bytes;
 use garbage::{Garbage, lock};
 use retention::{Retention, is_forgotten_tombstone};
+use skein_model::large::{FIRST_PARTS, TABLE_IDS_END};
 use skein_model::planted::{self, Bug};
 use skein_model::{Origin, TableId, TableState, TxClock, TxId, Value, VersionInfo, read_locked};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::ops::{Bound, RangeInclusive};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
 
@@ -174,7 +176,7 @@ pub struct TableFacts {
     pub id: TableId,
     /// Its oldest readable time.
     pub horizon: TxClock,
-    /// What its rows and their history take on disk, estimated.
+    /// What its rows, indexes and parts take on disk with their history, estimated.
     pub disk_bytes: u64,
 }
 
@@ -198,6 +200,8 @@ struct Inner {
     unwritten_states: Mutex<BTreeSet<TableId>>,
     /// The floors up to which [`Rows::delete_dead_files`] has examined tables.
     examined_floors: Mutex<BTreeMap<TableId, TxClock>>,
+    /// The hidden tables that have had parts since the store was opened.
+    parts_tables: Mutex<BTreeSet<TableId>>,
     garbage: Mutex<Garbage>,
     time_index: Mutex<time_index::TimeIndex>,
     /// Held while [`Rows::reclaim`] runs.
@@ -214,6 +218,7 @@ impl Rows {
     pub fn open(engine: Arc<dyn Engine>) -> Result<Rows, RowsError> {
         let view = engine.view()?;
         let (meta, fresh) = meta::load(&*view)?;
+        let parts_tables = table_ids(&*view, FIRST_PARTS.0..=FIRST_PARTS.0 + TABLE_IDS_END - 1)?;
         drop(view);
         // Having no `applied` is not enough: a crash may have cut the first checkpoint short before
         // `Meta`.
@@ -229,6 +234,7 @@ impl Rows {
             has_states: AtomicBool::new(!meta.horizons.states.is_empty()),
             unwritten_states: Mutex::default(),
             examined_floors: Mutex::default(),
+            parts_tables: Mutex::new(parts_tables.into_iter().collect()),
             meta: RwLock::new(meta),
             retention,
             fresh: AtomicBool::new(fresh),
@@ -391,22 +397,9 @@ impl Rows {
     /// The tables that have rows, in ascending order of ID. Includes deleted tables whose space is
     /// not reclaimed yet. Costs one look-up per table.
     pub fn tables(&self) -> Result<Vec<TableFacts>, RowsError> {
-        let view = self.engine().view()?;
-        let mut tables = Vec::new();
-        let mut from = Some(TableId(0));
-        while let Some(at_least) = from {
-            let bound = at_least.0.to_be_bytes();
-            let first = view.range(Keyspace::Head, Bound::Included(&bound), Bound::Unbounded).next();
-            let Some(entry) = first else { break };
-            let (key, _) = entry?;
-            let Some((id, _)) = codec::split_head_key(&key) else {
-                return Err(RowsError::undecodable(Keyspace::Head, &key, DecodeError::Short));
-            };
-            if !id.is_reserved() {
-                tables.push(TableFacts { id, horizon: self.horizon(id), disk_bytes: 0 });
-            }
-            from = id.0.checked_add(1).map(TableId);
-        }
+        let facts = |id| TableFacts { id, horizon: self.horizon(id), disk_bytes: 0 };
+        let mut tables: Vec<_> =
+            table_ids(&*self.engine().view()?, 0..=u64::MAX)?.into_iter().map(facts).collect();
         for file in
             [Keyspace::Head, Keyspace::Past].iter().flat_map(|keyspace| self.engine().files(*keyspace))
         {
@@ -418,7 +411,26 @@ impl Rows {
             let share = file.bytes / within.len().max(1) as u64;
             within.iter_mut().for_each(|table| table.disk_bytes += share);
         }
+        let bytes: BTreeMap<_, _> = tables.iter().map(|table| (table.id, table.disk_bytes)).collect();
+        tables.retain(|table| !table.id.is_reserved());
+        for table in &mut tables {
+            let state = self.table_state(table.id).unwrap_or_default();
+            let hidden = state.config().indexes.iter().map(|index| index.rows).chain(table.id.parts());
+            table.disk_bytes += hidden.filter_map(|id| bytes.get(&id)).sum::<u64>();
+        }
         Ok(tables)
+    }
+
+    /// The hidden tables that may have parts of large values.
+    pub fn parts_tables(&self) -> BTreeSet<TableId> {
+        lock(&self.inner.parts_tables).clone()
+    }
+
+    /// Takes note that a table gets a row.
+    fn note_table(&self, table: TableId) {
+        if table.owner_of_parts().is_some() {
+            lock(&self.inner.parts_tables).insert(table);
+        }
     }
 
     /// What [`Rows::reclaim`] would free in a keyspace.
@@ -476,6 +488,27 @@ impl Rows {
         let oldest = self.horizon(table);
         if asked < oldest { Err(RowsError::Gone { table, asked, oldest }) } else { Ok(oldest) }
     }
+}
+
+/// The tables in a range of IDs that have heads. Costs one look-up for each.
+fn table_ids(view: &dyn View, ids: RangeInclusive<u64>) -> Result<Vec<TableId>, RowsError> {
+    let (mut tables, mut from) = (Vec::new(), Some(*ids.start()));
+    while let Some(at_least) = from {
+        let bound = at_least.to_be_bytes();
+        let Some(entry) = view.range(Keyspace::Head, Bound::Included(&bound), Bound::Unbounded).next() else {
+            break;
+        };
+        let (key, _) = entry?;
+        let Some((id, _)) = codec::split_head_key(&key) else {
+            return Err(RowsError::undecodable(Keyspace::Head, &key, DecodeError::Short));
+        };
+        if !ids.contains(&id.0) {
+            break;
+        }
+        tables.push(id);
+        from = id.0.checked_add(1);
+    }
+    Ok(tables)
 }
 
 /// The version that a head holds, unless it is later than `at`.

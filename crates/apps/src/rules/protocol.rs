@@ -101,6 +101,9 @@ impl Object {
             Some(Value { content_type: ContentType::Other(name), bytes }) => {
                 self.with("base64", &BASE64.encode(bytes)).with("contentType", &**name)
             }
+            Some(large) => {
+                self.with("size", &large.large_size()).with("contentType", large.content_type.name())
+            }
         }
     }
 

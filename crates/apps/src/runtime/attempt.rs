@@ -58,6 +58,15 @@ fn too_large(what: &str, limit: usize) -> Stop {
     Stop::Error(AppError::TooLarge(format!("one transaction of a handler has at most {limit} {what}")))
 }
 
+fn refuse_large(value: Option<&Value>) -> Result<(), Stop> {
+    match value.and_then(Value::large_size) {
+        Some(size) => {
+            Err(failed(format!("a value has {size} bytes, and handlers read at most {VALUE_BYTES_MAX}")))
+        }
+        None => Ok(()),
+    }
+}
+
 /// What a handler may do and see.
 pub(super) struct Scope {
     pub(super) state: Arc<CatalogState>,
@@ -426,7 +435,9 @@ impl<'a> Attempt<'a> {
         let only_it = || KeyRange { start: row.1.clone(), end: Some([&row.1[..], &[0]].concat().into()) };
         self.scope.begin_read(row.0, only_it)?;
         self.scope.home.get_or_insert_with(|| row_hash(row.0, &row.1));
-        let answer = Object::new().value(self.read(&row).await?.as_ref()).end();
+        let value = self.read(&row).await?;
+        refuse_large(value.as_ref())?;
+        let answer = Object::new().value(value.as_ref()).end();
         self.asked.reads_own_row |= self.key.as_ref() == Some(&row.1)
             && self.scope.version.manifest.table.as_deref() == Some(table)
             && answer.len() <= AHEAD_BYTES_MAX;
@@ -468,6 +479,7 @@ impl<'a> Attempt<'a> {
         if limit.is_none() && SCAN_ROWS < rows.len() {
             return Err(failed(format!("the range has more than {SCAN_ROWS} rows; give the scan a limit")));
         }
+        rows.iter().try_for_each(|(_, (_, value))| refuse_large(value.as_ref()))?;
         let known = self.draft.reads.len();
         for (key, (time, _)) in &rows {
             time.map_or(Ok(()), |time| self.saw(&(table, key.clone()), (time, true)))?;

@@ -127,6 +127,8 @@ struct PendingCall {
     deadline: Instant,
     /// Whether a worker has died during it.
     has_killed: bool,
+    /// Whether it needs a commit of its own, because a shared one was refused.
+    runs_alone: bool,
     /// The answer of an attempt that was not committed.
     stale: Option<Result<Called, AppError>>,
     answer: oneshot::Sender<Result<Called, AppError>>,
@@ -219,8 +221,15 @@ impl Apps {
         let takes_turns = call.request.key.is_some() && *mode == CallMode::Now;
         let lane = takes_turns.then(|| (app.name.clone(), call.run.hash()));
         let (answer, answered) = oneshot::channel();
-        let pending =
-            PendingCall { call, arrived: Instant::now(), deadline, has_killed: false, stale: None, answer };
+        let pending = PendingCall {
+            call,
+            arrived: Instant::now(),
+            deadline,
+            has_killed: false,
+            runs_alone: false,
+            stale: None,
+            answer,
+        };
         let first = match lane.clone() {
             None => Some(pending),
             Some(lane) => match locked(&self.0.lanes.0).entry(lane) {
@@ -322,8 +331,19 @@ impl Apps {
                     conflicts += 1;
                     self.back_off(conflicts).await;
                 }
+                Err(AppError::Refused { .. } | AppError::TooLarge(_)) if 1 < calls.len() => {
+                    for (pending, _) in calls.into_iter().rev() {
+                        waiting.push_front(PendingCall { runs_alone: true, ..pending });
+                    }
+                }
                 Err(error) => {
-                    calls.into_iter().for_each(|(pending, _)| self.answer(pending, Err(error.clone())))
+                    for (pending, _) in calls {
+                        let is_open = pending.call.is_ambiguous && !matches!(error, AppError::Unknown(_));
+                        self.answer(
+                            pending,
+                            Err(if is_open { unknown_after(&error) } else { error.clone() }),
+                        );
+                    }
                 }
             }
         }
@@ -356,6 +376,7 @@ impl Apps {
     async fn take_turn(&self, waiting: &mut VecDeque<PendingCall>, snapshot: Option<TxClock>) -> Turn {
         let (mut turn, began) = (Turn::default(), Instant::now());
         while let Some(mut pending) = waiting.pop_front() {
+            let runs_alone = pending.runs_alone;
             match self.add_to_turn(&mut turn, &pending, snapshot).await {
                 Ok(answer) => turn.calls.push((pending, answer)),
                 Err(Stop::Error(error)) if pending.call.is_ambiguous => {
@@ -370,7 +391,7 @@ impl Apps {
             }
             let rows = turn.draft.reads.len() + turn.draft.writes.len() + turn.own_ops.len();
             let is_large = SHARED_ROWS_MAX < rows || SHARED_BYTES_MAX < turn.draft.bytes;
-            if is_large || turn.draft.scans != 0 || SHARED_WITHIN < began.elapsed() {
+            if runs_alone || is_large || turn.draft.scans != 0 || SHARED_WITHIN < began.elapsed() {
                 break;
             }
         }

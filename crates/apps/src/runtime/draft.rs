@@ -83,9 +83,7 @@ impl Draft {
 
     /// The operations of the commit.
     pub(super) fn into_ops(mut self) -> Vec<RowOp> {
-        let expect = |(time, is_live): Seen| {
-            vec![if is_live { Expect::VersionIn(vec![time]) } else { Expect::Absent }]
-        };
+        let expect = |(time, is_live): Seen| vec![Expect::unchanged(is_live.then_some(time))];
         let mut ops = Vec::with_capacity(self.writes.len() + self.reads.len());
         for (row, op) in self.writes {
             ops.push(RowOp { expect: self.reads.remove(&row).map(expect).unwrap_or_default(), ..op });

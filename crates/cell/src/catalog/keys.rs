@@ -152,7 +152,7 @@ pub fn check_value(value: &Value) -> Result<(), Refusal> {
 fn weight(key: &str, value: &Value) -> usize {
     let content_type = match &value.content_type {
         ContentType::Json => 0,
-        ContentType::Other(name) => name.len(),
+        ContentType::Other(name) | ContentType::Large(name) => name.len(),
     };
     key.len() + value.bytes.len() + content_type
 }

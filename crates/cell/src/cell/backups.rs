@@ -133,14 +133,17 @@ impl Cell {
         let stored = try_join_all(router.places_of(Slice::ALL)?.into_iter().map(list)).await?.concat();
         let tables: BTreeSet<TableId> =
             state.schema.tables().map(|(_, table)| table.id).chain(stored).collect();
+        let is_backed_up = |id: TableId| !id.is_reserved() && state.schema.is_backed_up(id);
         Ok(Cut {
             cell: format!("{}-{}", self.cell(), state.bootstrap_id.ok_or(RequestError::NoAtlas)?),
             time,
             schema: state.schema.text().to_owned(),
             tables: tables
                 .into_iter()
-                .filter(|id| !id.is_reserved() && state.schema.is_backed_up(*id))
+                .filter(|id| is_backed_up(id.owner_of_parts().unwrap_or(*id)))
                 .chain(APP_TABLES.into_iter().filter(|_| state.apps.version != 0))
+                .collect::<BTreeSet<_>>()
+                .into_iter()
                 .collect(),
             schema_version: state.schema_version,
             authors: state.access.authors(),

@@ -18,8 +18,9 @@ pub(super) use runner::run;
 pub use writers::NewWriter;
 
 use crate::catalog::{CatalogError, Command};
+use crate::cell::large::{FETCHED_AT_ONCE, UploadError};
 use crate::cell::{Cell, soon};
-use crate::rules::api::{ScanRequest, ScanWindow, TxOutcome};
+use crate::rules::api::{ScanRequest, ScanWindow};
 use crate::rules::geo::document::GroupDocument;
 use crate::rules::geo::group::{GeoGroup, digest};
 use crate::rules::geo::messages::{
@@ -27,12 +28,16 @@ use crate::rules::geo::messages::{
 };
 use crate::rules::geo::state::GeoChange;
 use crate::rules::geo::watermarks::Home;
+use crate::rules::uploads::LargeRow;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use skein_cohort::RequestError;
-use skein_model::{KeyRange, Pick, RowOp, TableId, Transaction, TxClock};
+use skein_model::large::{PART_BYTES, UploadId};
+use skein_model::{KeyRange, Pick, RowOp, TableId, TxClock};
 use skein_storage::blocking;
 use std::sync::Arc;
-use tokio::time::{Instant, timeout_at};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// Why something about a group has no result.
 #[derive(Debug, thiserror::Error)]
@@ -209,23 +214,62 @@ impl Cell {
         Ok(self.scan(ScanRequest::keys(progress::PROGRESS, Bytes::new(), None), soon()).await?.until())
     }
 
+    /// Like [`Cell::commit`], for versions of another cell. First fetches their parts.
+    async fn commit_copies(
+        &self,
+        group: &GeoGroup,
+        source: &str,
+        mut ops: Vec<RowOp>,
+    ) -> Result<TxClock, GeoError> {
+        let fetch = |row: LargeRow, upload, number| -> BoxFuture<'_, _> {
+            Box::pin(async move { self.fetch_part(group, source, &row, upload, number).await })
+        };
+        self.gather_parts(&mut ops, fetch).await?;
+        self.commit(ops).await
+    }
+
+    /// Asks another cell for a part of a large value, at the group's rate.
+    async fn fetch_part(
+        &self,
+        group: &GeoGroup,
+        source: &str,
+        row: &LargeRow,
+        upload: UploadId,
+        number: u32,
+    ) -> Result<Bytes, GeoError> {
+        const WITHIN: Duration = Duration::from_secs(60);
+        let question = Question::Part { table: row.table, key: row.key.clone(), upload, number };
+        let part = match self.ask_cell(group, source, question, 0, Instant::now() + WITHIN).await?.answer {
+            LinkAnswer::Part(bytes) if bytes.len() <= PART_BYTES => bytes,
+            LinkAnswer::Gone => {
+                return Err(GeoError::link(source, "it no longer has a part of a large value".to_owned()));
+            }
+            _ => return Err(GeoError::wrong_answer(source)),
+        };
+        if let Some(rate) = group.document.bytes_per_second {
+            sleep(Duration::from_secs_f64((FETCHED_AT_ONCE * part.len()) as f64 / rate.get() as f64)).await;
+        }
+        Ok(part)
+    }
+
     /// Runs a transaction of a link. Fails with [`GeoError::Changed`] if a condition or a fence
     /// stops it.
     pub(super) async fn commit(&self, ops: Vec<RowOp>) -> Result<TxClock, GeoError> {
-        let tx = Transaction {
-            id: self.draw_tx_id(&ops),
-            id_from_client: false,
-            condition: None,
-            author: None,
-            ops,
-        };
-        match self.write(tx, soon()).await {
-            Ok(TxOutcome::Committed(time)) => Ok(time),
-            Ok(TxOutcome::Refused(_) | TxOutcome::Aborted) => Err(GeoError::Changed),
+        match self.write_own(ops, soon()).await {
+            Ok(time) => time.ok_or(GeoError::Changed),
             Err(RequestError::Fenced) => {
                 self.refresh(soon()).await.map_err(Into::into).and(Err(GeoError::Changed))
             }
             Err(error) => Err(error.into()),
+        }
+    }
+}
+
+impl From<UploadError> for GeoError {
+    fn from(error: UploadError) -> GeoError {
+        match error {
+            UploadError::Overtaken => GeoError::Changed,
+            UploadError::Rows(error) => error.into(),
         }
     }
 }

@@ -199,7 +199,11 @@ impl Cell {
             spawn(Box::pin(tasks::tokens::run(weak(), stopping()))),
             spawn(Box::pin(tasks::expiry::run(weak(), stopping()))),
             spawn(Box::pin(tasks::facts::run(weak(), stopping()))),
+            spawn(Box::pin(super::indexes::build::run(weak(), stopping()))),
         ];
+        if peer.options.deletes_parts {
+            started.push(spawn(Box::pin(super::large::sweep::run(weak(), stopping()))));
+        }
         if peer.options.links.is_some() {
             started.push(spawn(Box::pin(super::geo::run(weak(), stopping()))));
         }

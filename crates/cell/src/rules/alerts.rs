@@ -54,11 +54,13 @@ pub enum AlertKind {
     CellsDiffer,
     /// The events of an app wait for long or fail for good, or a trigger has lost its table.
     AppStalled,
+    /// An index cannot become ready until rows are changed.
+    IndexStuck,
 }
 
 impl AlertKind {
     /// Every kind. Metrics report 0 for those without an alert.
-    pub const ALL: [AlertKind; 23] = [
+    pub const ALL: [AlertKind; 24] = [
         AlertKind::NotServing,
         AlertKind::NoMajority,
         AlertKind::PeerDown,
@@ -82,6 +84,7 @@ impl AlertKind {
         AlertKind::CellLapsed,
         AlertKind::CellsDiffer,
         AlertKind::AppStalled,
+        AlertKind::IndexStuck,
     ];
 
     /// The name in metrics, in JSON and in alert rules.
@@ -107,6 +110,7 @@ impl AlertKind {
             AlertKind::CellLapsed => "cell-lapsed",
             AlertKind::CellsDiffer => "cells-differ",
             AlertKind::AppStalled => "app-stalled",
+            AlertKind::IndexStuck => "index-stuck",
             AlertKind::ReplicaRebuilding => "replica-rebuilding",
             AlertKind::BackupLate => "backup-late",
             AlertKind::BackupUnverified => "backup-unverified",
@@ -145,6 +149,7 @@ impl AlertKind {
             | AlertKind::CellLapsed
             | AlertKind::CellsDiffer
             | AlertKind::AppStalled
+            | AlertKind::IndexStuck
             | AlertKind::ReplicaRebuilding => false,
         }
     }

@@ -7,8 +7,8 @@ use skein_cohort::RequestError;
 use skein_model::planted::{self, Bug};
 use skein_model::table_events::{DROPPED, MARKERS};
 use skein_model::{
-    ContentType, Expect, Marker, Retain, RowOp, Schema, Slice, TableEvent, TableId, Transaction, TxClock,
-    TxId, Value, WriteOp,
+    Expect, Marker, Retain, RowOp, Schema, Slice, TableEvent, TableId, Transaction, TxClock, TxId, Value,
+    WriteOp,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -48,11 +48,7 @@ impl DroppedTable {
 
     /// Decodes a version of that row.
     pub(crate) fn decode(time: TxClock, value: &Value) -> Result<DroppedTable, RequestError> {
-        let table = wire::decode("dropped table", &value.bytes);
-        Ok(DroppedTable {
-            time,
-            ..table.map_err(|error| RequestError::Damaged { detail: error.to_string() })?
-        })
+        Ok(DroppedTable { time, ..wire::from_value("dropped table", value)? })
     }
 
     /// The transaction for an event of this table, with one marker for each of `slices` slices.
@@ -61,11 +57,7 @@ impl DroppedTable {
     pub(crate) fn transaction(&self, id: TxId, event: TableEvent, slices: usize) -> Transaction {
         let is_dropped = self.time != TxClock::ZERO;
         let op = match event {
-            TableEvent::Dropped => {
-                let content_type = ContentType::binary();
-                // Names and numbers can always be encoded.
-                WriteOp::Create(Value { content_type, bytes: wire::encode(self).unwrap_or_default() })
-            }
+            TableEvent::Dropped => WriteOp::Create(wire::to_value(self)),
             TableEvent::Restored | TableEvent::Purged if is_dropped => WriteOp::Delete,
             _ => WriteOp::Hold,
         };

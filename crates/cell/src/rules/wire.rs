@@ -85,6 +85,24 @@ pub(crate) fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> R
     }
 }
 
+/// Encodes the value of a row that the server keeps for itself.
+pub(crate) fn to_value(record: &impl Serialize) -> skein_model::Value {
+    // These types have nothing that cannot be encoded.
+    skein_model::Value {
+        content_type: skein_model::ContentType::binary(),
+        bytes: encode(record).unwrap_or_default(),
+    }
+}
+
+/// The inverse of [`to_value`].
+pub(crate) fn from_value<T: DeserializeOwned>(
+    what: &'static str,
+    value: &skein_model::Value,
+) -> Result<T, skein_cohort::RequestError> {
+    decode(what, &value.bytes)
+        .map_err(|error| skein_cohort::RequestError::Damaged { detail: error.to_string() })
+}
+
 /// The sender and the receiver of a message of a Raft group. The connection identifies the sender's
 /// host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

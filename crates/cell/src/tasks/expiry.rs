@@ -38,6 +38,9 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
                 Ok(Some(last)) => _ = reached.insert(group, last),
                 // Another replica leads now, or there is too much to do. The next round continues.
                 Ok(None) | Err(RequestError::NotLeader { .. } | RequestError::Overloaded { .. }) => {}
+                Err(error @ RequestError::TooLarge { .. }) => {
+                    tracing::warn!(%group, %error, "cannot delete expired rows; retrying");
+                }
                 Err(error) => tracing::debug!(%group, %error, "cannot delete expired rows; retrying"),
             }
             if rounds.stopping() {

@@ -31,6 +31,15 @@ impl Periodic {
         }
     }
 
+    /// Runs a part of a round. `None` if the peer stops first.
+    pub(crate) async fn unless_stopped<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = stopped(&mut self.stopping) => None,
+            done = work => Some(done),
+        }
+    }
+
     /// Whether the present round should end early.
     pub(crate) fn stopping(&self) -> bool {
         *self.stopping.borrow()

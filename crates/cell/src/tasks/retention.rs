@@ -14,6 +14,7 @@ use crate::tasks::periodic::Periodic;
 use crate::tasks::transactions;
 use skein_cohort::{Cohort, RequestError};
 use skein_model::apps::APP_TABLES;
+use skein_model::index::INDEX_STATES;
 use skein_model::planted::{self, Bug};
 use skein_model::table_events::DROPPED;
 use skein_model::{GroupId, Retain, TableEvent, TableId, TxClock, TxId, row_hash};
@@ -46,6 +47,16 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: wat
         tables.extend((state.geo.version != 0).then_some((PROGRESS, PROGRESS_RETAIN)));
         tables
             .extend(APP_TABLES.iter().filter(|_| state.apps.version != 0).map(|table| (*table, APPS_RETAIN)));
+        for (table, config) in state.schema.configs() {
+            tables.extend(config.indexes.iter().map(|index| (index.rows, state.schema.retain(*table))));
+            // A query of the past checks that its index was ready then.
+            tables.insert(INDEX_STATES, Retain::Forever);
+        }
+        for parts in cohorts.iter().flat_map(|(_, cohort)| cohort.rows().parts_tables()) {
+            let owner = parts.owner_of_parts().filter(|owner| state.schema.has(*owner));
+            // Without a name, a table that has a horizon of its own keeps it.
+            tables.extend(owner.map(|owner| (parts, state.schema.retain(owner))));
+        }
         // A resharding is identified by the version in which it began.
         let over = if state.resharding.is_none() { state.version } else { 0 };
         let (clock, now) = (peer.clocks.settled(), Instant::now());
@@ -72,6 +83,7 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: wat
                 };
                 let deadline = Instant::now() + RAISE_WITHIN;
                 let unless_pinned = |table: Option<TableId>, retain| {
+                    let table = table.map(|table| table.owner_of_parts().unwrap_or(table));
                     let is_backed_up = table.is_none_or(|it| it != PROGRESS && state.schema.is_backed_up(it));
                     // The default horizon is that of the index by origin.
                     let groups = state.geo.of_table(table).filter(|_| keeps_for_groups).map(|group| {
@@ -148,7 +160,7 @@ async fn purge_old_tables(
         let routes = peer.router.routes(deadline).await?;
         let tx = TxId::draw_at(peer.wall(), peer.random.random_bytes(), row_hash(DROPPED, &key));
         let tx = table.transaction(tx, TableEvent::Purged, routes.len());
-        if let TxOutcome::Committed(_) = transactions::run(peer, routes, tx, deadline).await? {
+        if let TxOutcome::Committed(_) = transactions::run(peer, routes, tx, None, deadline).await? {
             tracing::info!(table = %id, name = table.name, "purged a dropped table at the end of its retention");
         }
     }

@@ -14,10 +14,12 @@ use futures_util::stream::FuturesUnordered;
 use skein_cohort::two_phase::{Begin, Stage, TxRequest, TxState};
 use skein_cohort::{Outcome, RequestError, fingerprint};
 use skein_model::failpoint::{self, Step};
+use skein_model::index::Unclaimed;
+use skein_model::locked;
 use skein_model::probe::{self, Probe};
 use skein_model::{GroupId, Transaction, TxClock, TxId, row_hash};
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -59,9 +61,18 @@ struct Plan {
     anchor: usize,
     /// What the cell's groups say about it.
     admission: Admission,
+    /// The terms that participants have asked it to claim.
+    unclaimed: Mutex<Vec<Unclaimed>>,
 }
 
 type Answer = (usize, SiteReply<RequestError>, bool);
+
+/// Adds claims on terms of unique indexes to a transaction, before a deadline.
+pub(crate) type Claimer = Box<
+    dyn Fn(Transaction, Vec<Unclaimed>, Instant) -> BoxFuture<'static, Result<Transaction, RequestError>>
+        + std::marker::Send
+        + Sync,
+>;
 
 /// Runs a transaction whose rows and ID do not all belong to one cohort.
 ///
@@ -70,11 +81,12 @@ pub(crate) async fn run(
     peer: Arc<PeerState>,
     routes: Arc<Routes>,
     tx: Transaction,
+    claimer: Option<Claimer>,
     deadline: Instant,
 ) -> Result<TxOutcome, RequestError> {
     let id = tx.id.clone();
     let plan = Plan::of(&peer, &routes, tx, peer.random_u64())?;
-    let running = tokio::spawn(async move { coordinate(&peer, Arc::new(plan), deadline).await });
+    let running = tokio::spawn(async move { coordinate(&peer, Arc::new(plan), claimer, deadline).await });
     match running.await {
         Ok(outcome) => outcome,
         Err(error) => Err(RequestError::Unknown { id, why: format!("its coordinator stopped: {error}") }),
@@ -102,7 +114,17 @@ impl Plan {
         let anchor = parts.iter().position(|part| part.place.group == anchor.group).unwrap_or(0);
         let fingerprint = if tx.id_from_client { fingerprint(&tx) } else { 0 };
         let division = routes.state.division;
-        Ok(Plan { id: tx.id.clone(), fingerprint, owner, division, whole: tx, parts, anchor, admission })
+        Ok(Plan {
+            id: tx.id.clone(),
+            fingerprint,
+            owner,
+            division,
+            whole: tx,
+            parts,
+            anchor,
+            admission,
+            unclaimed: Mutex::default(),
+        })
     }
 
     fn sites(&self) -> Vec<Site> {
@@ -179,6 +201,11 @@ impl Plan {
                 Ok(other) => SiteReply::Failed(unexpected(&other)),
                 Err(error) if error.is_locked() => SiteReply::RowsLocked,
                 Err(RequestError::Moved { .. }) => SiteReply::Moved,
+                // The next plan has the claims.
+                Err(RequestError::Unclaimed { terms }) => {
+                    locked(&plan.unclaimed).extend(terms);
+                    SiteReply::Moved
+                }
                 // The next plan has a newer catalog.
                 Err(RequestError::Fenced) => match plan.admission.after_fence() {
                     Ok(()) => {
@@ -205,6 +232,7 @@ async fn pass(peer: &PeerState, step: Step) {
 async fn coordinate(
     peer: &Arc<PeerState>,
     mut plan: Arc<Plan>,
+    claimer: Option<Claimer>,
     deadline: Instant,
 ) -> Result<TxOutcome, RequestError> {
     let started = Instant::now();
@@ -247,7 +275,18 @@ async fn coordinate(
                     break End::Decided(outcome);
                 }
                 probe::reached(Probe::PlannedAnew);
-                plan = replan(peer, &plan, &mut pause, trying).await;
+                let (mut whole, terms) = (plan.whole.clone(), std::mem::take(&mut *locked(&plan.unclaimed)));
+                match claimer.as_ref().filter(|_| !terms.is_empty()) {
+                    None => peer.router.await_news(&mut pause, trying).await,
+                    Some(claim) => match claim(whole, terms, trying).await {
+                        Ok(claimed) => whole = claimed,
+                        Err(error) => {
+                            next = core.give_up(error);
+                            continue;
+                        }
+                    },
+                }
+                plan = replan(peer, &plan, whole, trying).await;
                 next = core.replanned(plan.sites());
                 continue;
             }
@@ -287,10 +326,9 @@ async fn call_off(peer: &Arc<PeerState>, plan: &Arc<Plan>, attempt: u32, until: 
 }
 
 /// Plans the transaction again with newer routes.
-async fn replan(peer: &Arc<PeerState>, plan: &Arc<Plan>, pause: &mut Backoff, until: Instant) -> Arc<Plan> {
-    peer.router.await_news(pause, until).await;
+async fn replan(peer: &Arc<PeerState>, plan: &Arc<Plan>, whole: Transaction, until: Instant) -> Arc<Plan> {
     let routes = peer.router.routes(until).await;
-    let planned = routes.and_then(|routes| Plan::of(peer, &routes, plan.whole.clone(), plan.owner));
+    let planned = routes.and_then(|routes| Plan::of(peer, &routes, whole, plan.owner));
     planned.map_or_else(|_| plan.clone(), Arc::new)
 }
 

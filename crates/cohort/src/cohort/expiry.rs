@@ -2,7 +2,6 @@
 //! space, and tells watchers.
 
 use super::Cohort;
-use crate::rules::entry::Outcome;
 use crate::rules::error::RequestError;
 use skein_model::{Expect, Origin, RowOp, SiteId, Transaction, TxClock, TxId, WriteOp, row_hash};
 use skein_storage::rows::ExpiredRow;
@@ -30,7 +29,7 @@ impl Cohort {
     pub async fn delete_expired(
         &self,
         from: Option<&ExpiredRow>,
-        draw: impl FnOnce(u32) -> TxId,
+        mut draw: impl FnMut(u32) -> TxId,
         deadline: Instant,
     ) -> Result<Expired, RequestError> {
         let rows = self.rows();
@@ -58,13 +57,16 @@ impl Cohort {
             }
         }
         let done = Expired { rows: ended.len(), deleted: ops.len(), last: ended.last().cloned() };
-        if let Some(first) = ops.first() {
-            let id = draw(row_hash(first.table, &first.key));
-            let tx = Transaction { id, id_from_client: false, condition: None, author: None, ops };
-            match self.write(tx, false, deadline).await? {
-                Outcome::Committed(TxClock(_)) => {}
+        let (mut rest, mut at_once) = (&ops[..], ops.len());
+        while let Some(first) = rest.first() {
+            let (id, ops) = (draw(row_hash(first.table, &first.key)), &rest[..at_once.min(rest.len())]);
+            let tx =
+                Transaction { id, id_from_client: false, condition: None, author: None, ops: ops.to_vec() };
+            match self.write(tx, false, deadline).await {
+                // Indexes and triggers add to a deletion.
+                Err(RequestError::TooLarge { .. }) if 1 < ops.len() => at_once = ops.len() / 2,
                 // Nothing can be refused, because every operation may be skipped.
-                other => tracing::debug!(?other, "expired rows were not deleted"),
+                written => rest = written.map(|_| &rest[ops.len()..])?,
             }
         }
         Ok(done)

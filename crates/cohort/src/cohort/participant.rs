@@ -82,7 +82,7 @@ impl Cohort {
                 }
                 Recorded::GivenUp(given_up) => given_up,
             };
-            if let Err(dropped) = super::writes::consult_tables(&rows, &begin.tx, &mut observed) {
+            if let Err(dropped) = self.consult_tables(&rows, &begin.tx, &mut observed) {
                 return self.confirm(&leadership, deadline).await.and(Err(dropped));
             }
             self.look_up(&rows, &begin.tx, &mut observed)?;

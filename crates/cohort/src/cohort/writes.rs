@@ -2,7 +2,7 @@
 
 use super::{Cohort, Submitted, has_all};
 use crate::leader::proposer::{Claim, Command, Request, Rise, WaitedFor};
-use crate::leader::sequencer::{Fired, Latest, Observed, depends_on_rows, has_changes, is_slow};
+use crate::leader::sequencer::{Fired, Indexed, Latest, Observed, depends_on_rows, has_changes, is_slow};
 use crate::replica::shared::{Leadership, Reply};
 use crate::rules::entry::Outcome;
 use crate::rules::error::RequestError;
@@ -33,7 +33,9 @@ impl Cohort {
     ) -> Result<Outcome, RequestError> {
         let fingerprint = if tx.id_from_client { fingerprint(&tx) } else { 0 };
         let depends = depends_on_rows(&tx);
-        let mut again = again;
+        // A transaction that holds a claim for too long is aborted, and has to notice that.
+        let claims = |op: &RowOp| op.expect.iter().any(|it| matches!(it, Expect::Claimed(_)));
+        let mut again = again || tx.ops.iter().any(claims);
         let mut first = None;
         let tx = Arc::new(tx);
         loop {
@@ -51,10 +53,10 @@ impl Cohort {
                 self.wait_visible(&leadership, &outcome, &tx.id, deadline).await?;
                 return Ok(outcome);
             }
-            if let Err(dropped) = consult_tables(&rows, &tx, &mut observed) {
+            if let Err(dropped) = self.consult_tables(&rows, &tx, &mut observed) {
                 return self.confirm(&leadership, deadline).await.and(Err(dropped));
             }
-            if depends {
+            if depends || observed.indexed.iter().any(|it| it.old_ends.is_some()) {
                 self.look_up(&rows, &tx, &mut observed)?;
             }
             let command = Command::Write { tx: tx.clone(), again, fingerprint, observed };
@@ -301,29 +303,46 @@ impl Cohort {
         };
         Err(RequestError::Unknown { id: id.clone(), why: why.into() })
     }
-}
 
-/// Refuses a transaction with rows of a dropped table, and one that a fence stops. The refusal is
-/// valid only if this replica still leads afterwards. Notes the triggers that it fires.
-pub(super) fn consult_tables(
-    rows: &Rows,
-    tx: &Transaction,
-    observed: &mut Observed,
-) -> Result<(), RequestError> {
-    for (position, op) in tx.ops.iter().enumerate() {
-        let state = match Marker::of(op.table, &op.key) {
-            Some(marker) => rows.table_state(marker.table),
-            None => rows.usable_table(op.table, TxClock::MAX)?,
-        };
-        let Some(state) = state else { continue };
-        if op.fence < state.fence() && op.op.writes() && !planted::is(Bug::IgnoredFence) {
-            return Err(RequestError::Fenced);
-        }
-        if op.table != MARKERS {
+    /// Applies the states of a transaction's tables: refuses it for a dropped table or a fence, and
+    /// notes the triggers and indexes that it concerns. A refusal is valid only if this replica
+    /// still leads afterwards.
+    pub(super) fn consult_tables(
+        &self,
+        rows: &Rows,
+        tx: &Transaction,
+        observed: &mut Observed,
+    ) -> Result<(), RequestError> {
+        let mut index_bytes = 0;
+        for (position, op) in tx.ops.iter().enumerate() {
+            let state = match Marker::of(op.table, &op.key) {
+                Some(marker) => rows.table_state(marker.table),
+                None => rows.usable_table(op.table, TxClock::MAX)?,
+            };
+            let Some(state) = state else { continue };
+            if op.fence < state.fence() && op.op.writes() && !planted::is(Bug::IgnoredFence) {
+                return Err(RequestError::Fenced);
+            }
+            if op.table == MARKERS {
+                continue;
+            }
             observed.fired.extend(Fired::by(position, op, &state));
+            if op.op.writes() && !state.config().indexes.is_empty() {
+                let stored = rows.newest(op.table, &op.key).map_err(|e| self.rows_error(e))?;
+                let max = self.entry_bytes_max();
+                let indexed = Indexed::of(position, op, state, stored, max)?;
+                index_bytes += indexed.bytes;
+                if max < index_bytes {
+                    let detail = format!(
+                        "the indexes need more than the {max} bytes of a log entry; write fewer rows at a time"
+                    );
+                    return Err(RequestError::TooLarge { detail });
+                }
+                observed.indexed.push(indexed);
+            }
         }
+        Ok(())
     }
-    Ok(())
 }
 
 /// Refuses a copy for a row without a version, if a later deletion of the row may be forgotten.
@@ -355,6 +374,8 @@ fn latest_possible(
         | Expect::Absent
         | Expect::VersionIn(_)
         | Expect::VersionNotIn(_)
+        | Expect::Claimed(_)
+        | Expect::StandsFor(_)
         | Expect::Expired(_)
         | Expect::Precedes(_) => None,
     };

@@ -16,6 +16,8 @@ use crate::rules::ownership::Ownership;
 use crate::rules::two_phase::TxState;
 use bytes::Bytes;
 use hashbrown::HashMap;
+use indexes::Terms;
+use skein_model::index::Unclaimed;
 use skein_model::planted::{self, Bug};
 use skein_model::table_events::MARKERS;
 use skein_model::{
@@ -23,11 +25,13 @@ use skein_model::{
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+mod indexes;
 mod latest;
 mod locks;
 mod ownership;
 mod triggers;
 
+pub use indexes::Indexed;
 pub use latest::Latest;
 pub use locks::{PARTS_BYTES_MAX, PARTS_MAX};
 pub use ownership::OwnershipCommand;
@@ -50,13 +54,15 @@ pub struct Observed {
     pub results: BTreeMap<usize, Result<Value, PatchFault>>,
     /// The triggers that its operations fire.
     pub fired: Vec<Fired>,
+    /// Its operations on tables with indexes.
+    pub indexed: Vec<Indexed>,
 }
 
 impl Observed {
-    /// The bytes that changes and triggers may add to an entry besides those of the transaction.
+    /// The bytes that changes, triggers and indexes may add to those of the transaction.
     pub fn bytes(&self) -> usize {
         let values = self.values.iter().flatten().map(|value| value.bytes.len());
-        values.chain(self.fired.iter().map(|it| it.bytes)).sum()
+        values.chain(self.fired.iter().map(|it| it.bytes)).chain(self.indexed.iter().map(|it| it.bytes)).sum()
     }
 }
 
@@ -78,6 +84,8 @@ pub enum Verdict {
         /// The entry with the value.
         sequence: u64,
     },
+    /// The transaction has to claim these terms first. Nothing was done.
+    Unclaimed(Vec<Unclaimed>),
     /// The ID belongs to a transaction with different operations.
     IdReused,
     /// An undecided transaction over several cohorts has locked some of the rows. Submit the
@@ -173,6 +181,8 @@ pub struct Sequencer {
     /// The results of recent changes, so that the next change of the same row need not wait for the
     /// store.
     values: ProposedValues,
+    /// The index terms of the versions in `rows`, as far as they are known.
+    terms: HashMap<(TableId, Bytes), Terms>,
     transactions: HashMap<TxId, ProposedTx>,
     memory: VecDeque<Proposed>,
     /// The intents according to the proposed entries.
@@ -210,6 +220,7 @@ impl Sequencer {
             table_event: 0,
             rows: HashMap::new(),
             values: ProposedValues::default(),
+            terms: HashMap::new(),
             transactions: HashMap::new(),
             memory: VecDeque::new(),
             locks: LockTable::default(),
@@ -231,7 +242,7 @@ impl Sequencer {
             for row in old.rows {
                 if self.rows.get(&row).is_some_and(|r| r.sequence == old.sequence) {
                     self.rows.remove(&row);
-                    self.values.remove(&row);
+                    self.forget_results(&row);
                 }
             }
             for id in old.transactions {
@@ -293,14 +304,14 @@ impl Sequencer {
         if observed.sequence < self.table_event {
             return Verdict::LookAfter { sequence: self.table_event };
         }
-        let depends = depends_on_rows(tx);
+        let depends = depends_on_rows(tx) || !observed.indexed.is_empty();
         let recorded = again || tx.id_from_client;
         if (depends || recorded) && observed.sequence < self.forgotten {
             return Verdict::LookAgain;
         }
         let sequence = self.sequence;
         let mut issue = |after| issue(sequence, after);
-        let planned = if depends { self.plan(&mut issue, tx, observed) } else { Ok(Plan::default()) };
+        let planned = if depends { self.plan(&mut issue, tx, observed, true) } else { Ok(Plan::default()) };
         let mut plan = match planned {
             Ok(plan) => plan,
             Err(Stop::Look(verdict)) => return verdict,
@@ -316,7 +327,7 @@ impl Sequencer {
         };
         let time = plan.time.unwrap_or_else(|| issue(plan.after.max(tx.condition.unwrap_or_default())));
         plan.add_events(tx, observed, time);
-        let Plan { skipped, values, added, .. } = plan;
+        let Plan { skipped, values, added, mut terms, .. } = plan;
         let outcome = Outcome::Committed(time);
         let written = || {
             let (ops, skipped) = (tx.ops.iter().enumerate(), &skipped);
@@ -344,7 +355,9 @@ impl Sequencer {
         proposed.transactions.push(tx.id.clone());
         for (row, (position, op)) in rows.into_iter().zip(written()) {
             let latest = Latest::written(time, op.op != WriteOp::Delete, &op.info(None));
+            let indexed = terms.remove(&position).map(|terms| (row.clone(), terms));
             self.remember(row, latest, values.get(&position));
+            self.terms.extend(indexed);
         }
         let fate = ProposedState::Decided(outcome.clone());
         self.transactions.insert(tx.id.clone(), ProposedTx { fate, fingerprint, sequence });
@@ -357,11 +370,28 @@ impl Sequencer {
             self.table_event = self.sequence;
         }
         // An earlier result must go even if it is from the same entry.
-        self.values.remove(&row);
+        self.forget_results(&row);
         if let Some(value) = computed {
             self.values.insert(row.clone(), value.clone(), self.sequence, self.applied);
         }
         self.rows.insert(row, ProposedRow { latest, sequence: self.sequence });
+    }
+
+    /// Forgets the value and the terms of a row's proposed version.
+    fn forget_results(&mut self, row: &(TableId, Bytes)) {
+        self.values.remove(row);
+        if !self.terms.is_empty() {
+            self.terms.remove(row);
+        }
+    }
+
+    /// Has a request repeat its look-up once this entry is applied.
+    fn look_after(&self, entry: u64) -> Stop {
+        Stop::Look(if entry <= self.applied {
+            Verdict::LookAgain
+        } else {
+            Verdict::LookAfter { sequence: entry }
+        })
     }
 
     /// Raises horizons. Without any, only ensures that there is an entry, for its ceiling. Returns
@@ -421,12 +451,14 @@ impl Sequencer {
     /// Checks the transaction's conditions, and computes the new values of rows that it changes.
     ///
     /// `issue` returns the time of the write, later than another given time. It is called only if a
-    /// value expires: whether it has expired depends on that time.
+    /// value expires: whether it has expired depends on that time. Unless it `commits`, the
+    /// transaction is only prepared.
     fn plan(
         &self,
         issue: &mut impl FnMut(TxClock) -> TxClock,
         tx: &Transaction,
         observed: &Observed,
+        commits: bool,
     ) -> Result<Plan, Stop> {
         let mut judged = self.judge(tx, observed, TxClock::ZERO);
         let mut time = None;
@@ -452,7 +484,8 @@ impl Sequencer {
                 Err(why) => return Err(refused(Refusal::Change { op: position as u32, why })),
             }
         }
-        Ok(Plan { time, after, skipped, values, added: conflicts })
+        let mut plan = Plan { time, after, skipped, values, added: conflicts, terms: BTreeMap::new() };
+        self.add_index_rows(&mut plan, tx, observed, newest_entry, time.filter(|_| commits)).map(|()| plan)
     }
 
     /// Checks the transaction's conditions against its rows, as they count at a time.
@@ -515,8 +548,7 @@ impl Sequencer {
         }
         match self.values.get(&(op.table, op.key.clone()), entry) {
             Some(value) if !is_slow(patch, value) => Ok(patch.apply(Some(value))),
-            _ if entry <= self.applied => Err(Stop::Look(Verdict::LookAgain)),
-            _ => Err(Stop::Look(Verdict::LookAfter { sequence: entry })),
+            _ => Err(self.look_after(entry)),
         }
     }
 }
@@ -556,8 +588,11 @@ struct Plan {
     skipped: BTreeSet<usize>,
     /// The new values of the rows that it changes, by the position of the operation.
     values: BTreeMap<usize, Value>,
-    /// The rows that the cohort adds: records of copies that have lost a conflict, and events.
+    /// The rows that the cohort adds: records of copies that have lost a conflict, index rows, and
+    /// events.
     added: Vec<Write>,
+    /// The index terms of the new versions, by the position of the operation.
+    terms: BTreeMap<usize, Terms>,
 }
 
 impl Plan {

@@ -25,7 +25,7 @@ use skein_model::limits::TX_ID_DIGITS_MAX;
 use skein_model::locked;
 use skein_model::probe::{self, Probe};
 use skein_model::table_events::MARKERS;
-use skein_model::{GroupId, Marker, Slice, TxClock, TxId};
+use skein_model::{GroupId, Slice, TxClock, TxId};
 use skein_storage::rows::{ExtractPosition, Rows, TxOutcome, TxRecord};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -112,9 +112,8 @@ pub(crate) fn with_table_events(items: &[u8], rows: &Rows) -> Bytes {
     let mut out = BytesMut::from(items);
     for (table, state) in rows.table_states() {
         for (marker, time) in state.markers(table) {
-            let key = marker.key();
-            let marker =
-                Write { table: MARKERS, key, value: Some(Marker::value()), info: Default::default() };
+            let (key, value) = (marker.key(), Some(state.value_of(&marker)));
+            let marker = Write { table: MARKERS, key, value, info: Default::default() };
             out.extend(encode_versions(Slice::ALL, time, &[marker]));
         }
     }

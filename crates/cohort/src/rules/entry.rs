@@ -30,7 +30,7 @@
 use crate::rules::ownership::OwnershipStep;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
-use skein_model::limits::{CONTENT_TYPE_BYTES_MAX, KEY_BYTES_MAX, TX_ID_DIGITS_MAX, VALUE_BYTES_MAX};
+use skein_model::limits::{CONTENT_TYPE_BYTES_MAX, STORED_KEY_BYTES_MAX, TX_ID_DIGITS_MAX, VALUE_BYTES_MAX};
 use skein_model::{ContentType, PatchFault, Refusal, TableId, TxClock, TxId, Value, VersionInfo};
 use skein_storage::rows::{VersionHeader, put_header};
 
@@ -43,7 +43,7 @@ use step::{decode_step, encode_step};
 /// The layout that this build reads and writes.
 pub const ENTRY_VERSION: u8 = 6;
 
-const _: () = assert!(KEY_BYTES_MAX <= u16::MAX as usize, "a key's length has to fit in 16 bits");
+const _: () = assert!(STORED_KEY_BYTES_MAX <= u16::MAX as usize, "a key's length has to fit in 16 bits");
 const _: () = assert!(TX_ID_DIGITS_MAX / 2 <= u16::MAX as usize, "an ID's length has to fit in 16 bits");
 
 /// The outcome of a transaction.
@@ -400,14 +400,14 @@ fn decode_decision(r: &mut Reader) -> Result<Decision, EntryError> {
 pub(crate) fn decode_write(r: &mut Reader) -> Result<Write, EntryError> {
     let table = TableId(r.u64("table")?);
     let key_len = r.u16("key length")?;
-    let key = r.bytes(key_len as usize, KEY_BYTES_MAX, "key")?;
+    let key = r.bytes(key_len as usize, STORED_KEY_BYTES_MAX, "key")?;
     let malformed = |what| EntryError::Malformed { what };
     let (VersionHeader { content_type, info }, bytes) =
         VersionHeader::decode(&r.0).map_err(|_| malformed("version header"))?;
     r.0.advance(bytes);
     let value = match content_type {
         None => None,
-        Some(ContentType::Other(name)) if CONTENT_TYPE_BYTES_MAX < name.len() => {
+        Some(ContentType::Other(name) | ContentType::Large(name)) if CONTENT_TYPE_BYTES_MAX < name.len() => {
             return Err(malformed("content type"));
         }
         Some(content_type) => {

@@ -182,6 +182,14 @@ pub enum RequestError {
         /// The size and the limit.
         detail: String,
     },
+    /// The transaction adds terms to unique indexes, and has to claim them first.
+    #[error(
+        "there was no time to check the unique members: other writes use the same values, or the batch is large"
+    )]
+    Unclaimed {
+        /// The terms.
+        terms: Vec<skein_model::index::Unclaimed>,
+    },
 }
 
 /// The delay that an overloaded peer asks clients for.

@@ -29,6 +29,10 @@ pub(crate) fn recorded(
 /// A hash of the transaction's operations, which reveals an ID that is used again for something
 /// else. Never zero, which stands for "not compared".
 pub fn fingerprint(tx: &Transaction) -> u64 {
+    let request = |expect: &Expect| if let Expect::StandsFor(digest) = expect { Some(*digest) } else { None };
+    if let Some(digest) = tx.ops.first().and_then(|op| op.expect.iter().find_map(request)) {
+        return digest.max(1);
+    }
     let mut hash = xxhash_rust::xxh3::Xxh3::new();
     let mut field = |bytes: &[u8]| {
         hash.update(&(bytes.len() as u64).to_le_bytes());
@@ -51,7 +55,11 @@ pub fn fingerprint(tx: &Transaction) -> u64 {
         };
         field(&[kind]);
         if let Some(value) = value {
-            field(if let ContentType::Other(name) = &value.content_type { name.as_bytes() } else { &[] });
+            field(if value.content_type == ContentType::Json {
+                &[]
+            } else {
+                value.content_type.name().as_bytes()
+            });
             field(&value.bytes);
         }
         match &op.op {
@@ -82,6 +90,8 @@ pub fn fingerprint(tx: &Transaction) -> u64 {
                 Expect::NotAfter(time) => (4, std::slice::from_ref(time)),
                 Expect::Expired(time) => (5, std::slice::from_ref(time)),
                 Expect::Precedes(_) => (6, &[][..]),
+                // Each attempt has its own claims.
+                Expect::Claimed(_) | Expect::StandsFor(_) => continue,
             };
             field(&[kind]);
             times.iter().for_each(|time| field(&time.0.to_le_bytes()));

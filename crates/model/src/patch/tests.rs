@@ -262,3 +262,8 @@ fn a_patch_takes_time_in_proportion_to_what_it_touches_or_is_refused() {
     assert_eq!(apply_steps("{}", &deep), Err(PatchFault::TooLarge));
     assert!(is_pointer("/a~0~1") && !is_pointer("/~2") && !is_pointer("/a~"));
 }
+
+#[test]
+fn half_a_surrogate_pair_in_a_name_does_not_hide_the_other_members() {
+    assert!(merge(Some(r#"{"\ud800":1,"kept":2}"#), r#"{"new":3}"#).ends_with(r#":1,"kept":2,"new":3}"#));
+}

@@ -3,24 +3,31 @@
 use super::parse::improper;
 use super::{Schema, SchemaError, SchemaFault};
 use crate::TableId;
+use crate::index::Index;
 use crate::language::{Cursor, Token};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// New settings of a table, by the name of their field, such as `retain` and `7d`. `None` removes
-/// the field, so that the default applies.
+/// the field, so that the default applies. An index is the field `index NAME` or `unique NAME`,
+/// and its value is the pointer.
 pub type TableSettings = BTreeMap<String, Option<String>>;
 
 /// The settings of a table.
-const FIELDS: [&str; 7] = ["retain", "audit", "expire", "keep", "size", "writes", "backup"];
+const FIELDS: [&str; 8] = ["retain", "audit", "expire", "keep", "size", "writes", "backup", "compress"];
+
+/// The kind and the name of an index, if a setting is about one.
+fn index_of(setting: &str) -> Option<(&str, &str)> {
+    setting.split_once(' ').filter(|(kind, _)| matches!(*kind, "index" | "unique"))
+}
 
 /// Where a text has a table.
 struct Place<'a> {
     table: &'a str,
     clause: Range<usize>,
     name: Range<usize>,
-    /// Each field with its semicolon.
-    fields: Vec<(&'a str, Range<usize>)>,
+    /// Each field with its semicolon, by the name of its setting.
+    fields: Vec<(String, Range<usize>)>,
 }
 
 /// All tables of a valid text.
@@ -35,7 +42,11 @@ fn places(text: &str) -> Vec<Place<'_>> {
         let Some(clause) = cursor.open_clause() else { return places };
         let mut fields = Vec::new();
         while cursor.at_field(&clause) == Some(true) {
-            let (name, start) = (cursor.word(), cursor.here());
+            let (mut name, start) = (cursor.word().to_owned(), cursor.here());
+            cursor.advance();
+            if matches!(&name[..], "index" | "unique") && cursor.take_mark(b':') {
+                name = format!("{name} {}", cursor.word());
+            }
             cursor.skip_field();
             fields.push((name, start..cursor.last_end()));
         }
@@ -53,12 +64,19 @@ fn find<'a>(text: &'a str, table: &str) -> Option<Place<'a>> {
 impl Schema {
     /// The settings of each table, as the text has them.
     pub fn settings(&self) -> BTreeMap<&str, BTreeMap<String, String>> {
-        let setting = |(name, range): &(&str, Range<usize>)| {
+        let setting = |(name, range): &(String, Range<usize>)| {
             let value = self.text[range.clone()].strip_prefix(name)?.trim_end_matches(';').trim();
             let value = value.trim_start_matches(':').split_ascii_whitespace().collect::<Vec<_>>().join(" ");
-            (*name != "id").then(|| ((*name).to_owned(), value))
+            (name != "id").then(|| (name.clone(), value))
         };
-        let settings = |place: Place<'_>| place.fields.iter().filter_map(setting).collect();
+        let of_index = |(name, index): (&str, &Index)| {
+            (format!("{} {name}", if index.is_unique { "unique" } else { "index" }), index.pointer.clone())
+        };
+        let settings = |place: Place<'_>| {
+            let indexes = self.table(place.table).into_iter().flat_map(|table| self.indexes(table.id));
+            let others = place.fields.iter().filter(|(name, _)| index_of(name).is_none());
+            others.filter_map(setting).chain(indexes.map(of_index)).collect()
+        };
         places(&self.text).into_iter().map(|place| (place.table, settings(place))).collect()
     }
 
@@ -83,18 +101,18 @@ impl Schema {
         let end = place.fields.last().map_or(place.clause.end, |(_, range)| range.end);
         let mut edits = Vec::new();
         for (field, value) in settings {
-            check_words(if FIELDS.contains(&&**field) { "" } else { "?" }, SchemaFault::Field)?;
-            if let Some(value) = value {
-                check_words(value, improper(field))?;
-            }
+            let is_known = FIELDS.contains(&&**field) || index_of(field).is_some();
+            check_words(if is_known { "" } else { "?" }, SchemaFault::Field)?;
+            check_words(field, SchemaFault::Index)?;
+            let value = value.as_ref().map(|value| field_text(field, value)).transpose()?;
             let old = place.fields.iter().find(|(name, _)| name == field).map(|(_, range)| range.clone());
             match (old, value) {
-                (Some(old), Some(value)) => edits.push((old, format!("{field}: {value};"))),
+                (Some(old), Some(value)) => edits.push((old, value)),
                 (Some(old), None) => {
                     let before = self.text[..old.start].trim_end().len();
                     edits.push((before..old.end, String::new()));
                 }
-                (None, Some(value)) => edits.push((end..end, format!(" {field}: {value};"))),
+                (None, Some(value)) => edits.push((end..end, format!(" {value}"))),
                 (None, None) => {}
             }
         }
@@ -125,6 +143,15 @@ impl Schema {
             text.replace_range(range, &new);
         }
         Schema::parse(&text)
+    }
+}
+
+/// A setting as a field of the text.
+fn field_text(field: &str, value: &str) -> Result<String, SchemaError> {
+    match index_of(field) {
+        Some((kind, name)) if value.strip_prefix('/') == Some(name) => Ok(format!("{kind}: {name};")),
+        Some((kind, name)) => Ok(format!("{kind}: {name} {};", serde_json::Value::from(value))),
+        None => check_words(value, improper(field)).map(|()| format!("{field}: {value};")),
     }
 }
 

@@ -29,7 +29,8 @@ pub enum SchemaFault {
     /// A table has an unknown field.
     #[error(
         "Unknown field, expected\nid : <long> ;\nor\nretain : <duration> ;\nor\nexpire : <duration> ;\nor\naudit : reads ;\nor\n\
-         keep : memory ; size : <bytes> ;\nor\nwrites : no ;\nor\nbackup : no ;\nbut found"
+         keep : memory ; size : <bytes> ;\nor\nwrites : no ;\nor\nbackup : no ;\nor\n\
+         index : <name> ;\nor\nunique : <name> ;\nor\ncompress : zstd ;\nbut found"
     )]
     Field,
     /// `keep` or `size` is wrong, or one is there without the other.
@@ -40,6 +41,24 @@ pub enum SchemaFault {
     /// The field `writes` or `backup` is neither `yes` nor `no`.
     #[error("Expected yes or no, but found")]
     YesOrNo,
+    /// An index lacks its name, or has a wrong pointer.
+    #[error(
+        "Index field improper, expected\nindex : <name> ;\nor, with a JSON Pointer of up to 256 bytes,\n\
+         index : <name> \"/customer/id\" ;\nbut found"
+    )]
+    Index,
+    /// Two indexes have the same name, the same member, or by chance the same hidden table.
+    #[error("Index {0} repeats the name or the member of another index")]
+    DuplicateIndex(String),
+    /// A table has more indexes than it may.
+    #[error(
+        "A table on disk has at most {} indexes, and a table in memory has none",
+        crate::index::INDEXES_MAX
+    )]
+    TooManyIndexes,
+    /// The compression is unknown.
+    #[error("Compress field improper, expected\ncompress : zstd ;\nbut found")]
+    Compress,
     /// The ID belongs to the server.
     #[error("The IDs from 0xFFFFFFFF00000000 on are reserved for the server, but found")]
     ReservedId,

@@ -3,18 +3,39 @@
 //! After a fault the parser continues at the next field or clause, so one run finds all faults.
 
 use super::{RESERVED_NAMES, Retain, SchemaError, SchemaFault, TableSchema};
+use crate::index::{INDEXES_MAX, Index};
 use crate::language::{Cursor, Token};
 use crate::number::{NumberError, parse_bytes, parse_u64};
-use crate::{Lifetime, TableId};
-use std::collections::{HashMap, HashSet};
+use crate::patch::is_pointer;
+use crate::{Lifetime, TableConfig, TableId};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
-pub(super) fn parse(text: &str) -> Result<HashMap<String, TableSchema>, SchemaError> {
+/// The longest pointer of an index, in bytes.
+const POINTER_BYTES_MAX: usize = 256;
+
+/// What a text says.
+#[derive(Default)]
+pub(super) struct Parsed {
+    pub(super) tables: HashMap<String, TableSchema>,
+    pub(super) configs: BTreeMap<TableId, TableConfig>,
+    pub(super) indexes: BTreeMap<TableId, BTreeMap<String, Index>>,
+}
+
+/// The field of an index.
+struct IndexField {
+    offset: usize,
+    name: String,
+    pointer: String,
+    is_unique: bool,
+}
+
+pub(super) fn parse(text: &str) -> Result<Parsed, SchemaError> {
     let cursor = Cursor::new(text)?;
-    let (tables, names, ids) = (HashMap::new(), HashSet::new(), HashSet::new());
-    let mut parser = SchemaParser { cursor, tables, names, ids };
+    let (parsed, names, ids) = Default::default();
+    let mut parser = SchemaParser { cursor, parsed, names, ids };
     parser.clauses();
     parser.cursor.finish()?;
-    Ok(parser.tables)
+    Ok(parser.parsed)
 }
 
 /// A field of a table: missing, present but faulty, or valid.
@@ -27,8 +48,9 @@ enum Field<T> {
 
 struct SchemaParser<'a> {
     cursor: Cursor<'a, SchemaFault>,
-    tables: HashMap<String, TableSchema>,
+    parsed: Parsed,
     names: HashSet<&'a str>,
+    /// Also those of hidden tables.
     ids: HashSet<TableId>,
 }
 
@@ -74,6 +96,7 @@ impl SchemaParser<'_> {
         let mut expire = Field::Absent;
         let mut backup = Field::Absent;
         let (mut keep, mut size, mut writes) = (Field::Absent, Field::Absent, Field::Absent);
+        let (mut compress, mut indexes) = (Field::Absent, Vec::new());
         while self.cursor.at_field(&clause)? {
             if self.cursor.is_word("id") {
                 id = self.field("id", id, Self::id);
@@ -97,6 +120,15 @@ impl SchemaParser<'_> {
                     .field("writes", writes, |it| it.one_word("writes", |word| either(word, "yes", "no")));
             } else if self.cursor.is_word("expire") {
                 expire = self.field("expire", expire, Self::expire);
+            } else if self.cursor.is_word("compress") {
+                compress = self.field("compress", compress, |it| {
+                    it.one_word("compress", |word| either(word, "zstd", "no"))
+                });
+            } else if self.cursor.is_word("index") || self.cursor.is_word("unique") {
+                let is_unique = self.cursor.is_word("unique");
+                if let Field::Given(index) = self.field("index", Field::Absent, Self::index) {
+                    indexes.push(IndexField { is_unique, ..index });
+                }
             } else {
                 self.cursor.fault_here(SchemaFault::Field);
                 self.cursor.skip_field();
@@ -116,12 +148,51 @@ impl SchemaParser<'_> {
             let memory = if let Field::Given(size) = size { Some(size) } else { None };
             let backed_up = memory.is_none() && backup != Field::Given(false);
             let read_only = writes == Field::Given(false);
-            self.tables.insert(
+            self.configure(id, indexes, compress == Field::Given(true), memory.is_some());
+            self.parsed.tables.insert(
                 name.to_owned(),
                 TableSchema { id, retain, audits_reads, expire, memory, read_only, backed_up },
             );
         }
         Some(())
+    }
+
+    /// Checks and keeps what the cohorts have to know about a table.
+    fn configure(&mut self, id: TableId, fields: Vec<IndexField>, compresses: bool, is_in_memory: bool) {
+        let mut indexes = BTreeMap::new();
+        for IndexField { offset, name, pointer, is_unique } in fields {
+            let index = Index::new(id, pointer, is_unique);
+            if is_in_memory || indexes.len() == INDEXES_MAX {
+                self.cursor.fault(offset, SchemaFault::TooManyIndexes);
+            } else if !self.ids.insert(index.rows) || indexes.insert(name.clone(), index).is_some() {
+                self.cursor.fault(offset, SchemaFault::DuplicateIndex(name));
+            }
+        }
+        let mut config = TableConfig {
+            indexes: indexes.values().cloned().collect(),
+            compresses: compresses && !is_in_memory,
+        };
+        config.indexes.sort();
+        if config != TableConfig::default() {
+            self.parsed.configs.insert(id, config);
+            self.parsed.indexes.insert(id, indexes);
+        }
+    }
+
+    /// `: NAME`, or `: NAME "POINTER"`
+    fn index(&mut self) -> Result<IndexField, (usize, SchemaFault)> {
+        let offset = self.cursor.here();
+        let name = self.one_word("index", |word| Some(word.to_owned()))?;
+        let mut pointer = format!("/{name}");
+        if self.cursor.token == Token::Quoted {
+            let text = serde_json::from_str(self.cursor.word()).ok().filter(|text: &String| is_pointer(text));
+            pointer = text.ok_or((self.cursor.here(), SchemaFault::Index))?;
+            self.cursor.advance();
+        }
+        if POINTER_BYTES_MAX < pointer.len() {
+            return Err((offset, SchemaFault::Index));
+        }
+        Ok(IndexField { offset, name, pointer, is_unique: false })
     }
 
     /// Parses one field by its rule, and the semicolon after it. `before` is the field's earlier
@@ -236,6 +307,8 @@ fn either(word: &str, first: &str, second: &str) -> Option<bool> {
 pub(super) fn improper(field: &str) -> SchemaFault {
     match field {
         "id" => SchemaFault::Id,
+        "index" | "unique" => SchemaFault::Index,
+        "compress" => SchemaFault::Compress,
         "audit" => SchemaFault::Audit,
         "expire" => SchemaFault::Expire,
         "keep" | "size" => SchemaFault::Memory,

@@ -481,3 +481,23 @@ fn a_name_is_one_word_that_the_server_does_not_use() {
     assert!(!is_table_name("a { id: 9; }; table b"), "a name cannot bring a table of its own");
     assert!(!is_table_name("a /* */"));
 }
+
+#[test]
+fn indexes_are_settings_that_survive_a_round_trip() {
+    let settings = |pairs: &[(&str, Option<&str>)]| -> TableSettings {
+        pairs.iter().map(|(name, value)| ((*name).to_owned(), value.map(str::to_owned))).collect()
+    };
+    let given =
+        settings(&[("index a", Some("/a")), ("unique b", Some("/x/\"; id: 9;")), ("compress", Some("zstd"))]);
+    let schema = Schema::default().with_table("t", TableId(1), &given).unwrap();
+    let found = schema.settings().remove("t").unwrap().into_iter().map(|(name, value)| (name, Some(value)));
+    assert_eq!(found.collect::<TableSettings>(), given);
+    let rest = settings(&[("unique b", None), ("compress", None)]);
+    assert_eq!(schema.with_settings("t", &rest).unwrap().text(), "table t { id: 0x1; index: a; };\n");
+    for wrong in
+        [("unique a", "/other"), ("index c", "/a"), ("index c", "c"), ("index c d", "/c"), ("index ;", "/c")]
+    {
+        assert!(schema.with_settings("t", &settings(&[(wrong.0, Some(wrong.1))])).is_err(), "{wrong:?}");
+    }
+    assert!(Schema::parse("table t { id: 1; keep: memory; size: 1MiB; index: a; };").is_err());
+}

@@ -238,8 +238,9 @@ async fn answer<H: Handler>(
 
 fn endless() -> Response<Body> {
     Problem::bad_request(
-        "A watch, and a scan without a limit, take a connection of their own; this one is shared by many requests.",
+        "A watch, a scan without a limit and a large value take a connection of their own; this one is shared by many requests.",
     )
+    .header(http::HeaderName::from_static(frames::OWN_CONNECTION), http::HeaderValue::from_static("?1"))
     .into_response("")
 }
 

@@ -43,7 +43,7 @@ pub(crate) async fn batch_write(
         (ops, _) => ops?,
     };
     let rows: Vec<RowName> = ops.iter().map(|op| RowName { table: op.table, key: op.key.clone() }).collect();
-    commit(view, headers, client_id, condition, ops, &rows).await
+    commit(view, headers, client_id, condition, (ops, Vec::new()), &rows).await
 }
 
 /// Parses the operations with the schema that this peer knows. Also gives a table that is missing

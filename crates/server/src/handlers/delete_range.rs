@@ -1,5 +1,6 @@
 //! DELETE of a range of rows.
 
+use crate::handlers::row::aborted;
 use crate::http::headers::{READ_TX_CLOCK, RequestHeaders};
 use crate::http::params::RawParams;
 use crate::http::problem::{Answer, Problem};
@@ -8,7 +9,7 @@ use crate::state::view::View;
 use bytes::Bytes;
 use skein_cell::{ScanRequest, ScanRow};
 use skein_model::access::{Action, TableRef};
-use skein_model::{Expect, KeyRange, RowOp, TableId, Transaction, WriteOp};
+use skein_model::{Expect, KeyRange, RowOp, TableId, WriteOp};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -65,9 +66,8 @@ async fn delete_rows(view: &View<'_>, table: TableId, key: Bytes, end: Option<By
             ..RowOp::new(table, row.key, WriteOp::Delete)
         };
         let ops: Vec<RowOp> = found.into_iter().map(delete).collect();
-        let id = view.draw_tx_id(&ops);
-        let transaction = Transaction { id, id_from_client: false, condition: None, author: None, ops };
-        view.commit(transaction).await.map_err(|mut problem| {
+        let deleted = view.commit_apart(&ops).await;
+        deleted.and_then(|refused| refused.map_or(Ok(()), |_| Err(aborted()))).map_err(|mut problem| {
             problem
                 .detail
                 .push_str(" Some rows may be deleted already. Repeat the request to delete the rest.");

@@ -1,6 +1,7 @@
 //! `/openapi.json`, built from the table of routes, so that it lists exactly what is served.
 
 mod apps;
+mod data;
 mod groups;
 
 use crate::http::problem::Kind;
@@ -152,7 +153,7 @@ fn facts(route: Route, verb: Verb) -> Facts {
         },
         (Route::Scan, _) => Facts {
             summary: "Scan the table.",
-            parameters: SCAN.iter().copied().chain(["Accept", "Cell", "After"]).collect(),
+            parameters: SCAN.into_iter().chain(data::QUERY).chain(["Accept", "Cell", "After"]).collect(),
             answers: vec![(200, "The selected versions, in key order; Link leads to the next page.")],
             ..plain("", json, Some("Rows"))
         },
@@ -163,9 +164,11 @@ fn facts(route: Route, verb: Verb) -> Facts {
                 answers: vec![(200, "The value, as it was stored."), (304, "The value is the one known.")],
                 ..plain("", json, None)
             };
+            facts.parameters.extend(["Range", "If-Range", "upload"]);
+            facts.answers.extend(data::READ_ANSWERS);
             if route == Route::Table {
                 facts.summary = "Read the row of a key, or scan the table.";
-                facts.parameters.extend(SCAN);
+                facts.parameters.extend(SCAN.into_iter().chain(data::QUERY));
                 facts.parameters.push("Accept");
             }
             facts
@@ -179,7 +182,8 @@ fn facts(route: Route, verb: Verb) -> Facts {
                 }
                 _ => ("Delete a row.", None),
             };
-            let mut parameters = WRITE.to_vec();
+            let (more, answer) = data::of_write(verb);
+            let mut parameters = [&WRITE, more].concat();
             if route == Route::Table {
                 parameters.push("rowKey");
             }
@@ -190,6 +194,7 @@ fn facts(route: Route, verb: Verb) -> Facts {
                 answers: vec![
                     (200, "Written; Value-TxClock is the time of the new version."),
                     TOO_FEW_COPIES,
+                    answer,
                 ],
                 media: None,
                 schema: None,
@@ -477,7 +482,9 @@ fn parameters() -> Value {
         parameter("clip", "query", "Most bytes of each value; clipped is the size of a longer one.");
     all["rowKey"]["required"] = true.into();
     all["requiredHost"]["required"] = true.into();
-    for (reference, name, place, is_required, what) in groups::PARAMETERS.iter().chain(apps::PARAMETERS) {
+    for (reference, name, place, is_required, what) in
+        groups::PARAMETERS.iter().chain(apps::PARAMETERS).chain(data::PARAMETERS)
+    {
         all[*reference] = parameter(name, place, what);
         all[*reference]["required"] = (*is_required).into();
     }

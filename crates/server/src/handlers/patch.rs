@@ -10,11 +10,19 @@ use crate::state::view::View;
 use bytes::Bytes;
 use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::patch::{check_json_patch, is_pointer};
-use skein_model::{ContentType, Patch, Value};
+use skein_model::{ContentType, Patch};
+use std::sync::Arc;
 
 const JSON_PATCH: &str = "application/json-patch+json";
 const MERGE_PATCH: &str = "application/merge-patch+json";
 const PARAMETERS: [&str; 6] = ["key", "add", "min", "max", "at", "append"];
+
+/// What a PATCH asks for.
+pub(crate) enum Requested {
+    Change(Patch),
+    /// The body, which is still unread, is appended. A missing row gets this media type.
+    Append(Arc<str>),
+}
 
 /// Reads the change from the parameters or, without `add`, from the body.
 pub(crate) async fn requested(
@@ -22,7 +30,7 @@ pub(crate) async fn requested(
     query: Option<&str>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer<Patch> {
+) -> Answer<Requested> {
     let mut values = [None; PARAMETERS.len()];
     for (name, value) in pairs(query).filter(|(name, _)| !name.is_empty()) {
         match PARAMETERS.iter().position(|known| *known == name) {
@@ -42,7 +50,8 @@ pub(crate) async fn requested(
             min.map(|min| number("min", min)).transpose()?,
             max.map(|max| number("max", max)).transpose()?,
             at,
-        );
+        )
+        .map(Requested::Change);
     }
     if let Some((name, _)) =
         [("min", min), ("max", max), ("at", at)].iter().find(|(_, value)| value.is_some())
@@ -53,24 +62,30 @@ pub(crate) async fn requested(
     }
     let limit = BodyLimit { what: "A change", bytes_max: VALUE_BYTES_MAX };
     let kind = content_type(headers.content_type)?;
-    let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     if append.is_some() {
-        return match kind {
-            ContentType::Json => Err(Problem::bad_request(
-                "Bytes are appended to values that are not JSON. Name their type in Content-Type, such as text/plain.",
-            )),
-            content_type => Ok(Patch::Append(Value { content_type, bytes: body })),
-        };
+        return bytes_type(kind, "appended to").map(Requested::Append);
     }
+    let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     match &kind {
         ContentType::Json => merge(body),
         ContentType::Other(name) if name.eq_ignore_ascii_case(MERGE_PATCH) => merge(body),
         ContentType::Other(name) if name.eq_ignore_ascii_case(JSON_PATCH) => json_patch(body),
-        ContentType::Other(name) => Err(Problem::bad_request(format!(
+        other => Err(Problem::bad_request(format!(
             "A PATCH takes {MERGE_PATCH}, {JSON_PATCH}, ?add=N or ?append, and not {}.",
-            clip(name)
+            clip(other.name())
         ))),
     }
+    .map(Requested::Change)
+}
+
+/// The media type of bytes that are `done` with a value, as in "appended to".
+pub(crate) fn bytes_type(content_type: ContentType, done: &str) -> Answer<Arc<str>> {
+    let ContentType::Other(name) = content_type else {
+        return Err(Problem::bad_request(format!(
+            "Bytes are {done} values that are not JSON. Name their type in Content-Type, such as text/plain."
+        )));
+    };
+    Ok(name)
 }
 
 pub(crate) fn add(by: i64, min: Option<i64>, max: Option<i64>, at: String) -> Answer<Patch> {

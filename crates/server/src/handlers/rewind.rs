@@ -2,7 +2,7 @@
 //! backup. Only differences are written, so a request can be repeated, and can itself be rewound.
 
 use crate::handlers::backups::{message, not_from_skein};
-use crate::handlers::row::{RowName, aborted};
+use crate::handlers::row::{RowName, aborted, unchanged};
 use crate::handlers::tables::{RewindBody, answer};
 use crate::http::headers::RequestHeaders;
 use crate::http::params::{Place, encode, key_bytes, pairs, time, unknown_parameter};
@@ -15,10 +15,9 @@ use futures_util::{StreamExt, stream};
 use skein_backup::block;
 use skein_backup::source::Replacement;
 use skein_cell::{ScanRequest, ScanRow, ScanWindow, TxOutcome};
+use skein_model::large::{LARGE_BYTES_MAX, PART_BYTES};
 use skein_model::limits::VALUE_BYTES_MAX;
-use skein_model::{
-    ContentType, KeyRange, Lifetime, Pick, RowOp, TableId, Transaction, TxClock, Value, WriteOp,
-};
+use skein_model::{ContentType, KeyRange, Lifetime, Pick, Refusal, RowOp, TableId, TxClock, Value, WriteOp};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -84,7 +83,14 @@ pub(crate) async fn replace(
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer {
-    let Replacement { start, end, blocks } = message(view, headers, body).await?;
+    let Replacement { start, end, blocks, part } = message(view, headers, body).await?;
+    if let Some(part) = part {
+        RowName { table, key: part.key.clone() }.check()?;
+        if PART_BYTES < part.bytes.len() || LARGE_BYTES_MAX <= u64::from(part.number) * PART_BYTES as u64 {
+            return Err(not_from_skein());
+        }
+        view.restore_part(table, part).await?;
+    }
     view.check_written_here(table, KeyRange { start: start.clone(), end: end.clone() }).await?;
     let mut memory = view.config().memory.try_reserve(0).ok_or_else(Problem::no_memory_for_answer)?;
     let mut wanted = BTreeMap::new();
@@ -96,10 +102,12 @@ pub(crate) async fn replace(
             if !memory.try_grow(size_of::<ScanRow>() + row.key.len() + bytes.len()) {
                 return Err(Problem::no_memory_for_answer());
             }
-            if let ContentType::Other(name) = &content_type {
+            if let ContentType::Other(name) | ContentType::Large(name) = &content_type {
                 content_type_of(name)?;
             }
-            row.value = Some(checked_value(content_type, bytes)?);
+            row.value =
+                Some(checked_value(content_type, bytes)?).filter(|value| value.large_size() != Some(0));
+            row.value.as_ref().ok_or_else(not_from_skein)?;
             wanted.insert(row.key.clone(), row);
         }
     }
@@ -170,16 +178,18 @@ impl<'a> Differences<'a> {
             return Ok(());
         }
         (self.written, self.bytes) = (self.written + ops.len() as u64, 0);
-        let transaction = Transaction {
-            id: self.view.draw_tx_id(&ops),
-            id_from_client: false,
-            condition: None,
-            author: None,
-            ops,
-        };
-        let mut problem = match self.view.commit(transaction).await {
-            Ok((TxOutcome::Committed(_), _)) => return Ok(()),
-            Ok(_) => aborted(),
+        let mut problem = match self.view.commit_apart(&ops).await {
+            Ok(None) => return Ok(()),
+            Ok(Some((TxOutcome::Refused(Refusal::Change { op, why }), ops))) => {
+                let row = ops.get(op as usize).map(|op| RowName { table: op.table, key: op.key.clone() });
+                let mut problem = unchanged(&row.map_or_else(String::new, |row| row.display(self.view)), why);
+                problem.detail.push_str(
+                    " Earlier rows may be written already. Remove the unique index, repeat the request, and add \
+                     the index again.",
+                );
+                return Err(problem);
+            }
+            Ok(Some(_)) => aborted(),
             Err(problem) => problem,
         };
         problem

@@ -1,25 +1,33 @@
 //! Rows: GET, HEAD, PUT, POST and DELETE of one key.
 
-use crate::handlers::patch;
+use crate::handlers::large::{self, download, download::FoundValue, resume, splice::splice};
+use crate::handlers::patch::{self, Requested};
 use crate::http::body::Body;
 use crate::http::conditions::{Conditions, Verdict};
 use crate::http::headers::{
     EXPIRES_IN, READ_TX_CLOCK, RequestHeaders, TRANSACTION_ID, VALUE_BY, VALUE_TX_CLOCK, clip,
 };
 use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::ranges;
 use crate::http::reply::{date_value, empty, etag_value, number_value, put_version};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::route::Verb;
-use crate::http::value::{checked_value, content_type, counted, put_value};
+use crate::http::value::{JSON_VALUE, checked_value, content_type, counted, put_value};
 use crate::state::view::View;
 use crate::state::view::copies::{GroupHeaders, add_headers};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::header::{CACHE_CONTROL, DATE, ETAG, HeaderMap, HeaderValue, VARY};
 use http::{Response, StatusCode};
-use skein_cell::{ReadReply, TxOutcome};
+use http_body::Body as _;
+use serde::{Deserialize, Serialize};
+use skein_cell::{ReadReply, TxOutcome, UploadError};
 use skein_model::access::{Action, TableRef};
 use skein_model::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
-use skein_model::{Expect, Patch, Refusal, RowOp, TableId, Transaction, TxClock, WriteOp};
+use skein_model::{
+    ContentType, Expect, Lifetime, Patch, PatchFault, Refusal, RowOp, TableId, Transaction, TxClock, TxId,
+    Value, WriteOp,
+};
 use std::slice;
 
 /// The table and the key of a row.
@@ -39,7 +47,7 @@ impl RowName {
     }
 
     /// Key and table for an error message.
-    fn display(&self, view: &View<'_>) -> String {
+    pub(crate) fn display(&self, view: &View<'_>) -> String {
         let key = String::from_utf8_lossy(&self.key);
         let schema = view.schema();
         let name = schema.tables().find(|(_, t)| t.id == self.table).map(|(name, _)| name.to_owned());
@@ -55,26 +63,43 @@ const ASK_AGAIN: HeaderValue = HeaderValue::from_static("no-cache");
 /// Reads a row: at the time `at`, or as old as `Cache-Control` allows, or as it is now.
 pub(crate) async fn get(
     view: &View<'_>,
+    verb: Verb,
     row: RowName,
     at: Option<TxClock>,
     headers: &RequestHeaders<'_>,
-    condition: Option<TxClock>,
-    mut conditions: Conditions,
 ) -> Answer {
+    let (condition, mut conditions) = (headers.condition_clock()?, Conditions::parse(headers)?);
     row.check()?;
     // A copy from a time that a restore has undone is newer than the row, and yet outdated.
     let condition = condition.filter(|time| !view.is_undone(*time));
     conditions
         .modified_since
         .take_if(|seconds| view.is_undone(TxClock(seconds.saturating_add(1).saturating_mul(1_000_000))));
-    if !view.concerns_groups(row.table, &row.key, headers) && headers.cache_control.is_empty() {
-        let reply = view.read_row(row.table, row.key.clone(), at).await?;
-        return show_read(view, &row, reply, at, condition, conditions);
-    }
-    // Rare. Boxed, it takes no room in the future that each connection has.
-    let (reply, more) = Box::pin(read_with_headers(view, &row, at, headers)).await?;
-    let mut answer = show_read(view, &row, reply, at, condition, conditions);
+    let (reply, more) =
+        if !view.concerns_groups(row.table, &row.key, headers) && headers.cache_control.is_empty() {
+            (view.read_row(row.table, row.key.clone(), at).await?, GroupHeaders::new())
+        } else {
+            // Rare. Boxed, it takes no room in the future that each connection has.
+            Box::pin(read_with_headers(view, &row, at, headers)).await?
+        };
+    let (time, read_time) = (reply.time, reply.read_time);
+    let mut answer = match show_read(view, &row, reply, at, condition, conditions) {
+        Ok((response, Some(value)))
+            if headers.range.is_some() || matches!(value.content_type, ContentType::Large(_)) =>
+        {
+            let found = FoundValue { value, time, read_time };
+            Box::pin(download::send(view, &row, found, headers, verb == Verb::Get, response)).await
+        }
+        Ok((mut response, value)) => {
+            if let Some(value) = value {
+                put_value(&mut response, counted(&view.config().memory, value)?);
+            }
+            Ok(response)
+        }
+        Err(problem) => Err(problem),
+    };
     match &mut answer {
+        _ if more.is_empty() => {}
         Ok(response) => add_headers(response, more),
         Err(problem) => problem.headers.extend(more),
     }
@@ -99,6 +124,7 @@ async fn read_with_headers(
     Ok((reply, more))
 }
 
+/// The answer to a read without its body, and the value to send.
 fn show_read(
     view: &View<'_>,
     row: &RowName,
@@ -106,7 +132,7 @@ fn show_read(
     at: Option<TxClock>,
     condition: Option<TxClock>,
     conditions: Conditions,
-) -> Answer {
+) -> Answer<(Response<Body>, Option<Value>)> {
     let author = view.author_of(&reply.info).and_then(|name| HeaderValue::try_from(name).ok());
     let Some(value) = reply.value else {
         let problem = Problem::new(
@@ -161,10 +187,7 @@ fn show_read(
     if at.is_none() {
         headers.insert(CACHE_CONTROL, ASK_AGAIN);
     }
-    if !not_modified {
-        put_value(&mut response, counted(&view.config().memory, value)?);
-    }
-    Ok(response)
+    Ok((response, Some(value).filter(|_| !not_modified)))
 }
 
 fn put_read(headers: &mut HeaderMap, read_time: TxClock) {
@@ -184,48 +207,130 @@ fn with_latest(problem: Box<Problem>, latest: TxClock) -> Box<Problem> {
     }
 }
 
+/// What the head of a request says about the write of one row.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct WriteTerms {
+    /// The ID that the client has chosen.
+    pub(crate) id: Option<TxId>,
+    pub(crate) condition: Option<TxClock>,
+    pub(crate) expect: Vec<Expect>,
+    lifetime: Option<Lifetime>,
+    /// Whether the row must have no value yet.
+    pub(crate) creates: bool,
+}
+
+impl WriteTerms {
+    /// Writes a value, together with operations on its hidden parts.
+    pub(crate) fn commit<'a>(
+        self,
+        view: &'a View<'a>,
+        headers: &'a RequestHeaders<'a>,
+        row: &'a RowName,
+        value: Value,
+        hidden: Vec<RowOp>,
+    ) -> BoxFuture<'a, Answer> {
+        let op = if self.creates { WriteOp::Create(value) } else { WriteOp::Update(value) };
+        let (id, condition, ops) = self.into_parts(row, op);
+        Box::pin(commit(view, headers, id, condition, (ops, hidden), slice::from_ref(row)))
+    }
+
+    fn into_parts(self, row: &RowName, op: WriteOp) -> (Option<TxId>, Option<TxClock>, Vec<RowOp>) {
+        let WriteTerms { id, condition, expect, lifetime, .. } = self;
+        (id, condition, vec![RowOp { expect, lifetime, ..RowOp::new(row.table, row.key.clone(), op) }])
+    }
+}
+
 /// Writes a row: PUT updates, POST creates, PATCH changes, DELETE deletes.
 pub(crate) async fn write(
     view: &View<'_>,
     verb: Verb,
     row: RowName,
-    query: Option<&str>,
+    (path, query): (&str, Option<&str>),
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer {
     row.check()?;
     // Checked again before the write. Here it spares the body.
     view.check(&Action::Write(TableRef::Table(row.table), &row.key))?;
-    let client_id = headers.transaction_id()?;
-    let condition = headers.condition_clock()?;
-    let expect = Conditions::parse(headers)?.into_expects();
-    let lifetime = headers.lifetime()?.unwrap_or_else(|| view.expire(row.table));
-    if verb == Verb::Patch {
-        let patch = Box::pin(patch::requested(view, query, headers, body)).await?;
-        let shown = match &patch {
-            Patch::Add { at, .. } => Some(at.clone()),
-            _ => headers.prefers("return=representation").then(String::new),
-        };
-        let op = RowOp::new(row.table, row.key.clone(), WriteOp::Change(patch));
-        let ops = vec![RowOp { expect, lifetime, ..op }];
-        let written = commit(view, headers, client_id, condition, ops, slice::from_ref(&row)).await?;
-        return match shown {
-            Some(member) => Box::pin(show(view, row, &member, written)).await,
-            None => Ok(written),
-        };
+    headers.refuse_upload_offset()?;
+    let terms = WriteTerms {
+        id: headers.transaction_id()?,
+        // The condition time does not restrict a POST: a new row has no version to compare with.
+        condition: headers.condition_clock()?,
+        expect: Conditions::parse(headers)?.into_expects(),
+        lifetime: headers.lifetime()?.unwrap_or_else(|| view.expire(row.table)),
+        creates: verb == Verb::Post,
+    };
+    if verb == Verb::Patch || headers.content_range.is_some() || headers.upload_complete.is_some() {
+        return Box::pin(write_in_part(view, verb, (row, terms), (path, query), headers, body)).await;
     }
     let op = if verb == Verb::Delete {
         WriteOp::Delete
     } else {
-        let content_type = content_type(headers.content_type)?;
-        let limit = BodyLimit { what: "A value", bytes_max: VALUE_BYTES_MAX };
+        let content_type = match content_type(headers.content_type)? {
+            ContentType::Other(name)
+                if body.size_hint().exact().is_none_or(|size| (VALUE_BYTES_MAX as u64) < size) =>
+            {
+                return Box::pin(large::put(view, row, name, terms, headers, body)).await;
+            }
+            content_type => content_type,
+        };
+        let limit = BodyLimit { what: JSON_VALUE, bytes_max: VALUE_BYTES_MAX };
         let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
         let value = checked_value(content_type, body)?;
-        if verb == Verb::Post { WriteOp::Create(value) } else { WriteOp::Update(value) }
+        if terms.creates { WriteOp::Create(value) } else { WriteOp::Update(value) }
     };
-    // The condition time does not restrict a POST: a new row has no version to compare with.
-    let ops = vec![RowOp { expect, lifetime, ..RowOp::new(row.table, row.key.clone(), op) }];
-    commit(view, headers, client_id, condition, ops, &[row]).await
+    let (id, condition, ops) = terms.into_parts(&row, op);
+    commit(view, headers, id, condition, (ops, Vec::new()), &[row]).await
+}
+
+/// A write whose body is not the whole new value.
+async fn write_in_part(
+    view: &View<'_>,
+    verb: Verb,
+    (row, terms): (RowName, WriteTerms),
+    (path, query): (&str, Option<&str>),
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer {
+    let place = match (verb, headers.content_range, headers.upload_complete) {
+        (Verb::Put | Verb::Post, None, Some(_)) => {
+            let content_type = content_type(headers.content_type)?;
+            return Box::pin(resume::begin(view, (row, path), content_type, terms, headers, body)).await;
+        }
+        (Verb::Put, Some(range), None) => (
+            Some(ranges::written(range)?),
+            patch::bytes_type(content_type(headers.content_type)?, "written into")?,
+        ),
+        _ => {
+            headers.refuse_partial_body()?;
+            match patch::requested(view, query, headers, body).await? {
+                Requested::Change(patch) => return change(view, row, patch, terms, headers).await,
+                Requested::Append(media_type) => (None, media_type),
+            }
+        }
+    };
+    Box::pin(splice(view, row, place, terms, headers, body)).await
+}
+
+/// Has the leader compute the new value.
+pub(crate) async fn change(
+    view: &View<'_>,
+    row: RowName,
+    patch: Patch,
+    terms: WriteTerms,
+    headers: &RequestHeaders<'_>,
+) -> Answer {
+    let shown = match &patch {
+        Patch::Add { at, .. } => Some(at.clone()),
+        _ => headers.prefers("return=representation").then(String::new),
+    };
+    let (id, condition, ops) = terms.into_parts(&row, WriteOp::Change(patch));
+    let written = commit(view, headers, id, condition, (ops, Vec::new()), slice::from_ref(&row)).await?;
+    match shown {
+        Some(member) => Box::pin(show(view, row, &member, written)).await,
+        None => Ok(written),
+    }
 }
 
 /// Adds the new value, or one of its members, to the answer to a change. It comes from the history:
@@ -245,7 +350,7 @@ async fn show(view: &View<'_>, row: RowName, member: &str, mut written: Response
             reply.value.filter(|_| Some(reply.time) == time)
         }
     };
-    let Some(mut value) = value else { return Ok(written) };
+    let Some(mut value) = value.filter(|value| value.large_size().is_none()) else { return Ok(written) };
     if !member.is_empty() {
         let text = std::str::from_utf8(&value.bytes).unwrap_or_default();
         let found = skein_model::patch::member(text, member).unwrap_or("null");
@@ -256,13 +361,13 @@ async fn show(view: &View<'_>, row: RowName, member: &str, mut written: Response
 }
 
 /// Runs a transaction and answers with its outcome. `rows` are the rows of `ops`, in the same
-/// order.
+/// order. `hidden` are operations on the parts of large values.
 pub(crate) async fn commit(
     view: &View<'_>,
     headers: &RequestHeaders<'_>,
     client_id: Option<skein_model::TxId>,
     condition: Option<TxClock>,
-    ops: Vec<RowOp>,
+    (ops, hidden): (Vec<RowOp>, Vec<RowOp>),
     rows: &[RowName],
 ) -> Answer {
     let in_group = view.plan_write(&ops, headers)?;
@@ -272,7 +377,7 @@ pub(crate) async fn commit(
     // Only single rows have conditions of their own. Mostly there are none, and the clone is free.
     let expect = if let [op] = &ops[..] { op.expect.clone() } else { Vec::new() };
     let transaction = Transaction { id, id_from_client, condition, author: None, ops };
-    let (outcome, changed) = match view.commit(transaction).await {
+    let (outcome, changed) = match view.commit(transaction, hidden).await {
         Ok((outcome, changed)) => (Ok(outcome), changed),
         Err(problem) => (Err(problem), None),
     };
@@ -303,18 +408,12 @@ pub(crate) async fn commit(
                 .await),
             };
         }
-        Ok(TxOutcome::Refused(Refusal::Collision { op })) => Problem::new(
-            Kind::Collision,
-            format!("The row {} exists already; nothing was written. Use PUT to replace it.", name(op)),
-        ),
-        Ok(TxOutcome::Refused(Refusal::Stale { op, latest })) => with_latest(
-            Problem::new(Kind::Stale, format!("The row {} {}", name(op), unmet(&expect, condition, latest))),
-            latest,
-        ),
-        Ok(TxOutcome::Refused(Refusal::Change { op, why })) => Problem::new(
-            Kind::ChangeRefused,
-            format!("The row {} stays as it was: {why}. Nothing was written.", name(op)),
-        ),
+        Ok(TxOutcome::Refused(refusal)) if rows.len() <= refusal.op() as usize => {
+            UploadError::Overtaken.into()
+        }
+        Ok(TxOutcome::Refused(Refusal::Collision { op })) => collision(&name(op)),
+        Ok(TxOutcome::Refused(Refusal::Stale { op, latest })) => stale(&name(op), &expect, condition, latest),
+        Ok(TxOutcome::Refused(Refusal::Change { op, why })) => unchanged(&name(op), why),
         Ok(TxOutcome::Aborted) => aborted(),
         Err(problem) => problem,
     };
@@ -322,6 +421,30 @@ pub(crate) async fn commit(
         problem.headers.push((TRANSACTION_ID, id));
     }
     Err(problem)
+}
+
+pub(crate) fn collision(row: &str) -> Box<Problem> {
+    Problem::new(
+        Kind::Collision,
+        format!("The row {row} exists already; nothing was written. Use PUT to replace it."),
+    )
+}
+
+pub(crate) fn stale(
+    row: &str,
+    expect: &[Expect],
+    condition: Option<TxClock>,
+    latest: TxClock,
+) -> Box<Problem> {
+    with_latest(
+        Problem::new(Kind::Stale, format!("The row {row} {}", unmet(expect, condition, latest))),
+        latest,
+    )
+}
+
+pub(crate) fn unchanged(row: &str, why: PatchFault) -> Box<Problem> {
+    let kind = if why == PatchFault::Duplicate { Kind::Duplicate } else { Kind::ChangeRefused };
+    Problem::new(kind, format!("The row {row} stays as it was: {why}. Nothing was written."))
 }
 
 /// The end of a sentence that says which condition the latest version fails, and what to do next.
@@ -349,7 +472,7 @@ fn unmet(expect: &[Expect], condition: Option<TxClock>, latest: TxClock) -> Stri
         Some(Expect::NotAfter(_)) => {
             format!("changed at {latest}, after the time in the condition. Nothing was written. {AGAIN}")
         }
-        Some(Expect::Expired(_) | Expect::Precedes(_)) | None => format!("does not meet the conditions of the request; its latest version is {latest}. Nothing was written. {AGAIN}"),
+        Some(Expect::Expired(_) | Expect::Precedes(_) | Expect::Claimed(_) | Expect::StandsFor(_)) | None => format!("does not meet the conditions of the request; its latest version is {latest}. Nothing was written. {AGAIN}"),
     }
 }
 

@@ -8,13 +8,13 @@ use crate::http::problem::{Answer, Problem};
 use crate::http::reply::{JSON, number_value, whole};
 use crate::state::users::{Authors, LongRead};
 use crate::state::view::View;
-use crate::state::view::copies::add_headers;
+use crate::state::view::copies::{GroupHeaders, add_headers};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::stream::{Stream, try_unfold};
 use http::Response;
 use http::header::{CONTENT_TYPE, HeaderValue, LINK, VARY};
 use http_body::Frame;
-use skein_cell::{Permit, Scan, ScanRequest, ScanRow, ScanWindow};
+use skein_cell::{IndexScan, Permit, RequestError, Scan, ScanRequest, ScanRow, ScanWindow};
 use skein_model::limits::KEY_BYTES_MAX;
 use skein_model::{KeyRange, Order, Pick, Slice, TableId, TxClock};
 use std::fmt::Write as _;
@@ -156,11 +156,8 @@ pub(crate) async fn scan(
 ) -> Answer {
     let at = headers.read_clock()?;
     let mut params = ScanParams::parse(&raw, at)?;
-    let counts = flag("count", raw.count)?;
-    if counts && params.limit.is_some() {
-        return Err(Problem::bad_request("The parameters count and limit exclude each other."));
-    }
-    params.keys_only |= counts;
+    let shape = Shape::new(flag("count", raw.count)?, params.limit, params.keys_only, params.clip)?;
+    params.keys_only |= shape.counts;
     // `Read-TxClock` also bounds a scan without `until`, which would else show the present.
     params.until = params.until.or(at);
     if params.until.is_none() && view.now() < params.since {
@@ -168,26 +165,86 @@ pub(crate) async fn scan(
         params.until = Some(params.since);
     }
     let keys = KeyRange { start: params.key.clone(), end: params.end.clone() };
-    let more = view.prepare_range(table, keys, headers).await?;
+    let more = view.prepare_range(table, keys.clone(), headers).await?;
+    let scan = match headers.max_age() {
+        Some(age) => view.scan_recent(params.request(table), age).await?,
+        None => view.scan(params.request(table)).await?,
+    };
+    let until = scan.until();
+    let link = |_: &Bytes, row: &ScanRow| params.next_link(path, until, row);
+    respond(view, Rows::Table(scan), (table, keys), shape, &link, headers, more).await
+}
+
+/// The rows of an answer.
+pub(crate) enum Rows {
+    Table(Scan),
+    Index(Box<IndexScan>),
+}
+
+impl Rows {
+    /// The next rows, and for an index the keys of their index rows. Empty only at the end.
+    async fn next(&mut self, rows_max: usize) -> Result<(Vec<Bytes>, Vec<ScanRow>), RequestError> {
+        match self {
+            Rows::Table(scan) => Ok((Vec::new(), scan.next(rows_max, CHUNK_BYTES).await?)),
+            Rows::Index(scan) => Ok(Box::pin(scan.next(rows_max, CHUNK_BYTES)).await?.into_iter().unzip()),
+        }
+    }
+}
+
+/// What an answer shows of its rows.
+#[derive(Clone, Copy)]
+pub(crate) struct Shape {
+    counts: bool,
+    limit: Option<i32>,
+    keys_only: bool,
+    clip: Option<usize>,
+}
+
+impl Shape {
+    pub(crate) fn new(
+        counts: bool,
+        limit: Option<i32>,
+        keys_only: bool,
+        clip: Option<usize>,
+    ) -> Answer<Shape> {
+        if counts && limit.is_some() {
+            return Err(Problem::bad_request("The parameters count and limit exclude each other."));
+        }
+        Ok(Shape { counts, limit, keys_only, clip })
+    }
+}
+
+/// Gives the link to the page that begins with a row. It also gets the key of the index row.
+type NextLink<'a> = &'a (dyn Fn(&Bytes, &ScanRow) -> String + Sync);
+
+/// Answers with the number of rows, a page of them, or a stream. The user needs the right to read
+/// `keys` for as long as the stream lasts.
+pub(crate) async fn respond(
+    view: &View<'_>,
+    rows: Rows,
+    (table, keys): (TableId, KeyRange),
+    shape: Shape,
+    link: NextLink<'_>,
+    headers: &RequestHeaders<'_>,
+    more: GroupHeaders,
+) -> Answer {
     let format = if headers.wants_lines() { Format::Lines } else { Format::Array };
     let permit = view
         .config()
         .memory
         .try_reserve_for_answer(SCAN_RESERVED_BYTES)
         .ok_or_else(Problem::no_memory_for_answer)?;
-    let scan = match headers.max_age() {
-        Some(age) => view.scan_recent(params.request(table), age).await?,
-        None => view.scan(params.request(table)).await?,
+    let until = match &rows {
+        Rows::Table(scan) => scan.until(),
+        Rows::Index(scan) => scan.until(),
     };
-    let until = scan.until();
-    let writer = Writer { clip: params.clip, ..Writer::new(format, view.authors(), params.keys_only) };
-    let mut response = match params.limit {
-        _ if counts => whole(JSON, format!("{{\"count\":{}}}\n", scan.count().await?)),
-        Some(limit) => page(&params, scan, writer, limit, path, permit).await?,
-        None => {
-            let right = view.long_read(table, params.key, params.end);
-            stream(scan, right, writer, permit).await?
-        }
+    let writer = Writer { clip: shape.clip, ..Writer::new(format, view.authors(), shape.keys_only) };
+    let counted = |count: u64| whole(JSON, format!("{{\"count\":{count}}}\n"));
+    let mut response = match (rows, shape.limit) {
+        (Rows::Table(scan), _) if shape.counts => counted(scan.count().await?),
+        (Rows::Index(scan), _) if shape.counts => counted(Box::pin(scan.count()).await?),
+        (rows, Some(limit)) => page(rows, writer, limit, link, permit).await?,
+        (rows, None) => stream(rows, view.long_read(table, keys.start, keys.end), writer, permit).await?,
     };
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(format.media_type()));
@@ -199,11 +256,10 @@ pub(crate) async fn scan(
 
 /// Sends one page as a whole, so that its headers can link to the next one.
 async fn page(
-    params: &ScanParams,
-    mut scan: Scan,
+    mut scan: Rows,
     mut writer: Writer,
     limit: i32,
-    path: &str,
+    link: NextLink<'_>,
     mut permit: Permit,
 ) -> Answer {
     let limit = usize::try_from(limit).unwrap_or(0);
@@ -211,14 +267,14 @@ async fn page(
     let next = 'page: loop {
         // One row more than fits tells whether there is a next page.
         let wanted = (limit - rows).saturating_add(1).min(CHUNK_ROWS_MAX);
-        let chunk = scan.next(wanted, CHUNK_BYTES).await?;
+        let (positions, chunk) = scan.next(wanted).await?;
         if chunk.is_empty() {
             break None;
         }
         let before = writer.out.len();
-        for row in chunk {
+        for (at, row) in chunk.into_iter().enumerate() {
             if rows == limit || PAGE_BYTES_MAX <= writer.out.len() {
-                break 'page Some(row);
+                break 'page Some(link(&positions.get(at).cloned().unwrap_or_default(), &row));
             }
             writer.push(&row);
             rows += 1;
@@ -232,8 +288,7 @@ async fn page(
     };
     writer.finish();
     let mut response = whole(writer.format.media_type(), permit.hold(writer.out.freeze()));
-    if let Some(row) = next {
-        let link = params.next_link(path, scan.until(), &row);
+    if let Some(link) = next {
         let value = HeaderValue::from_bytes(link.as_bytes())
             .map_err(|_| Problem::bad_request("The path of the request does not fit into a link."))?;
         response.headers_mut().insert(LINK, value);
@@ -243,13 +298,15 @@ async fn page(
 
 /// Streams all rows. The first chunk is read before the answer begins, so that an early error still
 /// has a status.
-async fn stream(mut scan: Scan, right: LongRead, mut writer: Writer, mut permit: Permit) -> Answer {
-    let rows = scan.next(CHUNK_ROWS_MAX, CHUNK_BYTES).await?;
+async fn stream(mut scan: Rows, right: LongRead, mut writer: Writer, mut permit: Permit) -> Answer {
+    let (_, rows) = scan.next(CHUNK_ROWS_MAX).await?;
     if rows.is_empty() {
         writer.finish();
         return Ok(Response::new(Body::full(writer.out.freeze())));
     }
-    if !permit.try_grow(scan.held_bytes_max()) {
+    if let Rows::Table(scan) = &scan
+        && !permit.try_grow(scan.held_bytes_max())
+    {
         return Err(Problem::no_memory_for_answer());
     }
     rows.iter().for_each(|row| writer.push(row));
@@ -307,10 +364,10 @@ impl Writer {
 type Chunks = Pin<Box<dyn Stream<Item = Result<Vec<ScanRow>, BrokenOff>> + Send>>;
 
 /// The rows of a scan in chunks, none of them empty.
-fn chunks(scan: Scan, right: LongRead) -> Chunks {
+fn chunks(scan: Rows, right: LongRead) -> Chunks {
     Box::pin(try_unfold((scan, right), |(mut scan, mut right)| async move {
-        let rows = scan.next(CHUNK_ROWS_MAX, CHUNK_BYTES).await;
-        let rows = rows.map_err(|error| BrokenOff(error.to_string()))?;
+        let rows = scan.next(CHUNK_ROWS_MAX).await;
+        let (_, rows) = rows.map_err(|error| BrokenOff(error.to_string()))?;
         if !right.is_allowed() {
             return Err(BrokenOff("the user has lost the right to these rows".to_owned()));
         }

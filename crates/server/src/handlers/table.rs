@@ -14,20 +14,38 @@ use crate::state::view::View;
 use http::{Response, StatusCode};
 use skein_cell::{DroppedTable, PutSchemaError, TableError, TablePut, TableWish};
 use skein_model::{TableId, TableSettings, TxClock};
+use std::collections::BTreeMap;
 
 /// Longest body, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;
+
+/// A member of the body. Indexes have names, as in `"index": {"city": "/address/city"}`.
+#[derive(serde::Deserialize)]
+#[serde(untagged, expecting = "a setting is a string, null, or an object of these")]
+enum Setting {
+    One(Option<String>),
+    Named(BTreeMap<String, Option<String>>),
+}
 
 /// Parses the body of a PUT. An empty one wishes nothing.
 fn wish(body: &[u8]) -> Answer<TableWish> {
     if body.is_empty() {
         return Ok(TableWish::default());
     }
-    let mut settings: TableSettings = serde_json::from_slice(body).map_err(|why| {
+    let given: BTreeMap<String, Setting> = serde_json::from_slice(body).map_err(|why| {
         Problem::bad_request(format!(
             "The body is not like {{\"retain\":\"7d\"}}: {why}. It may also be empty. Nothing changed."
         ))
     })?;
+    let mut settings = TableSettings::new();
+    for (field, setting) in given {
+        match setting {
+            Setting::One(value) => _ = settings.insert(field, value),
+            Setting::Named(values) => {
+                settings.extend(values.into_iter().map(|(name, value)| (format!("{field} {name}"), value)));
+            }
+        }
+    }
     let id = |text: String| {
         text.parse::<TableId>().map_err(|why| {
             Problem::bad_request(format!("Bad table ID: {} ({why}). Nothing changed.", clip(&text)))

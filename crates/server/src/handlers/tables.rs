@@ -7,7 +7,7 @@ use crate::http::reply::{JSON, whole};
 use crate::state::view::View;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
-use skein_cell::{PeerReclaim, RequestError, TableInfo};
+use skein_cell::{IndexState, PeerReclaim, RequestError, TableInfo};
 use skein_model::{HostId, Retain, TableId, TxClock};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -102,6 +102,9 @@ pub struct TableLine {
     pub restorable_until: Option<u64>,
     /// Its settings in the schema.
     pub settings: BTreeMap<String, String>,
+    /// Its indexes by name, each with `ready` or with the reason why it is not.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub indexes: BTreeMap<String, String>,
     /// The number of rows, if it was counted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rows: Option<u64>,
@@ -135,6 +138,20 @@ pub(crate) async fn list(view: &View<'_>, only: Option<TableId>, query: Option<&
     }
     tables.retain(|id, _| only.is_none_or(|only| only == *id));
     tables.iter_mut().for_each(|(id, line)| line.id = id.to_string());
+    let until = Instant::now() + QUICKLY;
+    for (id, line) in tables.iter_mut().filter(|(id, _)| schema.indexes(**id).next().is_some()) {
+        let (states, may_show_keys) =
+            (view.index_states(*id, until).await, view.check_may_read_all(*id).is_ok());
+        for (name, index) in schema.indexes(*id) {
+            let state = match states.as_ref().map(|states| states.get(index)) {
+                Ok(Some(IndexState::Ready)) => "ready".to_owned(),
+                Ok(Some(state)) => state.describe(may_show_keys),
+                Ok(None) => "is about to be built".to_owned(),
+                Err(_) => "has an unknown state".to_owned(),
+            };
+            line.indexes.insert(name.to_owned(), state);
+        }
+    }
     let until = Instant::now() + if insists { COUNT_FOR } else { QUICKLY };
     let mut smallest_first: Vec<_> = tables.iter_mut().collect();
     smallest_first.sort_by_key(|(_, line)| line.disk_bytes);

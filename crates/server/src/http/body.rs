@@ -44,7 +44,7 @@ impl Body {
 /// The answer ends here unfinished. hyper then drops the connection without the mark of a proper
 /// end, so the client does not take the answer for a whole one.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("the scan broke off after its answer had begun: {0}")]
+#[error("the answer broke off after it had begun: {0}")]
 pub(crate) struct BrokenOff(pub(crate) String);
 
 impl http_body::Body for Body {

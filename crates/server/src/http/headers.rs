@@ -1,6 +1,6 @@
 //! The request headers that the server understands, collected in one pass.
 
-use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::problem::{Answer, Problem};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use skein_model::{Lifetime, TxClock, TxId};
 use std::time::Duration;
@@ -54,8 +54,14 @@ pub(crate) struct RequestHeaders<'a> {
     pub(crate) fetch_dest: Option<&'a HeaderValue>,
     pub(crate) forwarded_for: Vec<&'a HeaderValue>,
     pub(crate) content_encoding: Option<&'a HeaderValue>,
-    /// The request has a `Content-Range`, so its body is only a part of a value.
-    pub(crate) has_content_range: bool,
+    /// About parts of values; see [`crate::http::ranges`].
+    pub(crate) range: Option<&'a HeaderValue>,
+    pub(crate) if_range: Option<&'a HeaderValue>,
+    pub(crate) content_range: Option<&'a HeaderValue>,
+    /// About uploads that can be resumed.
+    pub(crate) upload_complete: Option<&'a HeaderValue>,
+    pub(crate) upload_offset: Option<&'a HeaderValue>,
+    pub(crate) upload_length: Option<&'a HeaderValue>,
     /// The client waits for `100 Continue` before it sends the body.
     pub(crate) expects_continue: bool,
     /// A header that was sent twice with different values. Either choice could be wrong.
@@ -102,10 +108,14 @@ impl<'a> RequestHeaders<'a> {
                 "content-encoding" => {
                     keep_first(&mut picked.content_encoding, value).then_some("Content-Encoding")
                 }
-                "content-range" => {
-                    picked.has_content_range = true;
-                    None
+                "range" => keep_first(&mut picked.range, value).then_some("Range"),
+                "if-range" => keep_first(&mut picked.if_range, value).then_some("If-Range"),
+                "content-range" => keep_first(&mut picked.content_range, value).then_some("Content-Range"),
+                "upload-complete" => {
+                    keep_first(&mut picked.upload_complete, value).then_some("Upload-Complete")
                 }
+                "upload-offset" => keep_first(&mut picked.upload_offset, value).then_some("Upload-Offset"),
+                "upload-length" => keep_first(&mut picked.upload_length, value).then_some("Upload-Length"),
                 "expect" => {
                     picked.expects_continue = value.as_bytes().eq_ignore_ascii_case(b"100-continue");
                     None
@@ -149,26 +159,24 @@ impl<'a> RequestHeaders<'a> {
         }
     }
 
-    /// Refuses a partial or encoded body. The server stores only the bytes, so a later GET could
-    /// not repeat these headers.
-    pub(crate) fn check_body(&self) -> Answer<()> {
-        if self.has_content_range {
-            return Err(Problem::bad_request(
-                "Content-Range: parts of a value cannot be written. Send all of it, without the header. Nothing changed.",
-            ));
-        }
-        match self.content_encoding.map(HeaderValue::as_bytes) {
-            Some(coding) if !coding.eq_ignore_ascii_case(b"identity") => Err(Problem::new(
-                Kind::UnsupportedEncoding,
-                format!(
-                    "Content-Encoding: {} is not undone here, and would be forgotten. Send the body plain, or name what it is in \
-                     Content-Type, as in application/gzip. Nothing changed.",
-                    clip(&String::from_utf8_lossy(coding))
-                ),
-            )
-            .header(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"))),
-            _ => Ok(()),
-        }
+    /// Refuses the headers that make a body a part of a value, for a request that does not know
+    /// them. It would take the part for the whole.
+    pub(crate) fn refuse_partial_body(&self) -> Answer<()> {
+        self.refuse_upload_offset()?;
+        let name = match (self.content_range, self.upload_complete) {
+            (None, None) => return Ok(()),
+            (Some(_), _) => "Content-Range",
+            (None, Some(_)) => "Upload-Complete",
+        };
+        Err(Problem::bad_request(format!(
+            "{name} is for the PUT of a row. Send the whole body, without the header. Nothing changed."
+        )))
+    }
+
+    /// Refuses a request that wants to continue an upload, and names none.
+    pub(crate) fn refuse_upload_offset(&self) -> Answer<()> {
+        let detail = "Upload-Offset is for a PATCH with the parameter upload. Nothing changed.";
+        self.upload_offset.map_or(Ok(()), |_| Err(Problem::bad_request(detail)))
     }
 
     /// The value of `Read-TxClock`.
@@ -288,6 +296,7 @@ pub(crate) fn sane_request_id(headers: &HeaderMap) -> Option<&HeaderValue> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::http::problem::Kind;
 
     fn map(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         let mut map = HeaderMap::new();
@@ -322,10 +331,10 @@ mod tests {
     }
 
     #[test]
-    fn a_body_is_the_whole_value_and_plain() {
-        let check = |pairs| RequestHeaders::pick(&map(pairs)).check_body();
-        assert!(check(&[("Content-Encoding", "identity")]).is_ok());
-        assert_eq!(check(&[("Content-Encoding", "gzip")]).unwrap_err().kind, Kind::UnsupportedEncoding);
+    fn a_part_is_not_taken_for_a_whole_body() {
+        let check = |pairs| RequestHeaders::pick(&map(pairs)).refuse_partial_body();
+        assert!(check(&[("Content-Encoding", "gzip")]).is_ok());
+        assert_eq!(check(&[("Upload-Complete", "?0")]).unwrap_err().kind, Kind::BadRequest);
         assert_eq!(check(&[("Content-Range", "bytes 5-9/10")]).unwrap_err().kind, Kind::BadRequest);
     }
 

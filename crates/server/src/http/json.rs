@@ -105,8 +105,9 @@ pub(crate) fn push_row(
     format: Option<Format>,
     clip: Option<usize>,
 ) {
-    let value_len = row.value.as_ref().map_or(0, |v| v.bytes.len());
-    let shown = clip.map_or(value_len, |clip| clip.min(value_len));
+    let large_size = row.value.as_ref().and_then(Value::large_size).map(|size| size as usize);
+    let value_len = large_size.unwrap_or(row.value.as_ref().map_or(0, |v| v.bytes.len()));
+    let shown = if large_size.is_some() { 0 } else { clip.map_or(value_len, |clip| clip.min(value_len)) };
     out.reserve(row.key.len() + shown + 68);
     match std::str::from_utf8(&row.key) {
         Ok(key) => {
@@ -126,6 +127,9 @@ pub(crate) fn push_row(
         push_string(out, author);
     }
     if let Some(format) = format {
+        if large_size.is_some() {
+            out.extend_from_slice(b",\"large\":true");
+        }
         if shown < value_len {
             out.extend_from_slice(b",\"clipped\":");
             out.extend_from_slice(itoa::Buffer::new().format(value_len).as_bytes());
@@ -135,11 +139,7 @@ pub(crate) fn push_row(
         match &row.value {
             None => out.extend_from_slice(b"null"),
             Some(value) if shown < value_len => {
-                let media_type = match &value.content_type {
-                    ContentType::Json => Format::Array.media_type(),
-                    ContentType::Other(name) => name,
-                };
-                push_encoded(out, media_type, &value.bytes[..shown]);
+                push_encoded(out, value.content_type.name(), &value.bytes[..shown]);
             }
             Some(value) => push_value(out, value, format),
         }
@@ -173,6 +173,7 @@ fn push_value(out: &mut BytesMut, value: &Value, format: Format) {
             }
         }
         ContentType::Other(name) => push_encoded(out, name, &value.bytes),
+        ContentType::Large(name) => push_encoded(out, name, &[]),
     }
 }
 

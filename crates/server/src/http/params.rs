@@ -129,9 +129,9 @@ pub(crate) fn flag(name: &str, value: Option<&str>) -> Answer<bool> {
 }
 
 /// The parameters of scans and watches.
-const OF_SCANS: [&str; 16] = [
+const OF_SCANS: [&str; 17] = [
     "key", "prefix", "end", "keys", "count", "reverse", "limit", "time", "since", "until", "pick", "slice",
-    "nslices", "scan", "watch", "clip",
+    "nslices", "scan", "watch", "clip", "by",
 ];
 
 /// The query parameters of rows and scans, not decoded. The first of repeated ones counts. Scans
@@ -155,6 +155,10 @@ pub(crate) struct RawParams<'a> {
     pub(crate) count: Option<&'a str>,
     pub(crate) reverse: Option<&'a str>,
     pub(crate) clip: Option<&'a str>,
+    /// The index of a query, which has parameters of its own.
+    pub(crate) by: Option<&'a str>,
+    /// The upload of a row.
+    pub(crate) upload: Option<&'a str>,
     /// The name of the first unknown parameter.
     unknown: Option<&'a str>,
     /// The name of the first unknown parameter without a value.
@@ -182,6 +186,8 @@ impl<'a> RawParams<'a> {
                 "count" => &mut params.count,
                 "reverse" => &mut params.reverse,
                 "clip" => &mut params.clip,
+                "by" => &mut params.by,
+                "upload" => &mut params.upload,
                 "" if value.is_empty() => continue,
                 unknown => {
                     params.unknown.get_or_insert(unknown);
@@ -214,6 +220,7 @@ impl<'a> RawParams<'a> {
             self.count,
             self.reverse,
             self.clip,
+            self.by,
         ]
         .iter()
         .any(Option::is_some)
@@ -227,7 +234,9 @@ impl<'a> RawParams<'a> {
 
     /// Refuses parameters that neither scans nor watches have.
     pub(crate) fn refuse_unknown(&self) -> Answer<()> {
-        self.unknown.map_or(Ok(()), |name| Err(unknown_parameter(name, &OF_SCANS)))
+        self.unknown
+            .or(self.upload.and(Some("upload")))
+            .map_or(Ok(()), |name| Err(unknown_parameter(name, &OF_SCANS)))
     }
 
     /// The first key and the end of the range, if it has one: the intersection of `key`, `end` and
@@ -262,11 +271,7 @@ impl<'a> RawParams<'a> {
 
     /// The most bytes of each value that the client wants, if it has a limit.
     pub(crate) fn clip_bytes(&self) -> Answer<Option<usize>> {
-        let Some(raw) = self.clip else { return Ok(None) };
-        let bytes = usize::try_from(integer("clip", raw)?);
-        bytes
-            .map(Some)
-            .map_err(|_| Problem::bad_request("The parameter clip is a number of bytes, 0 or more."))
+        clip_bytes(self.clip)
     }
 
     /// `slice` and `nslices`. Without them, the whole table.
@@ -286,6 +291,13 @@ impl<'a> RawParams<'a> {
             _ => Err(Problem::bad_request("Both slice and nslices are needed together.")),
         }
     }
+}
+
+/// The value of the parameter `clip`.
+pub(crate) fn clip_bytes(raw: Option<&str>) -> Answer<Option<usize>> {
+    let Some(raw) = raw else { return Ok(None) };
+    let bytes = usize::try_from(integer("clip", raw)?);
+    bytes.map(Some).map_err(|_| Problem::bad_request("The parameter clip is a number of bytes, 0 or more."))
 }
 
 /// Decodes a key once.

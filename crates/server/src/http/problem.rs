@@ -33,11 +33,15 @@ pub(crate) enum Kind {
     KeyNotFound,
     GroupNotFound,
     AppNotFound,
+    IndexNotFound,
+    UploadNotFound,
     MethodNotAllowed,
     SlowRequest,
     TransactionUndecided,
     Collision,
     ChangeRefused,
+    Duplicate,
+    UploadOffset,
     TableExists,
     TransactionAborted,
     MissingTables,
@@ -58,6 +62,7 @@ pub(crate) enum Kind {
     OtherCell,
     TooLarge,
     UnsupportedEncoding,
+    BadRange,
     UnknownHost,
     TransactionIdReused,
     Internal,
@@ -71,6 +76,7 @@ pub(crate) enum Kind {
     NotInCell,
     NotReady,
     Filling,
+    IndexBuilding,
     Overloaded,
     QueueFull,
     RateLimited,
@@ -89,7 +95,7 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// All types, in the order of their statuses.
-    pub(crate) const ALL: [Kind; 72] = [
+    pub(crate) const ALL: [Kind; 78] = [
         Kind::BadRequest,
         Kind::FutureTime,
         Kind::InvalidSchema,
@@ -110,11 +116,15 @@ impl Kind {
         Kind::KeyNotFound,
         Kind::GroupNotFound,
         Kind::AppNotFound,
+        Kind::IndexNotFound,
+        Kind::UploadNotFound,
         Kind::MethodNotAllowed,
         Kind::SlowRequest,
         Kind::TransactionUndecided,
         Kind::Collision,
         Kind::ChangeRefused,
+        Kind::Duplicate,
+        Kind::UploadOffset,
         Kind::TableExists,
         Kind::TransactionAborted,
         Kind::MissingTables,
@@ -135,6 +145,7 @@ impl Kind {
         Kind::OtherCell,
         Kind::TooLarge,
         Kind::UnsupportedEncoding,
+        Kind::BadRange,
         Kind::UnknownHost,
         Kind::TransactionIdReused,
         Kind::RateLimited,
@@ -150,6 +161,7 @@ impl Kind {
         Kind::NotInCell,
         Kind::NotReady,
         Kind::Filling,
+        Kind::IndexBuilding,
         Kind::Overloaded,
         Kind::QueueFull,
         Kind::ShuttingDown,
@@ -259,6 +271,12 @@ impl Kind {
             Kind::AppFailed => (S::INTERNAL_SERVER_ERROR, "app-failed", "The app failed"),
             Kind::RunFailed => (S::INTERNAL_SERVER_ERROR, "run-failed", "The run failed"),
             Kind::QueueFull => (S::SERVICE_UNAVAILABLE, "queue-full", "Too many events wait"),
+            Kind::IndexNotFound => (S::NOT_FOUND, "index-not-found", "The table has no such index"),
+            Kind::UploadNotFound => (S::NOT_FOUND, "upload-not-found", "The upload does not exist"),
+            Kind::Duplicate => (S::CONFLICT, "duplicate", "Another row has the unique value"),
+            Kind::UploadOffset => (S::CONFLICT, "upload-offset", "The upload stands elsewhere"),
+            Kind::BadRange => (S::RANGE_NOT_SATISFIABLE, "bad-range", "The range lies beyond the value"),
+            Kind::IndexBuilding => (S::SERVICE_UNAVAILABLE, "index-building", "The index is not ready"),
             Kind::CatalogFull => (S::INSUFFICIENT_STORAGE, "catalog-full", "The catalog is full"),
         }
     }
@@ -337,6 +355,15 @@ impl Problem {
 
     pub(crate) fn overloaded(detail: impl Into<String>, retry_after: Duration) -> Box<Problem> {
         Problem::new(Kind::Overloaded, detail).retry_after(retry_after)
+    }
+
+    /// The memory budget has no room for a body.
+    pub(crate) fn no_memory_for_request() -> Box<Problem> {
+        Problem::overloaded(
+            "Requests under way hold all the memory that they may; nothing was written. Try again later.",
+            Duration::from_secs(1),
+        )
+        .closing()
     }
 
     /// The memory budget has no room for an answer.
@@ -472,7 +499,9 @@ impl From<RequestError> for Box<Problem> {
             RequestError::Catalog { .. } => {
                 Problem::new(Kind::NoLeader, said).retry_after(Duration::from_secs(1))
             }
-            RequestError::RowsLocked | RequestError::Waited { locked: true, .. } => {
+            RequestError::RowsLocked
+            | RequestError::Unclaimed { .. }
+            | RequestError::Waited { locked: true, .. } => {
                 Problem::new(Kind::RowsLocked, format!("{said}. This request wrote nothing. Try again."))
                     .retry_after(Duration::from_secs(1))
             }

@@ -1,13 +1,16 @@
 //! Reading the body of a request, within limits of length, memory and time.
 
 use crate::config::ServerConfig;
+use crate::http::encoding::Decoder;
 use crate::http::problem::{Answer, Kind, Problem};
 use bytes::Bytes;
+use http::header::HeaderValue;
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
+use skein_model::large::PART_BYTES;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 /// The slowest body that the server waits for, beyond `body_timeout`, in bytes a second.
@@ -15,6 +18,9 @@ const BODY_BYTES_PER_SECOND_MIN: usize = 64 << 10;
 /// Most bytes that are reserved for a body before they arrive, because the client may lie about its
 /// length.
 const BODY_BYTES_TRUSTED: usize = 256 << 10;
+
+/// The same for a piece of a long body.
+const PIECE_BYTES_TRUSTED: usize = PART_BYTES;
 
 /// Most bytes of a refused body that the server reads and discards, so that the client reads why.
 const DISCARD_BYTES_MAX: usize = 128 << 20;
@@ -27,18 +33,56 @@ pub(crate) enum RequestBody {
     Arriving(Incoming),
     /// It arrived with its request, over a shared connection.
     Whole(Bytes),
+    /// It is decompressed while it arrives. The decoder is gone after the end.
+    Compressed(Box<(RequestBody, Option<Decoder>)>),
+}
+
+type BodyError = Box<dyn std::error::Error + Send + Sync>;
+
+impl RequestBody {
+    /// Undoes a `Content-Encoding` from now on. Limits then count the plain bytes.
+    pub(crate) fn decode(&mut self, coding: &HeaderValue, config: &ServerConfig) -> Answer<()> {
+        if let Some(decoder) = Decoder::new(coding, &config.memory)? {
+            let compressed = std::mem::replace(self, RequestBody::Whole(Bytes::new()));
+            *self = RequestBody::Compressed(Box::new((compressed, Some(decoder))));
+        }
+        Ok(())
+    }
+}
+
+fn poll_decoded(
+    (compressed, slot): &mut (RequestBody, Option<Decoder>),
+    cx: &mut Context<'_>,
+) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+    let undecodable = |error| format!("it does not match its Content-Encoding: {error}");
+    while let Some(decoder) = slot {
+        // One frame may expand to gigabytes.
+        ready!(tokio::task::coop::poll_proceed(cx)).made_progress();
+        let mut plain = decoder.next().map_err(undecodable)?;
+        if plain.is_empty() && decoder.unread.is_empty() {
+            match ready!(http_body::Body::poll_frame(Pin::new(&mut *compressed), cx)) {
+                Some(frame) => decoder.unread = frame?.into_data().unwrap_or_default(),
+                None => plain = slot.take().map_or(Ok(plain), Decoder::finish).map_err(undecodable)?,
+            }
+        }
+        if !plain.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(plain.into()))));
+        }
+    }
+    Poll::Ready(None)
 }
 
 impl http_body::Body for RequestBody {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = BodyError;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match self.get_mut() {
-            RequestBody::Arriving(body) => Pin::new(body).poll_frame(cx),
+            RequestBody::Arriving(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
+            RequestBody::Compressed(body) => poll_decoded(body, cx),
             RequestBody::Whole(bytes) if bytes.is_empty() => Poll::Ready(None),
             RequestBody::Whole(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
         }
@@ -48,6 +92,7 @@ impl http_body::Body for RequestBody {
         match self {
             RequestBody::Arriving(body) => body.is_end_stream(),
             RequestBody::Whole(bytes) => bytes.is_empty(),
+            RequestBody::Compressed(body) => body.1.is_none(),
         }
     }
 
@@ -55,6 +100,7 @@ impl http_body::Body for RequestBody {
         match self {
             RequestBody::Arriving(body) => body.size_hint(),
             RequestBody::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            RequestBody::Compressed(_) => SizeHint::default(),
         }
     }
 }
@@ -95,31 +141,17 @@ where
         return Err(limit.exceeded());
     }
     let Some(mut permit) = config.memory.try_reserve(0) else {
-        return Err(no_room());
+        return Err(Problem::no_memory_for_request());
     };
     let mut first = Bytes::new();
     let mut gathered: Vec<u8> = Vec::new();
     let mut received = 0usize;
     let started = Instant::now();
     loop {
-        // `timeout` sets a timer only if the frame has not arrived.
-        let frame = match tokio::time::timeout(config.body_timeout, next_frame(body.as_mut())).await {
-            Ok(Some(Ok(frame))) => frame,
-            Ok(None) => break,
-            Ok(Some(Err(why))) => {
-                return Err(Problem::bad_request(format!(
-                    "The body broke off after {received} bytes: {why}. Nothing was written."
-                ))
-                .closing());
-            }
-            Err(_) => return Err(slow(received)),
-        };
-        let Ok(data) = frame.into_data() else {
-            continue; // Trailers mean nothing to us.
-        };
+        let Some(data) = next_data(config, body.as_mut(), received as u64).await? else { break };
         let too_long = limit.bytes_max - received < data.len();
         if too_long || !permit.try_grow(data.len()) {
-            let refused = if too_long { limit.exceeded() } else { no_room() };
+            let refused = if too_long { limit.exceeded() } else { Problem::no_memory_for_request() };
             // The part that was read is useless now, and other requests may need its memory.
             drop((data, first, gathered, permit));
             discard(body).await;
@@ -146,11 +178,95 @@ where
         gathered.extend_from_slice(&data);
         let earned = Duration::from_secs((received / BODY_BYTES_PER_SECOND_MIN) as u64);
         if config.body_timeout + earned < started.elapsed() {
-            return Err(slow(received));
+            return Err(slow(received as u64));
         }
     }
     let bytes = if gathered.is_empty() { first } else { Bytes::from(gathered) };
     Ok(permit.hold(bytes))
+}
+
+/// The next bytes of a body, after `received` earlier ones; `None` at its end.
+async fn next_data<B>(config: &ServerConfig, mut body: Pin<&mut B>, received: u64) -> Answer<Option<Bytes>>
+where
+    B: http_body::Body<Data = Bytes>,
+    B::Error: std::fmt::Display,
+{
+    // `timeout` sets a timer only if the frame has not arrived.
+    match tokio::time::timeout(config.body_timeout, next_frame(body.as_mut())).await {
+        // Trailers mean nothing here.
+        Ok(Some(Ok(frame))) => Ok(Some(frame.into_data().unwrap_or_default())),
+        Ok(None) => Ok(None),
+        Ok(Some(Err(why))) => Err(Problem::bad_request(format!(
+            "The body broke off after {received} bytes: {why}. Nothing was written."
+        ))
+        .closing()),
+        Err(_) => Err(slow(received)),
+    }
+}
+
+/// Reads a body of any length, in pieces of a chosen size.
+pub(crate) struct Pieces<'a> {
+    config: &'a ServerConfig,
+    body: &'a mut RequestBody,
+    declared: Option<u64>,
+    /// What has arrived beyond the last piece.
+    unread: Bytes,
+    received: u64,
+    has_ended: bool,
+}
+
+impl<'a> Pieces<'a> {
+    pub(crate) fn new(config: &'a ServerConfig, body: &'a mut RequestBody) -> Pieces<'a> {
+        let declared = http_body::Body::size_hint(&*body).exact();
+        Pieces { config, body, declared, unread: Bytes::new(), received: 0, has_ended: false }
+    }
+
+    /// The length of the whole body, if the request has stated it.
+    pub(crate) fn declared(&self) -> Option<u64> {
+        self.declared
+    }
+
+    /// `start` with the next bytes, up to `size` in all. It is shorter only at the end of the body.
+    /// Its memory stays reserved as in [`read_body`].
+    pub(crate) async fn next(&mut self, start: Bytes, size: usize) -> Answer<Bytes> {
+        let mut permit =
+            self.config.memory.try_reserve(start.len()).ok_or_else(Problem::no_memory_for_request)?;
+        let expected =
+            self.declared.map_or(0, |declared| (declared - self.received) as usize + self.unread.len());
+        let (mut piece, started) =
+            (Vec::with_capacity(size.min(PIECE_BYTES_TRUSTED).min(start.len() + expected)), Instant::now());
+        piece.extend_from_slice(&start);
+        while piece.len() < size && !self.has_ended {
+            if self.unread.is_empty() {
+                let data = next_data(self.config, Pin::new(&mut *self.body), self.received).await?;
+                (self.has_ended, self.unread) = (data.is_none(), data.unwrap_or_default());
+                self.received += self.unread.len() as u64;
+            }
+            let data = self.unread.split_to(self.unread.len().min(size - piece.len()));
+            if !permit.try_grow(data.len()) {
+                drop((piece, permit));
+                discard(Pin::new(&mut *self.body)).await;
+                return Err(Problem::no_memory_for_request());
+            }
+            piece.extend_from_slice(&data);
+            let earned = Duration::from_secs((piece.len() / BODY_BYTES_PER_SECOND_MIN) as u64);
+            if self.config.body_timeout + earned < started.elapsed() {
+                return Err(slow(self.received));
+            }
+        }
+        Ok(permit.hold(piece.into()))
+    }
+
+    /// Reads and discards the rest, and returns its size. Stops behind `bytes_max`.
+    pub(crate) async fn skip(&mut self, bytes_max: u64) -> Answer<u64> {
+        let mut size = 0;
+        while size <= bytes_max
+            && let more @ 1.. = self.next(Bytes::new(), PART_BYTES).await?.len()
+        {
+            size += more as u64;
+        }
+        Ok(size)
+    }
 }
 
 async fn next_frame<B: http_body::Body>(mut body: Pin<&mut B>) -> Option<Result<Frame<B::Data>, B::Error>> {
@@ -175,15 +291,7 @@ pub(crate) async fn discard<B: http_body::Body<Data = Bytes>>(mut body: Pin<&mut
     let _ = tokio::time::timeout(DISCARD_TIME_MAX, all).await;
 }
 
-fn no_room() -> Box<Problem> {
-    Problem::overloaded(
-        "Requests under way hold all the memory that they may; nothing was written. Try again later.",
-        Duration::from_secs(1),
-    )
-    .closing()
-}
-
-fn slow(received: usize) -> Box<Problem> {
+fn slow(received: u64) -> Box<Problem> {
     Problem::new(
         Kind::SlowRequest,
         format!("The body stopped or crawled after {received} bytes; nothing was written. Send it again."),

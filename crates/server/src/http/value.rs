@@ -6,12 +6,17 @@ use crate::http::json::{JsonError, check_json};
 use crate::http::problem::{Answer, Problem};
 use bytes::Bytes;
 use http::Response;
-use http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS};
+use http::header::{
+    ACCEPT_RANGES, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS,
+};
 use skein_cell::MemoryBudget;
 use skein_model::limits::CONTENT_TYPE_BYTES_MAX;
 use skein_model::{ContentType, Value};
 use std::time::Duration;
 
+/// The name of a value that has to fit into its row, for the error if it does not.
+pub(crate) const JSON_VALUE: &str =
+    "A value without a Content-Type such as application/octet-stream is JSON, and";
 /// Length of the excerpt from a faulty value in an error message, in bytes.
 const EXCERPT_BYTES: usize = 40;
 /// Values up to this length do not count against the memory budget.
@@ -93,7 +98,8 @@ pub(crate) fn put_value(response: &mut Response<Body>, value: Value) {
         ContentType::Json => {
             headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         }
-        ContentType::Other(name) => {
+        ContentType::Other(name) | ContentType::Large(name) => {
+            headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
             if let Ok(name) = HeaderValue::from_str(name) {
                 headers.insert(CONTENT_TYPE, name);
             }

@@ -242,6 +242,10 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
             "a check has found rows in which two cells of a group differ",
             "`skein group check` names them; run `skein group repair` in both cells",
         ),
+        AlertKind::IndexStuck => (
+            "an index is not ready, because rows have duplicate values or too many elements",
+            "`skein table list` names the rows; change or delete them, or remove the index",
+        ),
         AlertKind::AppStalled => (
             "the events of an app have been due for a minute or have failed for good, or a trigger has lost its table",
             "`skein app top` and `skein app log` show why; start its workers, or mend it and run `skein app dead --retry all`",

@@ -6,6 +6,7 @@
 mod apps;
 mod backups;
 pub(crate) mod copies;
+mod data;
 mod group_checks;
 mod groups;
 mod monitoring;
@@ -220,7 +221,13 @@ impl View<'_> {
 
     /// Writes all rows of a transaction, or none. For a table in memory, which has no history to
     /// read it from, also returns the result of a change.
-    pub(crate) async fn commit(&self, mut transaction: Transaction) -> Answer<(TxOutcome, Option<Value>)> {
+    ///
+    /// `hidden` are operations on the parts of the large values that it writes.
+    pub(crate) async fn commit(
+        &self,
+        mut transaction: Transaction,
+        hidden: Vec<RowOp>,
+    ) -> Answer<(TxOutcome, Option<Value>)> {
         let user = self.state.present(self.user)?;
         for op in &transaction.ops {
             let table = TableRef::Table(op.table);
@@ -252,6 +259,17 @@ impl View<'_> {
             known.map_err(|error| error.about(&id))?.ok_or(refusal)?;
         }
         self.distrust_undone_times(&mut transaction);
+        if !hidden.is_empty() {
+            // The client's condition time is not about the hidden rows, which are newer.
+            let is_bound = |op: &&mut RowOp| !matches!(op.op, WriteOp::Create(_));
+            let condition = transaction.condition.take();
+            transaction
+                .ops
+                .iter_mut()
+                .filter(is_bound)
+                .for_each(|op| op.expect.extend(condition.map(Expect::NotAfter)));
+            transaction.ops.extend(hidden);
+        }
         self.write(transaction).await.map_err(|error| self.write_problem(error.about(&id)))
     }
 
@@ -400,7 +418,7 @@ impl View<'_> {
         deadline: Instant,
     ) -> Answer<Result<u64, PutSchemaError>> {
         self.check(&Action::Schema)?;
-        Ok(self.cell_for_user().put_schema(text, if_version, deadline).await)
+        self.changing_schema(self.cell_for_user().put_schema(text, if_version, deadline)).await
     }
 
     /// Creates a table, or changes it.
@@ -410,7 +428,7 @@ impl View<'_> {
         wish: &TableWish,
     ) -> Answer<Result<TablePut, TableError>> {
         self.check(&Action::Schema)?;
-        Ok(self.cell_for_user().put_table(name, wish, self.deadline()).await)
+        self.changing_schema(self.cell_for_user().put_table(name, wish, self.deadline())).await
     }
 
     /// The cell, for a command that deletes all rows of a table.
@@ -442,7 +460,7 @@ impl View<'_> {
         name: Option<&str>,
     ) -> Answer<Result<TxClock, TableError>> {
         self.check(&Action::Schema)?;
-        Ok(self.cell_for_user().restore_table(table, name, self.deadline()).await)
+        self.changing_schema(self.cell_for_user().restore_table(table, name, self.deadline())).await
     }
 
     /// The tables that can be restored.

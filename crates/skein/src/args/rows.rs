@@ -18,6 +18,8 @@ Examples:
   skein put airports OSL '{\"name\":\"Gardermoen\"}'
   skein put pictures cat --type image/png < cat.png
 
+A value that is not JSON may have 16 GiB. Its upload goes on through another peer when one fails.
+
 The command prints the time of the new version, which --if-unchanged-since and --at accept.";
 
 pub(super) const WATCH_HELP: &str = "\

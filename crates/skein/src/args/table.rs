@@ -125,4 +125,13 @@ pub struct TableSettingArgs {
     /// Whether backups have its rows: yes or no
     #[arg(long, value_name = "YES|NO")]
     pub backup: Option<String>,
+    /// How values of 1 KiB and more are stored from now on: zstd, or default
+    #[arg(long, value_name = "HOW")]
+    pub compress: Option<String>,
+    /// Add an index on a member, as in status or city=/address/city; NAME=default removes it
+    #[arg(long, value_name = "NAME[=POINTER]")]
+    pub index: Vec<String>,
+    /// Like --index, and no two rows may have the same value there
+    #[arg(long, value_name = "NAME[=POINTER]")]
+    pub unique: Vec<String>,
 }

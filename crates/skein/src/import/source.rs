@@ -394,6 +394,8 @@ struct Exported<'a> {
     /// Whether the value is not JSON, but has the form of [`Encoded`].
     #[serde(default)]
     encoded: bool,
+    /// The size of a value that the line does not have whole.
+    clipped: Option<u64>,
     /// The exact bytes of a JSON value whose white space does not fit on a line.
     #[serde(rename = "valueBase64")]
     value_base64: Option<String>,
@@ -417,6 +419,9 @@ fn exported_row(line: u64, bytes: Vec<u8>) -> Result<Row, String> {
     let decode = |name: &str, text: &str| {
         STANDARD.decode(text).map(Bytes::from).map_err(|e| format!("its {name:?} is not valid base64: {e}"))
     };
+    if let Some(size) = parsed.clipped {
+        return Err(format!("it lacks the {size} bytes of its value; write that row with skein put"));
+    }
     let json = parsed.value.get();
     let key = match (parsed.key, parsed.key_base64) {
         (Some(key), None) => Bytes::from(key),

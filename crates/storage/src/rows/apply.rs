@@ -6,7 +6,7 @@ use super::extract::RawEntry;
 use super::garbage::{Additions, Superseded, lock};
 use super::origins::{IndexEntry, PRESENT};
 use super::retention::Raise;
-use super::{Rows, RowsError, meta};
+use super::{Rows, RowsError, compression, meta};
 use crate::engine::{Keyspace, View, Wait, WriteBatch};
 use bytes::{Bytes, BytesMut};
 use hashbrown::HashTable;
@@ -142,7 +142,7 @@ impl Rows {
         let mut replays = false;
         for (time, write) in of_commits.chain(others) {
             if let Some(marker) = Marker::of(write.table, write.key) {
-                events.push((marker, time));
+                events.push((marker, write.value, time));
                 continue;
             }
             if write.info.origin.is_some() {
@@ -163,7 +163,12 @@ impl Rows {
                     rows.len() - 1
                 }
             };
-            let version = codec::encode_version(time, write.value, &write.info, &mut out);
+            let mut version = codec::encode_version(time, write.value, &write.info, &mut out);
+            let size = write.value.map_or(0, |value| value.bytes.len());
+            if compression::BYTES_MIN <= size && self.compresses(write.table) {
+                version = codec::compressed(version, size);
+            }
+            self.note_table(write.table);
             latest = latest.max(Some(time));
             replays |= rows[row].head.as_ref().is_some_and(|(head, _)| time <= *head);
             if let Row { key, head: Some((_, head)), head_changed: true, .. } = &rows[row]
@@ -335,6 +340,9 @@ impl Rows {
                 Keyspace::Meta => false,
             };
             if news {
+                if let (Keyspace::Head, Some((table, _))) = (keyspace, codec::split_head_key(key)) {
+                    self.note_table(table);
+                }
                 garbage.add_entry(*keyspace, key, value);
                 batch.push(*keyspace, key.clone(), value.clone());
             }

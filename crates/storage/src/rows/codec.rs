@@ -1,9 +1,9 @@
 //! Encodes rows, versions and outcomes as keys and values of the engine. `docs/FORMAT.md` has the
 //! same diagrams.
 
-use super::Version;
 use super::header::{self, VersionHeader, header_bytes, put_header};
 use super::origins::IndexEntry;
+use super::{Version, compression};
 use bytes::{BufMut, Bytes, BytesMut};
 use skein_model::{Origin, PatchFault, TableId, TxClock, TxId, Value, VersionInfo};
 
@@ -11,8 +11,9 @@ use skein_model::{Origin, PatchFault, TableId, TxClock, TxId, Value, VersionInfo
 ///
 /// Format 2 added undecided transactions to `Meta`, and given-up attempts to `Tx`. Format 3 added
 /// the rows that the cohort owns. Format 4 added authors and values that expire. Format 5 added the
-/// states of tables, and format 6 origins. Stores of earlier formats are valid as they are.
-pub const ROWS_FORMAT: u32 = 6;
+/// states of tables, format 6 origins, and format 7 compressed and large values. Stores of earlier
+/// formats are valid as they are.
+pub const ROWS_FORMAT: u32 = 7;
 
 const STAMP_BYTES: usize = 8;
 /// The first byte of an [`end_key`].
@@ -33,6 +34,9 @@ pub enum DecodeError {
     /// A media type that is not UTF-8.
     #[error("its media type is not UTF-8")]
     MediaType,
+    /// The value cannot be decompressed.
+    #[error("its value cannot be decompressed")]
+    Compressed,
 }
 
 /// A decoded value of `Head` or `Past`, without the bytes it was decoded from.
@@ -43,6 +47,8 @@ pub struct Entry {
     header: VersionHeader,
     /// Where the value starts.
     value_at: usize,
+    /// The value, if it is stored compressed.
+    decompressed: Option<Bytes>,
 }
 
 impl Entry {
@@ -55,8 +61,8 @@ impl Entry {
     /// be the bytes that this entry was decoded from.
     pub fn into_version(self, time: TxClock, encoded: &Bytes) -> Version {
         let VersionHeader { content_type, info } = self.header;
-        let value =
-            content_type.map(|content_type| Value { content_type, bytes: encoded.slice(self.value_at..) });
+        let bytes = || self.decompressed.unwrap_or_else(|| encoded.slice(self.value_at..));
+        let value = content_type.map(|content_type| Value { content_type, bytes: bytes() });
         Version { time, value, info }
     }
 }
@@ -64,12 +70,37 @@ impl Entry {
 /// Decodes a value of `Head`: the newest version of a row.
 pub fn decode_head(encoded: &[u8]) -> Result<Entry, DecodeError> {
     let (stamp, rest) = split_stamp(encoded)?;
-    let (header, bytes) = VersionHeader::decode(rest)?;
+    let (header, bytes) = VersionHeader::decode_stored(rest)?;
     let value_at = STAMP_BYTES + bytes;
     if header.content_type.is_none() && value_at != encoded.len() {
         return Err(DecodeError::Long);
     }
-    Ok(Entry { stamp, header, value_at })
+    let frame = is_compressed(encoded).then(|| &encoded[value_at..]);
+    Ok(Entry { stamp, header, value_at, decompressed: frame.map(compression::decompress).transpose()? })
+}
+
+fn is_compressed(encoded: &[u8]) -> bool {
+    encoded.get(STAMP_BYTES).is_some_and(|flags| flags & header::COMPRESSED != 0)
+}
+
+/// A plain version with its value of this size compressed, if that pays.
+pub(super) fn compressed(encoded: Bytes, value_bytes: usize) -> Bytes {
+    let (head, value) = encoded.split_at(encoded.len() - value_bytes);
+    let Some(frame) = compression::compress(value) else { return encoded };
+    let mut out = [head, &frame].concat();
+    out[STAMP_BYTES] |= header::COMPRESSED;
+    out.into()
+}
+
+/// The inverse of [`compressed`].
+pub(super) fn plain(encoded: Bytes) -> Result<Bytes, DecodeError> {
+    if !is_compressed(&encoded) {
+        return Ok(encoded);
+    }
+    let Entry { value_at, decompressed, .. } = decode_head(&encoded)?;
+    let mut out = [&encoded[..value_at], &decompressed.unwrap_or_default()].concat();
+    out[STAMP_BYTES] &= !header::COMPRESSED;
+    Ok(out.into())
 }
 
 /// Decodes a value of `Past`: a superseded version. Its own time is in its key.
@@ -99,7 +130,7 @@ fn decode_info_if(flag: u8, head: &[u8]) -> Result<Option<(TxClock, VersionInfo)
         return Ok(None);
     }
     let (time, rest) = split_stamp(head)?;
-    Ok(Some((time, VersionHeader::decode(rest)?.0.info)))
+    Ok(Some((time, VersionHeader::decode_stored(rest)?.0.info)))
 }
 
 /// When an entry of the keyspace `Tx` was made. It is kept until the default horizon passes that

@@ -102,6 +102,12 @@ pub(super) fn of(view: &dyn View, horizons: &Horizons) -> Result<Digest, RowsErr
                 _ => !is_left_behind(horizons, keyspace, &key, &value),
             };
             if counts {
+                let value = match keyspace {
+                    Keyspace::Head | Keyspace::Past => {
+                        codec::plain(value).map_err(|e| RowsError::undecodable(keyspace, &key, e))?
+                    }
+                    Keyspace::Tx | Keyspace::Meta => value,
+                };
                 let mut hash = Xxh3::new();
                 update(&mut hash, keyspace, &key, &value);
                 // A sum does not depend on the order. XOR would not either, but pairs of equal

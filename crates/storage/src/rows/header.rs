@@ -5,6 +5,9 @@
 //! | flag 16: origin's time u64, site u64 |
 //! ```
 //!
+//! Flag 32 says that the value is compressed, which only a store does. Flag 64 says that it is the
+//! manifest of a large value.
+//!
 //! The fields have the order of their flags. A tombstone has neither media type nor lifetime.
 
 use super::codec::DecodeError;
@@ -22,6 +25,10 @@ const AUTHOR: u8 = 4;
 pub(super) const LIFETIME: u8 = 8;
 /// The row is in a group; see [`Origin`].
 pub(super) const ORIGIN: u8 = 16;
+/// See [`super::compression`].
+pub(super) const COMPRESSED: u8 = 32;
+/// See [`ContentType::Large`].
+const LARGE: u8 = 64;
 
 /// A decoded header.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,6 +42,14 @@ pub struct VersionHeader {
 impl VersionHeader {
     /// Decodes the header at the start of `encoded`, and returns its length, too.
     pub fn decode(encoded: &[u8]) -> Result<(VersionHeader, usize), DecodeError> {
+        if encoded.first().is_some_and(|flags| flags & COMPRESSED != 0) {
+            return Err(DecodeError::Unknown);
+        }
+        VersionHeader::decode_stored(encoded)
+    }
+
+    /// Like [`VersionHeader::decode`], for a version whose value may be compressed.
+    pub(super) fn decode_stored(encoded: &[u8]) -> Result<(VersionHeader, usize), DecodeError> {
         let mut rest = encoded;
         let [flags] = take(&mut rest)?;
         let is_live = is_live(flags)?;
@@ -43,7 +58,7 @@ impl VersionHeader {
             let (media_type, after) = rest.split_at_checked(length).ok_or(DecodeError::Short)?;
             rest = after;
             let media_type = std::str::from_utf8(media_type).map_err(|_| DecodeError::MediaType)?;
-            Some(ContentType::Other(media_type.into()))
+            Some(if flags & LARGE == 0 { ContentType::Other } else { ContentType::Large }(media_type.into()))
         } else {
             is_live.then_some(ContentType::Json)
         };
@@ -70,7 +85,9 @@ impl VersionHeader {
 /// Whether a version with these flags has a value. Refuses unknown flags.
 pub(super) fn is_live(flags: u8) -> Result<bool, DecodeError> {
     let is_live = flags & LIVE != 0;
-    let known = if is_live { LIVE | MEDIA_TYPE | AUTHOR | LIFETIME | ORIGIN } else { AUTHOR | ORIGIN };
+    let of_value =
+        LIVE | MEDIA_TYPE | LIFETIME | COMPRESSED | if flags & MEDIA_TYPE != 0 { LARGE } else { 0 };
+    let known = AUTHOR | ORIGIN | if is_live { of_value } else { 0 };
     if flags & !known == 0 { Ok(is_live) } else { Err(DecodeError::Unknown) }
 }
 
@@ -102,7 +119,8 @@ pub fn put_header(out: &mut BytesMut, value: Option<&Value>, info: &VersionInfo)
             | flag(MEDIA_TYPE, media_type.is_some())
             | flag(AUTHOR, info.author.is_some())
             | flag(LIFETIME, lifetime.is_some())
-            | flag(ORIGIN, info.origin.is_some()),
+            | flag(ORIGIN, info.origin.is_some())
+            | flag(LARGE, value.is_some_and(|value| matches!(value.content_type, ContentType::Large(_)))),
     );
     if let Some(media_type) = media_type {
         let length = u16::try_from(media_type.len());
@@ -125,6 +143,6 @@ pub fn put_header(out: &mut BytesMut, value: Option<&Value>, info: &VersionInfo)
 fn other_type(content_type: &ContentType) -> Option<&str> {
     match content_type {
         ContentType::Json => None,
-        ContentType::Other(media_type) => Some(media_type),
+        ContentType::Other(media_type) | ContentType::Large(media_type) => Some(media_type),
     }
 }

@@ -6,7 +6,7 @@
 use super::garbage::{Additions, Superseded, lock};
 use super::{Rows, RowsError, meta};
 use crate::engine::{Keyspace, WriteBatch};
-use skein_model::{Marker, TableEvent, TableId, TableState, TxClock, write_locked};
+use skein_model::{Marker, TableEvent, TableId, TableState, TxClock, Value, write_locked};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,6 +21,12 @@ impl Rows {
             return None;
         }
         self.meta_read().horizons.states.get(&table).cloned()
+    }
+
+    /// Whether the new values of a table are compressed. Parts follow their table.
+    pub(super) fn compresses(&self, table: TableId) -> bool {
+        self.table_state(table.owner_of_parts().unwrap_or(table))
+            .is_some_and(|state| state.config().compresses)
     }
 
     /// All tables that had events.
@@ -42,23 +48,35 @@ impl Rows {
     /// the events and the horizons, so all replicas agree.
     pub(super) fn put_table_states(
         &self,
-        events: &[(Marker, TxClock)],
+        events: &[(Marker, Option<&Value>, TxClock)],
         position: u64,
         batch: &mut WriteBatch,
         garbage: &mut Additions,
     ) {
         let horizons = &mut write_locked(&self.inner.meta).horizons;
         let mut unwritten = lock(&self.inner.unwritten_states);
-        for (marker @ Marker { table, event, .. }, time) in events {
+        for (marker, value, time) in events {
             self.inner.has_states.store(true, Ordering::Release);
-            let state = Arc::make_mut(horizons.states.entry(*table).or_default());
-            let is_new = state.emptied_by(TxClock::MAX) < *time;
-            if is_new && matches!(event, TableEvent::Emptied | TableEvent::Purged) {
-                let bytes = self.bytes_of_heads(*table);
-                garbage.add(Superseded { keyspace: Keyspace::Head, table: *table, at: *time, bytes });
+            let state = Arc::make_mut(horizons.states.entry(marker.table).or_default());
+            if let (TableEvent::Configured, Some(value)) = (marker.event, value) {
+                state.configure(&value.bytes, *time);
             }
-            state.mark(marker, *time);
-            unwritten.insert(*table);
+            // The indexes and the parts of a table lose their rows together with it.
+            let removes_rows = matches!(marker.event, TableEvent::Emptied | TableEvent::Purged);
+            let hidden = state.config().indexes.iter().map(|index| index.rows).chain(marker.table.parts());
+            let tables: Vec<_> = hidden.filter(|_| removes_rows).chain([marker.table]).collect();
+            for table in tables {
+                let state = Arc::make_mut(horizons.states.entry(table).or_default());
+                if removes_rows && state.emptied_by(TxClock::MAX) < *time {
+                    let least = if table == marker.table { SMALL_TABLE_BYTES } else { 0 };
+                    let bytes = self.bytes_of_heads(table).max(least);
+                    if bytes != 0 {
+                        garbage.add(Superseded { keyspace: Keyspace::Head, table, at: *time, bytes });
+                    }
+                }
+                state.mark(marker, *time);
+                unwritten.insert(table);
+            }
         }
         let oldest: Vec<TxClock> = horizons.states.keys().map(|table| horizons.of(*table)).collect();
         for ((table, state), oldest) in horizons.states.iter_mut().zip(oldest) {
@@ -77,7 +95,7 @@ impl Rows {
         let prefix = table.0.to_be_bytes();
         let files = self.engine().files(Keyspace::Head).into_iter();
         let own = files.filter(|file| file.first.starts_with(&prefix) || file.last.starts_with(&prefix));
-        own.map(|file| file.bytes).sum::<u64>().max(SMALL_TABLE_BYTES)
+        own.map(|file| file.bytes).sum()
     }
 
     /// Whether [`Rows::delete_dead_files`] has anything to examine.

@@ -100,17 +100,25 @@ async fn fill(
         blocking(move || store.finish(&replaced, &horizons)).await??;
         drives.promote(group)?;
     }
-    if cell.apps().triggers.is_empty() {
+    let has_unique = cell.schema().configs().values().flat_map(|it| &it.indexes).any(|index| index.is_unique);
+    if cell.apps().triggers.is_empty() && !has_unique {
         return Ok(());
     }
     drop((cell, drives));
-    // The triggers have to be in force before the first client writes.
+    // Triggers and unique indexes have to be in force before the first client writes.
     let cell = open(options).await?;
-    let marked =
-        async { Ok::<_, RestoreError>(cell.commit(cell.apps().markers(&cell.slices(soon()).await?)).await?) };
+    let marked = async {
+        if !cell.apps().triggers.is_empty() {
+            cell.commit(cell.apps().markers(&cell.slices(soon()).await?)).await?;
+        }
+        if has_unique {
+            cell.build_indexes().await?;
+        }
+        Ok(())
+    };
     let marked = marked.await;
     cell.shutdown(WITHIN).await;
-    marked.map(drop)
+    marked
 }
 
 /// Opens a restored directory, and compares the digest of each table, and that of the outcomes,
@@ -155,7 +163,7 @@ async fn compare(options: CellOptions, snapshot: &Snapshot) -> Result<(), Restor
 }
 
 async fn open(options: CellOptions) -> Result<Cell, RestoreError> {
-    Ok(Cell::open(CellOptions { solo: false, peer_addr: None, ..options }).await?)
+    Ok(Cell::open(CellOptions { solo: false, peer_addr: None, deletes_parts: false, ..options }).await?)
 }
 
 /// Which versions a pass over a table loads.

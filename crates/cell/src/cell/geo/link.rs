@@ -276,7 +276,7 @@ impl GeoLink<'_> {
                 let range = &group.ranges[position.ok_or_else(|| GeoError::wrong_answer(self.source))?];
                 ops.push(self.copy_op(group, range, row, reached.of(range.id).watermark, true)?);
             }
-            reached.time = Some(self.commit_interval(ops).await?);
+            reached.time = Some(self.commit_interval(group, ops).await?);
             *progress = reached;
             self.run.changed.notify_one();
             self.pace(group, rows, bytes, changes.more).await;
@@ -284,7 +284,7 @@ impl GeoLink<'_> {
         Ok(())
     }
 
-    async fn commit_interval(&self, mut ops: Vec<RowOp>) -> Result<TxClock, GeoError> {
+    async fn commit_interval(&self, group: &GeoGroup, mut ops: Vec<RowOp>) -> Result<TxClock, GeoError> {
         if planted::is(Bug::TornInterval) && 2 < ops.len() {
             self.cell.commit(ops.split_off(ops.len().div_ceil(2))).await?;
         } else if planted::is(Bug::EarlyWatermark) && 1 < ops.len() {
@@ -292,7 +292,7 @@ impl GeoLink<'_> {
             let time = self.cell.commit(ops).await?;
             return self.cell.commit(rows).await.map(|_| time);
         }
-        self.cell.commit(ops).await
+        self.cell.commit_copies(group, self.source, ops).await
     }
 
     /// The operation that writes a copy unless the row has a later version. `needs_history` as in

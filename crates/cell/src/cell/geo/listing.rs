@@ -1,7 +1,6 @@
 //! Lists the conflicts and the stray writes of all cells of a group, and takes or drops strays.
 
 use super::merging::STRAYS_KEPT;
-use super::progress::encoded;
 use super::source::CHUNK_BYTES;
 use super::{GeoError, soon};
 use crate::cell::Cell;
@@ -16,8 +15,11 @@ use crate::rules::geo::listings::{
 use crate::rules::geo::merge::StrayRecord;
 use crate::rules::geo::messages::{LinkAnswer, Question};
 use crate::rules::geo::status::STRAYS;
+use crate::rules::uploads::LargeRow;
 use crate::rules::wire;
+use crate::rules::wire::to_value;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::future::join_all;
 use skein_cohort::RequestError;
 use skein_model::origin::CONFLICTS;
@@ -104,7 +106,7 @@ impl Cell {
             let refused = self.refusal_to_take(&group, &record).filter(|_| decision.take);
             if refused.is_none() {
                 let key = [&record.row_key(name)[..], &[StrayRecord::NOTE]].concat();
-                let note = RowOp::new(STRAYS, key.into(), WriteOp::Create(encoded(&record)));
+                let note = RowOp::new(STRAYS, key.into(), WriteOp::Create(to_value(&record)));
                 ops.push(RowOp { lifetime: Some(NOTES_KEPT), ..note });
                 bytes += 2 * record.key.len() + value.as_ref().map_or(0, |value| value.bytes.len());
                 let lifetime = record.lifetime.filter(|_| value.is_some());
@@ -118,13 +120,30 @@ impl Cell {
             decided.push(DecidedStray { row: group.row_name(record.table, &record.key), refused });
             if BYTES_MAX <= bytes || 2 * PAGE_ROWS <= ops.len() {
                 bytes = 0;
-                self.commit(std::mem::take(&mut ops)).await?;
+                self.commit_strays(&group, std::mem::take(&mut ops)).await?;
             }
         }
         if !ops.is_empty() {
-            self.commit(ops).await?;
+            self.commit_strays(&group, ops).await?;
         }
         Ok(GroupListing { entries: decided, next: next.as_deref().map(escape), missing })
+    }
+
+    /// Writes stray values. Each cell that has replaced a large one keeps its parts.
+    async fn commit_strays(&self, group: &GeoGroup, mut ops: Vec<RowOp>) -> Result<(), GeoError> {
+        let fetch = |row: LargeRow, upload, number| -> BoxFuture<'_, Result<Bytes, GeoError>> {
+            Box::pin(async move {
+                let mut part = self.stored_part(&row, upload, number).await.map_err(GeoError::from);
+                for other in group.others() {
+                    if part.is_err() {
+                        part = self.fetch_part(group, other, &row, upload, number).await;
+                    }
+                }
+                part
+            })
+        };
+        self.gather_parts(&mut ops, fetch).await?;
+        self.commit(ops).await.map(drop)
     }
 
     fn refusal_to_take(&self, group: &GeoGroup, record: &StrayRecord) -> Option<String> {

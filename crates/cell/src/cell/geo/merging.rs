@@ -1,7 +1,7 @@
 //! Runs the merge of a range, page by page. `rules/geo/merge.rs` has the rules.
 
 use super::link::{GeoLink, TURN};
-use super::progress::{Noted, ProgressKey, encoded};
+use super::progress::{Noted, ProgressKey};
 use super::source::CHUNK_BYTES;
 use super::{GeoError, copied_scan, soon};
 use crate::rules::geo::group::{GeoGroup, GroupRange};
@@ -11,6 +11,7 @@ use crate::rules::geo::messages::{Copied, LinkAnswer, Question, SourceState};
 use crate::rules::geo::state::GeoChange;
 use crate::rules::geo::status::STRAYS;
 use crate::rules::geo::watermarks::Watermarks;
+use crate::rules::wire::to_value;
 use bytes::Bytes;
 use futures_util::future::{OptionFuture, join};
 use skein_model::planted::{self, Bug};
@@ -299,6 +300,9 @@ impl Merging<'_> {
             (self.range.share.table, self.link.run.home.origin(stray.info.origin, stray.time));
         let now = self.link.cell.read(table, key.clone(), None, soon()).await?;
         let value = now.value.filter(|_| now.time == stray.time);
+        if let Some(value) = &value {
+            self.link.cell.keep_parts(table, &key, value, STRAYS_KEPT.seconds).await?;
+        }
         tracing::warn!(group = self.group.name, %table, %origin, "a stray write is replaced; see skein group strays");
         metrics::counter!("skein_group_strays_total", "group" => self.group.name.clone()).increment(1);
         let record = StrayRecord {
@@ -311,7 +315,7 @@ impl Merging<'_> {
         let record_key = record.row_key(&self.group.name);
         self.bytes += value.as_ref().map_or(0, |value| value.bytes.len()) + 2 * key.len();
         let value = value.map(|value| ([&record_key[..], &[StrayRecord::VALUE]].concat().into(), value));
-        for (key, value) in value.into_iter().chain([(record_key, encoded(&record))]) {
+        for (key, value) in value.into_iter().chain([(record_key, to_value(&record))]) {
             self.ops.push(RowOp {
                 lifetime: Some(STRAYS_KEPT),
                 ..RowOp::new(STRAYS, key, WriteOp::Update(value))
@@ -363,7 +367,7 @@ impl Merging<'_> {
     async fn flush(&mut self, all: bool) -> Result<(), GeoError> {
         if !self.ops.is_empty() && (all || ROWS_MAX <= self.ops.len() || BYTES_MAX <= self.bytes) {
             let (rows, bytes) = (self.ops.len(), std::mem::take(&mut self.bytes));
-            self.link.cell.commit(std::mem::take(&mut self.ops)).await?;
+            self.link.cell.commit_copies(self.group, self.link.source, std::mem::take(&mut self.ops)).await?;
             self.link.pace(self.group, rows, bytes, true).await;
         }
         Ok(())

@@ -9,13 +9,14 @@ use crate::rules::geo::group::GeoGroup;
 use crate::rules::geo::merge::RangeMerge;
 use crate::rules::geo::watermarks::Watermarks;
 use crate::rules::wire;
+use crate::rules::wire::to_value;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skein_cohort::RequestError;
 use skein_model::anchor::place;
-use skein_model::{CellId, ContentType, Expect, Origin, RowOp, SiteId, TxClock, Value, WriteOp};
+use skein_model::{CellId, Expect, Origin, RowOp, SiteId, TxClock, WriteOp};
 use std::collections::BTreeMap;
 
 pub(super) use crate::rules::geo::status::PROGRESS;
@@ -70,17 +71,12 @@ impl<T: Serialize> Noted<T> {
     /// The operation that stores `value`, unless the row has changed since it was read.
     pub(super) fn op(&self) -> RowOp {
         let expect = vec![self.time.map_or(Expect::Absent, |time| Expect::VersionIn(vec![time]))];
-        let op = self.value.as_ref().map_or(WriteOp::Delete, |value| WriteOp::Update(encoded(value)));
+        let op = self.value.as_ref().map_or(WriteOp::Delete, |value| WriteOp::Update(to_value(value)));
         RowOp { expect, ..RowOp::new(PROGRESS, self.key.clone(), op) }
     }
 }
 
 /// A value of a system table.
-pub(super) fn encoded(value: &impl Serialize) -> Value {
-    // These types have nothing that cannot be encoded.
-    Value { content_type: ContentType::binary(), bytes: wire::encode(value).unwrap_or_default() }
-}
-
 /// What has arrived of one site in one range.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Arrived {
@@ -151,7 +147,7 @@ impl Cell {
         key: ProgressKey,
         value: Option<&impl Serialize>,
     ) -> Result<(), GeoError> {
-        let op = value.map_or(WriteOp::Delete, |value| WriteOp::Update(encoded(value)));
+        let op = value.map_or(WriteOp::Delete, |value| WriteOp::Update(to_value(value)));
         self.commit(vec![RowOp::new(PROGRESS, key.of(group), op)]).await.map(drop)
     }
 

@@ -11,6 +11,7 @@ use crate::rules::geo::messages::{
     SiteChanges, SourceState, pack, unpack,
 };
 use crate::rules::geo::watermarks::Watermarks;
+use crate::rules::uploads::LargeRow;
 use bytes::Bytes;
 use futures_util::future::{select_all, try_join_all};
 use skein_cohort::RequestError;
@@ -127,6 +128,11 @@ impl Cell {
             Question::Changes(wanted) => self.changes(now, wanted).await.map(LinkAnswer::Changes),
             Question::Rows { range, at, from, have } => {
                 self.page_of(&now.group, *range, time(at), from, have).await
+            }
+            Question::Part { table, key, upload, number } => {
+                now.group.position(*table, key).ok_or_else(malformed)?;
+                let row = LargeRow::new(*table, key.clone())?;
+                Ok(LinkAnswer::Part(self.stored_part(&row, *upload, *number).await?))
             }
             Question::Keys { at, rows } => {
                 self.copied_rows(&now.group, rows, time(at)).await.map(LinkAnswer::Keys)
@@ -281,10 +287,9 @@ impl Cell {
         key: &Bytes,
         at: TxClock,
     ) -> Result<Option<Copied>, RequestError> {
-        const SLICES: u32 = 1 << 31;
         let keys = KeyRange { start: key.clone(), end: Some([&key[..], &[0]].concat().into()) };
-        // The smallest slice that has the row, so that only its cohort is asked.
-        let slice = Slice::try_from((row_hash(table, key) % SLICES, SLICES)).unwrap_or(Slice::ALL);
+        // Only the row's cohort is asked.
+        let slice = Slice::around(row_hash(table, key));
         let mut scan =
             self.scan(ScanRequest { slice, ..copied_scan(table, keys, Some(at), false) }, soon()).await?;
         Ok(scan.next(1, CHUNK_BYTES).await?.pop().map(|row| Copied::of(self.home(), table, row)))

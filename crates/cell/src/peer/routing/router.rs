@@ -538,6 +538,7 @@ pub(crate) fn attempt(error: RequestError, host: HostId) -> Attempt<RowResponse>
         | RequestError::MemoryTable { .. }
         | RequestError::LargerThanTable { .. }
         | RequestError::TooLarge { .. }
+        | RequestError::Unclaimed { .. }
         | RequestError::StaleHandoff => Attempt::Final(error),
         // No request about rows gets these from a replica.
         RequestError::Members { .. }

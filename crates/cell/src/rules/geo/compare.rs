@@ -131,7 +131,7 @@ impl RowHashing {
             hasher.write([origin.time.0, origin.site.0, sizes].map(u64::to_le_bytes).as_flattened());
             hasher.write(key);
             if self.deep {
-                if let ContentType::Other(name) = &value.content_type {
+                if let ContentType::Other(name) | ContentType::Large(name) = &value.content_type {
                     hasher.write(name.as_bytes());
                 }
                 hasher.write(&[0xFF]);

@@ -4,7 +4,7 @@ use super::group::GeoGroup;
 use super::merge::StrayRecord;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use skein_model::{Conflict, ContentType, Origin, TableId, Value};
+use skein_model::{Conflict, Origin, TableId, Value};
 use std::collections::BTreeMap;
 
 /// Entries of a system table, by key.
@@ -136,15 +136,13 @@ impl GeoGroup {
 
     /// A stray write, for an operator.
     pub(crate) fn listed_stray(&self, StrayEntry { record, value, .. }: &StrayEntry) -> ListedStray {
-        let text = value.as_ref().and_then(|it| str::from_utf8(&it.bytes).ok());
-        let binary = value.as_ref().filter(|_| text.is_none());
+        let whole = value.as_ref().filter(|it| it.large_size().is_none());
+        let text = whole.and_then(|it| str::from_utf8(&it.bytes).ok());
+        let binary = whole.filter(|_| text.is_none());
         ListedStray {
             row: self.row_name(record.table, &record.key),
             written: self.listed_write(record.origin),
-            content_type: value.as_ref().map(|it| match &it.content_type {
-                ContentType::Json => "application/json".to_owned(),
-                ContentType::Other(name) => name.to_string(),
-            }),
+            content_type: value.as_ref().map(|it| it.content_type.name().to_owned()),
             value: text.map(str::to_owned),
             escaped_value: binary.map(|it| super::findings::escape(&it.bytes)),
         }

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use skein_model::large::{LargeManifest, UploadId};
 use skein_model::limits::{CONTENT_TYPE_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use skein_model::{CellId, ContentType, Lifetime, Origin, RowOp, SiteId, TableId, TxClock, Value, WriteOp};
 use skein_storage::rows::ScanRow;
@@ -98,6 +99,8 @@ pub(crate) enum Question {
     Receipts(Origin),
     /// The cohorts of the cell, and its lag.
     Routes,
+    /// A part of a row's large value.
+    Part { table: TableId, key: Bytes, upload: UploadId, number: u32 },
 }
 
 /// See [`Question::Changes`].
@@ -163,6 +166,8 @@ pub(crate) enum LinkAnswer {
     Receipts(Vec<Receipt>),
     /// To [`Question::Routes`].
     Routes(CellRoutes),
+    /// To [`Question::Part`].
+    Part(Bytes),
 }
 
 /// Writes of one site, in the order of their times.
@@ -216,9 +221,11 @@ impl Copied {
     pub(crate) fn into_op(self, fence: u64, latest: TxClock) -> Result<RowOp, String> {
         let Copied { table, key, origin, value, lifetime, withheld } = self;
         let fits = |value: &Value| {
-            let is_long =
-                matches!(&value.content_type, ContentType::Other(it) if CONTENT_TYPE_BYTES_MAX < it.len());
-            value.bytes.len() <= VALUE_BYTES_MAX && !is_long
+            let is_sound =
+                !matches!(value.content_type, ContentType::Large(_)) || LargeManifest::of(value).is_some();
+            is_sound
+                && value.bytes.len() <= VALUE_BYTES_MAX
+                && value.content_type.name().len() <= CONTENT_TYPE_BYTES_MAX
         };
         let is_dated = TxClock::ZERO < origin.time && origin.time <= latest;
         if withheld || !is_dated || KEY_BYTES_MAX < key.len() || !value.as_ref().is_none_or(fits) {

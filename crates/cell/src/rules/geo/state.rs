@@ -175,8 +175,10 @@ impl GeoState {
     }
 
     fn admit_marker(&self, marker: Marker) -> Admission {
-        let removes_rows =
-            !matches!(marker.event, TableEvent::Fenced | TableEvent::Triggered | TableEvent::Restored);
+        let removes_rows = !matches!(
+            marker.event,
+            TableEvent::Fenced | TableEvent::Triggered | TableEvent::Configured | TableEvent::Restored
+        );
         match self.of_table(Some(marker.table)).next().filter(|_| removes_rows) {
             None => Admission::Allowed,
             Some(group) => Admission::Refused(RequestError::InGroup {

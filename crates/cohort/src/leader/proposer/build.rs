@@ -304,6 +304,9 @@ impl Proposer {
             Verdict::Blocked => {
                 let _ = reply.send(Reply::Failed(RequestError::RowsLocked));
             }
+            Verdict::Unclaimed(terms) => {
+                let _ = reply.send(Reply::Failed(RequestError::Unclaimed { terms }));
+            }
             Verdict::LookAgain => {
                 let _ = reply.send(Reply::LookAgain);
             }

@@ -216,8 +216,11 @@ fn transaction_bytes(tx: &Transaction) -> usize {
         .map(|op| {
             let value = match &op.op {
                 WriteOp::Create(value) | WriteOp::Update(value) => {
-                    let name =
-                        if let ContentType::Other(name) = &value.content_type { name.len() } else { 0 };
+                    let name = if value.content_type == ContentType::Json {
+                        0
+                    } else {
+                        value.content_type.name().len()
+                    };
                     value.bytes.len() + name
                 }
                 WriteOp::Change(patch) => patch.len() + 32,

@@ -65,6 +65,7 @@ impl Sequencer {
         if observed.sequence < self.forgotten.max(self.table_event)
             || self.applied <= observed.sequence
             || has_changes(tx)
+            || !observed.indexed.is_empty()
         {
             return;
         }
@@ -131,7 +132,7 @@ impl Sequencer {
                 return Verdict::LookAfter { sequence: self.table_event };
             }
             // The transaction may commit a little later than this cohort prepares it.
-            plan = match self.plan(&mut issue, tx, observed) {
+            plan = match self.plan(&mut issue, tx, observed, false) {
                 Ok(plan) => plan,
                 Err(Stop::Look(verdict)) => return verdict,
                 Err(Stop::Refused { refusal, newest_entry }) => {

@@ -154,7 +154,7 @@ fn accepted(app: &str, run: RunId) -> http::Response<crate::http::body::Body> {
 fn gathered(view: &View<'_>, mut replies: Vec<Value>, headers: &RequestHeaders<'_>) -> Answer {
     let as_json = |reply: &Value| match &reply.content_type {
         ContentType::Json => reply.bytes.to_vec(),
-        ContentType::Other(name) => {
+        ContentType::Other(name) | ContentType::Large(name) => {
             let base64 = base64::engine::general_purpose::STANDARD.encode(&reply.bytes);
             serde_json::json!({ "base64": base64, "contentType": name }).to_string().into_bytes()
         }

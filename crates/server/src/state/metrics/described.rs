@@ -98,6 +98,7 @@ pub(crate) const METRICS: &[(MetricKind, &str, &str)] = &[
     (Counter, "skein_replicas_rebuilt_total", "Replicas that lacked data and were rebuilt from the others."),
     (Gauge, "skein_request_memory_bytes", "Bytes held by requests and answers under way."),
 (Counter, "skein_rows_evicted_total", "Rows removed from tables in memory to make room."),
+(Counter, "skein_parts_deleted_total", "Parts of large values deleted because no row referred to them."),
 (Counter, "skein_rows_expired_total", "Rows deleted because their values had expired."),
     (Gauge, "skein_rows_led", "Rows in the cohorts that this peer leads, estimated."),
     (Histogram, "skein_scan_cut_attempts", "Attempts to find one time for a scan over several cohorts."),

@@ -1,0 +1,184 @@
+//! Queries by index. `docs/internals/indexes.md` tells how indexes work.
+
+pub(super) mod build;
+mod claims;
+
+use crate::cell::{Cell, Scan, soon};
+use crate::rules::api::{ScanRequest, ScanWindow};
+use crate::rules::indexes::{IndexState, TableIndexes};
+use crate::rules::wire;
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, try_join_all};
+use skein_cohort::RequestError;
+use skein_model::index::{INDEX_STATES, Index, Term, split_key};
+use skein_model::{KeyRange, Order, Pick, TableId, TxClock};
+use skein_storage::rows::ScanRow;
+use std::collections::{BTreeMap, VecDeque};
+use tokio::time::Instant;
+
+/// How many rows a query reads at the same time, and about how many bytes.
+const READS_AT_ONCE: usize = 16;
+const READ_BYTES_AT_ONCE: usize = 64 << 10;
+/// The most rows and bytes of the index that it reads ahead.
+const KEYS_AT_ONCE: usize = 1024;
+const KEY_BYTES_AT_ONCE: usize = 64 << 10;
+
+/// The rows that a query by index returns.
+#[derive(Debug, Clone)]
+pub struct IndexQuery {
+    /// The table.
+    pub table: TableId,
+    /// Its index.
+    pub index: Index,
+    /// The keys of the index's rows; see [`Term::keys`].
+    pub keys: KeyRange,
+    /// Further terms that each row has to have.
+    pub also: Vec<Term>,
+    /// The order of the terms, and of the keys that share one.
+    pub order: Order,
+    /// The time; `None` for the present.
+    pub at: Option<TxClock>,
+}
+
+/// A running query. It returns a consistent snapshot, however long it takes.
+pub struct IndexScan {
+    cell: Cell,
+    query: IndexQuery,
+    scan: Scan,
+    /// The keys of the index rows whose rows are not read yet.
+    unread: VecDeque<Bytes>,
+    /// How many rows it reads at the same time. The number grows while they are small.
+    width: usize,
+}
+
+impl Cell {
+    /// Starts a query. The inner error is the state of an index that is not ready; `None` if its
+    /// build has not begun. Fails with [`RequestError::Gone`] for a time before it was ready.
+    pub fn query_index(
+        &self,
+        query: IndexQuery,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Result<IndexScan, Option<IndexState>>, RequestError>> {
+        Box::pin(async move {
+            loop {
+                let scan = self.search(query.clone(), deadline).await?;
+                let (_, mut then) = self.table_indexes(query.table, Some(scan.until()), deadline).await?;
+                if then.states.remove(&query.index) == Some(IndexState::Ready) {
+                    return Ok(Ok(scan));
+                }
+                let (time, mut now) = self.table_indexes(query.table, None, deadline).await?;
+                match now.states.remove(&query.index) {
+                    Some(IndexState::Ready) if query.at.is_some() => {
+                        return Err(RequestError::Gone { oldest: time.unwrap_or_default() });
+                    }
+                    Some(IndexState::Ready) if Instant::now() < deadline => {}
+                    state => return Ok(Err(state)),
+                }
+            }
+        })
+    }
+
+    /// Starts a query, even if the index is incomplete.
+    async fn search(&self, query: IndexQuery, deadline: Instant) -> Result<IndexScan, RequestError> {
+        let KeyRange { start, end } = query.keys.clone();
+        let window = ScanWindow { pick: Pick::Latest, since: TxClock::ZERO, until: query.at };
+        let request =
+            ScanRequest { window, order: query.order, ..ScanRequest::keys(query.index.rows, start, end) };
+        let scan = self.boxed_scan(request, deadline).await?;
+        Ok(IndexScan { cell: self.clone(), query, scan, unread: VecDeque::new(), width: 1 })
+    }
+
+    /// The present states of a table's indexes. One whose build has not begun is missing.
+    pub async fn index_states(
+        &self,
+        table: TableId,
+        deadline: Instant,
+    ) -> Result<BTreeMap<Index, IndexState>, RequestError> {
+        Ok(self.table_indexes(table, None, deadline).await?.1.states)
+    }
+
+    /// A table's row in [`INDEX_STATES`], and its version if it exists.
+    async fn table_indexes(
+        &self,
+        table: TableId,
+        at: Option<TxClock>,
+        deadline: Instant,
+    ) -> Result<(Option<TxClock>, TableIndexes), RequestError> {
+        let read = self.boxed_read(INDEX_STATES, TableIndexes::key(table), at, deadline).await?;
+        let Some(value) = read.value else { return Ok(Default::default()) };
+        Ok((Some(read.time), wire::from_value("state of indexes", &value)?))
+    }
+}
+
+impl IndexScan {
+    /// The time of its rows.
+    pub fn until(&self) -> TxClock {
+        self.scan.until()
+    }
+
+    /// The next rows, at most `rows_max` of them and about `bytes_max` bytes of values. Each comes
+    /// with the key of its index row. Empty only at the end.
+    pub async fn next(
+        &mut self,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<(Bytes, ScanRow)>, RequestError> {
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        while found.len() < rows_max && bytes <= bytes_max {
+            let wanted = rows_max - found.len();
+            if self.unread.is_empty() {
+                let rows =
+                    self.scan.next(wanted.clamp(READS_AT_ONCE, KEYS_AT_ONCE), KEY_BYTES_AT_ONCE).await?;
+                if rows.is_empty() {
+                    break;
+                }
+                self.unread.extend(rows.into_iter().map(|row| row.key));
+            }
+            let (cell, query, at) = (&self.cell, &self.query, self.until());
+            let keys = self.unread.iter().take(wanted.min(self.width));
+            let rows = try_join_all(keys.map(|key| cell.indexed_row(query, key, at))).await?;
+            let size =
+                |row: &ScanRow| row.key.len() + row.value.as_ref().map_or(0, |value| value.bytes.len());
+            let largest = rows.iter().flatten().map(size).fold(1, usize::max);
+            self.width = (READ_BYTES_AT_ONCE / largest).clamp(1, READS_AT_ONCE.min(2 * self.width));
+            // Rows beyond the limit are read again later.
+            for row in rows {
+                let Some(key) = self.unread.pop_front_if(|_| bytes <= bytes_max) else { break };
+                bytes += row.as_ref().map_or(0, size);
+                found.extend(row.map(|row| (key, row)));
+            }
+            // Local reads never wait.
+            tokio::task::coop::consume_budget().await;
+        }
+        Ok(found)
+    }
+
+    /// The number of all its rows.
+    pub async fn count(mut self) -> Result<u64, RequestError> {
+        let mut count = 0;
+        while let rows @ 1.. = self.next(KEYS_AT_ONCE, KEY_BYTES_AT_ONCE).await?.len() {
+            count += rows as u64;
+        }
+        Ok(count)
+    }
+}
+
+impl Cell {
+    /// The row that an index row names, if it has the term. It may have expired, and a build may
+    /// have added a term that the row had just lost.
+    async fn indexed_row(
+        &self,
+        query: &IndexQuery,
+        index_key: &Bytes,
+        at: TxClock,
+    ) -> Result<Option<ScanRow>, RequestError> {
+        let damaged = || RequestError::Damaged {
+            detail: format!("an index of table {} has a malformed key", query.table),
+        };
+        let (term, key) = split_key(index_key).ok_or_else(damaged)?;
+        let read = self.boxed_read(query.table, key.clone(), Some(at), soon()).await?;
+        let terms = query.index.terms(read.value.as_ref()).unwrap_or_default();
+        let has_all = query.also.iter().chain([&term]).all(|term| terms.binary_search(term).is_ok());
+        Ok(has_all.then_some(ScanRow { key, time: read.time, value: read.value, info: read.info }))
+    }
+}

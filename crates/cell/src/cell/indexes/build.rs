@@ -1,0 +1,316 @@
+//! Makes the cohorts follow the indexes and the compression in the schema, and builds new indexes.
+//!
+//! The leader of the first slice does this. Each step requires that the table's state is as it was
+//! read, so any other peer may take steps, too.
+
+use super::{IndexQuery, KEY_BYTES_AT_ONCE};
+use crate::cell::{Cell, soon};
+use crate::peer::state::PeerState;
+use crate::rules::alerts::AlertKind;
+use crate::rules::api::ScanRequest;
+use crate::rules::indexes::{IndexBuild, IndexState, TableIndexes};
+use crate::tasks::periodic::Periodic;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use skein_cohort::{Cohort, RequestError};
+use skein_model::index::{INDEX_STATES, Index, split_key};
+use skein_model::{
+    Expect, KeyRange, Marker, Order, RowOp, Slice, TableConfig, TableId, TxClock, WriteOp, row_hash,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Weak;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+/// The interval at which a peer looks at the schema and at what it leads.
+const PERIOD: Duration = Duration::from_millis(500);
+/// The pause after a round that left nothing to do. Another peer may have used an old schema.
+const REST: Duration = Duration::from_secs(30);
+/// The least pause before an index that waits for an operator is tried again.
+const STUCK_PAUSE: Duration = Duration::from_secs(2);
+/// A build stores its progress after this time.
+const TURN: Duration = Duration::from_secs(1);
+/// The size of one chunk of a build, and of one of its transactions.
+const ROWS_AT_ONCE: usize = 500;
+const BYTES_AT_ONCE: usize = 256 << 10;
+/// The most duplicate terms that are listed.
+const DUPLICATES_LISTED: usize = 10;
+
+/// What a round has left to do.
+#[derive(Default)]
+struct BuildRound {
+    has_work: bool,
+    /// Why indexes wait for an operator, by table and pointer.
+    stuck: BTreeMap<String, String>,
+}
+
+/// Runs until the peer stops.
+pub(crate) async fn run(peer: Weak<PeerState>, stopping: watch::Receiver<bool>) {
+    let mut rounds = Periodic::new(peer, PERIOD, stopping);
+    // The version of the schema, and until when there is nothing to do for it.
+    let mut rests: Option<(u64, Instant)> = None;
+    while let Some(peer) = rounds.next().await {
+        let cell = Cell { peer, user: None };
+        if !cell.builds_indexes() {
+            if rests.take().is_some() {
+                cell.peer.alerts.set(AlertKind::IndexStuck, BTreeMap::new());
+            }
+            continue;
+        }
+        while let (version, began) = (cell.schema_and_version().1, Instant::now())
+            && rests.is_none_or(|(seen, until)| seen != version || until <= began)
+            && cell.builds_indexes()
+        {
+            let pause = match rounds.unless_stopped(cell.advance_indexes()).await {
+                None => return,
+                Some(Ok(BuildRound { has_work, stuck })) => {
+                    let pause = if stuck.is_empty() { REST } else { STUCK_PAUSE.max(20 * began.elapsed()) };
+                    cell.peer.alerts.set(AlertKind::IndexStuck, stuck);
+                    if has_work { Duration::ZERO } else { pause }
+                }
+                Some(Err(error)) => {
+                    tracing::warn!(%error, "cannot build indexes; retrying");
+                    STUCK_PAUSE
+                }
+            };
+            rests = Some((version, Instant::now() + pause));
+        }
+    }
+}
+
+impl Cell {
+    /// Whether this peer leads the first slice, and there is or was anything to configure.
+    fn builds_indexes(&self) -> bool {
+        let routes = self.peer.routes.borrow().clone();
+        let cohort = routes.local(routes.part_for(0)).filter(|cohort| cohort.leader().borrow().leading);
+        let is_configured = |cohort: &Cohort| {
+            cohort.rows().table_states().values().any(|state| *state.config() != TableConfig::default())
+        };
+        cohort.is_some_and(|cohort| !routes.state.schema.configs().is_empty() || is_configured(cohort))
+    }
+
+    /// Puts the indexes of the newest schema in force, so that later writes maintain them and obey
+    /// unique ones. Goes on to build them until `build_until`, which is enough for small tables.
+    pub fn settle_indexes(&self, build_until: Instant) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move {
+            for table in self.tables_to_configure().await? {
+                while self.configure(table).await?.is_none() {}
+            }
+            // The leader of the first slice does the rest.
+            let _ = timeout_at(build_until, self.build_indexes()).await;
+            Ok(())
+        })
+    }
+
+    /// Returns when each index is ready, or waits for an operator.
+    pub(crate) async fn build_indexes(&self) -> Result<(), RequestError> {
+        while self.advance_indexes().await?.has_work {}
+        Ok(())
+    }
+
+    /// The tables that have a configuration, or shall get one.
+    async fn tables_to_configure(&self) -> Result<BTreeSet<TableId>, RequestError> {
+        let rows = self
+            .boxed_scan(ScanRequest::keys(INDEX_STATES, Bytes::new(), None), soon())
+            .await?
+            .collect()
+            .await?;
+        let known = rows.iter().filter_map(|row| Some(TableId(u64::from_be_bytes(*row.key.first_chunk()?))));
+        Ok(known.chain(self.schema().configs().keys().copied()).collect())
+    }
+
+    /// Gives the cohorts the configuration that the schema has for a table. Returns the table's
+    /// state with its version; `None` if another peer has changed it meanwhile.
+    async fn configure(
+        &self,
+        table: TableId,
+    ) -> Result<Option<(Option<TxClock>, TableIndexes)>, RequestError> {
+        let (version, mut indexes) = self.table_indexes(table, None, soon()).await?;
+        // Read afterwards, the schema is at least as new as the one that the state follows.
+        self.refresh(soon()).await?;
+        let wanted = self.schema().configs().get(&table).cloned().unwrap_or_default();
+        if indexes.config() == wanted {
+            return Ok(Some((version, indexes)));
+        }
+        let slices = self.slices(soon()).await?;
+        let purged = indexes.follow(&wanted, Slice::new(0, slices.len() as i64).unwrap_or(Slice::ALL));
+        let stored =
+            self.store_indexes(table, version, &indexes, indexes.markers(table, &purged, &slices)).await?;
+        Ok(stored.map(|version| (Some(version), indexes)))
+    }
+
+    async fn store_indexes(
+        &self,
+        table: TableId,
+        version: Option<TxClock>,
+        indexes: &TableIndexes,
+        mut markers: Vec<RowOp>,
+    ) -> Result<Option<TxClock>, RequestError> {
+        markers.insert(0, RowOp { expect: vec![Expect::unchanged(version)], ..indexes.op(table) });
+        self.write_own(markers, soon()).await
+    }
+
+    /// Takes each index that is not ready one step further.
+    fn advance_indexes(&self) -> BoxFuture<'_, Result<BuildRound, RequestError>> {
+        Box::pin(async move {
+            let mut round = BuildRound::default();
+            for table in self.tables_to_configure().await? {
+                match self.advance_table(table, &mut round).await {
+                    // A drop that was interrupted leaves the name in the schema.
+                    Ok(()) | Err(RequestError::TableDropped { .. }) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            Ok(round)
+        })
+    }
+
+    async fn advance_table(&self, table: TableId, round: &mut BuildRound) -> Result<(), RequestError> {
+        let Some((mut version, mut indexes)) = self.configure(table).await? else {
+            round.has_work = true;
+            return Ok(());
+        };
+        for (index, before) in indexes.states.clone() {
+            let mut markers = Vec::new();
+            let state = match before.clone() {
+                IndexState::Ready => continue,
+                IndexState::Checking(_) => match self.find_duplicates(table, &index).await? {
+                    none if none.is_empty() => IndexState::Ready,
+                    duplicates => IndexState::Checking(duplicates),
+                },
+                IndexState::Building(build) => match self.build_for_a_turn(table, &index, build).await? {
+                    Some(build) => IndexState::Building(build),
+                    None => {
+                        // The markers give the step a time after all rows of the build. They also
+                        // end the claims that have searched the incomplete index.
+                        markers = indexes.markers(table, &[], &self.slices(soon()).await?);
+                        if index.is_unique { IndexState::Checking(Vec::new()) } else { IndexState::Ready }
+                    }
+                },
+            };
+            if state.is_stuck() {
+                let name = self.schema().name_of(table).unwrap_or_default().to_owned();
+                let detail = format!(
+                    "the index on {} of table {name} {}; see skein table list",
+                    index.pointer,
+                    state.describe(false)
+                );
+                round.stuck.insert(format!("{name}{}", index.pointer), detail);
+            }
+            round.has_work |= !state.is_stuck() && state != IndexState::Ready;
+            if state != before {
+                indexes.states.insert(index, state);
+                version = self.store_indexes(table, version, &indexes, markers).await?;
+                if version.is_none() {
+                    round.has_work = true;
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the terms of the next rows. `None` at the end of the table.
+    ///
+    /// It has no conditions: a write that removes a term meanwhile leaves a needless index row,
+    /// which queries pass over.
+    async fn build_for_a_turn(
+        &self,
+        table: TableId,
+        index: &Index,
+        mut build: IndexBuild,
+    ) -> Result<Option<IndexBuild>, RequestError> {
+        if build.rows.is_none() {
+            let all = ScanRequest::keys(table, Bytes::new(), None);
+            build.rows = Some(self.boxed_scan(all, soon()).await?.count().await?);
+        }
+        let turn_ends = Instant::now() + TURN;
+        loop {
+            let request = ScanRequest {
+                slice: build.slice,
+                keys_only: false,
+                ..ScanRequest::keys(table, build.next.clone(), None)
+            };
+            let mut scan = self.boxed_scan(request, soon()).await?;
+            build.stuck_at = None;
+            while let rows @ [_, ..] = &scan.next(ROWS_AT_ONCE, BYTES_AT_ONCE).await?[..] {
+                let (mut keys, mut bytes) = (Vec::new(), 0);
+                for row in rows {
+                    let Some(terms) = index.terms(row.value.as_ref()) else {
+                        build.stuck_at = Some(row.key.clone());
+                        break;
+                    };
+                    let hash = row_hash(table, &row.key);
+                    for key in terms.iter().map(|term| index.key(term, &row.key, hash)) {
+                        bytes += key.len();
+                        keys.push(key);
+                        if BYTES_AT_ONCE <= bytes {
+                            self.add_index_rows(index, std::mem::take(&mut keys), std::mem::take(&mut bytes))
+                                .await?;
+                        }
+                    }
+                    (build.next, build.rows_done) =
+                        ([&row.key[..], &[0]].concat().into(), build.rows_done + 1);
+                }
+                self.add_index_rows(index, keys, bytes).await?;
+                if build.stuck_at.is_some() || turn_ends <= Instant::now() {
+                    return Ok(Some(build));
+                }
+            }
+            let Ok(slice) = Slice::try_from((build.slice.slice() + 1, build.slice.nslices())) else {
+                return Ok(None);
+            };
+            (build.slice, build.next) = (slice, Bytes::new());
+        }
+    }
+
+    async fn add_index_rows(
+        &self,
+        index: &Index,
+        keys: Vec<Bytes>,
+        bytes: usize,
+    ) -> Result<(), RequestError> {
+        let ops: Vec<_> = keys
+            .into_iter()
+            .map(|key| RowOp::new(index.rows, key, WriteOp::Update(Marker::value())))
+            .collect();
+        let rows = ops.len();
+        if rows != 0 && self.write_own(ops, soon()).await?.is_none() {
+            return Err(RequestError::Unreachable { detail: "not all cohorts took part in time".into() });
+        }
+        self.give_way(bytes, rows).await;
+        Ok(())
+    }
+
+    /// Pairs of keys whose rows share a term, for the first such terms.
+    async fn find_duplicates(&self, table: TableId, index: &Index) -> Result<Vec<Vec<Bytes>>, RequestError> {
+        let query = |keys, at| IndexQuery {
+            table,
+            index: index.clone(),
+            keys,
+            also: Vec::new(),
+            order: Order::Ascending,
+            at,
+        };
+        let mut all = self.search(query(KeyRange::ALL, None), soon()).await?.scan;
+        // The last term, and the number of its index rows so far.
+        let (mut duplicates, mut last) = (Vec::new(), (None, 0));
+        while let rows @ [_, ..] = &all.next(usize::MAX, KEY_BYTES_AT_ONCE).await?[..] {
+            for (term, _) in rows.iter().filter_map(|row| split_key(&row.key)) {
+                last = (Some(term.clone()), if last.0.as_ref() == Some(&term) { last.1 + 1 } else { 1 });
+                if last.1 == 2 {
+                    let mut scan = self.search(query(term.keys(), Some(all.until())), soon()).await?;
+                    let keys: Vec<_> =
+                        scan.next(2, usize::MAX).await?.into_iter().map(|(_, row)| row.key).collect();
+                    duplicates.extend((keys.len() == 2).then_some(keys));
+                    if duplicates.len() == DUPLICATES_LISTED {
+                        return Ok(duplicates);
+                    }
+                }
+            }
+            self.give_way(KEY_BYTES_AT_ONCE, 0).await;
+        }
+        Ok(duplicates)
+    }
+}

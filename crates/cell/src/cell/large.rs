@@ -1,0 +1,361 @@
+//! Writes and reads the parts of large values. See `docs/internals/large-values.md`.
+//!
+//! A manifest may be written only together with a condition on the version of a row that has the
+//! same parts, or with the [closing](Upload::closing) of the uploads that have them.
+
+pub(super) mod sweep;
+
+use crate::cell::{Cell, Scan, soon};
+use crate::rules::api::{ScanRequest, ScanWindow};
+use crate::rules::uploads::{LargeRow, UploadRecord};
+use crate::rules::wire;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, stream};
+use skein_backup::source::SavedPart;
+use skein_cohort::RequestError;
+use skein_model::large::{Extent, LargeManifest, PART_BYTES, UploadId};
+use skein_model::{ContentType, Expect, KeyRange, Lifetime, Pick, RowOp, TableId, TxClock, Value, WriteOp};
+use std::collections::VecDeque;
+use tokio::time::Instant;
+
+/// How long an upload that can be resumed stays after its last part.
+const RESUMABLE_SECONDS: u32 = 86_400;
+/// The same for other uploads, in case their peer cannot cancel them.
+const PLAIN_SECONDS: u32 = 600;
+/// How many parts are fetched at the same time for a copy.
+pub(super) const FETCHED_AT_ONCE: usize = 4;
+
+/// An upload of parts for one row. Each change requires that no other handle has changed it.
+pub struct Upload {
+    cell: Cell,
+    row: LargeRow,
+    id: UploadId,
+    record: UploadRecord,
+    /// The version of the record; `None` if there is none.
+    version: Option<TxClock>,
+    /// Whether the parts stay for a day when this handle is dropped.
+    is_resumable: bool,
+}
+
+/// Why an upload has not changed.
+#[derive(Debug, thiserror::Error)]
+pub enum UploadError {
+    /// Its parts are no longer as this handle knows them.
+    #[error("the upload has expired, or another request has continued or cancelled it")]
+    Overtaken,
+    /// A request to its cohort has failed.
+    #[error(transparent)]
+    Rows(#[from] RequestError),
+}
+
+impl Cell {
+    /// Begins an upload. It writes nothing yet.
+    pub fn begin_upload(
+        &self,
+        table: TableId,
+        key: Bytes,
+        is_resumable: bool,
+    ) -> Result<Upload, RequestError> {
+        let id = u128::from(self.peer.wall()) << 64 | u128::from(self.random_u64());
+        let (record, row) = (UploadRecord::new(key.clone()), LargeRow::new(table, key)?);
+        Ok(Upload { cell: self.clone(), row, id, record, version: None, is_resumable })
+    }
+
+    /// The session with this name, and its upload while that is open.
+    /// `upload_of` finds the upload's ID in it.
+    pub async fn resume_upload(
+        &self,
+        (table, key): (TableId, Bytes),
+        name: &[u8],
+        upload_of: fn(&Value) -> Option<UploadId>,
+        deadline: Instant,
+    ) -> Result<Option<(Value, Option<Upload>)>, RequestError> {
+        let row = LargeRow::new(table, key)?;
+        loop {
+            let session = self.boxed_read(row.parts, row.session_key(name), None, deadline).await?;
+            let Some(value) = session.value else { return Ok(None) };
+            let Some(id) = upload_of(&value) else { return Ok(Some((value, None))) };
+            let upload = self.find_upload(row.clone(), id).await?;
+            // Both change together while the upload is open.
+            if upload.record.open_seconds == 0 {
+                let again = self.boxed_read(row.parts, row.session_key(name), None, deadline).await?;
+                if again.time == session.time {
+                    return Ok(Some((value, None)));
+                }
+            } else if upload.version == Some(session.time) {
+                return Ok(Some((value, Some(upload))));
+            }
+            if deadline <= Instant::now() {
+                return Err(RequestError::overloaded(
+                    "another request keeps continuing the upload".to_owned(),
+                ));
+            }
+        }
+    }
+
+    /// A handle on an upload, which may have no parts in this cell.
+    async fn find_upload(&self, row: LargeRow, id: UploadId) -> Result<Upload, RequestError> {
+        let read = self.boxed_read(row.parts, row.record_key(id), None, soon()).await?;
+        let record =
+            read.value.as_ref().map(|value| wire::from_value::<UploadRecord>("upload", value)).transpose()?;
+        if record.as_ref().is_some_and(|record| record.key != row.key) {
+            return Err(RequestError::Damaged { detail: format!("upload {id:x} belongs to another row") });
+        }
+        let (version, record) =
+            (record.as_ref().map(|_| read.time), record.unwrap_or(UploadRecord::new(row.key.clone())));
+        Ok(Upload { cell: self.clone(), row, id, record, version, is_resumable: true })
+    }
+
+    /// Reads the bytes of a manifest, which the row had at a time.
+    pub fn download(
+        &self,
+        table: TableId,
+        key: Bytes,
+        manifest: LargeManifest,
+        at: TxClock,
+    ) -> Result<Download, RequestError> {
+        Ok(Download {
+            cell: self.clone(),
+            row: LargeRow::new(table, key)?,
+            at,
+            extents: manifest.0.into(),
+            scan: None,
+        })
+    }
+
+    /// A part of a row's value, also if it is deleted and the history still has it.
+    pub(crate) async fn stored_part(
+        &self,
+        row: &LargeRow,
+        upload: UploadId,
+        number: u32,
+    ) -> Result<Bytes, RequestError> {
+        let key = row.part_key(upload, number);
+        let mut read = self.boxed_read(row.parts, key.clone(), None, soon()).await?;
+        if read.value.is_none() && read.time != TxClock::ZERO {
+            read = self.boxed_read(row.parts, key, Some(read.time.prev()), soon()).await?;
+        }
+        read.value.map(|value| value.bytes).ok_or(RequestError::Gone { oldest: read.read_time })
+    }
+
+    /// Makes sure that the large values that some operations write have their parts, and adds the
+    /// operations that keep them. Fails with [`RequestError::Gone`] if a part is missing even from
+    /// the history.
+    pub fn recover_parts<'a>(&'a self, ops: &'a mut Vec<RowOp>) -> BoxFuture<'a, Result<(), UploadError>> {
+        Box::pin(self.gather_parts(ops, move |row, upload, number| {
+            Box::pin(async move { Ok(self.stored_part(&row, upload, number).await?) })
+        }))
+    }
+
+    /// Like [`Cell::recover_parts`], with another source of the missing parts. What it has written
+    /// stays for a day, so a repetition continues.
+    pub(crate) async fn gather_parts<'a, E: From<UploadError> + From<RequestError>>(
+        &self,
+        ops: &mut Vec<RowOp>,
+        fetch: impl Fn(LargeRow, UploadId, u32) -> BoxFuture<'a, Result<Bytes, E>>,
+    ) -> Result<(), E> {
+        let mut added = Vec::new();
+        for op in ops.iter().filter(|op| !op.table.is_reserved()) {
+            let WriteOp::Update(value) = &op.op else { continue };
+            let Some(manifest) = LargeManifest::of(value) else { continue };
+            let row = LargeRow::new(op.table, op.key.clone())?;
+            for (id, numbers) in manifest.parts() {
+                let mut upload = self.find_upload(row.clone(), id).await?;
+                let missing: Vec<u32> =
+                    numbers.into_iter().filter(|number| !upload.record.has(*number)).collect();
+                let fetches: Vec<_> = missing.iter().map(|number| fetch(row.clone(), id, *number)).collect();
+                let mut parts = stream::iter(fetches).buffered(FETCHED_AT_ONCE);
+                for number in missing {
+                    let Some(part) = parts.next().await else { break };
+                    upload.put(Some((number, part?)), None).await?;
+                }
+                added.push(upload.closing());
+            }
+        }
+        ops.append(&mut added);
+        Ok(())
+    }
+
+    /// Stores a part from a backup, unless the cell has it. [`Cell::recover_parts`] finds it for a
+    /// day.
+    pub async fn restore_part(&self, table: TableId, part: SavedPart) -> Result<(), UploadError> {
+        let SavedPart { key, upload, number, bytes } = part;
+        let mut upload = self.find_upload(LargeRow::new(table, key)?, upload).await?;
+        if upload.record.has(number) { Ok(()) } else { upload.put(Some((number, bytes)), None).await }
+    }
+
+    /// Keeps the parts of a row's present value for so many seconds, whatever becomes of the row.
+    pub(crate) async fn keep_parts(
+        &self,
+        table: TableId,
+        key: &Bytes,
+        value: &Value,
+        seconds: u32,
+    ) -> Result<(), UploadError> {
+        for id in LargeManifest::of(value).unwrap_or_default().parts().into_keys() {
+            let mut upload = self.find_upload(LargeRow::new(table, key.clone())?, id).await?;
+            let record = UploadRecord { open_seconds: seconds, ..upload.record.clone() };
+            upload.commit(record, Vec::new()).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Upload {
+    /// Its ID.
+    pub fn id(&self) -> UploadId {
+        self.id
+    }
+
+    /// Writes a part with its number, replacing an earlier one. Also writes the value of a session
+    /// with its name. Then pauses for as long as other writers need it.
+    pub fn put(
+        &mut self,
+        part: Option<(u32, Bytes)>,
+        session: Option<(&[u8], Value)>,
+    ) -> BoxFuture<'_, Result<(), UploadError>> {
+        let open_seconds = if self.is_resumable { RESUMABLE_SECONDS } else { PLAIN_SECONDS };
+        let mut record = UploadRecord { open_seconds, ..self.record.clone() };
+        let mut ops = Vec::from_iter(session.map(|(name, value)| self.session(name, Some(value))));
+        let size = part.as_ref().map_or(0, |(_, bytes)| bytes.len());
+        if let Some((number, bytes)) = part {
+            record.set(number, true);
+            let value = Value { content_type: ContentType::binary(), bytes };
+            ops.push(RowOp::new(self.row.parts, self.row.part_key(self.id, number), WriteOp::Update(value)));
+        }
+        Box::pin(async move {
+            self.commit(record, ops).await?;
+            self.cell.give_way(size, 0).await;
+            Ok(())
+        })
+    }
+
+    /// Reads one of its parts.
+    pub async fn part(&self, number: u32) -> Result<Bytes, RequestError> {
+        self.cell.stored_part(&self.row, self.id, number).await
+    }
+
+    /// The operation that ends it, for the transaction that writes the row. Afterwards only the
+    /// parts stay that the row refers to.
+    pub fn closing(&self) -> RowOp {
+        match self.record.open_seconds {
+            0 if self.version.is_some() => self.guarded(WriteOp::Hold),
+            _ => self.record_op(&UploadRecord { open_seconds: 0, ..self.record.clone() }),
+        }
+    }
+
+    /// The operation that writes or deletes the session with this name.
+    pub fn session(&self, name: &[u8], value: Option<Value>) -> RowOp {
+        let op = RowOp::new(
+            self.row.parts,
+            self.row.session_key(name),
+            value.map_or(WriteOp::Delete, WriteOp::Update),
+        );
+        RowOp { lifetime: Some(Lifetime { seconds: RESUMABLE_SECONDS, idle: false }), ..op }
+    }
+
+    /// Ends it without a value, and deletes the session with this name.
+    pub async fn cancel(mut self, session: &[u8]) -> Result<(), UploadError> {
+        let ops = vec![self.session(session, None)];
+        self.commit(UploadRecord { open_seconds: 0, ..self.record.clone() }, ops).await
+    }
+
+    fn guarded(&self, op: WriteOp) -> RowOp {
+        RowOp {
+            expect: vec![Expect::unchanged(self.version)],
+            ..RowOp::new(self.row.parts, self.row.record_key(self.id), op)
+        }
+    }
+
+    fn record_op(&self, record: &UploadRecord) -> RowOp {
+        let is_over = record.open_seconds == 0 && record.parts().next().is_none();
+        self.guarded(if is_over { WriteOp::Delete } else { WriteOp::Update(wire::to_value(record)) })
+    }
+
+    /// Replaces the record, together with other operations. Holds the row unless they do.
+    async fn commit(&mut self, record: UploadRecord, mut ops: Vec<RowOp>) -> Result<(), UploadError> {
+        ops.insert(0, self.record_op(&record));
+        if ops.iter().all(|op| op.table != self.row.table) {
+            ops.push(self.row.hold());
+        }
+        self.version = Some(self.cell.write_own(ops, soon()).await?.ok_or(UploadError::Overtaken)?);
+        self.record = record;
+        Ok(())
+    }
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        let Some(runtime) = tokio::runtime::Handle::try_current().ok().filter(|_| !self.is_resumable) else {
+            return;
+        };
+        let (cell, row, id) = (self.cell.clone(), self.row.clone(), self.id);
+        // If this fails, the upload expires.
+        let close: BoxFuture<'static, Result<(), UploadError>> = Box::pin(async move {
+            let mut upload = cell.find_upload(row, id).await?;
+            if upload.record.open_seconds != 0 {
+                upload.commit(UploadRecord { open_seconds: 0, ..upload.record.clone() }, Vec::new()).await?;
+            }
+            Ok(())
+        });
+        runtime.spawn(close);
+    }
+}
+
+/// Reads a large value part by part. Like a scan, it keeps the history that it needs.
+pub struct Download {
+    cell: Cell,
+    row: LargeRow,
+    at: TxClock,
+    /// The bytes that are not read yet.
+    extents: VecDeque<Extent>,
+    /// The scan of the parts of the first extent.
+    scan: Option<Scan>,
+}
+
+impl Download {
+    /// The next bytes, at most [`PART_BYTES`]; `None` at the end.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, RequestError> {
+        let (row, at) = (&self.row, self.at);
+        let Some(extent) = self.extents.front_mut() else { return Ok(None) };
+        let (upload, parts) = (extent.upload, extent.parts());
+        let scan = match &mut self.scan {
+            Some(scan) => scan,
+            none => {
+                let KeyRange { start, end } = row.part_keys(extent);
+                let keys = ScanRequest::keys(row.parts, start, end);
+                let window = ScanWindow { pick: Pick::Latest, since: TxClock::ZERO, until: Some(at) };
+                let request = ScanRequest { window, slice: row.slice(), keys_only: false, ..keys };
+                none.insert(self.cell.boxed_scan(request, soon()).await?)
+            }
+        };
+        let part =
+            scan.next(1, PART_BYTES).await?.pop().filter(|it| it.key == row.part_key(upload, parts.start));
+        let start = extent.bytes.start as usize % PART_BYTES;
+        let end = PART_BYTES.min(start + extent.size() as usize);
+        let Some(part) = part.and_then(|part| part.value).filter(|value| end <= value.bytes.len()) else {
+            let detail = format!(
+                "part {} of upload {upload:x} in table {} is missing at {at}",
+                parts.start, row.table
+            );
+            return Err(RequestError::Damaged { detail });
+        };
+        extent.bytes.start += (end - start) as u64;
+        if extent.bytes.is_empty() {
+            self.extents.pop_front();
+            self.scan = None;
+        }
+        Ok(Some(part.bytes.slice(start..end)))
+    }
+}
+
+/// The hidden table with the parts of an extent of a row's value, and their keys there.
+pub fn keys_of_parts(
+    table: TableId,
+    key: Bytes,
+    extent: &Extent,
+) -> Result<(TableId, KeyRange), RequestError> {
+    let row = LargeRow::new(table, key)?;
+    Ok((row.parts, row.part_keys(extent)))
+}

@@ -1,0 +1,120 @@
+//! Deletes the parts that their row no longer refers to, in the slices that this peer leads.
+//!
+//! The deletion is an ordinary write after the row's change. So a read of an older version finds
+//! its parts in the history, and retention frees both at about the same time.
+
+use super::{Upload, UploadError};
+use crate::cell::{Cell, soon};
+use crate::peer::state::PeerState;
+use crate::rules::api::ScanRequest;
+use crate::rules::uploads::{LargeRow, UploadRecord, record_keys, upload_of};
+use crate::rules::wire;
+use crate::tasks::periodic::Periodic;
+use skein_cohort::RequestError;
+use skein_model::large::{LargeManifest, PART_BYTES, UploadId};
+use skein_model::planted::{self, Bug};
+use skein_model::{Expect, KeyRange, Lifetime, RowOp, Slice, TableId, WriteOp};
+use std::collections::BTreeSet;
+use std::sync::Weak;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// The least pause between two rounds.
+const PERIOD: Duration = Duration::from_secs(2);
+/// Each record that a round has found makes the pause longer by this.
+const PAUSE_PER_RECORD: Duration = Duration::from_millis(2);
+/// The most parts that one transaction deletes. The store copies each one into the history.
+const PARTS_AT_ONCE: usize = 2;
+
+/// Runs until the peer stops.
+pub(crate) async fn run(peer: Weak<PeerState>, stopping: watch::Receiver<bool>) {
+    let (mut rounds, mut next) = (Periodic::new(peer, PERIOD, stopping), Instant::now());
+    while let Some(peer) = rounds.next().await {
+        let (cell, mut records) = (Cell { peer, user: None }, 0);
+        if Instant::now() < next {
+            continue;
+        }
+        let tables: BTreeSet<_> =
+            cell.replicas().iter().flat_map(|(_, cohort)| cohort.rows().parts_tables()).collect();
+        for parts in tables {
+            for led in cell.led_slices() {
+                match rounds.unless_stopped(Box::pin(cell.sweep(parts, led.slice, &mut records))).await {
+                    None => return,
+                    // The parts of a dropped table stay as they are.
+                    Some(Ok(()) | Err(RequestError::TableDropped { .. })) => {}
+                    Some(Err(error)) => tracing::debug!(%error, "cannot delete unused parts; retrying"),
+                }
+            }
+        }
+        next = Instant::now() + PAUSE_PER_RECORD * records;
+    }
+}
+
+impl Cell {
+    /// Adds the number of records that it finds to `records`.
+    async fn sweep(&self, parts: TableId, slice: Slice, records: &mut u32) -> Result<(), RequestError> {
+        let (Some(table), KeyRange { start, end }) = (parts.owner_of_parts(), record_keys()) else {
+            return Ok(());
+        };
+        let request = ScanRequest { slice, keys_only: false, ..ScanRequest::keys(parts, start, end) };
+        // This peer's replica answers without a new entry in the log, and each deletion checks.
+        let mut scan = self.scan_recent(request, PERIOD, soon()).await?;
+        while let rows @ [_, ..] = &scan.next(256, 64 << 10).await?[..] {
+            *records += rows.len() as u32;
+            for stored in rows {
+                let (Some(id), Some(value)) = (upload_of(&stored.key), &stored.value) else { continue };
+                let record: UploadRecord = wire::from_value("upload", value)?;
+                let ends = Lifetime { seconds: record.open_seconds, idle: false }.end(stored.time);
+                if record.open_seconds == 0 || ends <= self.wall() {
+                    let row = LargeRow::new(table, record.key.clone())?;
+                    let upload = Upload {
+                        cell: self.clone(),
+                        row,
+                        id,
+                        record,
+                        version: Some(stored.time),
+                        is_resumable: true,
+                    };
+                    match self.delete_unused(upload).await {
+                        Ok(()) | Err(UploadError::Overtaken) => {}
+                        Err(UploadError::Rows(error)) => return Err(error),
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn delete_unused(&self, mut upload: Upload) -> Result<(), UploadError> {
+        let row = upload.row.clone();
+        let read = self.boxed_read(row.table, row.key.clone(), None, soon()).await?;
+        let used = used_parts(read.value.as_ref().and_then(LargeManifest::of), upload.id);
+        let unused: Vec<u32> = upload.record.parts().filter(|number| !used.contains(number)).collect();
+        if unused.is_empty() && !used.is_empty() {
+            return Ok(());
+        }
+        let unchanged =
+            RowOp { expect: vec![Expect::unchanged(read.value.map(|_| read.time))], ..row.hold() };
+        // An upload that has expired without any part still has a record.
+        for numbers in unused.chunks(PARTS_AT_ONCE).chain(unused.is_empty().then_some(&[][..])) {
+            let mut record = upload.record.clone();
+            record.open_seconds = 0;
+            numbers.iter().for_each(|number| record.set(*number, false));
+            let delete =
+                |number: &u32| RowOp::new(row.parts, row.part_key(upload.id, *number), WriteOp::Delete);
+            upload.commit(record, numbers.iter().map(delete).chain([unchanged.clone()]).collect()).await?;
+            metrics::counter!("skein_parts_deleted_total").increment(numbers.len() as u64);
+            self.give_way(numbers.len() * PART_BYTES, 0).await;
+        }
+        Ok(())
+    }
+}
+
+fn used_parts(manifest: Option<LargeManifest>, upload: UploadId) -> BTreeSet<u32> {
+    let mut manifest = manifest.unwrap_or_default();
+    if planted::is(Bug::LostPart) {
+        manifest.0.truncate(1);
+    }
+    manifest.parts().remove(&upload).unwrap_or_default()
+}

@@ -1,0 +1,147 @@
+//! The rows in the hidden table of parts. Each has the hash of the row that it belongs to.
+//!
+//! ```text
+//! record   | 00 | upload u128 be | placement |                 -> UploadRecord
+//! session  | 01 | digest of its name | placement |             -> what the server keeps to resume it
+//! part     | 02 | upload u128 be | number u32 be | placement | -> its bytes
+//! ```
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use skein_cohort::RequestError;
+use skein_model::anchor::place;
+use skein_model::large::{Extent, TABLE_IDS_END, UploadId};
+use skein_model::{KeyRange, RowOp, Slice, TableId, WriteOp, row_hash};
+use std::ops::Range;
+use xxhash_rust::xxh3::xxh3_128;
+
+const RECORD: u8 = 0;
+const SESSION: u8 = 1;
+const PART: u8 = 2;
+
+/// A row that has a large value, or is going to get one.
+#[derive(Debug, Clone)]
+pub(crate) struct LargeRow {
+    pub(crate) table: TableId,
+    pub(crate) key: Bytes,
+    /// The hidden table of parts.
+    pub(crate) parts: TableId,
+    hash: u32,
+}
+
+impl LargeRow {
+    pub(crate) fn new(table: TableId, key: Bytes) -> Result<LargeRow, RequestError> {
+        let parts = table.parts().ok_or_else(|| RequestError::TooLarge {
+            detail: format!(
+                "only tables with an ID below 0x{TABLE_IDS_END:X} have large values, and this one has {table}"
+            ),
+        })?;
+        Ok(LargeRow { hash: row_hash(table, &key), table, key, parts })
+    }
+
+    /// The smallest slice that has the row, so that a scan asks only its cohort.
+    pub(crate) fn slice(&self) -> Slice {
+        Slice::around(self.hash)
+    }
+
+    fn hidden_key(&self, kind: u8, id: u128, rest: &[u8]) -> Bytes {
+        place(self.parts, [&[kind], &id.to_be_bytes()[..], rest].concat(), self.hash)
+    }
+
+    pub(crate) fn record_key(&self, upload: UploadId) -> Bytes {
+        self.hidden_key(RECORD, upload, &[])
+    }
+
+    pub(crate) fn session_key(&self, name: &[u8]) -> Bytes {
+        let named = [&(self.key.len() as u64).to_be_bytes()[..], &self.key, name].concat();
+        self.hidden_key(SESSION, xxh3_128(&named), &[])
+    }
+
+    pub(crate) fn part_key(&self, upload: UploadId, number: u32) -> Bytes {
+        self.hidden_key(PART, upload, &number.to_be_bytes())
+    }
+
+    /// The keys of the parts of an extent.
+    pub(crate) fn part_keys(&self, extent: &Extent) -> KeyRange {
+        let Range { start, end } = extent.parts();
+        KeyRange { start: self.part_key(extent.upload, start), end: Some(self.part_key(extent.upload, end)) }
+    }
+
+    /// Holds the row. That also orders a transaction with the events of the row's table.
+    pub(crate) fn hold(&self) -> RowOp {
+        RowOp::new(self.table, self.key.clone(), WriteOp::Hold)
+    }
+}
+
+/// The keys of all records.
+pub(crate) fn record_keys() -> KeyRange {
+    KeyRange::of_prefix(&[RECORD])
+}
+
+/// The upload that the key of a record names.
+pub(crate) fn upload_of(record_key: &[u8]) -> Option<UploadId> {
+    Some(u128::from_be_bytes(*record_key.strip_prefix(&[RECORD])?.first_chunk()?))
+}
+
+/// Says which parts of an upload exist. It changes in one transaction with them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UploadRecord {
+    /// The key of the row.
+    pub(crate) key: Bytes,
+    /// The numbers of the parts, as ascending ranges with gaps between them.
+    pub(crate) parts: Vec<Range<u32>>,
+    /// For so many seconds after this version, the parts stay even if the row does not refer to
+    /// them.
+    pub(crate) open_seconds: u32,
+}
+
+impl UploadRecord {
+    pub(crate) fn new(key: Bytes) -> UploadRecord {
+        UploadRecord { key, ..UploadRecord::default() }
+    }
+
+    pub(crate) fn parts(&self) -> impl Iterator<Item = u32> {
+        self.parts.iter().cloned().flatten()
+    }
+
+    pub(crate) fn has(&self, number: u32) -> bool {
+        self.parts
+            .get(self.parts.partition_point(|range| range.end <= number))
+            .is_some_and(|it| it.contains(&number))
+    }
+
+    /// Adds a part, or removes it.
+    pub(crate) fn set(&mut self, number: u32, exists: bool) {
+        let sides = |it: Range<u32>| [it.start..it.end.min(number), it.start.max(number + 1)..it.end];
+        let mut ranges: Vec<_> = self.parts.drain(..).flat_map(sides).filter(|it| !it.is_empty()).collect();
+        ranges.extend(exists.then_some(number..number + 1));
+        ranges.sort_by_key(|range| range.start);
+        for range in ranges {
+            match self.parts.last_mut() {
+                Some(last) if last.end == range.start => last.end = range.end,
+                _ => self.parts.push(range),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::collections::BTreeSet;
+
+    proptest! {
+        #[test]
+        fn a_record_is_a_set_of_parts_in_few_ranges(steps in prop::collection::vec((0..12u32, any::<bool>()), 0..40)) {
+            let (mut record, mut set) = (UploadRecord::default(), BTreeSet::new());
+            for (number, exists) in steps {
+                record.set(number, exists);
+                if exists { set.insert(number) } else { set.remove(&number) };
+            }
+            prop_assert!(record.parts().eq(set.iter().copied()));
+            prop_assert!((0..13).all(|number| record.has(number) == set.contains(&number)));
+            prop_assert!(record.parts.is_sorted_by(|a, b| a.end < b.start));
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! Values of any size, as streams. Both directions go on through another peer if one fails.
+
+use crate::answer::Answer;
+use crate::client::{Client, draw_tx_id};
+use crate::error::Error;
+use crate::pool::Call;
+use crate::routed_request::{RoutedRequest, error_of};
+use crate::rows::{Table, Written, media_type, unusable, written};
+use bytes::Bytes;
+use http::Method;
+use http::header::CONTENT_TYPE;
+use skein_model::{TxClock, TxId};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt};
+
+/// The most bytes of one request.
+const CHUNK_BYTES: u64 = 4 << 20;
+
+/// The conditions of [`Client::upload`]. They are checked when the value is complete.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct UploadOptions {
+    /// The row must have no value.
+    pub create: bool,
+    /// The row must not have changed after this time.
+    pub unchanged_since: Option<TxClock>,
+}
+
+impl Client {
+    /// Writes a value of up to 16 GiB from a reader. The row keeps its old value until the new one
+    /// is complete. The client's deadline applies to each 4 MiB.
+    ///
+    /// Errors: as for [`Client::put`], and [`Error::Invalid`] if the reader fails.
+    pub async fn upload(
+        &self,
+        table: &Table,
+        key: impl AsRef<[u8]>,
+        content_type: &str,
+        mut reader: impl AsyncRead + Unpin,
+        options: UploadOptions,
+    ) -> Result<Written, Error> {
+        let key = key.as_ref();
+        let (path, scope) = (table.row_path(key)?, self.inner.scope_of(table, key));
+        let id = draw_tx_id(scope)?;
+        let mut first = Call::new(if options.create { Method::POST } else { Method::PUT }, &path);
+        first.headers.push((CONTENT_TYPE, media_type(content_type)?));
+        first =
+            options.unchanged_since.iter().fold(first, |call, time| call.header("condition-txclock", time));
+        let first = first.header("transaction-id", &id).header("upload-complete", "?0");
+        let ask = async |call, write: Option<&TxId>| {
+            let request = RoutedRequest {
+                write: write.cloned(),
+                ..RoutedRequest::question(call, scope, self.deadline())
+            };
+            self.inner.run(&request).await
+        };
+        let mut offset = stored(&ask(first, None).await?)?;
+        loop {
+            let mut chunk = Vec::new();
+            let read = (&mut reader).take(CHUNK_BYTES).read_to_end(&mut chunk).await;
+            read.map_err(|error| Error::Invalid {
+                what: "value",
+                why: format!("it cannot be read: {error}"),
+            })?;
+            let (chunk, start) = (Bytes::from(chunk), offset);
+            // The request that writes the row has no body, so it is quick to repeat.
+            let patch = |offset, complete| {
+                Call::new(Method::PATCH, format!("{path}&upload={id}"))
+                    .header("content-type", "application/partial-upload")
+                    .header("upload-offset", offset)
+                    .header("upload-complete", complete)
+            };
+            if chunk.is_empty() {
+                return written(&ask(patch(offset, "?1"), Some(&id)).await?, id.clone());
+            }
+            let deadline = self.deadline();
+            while let Some(sent) = offset.checked_sub(start).filter(|sent| *sent != chunk.len() as u64) {
+                let body =
+                    Some(sent as usize).filter(|sent| *sent < chunk.len()).map(|sent| chunk.slice(sent..));
+                let body = body.ok_or_else(|| unusable("the upload has more bytes than were sent"))?;
+                let answer = ask(Call { body, ..patch(offset, "?0") }, None).await?;
+                offset = match stored(&answer) {
+                    // An earlier attempt of this request is still storing parts.
+                    Err(_)
+                        if answer.refused().kind == "upload-offset"
+                            && tokio::time::Instant::now() < deadline =>
+                    {
+                        tokio::time::sleep(Duration::from_millis(50)).await;
+                        offset
+                    }
+                    stored => stored?,
+                };
+            }
+            if offset < start {
+                return Err(unusable("the upload has lost bytes"));
+            }
+        }
+    }
+
+    /// Reads a value of any size, as it is now or as it was at a time. `None` if the row has none.
+    /// The table's retention has to last until the download is over.
+    pub async fn download(
+        &self,
+        table: &Table,
+        key: impl AsRef<[u8]>,
+        at: Option<TxClock>,
+    ) -> Result<Option<Download>, Error> {
+        let (table, key) = (table.clone(), Bytes::copy_from_slice(key.as_ref()));
+        let answer = self.ask_row(Method::HEAD, &table, &key, at, None).await?;
+        if answer.status != 200 {
+            // The answer to a HEAD has no problem document.
+            let answer =
+                self.ask_row(Method::GET, &table, &key, answer.clock("read-txclock").or(at), Some(0)).await?;
+            let is_missing = answer.refused().kind == "row-not-found";
+            return if is_missing { Ok(None) } else { Err(error_of(&answer, None)) };
+        }
+        let size = answer.header("content-length").and_then(|size| size.parse().ok());
+        let (Some(size), Some(time), Some(read_time)) =
+            (size, answer.clock("value-txclock"), answer.clock("read-txclock"))
+        else {
+            return Err(unusable("the size or the time of the value is missing"));
+        };
+        let content_type = answer.header("content-type").unwrap_or_default().to_owned();
+        Ok(Some(Download {
+            content_type,
+            size,
+            time,
+            client: self.clone(),
+            table,
+            key,
+            read_time,
+            is_past: false,
+            offset: 0,
+        }))
+    }
+
+    /// Reads a row, with `from` only one chunk of it.
+    async fn ask_row(
+        &self,
+        method: Method,
+        table: &Table,
+        key: &[u8],
+        at: Option<TxClock>,
+        from: Option<u64>,
+    ) -> Result<Answer, Error> {
+        let mut call = at
+            .iter()
+            .fold(Call::new(method, table.row_path(key)?), |call, at| call.header("read-txclock", at));
+        call = from.iter().fold(call, |call, from| {
+            call.header("range", format_args!("bytes={from}-{}", from + CHUNK_BYTES - 1))
+        });
+        self.inner.run(&RoutedRequest::question(call, self.inner.scope_of(table, key), self.deadline())).await
+    }
+}
+
+/// The bytes that an upload has, according to an answer.
+fn stored(answer: &Answer) -> Result<u64, Error> {
+    answer
+        .header("upload-offset")
+        .and_then(|offset| offset.parse().ok())
+        .ok_or_else(|| error_of(answer, None))
+}
+
+/// One version of a value, read piece by piece.
+#[derive(Debug)]
+pub struct Download {
+    /// Its media type.
+    pub content_type: String,
+    /// Its size in bytes.
+    pub size: u64,
+    /// The time of the version.
+    pub time: TxClock,
+    client: Client,
+    table: Table,
+    key: Bytes,
+    read_time: TxClock,
+    /// Whether the row has another version by now.
+    is_past: bool,
+    offset: u64,
+}
+
+impl Download {
+    /// The next bytes; `None` at the end. After an error it can be called again.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+        if self.offset == self.size {
+            return Ok(None);
+        }
+        let ask = |at| self.client.ask_row(Method::GET, &self.table, &self.key, at, Some(self.offset));
+        // The present needs no history, and mostly still has this version.
+        let mut answer = ask(self.is_past.then_some(self.read_time)).await?;
+        if answer.clock("value-txclock") == Some(self.time) {
+            self.read_time = answer.clock("read-txclock").unwrap_or(self.read_time);
+        } else if !std::mem::replace(&mut self.is_past, true) {
+            answer = ask(Some(self.read_time)).await?;
+        }
+        match answer.status {
+            206 if answer.body.len() as u64 == CHUNK_BYTES.min(self.size - self.offset) => {
+                self.offset += answer.body.len() as u64;
+                Ok(Some(answer.body))
+            }
+            200 | 206 => Err(unusable("it has other bytes than the requested range")),
+            _ => Err(error_of(&answer, None)),
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Queries by index.
+
+use crate::client::Client;
+use crate::error::Error;
+use crate::pool::Call;
+use crate::routed_request::{RoutedRequest, RowScope, error_of};
+use crate::rows::{Table, encode, unusable};
+use crate::scan::{self, ScannedRow};
+use http::Method;
+use serde_json::Value as Json;
+use skein_model::Pick;
+use std::collections::VecDeque;
+
+/// The most rows of one request.
+const PAGE_ROWS: usize = 500;
+
+/// Selects rows by an index of their table. Values are strings, numbers or booleans.
+#[derive(Debug, Clone)]
+pub struct Query(String);
+
+impl Query {
+    /// All rows that the index with this name has, in its order.
+    pub fn by(index: &str) -> Query {
+        Query(format!("by={}", encode(index.as_bytes())))
+    }
+
+    /// Only rows with this value. If it is repeated, an array has to have all of them.
+    pub fn is(self, value: impl Into<Json>) -> Query {
+        self.with("is", value.into())
+    }
+
+    /// Only rows with this value or a greater one.
+    pub fn from(self, value: impl Into<Json>) -> Query {
+        self.with("from", value.into())
+    }
+
+    /// Only rows with a lesser value.
+    pub fn to(self, value: impl Into<Json>) -> Query {
+        self.with("to", value.into())
+    }
+
+    /// In descending order.
+    pub fn reverse(self) -> Query {
+        self.with("reverse", Json::Bool(true))
+    }
+
+    fn with(self, name: &str, value: Json) -> Query {
+        Query(format!("{}&{name}={}", self.0, encode(value.to_string().as_bytes())))
+    }
+}
+
+/// The rows of a query. They are one snapshot, which is read page by page.
+#[derive(Debug)]
+pub struct QueryRows {
+    client: Client,
+    path: String,
+    /// The parameters of the next page.
+    next: Option<String>,
+    rows: VecDeque<ScannedRow>,
+}
+
+impl Client {
+    /// Starts a query. While the index is being built, it waits until the client's deadline.
+    pub async fn query(&self, table: &Table, query: Query) -> Result<QueryRows, Error> {
+        let next = Some(format!("{}&limit={PAGE_ROWS}", query.0));
+        let mut rows = QueryRows { client: self.clone(), path: table.path()?, next, rows: VecDeque::new() };
+        rows.fetch().await.map(|()| rows)
+    }
+}
+
+impl QueryRows {
+    /// The next row; `None` at the end. After an error it can be called again.
+    pub async fn next(&mut self) -> Result<Option<ScannedRow>, Error> {
+        while self.rows.is_empty() && self.next.is_some() {
+            self.fetch().await?;
+        }
+        Ok(self.rows.pop_front())
+    }
+
+    async fn fetch(&mut self) -> Result<(), Error> {
+        let path = format!("{}?{}", self.path, self.next.as_deref().unwrap_or_default());
+        let call = Call::new(Method::GET, path).header("accept", "application/x-ndjson");
+        let answer = self
+            .client
+            .inner
+            .run(&RoutedRequest::question(call, RowScope::Anywhere, self.client.deadline()))
+            .await?;
+        if answer.status != 200 {
+            return Err(error_of(&answer, None));
+        }
+        let lines = answer.body.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+        let rows = lines.map(|line| scan::parse(&answer.body.slice_ref(line), Pick::Latest));
+        self.rows = rows.collect::<Result<_, _>>().map_err(|why| unusable(&why))?;
+        self.next = answer
+            .header("link")
+            .and_then(|link| Some(link.split_once('?')?.1.split_once('>')?.0.to_owned()));
+        Ok(())
+    }
+}

@@ -1,0 +1,193 @@
+//! Adds the rows of indexes to the writes that change them.
+
+use super::{Observed, Plan, Sequencer, Stop, Verdict};
+use crate::rules::entry::Write;
+use crate::rules::error::RequestError;
+use skein_model::index::{Claim, Index, TERMS_MAX, Term, Unclaimed};
+use skein_model::planted::{self, Bug};
+use skein_model::{
+    Expect, Marker, Origin, PatchFault, Refusal, RowOp, TableState, Transaction, TxClock, Value, VersionInfo,
+    WriteOp, row_hash,
+};
+use skein_storage::rows::Version;
+use std::sync::Arc;
+
+/// The terms of one version, for each index of its table.
+pub(super) type Terms = Vec<Vec<Term>>;
+
+/// An operation that writes to a table with indexes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Indexed {
+    /// The position of the operation in its transaction.
+    position: usize,
+    state: Arc<TableState>,
+    /// The terms of the version that the look-up found.
+    old: Terms,
+    /// When that version expires, if ever.
+    pub(crate) old_ends: Option<TxClock>,
+    /// The terms of the new version, unless the sequencer computes its value.
+    new: Option<Terms>,
+    /// The most bytes that the index rows add to an entry.
+    pub(crate) bytes: usize,
+}
+
+impl Indexed {
+    /// Finds the terms of an operation, and those of the newest stored version of its row.
+    /// `bytes_max` is the size of the longest entry.
+    pub(crate) fn of(
+        position: usize,
+        op: &RowOp,
+        state: Arc<TableState>,
+        stored: Option<Version>,
+        bytes_max: usize,
+    ) -> Result<Indexed, RequestError> {
+        let indexes = &state.config().indexes;
+        let none = || vec![Vec::new(); indexes.len()];
+        let size =
+            |terms: &Terms| terms.iter().flatten().map(|term| write_bytes(term.len() + op.key.len())).sum();
+        let old_value = stored.as_ref().and_then(|version| version.value.as_ref());
+        let old_ends = stored.as_ref().and_then(|version| version.info.ends(version.time));
+        // A row with too many terms is older than the index, and was never added to it.
+        let old: Terms = indexes.iter().map(|index| index.terms(old_value).unwrap_or_default()).collect();
+        // Every row can be deleted. Index rows that stay behind are harmless.
+        let old = if size(&old) <= bytes_max / 2 { old } else { none() };
+        let too_many = |index: &Index| RequestError::TooLarge {
+            detail: format!(
+                "the indexed member {} of the row \"{}\" in table {} has more than {TERMS_MAX} distinct elements",
+                index.pointer,
+                op.key[..op.key.len().min(100)].escape_ascii(),
+                op.table
+            ),
+        };
+        let (new, new_bytes) = match &op.op {
+            WriteOp::Create(value) | WriteOp::Update(value) => {
+                let new = terms(indexes, Some(value)).map_err(too_many)?;
+                let bytes = size(&new);
+                (Some(new), bytes)
+            }
+            WriteOp::Change(patch) => {
+                let bytes = |old| terms(indexes, patch.apply(old).ok().as_ref()).map_or(0, |new| size(&new));
+                (None, bytes(old_value).max(if old_ends.is_some() { bytes(None) } else { 0 }))
+            }
+            WriteOp::Delete | WriteOp::Hold => (Some(none()), 0),
+        };
+        // The margin is for a version that is proposed meanwhile.
+        let bytes = size(&old) + new_bytes + 2 * write_bytes(op.key.len() + 32);
+        Ok(Indexed { position, state, old, old_ends, new, bytes })
+    }
+}
+
+/// The most bytes that an index row takes in an entry, if its term and its row's key have so many.
+fn write_bytes(term_and_key: usize) -> usize {
+    term_and_key + 40
+}
+
+/// The terms of a value. The error is an index in which it has too many.
+fn terms<'a>(indexes: &'a [Index], value: Option<&Value>) -> Result<Terms, &'a Index> {
+    indexes.iter().map(|index| index.terms(value).ok_or(index)).collect()
+}
+
+/// What one operation changes in the indexes of its table.
+#[derive(Default)]
+struct IndexChange {
+    writes: Vec<Write>,
+    bytes: usize,
+    unclaimed: Vec<Unclaimed>,
+}
+
+impl IndexChange {
+    /// With `renews`, all new terms count as added. That is for a value that has expired: a build
+    /// may have passed it over, or another row may have taken its unique term.
+    fn of(
+        op: &RowOp,
+        state: &TableState,
+        old: &Terms,
+        new: &Terms,
+        renews: bool,
+    ) -> Result<IndexChange, PatchFault> {
+        let hash = row_hash(op.table, &op.key) ^ u32::from(planted::is(Bug::MisplacedIndexRow));
+        let mut change = IndexChange::default();
+        for ((index, old), new) in state.config().indexes.iter().zip(old).zip(new) {
+            let mut write = |term: &Term, value| {
+                change.bytes += write_bytes(term.len() + op.key.len());
+                let key = index.key(term, &op.key, hash);
+                change.writes.push(Write { table: index.rows, key, value, info: VersionInfo::default() });
+            };
+            let removed = old.iter().filter(|term| new.binary_search(term).is_err());
+            removed.for_each(|term| write(term, None));
+            for term in new.iter().filter(|term| renews || old.binary_search(term).is_err()) {
+                write(term, Some(Marker::value()));
+                // Another cell has accepted a copy, so this one cannot refuse it.
+                if !index.is_unique || !Origin::is_local(op.origin) || planted::is(Bug::UnclaimedTerm) {
+                    continue;
+                }
+                // An older search may have met an index that was incomplete.
+                match claim(op, index, term).filter(|claim| state.configured() <= claim.searched) {
+                    Some(Claim { is_taken: true, .. }) => return Err(PatchFault::Duplicate),
+                    Some(_) => {}
+                    None => change.unclaimed.push(Unclaimed {
+                        table: op.table,
+                        key: op.key.clone(),
+                        index: index.clone(),
+                        term: term.clone(),
+                    }),
+                }
+            }
+        }
+        Ok(change)
+    }
+}
+
+/// The latest claim of an operation on a term.
+fn claim<'a>(op: &'a RowOp, index: &Index, term: &Term) -> Option<&'a Claim> {
+    op.expect.iter().rev().find_map(|expect| match expect {
+        Expect::Claimed(claim) if claim.rows == index.rows && claim.term == *term => Some(&**claim),
+        _ => None,
+    })
+}
+
+impl Sequencer {
+    /// Adds the rows of indexes to a plan. `newest_entry` is the entry on which a refusal depends.
+    /// `time` is that of the commit, if it is known.
+    pub(super) fn add_index_rows(
+        &self,
+        plan: &mut Plan,
+        tx: &Transaction,
+        observed: &Observed,
+        newest_entry: u64,
+        time: Option<TxClock>,
+    ) -> Result<(), Stop> {
+        let mut unclaimed = Vec::new();
+        for Indexed { position, state, old, old_ends, new, bytes } in &observed.indexed {
+            let Some(op) = tx.ops.get(*position).filter(|_| !plan.skipped.contains(position)) else {
+                continue;
+            };
+            let (latest, entry) = self.latest(*position, op, observed);
+            let (old, ends) = match self.terms.get(&(op.table, op.key.clone())) {
+                _ if entry == 0 || planted::is(Bug::LostIndexRow) => (old, *old_ends),
+                Some(proposed) => (proposed, latest.ends),
+                None => return Err(self.look_after(entry)),
+            };
+            let renews = ends.is_some_and(|end| time.is_none_or(|time| end <= time));
+            let computed = || terms(&state.config().indexes, plan.values.get(position));
+            let new = new.clone().map_or_else(computed, Ok).map_err(|_| PatchFault::TooManyTerms);
+            match new.and_then(|new| Ok((IndexChange::of(op, state, old, &new, renews)?, new))) {
+                // Only that many bytes are reserved in the log.
+                Ok((change, _)) if entry != 0 && *bytes < change.bytes => return Err(self.look_after(entry)),
+                Ok((change, new)) => {
+                    plan.added.extend(change.writes);
+                    plan.terms.insert(*position, new);
+                    unclaimed.extend(change.unclaimed);
+                }
+                Err(_) if op.or_skip => _ = plan.skipped.insert(*position),
+                Err(why) => {
+                    return Err(Stop::Refused {
+                        refusal: Refusal::Change { op: *position as u32, why },
+                        newest_entry,
+                    });
+                }
+            }
+        }
+        if unclaimed.is_empty() { Ok(()) } else { Err(Stop::Look(Verdict::Unclaimed(unclaimed))) }
+    }
+}

@@ -1,0 +1,273 @@
+//! Secondary indexes: the terms that a value has, and the hidden rows that store them.
+//! `docs/internals/indexes.md` has the whole picture.
+
+use crate::anchor::place;
+use crate::patch::{Unescaped, member};
+use crate::table_events::MARKERS;
+use crate::{ContentType, KeyRange, TableId, TxClock, Value, row_hash};
+use bytes::{BufMut, Bytes};
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use xxhash_rust::xxh3::xxh3_128;
+
+/// The most indexes of a table.
+pub const INDEXES_MAX: usize = 16;
+/// The most distinct terms of one row in one index.
+pub const TERMS_MAX: usize = 1000;
+/// Strings, and the digits of numbers, are ordered by this many bytes. A hash tells longer ones
+/// apart.
+pub const ORDERED_BYTES_MAX: usize = 256;
+/// The most bytes that the key of an index row has besides the key of its row.
+pub const KEY_OVERHEAD_MAX: usize = 2 * ORDERED_BYTES_MAX + 64;
+
+/// The table that has the state of each table's indexes.
+pub const INDEX_STATES: TableId = TableId(MARKERS.0 + 15);
+/// The table with the [claims](Claim) on terms of unique indexes.
+pub const CLAIMS: TableId = TableId(MARKERS.0 + 16);
+/// The first hidden table of indexes. They reach to the last reserved ID.
+const FIRST_HIDDEN: u64 = MARKERS.0 + (1 << 31);
+
+/// The first byte of a term.
+const BOOLEAN: u8 = 1;
+const NUMBER: u8 = 2;
+const STRING: u8 = 3;
+
+/// An index, as the cohorts know it. Its name is only in the schema.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Index {
+    /// The hidden table with its rows.
+    pub rows: TableId,
+    /// The JSON Pointer of the indexed member.
+    pub pointer: String,
+    /// Whether no two rows may have the same term.
+    pub is_unique: bool,
+}
+
+impl Index {
+    /// The index of a table on a member.
+    pub fn new(table: TableId, pointer: String, is_unique: bool) -> Index {
+        let number = u64::from(row_hash(table, pointer.as_bytes())) % (u64::MAX - FIRST_HIDDEN);
+        Index { rows: TableId(FIRST_HIDDEN + number), pointer, is_unique }
+    }
+
+    /// The distinct terms of a value, in ascending order. `None` if there are more than
+    /// [`TERMS_MAX`].
+    pub fn terms(&self, value: Option<&Value>) -> Option<Vec<Term>> {
+        let json = value.filter(|it| it.content_type == ContentType::Json).map(|it| &it.bytes[..]);
+        let found = json.and_then(|json| member(str::from_utf8(json).ok()?, &self.pointer));
+        let Some(found) = found.map(str::trim) else { return Some(Vec::new()) };
+        if !found.starts_with('[') {
+            return Some(Vec::from_iter(Term::of(found)));
+        }
+        let mut terms = std::collections::BTreeSet::new();
+        for item in serde_json::from_str::<Vec<&RawValue>>(found).unwrap_or_default() {
+            terms.extend(Term::of(item.get()));
+            if TERMS_MAX < terms.len() {
+                return None;
+            }
+        }
+        Some(Vec::from_iter(terms))
+    }
+
+    /// The key of the hidden row that says that the row with this key and hash has a term. It has
+    /// the same hash, so both lie in one cohort.
+    ///
+    /// `| term | key | 00, and more up to a multiple of 4 | their lengths, u16 be | placement |`
+    pub fn key(&self, term: &Term, key: &[u8], hash: u32) -> Bytes {
+        let mut out = Vec::with_capacity(term.0.len() + key.len() + 12);
+        out.put_slice(&term.0);
+        out.put_slice(key);
+        out.resize((out.len() + 1).next_multiple_of(4), 0);
+        out.put_u16(term.0.len() as u16);
+        out.put_u16(key.len() as u16);
+        place(self.rows, out, hash)
+    }
+}
+
+/// The term and the row's key in an [`Index::key`].
+pub fn split_key(key: &Bytes) -> Option<(Term, Bytes)> {
+    let (rest, [a, b, c, d, ..]) = key.split_last_chunk::<8>()?;
+    let term = usize::from(u16::from_be_bytes([*a, *b]));
+    let end = term + usize::from(u16::from_be_bytes([*c, *d]));
+    (end < rest.len()).then(|| (Term(key.slice(..term)), key.slice(term..end)))
+}
+
+/// A boolean, a number or a string, as bytes that sort in this order. Numbers sort by their exact
+/// value, and strings by their UTF-8. No term is a prefix of another one.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Term(Bytes);
+
+impl Term {
+    /// The term of valid JSON without blanks around it. `None` for `null`, arrays and objects.
+    pub fn of(json: &str) -> Option<Term> {
+        match json.as_bytes().first()? {
+            b'f' => Some(Term(Bytes::from_static(&[BOOLEAN, 0]))),
+            b't' => Some(Term(Bytes::from_static(&[BOOLEAN, 1]))),
+            b'"' => serde_json::from_str(json).ok().map(|Unescaped(text)| Term::of_text(text)),
+            b'-' | b'0'..=b'9' => Some(Term::of_number(json)),
+            _ => None,
+        }
+    }
+
+    /// The term of a string.
+    pub fn of_text(text: impl AsRef<[u8]>) -> Term {
+        let text = text.as_ref();
+        let mut out = Vec::with_capacity(text.len().min(ORDERED_BYTES_MAX) + 3);
+        out.push(STRING);
+        put_ordered(&mut out, text);
+        Term(out.into())
+    }
+
+    /// `| 02 | sign | exponent i64 | significant digits |`, for 0.digits × 10^exponent.
+    fn of_number(json: &str) -> Term {
+        let unsigned = json.trim_start_matches('-');
+        let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
+        let overflow = if exponent.starts_with('-') { i64::MIN } else { i64::MAX };
+        let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+        let digits = [whole, fraction].concat();
+        let significant = digits.trim_start_matches('0');
+        if significant.is_empty() {
+            return Term(Bytes::from_static(&[NUMBER, 1]));
+        }
+        let shift = significant.len() as i64 - fraction.len() as i64;
+        let exponent = exponent.parse().unwrap_or(overflow).saturating_add(shift);
+        let mut out = vec![NUMBER, 2];
+        out.put_u64((exponent as u64) ^ 1 << 63);
+        put_ordered(&mut out, significant.trim_end_matches('0').as_bytes());
+        if json.starts_with('-') {
+            out[1] = 0;
+            out[2..].iter_mut().for_each(|byte| *byte = !*byte);
+        }
+        Term(out.into())
+    }
+
+    /// Its size in bytes.
+    #[expect(clippy::len_without_is_empty, reason = "no term is empty")]
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The keys of the index rows with this term.
+    pub fn keys(&self) -> KeyRange {
+        KeyRange::of_prefix(&self.0)
+    }
+
+    /// The keys of the index rows with terms from `from` on and below `to`. A single bound selects
+    /// only terms of its own type.
+    pub fn keys_between(from: Option<&Term>, to: Option<&Term>) -> KeyRange {
+        let of_type = KeyRange::of_prefix(from.or(to).and_then(|term| term.0.get(..1)).unwrap_or_default());
+        KeyRange {
+            start: from.map_or(of_type.start, |from| from.0.clone()),
+            end: to.map(|to| to.0.clone()).or(of_type.end),
+        }
+    }
+
+    /// The key of its [claim](Claim) in an index. It does not show the term.
+    pub fn claim_key(&self, index: &Index) -> Bytes {
+        [&index.rows.0.to_be_bytes()[..], &xxh3_128(&self.0).to_be_bytes()].concat().into()
+    }
+}
+
+/// Appends bytes so that they keep their order: 00 becomes 00 FF, and 00 00 ends them. Beyond
+/// [`ORDERED_BYTES_MAX`], 00 01 and a hash take the place of the rest.
+fn put_ordered(out: &mut Vec<u8>, bytes: &[u8]) {
+    for byte in bytes.iter().take(ORDERED_BYTES_MAX) {
+        out.push(*byte);
+        out.extend((*byte == 0).then_some(0xFF));
+    }
+    let is_long = ORDERED_BYTES_MAX < bytes.len();
+    out.extend([0, u8::from(is_long)]);
+    if is_long {
+        out.put_u128(xxh3_128(bytes));
+    }
+}
+
+/// A term that an operation would add to a unique index, and that it has no valid [`Claim`] on.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unclaimed {
+    /// The row's table.
+    pub table: TableId,
+    /// The row's key.
+    pub key: Bytes,
+    /// The index.
+    pub index: Index,
+    /// The term.
+    pub term: Term,
+}
+
+/// Says that no other transaction can add a term to a unique index until this one is decided.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    /// The hidden table of the index.
+    pub rows: TableId,
+    /// The term.
+    pub term: Term,
+    /// The time at which the index was searched for the term.
+    pub searched: TxClock,
+    /// Whether another row has it, so that the operation has to be refused.
+    pub is_taken: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn term(json: &str) -> Term {
+        Term::of(json).unwrap()
+    }
+
+    #[test]
+    fn terms_sort_by_type_and_exact_value() {
+        let ascending = r#"false true -1e400 -10 -9.99 -0.5 0 1e-400 0.05 0.5 1 9007199254740992
+            9007199254740993 1e400 "" "\u0000" "1" "a" "a\u0000" "ab" "é""#;
+        let terms: Vec<_> = ascending.split_whitespace().map(term).collect();
+        assert!(terms.is_sorted_by(|a, b| a < b && !b.0.starts_with(&a.0)));
+        for (a, b) in [("100", "1.00E+2"), ("-0.0", "0e9"), ("0.05", "5e-2"), (r#""\u00e9""#, r#""é""#)] {
+            assert_eq!(term(a), term(b));
+        }
+    }
+
+    #[test]
+    fn long_strings_stay_apart_and_above_their_beginning() {
+        let start = "\0".repeat(ORDERED_BYTES_MAX);
+        let [short, a, b] = ["", "a", "b"].map(|end| Term::of_text(format!("{start}{end}")));
+        assert!(a != b && short < a && short < b);
+        assert!(Index::new(TableId(1), String::new(), false).key(&a, b"", 0).len() <= KEY_OVERHEAD_MAX);
+    }
+
+    #[test]
+    fn a_value_has_the_terms_of_its_member_or_of_the_elements() {
+        let index = Index::new(TableId(1), "/a/b".to_owned(), false);
+        let terms =
+            |json: String| index.terms(Some(&Value { content_type: ContentType::Json, bytes: json.into() }));
+        let of = |member: &str| terms(format!(r#"{{"a": {{"b": {member} }}}}"#));
+        assert_eq!(of("7"), Some(vec![term("7")]));
+        assert_eq!(of(r#"["x", 2, null, [3], {}, 2.0]"#), Some(vec![term("2"), term("\"x\"")]));
+        assert_eq!(
+            [of("null"), of("{}"), terms("5".to_owned()), index.terms(None)],
+            [const { Some(vec![]) }; 4]
+        );
+        let halves = terms(r#"{"\ud800": 1, "a": {"b": ["\ud83d", "\ud83e"]}}"#.to_owned());
+        assert_eq!(halves.unwrap().len(), 2);
+        let numbers = |n| of(&format!("{:?}", Vec::from_iter(0..n))).map(|terms| terms.len());
+        assert_eq!([numbers(TERMS_MAX), numbers(TERMS_MAX + 1)], [Some(TERMS_MAX), None]);
+    }
+
+    proptest! {
+        #[test]
+        fn numbers_sort_as_numbers(a: f64, b: f64) {
+            let of = |number: f64| term(&serde_json::to_string(&number).unwrap());
+            prop_assert_eq!(Some(of(a).cmp(&of(b))), a.partial_cmp(&b));
+        }
+
+        #[test]
+        fn an_index_row_names_its_row_and_lies_beside_it(text: String, key: Vec<u8>, table: u64, hash: u32) {
+            let (index, term) = (Index::new(TableId(table), text.clone(), false), Term::of_text(&text));
+            let stored = index.key(&term, &key, hash);
+            prop_assert!(index.rows.is_reserved() && term.keys().contains(&stored));
+            prop_assert_eq!(row_hash(index.rows, &stored), hash);
+            prop_assert_eq!(split_key(&stored), Some((term, key.into())));
+        }
+    }
+}

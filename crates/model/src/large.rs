@@ -1,0 +1,152 @@
+//! Large values: a manifest in the row, and parts in a hidden table.
+//! `docs/internals/large-values.md` has the whole picture.
+
+use crate::table_events::MARKERS;
+use crate::{ContentType, TableId, Value};
+use bytes::{Buf, BufMut};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// The size of each part of an upload but the last one.
+pub const PART_BYTES: usize = 1 << 20;
+/// The size of the largest value.
+pub const LARGE_BYTES_MAX: u64 = 16 << 30;
+/// Only tables with lower IDs can have large values.
+pub const TABLE_IDS_END: u64 = 1 << 30;
+/// The hidden table with the parts of table 0. Those of the other tables follow.
+pub const FIRST_PARTS: TableId = TableId(MARKERS.0 + TABLE_IDS_END);
+
+impl TableId {
+    /// The hidden table with the parts of this table's large values, if it can have any.
+    pub fn parts(self) -> Option<TableId> {
+        (self.0 < TABLE_IDS_END).then(|| TableId(FIRST_PARTS.0 + self.0))
+    }
+
+    /// The inverse of [`TableId::parts`].
+    pub fn owner_of_parts(self) -> Option<TableId> {
+        self.0.checked_sub(FIRST_PARTS.0).filter(|id| *id < TABLE_IDS_END).map(TableId)
+    }
+}
+
+/// Names the parts that were written together. It begins with the time.
+pub type UploadId = u128;
+
+/// Consecutive bytes of one upload.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Extent {
+    /// The upload.
+    pub upload: UploadId,
+    /// The offsets in the upload. The range is not empty.
+    pub bytes: Range<u64>,
+}
+
+impl Extent {
+    /// The number of its bytes.
+    pub fn size(&self) -> u64 {
+        self.bytes.end - self.bytes.start
+    }
+
+    /// The numbers of the parts with its bytes.
+    pub fn parts(&self) -> Range<u32> {
+        (self.bytes.start / PART_BYTES as u64) as u32..self.bytes.end.div_ceil(PART_BYTES as u64) as u32
+    }
+}
+
+/// Where the bytes of a large value are, in their order.
+///
+/// `| { upload u128 be | start u64 be | end u64 be } … |`
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LargeManifest(pub Vec<Extent>);
+
+impl LargeManifest {
+    /// The manifest in a value; `None` if the value is not large, or is malformed.
+    pub fn of(value: &Value) -> Option<LargeManifest> {
+        let ContentType::Large(_) = value.content_type else { return None };
+        let (mut rest, mut extents) = (&value.bytes[..], Vec::new());
+        while !rest.is_empty() {
+            let upload = rest.try_get_u128().ok()?;
+            let bytes = rest.try_get_u64().ok()?..rest.try_get_u64().ok()?;
+            if bytes.is_empty() || LARGE_BYTES_MAX < bytes.end {
+                return None;
+            }
+            extents.push(Extent { upload, bytes });
+        }
+        Some(LargeManifest(extents)).filter(|manifest| (1..=LARGE_BYTES_MAX).contains(&manifest.size()))
+    }
+
+    /// The value that its row stores.
+    pub fn into_value(self, media_type: Arc<str>) -> Value {
+        let mut out = Vec::with_capacity(32 * self.0.len());
+        for Extent { upload, bytes } in self.0 {
+            out.put_u128(upload);
+            out.put_u64(bytes.start);
+            out.put_u64(bytes.end);
+        }
+        Value { content_type: ContentType::Large(media_type), bytes: out.into() }
+    }
+
+    /// The size of the value in bytes.
+    pub fn size(&self) -> u64 {
+        self.0.iter().map(Extent::size).sum()
+    }
+
+    /// The manifest of a range of the value. What lies beyond the end is left out.
+    pub fn slice(&self, range: Range<u64>) -> LargeManifest {
+        let mut offset = 0;
+        let within = |extent: &Extent| {
+            let place = |at: u64| extent.bytes.start + at.saturating_sub(offset).min(extent.size());
+            let bytes = place(range.start)..place(range.end);
+            offset += extent.size();
+            (!bytes.is_empty()).then_some(Extent { upload: extent.upload, bytes })
+        };
+        LargeManifest(self.0.iter().filter_map(within).collect())
+    }
+
+    /// The numbers of the parts that it refers to, by upload.
+    pub fn parts(&self) -> BTreeMap<UploadId, BTreeSet<u32>> {
+        let mut parts = BTreeMap::<_, BTreeSet<_>>::new();
+        self.0.iter().for_each(|extent| parts.entry(extent.upload).or_default().extend(extent.parts()));
+        parts
+    }
+}
+
+impl Value {
+    /// The size of a large value in bytes; `None` for a value whose row has its bytes.
+    pub fn large_size(&self) -> Option<u64> {
+        let is_large = matches!(self.content_type, ContentType::Large(_));
+        is_large.then(|| LargeManifest::of(self).map_or(0, |manifest| manifest.size()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn only_low_ids_have_parts_and_no_two_share_them() {
+        for id in [0, 0x1000, TABLE_IDS_END - 1].map(TableId) {
+            let parts = id.parts().unwrap();
+            assert!(parts.is_reserved() && parts.owner_of_parts() == Some(id));
+        }
+        assert_eq!([TableId(TABLE_IDS_END).parts(), MARKERS.owner_of_parts()], [None; 2]);
+        assert_eq!(TableId(FIRST_PARTS.0 + TABLE_IDS_END).owner_of_parts(), None);
+    }
+
+    proptest! {
+        #[test]
+        fn a_slice_has_the_bytes_of_its_range(
+            extents in prop::collection::vec((0..3u128, 0..9u64, 1..9u64), 1..6), start in 0..50u64, end in 0..50u64,
+        ) {
+            let extent = |(upload, start, size)| Extent { upload, bytes: start..start + size };
+            let manifest = LargeManifest(extents.into_iter().map(extent).collect());
+            let bytes = |it: &LargeManifest| {
+                Vec::from_iter(it.0.iter().flat_map(|it| it.bytes.clone().map(|at| (it.upload, at))))
+            };
+            let expected = bytes(&manifest).into_iter().take(end as usize).skip(start as usize);
+            prop_assert_eq!(bytes(&manifest.slice(start..end)), Vec::from_iter(expected));
+            prop_assert_eq!(LargeManifest::of(&manifest.clone().into_value("a/b".into())), Some(manifest));
+        }
+    }
+}

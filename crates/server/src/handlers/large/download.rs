@@ -1,0 +1,138 @@
+//! Sends a large value, or a range of any value.
+
+use super::TRANSFER_BYTES;
+use crate::handlers::row::RowName;
+use crate::http::body::{Body, BrokenOff};
+use crate::http::headers::RequestHeaders;
+use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::ranges;
+use crate::http::reply::number_value;
+use crate::http::value::{counted, put_value};
+use crate::state::view::View;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::header::{CONTENT_LENGTH, CONTENT_RANGE};
+use http::{Response, StatusCode};
+use http_body::{Frame, SizeHint};
+use skein_cell::{Download, Permit, RequestError};
+use skein_model::large::LargeManifest;
+use skein_model::{TxClock, Value};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+/// A value that a read has found.
+pub(crate) struct FoundValue {
+    pub(crate) value: Value,
+    /// The time of its version, and that of the read.
+    pub(crate) time: TxClock,
+    pub(crate) read_time: TxClock,
+}
+
+/// Completes the answer to a GET or, without `has_body`, to a HEAD.
+pub(crate) async fn send(
+    view: &View<'_>,
+    row: &RowName,
+    FoundValue { mut value, time, read_time }: FoundValue,
+    headers: &RequestHeaders<'_>,
+    has_body: bool,
+    mut response: Response<Body>,
+) -> Answer {
+    let size = value.large_size().unwrap_or(value.bytes.len() as u64);
+    let range = if has_body { ranges::requested(headers, time, size)? } else { None };
+    if let Some(range) = &range {
+        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+        response.headers_mut().extend(ranges::content_range(range, size).map(|it| (CONTENT_RANGE, it)));
+    }
+    let range = range.unwrap_or(0..size);
+    if value.large_size().is_none() {
+        value = counted(&view.config().memory, value)?;
+        value.bytes = value.bytes.slice(range.start as usize..range.end as usize);
+        put_value(&mut response, value);
+        return Ok(response);
+    }
+    let manifest = manifest_of(&value)?.slice(range.clone());
+    put_value(&mut response, Value { bytes: Bytes::new(), ..value });
+    response.headers_mut().insert(CONTENT_LENGTH, number_value(range.end - range.start));
+    if has_body {
+        let permit = view
+            .config()
+            .memory
+            .try_reserve_for_answer(TRANSFER_BYTES)
+            .ok_or_else(Problem::no_memory_for_answer)?;
+        // The first part is read before the answer begins, so that an early error has a status.
+        let (download, first) =
+            read_next(Box::new(view.download(row.table, &row.key, manifest, read_time)?)).await;
+        let ready = first?;
+        let body = DownloadBody {
+            ready,
+            reading: Some(read_next(download)),
+            read: None,
+            left: range.end - range.start,
+            _permit: permit,
+        };
+        *response.body_mut() = Body::stream(body);
+    }
+    Ok(response)
+}
+
+pub(super) fn manifest_of(value: &Value) -> Answer<LargeManifest> {
+    LargeManifest::of(value)
+        .ok_or_else(|| Problem::new(Kind::Damaged, "The manifest of a large value is malformed."))
+}
+
+type PartRead = (Box<Download>, Result<Option<Bytes>, RequestError>);
+
+fn read_next(mut download: Box<Download>) -> BoxFuture<'static, PartRead> {
+    Box::pin(async move {
+        let part = download.next().await;
+        (download, part)
+    })
+}
+
+/// Reads one part ahead of the connection, and no further.
+struct DownloadBody {
+    /// The part to send next.
+    ready: Option<Bytes>,
+    reading: Option<BoxFuture<'static, PartRead>>,
+    /// The result of `reading`, if it has come while the previous part was sent.
+    read: Option<PartRead>,
+    left: u64,
+    _permit: Permit,
+}
+
+impl http_body::Body for DownloadBody {
+    type Data = Bytes;
+    type Error = BrokenOff;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BrokenOff>>> {
+        let this = self.get_mut();
+        loop {
+            if let Some(reading) = &mut this.reading
+                && let Poll::Ready(read) = reading.as_mut().poll(cx)
+            {
+                (this.reading, this.read) = (None, Some(read));
+            }
+            if let Some(part) = this.ready.take() {
+                this.left -= part.len() as u64;
+                return Poll::Ready(Some(Ok(Frame::data(part))));
+            }
+            match ready!(this.read.take().map_or(Poll::Pending, Poll::Ready)) {
+                (download, Ok(Some(part))) => {
+                    (this.ready, this.reading) = (Some(part), Some(read_next(download)))
+                }
+                (_, Ok(None)) => return Poll::Ready(None),
+                (_, Err(error)) => {
+                    tracing::warn!(%error, "a download broke off");
+                    return Poll::Ready(Some(Err(BrokenOff(error.to_string()))));
+                }
+            }
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.left)
+    }
+}

@@ -1,0 +1,97 @@
+//! The headers `Range`, `If-Range` and `Content-Range` (RFC 9110 §14).
+
+use crate::http::headers::{RequestHeaders, clip};
+use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::reply::etag_value;
+use http::header::{CONTENT_RANGE, HeaderValue};
+use skein_model::TxClock;
+use std::ops::Range;
+
+/// The bytes that a read asks for, of a version with this time and size. `None` for all of them:
+/// also if the request names several ranges, a malformed one, or another version.
+pub(crate) fn requested(
+    headers: &RequestHeaders<'_>,
+    time: TxClock,
+    size: u64,
+) -> Answer<Option<Range<u64>>> {
+    let Some(range) = headers.range.and_then(|range| parse(range.to_str().ok()?, size)) else {
+        return Ok(None);
+    };
+    // A date does not count, because a row may have several versions in one second.
+    if headers.if_range.is_some_and(|known| etag_value(time).as_ref() != Some(known)) {
+        return Ok(None);
+    }
+    if range.is_empty() { Err(beyond(size)) } else { Ok(Some(range)) }
+}
+
+fn number(text: &str) -> Option<u64> {
+    let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    is_number.then(|| text.parse().unwrap_or(u64::MAX))
+}
+
+/// The result is empty if no byte of the range exists.
+fn parse(header: &str, size: u64) -> Option<Range<u64>> {
+    let (_, range) = header.split_once('=').filter(|(unit, _)| unit.eq_ignore_ascii_case("bytes"))?;
+    match range.trim().split_once('-')? {
+        ("", count) => Some(size.saturating_sub(number(count)?)..size),
+        (first, "") => Some(number(first)?..size),
+        (first, last) => {
+            let (first, last) = (number(first)?, number(last)?);
+            (first <= last).then(|| first..size.min(last.saturating_add(1)))
+        }
+    }
+}
+
+/// The problem of a range that begins behind the end of a value.
+pub(crate) fn beyond(size: u64) -> Box<Problem> {
+    let problem = Problem::new(
+        Kind::BadRange,
+        format!("The range lies beyond the value, which has {size} bytes. Nothing changed."),
+    );
+    match HeaderValue::try_from(format!("bytes */{size}")) {
+        Ok(value) => problem.header(CONTENT_RANGE, value),
+        Err(_) => problem,
+    }
+}
+
+/// The `Content-Range` of an answer.
+pub(crate) fn content_range(range: &Range<u64>, size: u64) -> Option<HeaderValue> {
+    HeaderValue::try_from(format!("bytes {}-{}/{size}", range.start, range.end - 1)).ok()
+}
+
+/// The bytes that a PUT with this `Content-Range` overwrites.
+pub(crate) fn written(header: &HeaderValue) -> Answer<Range<u64>> {
+    let text = String::from_utf8_lossy(header.as_bytes());
+    let range = text.strip_prefix("bytes ").and_then(|rest| {
+        let (range, size) = rest.split_once('/')?;
+        let (first, last) = range.split_once('-')?;
+        let range = number(first)?..number(last)?.checked_add(1)?;
+        (size == "*" || range.end <= number(size)?).then_some(range)
+    });
+    range.filter(|range| !range.is_empty()).ok_or_else(|| {
+        Problem::bad_request(format!(
+            "Bad Content-Range: {}. It has the form bytes 100-199/*. Nothing changed.",
+            clip(&text)
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_range_is_cut_to_the_value_and_anything_else_is_ignored() {
+        for (header, range) in
+            [("2-4", 2..5), ("2-", 2..10), ("-3", 7..10), ("-30", 0..10), ("9-99999999999999999999", 9..10)]
+        {
+            assert_eq!(parse(&format!("bytes={header}"), 10), Some(range));
+        }
+        for beyond in ["bytes=10-", "bytes=10-12", "bytes=-0"] {
+            assert!(parse(beyond, 10).unwrap().is_empty(), "{beyond}");
+        }
+        for ignored in ["bytes=0-1,4-5", "bytes=4-2", "bytes=-", "bytes=+1-2", "lines=1-2", ""] {
+            assert_eq!(parse(ignored, 10), None, "{ignored}");
+        }
+    }
+}

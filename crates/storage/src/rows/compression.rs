@@ -1,0 +1,37 @@
+//! Compresses single stored versions with zstd, for tables that ask for it.
+//!
+//! ```text
+//! | stamp u64 | header, with flag 32 | a zstd frame that states the size of the value |
+//! ```
+//!
+//! Each replica compresses for itself. So the bytes may differ between replicas, and a digest uses
+//! the plain ones.
+
+use super::codec::DecodeError;
+use bytes::Bytes;
+use skein_model::limits::VALUE_BYTES_MAX;
+use std::cell::RefCell;
+use zstd::bulk::{Compressor, Decompressor};
+
+/// Smaller values stay as they are.
+pub(super) const BYTES_MIN: usize = 1 << 10;
+const LEVEL: i32 = 1;
+
+thread_local! {
+    // A new context would cost more than a small value.
+    static COMPRESSOR: RefCell<Option<Compressor<'static>>> = RefCell::new(Compressor::new(LEVEL).ok());
+    static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
+}
+
+/// The compressed bytes, unless they save less than an eighth.
+pub(super) fn compress(bytes: &[u8]) -> Option<Vec<u8>> {
+    let frame = COMPRESSOR.with_borrow_mut(|compressor| compressor.as_mut()?.compress(bytes).ok())?;
+    (frame.len() <= bytes.len() / 8 * 7).then_some(frame)
+}
+
+pub(super) fn decompress(frame: &[u8]) -> Result<Bytes, DecodeError> {
+    let size = zstd::zstd_safe::get_frame_content_size(frame).ok().flatten();
+    let size = size.filter(|size| *size <= VALUE_BYTES_MAX as u64).ok_or(DecodeError::Compressed)?;
+    let bytes = DECOMPRESSOR.with_borrow_mut(|decompressor| decompressor.decompress(frame, size as usize));
+    bytes.map(Bytes::from).map_err(|_| DecodeError::Compressed)
+}

@@ -12,6 +12,7 @@
 //! * [`whole`]: the whole cell.
 //! * [`groups`]: several cells that copy tables to each other.
 //! * [`apps`]: the whole cell with an app, whose calls and events are checked.
+//! * [`data`]: the whole cell with indexes and large values.
 //! * [`plan`]: the plan of a run, generated from its seed: the number of peers, cohorts and
 //!   clients, and the faults.
 //! * [`workload`]: clients; [`watcher`]: clients that watch; [`nemesis`]: faults; [`finale`]: the
@@ -27,6 +28,7 @@ pub mod apps;
 mod backups;
 pub mod cohorts;
 pub mod console;
+pub mod data;
 pub mod derived;
 mod drives;
 pub mod finale;

@@ -3,7 +3,7 @@
 
 use super::trace::Trace;
 use super::world::{Failure, Outcome};
-use super::{Plan, apps, cohorts, groups, whole};
+use super::{Plan, apps, cohorts, data, groups, whole};
 use crate::say;
 use serde::{Deserialize, Serialize};
 use skein_model::planted::{self, Bug};
@@ -35,6 +35,8 @@ pub enum What {
     Drills,
     /// The whole cell with an app.
     Apps,
+    /// The whole cell with indexes and large values.
+    Data,
 }
 
 impl What {
@@ -47,6 +49,7 @@ impl What {
             What::Loss => "loss",
             What::Drills => "drills",
             What::Apps => "apps",
+            What::Data => "data",
         }
     }
 
@@ -56,6 +59,7 @@ impl What {
             What::Cell | What::Cohorts => Plan::draw(seed).brief(),
             What::Groups | What::Loss | What::Drills => groups::brief(self, seed),
             What::Apps => apps::plan(seed).brief(),
+            What::Data => data::plan(seed).brief(),
         }
     }
 }
@@ -160,6 +164,7 @@ fn here(what: What, seed: u64, print: Print, moved: Arc<AtomicU64>) -> Report {
         What::Cohorts => cohorts::simulate(plan, trace),
         What::Groups | What::Loss | What::Drills => groups::simulate(what, seed, trace),
         What::Apps => apps::simulate(seed, trace),
+        What::Data => data::simulate(seed, trace),
     };
     let (outcome, why) = match result {
         Ok(outcome) => (outcome, None),

@@ -6,17 +6,17 @@ use std::process::Command;
 /// The seed that caught a bug when this was last looked at. It only shortens the search.
 fn likely_seed(bug: Bug) -> u64 {
     match bug {
-        Bug::ForgottenPromise | Bug::ForgottenOutcome | Bug::IgnoredHold => 3,
+        Bug::ForgottenPromise | Bug::ForgottenOutcome | Bug::IgnoredHold | Bug::LostIndexRow => 3,
         Bug::LostTableEvent | Bug::ReadPastUndecided | Bug::IntervalWithoutCut => 3,
         Bug::LostHold => 1,
         Bug::EventTwice => 7,
         Bug::StaleShown => 4,
         Bug::LostDirectory => 5,
         Bug::LostLogTail => 11,
-        Bug::LostCeiling => 12,
+        Bug::LostCeiling => 13,
         Bug::LostChange => 25,
-        Bug::HastyAbort => 30,
-        Bug::ExpiredShown => 49,
+        Bug::HastyAbort => 34,
+        Bug::ExpiredShown => 67,
         Bug::SkippedCut => 21,
         _ => 2,
     }
@@ -29,6 +29,7 @@ fn every_bug_planted_in_the_server_is_caught_within_200_seeds() {
         let what = match bug {
             _ if bug.is_in_groups() => "groups",
             _ if bug.is_in_apps() => "apps",
+            _ if bug.is_in_data() => "data",
             _ => "cell",
         };
         let ran = Command::new(env!("CARGO_BIN_EXE_skein-sim"))

@@ -1,0 +1,195 @@
+//! The whole cell with indexes and large values, under the faults of the
+//! [nemesis](crate::nemesis).
+//!
+//! Each query is compared with a filtered scan at the same time. Each large value is read whole,
+//! and in the end the cell must keep no part that it does not need.
+
+mod documents;
+mod files;
+
+use super::machine::Machine;
+use super::plan::Plan;
+use super::rng::Rng;
+use super::shared::{Phase, Shared};
+use super::system::{NoStart, Place, System};
+use super::trace::Trace;
+use super::whole::{Whole, WholePeer};
+use super::world::{Failure, Outcome, run};
+use skein_cell::{Cell, RequestError, ScanRequest, ScanRow, TxOutcome};
+use skein_model::{RowOp, TableId, Transaction, TxClock};
+use std::cell::RefCell;
+use std::fmt::Display;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::task::spawn_local;
+use tokio::time::{Instant, sleep};
+
+const DOCUMENTS: TableId = TableId(30);
+const FILES: TableId = TableId(31);
+
+/// The plan of a seed. It has the faults of a cell with an app.
+pub fn plan(seed: u64) -> Plan {
+    super::apps::plan(seed)
+}
+
+/// Runs a seed.
+pub fn simulate(seed: u64, trace: Trace) -> Result<Outcome, Box<Failure>> {
+    run(CellWithData::default(), plan(seed), trace)
+}
+
+/// How far the operator is. If its peer crashes, it goes on from here.
+#[derive(Debug, Default)]
+struct Progress {
+    has_schema: bool,
+    waiting_for: String,
+    is_judged: bool,
+}
+
+#[derive(Default)]
+struct CellWithData(Rc<RefCell<Progress>>);
+
+impl System for CellWithData {
+    type Peer = WholePeer;
+
+    const RENUMBERS: bool = true;
+    const COHORTS_MAX: usize = 16;
+    const ENOUGH: &[(&str, u64)] = &[("commits", 10), ("queries compared", 5)];
+
+    async fn open(&self, place: Place) -> Result<Rc<WholePeer>, NoStart> {
+        Whole.open(place).await
+    }
+
+    fn crashed(&self, _: &Machine) {}
+
+    fn start_clients(&self, shared: &Rc<Shared>, peer: &Rc<WholePeer>, index: usize) {
+        let site = DataSite { shared: shared.clone(), progress: self.0.clone(), cell: peer.cell.clone() };
+        let starts = shared.machines.borrow()[index].starts;
+        for number in 0..shared.plan.clients as u64 {
+            let rng = shared.rng.fork("client", starts << 16 | (index as u64) << 8 | number);
+            spawn_local(Box::pin(site.clone().be_client(rng)));
+        }
+        if index == 0 {
+            spawn_local(Box::pin(site.operate(shared.rng.fork("operator", starts))));
+        }
+    }
+
+    fn unfinished(&self, phase: Phase) -> Option<String> {
+        let progress = self.0.borrow();
+        let is_done = if phase == Phase::Beginning { progress.has_schema } else { progress.is_judged };
+        (!is_done).then(|| progress.waiting_for.clone())
+    }
+}
+
+/// A running peer, as its clients see it.
+#[derive(Clone)]
+struct DataSite {
+    shared: Rc<Shared>,
+    progress: Rc<RefCell<Progress>>,
+    cell: Cell,
+}
+
+impl DataSite {
+    async fn be_client(self, mut rng: Rng) {
+        loop {
+            sleep(Duration::from_millis(rng.between(50, 300))).await;
+            let done = match (self.shared.phase.get(), rng.below(8)) {
+                (Phase::Beginning, _) => continue,
+                (Phase::Healing | Phase::Over, _) => return,
+                (Phase::Chaos, 0..4) => Box::pin(self.write_documents(&mut rng)).await,
+                (Phase::Chaos, 4 | 5) => Box::pin(self.compare_query(&mut rng)).await.map(drop),
+                (Phase::Chaos, 6) => Box::pin(self.write_file(&mut rng)).await,
+                (Phase::Chaos, _) => Box::pin(self.read_file(rng.below(files::COUNT))).await.map(drop),
+            };
+            if let Err(error) = done {
+                self.shared.trace.say(|| format!("client: {error}"));
+            }
+        }
+    }
+
+    /// Adds and removes an index and empties tables under load, and has the result judged.
+    async fn operate(self, mut rng: Rng) {
+        if !self.progress.borrow().has_schema {
+            self.put_schema(false).await;
+            self.progress.borrow_mut().has_schema = true;
+        }
+        let mut has_tags = false;
+        while matches!(self.shared.phase.get(), Phase::Beginning | Phase::Chaos) {
+            sleep(Duration::from_millis(rng.between(1500, if has_tags { 8000 } else { 2500 }))).await;
+            if rng.one_in(4) {
+                let table = if rng.one_in(2) { DOCUMENTS } else { FILES };
+                let emptied = Box::pin(self.cell.empty_table(table, rng.one_in(2), soon())).await;
+                self.shared.trace.say(|| format!("operator: emptied {table}: {emptied:?}"));
+            } else {
+                has_tags = !has_tags;
+                self.put_schema(has_tags).await;
+            }
+        }
+        if self.progress.borrow().is_judged {
+            return;
+        }
+        self.put_schema(true).await;
+        for _ in 0..12 {
+            let mut compare = async || Box::pin(self.compare_query(&mut rng)).await;
+            while !self.insist("a query", &mut compare).await {
+                self.wait_for("the indexes".to_owned()).await;
+            }
+        }
+        Box::pin(self.await_sweep()).await;
+        self.progress.borrow_mut().is_judged = true;
+    }
+
+    async fn put_schema(&self, has_tags: bool) {
+        let tags = if has_tags { "index: tags;" } else { "" };
+        let schema = format!(
+            "table documents {{ id: {}; retain: 4s; index: colour; unique: mail; {tags} }};
+             table files {{ id: {}; retain: 1s; compress: zstd; }};",
+            DOCUMENTS.0, FILES.0
+        );
+        self.insist("the schema", &mut async || Box::pin(self.cell.put_schema(&schema, None, soon())).await)
+            .await;
+        // The cell builds the new index by itself.
+        if !has_tags {
+            self.insist("the indexes", &mut async || self.cell.settle_indexes(soon()).await).await;
+        }
+        self.shared.trace.say(|| format!("operator: index on tags {has_tags}"));
+    }
+
+    async fn wait_for(&self, what: String) {
+        self.shared.trace.say(|| format!("operator: waiting for {what}"));
+        self.progress.borrow_mut().waiting_for = what;
+        sleep(Duration::from_millis(200)).await;
+    }
+
+    /// Repeats a request until it succeeds.
+    async fn insist<T, E: Display>(&self, what: &str, request: &mut impl AsyncFnMut() -> Result<T, E>) -> T {
+        loop {
+            match request().await {
+                Ok(result) => return result,
+                Err(error) => self.wait_for(format!("{what}: {error}")).await,
+            }
+        }
+    }
+
+    async fn write(&self, ops: Vec<RowOp>, id_from_client: bool) -> Result<TxOutcome, RequestError> {
+        // A client's ID mostly has its anchor in another cohort.
+        let id = self.cell.draw_tx_id(if id_from_client { &[] } else { &ops });
+        let tx = Transaction { id, id_from_client, condition: None, author: None, ops };
+        let outcome = Box::pin(self.cell.write(tx, soon())).await?;
+        self.shared.count(if matches!(outcome, TxOutcome::Committed(_)) { "commits" } else { "refusals" });
+        Ok(outcome)
+    }
+
+    /// The present rows of a table, and their time.
+    async fn scan(&self, table: TableId) -> Result<(Vec<ScanRow>, TxClock), RequestError> {
+        let request = ScanRequest { keys_only: false, ..ScanRequest::keys(table, Default::default(), None) };
+        let (mut scan, mut rows) = (Box::pin(self.cell.scan(request, soon())).await?, Vec::new());
+        while let more @ [_, ..] = &Box::pin(scan.next(1000, 1 << 20)).await?[..] {
+            rows.extend_from_slice(more);
+        }
+        Ok((rows, scan.until()))
+    }
+}
+
+fn soon() -> Instant {
+    Instant::now() + Duration::from_secs(5)
+}

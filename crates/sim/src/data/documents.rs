@@ -1,0 +1,94 @@
+//! Clients of a table with indexes.
+
+use super::{DOCUMENTS, DataSite, soon};
+use crate::rng::Rng;
+use futures_util::future::join_all;
+use serde_json::{Value as Json, json};
+use skein_cell::{IndexQuery, RequestError, ScanRow};
+use skein_model::index::{Index, Term};
+use skein_model::{ContentType, Lifetime, Order, Patch, RowOp, Value, WriteOp};
+use std::collections::BTreeSet;
+
+/// The numbers of rows, and of the values of each member.
+const ROWS: u64 = 12;
+const COLOURS: u64 = 3;
+const TAGS: u64 = 4;
+const MAILS: u64 = 16;
+
+fn draw_op(row: u64, rng: &mut Rng) -> RowOp {
+    let tags: Vec<_> = (0..rng.below(3)).map(|_| rng.below(TAGS)).collect();
+    let mut document = json!({ "colour": rng.below(COLOURS), "tags": tags, "mail": rng.below(MAILS) });
+    if let Some(members) = document.as_object_mut() {
+        members.retain(|_, _| !rng.one_in(3));
+    }
+    let bytes = document.to_string().into();
+    let op = match rng.below(8) {
+        0 => WriteOp::Delete,
+        1..4 => WriteOp::Change(Patch::Merge(bytes)),
+        _ => WriteOp::Update(Value { content_type: ContentType::Json, bytes }),
+    };
+    let lifetime = rng.one_in(4).then_some(Lifetime { seconds: 1, idle: false });
+    RowOp { lifetime, or_skip: rng.one_in(8), ..RowOp::new(DOCUMENTS, format!("document-{row}").into(), op) }
+}
+
+/// The numbers that a row has in a member.
+fn numbers(row: &ScanRow, member: &str) -> BTreeSet<u64> {
+    let document = row.value.as_ref().and_then(|value| serde_json::from_slice::<Json>(&value.bytes).ok());
+    match &document.unwrap_or_default()[member] {
+        Json::Array(items) => items.iter().filter_map(Json::as_u64).collect(),
+        other => other.as_u64().into_iter().collect(),
+    }
+}
+
+impl DataSite {
+    /// Writes a batch, or one row several times at once.
+    pub(super) async fn write_documents(&self, rng: &mut Rng) -> Result<(), RequestError> {
+        let (first, id_from_client) = (rng.below(ROWS), rng.one_in(3));
+        let batches: Vec<Vec<RowOp>> = match rng.one_in(2) {
+            true => vec![(0..rng.between(1, 3)).map(|more| draw_op((first + more) % ROWS, rng)).collect()],
+            false => (0..3).map(|_| vec![draw_op(first, rng)]).collect(),
+        };
+        let outcomes = join_all(batches.into_iter().map(|ops| self.write(ops, id_from_client))).await;
+        outcomes.into_iter().try_for_each(|outcome| outcome.map(drop))
+    }
+
+    /// Compares a query with a scan at the same time. Returns whether the index was ready.
+    pub(super) async fn compare_query(&self, rng: &mut Rng) -> Result<bool, RequestError> {
+        let (rows, at) = self.scan(DOCUMENTS).await?;
+        let mails: Vec<u64> = rows.iter().flat_map(|row| numbers(row, "mail")).collect();
+        if BTreeSet::from_iter(&mails).len() != mails.len() {
+            self.shared.break_with(format!("at {at} two rows have the same mail: {rows:?}"));
+        }
+        let (member, values) = [("colour", COLOURS), ("tags", TAGS), ("mail", MAILS)][rng.below(3) as usize];
+        let from = if rng.one_in(2) { 0 } else { rng.below(values) };
+        let range = from..if rng.one_in(3) { from + 1 } else { values };
+        let term = |number: u64| Term::of(&number.to_string());
+        let order = if rng.one_in(3) { Order::Descending } else { Order::Ascending };
+        let query = IndexQuery {
+            table: DOCUMENTS,
+            index: Index::new(DOCUMENTS, format!("/{member}"), member == "mail"),
+            keys: Term::keys_between(term(range.start).as_ref(), term(range.end).as_ref()),
+            also: Vec::new(),
+            order,
+            at: Some(at),
+        };
+        let Ok(mut scan) = self.cell.query_index(query, soon()).await? else { return Ok(false) };
+        let mut found = Vec::new();
+        while let more @ [_, ..] = &Box::pin(scan.next(5, 1 << 20)).await?[..] {
+            found.extend(more.iter().map(|(_, row)| (row.key.clone(), row.time)));
+        }
+        let with = |number| rows.iter().filter(move |row| numbers(row, member).contains(&number));
+        let mut expected: Vec<_> =
+            range.clone().flat_map(with).map(|row| (row.key.clone(), row.time)).collect();
+        if order == Order::Descending {
+            expected.reverse();
+        }
+        if found != expected {
+            self.shared.break_with(format!(
+                "at {at} the index on {member} has {found:?} for {range:?}, and a scan {expected:?}"
+            ));
+        }
+        self.shared.count("queries compared");
+        Ok(true)
+    }
+}

@@ -198,3 +198,27 @@ fn triggers_hear_each_version_in_order_and_schedules_tick() {
     becomes(&peer, "/seen/old", json!([0]));
     within(|| (2 <= peer.get("/t?prefix=tick&count").json()["count"].as_u64()?).then_some(()));
 }
+
+#[test]
+fn a_unique_index_refuses_only_the_calls_and_events_that_break_it() {
+    let ground = Ground::new();
+    let peer = solo(&ground, &["wishes"]);
+    peer.command(&["table", "create", "users", "--unique", "mail"]);
+    let code = "export const on = { hear: 'table wishes' }
+        export function add({ id, mail }, db) { db.put('users', id, { mail }); return id }
+        export function hear(change, db) { db.put('users', 'wish', { mail: change.value }) }";
+    upload(&peer, "u", code);
+    let add = |id: usize| post(&peer, "/u@add/same", json!({"id": id.to_string(), "mail": id % 8})).status;
+    let mut statuses = std::thread::scope(|scope| {
+        std::array::from_fn::<_, 16, _>(|id| scope.spawn(move || add(id)))
+            .map(|client| client.join().unwrap())
+    });
+    statuses.sort();
+    assert_eq!(statuses[..], [[200; 8], [409; 8]].concat());
+    let later = peer.ask("POST", "/u@add", &[("Prefer", "respond-async, wait=30")], r#"{"id":"x","mail":1}"#);
+    problem_saying(&later, 409, "app-refused", "unique");
+    peer.put("/wishes/a", "1");
+    peer.put("/wishes/a", "9");
+    becomes(&peer, "/users/wish", json!({"mail": 9}));
+    assert!(admin(&peer, "GET", "/admin/apps/u/dead", "").text().contains("unique"));
+}

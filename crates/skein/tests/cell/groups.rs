@@ -5,6 +5,7 @@ mod clients;
 mod commands;
 mod copies;
 mod damage;
+mod data;
 mod faults;
 mod links;
 mod peers;

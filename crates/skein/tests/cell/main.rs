@@ -15,6 +15,8 @@ mod demo;
 mod finding;
 mod groups;
 mod hails;
+mod indexes;
+mod large;
 mod monitoring;
 mod moves;
 #[allow(dead_code, reason = "these tests cut no links")]

@@ -12,11 +12,13 @@ mod tools;
 
 use peers::{FIRST, Ground, Peer, SECOND, THIRD, settled, wait_for_atlas};
 use skein_client::{
-    Batch, Client, Config, Error, Patch, ScanOptions, Table, TransactionOptions, Value, WatchOptions, json,
+    Batch, Client, Config, Error, Patch, Query, ScanOptions, Table, TransactionOptions, UploadOptions, Value,
+    WatchOptions, json,
 };
 use std::collections::BTreeSet;
 use std::time::Duration;
 use support::within;
+use tokio::io::AsyncWriteExt as _;
 use tokio::runtime::Runtime;
 
 /// Timeout for an election on a heavily loaded machine.
@@ -232,5 +234,45 @@ fn a_client_adds_counts_reads_together_and_watches_though_a_peer_dies() {
         let mut wanted: Vec<String> = (1..=200).map(|n| n.to_string()).collect();
         wanted.push("{\"all\":1}".to_owned());
         assert_eq!(sums, wanted);
+    });
+}
+
+#[test]
+fn a_film_goes_up_while_its_leader_dies_and_a_query_reads_all_pages() {
+    let ground = Ground::new();
+    let mut peers = Vec::from(three(&ground));
+    peers[0].command(&["table", "create", "t", "--index", "n"]);
+    let (film, table) = (support::noise(1, 21 << 20), Table::named("t"));
+    runtime().block_on(async {
+        let client = Client::connect(config(&peers.iter().collect::<Vec<_>>())).await.unwrap();
+        let (mut input, reader) = tokio::io::duplex(1 << 20);
+        let feed = async {
+            input.write_all(&film[..10 << 20]).await.unwrap();
+            take_leader(&client, &mut peers).server.kill();
+            input.write_all(&film[10 << 20..]).await.unwrap();
+            drop(input);
+        };
+        let upload = client.upload(&table, "film", "video/mp4", reader, UploadOptions::default());
+        tokio::join!(upload, feed).0.unwrap();
+        assert!(
+            matches!(client.get(&table, "film").await, Err(Error::Refused(it)) if it.kind == "too-large")
+        );
+        let (mut download, mut bytes) =
+            (client.download(&table, "film", None).await.unwrap().unwrap(), Vec::new());
+        while let Some(piece) = download.next().await.unwrap() {
+            bytes.extend(piece);
+            client.delete(&table, "film").await.unwrap();
+        }
+        assert!(bytes == film && client.download(&table, "film", None).await.unwrap().is_none());
+
+        let row =
+            |n| serde_json::json!({"table": "t", "key": format!("{n}"), "op": "update", "value": {"n": n}});
+        let rows = serde_json::Value::from_iter((0..1200).map(row)).to_string();
+        assert_eq!(peers[0].ask("POST", "/batch-write", &[], &rows).status, 200);
+        let mut found = client.query(&table, Query::by("n").from(50).to(1100).reverse()).await.unwrap();
+        for n in (50..1100).rev() {
+            assert_eq!(found.next().await.unwrap().unwrap().key, n.to_string());
+        }
+        assert!(found.next().await.unwrap().is_none());
     });
 }

@@ -329,11 +329,17 @@ fn a_body_that_is_a_part_or_encoded_is_not_taken_for_the_value() {
     let table = Table::new();
     table.put("a", "1");
     let part = [("Content-Range", "bytes 5-9/10"), ("Content-Type", "text/plain")];
-    problem_saying(&table.ask("PUT", "a", &part, "world"), 400, "bad-request", "Content-Range");
-    let gzip = [("Content-Encoding", "gzip"), ("Content-Type", "text/plain")];
-    let refused = table.ask("PUT", "a", &gzip, "...");
-    problem_saying(&refused, 415, "unsupported-encoding", "gzip");
-    assert_eq!(refused.said("accept-encoding"), "identity");
+    problem_saying(&table.ask("POST", "a", &part, "world"), 400, "bad-request", "Content-Range");
+    problem(&table.ask("PUT", "a", &part, "world"), 409, "change-refused");
+    problem_saying(
+        &table.ask("PUT", "a", &[("Upload-Offset", "1")], "2"),
+        400,
+        "bad-request",
+        "Upload-Offset",
+    );
+    let refused = table.ask("PUT", "a", &[("Content-Encoding", "br"), ("Content-Type", "text/plain")], "...");
+    problem_saying(&refused, 415, "unsupported-encoding", "br");
+    assert_eq!(refused.said("accept-encoding"), "zstd, gzip");
     assert_eq!(table.get("a").text(), "1");
 }
 

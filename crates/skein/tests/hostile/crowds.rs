@@ -3,7 +3,7 @@
 use crate::support::Server;
 use crate::support::shared::{Table, problem, written};
 use crate::support::wire::{Connection, ask};
-use crate::{resident_bytes, sound, unharmed};
+use crate::{sound, unharmed};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ fn two_thousand_idle_connections_cost_little_and_disturb_nobody() {
     let server = Server::solo(dir.path());
     let put = || written(&ask(&server.http, "PUT", "/table/0x1?key=a", &[], b"1"));
     put();
-    let before = resident_bytes(&server);
+    let before = server.resident_bytes();
     let mut idle: Vec<Connection> = (0..IDLE).map(|_| Connection::open(&server.http)).collect();
     for (i, connection) in idle.iter_mut().enumerate() {
         match i % 4 {
@@ -42,7 +42,7 @@ fn two_thousand_idle_connections_cost_little_and_disturb_nobody() {
     let time = put();
     let read = ask(&server.http, "GET", "/table/0x1?key=a", &[], b"");
     assert_eq!((read.status, read.number("value-txclock")), (200, time));
-    let grown = resident_bytes(&server).saturating_sub(before);
+    let grown = server.resident_bytes().saturating_sub(before);
     assert!(grown < 64 << 20, "{} KiB for each connection", grown / IDLE as u64 / 1024);
     // All of them are still served when they continue.
     let reply = idle[3].ask("GET", "/table/0x1?key=a", &[], b"");
@@ -76,7 +76,7 @@ fn bodies_that_want_more_than_the_memory_budget_are_turned_away() {
         .collect();
     // Together the clients send 200 MiB and announce 400. The allocator may retain the memory of
     // refused requests for a while, but it must not accumulate.
-    let resident = resident_bytes(&server);
+    let resident = server.resident_bytes();
     assert!(resident < 240 << 20, "{resident} bytes for bodies that never end");
     // Reads do not need this memory.
     assert_eq!(ask(&server.http, "GET", "/table/0x1?key=a", &[], b"").text(), "1");

@@ -16,13 +16,6 @@ use support::Server;
 use support::shared::Table;
 use support::wire::ask;
 
-/// Returns the resident memory of a server, in bytes.
-fn resident_bytes(server: &Server) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", server.pid())).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
-    line.trim().strip_suffix(" kB").unwrap().trim().parse::<u64>().unwrap() << 10
-}
-
 /// Checks that nothing was written to the row `smuggled`, and that other requests still work.
 fn unharmed(table: &Table) {
     assert_eq!(table.get("smuggled").number("value-txclock"), 0, "something was smuggled in");

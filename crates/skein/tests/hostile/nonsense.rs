@@ -123,7 +123,7 @@ fn bytes_that_are_not_utf_8_are_data_in_keys_and_mistakes_elsewhere() {
 fn json_that_nests_endlessly_is_refused_at_little_cost() {
     let table = Table::new();
     let server = &table.solo.server;
-    let before = crate::resident_bytes(server);
+    let before = server.resident_bytes();
     for open in ["[", "{\"a\":", "[{\"table\":"] {
         let endless = open.repeat(100_000);
         problem(&table.ask("PUT", "smuggled", &[], &endless), 400, "bad-request");
@@ -141,7 +141,7 @@ fn json_that_nests_endlessly_is_refused_at_little_cost() {
     let ignored =
         format!(r#"[{{"table":"{}","key":"a","op":"update","value":1,"x":{closed}}}]"#, table.name());
     assert!(matches!(table.solo.batch(&[], &ignored).status, 200 | 400));
-    let grown = crate::resident_bytes(server).saturating_sub(before);
+    let grown = server.resident_bytes().saturating_sub(before);
     assert!(grown < 64 << 20, "{grown} bytes");
     unharmed(&table);
 }

@@ -8,6 +8,7 @@ pub mod small_disk;
 pub mod start;
 pub mod wire;
 
+use rand::{Rng as _, SeedableRng as _};
 use start::{Process, try_start};
 use std::io::Write as _;
 use std::path::Path;
@@ -104,6 +105,22 @@ impl Server {
         self.process.0.id()
     }
 
+    /// The resident memory, in bytes.
+    pub fn resident_bytes(&self) -> u64 {
+        self.memory("VmRSS:")
+    }
+
+    /// The most resident memory so far, in bytes.
+    pub fn peak_bytes(&self) -> u64 {
+        self.memory("VmHWM:")
+    }
+
+    fn memory(&self, name: &str) -> u64 {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+        line.trim().strip_suffix(" kB").unwrap().trim().parse::<u64>().unwrap() << 10
+    }
+
     /// Waits for a line on standard output with this prefix.
     pub fn wait_for_line(&self, start: &str) -> String {
         let deadline = Instant::now() + PATIENCE;
@@ -151,6 +168,13 @@ pub fn within<T>(mut ask: impl FnMut() -> Option<T>) -> T {
         assert!(Instant::now() < deadline, "nothing happened within {PATIENCE:?}");
         std::thread::sleep(Duration::from_millis(10));
     }
+}
+
+/// Bytes that do not compress, the same for each seed.
+pub fn noise(seed: u64, size: usize) -> Vec<u8> {
+    let mut bytes = vec![0; size];
+    rand::rngs::Xoshiro256PlusPlus::seed_from_u64(seed).fill_bytes(&mut bytes);
+    bytes
 }
 
 /// A response to [`http`].

@@ -1,0 +1,58 @@
+//! Ranges of values, and uploads.
+
+use crate::support::shared::{Table, problem, written};
+use std::time::Duration;
+
+const TEXT: (&str, &str) = ("Content-Type", "text/plain");
+
+#[test]
+fn an_id_repeats_only_the_same_overwrite_or_large_write() {
+    let table = Table::new();
+    written(&table.ask("PUT", "k", &[TEXT], "0123456789"));
+    let overwrite = |range, body| {
+        table.ask("PUT", "k", &[TEXT, ("Content-Range", range), ("Transaction-ID", "29a1")], body)
+    };
+    let time = written(&overwrite("bytes 2-3/*", "ab"));
+    assert_eq!(table.get("k").text(), "01ab456789");
+    table.delete("k");
+    assert_eq!(written(&overwrite("bytes 2-3/*", "ab")), time);
+    problem(&overwrite("bytes 4-5/*", "ab"), 422, "transaction-id-reused");
+    problem(&overwrite("bytes 2-3/*", "cd"), 422, "transaction-id-reused");
+
+    let create =
+        |id, letter: &str| table.ask("POST", "k", &[TEXT, ("Transaction-ID", id)], &letter.repeat(17 << 20));
+    assert_eq!(written(&create("29a2", "x")), written(&create("29a2", "x")));
+    problem(&create("29a2", "y"), 422, "transaction-id-reused");
+    problem(&create("29a3", "y"), 409, "collision");
+    table.delete("k");
+    problem(&create("29a3", "y"), 409, "collision");
+}
+
+#[test]
+fn an_upload_takes_no_bytes_beyond_its_end() {
+    let table = Table::new();
+    let first = [TEXT, ("Upload-Complete", "?0"), ("Upload-Length", "6"), ("Transaction-ID", "29b1")];
+    assert_eq!(table.ask("PUT", "k", &first, "abc").status, 201);
+    let add = |offset, complete, body| {
+        table.ask("PATCH", "k&upload=29b1", &[("Upload-Offset", offset), ("Upload-Complete", complete)], body)
+    };
+    problem(&add("3", "?0", "defgh"), 400, "bad-request");
+    assert_eq!(add("3", "?0", "d").number("upload-offset"), 4);
+    assert_eq!(written(&add("4", "?1", "ef")), written(&add("4", "?1", "ef")));
+    problem(&add("6", "?1", "ghi"), 409, "too-late");
+    problem(&table.ask("PUT", "k", &first, "abc"), 409, "too-late");
+    let read = table.get("k");
+    let from_4 = |known| table.ask("GET", "k", &[("Range", "bytes=4-"), ("If-Range", read.said(known))], "");
+    assert_eq!(
+        [read.text(), from_4("etag").text(), from_4("last-modified").text()],
+        ["abcdef", "ef", "abcdef"]
+    );
+}
+
+#[test]
+fn appending_does_not_prolong_the_version_that_its_condition_names() {
+    let table = Table::new();
+    let first = table.ask("PUT", "k", &[TEXT, ("Expires-In", "6s idle")], "a");
+    std::thread::sleep(Duration::from_millis(3500));
+    written(&table.ask("PATCH", "k&append", &[TEXT, ("If-Match", first.said("etag"))], "b"));
+}

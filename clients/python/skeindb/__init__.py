@@ -4,7 +4,7 @@
 """
 
 from .core.batch import Batch
-from .core.values import Blob, Change, Changes, Key, Row, Version, Written
+from .core.values import Blob, Change, Changes, Key, Large, Row, Version, Written
 from .errors import (
     Aborted,
     ChangeRefused,
@@ -21,7 +21,7 @@ from .errors import (
     Unusable,
     WrongCell,
 )
-from .sync import Client, Part, Scan, Table, Transaction, Watch, connect
+from .sync import Client, Download, Part, Scan, Table, Transaction, Watch, connect
 
 __all__ = [
     "Aborted",
@@ -34,10 +34,12 @@ __all__ = [
     "Collision",
     "Contention",
     "Decode",
+    "Download",
     "Error",
     "HistoryGone",
     "Invalid",
     "Key",
+    "Large",
     "OutcomeUnknown",
     "Part",
     "Refused",

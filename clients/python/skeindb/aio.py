@@ -7,21 +7,24 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import inspect
 import os
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import closing
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from .core import batch, requests, rows, streams
+from .core import batch, large, requests, rows, streams
 from .core.batch import Batch, MergeOrSteps, Op, Unchanged, op
 from .core.effects import Connect, Receive, Send, Steps
+from .core.indexes import Pages, Term
 from .core.peers import IDLE_MAX, Peers
 from .core.settings import settings
 from .core.streams import Pick, Query
 from .core.transaction import Run, Runs
 from .core.values import (
+    OCTETS,
     Blob,
     Change,
     Changes,
@@ -35,7 +38,7 @@ from .core.values import (
     key_bytes,
 )
 from .errors import Unavailable
-from .sync import Part, _parts
+from .sync import Part, _parts, _pieces
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -46,7 +49,7 @@ if TYPE_CHECKING:
 
     from .frames import Values
 
-__all__ = ["Client", "Scan", "Table", "Transaction", "Watch", "connect"]
+__all__ = ["Client", "Download", "Scan", "Table", "Transaction", "Watch", "connect"]
 
 T = TypeVar("T")
 
@@ -298,7 +301,7 @@ class Table(TableName, Generic[V]):
 
     async def get_many(self, keys: Iterable[Key], *, at: int | None = None) -> list[Row[V]]:
         """Reads rows as they are at one time, in the order of the keys."""
-        return [Row(*state) for state in await self._client._do(rows.read_many, self, keys, at)]
+        return await self._client._do(rows.read_many, self, keys, at)
 
     async def put(
         self, key: Key, value: V, *, unchanged: Unchanged = None, expires: Expires = None
@@ -337,6 +340,64 @@ class Table(TableName, Generic[V]):
     async def append(self, key: Key, data: bytes | Blob, *, expires: Expires = None) -> Written:
         """Appends to a value that is not JSON."""
         return await self._write(op(self, key, "append", data, None, expires))
+
+    async def upload(
+        self,
+        key: Key,
+        source: bytes | IO[bytes] | Iterable[bytes] | AsyncIterable[bytes],
+        content_type: str = OCTETS,
+        *,
+        create: bool = False,
+        unchanged: Unchanged = None,
+        expires: Expires = None,
+    ) -> Written:
+        """Writes a value of up to 16 GiB from a binary file, or from pieces of bytes.
+
+        The row keeps its old value until the new one is complete. With `create`, a row that has a
+        value causes `Collision`. The timeout applies to each 4 MiB.
+        """
+        client = self._client
+        upload = large.Upload(client._peers, self, key, client._timeout)
+        begin = upload.begin(content_type, create, unchanged, expires)
+        await client._in_turn(begin, client._deadline())
+        async for piece in _awaited_pieces(source):
+            await client._in_turn(upload.add(piece), client._deadline())
+        return await client._in_turn(upload.finish(), client._deadline())
+
+    async def download(self, key: Key, *, at: int | None = None) -> Download | None:
+        """Opens a value of any size, as it is now or at the time `at`; `None` if there is none.
+
+        If the row changes meanwhile, the table's history has to keep this version until the end.
+        """
+        ranges = large.Ranges(self._client._peers, self, key, self._client._timeout)
+        exists = await self._client._in_turn(ranges.begin(at), self._client._deadline())
+        return Download(self._client, ranges) if exists else None
+
+    async def query(
+        self,
+        index: str,
+        *equal: Term,
+        start: Term | None = None,
+        end: Term | None = None,
+        reverse: bool = False,
+        at: int | None = None,
+    ) -> AsyncIterator[Version[V]]:
+        """One snapshot of the rows that an index finds, in the order of their indexed values.
+
+        These are equal to `equal`, or from `start` on and below `end`. An array has to contain all
+        of `equal`. While the index is being built, the call waits until the timeout.
+        """
+        pages = Pages(self, index, equal, start, end, reverse, at)
+
+        async def follow(page: list[Version[V]]) -> AsyncIterator[Version[V]]:
+            while True:
+                for version in page:
+                    yield version
+                if not pages.next:
+                    return
+                page = await self._client._do(pages.read)
+
+        return follow(await self._client._do(pages.read))
 
     async def count(
         self, *, prefix: Key = "", start: Key = "", end: Key | None = None, at: int | None = None
@@ -380,6 +441,40 @@ class Table(TableName, Generic[V]):
             since = await self._client._do(rows.settle, self, 0)
         query = Query(self, *streams.key_range(prefix, start, end), since)
         return Watch(streams.Watcher(self._client._peers, query))
+
+
+async def _awaited_pieces(source: Any) -> AsyncIterator[object]:
+    # `read` comes first, because iterating over a file or a `StreamReader` yields lines.
+    if read := getattr(source, "read", None):
+        size, is_async = large.CHUNK_BYTES, inspect.iscoroutinefunction(read)
+        while (piece := await (read(size) if is_async else asyncio.to_thread(read, size))) != b"":
+            yield piece
+    elif isinstance(source, AsyncIterable):
+        async for piece in source:
+            yield piece
+    else:
+        for piece in _pieces(source):
+            yield piece
+
+
+class Download:
+    """One version of a value. `async for` yields its bytes in pieces of 4 MiB."""
+
+    def __init__(self, client: Client, ranges: large.Ranges) -> None:
+        self.size: int = ranges.size
+        self.content_type: str = ranges.content_type
+        self.time: int = ranges.time
+        """The time of the version."""
+        self._client = client
+        self._ranges = ranges
+
+    def __aiter__(self) -> Download:
+        return self
+
+    async def __anext__(self) -> bytes:
+        if data := await self._client._in_turn(self._ranges.read(), self._client._deadline()):
+            return data
+        raise StopAsyncIteration
 
 
 class Scan(Generic[V]):

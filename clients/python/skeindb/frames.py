@@ -32,7 +32,7 @@ except ImportError as why:
 from .core import streams
 from .core.rows import value_text
 from .core.streams import Query
-from .core.values import JSON, blob_of, key_bytes, version_of
+from .core.values import JSON, Large, blob_of, key_bytes, version_of
 from .errors import Decode
 
 if TYPE_CHECKING:
@@ -137,6 +137,8 @@ class Layout:
                 raise Decode('some values are not JSON; read them with values="bytes"')
             if encoded:
                 blob = blob_of(streams.objects(line + b"\n")[0])
+                if isinstance(blob, Large):
+                    raise Decode("some values are large; iterate over the scan, and download them")
                 values.append(blob.data)
                 types.append(blob.content_type)
             else:

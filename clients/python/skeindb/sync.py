@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import io
 import os
 import socket
 import threading
@@ -10,16 +11,18 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, replace
 from time import monotonic, sleep
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar
 
-from .core import batch, requests, rows, streams
+from .core import batch, large, requests, rows, streams
 from .core.batch import Batch, MergeOrSteps, Op, Unchanged, op
 from .core.effects import Connect, Receive, Send, Steps
+from .core.indexes import Pages, Term
 from .core.peers import Peers
 from .core.settings import Settings, settings
 from .core.streams import Pick, Query
 from .core.transaction import Run, Runs
 from .core.values import (
+    OCTETS,
     Blob,
     Change,
     Changes,
@@ -246,7 +249,7 @@ class Table(TableName, Generic[V]):
 
     def get_many(self, keys: Iterable[Key], *, at: int | None = None) -> list[Row[V]]:
         """Reads rows as they are at one time, in the order of the keys."""
-        return [Row(*state) for state in self._client._do(rows.read_many, self, keys, at)]
+        return self._client._do(rows.read_many, self, keys, at)
 
     def put(
         self, key: Key, value: V, *, unchanged: Unchanged = None, expires: Expires = None
@@ -285,6 +288,58 @@ class Table(TableName, Generic[V]):
     def append(self, key: Key, data: bytes | Blob, *, expires: Expires = None) -> Written:
         """Appends to a value that is not JSON."""
         return self._write(op(self, key, "append", data, None, expires))
+
+    def upload(
+        self,
+        key: Key,
+        source: bytes | IO[bytes] | Iterable[bytes],
+        content_type: str = OCTETS,
+        *,
+        create: bool = False,
+        unchanged: Unchanged = None,
+        expires: Expires = None,
+    ) -> Written:
+        """Writes a value of up to 16 GiB from a binary file, or from pieces of bytes.
+
+        The row keeps its old value until the new one is complete. With `create`, a row that has a
+        value causes `Collision`. The timeout applies to each 4 MiB.
+        """
+        upload = large.Upload(self._client._peers, self, key, self._client._timeout)
+        _perform(upload.begin(content_type, create, unchanged, expires))
+        for piece in _pieces(source):
+            _perform(upload.add(piece))
+        return _perform(upload.finish())
+
+    def download(self, key: Key, *, at: int | None = None) -> Download | None:
+        """Opens a value of any size, as it is now or at the time `at`; `None` if there is none.
+
+        If the row changes meanwhile, the table's history has to keep this version until the end.
+        """
+        ranges = large.Ranges(self._client._peers, self, key, self._client._timeout)
+        return Download(ranges) if _perform(ranges.begin(at)) else None
+
+    def query(
+        self,
+        index: str,
+        *equal: Term,
+        start: Term | None = None,
+        end: Term | None = None,
+        reverse: bool = False,
+        at: int | None = None,
+    ) -> Iterator[Version[V]]:
+        """One snapshot of the rows that an index finds, in the order of their indexed values.
+
+        These are equal to `equal`, or from `start` on and below `end`. An array has to contain all
+        of `equal`. While the index is being built, the call waits until the timeout.
+        """
+        pages = Pages(self, index, equal, start, end, reverse, at)
+
+        def follow(first: list[Version[V]]) -> Iterator[Version[V]]:
+            yield from first
+            while pages.next:
+                yield from self._client._do(pages.read)
+
+        return follow(self._client._do(pages.read))
 
     def count(
         self, *, prefix: Key = "", start: Key = "", end: Key | None = None, at: int | None = None
@@ -328,6 +383,38 @@ class Table(TableName, Generic[V]):
             since = self._client._do(rows.settle, self, 0)
         query = Query(self, *streams.key_range(prefix, start, end), since)
         return Watch(streams.Watcher(self._client._peers, query))
+
+
+def _pieces(source: Any) -> Iterable[object]:
+    if hasattr(source, "read"):
+        return iter(lambda: source.read(large.CHUNK_BYTES), b"")
+    return [source] if isinstance(source, bytes | bytearray | memoryview | str) else iter(source)
+
+
+class _RawDownload(io.RawIOBase):
+    def __init__(self, ranges: large.Ranges) -> None:
+        self._ranges = ranges
+        self._rest = memoryview(b"")
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        rest = self._rest or memoryview(_perform(self._ranges.read()))
+        size = min(len(buffer), len(rest))
+        buffer[:size], self._rest = rest[:size], rest[size:]
+        return size
+
+
+class Download(io.BufferedReader):
+    """One version of a value, as a binary file. It holds 4 MiB, and no connection."""
+
+    def __init__(self, ranges: large.Ranges) -> None:
+        super().__init__(_RawDownload(ranges))
+        self.size: int = ranges.size
+        self.content_type: str = ranges.content_type
+        self.time: int = ranges.time
+        """The time of the version."""
 
 
 class Scan(Generic[V]):

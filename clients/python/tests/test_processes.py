@@ -83,6 +83,7 @@ def test_both_shells_have_the_same_methods():
 def test_the_examples_of_the_readme_run(solo):
     pytest.importorskip("polars")
     solo.create_table("stock")
+    solo.create_table("orders", index={"status": "/status", "total": "/total"})
     readme = (Path(__file__).parents[1] / "README.md").read_text()
     blocks = [it for it in re.findall(r"```python\n(.*?)```", readme, re.S) if "spark" not in it]
     assert 5 <= len(blocks)

@@ -10,6 +10,11 @@ def blocking(db: skeindb.Client) -> int | None:
     stock.put(1, 1)  # type: ignore[arg-type]
     stock.get("a").value + 1  # type: ignore[operator]
     sum(row.value for row in stock.scan())
+    sum(row.value for row in stock.query("size", start=1))
+    stock.query("size", None)  # type: ignore[arg-type]
+    stock.upload("a", "text")  # type: ignore[arg-type]
+    if download := stock.download("a"):
+        stock.upload("b", download, download.content_type)
     return db.transact(lambda tx: tx.get(stock, "a").value)
 
 

@@ -18,6 +18,7 @@ from ..errors import (
     Unusable,
 )
 from .effects import Link, Receive, Steps
+from .values import VALUE_BYTES_MAX
 
 PATH_BYTES_MAX = 65_534
 HEAD_BYTES_MAX = 128 << 10
@@ -110,6 +111,13 @@ class Answer(NamedTuple):
         return Verdict.AMBIGUOUS if 500 <= status != 501 else Verdict.FINAL
 
 
+def _too_large(head: Answer) -> Answer:
+    """Takes the place of an answer with a large value, whose rest is not read."""
+    detail = f"The value has more than {VALUE_BYTES_MAX} bytes, so read it with `download`."
+    problem = {"type": "urn:skein:problem:too-large", "detail": detail}
+    return Answer(413, head.headers, json.dumps(problem).encode())
+
+
 class Reader:
     """Reads one answer. An invalid or incomplete one raises `OSError`, as a broken socket does."""
 
@@ -185,9 +193,12 @@ class Reader:
 
     def rest(self, head: Answer, until: float) -> Steps[Answer]:
         parts, size = [], 0
+        is_value = head.status == 200 and "value-txclock" in head.headers
         while data := (yield from self.some(until)):
             parts.append(data)
             size += len(data)
+            if is_value and VALUE_BYTES_MAX < size + self._left:
+                return _too_large(head)
             if ANSWER_BYTES_MAX < size:
                 raise ConnectionError(f"the answer is longer than {ANSWER_BYTES_MAX} bytes")
         return Answer(head.status, head.headers, b"".join(parts))

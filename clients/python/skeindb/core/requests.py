@@ -120,6 +120,14 @@ def check_id(id: object) -> str:
     return text
 
 
+def written(answer: Answer, id: str) -> Written:
+    """The result of a write whose answer is a success."""
+    time = answer.number("value-txclock")
+    if time is None:
+        raise OutcomeUnknown(id, "the answer has no Value-TxClock")
+    return Written(time, id)
+
+
 def write(
     peers: Peers, call: Call, row: int | None, deadline: float, given: str | None = None
 ) -> Steps[tuple[Written, bytes]]:
@@ -130,10 +138,7 @@ def write(
         named = Call(call.method, call.path, f"{call.headers}transaction-id: {id}\r\n", call.body)
         answer = yield from run(peers, named, row, deadline, id, ambiguous=given is not None)
         if 200 <= answer.status < 300:
-            time = answer.number("value-txclock")
-            if time is None:
-                raise OutcomeUnknown(id, "the answer has no Value-TxClock")
-            return Written(time, id), answer.body
+            return written(answer, id), answer.body
         error, pause = answer.error(id), backoff.next()
         # The cohorts aborted the ID. Only this client knows it, so a new one is safe.
         if not isinstance(error, Aborted) or given is not None or deadline <= monotonic() + pause:

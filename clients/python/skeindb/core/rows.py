@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
+from typing import Any
 
 from ..errors import Invalid, OutcomeUnknown, Unusable
 from . import batch, requests
@@ -16,6 +17,7 @@ from .values import (
     MALFORMED,
     Blob,
     Key,
+    Row,
     State,
     TableName,
     Written,
@@ -68,7 +70,7 @@ def read(
 
 def read_many(
     peers: Peers, table: TableName, keys: Iterable[Key], at: int | None, deadline: float
-) -> Steps[list[State]]:
+) -> Steps[list[Row[Any]]]:
     if isinstance(keys, str | bytes):
         raise Invalid("keys", "this is one key; pass a list of them")
     wanted = [key_bytes(key) for key in keys]
@@ -81,12 +83,12 @@ def read_many(
         raise answer.error()
     read_time = answer.time("read-txclock")
     try:
-        states = _states(answer.body.decode(), read_time)
+        rows = _rows(answer.body.decode(), read_time)
     except (*MALFORMED, IndexError) as why:
         raise Unusable(f"a peer sent no valid list of rows: {why!r}") from None
-    if len(states) != len(wanted):
-        raise Unusable(f"a peer sent {len(states)} rows instead of {len(wanted)}")
-    return states
+    if len(rows) != len(wanted):
+        raise Unusable(f"a peer sent {len(rows)} rows instead of {len(wanted)}")
+    return rows
 
 
 def value_text(row: str) -> str:
@@ -97,23 +99,24 @@ def value_text(row: str) -> str:
     return row[row.index(',"value":') + 9 : row.rindex("}")]
 
 
-def _states(text: str, read_time: int) -> list[State]:
-    states, at, decoder = [], text.index("["), json.JSONDecoder()
+def _rows(text: str, read_time: int) -> list[Row[Any]]:
+    rows: list[Row[Any]] = []
+    at, decoder = text.index("["), json.JSONDecoder()
     while text[at] != "]":
         start = at + 1
         while text[start].isspace():
             start += 1
         row, at = decoder.raw_decode(text, start)
         if row is None:
-            states.append(State(None, 0, read_time))
+            rows.append(Row(None, 0, read_time))
         elif row.get("encoded"):
-            states.append(State(blob_of(row), row["time"], read_time))
+            rows.append(Row(blob_of(row), row["time"], read_time))
         else:
             raw = Blob(value_text(text[start:at]).encode(), JSON)
-            states.append(State(raw, row["time"], read_time))
+            rows.append(Row(raw, row["time"], read_time))
         while text[at].isspace():
             at += 1
-    return states
+    return rows
 
 
 def _remember(peers: Peers, op: Op, time: int) -> None:

@@ -32,10 +32,18 @@ class Blob:
     content_type: str
 
 
+@dataclass(frozen=True)
+class Large:
+    """Takes the place of a value above 16 MiB in a list of rows. `download` reads its bytes."""
+
+    size: int
+    content_type: str
+
+
 class Row(Generic[V]):
     """The state of a row at one time. Times are microseconds since 1970."""
 
-    def __init__(self, raw: Blob | None, time: int, read_time: int) -> None:
+    def __init__(self, raw: Blob | Large | None, time: int, read_time: int) -> None:
         self.raw = raw
         """The value as it is stored."""
         self.time = time
@@ -50,7 +58,7 @@ class Row(Generic[V]):
 
     @cached_property
     def value(self) -> V | None:
-        """Decoded JSON, `bytes` or a `Blob`; `None` if the row has no value."""
+        """Decoded JSON, `bytes`, a `Blob` or `Large`; `None` if the row has no value."""
         value: V | None = None if self.raw is None else decode(self.raw)
         return value
 
@@ -170,6 +178,8 @@ def condition(unchanged: Row[Any] | Version[Any] | int) -> int:
 
 
 def encode(value: object) -> Blob:
+    if isinstance(value, Large):
+        raise Invalid("value", "it is large, and has no bytes here; download and upload it")
     if isinstance(value, Blob):
         if 256 < len(header_text("content type", value.content_type)):
             raise Invalid("content type", "it is longer than 256 bytes")
@@ -182,11 +192,14 @@ def encode(value: object) -> Blob:
         except (TypeError, ValueError, RecursionError) as why:
             raise Invalid("value", f"it has no JSON form: {why}") from None
     if VALUE_BYTES_MAX < len(raw.data):
-        raise Invalid("value", f"it has {len(raw.data)} bytes; the limit is {VALUE_BYTES_MAX}")
+        size = len(raw.data)
+        raise Invalid("value", f"it has {size} bytes; above {VALUE_BYTES_MAX}, use upload")
     return raw
 
 
-def decode(raw: Blob) -> Any:
+def decode(raw: Blob | Large) -> Any:
+    if isinstance(raw, Large):
+        return raw
     if raw.content_type != JSON:
         return raw.data if raw.content_type == OCTETS else raw
     try:
@@ -199,8 +212,10 @@ def decode(raw: Blob) -> Any:
 MALFORMED = (ValueError, KeyError, TypeError, AttributeError)
 
 
-def blob_of(row: dict[str, Any]) -> Blob:
+def blob_of(row: dict[str, Any]) -> Blob | Large:
     """The value of a row in a scan that is marked as `encoded`."""
+    if row.get("large"):
+        return Large(row["clipped"], row["value"]["contentType"])
     return Blob(a2b_base64(row["value"]["base64"]), row["value"]["contentType"])
 
 

@@ -1,0 +1,167 @@
+"""Values of any size, in pieces. Both directions continue through another peer if one fails."""
+
+from __future__ import annotations
+
+from time import monotonic
+
+from ..errors import Invalid, Unusable
+from . import requests
+from .batch import Unchanged
+from .effects import Sleep, Steps
+from .hashing import new_id
+from .http import Answer, Call
+from .peers import Peers
+from .values import (
+    Expires,
+    Key,
+    TableName,
+    Written,
+    condition,
+    header_text,
+    key_bytes,
+    lifetime,
+    quote,
+    whole,
+)
+
+CHUNK_BYTES = 4 << 20
+"""The most bytes of one request."""
+
+
+class Upload:
+    """A resumable upload. The timeout applies to each request with its repeats."""
+
+    def __init__(self, peers: Peers, table: TableName, key: Key, timeout: float) -> None:
+        key = key_bytes(key)
+        self._peers = peers
+        self._timeout = timeout
+        self._path = f"{table._path}?key={quote(key)}"
+        self._row = peers.hash_of(table, key)
+        self._id = new_id(self._row)
+        self._offset = 0
+        self._unsent = bytearray()
+
+    def begin(
+        self, content_type: str, create: bool, unchanged: Unchanged, expires: Expires
+    ) -> Steps[None]:
+        headers = f"content-type: {header_text('content type', content_type)}\r\n"
+        headers += f"transaction-id: {self._id}\r\nupload-complete: ?0\r\n"
+        if unchanged is not None:
+            headers += f"condition-txclock: {condition(unchanged)}\r\n"
+        if expires is not None:
+            headers += f"expires-in: {lifetime(expires)}\r\n"
+        call = Call("POST" if create else "PUT", self._path, headers)
+        answer = yield from requests.run(self._peers, call, self._row, self._deadline())
+        if answer.number("upload-offset") is None:
+            raise answer.error()
+
+    def add(self, piece: object) -> Steps[None]:
+        if not isinstance(piece, bytes | bytearray | memoryview):
+            raise Invalid("source", f"it yields {type(piece).__name__} instead of bytes")
+        rest = memoryview(piece).cast("B")
+        while rest:
+            room = CHUNK_BYTES - len(self._unsent)
+            self._unsent += rest[:room]
+            rest = rest[room:]
+            if len(self._unsent) == CHUNK_BYTES:
+                yield from self._flush()
+
+    def finish(self) -> Steps[Written]:
+        yield from self._flush()
+        # The request that writes the row has no body, so it is quick to repeat.
+        call = self._patch("?1", b"")
+        answer = yield from requests.run(self._peers, call, self._row, self._deadline(), self._id)
+        if not 200 <= answer.status < 300:
+            raise answer.error(self._id)
+        return requests.written(answer, self._id)
+
+    def _deadline(self) -> float:
+        return monotonic() + self._timeout
+
+    def _patch(self, complete: str, body: bytes) -> Call:
+        headers = "content-type: application/partial-upload\r\n"
+        headers += f"upload-offset: {self._offset}\r\nupload-complete: {complete}\r\n"
+        return Call("PATCH", f"{self._path}&upload={self._id}", headers, body)
+
+    def _flush(self) -> Steps[None]:
+        chunk, start, deadline = bytes(self._unsent), self._offset, self._deadline()
+        self._unsent.clear()
+        backoff = requests.Backoff()
+        while self._offset != start + len(chunk):
+            call = self._patch("?0", chunk[self._offset - start :])
+            answer = yield from requests.run(self._peers, call, self._row, deadline)
+            stored = answer.number("upload-offset")
+            if stored is None:
+                if answer.refusal().kind != "upload-offset":
+                    raise answer.error()
+                # An earlier attempt of this request is still storing parts.
+                yield Sleep(backoff.next())
+            elif start <= stored <= start + len(chunk):
+                self._offset = stored
+            else:
+                raise Unusable(f"the upload has {stored} bytes, but {start} were stored before")
+
+
+class Ranges:
+    """Reads one version of a value, range by range."""
+
+    def __init__(self, peers: Peers, table: TableName, key: Key, timeout: float) -> None:
+        key = key_bytes(key)
+        self.size = self.time = 0
+        self.content_type = ""
+        self._peers = peers
+        self._timeout = timeout
+        self._path = f"{table._path}?key={quote(key)}"
+        self._row = peers.hash_of(table, key)
+        self._read_time = self._offset = 0
+        self._first = b""
+        self._is_past = False
+
+    def _ask(self, at: int | None, is_range: bool = True) -> Steps[Answer]:
+        headers = "" if at is None else f"read-txclock: {whole('at', at)}\r\n"
+        if is_range:
+            headers += f"range: bytes={self._offset}-{self._offset + CHUNK_BYTES - 1}\r\n"
+        call, deadline = Call("GET", self._path, headers), monotonic() + self._timeout
+        return (yield from requests.run(self._peers, call, self._row, deadline))
+
+    def begin(self, at: int | None) -> Steps[bool]:
+        """Reads the first range. Returns whether the row has a value."""
+        answer = yield from self._ask(at)
+        if answer.status == 416:
+            # An empty value has no range.
+            answer = yield from self._ask(at, is_range=False)
+        if answer.status == 404 and answer.refusal().kind == "row-not-found":
+            return False
+        if answer.status == 200:
+            self.size, self._first = len(answer.body), answer.body
+        else:
+            size = answer.headers.get("content-range", "").rpartition("/")[2]
+            self.size = int(size) if size.isdecimal() else -1
+            self._first = self._range_in(answer)
+        self.time, self._read_time = answer.time("value-txclock"), answer.time("read-txclock")
+        self.content_type = answer.headers.get("content-type", "")
+        return True
+
+    def read(self) -> Steps[bytes]:
+        """The next bytes; none at the end. After an error it can be called again."""
+        data, self._first = self._first, b""
+        if not data and self._offset < self.size:
+            # The present needs no history, and mostly still has this version.
+            answer = yield from self._ask(self._read_time if self._is_past else None)
+            if answer.number("value-txclock") == self.time:
+                self._read_time = answer.number("read-txclock") or self._read_time
+            elif not self._is_past:
+                self._is_past = True
+                answer = yield from self._ask(self._read_time)
+            data = self._range_in(answer)
+            if answer.number("value-txclock") != self.time:
+                raise Unusable("a peer sent a range of another version")
+        self._offset += len(data)
+        return data
+
+    def _range_in(self, answer: Answer) -> bytes:
+        if answer.status not in (200, 206):
+            raise answer.error()
+        if answer.status == 200 or len(answer.body) != min(CHUNK_BYTES, self.size - self._offset):
+            raise Unusable("a peer sent other bytes than the requested range")
+        return answer.body

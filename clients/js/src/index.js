@@ -1,7 +1,7 @@
 // The JavaScript client of Skein, over the public HTTP interface (docs/HTTP.md).
 //
 // Read in this order: client, table, router (routing and repeats), pool (connections), batch,
-// transaction, cache, scan, watch.
+// transaction, cache, scan, watch, query, large.
 
 export { Batch } from "./batch.js";
 export { Client, connect } from "./client.js";
@@ -9,10 +9,12 @@ export {
   Aborted, ChangeRefused, Collision, Contention, Decode, HistoryGone, Invalid, OutcomeUnknown,
   Refused, SkeinError, Stale, Unavailable, Unusable, WatchCut, WrongCell,
 } from "./errors.js";
+export { Download } from "./large.js";
+export { Query } from "./query.js";
 export { Scan } from "./scan.js";
 export { Table } from "./table.js";
 export { Transaction } from "./transaction.js";
-export { Binary, RawJson } from "./values.js";
+export { Binary, Large, RawJson } from "./values.js";
 export { Watch } from "./watch.js";
 
 /** @typedef {import("./keys.js").Key} Key */
@@ -21,6 +23,8 @@ export { Watch } from "./watch.js";
 /** @typedef {import("./router.js").Written} Written */
 /** @typedef {import("./table.js").WriteOptions} WriteOptions */
 /** @typedef {import("./scan.js").ScanOptions} ScanOptions */
+/** @typedef {import("./query.js").QueryOptions} QueryOptions */
+/** @typedef {import("./large.js").UploadOptions} UploadOptions */
 /** @typedef {import("./watch.js").WatchOptions} WatchOptions */
 /** @typedef {import("./transaction.js").TransactOptions} TransactOptions */
 /**

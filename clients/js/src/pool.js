@@ -3,7 +3,7 @@
 import { Answer, Fault } from "./answer.js";
 import { Invalid, WrongCell, describe } from "./errors.js";
 import { randomHex } from "./hash.js";
-import { concat, textOf } from "./keys.js";
+import { concat, textOf, utf8 } from "./keys.js";
 import { Topology } from "./topology.js";
 import { headerValue } from "./values.js";
 import { TIMER_MAX, now, onAbort } from "./waiting.js";
@@ -17,11 +17,23 @@ const REST_MAX = 10_000;
 const PATH_BYTES_MAX = 65_534;
 /** Longest line of a scan or watch: the largest value in base64, and its key. */
 const LINE_BYTES_MAX = 32 << 20;
+/** Longer values are read only by `download`. */
+const VALUE_BYTES_MAX = 16 << 20;
+const TOO_LARGE = JSON.stringify({
+  type: "urn:skein:problem:too-large",
+  detail: `The value has more than ${VALUE_BYTES_MAX} bytes, so read it with \`download\`.`,
+});
 
-/** @param {Head} head */
+/** Reads an answer to its end. A refusal takes the place of a large value. @param {Head} head */
 async function complete({ status, header, read }) {
   const chunks = [];
-  for (let chunk; (chunk = await read()); ) chunks.push(chunk);
+  const bytesMax = status === 200 && header("value-txclock") ? VALUE_BYTES_MAX : Infinity;
+  // A compressed answer may have no length, so the bytes are counted, too.
+  const announced = Number(header("content-length")) || 0;
+  for (let chunk, bytes = 0; (chunk = await read()); chunks.push(chunk)) {
+    bytes += chunk.length;
+    if (Math.max(bytes, announced) > bytesMax) return new Answer(413, header, utf8(TOO_LARGE));
+  }
   return new Answer(status, header, concat(chunks));
 }
 

@@ -2,6 +2,8 @@
 
 import { Invalid, OutcomeUnknown, Unusable } from "./errors.js";
 import { bounds, keyBytes, query, rangeOfKey, spell, textOf, utf8 } from "./keys.js";
+import { download, upload } from "./large.js";
+import { Query } from "./query.js";
 import { read, readMany, settledTime } from "./reads.js";
 import { Scan } from "./scan.js";
 import { Binary, checkOptions, conditionOf, contentOf, headerValue } from "./values.js";
@@ -9,6 +11,8 @@ import { patchOf, rowOf, suffixOf, whole } from "./values.js";
 import { Watch } from "./watch.js";
 
 /** @import { Key, Range } from "./keys.js" */
+/** @import { Download, Source, UploadOptions } from "./large.js" */
+/** @import { QueryOptions } from "./query.js" */
 /** @import { CallOptions, Router } from "./router.js" */
 /** @import { ScanOptions } from "./scan.js" */
 /** @import { Content, RawJson, Row } from "./values.js" */
@@ -154,6 +158,31 @@ export class Table {
   async append(key, bytes, options = {}) {
     const body = suffixOf(bytes);
     return (await this.#write("PATCH", keyBytes(key), { append: "" }, options, body)).written;
+  }
+
+  /**
+   * Writes a value of up to 16 GiB. The row keeps its old value until the new one is complete.
+   * @param {Key} key @param {Source} source @param {UploadOptions} [options]
+   */
+  async upload(key, source, options = {}) {
+    return upload(this.#router, this, keyBytes(key), source, options);
+  }
+
+  /**
+   * Opens a value of any size; undefined if the row has none. If the row changes meanwhile, the
+   * table's history has to keep this version until the end. `timeout` applies to each 4 MiB.
+   * @param {Key} key @param {ReadOptions} [options] @returns {Promise<Download | undefined>}
+   */
+  async download(key, options = {}) {
+    return download(this.#router, this, keyBytes(key), options);
+  }
+
+  /**
+   * The rows that an index finds, in its order. While it is being built, the query waits.
+   * @param {string} index @param {QueryOptions} [options] @returns {Query<T>}
+   */
+  query(index, options = {}) {
+    return new Query(this.#router, this, index, options);
   }
 
   /** The rows of one snapshot. @param {ScanOptions} [options] @returns {Scan<T>} */

@@ -11,7 +11,8 @@ import { fromBase64, keyOf } from "./keys.js";
  * @typedef {object} Row
  * @property {Key} key A string if the key is UTF-8, else its bytes.
  * @property {boolean} exists Whether the row has a value.
- * @property {T | undefined} value Parsed JSON, or a `Binary` for any other media type.
+ * @property {T | undefined} value Parsed JSON, or a `Binary` for any other media type. In a list
+ *   of rows, a value above 16 MiB is a `Large`.
  * @property {string | undefined} text The JSON as it is stored, with all digits of its numbers.
  * @property {number} time When the value was written or deleted, in µs since 1970; else 0.
  * @property {number} readTime The row is known to be in this state up to this time.
@@ -51,12 +52,23 @@ export class Binary {
   }
 }
 
+/** Takes the place of a value above 16 MiB in a list of rows. `download` reads its bytes. */
+export class Large {
+  /** @param {number} size @param {string} contentType */
+  constructor(size, contentType) {
+    /** @readonly */
+    this.size = size;
+    /** @readonly */
+    this.contentType = contentType;
+  }
+}
+
 /** Refuses what `JSON.stringify` would silently damage. @param {string} _ @param {unknown} part */
 function faithful(_, part) {
   if (typeof part === "number" && !Number.isFinite(part)) throw new Error(`it contains ${part}`);
   if (typeof part === "bigint") throw new Error("it contains a bigint; write it as RawJson");
   if (typeof part !== "object" || part === null) return part;
-  const opaque = [Map, Set, Promise, ArrayBuffer, RawJson, Binary];
+  const opaque = [Map, Set, Promise, ArrayBuffer, RawJson, Binary, Large];
   if (ArrayBuffer.isView(part) || opaque.some((type) => part instanceof type)) {
     throw new Error(`it contains a ${part.constructor.name}`);
   }
@@ -65,6 +77,7 @@ function faithful(_, part) {
 
 /** Checks and copies a value that is to be written. @param {unknown} value @returns {Content} */
 export function contentOf(value) {
+  if (value instanceof Large) throw new Invalid("a Large has no bytes; download and upload it");
   if (value instanceof Uint8Array) return new Binary(new Uint8Array(value));
   if (value instanceof Binary) {
     if (!(value.bytes instanceof Uint8Array)) throw new Invalid("a Binary needs a Uint8Array");
@@ -179,7 +192,9 @@ export function parseRow(line, found, readTime, keysOnly = false) {
   const exists = found.value !== null || readTime !== undefined;
   /** @type {Row} */
   const row = { key, exists, value: undefined, text: undefined, time, readTime: readTime ?? time };
-  if (found.encoded) {
+  if (found.large) {
+    row.value = new Large(clipped, found.value.contentType);
+  } else if (found.encoded) {
     row.value = new Binary(fromBase64(found.value.base64), found.value.contentType);
   } else if (exists && !keysOnly) {
     row.value = found.value;

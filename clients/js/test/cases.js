@@ -13,10 +13,66 @@ async function fails(name, work) {
 }
 
 const keys = async (scan) => (await scan.toArray()).map((row) => row.key);
+const bytesOf = async (it) => new Uint8Array(await new Response(it.stream()).arrayBuffer());
 const values = (rows) => rows.map((row) => row.value);
 
 /** Each case gets the client's module, a client, and an empty table. */
 export const cases = {
+  async "a large value is streamed, and never looks empty"({ skein: { Large }, db, t }) {
+    const film = new Uint8Array((17 << 20) + 5).map((_, at) => at % 251);
+    const small = await t.put("film", 1);
+    await t.upload("film", new Blob([film], { type: "text/plain" }), { unchanged: small.time });
+    same((await fails("Refused", () => t.get("film"))).kind, "too-large");
+    const reading = () => db.transact((tx) => tx.get(t, "film"));
+    same((await fails("Refused", reading)).kind, "too-large");
+    const rows = [...(await t.getMany(["film"])), ...(await t.scan().toArray())];
+    for await (const change of t.watch({ since: small.time })) if (rows.push(change)) break;
+    for (const { exists, value } of rows) {
+      same([exists, value instanceof Large], [true, true]);
+      same(value, { size: film.length, contentType: "text/plain" });
+    }
+    await fails("Invalid", () => t.put("copy", rows[0].value));
+    await fails("Invalid", () => db.batch().put(t, "copy", [rows[0].value]));
+
+    const download = await t.download("film");
+    same([download.size, download.contentType], [film.length, "text/plain"]);
+    await t.put("film", 2);
+    await t.upload("copy", download);
+    await t.delete("copy");
+    const [, { time }] = await t.history("copy").toArray();
+    const copy = await bytesOf(await t.download("copy", { at: time }));
+    same([copy.length, copy.every((byte, at) => byte === film[at])], [film.length, true]);
+  },
+
+  async "uploads of small values have conditions"({ t }) {
+    const bytes = (text) => new TextEncoder().encode(text);
+    const json = { contentType: "application/json" };
+    same(await t.download("a"), undefined);
+    const first = await t.upload("a", [], { create: true });
+    same((await bytesOf(await t.download("a"))).length, 0);
+    await fails("Collision", () => t.upload("a", bytes("x"), { create: true }));
+    await t.upload("a", ['{"n"', "", ": 1}"].map(bytes), { ...json, expires: "1h" });
+    await fails("Stale", () => t.upload("a", bytes("x"), { unchanged: first.time }));
+    same((await fails("Refused", () => t.upload("a", bytes("{"), json))).kind, "bad-request");
+    await fails("Invalid", () => t.upload("a", "text"));
+    const broken = new ReadableStream({ pull: (it) => it.error(new RangeError()) });
+    await fails("RangeError", () => t.upload("a", broken));
+    const row = await t.get("a");
+    same([row.value, row.expiresIn > 3000], [{ n: 1 }, true]);
+  },
+
+  async "answers that fetch gets compressed are whole"({ t }) {
+    // The server keeps the length of the first answer, and streams the second one.
+    for (const text of ["ab".repeat(1000), "cd".repeat(100_000)]) {
+      await t.put("a", text);
+      const rows = [await t.get("a"), await t.get("a"), ...(await t.getMany(["a"]))];
+      rows.push(...(await t.scan().toArray()));
+      same(rows.map((row) => row.value === text), [true, true, true, true]);
+      same((await bytesOf(await t.download("a"))).length, text.length + 2);
+      await t.delete("a", { unchanged: rows[0] });
+    }
+  },
+
   async "rows have conditions and a past"({ db, t }) {
     const missing = await t.get("a");
     same([missing.exists, missing.value, missing.time], [false, undefined, 0]);

@@ -22,6 +22,11 @@ await stock.put("a", "text");
 db.batch().put(stock, "a", "text");
 // @ts-expect-error
 for await (const change of stock.watch()) change.value?.length;
+const found: Row<number>[] = await stock.query("size", { is: [1, "a"] }).toArray();
+// @ts-expect-error
+stock.query("size", { is: null });
+// @ts-expect-error
+await stock.upload("a", "text");
 `;
 
 test("the tarball installs alone, has sound types, and runs the README", async (t) => {
@@ -45,6 +50,7 @@ test("the tarball installs alone, has sound types, and runs the README", async (
   run(tool("tsc"), [...strict, "--skipDefaultLibCheck", "readme.js", "typed.ts"]);
 
   await peer.command("table", "create", "stock");
+  await peer.command("table", "create", "orders", "--index", "status", "--index", "total");
   const shown = Array.from(code.matchAll(/\/\/ → (.*\n)/g), ([, line]) => line).join("");
   assert.equal(run(process.execPath, ["readme.js"]), shown);
 });

@@ -1,0 +1,190 @@
+// Values of any size, in pieces. Both directions continue through another peer if one fails.
+
+import { Invalid, Unusable } from "./errors.js";
+import { randomId } from "./hash.js";
+import { spell } from "./keys.js";
+import { checkOptions, conditionOf, headerValue, whole } from "./values.js";
+import { Backoff, sleep } from "./waiting.js";
+
+/** @import { Answer } from "./answer.js" */
+/** @import { Router, TableName } from "./router.js" */
+/** @import { ReadOptions, WriteOptions } from "./table.js" */
+
+/**
+ * @typedef {Uint8Array | Blob | ReadableStream<Uint8Array> | AsyncIterable<Uint8Array>
+ *   | Iterable<Uint8Array>} Source
+ */
+
+/**
+ * The default `contentType` is the type of a `Blob`, or else `application/octet-stream`. With
+ * `create`, a row that has a value throws `Collision`. `timeout` applies to each 4 MiB.
+ * @typedef {Omit<WriteOptions, "id"> & {contentType?: string, create?: boolean}} UploadOptions
+ */
+
+/** The most bytes of one request. */
+const CHUNK_BYTES = 4 << 20;
+
+/** Not all browsers can iterate over a stream. @param {ReadableStream} stream */
+async function* piecesOf(stream) {
+  const reader = stream.getReader();
+  try {
+    for (let step; !(step = await reader.read()).done; ) yield step.value;
+  } finally {
+    reader.cancel().catch(() => {});
+  }
+}
+
+/** Cuts a source into requests. @param {any} source */
+async function* chunksOf(source) {
+  if (source instanceof Blob) source = source.stream();
+  if (source instanceof ReadableStream) source = piecesOf(source);
+  let [chunk, size] = [new Uint8Array(CHUNK_BYTES), 0];
+  for await (let piece of source instanceof Uint8Array ? [source] : source) {
+    if (!(piece instanceof Uint8Array)) throw new Invalid("the source must yield Uint8Arrays");
+    while (piece.length > 0) {
+      const part = piece.subarray(0, CHUNK_BYTES - size);
+      chunk.set(part, size);
+      [piece, size] = [piece.subarray(part.length), size + part.length];
+      if (size < CHUNK_BYTES) break;
+      yield chunk;
+      // An abandoned attempt may still be sending the old buffer.
+      [chunk, size] = [new Uint8Array(CHUNK_BYTES), 0];
+    }
+  }
+  if (size > 0) yield chunk.subarray(0, size);
+}
+
+/**
+ * @param {Router} router @param {TableName} table @param {Uint8Array} key @param {Source} source
+ * @param {UploadOptions} options
+ */
+export async function upload(router, table, key, source, options) {
+  checkOptions(options, "contentType", "create", "unchanged", "expires", "signal", "timeout");
+  const { contentType = source instanceof Blob ? source.type : "", expires } = options;
+  const [path, hash] = [`${table.path}?key=${spell(key)}`, router.hashOf(table, key)];
+  const id = randomId(hash);
+  const headers = {
+    "content-type": headerValue("content type", contentType || "application/octet-stream"),
+    "condition-txclock": conditionOf(options),
+    "expires-in": expires === undefined ? undefined : headerValue("expiry", expires),
+    "transaction-id": id,
+    "upload-complete": "?0",
+  };
+  const first = { method: options.create ? "POST" : "PUT", path, headers };
+  const begun = await router.ask(first, hash, router.limit(options));
+  if (begun.number("upload-offset") === undefined) throw begun.error();
+
+  let offset = 0;
+  /** @param {Uint8Array} [body] Without it, the request writes the row. */
+  const patch = (body) => ({
+    method: "PATCH",
+    path: `${path}&upload=${id}`,
+    headers: {
+      "content-type": "application/partial-upload",
+      "upload-offset": offset,
+      "upload-complete": body ? "?0" : "?1",
+    },
+    body,
+  });
+  for await (const chunk of chunksOf(source)) {
+    const [start, end, limit] = [offset, offset + chunk.length, router.limit(options)];
+    for (const backoff = new Backoff(); offset < end; ) {
+      const answer = await router.ask(patch(chunk.subarray(offset - start)), hash, limit);
+      const stored = answer.number("upload-offset");
+      if (stored === undefined) {
+        if (answer.refusal().kind !== "upload-offset") throw answer.error();
+        // An earlier attempt of this request is still storing parts.
+        await sleep(backoff.next(), limit.signal);
+      } else if (stored < start || stored > end) {
+        throw new Unusable(`the upload has ${stored} bytes, but ${start} were stored before`);
+      }
+      offset = stored ?? offset;
+    }
+  }
+  router.pool.check(options.signal);
+  return (await router.write(patch(), hash, router.limit(options), id)).written;
+}
+
+/** @typedef {(at: number | undefined, from?: number) => Promise<Answer>} Ask */
+
+/**
+ * The first range tells the size. A HEAD would not, if `fetch` asks for compression.
+ * @param {Router} router @param {TableName} table @param {Uint8Array} key
+ * @param {ReadOptions} options
+ */
+export async function download(router, table, key, options) {
+  /** @type {Ask} */
+  const ask = (at, from) => {
+    const range = from === undefined ? undefined : `bytes=${from}-${from + CHUNK_BYTES - 1}`;
+    const headers = { "read-txclock": whole("at", at), range };
+    const call = { method: "GET", path: `${table.path}?key=${spell(key)}`, headers };
+    return router.ask(call, router.hashOf(table, key), router.limit(options));
+  };
+  let answer = await ask(options.at, 0);
+  // An empty value has no range.
+  if (answer.status === 416) answer = await ask(options.at);
+  if (answer.status === 200 || answer.status === 206) return new Download(ask, answer);
+  if (answer.refusal().kind === "row-not-found") return undefined;
+  throw answer.error();
+}
+
+/** One version of a value. `for await` yields its bytes, and another loop starts again. */
+export class Download {
+  #ask;
+  /** @type {Answer | undefined} */
+  #first;
+  #isPast = false;
+
+  /** Use `table.download`. @param {Ask} ask @param {Answer} first */
+  constructor(ask, first) {
+    this.#ask = ask;
+    this.#first = first;
+    const size = first.header("content-range")?.match(/\/(\d+)$/)?.[1];
+    if (first.status === 206 && !size) throw new Unusable("a peer sent a range without a size");
+    /** The size in bytes. @readonly */
+    this.size = size ? Number(size) : first.body.length;
+    /** @readonly */
+    this.contentType = first.header("content-type") ?? "";
+    /** The time of the version. @readonly */
+    this.time = first.time("value-txclock");
+    /** The row is known to have this version up to this time. */
+    this.readTime = first.time("read-txclock");
+  }
+
+  /** @returns {AsyncGenerator<Uint8Array, void>} */
+  async *[Symbol.asyncIterator]() {
+    for (let offset = 0; offset < this.size; ) {
+      // The present needs no history, and mostly still has this version.
+      const at = this.#isPast ? this.readTime : undefined;
+      let answer = this.#first ?? (await this.#ask(at, offset));
+      this.#first = undefined;
+      const isSame = () => answer.number("value-txclock") === this.time;
+      if (isSame()) {
+        this.readTime = answer.number("read-txclock") ?? this.readTime;
+      } else if (!this.#isPast) {
+        this.#isPast = true;
+        answer = await this.#ask(this.readTime, offset);
+      }
+      const { status, body } = answer;
+      if (status !== 200 && status !== 206) throw answer.error();
+      const wanted = Math.min(status === 206 ? CHUNK_BYTES : Infinity, this.size - offset);
+      if (!isSame() || body.length !== wanted) {
+        throw new Unusable("a peer sent other bytes than the requested range");
+      }
+      offset += body.length;
+      yield body;
+    }
+  }
+
+  /** The bytes for `pipeTo` or a `Response`. @returns {ReadableStream<Uint8Array>} */
+  stream() {
+    const pieces = this[Symbol.asyncIterator]();
+    return new ReadableStream({
+      async pull(controller) {
+        const step = await pieces.next();
+        if (step.done) controller.close();
+        else controller.enqueue(step.value);
+      },
+    });
+  }
+}

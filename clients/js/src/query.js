@@ -1,0 +1,102 @@
+// Queries by index. The pages of a query are one snapshot, and any peer serves each of them.
+
+import { Invalid, Unusable, describe } from "./errors.js";
+import { query, textOf } from "./keys.js";
+import { positive } from "./router.js";
+import { parseRow, whole } from "./values.js";
+
+/** @import { Router, TableName } from "./router.js" */
+/** @import { ReadOptions } from "./table.js" */
+/** @import { Row } from "./values.js" */
+
+/** @typedef {string | number | bigint | boolean} Term */
+
+/**
+ * @typedef {object} Terms
+ * @property {Term | Term[]} [is] Only rows with this value. An array has to have all of several.
+ * @property {Term} [from] Only values from this one on.
+ * @property {Term} [to] Only values below this one.
+ * @property {boolean} [reverse] The highest value comes first.
+ * @property {number} [limit] Most rows.
+ */
+
+/** In a query, `timeout` applies to each page. @typedef {Terms & ReadOptions} QueryOptions */
+
+const PAGE_ROWS = 500;
+
+/** @param {unknown} value */
+function term(value) {
+  if (typeof value === "string") return JSON.stringify(value);
+  if (Number.isFinite(value) || ["bigint", "boolean"].includes(typeof value)) return String(value);
+  throw new Invalid(`an index has strings, numbers and booleans, but not ${String(value)}`);
+}
+
+/**
+ * The rows that an index finds, for `for await`. Each loop reads one snapshot.
+ * @template [T=any]
+ */
+export class Query {
+  #router;
+  #table;
+  #options;
+  #params;
+
+  /**
+   * Use `table.query`.
+   * @param {Router} router @param {TableName} table @param {string} index
+   * @param {QueryOptions} options
+   */
+  constructor(router, table, index, options) {
+    const { is, from, to, reverse, at, limit = PAGE_ROWS } = options;
+    // An `is` that is undefined or empty by mistake must not select all rows.
+    const equal = "is" in options ? [is].flat().map((it) => query({ is: term(it) })) : [];
+    if (Array.isArray(is) && is.length === 0) throw new Invalid("is needs at least one value");
+    const others = query({
+      by: index,
+      from: from === undefined ? undefined : term(from),
+      to: to === undefined ? undefined : term(to),
+      reverse: reverse ? "" : undefined,
+      until: whole("at", at),
+      limit: Math.min(positive("limit", whole("limit", limit)), PAGE_ROWS),
+    });
+    this.#router = router;
+    this.#table = table;
+    this.#options = { ...options };
+    this.#params = [others, ...equal].join("&");
+  }
+
+  /** All rows. */
+  async toArray() {
+    const rows = [];
+    for await (const row of this) rows.push(row);
+    return rows;
+  }
+
+  /** @returns {AsyncGenerator<Row<T>, void>} */
+  async *[Symbol.asyncIterator]() {
+    const [router, options] = [this.#router, this.#options];
+    const headers = { accept: "application/x-ndjson" };
+    let left = options.limit ?? Infinity;
+    for (let /** @type {string | undefined} */ page = this.#params; page; ) {
+      const call = { method: "GET", path: `${this.#table.path}?${page}`, headers };
+      const answer = await router.ask(call, undefined, router.limit(options));
+      if (answer.status !== 200) throw answer.error();
+      const readTime = answer.time("read-txclock");
+      for (const line of textOf(answer.body).split("\n").filter(Boolean)) {
+        options.signal?.throwIfAborted();
+        yield rowIn(line, readTime);
+        if (--left === 0) return;
+      }
+      page = answer.header("link")?.match(/\?([^>]*)>; *rel="next"/)?.[1];
+    }
+  }
+}
+
+/** @param {string} line @param {number} readTime */
+function rowIn(line, readTime) {
+  try {
+    return parseRow(line, JSON.parse(line), readTime);
+  } catch (error) {
+    throw new Unusable(`a peer sent an invalid row: ${describe(error)}`);
+  }
+}

@@ -8,6 +8,17 @@ import { build } from "esbuild";
 
 process.chdir(fileURLToPath(new URL(".", import.meta.url)));
 
+/** Lezer does not declare that it has no side effects, so the diff would carry 24 kB of it. */
+const onlyWhatIsUsed = {
+  name: "only-what-is-used",
+  setup(bundler) {
+    bundler.onResolve({ filter: /^@lezer\// }, async ({ path, kind, resolveDir, pluginData }) => {
+      if (pluginData) return undefined; // The call below arrives here, too.
+      return { ...(await bundler.resolve(path, { kind, resolveDir, pluginData: true })), sideEffects: false };
+    });
+  },
+};
+
 const { outputFiles, metafile } = await build({
   absWorkingDir: process.cwd(),
   entryPoints: readdirSync("imports/vendor").map((name) => `imports/vendor/${name}`),
@@ -18,6 +29,7 @@ const { outputFiles, metafile } = await build({
   minify: true,
   legalComments: "none",
   banner: { js: "// Made by vendor.mjs. Copyright and licences: LICENSES.txt" },
+  plugins: [onlyWhatIsUsed],
   metafile: true,
   write: false,
 });

@@ -7,7 +7,10 @@ import { fromBase64, keyBytes } from "./format.js";
 
 const JSON_TYPE = "application/json";
 const VALUE = ',"value":';
+const READ = { timeout: 5000 };
 const WRITE = { timeout: 15_000 };
+/** Longer values are large. */
+export const VALUE_BYTES_MAX = 16 << 20;
 
 /** A key as a part of a query.
  * @param {Key} key */
@@ -15,7 +18,7 @@ export const encode = (key) =>
   Array.from(keyBytes(key), (byte) => `%${byte.toString(16).padStart(2, "0")}`).join("");
 
 /** @param {string} table @param {Record<string, string | number | undefined>} params already encoded */
-function path(table, params) {
+export function path(table, params) {
   const query = Object.entries(params).flatMap(([name, value]) =>
     value === undefined ? [] : `${name}=${value}`,
   );
@@ -29,10 +32,12 @@ const contentOf = (bytes, type) =>
 /** Reads one object of a scan. Its value comes last, so the text of the value is the rest.
  * @param {string} text @returns {Version} */
 function parse(text) {
-  const { key, keyBase64, time, author, clipped, encoded, value } = JSON.parse(text);
+  const { key, keyBase64, time, author, clipped, large, encoded, value } = JSON.parse(text);
+  const version = { key: key ?? fromBase64(keyBase64), time, author };
+  if (large) return { ...version, content: { size: clipped, type: value.contentType } };
   const json = text.slice(text.indexOf(VALUE) + VALUE.length, -1);
   const content = encoded ? contentOf(fromBase64(value.base64), value.contentType) : { json };
-  return { key: key ?? fromBase64(keyBase64), time, author, clipped, content };
+  return { ...version, clipped, content };
 }
 
 /** @param {string} table @param {Record<string, string | number | undefined>} params */
@@ -44,12 +49,12 @@ async function lines(table, params) {
     lines: (await response.text()).split("\n").filter(Boolean),
     time: Number(response.headers.get("Read-TxClock")),
     now: Number(response.headers.get("Server-TxClock")),
-    /** The encoded key with which the next page begins. */
-    next: response.headers.get("Link")?.match(/[?&]key=([^&>]*)/)?.[1],
+    /** The encoded key, or position in an index, with which the next page begins. */
+    next: response.headers.get("Link")?.match(/[?&](?:key|next)=([^&>]*)/)?.[1],
   };
 }
 
-/** One page of a scan.
+/** One page of a scan, or of a query by index.
  * @param {string} table @param {Record<string, string | number | undefined>} params */
 export async function scan(table, params) {
   const page = await lines(table, params);
@@ -112,7 +117,7 @@ export async function watch(table, range, signal, changed) {
   }
 }
 
-async function client() {
+export async function client() {
   const { connect, Binary, RawJson } = await import("./client/index.js");
   return {
     db: await connect(api.base.href, { fetch: api.send }),
@@ -122,13 +127,25 @@ async function client() {
   };
 }
 
+/** Lets the `get` of a large value result in undefined.
+ * @param {unknown} error @returns {undefined} */
+function unlessLarge(error) {
+  if (api.kindOf(error) !== "too-large") throw error;
+}
+
 /** The present version of a row. Unlike `history`, this needs only the right `get`.
- * @param {string} table @param {Key} key */
+ * @param {string} table @param {Key} key
+ * @returns {Promise<{versions: Version[], time: number, expiresIn?: number}>} */
 export async function present(table, key) {
-  const { db } = await client();
-  const { exists, text, value, time, readTime, author, expiresIn } = await db
-    .table(table)
-    .get(key, { timeout: 5000 });
+  const rows = (await client()).db.table(table);
+  const row = await rows.get(key, READ).catch(unlessLarge);
+  if (!row) {
+    const found = await rows.download(key, READ);
+    if (!found || found.size <= VALUE_BYTES_MAX) return present(table, key);
+    const content = { size: found.size, type: found.contentType };
+    return { versions: [{ key, time: found.time, content }], time: found.readTime };
+  }
+  const { exists, text, value, time, readTime, author, expiresIn } = row;
   /** @type {Content | undefined} */
   const content = !exists
     ? undefined
@@ -145,10 +162,17 @@ export async function present(table, key) {
 export async function save({ table, key, base, after, expires }) {
   const { db, valueOf } = await client();
   const options = { ...WRITE, unchanged: base };
+  const rows = db.table(table);
+  return unlessStale(
+    after ? rows.put(key, valueOf(after), { ...options, expires }) : rows.delete(key, options),
+  );
+}
+
+/** Whether a conditional write has happened.
+ * @param {Promise<unknown>} write */
+export async function unlessStale(write) {
   try {
-    await (after
-      ? db.table(table).put(key, valueOf(after), { ...options, expires })
-      : db.table(table).delete(key, options));
+    await write;
     return true;
   } catch (error) {
     if (/** @type {Error} */ (error).name === "Stale") return false;
@@ -161,11 +185,14 @@ export async function save({ table, key, base, after, expires }) {
 export async function commit(edits) {
   const { db, valueOf } = await client();
   return db.transact(async (tx) => {
-    const rows = await Promise.all(edits.map(({ table, key }) => tx.get(db.table(table), key)));
-    // A row whose deletion is forgotten has no time.
-    const overtaken = edits.filter(
-      (edit, at) => edit.base < rows[at].time || (edit.before && !rows[at].exists),
+    const rows = await Promise.all(
+      edits.map(({ table, key }) => tx.get(db.table(table), key).catch(unlessLarge)),
     );
+    // A row whose deletion is forgotten has no time. No edit begins with a large value.
+    const overtaken = edits.filter((edit, at) => {
+      const row = rows[at];
+      return !row || edit.base < row.time || (edit.before && !row.exists);
+    });
     for (const { table, key, after, expires } of overtaken.length ? [] : edits) {
       if (after) tx.put(db.table(table), key, valueOf(after), { expires });
       else tx.delete(db.table(table), key);

@@ -33,7 +33,8 @@ export function textEditor(visit, { path, name, example, confirm }) {
   /** @returns {Promise<Stored>} */
   async function load() {
     const response = await api.request("GET", path);
-    return { text: await response.text(), tag: response.headers.get("ETag") ?? "" };
+    // The tag of one version is weak or strong, depending on whether the answer is compressed.
+    return { text: await response.text(), tag: response.headers.get("ETag")?.replace("W/", "") ?? "" };
   }
 
   /** The draft. One without changes follows the server's text.

@@ -30,13 +30,16 @@ export type Key = string | Uint8Array;
 /** A value: JSON as its exact text, or bytes with a media type. */
 export type Content = { json: string } | { bytes: Uint8Array; type: string };
 
+/** A value above 16 MiB. The page never holds its bytes, so it cannot be part of a write. */
+export type Large = { size: number; type: string };
+
 /** One version of a row in a list. */
 export interface Version {
   key: Key;
   time: number;
   author?: string;
   /** Undefined for a deletion. */
-  content?: Content;
+  content?: Content | Large;
   /** The size of the value, if `content` is only its beginning. */
   clipped?: number;
 }
@@ -117,6 +120,8 @@ export interface TableInfo {
   diskBytes?: number;
   dropped?: number;
   settings?: Record<string, string>;
+  /** For each index, `ready` or the reason why it is not. */
+  indexes?: Record<string, string>;
 }
 
 export interface Series {

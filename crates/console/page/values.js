@@ -1,6 +1,6 @@
 // How the values of rows are shown.
 
-/** @import { Content, Key, Version } from "./types.js" */
+/** @import { Content, Key, Large, Version } from "./types.js" */
 import * as format from "./format.js";
 import * as json from "./json.js";
 import { html } from "./vendor/lit.js";
@@ -13,15 +13,21 @@ const DUMP_BYTES_MAX = 4096;
 export const bytesOf = (content) =>
   "json" in content ? new TextEncoder().encode(content.json) : content.bytes;
 
-/** @param {Content} content */
+/** @param {Content | Large | undefined} content @returns {content is Large} */
+export const isLarge = (content) => content !== undefined && "size" in content;
+
+/** @param {Content | Large} content */
 export const typeOf = (content) => ("json" in content ? "application/json" : content.type);
 
 /** @param {Version} version */
-export const sizeOf = ({ content, clipped }) => clipped ?? (content ? bytesOf(content).length : 0);
+export const sizeOf = ({ content, clipped }) =>
+  isLarge(content) ? content.size : (clipped ?? (content ? bytesOf(content).length : 0));
 
 /** The value as text, if it is text.
- * @param {Content} content @param {boolean} [isPart] whether it may end inside a character */
+ * @param {Content | Large} content
+ * @param {boolean} [isPart] whether it may end inside a character */
 export function textOf(content, isPart = false) {
+  if (isLarge(content)) return undefined;
   if ("json" in content) return json.pretty(content.json);
   try {
     const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(content.bytes, {
@@ -48,8 +54,11 @@ function dump(bytes) {
 }
 
 /** The value as text, or else in hexadecimal digits.
- * @param {Content | undefined} content */
-export const readable = (content) => content && (textOf(content, true) ?? dump(bytesOf(content)));
+ * @param {Content | Large | undefined} content */
+export const readable = (content) =>
+  isLarge(content)
+    ? `(A large value: ${content.type}, ${format.count(content.size)} bytes)`
+    : content && (textOf(content, true) ?? dump(bytesOf(content)));
 
 /** @param {Content} content */
 export function coloured(content) {

@@ -8,7 +8,7 @@ import { rowId, stage, staged, unstage } from "../staged.js";
 import * as store from "../store.js";
 import { versionName } from "../timeline.js";
 import * as ui from "../ui.js";
-import { readable } from "../values.js";
+import { isLarge, readable } from "../values.js";
 import { guard, html, nothing } from "../vendor/lit.js";
 
 /** @param {Edit} edit */
@@ -40,9 +40,18 @@ export function open(visit) {
         >${table} / <span class="mono">${format.keyText(key)}</span></a
       >
       <span class="chip">${!after ? "delete" : before ? "update" : "create"}</span>`;
+    const found = theirs?.newest.content;
+    // A transaction cannot read a large value, so such an edit could never be committed.
     const keep =
-      theirs && visit.act(async () => stage({ ...edit, base: theirs.time, before: theirs.newest.content }));
-    const actions = html`${theirs && html`${ui.badge("warn", "Changed since you edited it")}<button class="small" @click=${keep}>Keep my edit</button>`}
+      theirs && !isLarge(found)
+        ? html`<button
+            class="small"
+            @click=${visit.act(async () => stage({ ...edit, base: theirs.time, before: found }))}
+          >
+            Keep my edit
+          </button>`
+        : nothing;
+    const actions = html`${theirs && html`${ui.badge("warn", "Changed since you edited it")}${keep}`}
       <button
         class="small"
         aria-label="Discard ${nameOf(edit)}"

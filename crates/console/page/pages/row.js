@@ -4,12 +4,13 @@
 import * as api from "../api.js";
 import { difference } from "../diff.js";
 import * as format from "../format.js";
+import * as large from "../large.js";
 import { rowEditor } from "../row-editor.js";
 import { stage } from "../staged.js";
 import * as store from "../store.js";
 import { timeline, versionName } from "../timeline.js";
 import * as ui from "../ui.js";
-import { coloured, download, readable, sizeOf, textOf, typeOf } from "../values.js";
+import { coloured, download, isLarge, readable, sizeOf, textOf, typeOf } from "../values.js";
 import { guard, html, nothing } from "../vendor/lit.js";
 
 /** `time` is when the row was read. `noHistory` says why there is only the present version.
@@ -23,6 +24,12 @@ const [WHOLE_MAX, PART] = [1 << 20, 64 << 10];
 /** @param {string} table @param {unknown} name */
 const title = (table, name) =>
   html`<span class="muted"><a href=${ui.link("rows", { table })}>${table}</a> /</span> ${name}`;
+
+/** @param {Row} row @param {Version} version @returns {large.Span} */
+const spanOf = ({ versions, time }, version) => [
+  version.time,
+  (versions[versions.indexOf(version) - 1]?.time ?? time + 1) - 1,
+];
 
 /** Asks for the key of a new row.
  * @param {string} table @returns {Page<null>} */
@@ -81,8 +88,12 @@ function showRow(visit, table, key) {
   }
 
   /** @param {Row} row @param {Version | undefined} version */
-  const whole = async (row, version) =>
-    version?.content && !row.noHistory ? (await store.exact(table, version)).content : version?.content;
+  async function whole(row, version) {
+    const { content } =
+      version?.content && !row.noHistory ? await store.exact(table, version) : (version ?? {});
+    if (isLarge(content)) throw new Error("A large value cannot be loaded into the page.");
+    return content;
+  }
 
   /** @param {Row} row */
   const expiresOf = ({ expiresIn }) => (expiresIn ? `${expiresIn}s` : undefined);
@@ -98,9 +109,13 @@ function showRow(visit, table, key) {
   }
 
   /** Writes the row unless it has changed since the page read it.
-   * @param {Row} row @param {Content | undefined} after @param {string} done */
+   * @param {Row} row @param {Content | File | large.Span | undefined} after
+   * A span names a large value in the history.
+   * @param {string} done */
   async function write(row, after, done) {
-    if (!(await store.save({ table, key, base: row.time, after, expires: expiresOf(row) }))) {
+    const edit = { table, key, base: row.time, expires: expiresOf(row) };
+    const isStreamed = after instanceof File || Array.isArray(after);
+    if (!(await (isStreamed ? large.save(edit, after) : store.save({ ...edit, after })))) {
       throw new api.Problem({
         title: "The row has changed meanwhile",
         detail: "Nothing was written. The page now shows the new version.",
@@ -112,17 +127,18 @@ function showRow(visit, table, key) {
 
   /** @param {Row} row */
   async function remove(row) {
+    const before = row.versions[0].content;
     let isLater = false;
+    const later = html`<label class="check"
+      ><input type="checkbox" @change=${() => (isLater = !isLater)} />Only add the deletion to Changes</label
+    >`;
     const body = html`<p>
         ${row.noHistory ? "You may not be able to bring it back." : "Its history stays, so you can restore it while the table keeps that."}
       </p>
-      <label class="check"
-        ><input type="checkbox" @change=${() => (isLater = !isLater)} />Only add the deletion to
-        Changes</label
-      >`;
+      ${isLarge(before) ? nothing : later}`;
     if (!(await ui.dialog(`Delete ${format.keyText(key)}?`, body, { action: "Delete", danger: true })))
       return;
-    if (isLater) stage({ table, key, base: row.time, before: row.versions[0].content });
+    if (isLater && !isLarge(before)) stage({ table, key, base: row.time, before });
     else await write(row, undefined, `Deleted ${format.keyText(key)}`);
   }
 
@@ -134,7 +150,9 @@ function showRow(visit, table, key) {
     if (!file) return;
     await write(
       row,
-      { bytes: new Uint8Array(await file.arrayBuffer()), type: file.type || "application/octet-stream" },
+      store.VALUE_BYTES_MAX < file.size
+        ? file
+        : { bytes: new Uint8Array(await file.arrayBuffer()), type: file.type || "application/octet-stream" },
       `Saved ${file.name} as the value`,
     );
   }
@@ -148,6 +166,11 @@ function showRow(visit, table, key) {
       return ui.empty(
         "Deleted",
         `The row has no value from ${format.moment(version.time)} on. Choose an earlier version to restore it.`,
+      );
+    if (isLarge(content))
+      return ui.empty(
+        "A large value",
+        "The page does not show or edit it. Download it, or upload another one.",
       );
     return html`<div class="value scroll" role="region" aria-label="Value" tabindex="0">
       <pre>${guard([content], () => coloured(content))}</pre>
@@ -171,10 +194,12 @@ function showRow(visit, table, key) {
         ]),
     );
     const isCut = before?.clipped || after.clipped;
+    const hasLarge = isLarge(before?.content) || isLarge(after.content);
     return html`<div class="padded toolbar">
         ${ui.select("Compare with", [["", "The version before it"], ...options], `${find(versions, "from")?.time ?? ""}`, (from) => change({ from }))}
         ${isCut ? ui.badge("warn", `Only the first ${format.bytes(PART)} are compared`) : nothing}
       </div>
+      ${hasLarge ? html`<p class="padded muted">The bytes of large values are not compared.</p>` : nothing}
       ${guard([before, after], () => difference([older ? versionName(older) : "Nothing", readable(before?.content)], [versionName(newer), readable(after.content)]))}`;
   }
 
@@ -188,9 +213,17 @@ function showRow(visit, table, key) {
   function viewer(row, chosen) {
     const isDiff = visit.params.has("diff");
     const { content } = chosen;
-    const save = visit.act(async () => download(key, /** @type {Content} */ (await whole(row, chosen))));
+    const save = visit.act(async () =>
+      isLarge(content)
+        ? large.download(table, key, spanOf(row, chosen))
+        : download(key, /** @type {Content} */ (await whole(row, chosen))),
+    );
     const restore = visit.act(async () =>
-      write(row, await whole(row, chosen), `Restored the version of ${format.moment(chosen.time)}`),
+      write(
+        row,
+        isLarge(content) ? spanOf(row, chosen) : await whole(row, chosen),
+        `Restored the version of ${format.moment(chosen.time)}`,
+      ),
     );
     const isPast = chosen !== row.versions[0];
     const isPart = WHOLE_MAX < (chosen.clipped ?? 0);

@@ -53,7 +53,10 @@ function grid(table, rows, at, newAfter) {
   const isNumber = (name) => /^[-\d]/.test(objects.find((members) => members?.has(name))?.get(name) ?? "");
   // The space keeps a name that begins with `>` whole.
   const titles = columns.map((name) => (isNumber(name) ? ">" : " ") + name.slice(0, 60));
-  const lines = repeat(rows, (row) => store.encode(row.key), line);
+  // An index lists a row once for each element of an array.
+  const isRepeated = (/** @type {Version} */ row, /** @type {number} */ index) =>
+    rows.findIndex(({ key }) => `${key}` === `${row.key}`) < index;
+  const lines = repeat(rows, (row, index) => (isRepeated(row, index) ? index : store.encode(row.key)), line);
   return ui.table(`Rows of ${table}`, ["Key", ...(titles.length ? titles : ["Value"]), ">Written"], lines);
 }
 
@@ -80,14 +83,13 @@ export function open(visit) {
     () => {}, // The scan fails for the same reason, and says so.
   );
 
+  /** @returns {Record<string, string | undefined>} */
   function range() {
     /** @param {string} name */
     const encoded = (name) => store.encode(param(name)) || undefined;
-    return {
-      prefix: encoded("prefix"),
-      key: param("page").replace(/[^\w%.~-]/g, "") || encoded("from"),
-      end: encoded("end"),
-    };
+    const page = param("page").replace(/[^\w%.~-]/g, "") || undefined;
+    if (param("by")) return { by: encoded("by"), is: encoded("is"), next: page };
+    return { prefix: encoded("prefix"), key: page ?? encoded("from"), end: encoded("end") };
   }
 
   function reloadSoon() {
@@ -104,8 +106,13 @@ export function open(visit) {
   function follow(page) {
     const isLive = param("live") && !document.hidden && !visit.signal.aborted;
     if (isLive && page instanceof Error && api.mayPass(page)) setTimeout(reloadSoon, 1000);
+    // A write of any row may change what an index finds.
     const watched =
-      isLive && page && !(page instanceof Error) ? { ...range(), end: page.next ?? range().end } : undefined;
+      isLive && page && !(page instanceof Error)
+        ? param("by")
+          ? {}
+          : { ...range(), end: page.next ?? range().end }
+        : undefined;
     if (stream?.range === JSON.stringify(watched)) return;
     stream?.abort.abort();
     stream = undefined;
@@ -158,6 +165,25 @@ export function open(visit) {
       />
     </label>`;
 
+  /** @param {TableInfo | undefined} info */
+  function filters(info) {
+    const names = [...new Set([...Object.keys(info?.indexes ?? {}), param("by")])].filter(Boolean);
+    /** @type {[string, string][]} */
+    const options = names.map((name) => [name, `Index ${name}`]);
+    /** @param {string} by */
+    function choose(by) {
+      earlier = [];
+      show({ by, is: "", page: "" });
+    }
+    const fields = param("by")
+      ? bound("Value is", "is", "/")
+      : [bound("Key begins with", "prefix", "/"), bound("From key", "from"), bound("Before key", "end")];
+    return [
+      names.length ? ui.select("Find by", [["", "Key"], ...options], param("by"), choose) : nothing,
+      keyed(param("by"), fields),
+    ];
+  }
+
   /** The slider is logarithmic: its steps are seconds near the present, and hours far from it.
    * @param {TableInfo | undefined} info */
   function timeControls(info) {
@@ -188,11 +214,13 @@ export function open(visit) {
   /** @param {string} table @param {Scanned} page */
   function rows(table, page) {
     const isFiltered = ["prefix", "from", "end", "page"].some(param);
-    const why = isFiltered
-      ? "No key is in this range. Upper and lower case differ."
-      : param("at")
-        ? "The table was empty at that time."
-        : html`Add one here, or load a file with <code>skein import</code>.`;
+    const why = param("by")
+      ? 'The index has no such value. 7 is a number, and "7" a string.'
+      : isFiltered
+        ? "No key is in this range. Upper and lower case differ."
+        : param("at")
+          ? "The table was empty at that time."
+          : html`Add one here, or load a file with <code>skein import</code>.`;
     const at = param("at") ? { at: param("at") } : /** @type {Record<string, string>} */ ({});
     const next = () => {
       earlier.push(param("page"));
@@ -253,10 +281,10 @@ export function open(visit) {
       const names = [...new Set([...tables.map(({ name, id }) => name ?? id), table])];
       // The number is as old as the visit.
       const size =
-        info?.rows && PAGE_ROWS < info.rows && !param("at")
+        info?.rows && PAGE_ROWS < info.rows && !param("at") && !param("by")
           ? `About ${format.count(info.rows)} rows`
           : "Rows";
-      const about = `${size} in the order of their keys.`;
+      const about = `${size} in the order of ${param("by") ? `the index ${param("by")}` : "their keys"}.`;
       const past = html`<a href=${ui.link("backups", { table, at: param("at") })}
           >Rewind the table to this time…</a
         >
@@ -277,9 +305,7 @@ export function open(visit) {
         <nav class="tables" aria-label="Tables">
           ${names.map((name) => html`<a href=${ui.link("rows", { table: name })} aria-current=${name === table ? "true" : nothing}>${name}</a>`)}
         </nav>
-        <div class="toolbar">
-          ${bound("Key begins with", "prefix", "/")}${bound("From key", "from")}${bound("Before key", "end")}${timeControls(info)}
-        </div>
+        <div class="toolbar">${filters(info)}${timeControls(info)}</div>
         ${param("at") ? ui.notice("info", `These are the rows of ${format.moment(Number(param("at")))}`, undefined, past) : nothing}
         ${page instanceof Error ? ui.failure(page) : html`<div class="card rows">${rows(table, page)}</div>`}`;
     },

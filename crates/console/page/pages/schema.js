@@ -25,16 +25,24 @@ async function confirm(before, after) {
 }
 
 /** @param {TableInfo} table */
-function line({ id, name, rows, diskBytes, oldest, settings = {} }) {
+function line({ id, name, rows, diskBytes, oldest, settings = {}, indexes = {} }) {
+  const others = Object.entries(settings).filter(([name]) => !/^(index|unique) /.test(name));
+  /** @param {[string, string]} entry */
+  function index([name, state]) {
+    const unique = settings[`unique ${name}`];
+    return html`<div>
+      <span class="chip">${name}: ${unique ? `unique ${unique}` : settings[`index ${name}`]}</span>
+      ${state === "ready" ? ui.badge("good", state) : html`${ui.badge("warn", "not ready")} It ${state}`}
+    </div>`;
+  }
   return html`<tr>
     <td><a href=${ui.link("rows", { table: name ?? id })}>${name ?? "(no name)"}</a></td>
     <td class="mono">${format.ids(id)}</td>
     <td class="number">${format.count(rows)}</td>
     <td class="number">${rows && !diskBytes ? "only in the log" : format.bytes(diskBytes)}</td>
     <td>${oldest ? ui.when(oldest, format.moment(oldest)) : "the beginning"}</td>
-    <td>
-      ${Object.entries(settings).map(([name, value]) => html`<span class="chip">${name}: ${value}</span>`)}
-    </td>
+    <td>${Object.entries(indexes).map(index)}</td>
+    <td>${others.map(([name, value]) => html`<span class="chip">${name}: ${value}</span>`)}</td>
   </tr>`;
 }
 
@@ -66,11 +74,11 @@ export function open(visit) {
     />
     <button>Create</button>
   </form>`;
-  const columns = ["Name", "ID", ">Rows", ">On this peer's disk", "History since", "Settings"];
+  const columns = ["Name", "ID", ">Rows", ">On this peer's disk", "History since", "Indexes", "Settings"];
   return {
     load: () => Promise.all([editor.load(), api.tables()]),
     view: ([stored, tables]) => [
-      ui.heading("Schema", "The names of tables, and how long they keep their history."),
+      ui.heading("Schema", "The names of tables, their indexes, and how long they keep their history."),
       ui.card(
         "Tables",
         tables.length

@@ -180,6 +180,11 @@ impl Job<'_> {
         let latest = Window { pick: Pick::Latest, since: TxClock::ZERO, until };
         let (mut tables, mut without_history, mut has_gap) = (Vec::new(), 0, false);
         for table in &cut.tables {
+            // The parts of a dropped table are left out with its rows.
+            if table.owner_of_parts().is_some_and(|owner| tables.iter().all(|it: &TablePart| it.id != owner))
+            {
+                continue;
+            }
             let pick = match parent.map(|parent| parent.table(*table).filter(|old| old.dropped.is_none())) {
                 Some(Some(_)) if planted::is(Bug::ForgottenDeletion) => Some(Pick::Latest),
                 Some(Some(_)) => Some(Pick::Between),

@@ -162,8 +162,10 @@ impl Cell {
             let row = LargeRow::new(op.table, op.key.clone())?;
             for (id, numbers) in manifest.parts() {
                 let mut upload = self.find_upload(row.clone(), id).await?;
+                let ends = manifest.0.iter().filter(|it| it.upload == id).map(|it| it.bytes.end);
+                let end = ends.max().unwrap_or_default();
                 let missing: Vec<u32> =
-                    numbers.into_iter().filter(|number| !upload.record.has(*number)).collect();
+                    numbers.into_iter().filter(|number| !upload.record.has_up_to(*number, end)).collect();
                 let fetches: Vec<_> = missing.iter().map(|number| fetch(row.clone(), id, *number)).collect();
                 let mut parts = stream::iter(fetches).buffered(FETCHED_AT_ONCE);
                 for number in missing {
@@ -182,7 +184,12 @@ impl Cell {
     pub async fn restore_part(&self, table: TableId, part: SavedPart) -> Result<(), UploadError> {
         let SavedPart { key, upload, number, bytes } = part;
         let mut upload = self.find_upload(LargeRow::new(table, key)?, upload).await?;
-        if upload.record.has(number) { Ok(()) } else { upload.put(Some((number, bytes)), None).await }
+        let end = u64::from(number) * PART_BYTES as u64 + bytes.len() as u64;
+        if upload.record.has_up_to(number, end) {
+            Ok(())
+        } else {
+            upload.put(Some((number, bytes)), None).await
+        }
     }
 
     /// Keeps the parts of a row's present value for so many seconds, whatever becomes of the row.
@@ -193,9 +200,10 @@ impl Cell {
         value: &Value,
         seconds: u32,
     ) -> Result<(), UploadError> {
+        let kept_until = Lifetime { seconds, idle: false }.end(TxClock(self.peer.wall()));
         for id in LargeManifest::of(value).unwrap_or_default().parts().into_keys() {
             let mut upload = self.find_upload(LargeRow::new(table, key.clone())?, id).await?;
-            let record = UploadRecord { open_seconds: seconds, ..upload.record.clone() };
+            let record = UploadRecord { kept_until, ..upload.record.clone() };
             upload.commit(record, Vec::new()).await?;
         }
         Ok(())
@@ -220,7 +228,7 @@ impl Upload {
         let mut ops = Vec::from_iter(session.map(|(name, value)| self.session(name, Some(value))));
         let size = part.as_ref().map_or(0, |(_, bytes)| bytes.len());
         if let Some((number, bytes)) = part {
-            record.set(number, true);
+            record.add(number, size);
             let value = Value { content_type: ContentType::binary(), bytes };
             ops.push(RowOp::new(self.row.parts, self.row.part_key(self.id, number), WriteOp::Update(value)));
         }

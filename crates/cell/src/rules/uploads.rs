@@ -10,8 +10,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skein_cohort::RequestError;
 use skein_model::anchor::place;
-use skein_model::large::{Extent, TABLE_IDS_END, UploadId};
-use skein_model::{KeyRange, RowOp, Slice, TableId, WriteOp, row_hash};
+use skein_model::large::{Extent, PART_BYTES, TABLE_IDS_END, UploadId};
+use skein_model::{KeyRange, RowOp, Slice, TableId, TxClock, WriteOp, row_hash};
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -93,6 +93,11 @@ pub(crate) struct UploadRecord {
     /// For so many seconds after this version, the parts stay even if the row does not refer to
     /// them.
     pub(crate) open_seconds: u32,
+    /// Until this time they stay in any case, because a stray write needs them.
+    pub(crate) kept_until: TxClock,
+    /// The size of the upload, if its last part is not whole. That part may be written again with
+    /// more bytes, and a backup may have the earlier one.
+    pub(crate) short_end: Option<u64>,
 }
 
 impl UploadRecord {
@@ -104,10 +109,24 @@ impl UploadRecord {
         self.parts.iter().cloned().flatten()
     }
 
-    pub(crate) fn has(&self, number: u32) -> bool {
+    fn has(&self, number: u32) -> bool {
         self.parts
             .get(self.parts.partition_point(|range| range.end <= number))
             .is_some_and(|it| it.contains(&number))
+    }
+
+    /// Whether it has a part with its bytes up to this offset in the upload.
+    pub(crate) fn has_up_to(&self, number: u32, end: u64) -> bool {
+        let is_short = |size: u64| size / PART_BYTES as u64 == u64::from(number) && size < end;
+        self.has(number) && !self.short_end.is_some_and(is_short)
+    }
+
+    /// Adds a part of this size, or replaces it.
+    pub(crate) fn add(&mut self, number: u32, size: usize) {
+        let start = u64::from(number) * PART_BYTES as u64;
+        let other = self.short_end.filter(|end| end / PART_BYTES as u64 != u64::from(number));
+        self.short_end = (size < PART_BYTES).then_some(start + size as u64).or(other);
+        self.set(number, true);
     }
 
     /// Adds a part, or removes it.
@@ -130,6 +149,17 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use std::collections::BTreeSet;
+
+    #[test]
+    fn a_short_part_counts_only_for_the_bytes_that_it_has() {
+        let (mut record, whole) = (UploadRecord::default(), PART_BYTES as u64);
+        record.add(1, 5);
+        record.add(0, PART_BYTES);
+        assert!(record.has_up_to(0, 9 * whole) && record.has_up_to(1, whole + 5));
+        assert!(!record.has_up_to(1, whole + 6) && !record.has_up_to(2, 0));
+        record.add(1, PART_BYTES);
+        assert!(record.has_up_to(1, 9 * whole));
+    }
 
     proptest! {
         #[test]

@@ -164,8 +164,8 @@ impl WriteTerms {
     /// Makes the write stand for its request, which has this content besides these terms. Each
     /// request stores parts of its own, so its operations would not show a repetition.
     fn standing_for(mut self, row: &RowName, content: impl Serialize) -> WriteTerms {
-        // The table's lifetime may have changed before a repetition.
-        let request = (row.table, &row.key, self.condition, &self.expect, self.creates, content);
+        let request =
+            (row.table, &row.key, self.condition, &self.expect, self.lifetime, self.creates, content);
         self.expect.push(Expect::StandsFor(xxh3_64(&skein_backup::source::encode(&request))));
         self
     }

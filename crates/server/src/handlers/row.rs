@@ -214,7 +214,7 @@ pub(crate) struct WriteTerms {
     pub(crate) id: Option<TxId>,
     pub(crate) condition: Option<TxClock>,
     pub(crate) expect: Vec<Expect>,
-    lifetime: Option<Lifetime>,
+    pub(crate) lifetime: Option<Lifetime>,
     /// Whether the row must have no value yet.
     pub(crate) creates: bool,
 }

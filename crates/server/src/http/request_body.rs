@@ -256,17 +256,6 @@ impl<'a> Pieces<'a> {
         }
         Ok(permit.hold(piece.into()))
     }
-
-    /// Reads and discards the rest, and returns its size. Stops behind `bytes_max`.
-    pub(crate) async fn skip(&mut self, bytes_max: u64) -> Answer<u64> {
-        let mut size = 0;
-        while size <= bytes_max
-            && let more @ 1.. = self.next(Bytes::new(), PART_BYTES).await?.len()
-        {
-            size += more as u64;
-        }
-        Ok(size)
-    }
 }
 
 async fn next_frame<B: http_body::Body>(mut body: Pin<&mut B>) -> Option<Result<Frame<B::Data>, B::Error>> {

@@ -127,7 +127,7 @@ fn an_upload_waits_out_a_full_disk() {
     let flags = ["--log-segment", "2MiB", "--checkpoint-every", "1MiB"];
     let peer = solo(&disk.path("data").display().to_string(), &flags);
     peer.command(&["table", "create", "films"]);
-    let (film, upload) = (noise(4, 4 * MIB), format!("{ROW}?upload=f1"));
+    let (film, upload) = (noise(4, MIB + 1000), format!("{ROW}?upload=f1"));
     let first = [FILM, ("Upload-Complete", "?0"), ("Transaction-ID", "f1")];
     assert_eq!(send(&peer, "PUT", ROW, &first, &film[..MIB + 1]).status, 201);
     let rest = || {
@@ -242,8 +242,9 @@ fn backups_have_each_part_once_and_every_way_back_brings_the_film() {
     back_up(&peer, &[&target]);
     written(&send(&peer, "PATCH", &format!("{ROW}?append"), &[FILM], b"end"));
     let (film, at) = ([&film[..], b"end"].concat(), back_up(&peer, &[&target]).1);
-    let saved: u64 = files(target.as_ref()).iter().map(|file| file.metadata().unwrap().len()).sum();
-    assert!(saved < 18 * MIB as u64, "{saved}");
+    let saved =
+        |target: &str| files(target.as_ref()).iter().map(|file| file.metadata().unwrap().len()).sum::<u64>();
+    assert!(saved(&target) < 18 * MIB as u64);
     has(&restored(&ground, &target, at, &["--cohorts", "4"]), ROW, &[], &film);
     peer.command(&["restore", &target, "--table", "films", "--as", "copy"]);
     has(&peer, "/copy/dune", &[], &film);
@@ -253,8 +254,26 @@ fn backups_have_each_part_once_and_every_way_back_brings_the_film() {
     peer.command(&["rewind", "--table", "films", "--to", &at.to_string()]);
     has(&peer, ROW, &[], &film);
     peer.command(&["table", "drop", "films", "--yes"]);
+    let other = path(&ground, "other");
+    back_up(&peer, &[&other]);
+    assert!(saved(&other) < 18 * MIB as u64, "it has more than the copy");
     peer.command(&["table", "restore", "films"]);
     has(&peer, ROW, &[], &film);
     peer.command(&["table", "empty", "films", "--yes"]);
     problem(&peer.get(ROW), 404, "row-not-found");
+}
+
+#[test]
+fn a_part_that_a_backup_has_caught_half_written_is_completed_by_a_later_one() {
+    let ground = Ground::new();
+    let (peer, target, film) =
+        (with_films(&path(&ground, "data"), &[]), path(&ground, "backups"), noise(8, 17 * MIB));
+    let first = [FILM, ("Upload-Complete", "?0"), ("Transaction-ID", "f1")];
+    send(&peer, "PUT", ROW, &first, &film[..MIB + 5]);
+    let early = restored(&ground, &target, back_up(&peer, &[&target]).1, &[]);
+    let last = [("Upload-Offset", "1048581"), ("Upload-Complete", "?1")];
+    written(&send(&peer, "PATCH", &format!("{ROW}?upload=f1"), &last, &film[MIB + 5..]));
+    back_up(&peer, &[&target]);
+    early.command(&["restore", &target, "--table", "films", "--replace"]);
+    has(&early, ROW, &[], &film);
 }

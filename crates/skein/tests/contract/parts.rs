@@ -41,6 +41,10 @@ fn an_upload_takes_no_bytes_beyond_its_end() {
     assert_eq!(written(&add("4", "?1", "ef")), written(&add("4", "?1", "ef")));
     problem(&add("6", "?1", "ghi"), 409, "too-late");
     problem(&table.ask("PUT", "k", &first, "abc"), 409, "too-late");
+    let whole = [TEXT, ("Upload-Complete", "?1"), ("Transaction-ID", "29b1")];
+    written(&table.ask("PUT", "k", &whole, "abcdef"));
+    problem(&table.ask("PUT", "k", &whole, "abcdeg"), 422, "transaction-id-reused");
+    problem(&table.ask("DELETE", "k&upload=29b1", &[], ""), 409, "too-late");
     let read = table.get("k");
     let from_4 = |known| table.ask("GET", "k", &[("Range", "bytes=4-"), ("If-Range", read.said(known))], "");
     assert_eq!(
@@ -55,4 +59,17 @@ fn appending_does_not_prolong_the_version_that_its_condition_names() {
     let first = table.ask("PUT", "k", &[TEXT, ("Expires-In", "6s idle")], "a");
     std::thread::sleep(Duration::from_millis(3500));
     written(&table.ask("PATCH", "k&append", &[TEXT, ("If-Match", first.said("etag"))], "b"));
+}
+
+#[test]
+fn repetitions_of_the_last_request_of_an_upload_may_overlap() {
+    let table = Table::new();
+    for id in (0..20).map(|n| format!("29c{n}")) {
+        table.ask("PUT", &id, &[TEXT, ("Upload-Complete", "?0"), ("Transaction-ID", &id)], "abc");
+        let last = [("Upload-Offset", "3"), ("Upload-Complete", "?1")];
+        let end = || written(&table.ask("PATCH", &format!("{id}&upload={id}"), &last, ""));
+        let times =
+            std::thread::scope(|scope| [(); 3].map(|()| scope.spawn(end)).map(|it| it.join().unwrap()));
+        assert_eq!(times, [times[0]; 3]);
+    }
 }

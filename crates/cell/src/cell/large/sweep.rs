@@ -66,7 +66,7 @@ impl Cell {
                 let (Some(id), Some(value)) = (upload_of(&stored.key), &stored.value) else { continue };
                 let record: UploadRecord = wire::from_value("upload", value)?;
                 let ends = Lifetime { seconds: record.open_seconds, idle: false }.end(stored.time);
-                if record.open_seconds == 0 || ends <= self.wall() {
+                if record.kept_until <= self.wall() && (record.open_seconds == 0 || ends <= self.wall()) {
                     let row = LargeRow::new(table, record.key.clone())?;
                     let upload = Upload {
                         cell: self.clone(),

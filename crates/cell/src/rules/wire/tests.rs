@@ -42,6 +42,7 @@ fn errors() -> Vec<RequestError> {
         RequestError::WrittenElsewhere { group: detail(), writer: detail() },
         RequestError::InGroup { detail: detail() },
         RequestError::TooLarge { detail: detail() },
+        RequestError::Unclaimed { terms: Vec::new() },
     ]
 }
 

@@ -52,6 +52,14 @@ impl Session {
         self.terms.clone().standing_for(row, (self.stored, self.content_type.name()))
     }
 
+    /// The recorded answer of an upload that is complete.
+    async fn repeated(self, view: &View<'_>, headers: &RequestHeaders<'_>, row: &RowName) -> Answer {
+        let mut response =
+            self.final_terms(row).repeated(view, headers, row).await?.ok_or_else(is_complete)?;
+        Session { upload: None, ..self }.describe(&mut response);
+        Ok(response)
+    }
+
     fn describe(&self, response: &mut Response<Body>) {
         let headers = response.headers_mut();
         headers.insert(UPLOAD_OFFSET, number_value(self.stored.size));
@@ -91,6 +99,17 @@ impl Session {
 
 fn too_much_json() -> Box<Problem> {
     Problem::too_large(JSON_VALUE, VALUE_BYTES_MAX, "bytes")
+}
+
+/// Reads a body without storing it.
+async fn measure(pieces: &mut Pieces<'_>) -> Answer<StoredBytes> {
+    let mut read = StoredBytes::default();
+    while read.size <= LARGE_BYTES_MAX
+        && let part @ [_, ..] = &pieces.next(Bytes::new(), PART_BYTES).await?[..]
+    {
+        read = read.with(part);
+    }
+    Ok(read)
 }
 
 fn is_complete() -> Box<Problem> {
@@ -154,7 +173,11 @@ impl<'a> Resumed<'a> {
             Some(length) if length < stored.size => Err(session.wrong_length(stored.size)),
             _ => Ok(Some((&self.name[..], Session { stored, ..session.clone() }.value()))),
         };
-        session.stored = store(self.view, &mut upload, whole, first, Some(pieces), with).await?;
+        // A request without bytes changes nothing, so that it cannot overtake its own repetition.
+        let (known, first) = (first.len(), pieces.next(first, PART_BYTES).await?);
+        if known < first.len() {
+            session.stored = store(self.view, &mut upload, whole, first, Some(pieces), with).await?;
+        }
         let is_last = is_last(headers)?;
         if is_last && session.length.is_some_and(|length| length != session.stored.size) {
             return Err(session.wrong_length(session.stored.size));
@@ -224,8 +247,12 @@ pub(crate) async fn begin(
     // A repeated first request starts from the beginning.
     match resumed.find().await? {
         Some((_, Some(earlier))) => Box::pin(earlier.cancel(&resumed.name)).await?,
-        Some((_, None)) if !is_last(headers)? => return Err(is_complete()),
-        _ => {}
+        Some((_, None)) if is_last(headers)? => {
+            session.stored = measure(&mut pieces).await?;
+            return session.repeated(view, headers, &resumed.row).await;
+        }
+        Some((_, None)) => return Err(is_complete()),
+        None => {}
     }
     upload.put(None, Some((&resumed.name, session.value()))).await?;
     let location =
@@ -286,14 +313,10 @@ pub(crate) async fn answer(
         // The answer to the last request may have been lost.
         (Verb::Patch, None) if is_last(headers)? => {
             let (size, offset) = (session.stored.size, number("Upload-Offset", headers.upload_offset)?);
-            if offset.is_none() || offset != size.checked_sub(pieces.skip(size).await?) {
+            if offset.is_none() || offset != size.checked_sub(measure(&mut pieces).await?.size) {
                 return Err(is_complete());
             }
-            session
-                .final_terms(&resumed.row)
-                .repeated(view, headers, &resumed.row)
-                .await?
-                .ok_or_else(is_complete)?
+            return session.repeated(view, headers, &resumed.row).await;
         }
         (Verb::Patch | Verb::Delete, None) => return Err(is_complete()),
         _ => empty(StatusCode::NO_CONTENT),

@@ -1,9 +1,9 @@
 //! Large values and indexes in groups.
 
-use super::world::{World, eventually};
+use super::world::{World, ended, eventually};
 use crate::support::shared::written;
 use crate::support::wire::ask;
-use crate::support::{get, http, noise, put, said};
+use crate::support::{Server, get, http, noise, put, said};
 
 #[test]
 fn a_copy_gets_the_parts_of_films_and_keeps_its_own_indexes() {
@@ -36,4 +36,33 @@ fn a_copy_gets_the_parts_of_films_and_keeps_its_own_indexes() {
     eventually("the cells are equal", || {
         said(&world.group("osl", &["check", "shop"])).contains("equal: 3 rows")
     });
+}
+
+#[test]
+fn a_stray_append_keeps_the_parts_that_it_shares_with_a_value_that_is_gone() {
+    let world = World::start(&["ams", "osl"]);
+    let (ams, osl, film) = (world.server("ams"), world.server("osl"), noise(3, 17 << 20));
+    let write = |method, target, body: &[u8]| {
+        written(&ask(&ams.http, method, target, &[("Content-Type", "a/b")], body))
+    };
+    let arrives = |addr: &str, film: &[u8]| {
+        eventually("the value has arrived", || ask(addr, "GET", "/orders/k", &[], b"").body == film)
+    };
+    write("PUT", "/orders/k", &film);
+    world.join();
+    arrives(&osl.http, &film);
+    world.cut("ams");
+    ended(0, &world.group("osl", &["take-over", "shop", "--at", "osl", "--lost", "ams", "--yes"]));
+    write("PATCH", "/orders/k?append", b"end");
+    world.mend("ams");
+    arrives(&ams.http, &film);
+    put(&osl.http, "/orders/k", "1");
+    arrives(&ams.http, b"1");
+    let deletes_parts =
+        |server: &Server| get(&server.http, "/metrics").body.contains("skein_parts_deleted_total 17");
+    eventually("the writer deletes the parts", || deletes_parts(osl));
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    assert!(!deletes_parts(ams));
+    ended(0, &world.group("osl", &["strays", "shop", "--take", "all"]));
+    arrives(&osl.http, &[&film[..], b"end"].concat());
 }

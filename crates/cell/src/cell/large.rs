@@ -17,12 +17,16 @@ use skein_cohort::RequestError;
 use skein_model::large::{Extent, LargeManifest, PART_BYTES, UploadId};
 use skein_model::{ContentType, Expect, KeyRange, Lifetime, Pick, RowOp, TableId, TxClock, Value, WriteOp};
 use std::collections::VecDeque;
-use tokio::time::Instant;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
 
 /// How long an upload that can be resumed stays after its last part.
 const RESUMABLE_SECONDS: u32 = 86_400;
 /// The same for other uploads, in case their peer cannot cancel them.
 const PLAIN_SECONDS: u32 = 600;
+/// How long a part waits for a cohort that is too busy, and the pause between two attempts.
+const BUSY_MAX: Duration = Duration::from_secs(60);
+const BUSY_PAUSE: Duration = Duration::from_millis(200);
 /// How many parts are fetched at the same time for a copy.
 pub(super) const FETCHED_AT_ONCE: usize = 4;
 
@@ -287,7 +291,19 @@ impl Upload {
         if ops.iter().all(|op| op.table != self.row.table) {
             ops.push(self.row.hold());
         }
-        self.version = Some(self.cell.write_own(ops, soon()).await?.ok_or(UploadError::Overtaken)?);
+        let gives_up = Instant::now() + BUSY_MAX;
+        let written = loop {
+            match self.cell.write_own(ops.clone(), soon()).await {
+                // Nothing was written. An error would cost the client all its earlier parts.
+                Err(RequestError::Overloaded { .. } | RequestError::Waited { .. })
+                    if Instant::now() < gives_up =>
+                {
+                    sleep(BUSY_PAUSE).await;
+                }
+                written => break written?,
+            }
+        };
+        self.version = Some(written.ok_or(UploadError::Overtaken)?);
         self.record = record;
         Ok(())
     }

@@ -14,8 +14,9 @@ const MIB: usize = 1 << 20;
 const FILM: (&str, &str) = ("Content-Type", "video/mp4");
 const ROW: &str = "/films/dune";
 
+/// Repeats a request that has written nothing because the machine is busy.
 fn send(peer: &Peer, method: &str, target: &str, headers: Headers<'_>, body: &[u8]) -> Reply {
-    ask(&peer.server.http, method, target, headers, body)
+    within(|| Some(ask(&peer.server.http, method, target, headers, body)).filter(|reply| reply.status != 503))
 }
 
 /// Panics unless the row has these bytes.
@@ -276,4 +277,16 @@ fn a_part_that_a_backup_has_caught_half_written_is_completed_by_a_later_one() {
     back_up(&peer, &[&target]);
     early.command(&["restore", &target, "--table", "films", "--replace"]);
     has(&early, ROW, &[], &film);
+}
+
+#[test]
+fn an_id_repeats_only_the_same_large_write() {
+    let ground = Ground::new();
+    let peer = with_films(&path(&ground, "data"), &[]);
+    let create = |id, byte| send(&peer, "POST", ROW, &[FILM, ("Transaction-ID", id)], &vec![byte; 17 * MIB]);
+    assert_eq!(written(&create("1", 1)), written(&create("1", 1)));
+    problem(&create("1", 2), 422, "transaction-id-reused");
+    problem(&create("2", 2), 409, "collision");
+    written(&send(&peer, "DELETE", ROW, &[], b""));
+    problem(&create("2", 2), 409, "collision");
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 const TEXT: (&str, &str) = ("Content-Type", "text/plain");
 
 #[test]
-fn an_id_repeats_only_the_same_overwrite_or_large_write() {
+fn an_id_repeats_only_the_same_overwrite() {
     let table = Table::new();
     written(&table.ask("PUT", "k", &[TEXT], "0123456789"));
     let overwrite = |range, body| {
@@ -18,14 +18,6 @@ fn an_id_repeats_only_the_same_overwrite_or_large_write() {
     assert_eq!(written(&overwrite("bytes 2-3/*", "ab")), time);
     problem(&overwrite("bytes 4-5/*", "ab"), 422, "transaction-id-reused");
     problem(&overwrite("bytes 2-3/*", "cd"), 422, "transaction-id-reused");
-
-    let create =
-        |id, letter: &str| table.ask("POST", "k", &[TEXT, ("Transaction-ID", id)], &letter.repeat(17 << 20));
-    assert_eq!(written(&create("29a2", "x")), written(&create("29a2", "x")));
-    problem(&create("29a2", "y"), 422, "transaction-id-reused");
-    problem(&create("29a3", "y"), 409, "collision");
-    table.delete("k");
-    problem(&create("29a3", "y"), 409, "collision");
 }
 
 #[test]

@@ -25,7 +25,7 @@ use hashbrown::HashTable;
 use hashbrown::hash_table::Entry as Place;
 use lsm_tree::SeqNo;
 use skein_model::{Order, read_locked, write_locked};
-use std::cmp::Ordering;
+use std::cmp::{Ordering, Reverse};
 use std::ops::{Bound, Range};
 use std::sync::{Arc, Mutex, RwLock};
 use xxhash_rust::xxh3::xxh3_64;
@@ -39,6 +39,9 @@ const QUICKLY_SORTED: usize = 4096;
 /// Bytes per entry beyond those of key and value: the entry itself, its place in the hash table and
 /// in runs, and the rounding of allocations.
 const ENTRY_BYTES: u64 = 128;
+
+/// So many bytes of keys are compared at a time.
+const MARKED_BYTES: usize = 7;
 
 /// Stands for no entry. A real entry at this position would need 2^39 bytes of entries before it.
 const NONE: u32 = u32::MAX;
@@ -335,32 +338,35 @@ fn positions(from_chunk: usize, to_chunk: usize) -> Vec<u32> {
 
 /// Sorts positions by the keys there; entries of the same key newest first.
 ///
-/// The bytes that all keys have in common are skipped. The next eight tell most keys apart, and are
-/// compared as a number.
+/// The bytes that all keys have in common are skipped, and the next ones are compared as a number.
+/// Keys that agree in these, as those of one table do, are then sorted in the same way. So each key
+/// is fetched from memory a few times, and not for each comparison.
 fn sorted(positions: Vec<u32>, chunks: &Chunks) -> Vec<u32> {
-    let key = |at: u32| &entry(chunks, at).key[..];
-    let Some(first) = positions.first().map(|at| key(*at)) else { return positions };
-    let common = |shared: usize, at: &u32| {
-        let pairs = first[..shared].iter().zip(key(*at));
-        pairs.take_while(|(a, b)| a == b).count()
-    };
-    let shared = positions.iter().fold(first.len(), common);
-    let mut marked: Vec<(u64, u32)> =
-        positions.into_iter().map(|at| (mark(&key(at)[shared..]), at)).collect();
-    marked.sort_unstable_by(|(mark_a, a), (mark_b, b)| {
-        mark_a.cmp(mark_b).then_with(|| key(*a).cmp(key(*b))).then_with(|| b.cmp(a))
-    });
-    marked.into_iter().map(|(_, at)| at).collect()
+    let mut marked: Vec<(u64, Reverse<u32>)> = positions.into_iter().map(|at| (0, Reverse(at))).collect();
+    // Parts that are not sorted yet, each with the number of bytes in which its keys agree.
+    let mut parts = vec![(&mut marked[..], 0)];
+    while let Some((part, known)) = parts.pop() {
+        let rest = |Reverse(at): Reverse<u32>| &entry(chunks, at).key[known..];
+        let Some(first) = part.first().map(|(_, at)| rest(*at)) else { continue };
+        let common = |shared: usize, (_, at): &(u64, _)| {
+            first[..shared].iter().zip(rest(*at)).take_while(|(a, b)| a == b).count()
+        };
+        let shared = part.iter().fold(first.len(), common);
+        part.iter_mut().for_each(|(number, at)| *number = mark(&rest(*at)[shared..]));
+        part.sort_unstable();
+        let is_open = |same: &&mut [(u64, _)]| 1 < same.len() && MARKED_BYTES < usize::from(same[0].0 as u8);
+        let open = part.chunk_by_mut(|a, b| a.0 == b.0).filter(is_open);
+        parts.extend(open.map(|same| (same, known + shared + MARKED_BYTES)));
+    }
+    marked.into_iter().map(|(_, Reverse(at))| at).collect()
 }
 
-/// The first eight bytes as a number that sorts like the bytes. Missing bytes count as zeros.
+/// The first [`MARKED_BYTES`] as a number that sorts like the bytes. Its last byte is their count,
+/// or one more if others follow.
 fn mark(bytes: &[u8]) -> u64 {
-    match bytes.first_chunk() {
-        Some(eight) => u64::from_be_bytes(*eight),
-        None => {
-            bytes.iter().zip((0..8).rev()).fold(0, |sum, (byte, place)| sum | u64::from(*byte) << (8 * place))
-        }
-    }
+    let marked = bytes.iter().zip((1..=MARKED_BYTES).rev());
+    let count = bytes.len().min(MARKED_BYTES + 1) as u64;
+    marked.fold(count, |sum, (byte, place)| sum | u64::from(*byte) << (8 * place))
 }
 
 /// Half of a key's hash.

@@ -180,3 +180,17 @@ fn a_row_written_over_and_over_is_one_step_of_a_range() {
     let seen: Vec<_> = range.map(|entry| (entry.key, entry.value)).collect();
     assert_eq!(seen, [put(1, 0), put(2, 4), put(3, 0)]);
 }
+
+proptest::proptest! {
+    #[test]
+    fn keys_with_long_common_beginnings_are_sorted_newest_first(
+        keys in proptest::collection::vec(proptest::collection::vec((0..2u8, 1..9usize), 0..5), 0..CHUNK),
+    ) {
+        let key = |runs: &Vec<(u8, usize)>| runs.iter().flat_map(|(byte, count)| vec![*byte; *count]).collect();
+        let chunks = vec![Arc::new(Vec::from_iter(keys.iter().map(|runs| BufferEntry::of_table(key(runs), None))))];
+        let mut expected = Vec::from_iter(0..keys.len() as u32);
+        let found = sorted(expected.clone(), &chunks);
+        expected.sort_by_key(|at| (&entry(&chunks, *at).key, Reverse(*at)));
+        proptest::prop_assert_eq!(found, expected);
+    }
+}

@@ -6,14 +6,18 @@ use crate::http::headers::VALUE_TX_CLOCK;
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, ETAG, HeaderMap, HeaderValue, LAST_MODIFIED};
 use http::{Response, StatusCode};
+use httpdate::HttpDate;
 use skein_model::TxClock;
 use std::cell::RefCell;
+use std::io::Write;
 use std::time::{Duration, UNIX_EPOCH};
 
 pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
 pub(crate) const JSON: &str = "application/json";
 /// The first second of the year 10000, which an HTTP date cannot express.
 const DATE_SECONDS_END: u64 = 253_402_300_800;
+/// The length of every HTTP date.
+const DATE_BYTES: usize = 29;
 
 /// A number as a header value.
 pub(crate) fn number_value(number: u64) -> HeaderValue {
@@ -24,21 +28,21 @@ pub(crate) fn number_value(number: u64) -> HeaderValue {
 /// Seconds since the Unix epoch as an HTTP date. `None` after the year 9999.
 pub(crate) fn date_value(seconds: u64) -> Option<HeaderValue> {
     thread_local! {
-        // Successive requests mostly need the same second.
-        static LAST: RefCell<Option<(u64, HeaderValue)>> = const { RefCell::new(None) };
+        // An answer has two dates: the present, which the next one needs again, and that of its row.
+        static KNOWN: RefCell<[Option<(u64, HeaderValue)>; 2]> = const { RefCell::new([None, None]) };
     }
     if DATE_SECONDS_END <= seconds {
         return None;
     }
-    LAST.with_borrow_mut(|last| {
-        if let Some((known, value)) = last
-            && *known == seconds
-        {
+    KNOWN.with_borrow_mut(|known| {
+        if let Some((_, value)) = known.iter().flatten().find(|(second, _)| *second == seconds) {
             return Some(value.clone());
         }
-        let text = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(seconds));
-        let value = HeaderValue::try_from(text).ok()?;
-        *last = Some((seconds, value.clone()));
+        let mut text = [0; DATE_BYTES];
+        write!(&mut text[..], "{}", HttpDate::from(UNIX_EPOCH + Duration::from_secs(seconds))).ok()?;
+        let value = HeaderValue::from_bytes(&text).ok()?;
+        let earlier = known.iter_mut().min_by_key(|it| it.as_ref().map(|(second, _)| *second))?;
+        *earlier = Some((seconds, value.clone()));
         Some(value)
     })
 }
@@ -111,5 +115,12 @@ mod tests {
     fn the_remembered_date_is_not_given_for_another_second() {
         assert_ne!(date_value(1), date_value(2));
         assert_eq!(date_value(1), date_value(1));
+    }
+
+    #[test]
+    fn the_dates_of_old_rows_do_not_displace_the_present() {
+        let now = date_value(DATE_SECONDS_END - 1).unwrap();
+        let _rows = [1, 2, 3].map(date_value);
+        assert_eq!(date_value(DATE_SECONDS_END - 1).unwrap().as_bytes().as_ptr(), now.as_bytes().as_ptr());
     }
 }

@@ -21,7 +21,7 @@ use skein_model::{GroupId, Transaction, TxClock, TxId, row_hash};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// How long the first attempt waits for locked rows. Most transactions end within that time.
 const FIRST_TIMEOUT: Duration = Duration::from_millis(50);
@@ -36,6 +36,8 @@ const RELEASE_WITHIN: Duration = Duration::from_millis(500);
 const REPLAN_MIN: Duration = Duration::from_millis(5);
 /// The longest pause.
 const REPLAN_MAX: Duration = Duration::from_millis(200);
+/// After one cohort has named unique terms to claim, the others get this long to name theirs.
+const TERMS_WITHIN: Duration = Duration::from_millis(250);
 /// The interval at which a transaction of another coordinator is checked.
 const LOOK: Duration = Duration::from_millis(50);
 
@@ -266,6 +268,11 @@ async fn coordinate(
                 continue;
             }
             NextStep::Replan { staged } => {
+                // The terms of all cohorts are claimed together, so that they have one order.
+                if !locked(&plan.unclaimed).is_empty() {
+                    let until = trying.min(Instant::now() + TERMS_WITHIN);
+                    while let Ok(Some(_)) = timeout_at(until, under_way.next()).await {}
+                }
                 under_way.clear();
                 if trying <= Instant::now() {
                     next = core.give_up(late());

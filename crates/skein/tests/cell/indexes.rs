@@ -53,3 +53,26 @@ fn sixty_four_clients_with_thirty_two_addresses_create_thirty_two_users() {
     assert_eq!(within(|| Some(create(&new, 64, "abc").status).filter(|status| *status < 500)), 409);
     assert_eq!(addresses(&new, "?by=mail"), all);
 }
+
+#[test]
+fn of_batches_that_want_the_same_unique_values_one_wins_and_none_is_aborted() {
+    let ground = Ground::new();
+    let peer = Peer { host: "0x1", server: crate::support::Server::solo(&ground.path("solo")) };
+    peer.command(&["table", "create", "users", "--unique", "mail"]);
+    for round in 0..4 {
+        let write = |client: usize| {
+            let op = |n| json!({"op": "update", "table": "users", "key": format!("{round} {client} {n}"), "value": {"mail": 100 * round + n}});
+            peer.ask("POST", "/batch-write", &[], &serde_json::Value::from_iter((0..30).map(op)).to_string())
+        };
+        let replies = std::thread::scope(|scope| {
+            std::array::from_fn::<_, 6, _>(|client| scope.spawn(move || write(client)))
+                .map(|it| it.join().unwrap())
+        });
+        let refused = replies.iter().filter(|reply| reply.text().contains("duplicate")).count();
+        assert_eq!(
+            (replies.iter().filter(|reply| reply.status == 200).count(), refused),
+            (1, 5),
+            "{replies:?}"
+        );
+    }
+}

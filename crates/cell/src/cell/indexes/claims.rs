@@ -11,7 +11,7 @@ use futures_util::future::{BoxFuture, try_join_all};
 use skein_cohort::RequestError;
 use skein_model::index::{CLAIMS, Claim, Unclaimed};
 use skein_model::{ContentType, Expect, Lifetime, Order, RowOp, Transaction, TxId, Value, WriteOp};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -19,9 +19,11 @@ use tokio::time::{Instant, sleep};
 const CLAIM_KEPT: Lifetime = Lifetime { seconds: 86_400, idle: false };
 /// After waiting for this long, a transaction aborts the one that holds the claim.
 const ABORT_AFTER: Duration = Duration::from_secs(2);
-/// The longest pause between two looks at that transaction.
+/// Of two that wait for each other, the one with the higher ID waits this much longer, and loses.
+const HEAD_START: Duration = Duration::from_millis(500);
+/// The longest pause between two looks at the transaction that holds a claim.
 const LOOK_MAX: Duration = Duration::from_millis(50);
-/// How many terms a transaction claims at the same time.
+/// How many terms a transaction claims in one write.
 const CLAIMS_AT_ONCE: usize = 256;
 
 impl Cell {
@@ -46,8 +48,9 @@ impl Cell {
                 let op_of = |wanted: &Unclaimed, key: &Bytes| {
                     Some(&tx.ops[*positions.get(&(wanted.table, key.clone()))?])
                 };
+                cell.take_claims(&tx.id, terms, deadline).await?;
                 claims.extend(
-                    try_join_all(terms.iter().map(|it| cell.claim_one(&tx.id, it, &op_of, deadline))).await?,
+                    try_join_all(terms.iter().map(|it| cell.search_term(it, &op_of, deadline))).await?,
                 );
             }
             // The transaction itself may give a term to two rows.
@@ -68,16 +71,15 @@ impl Cell {
         })
     }
 
-    /// `op_of` finds the transaction's operation on a row of the table.
-    async fn claim_one<'a>(
+    /// Searches for other rows with a claimed term. `op_of` finds the transaction's operation on a
+    /// row of the table.
+    async fn search_term<'a>(
         &self,
-        id: &TxId,
         wanted: &Unclaimed,
         op_of: &(impl Fn(&Unclaimed, &Bytes) -> Option<&'a RowOp> + Sync),
         deadline: Instant,
     ) -> Result<Claim, RequestError> {
         let Unclaimed { table, key, index, term } = wanted;
-        self.take_claim(id, wanted, deadline).await?;
         let query = IndexQuery {
             table: *table,
             index: index.clone(),
@@ -98,37 +100,60 @@ impl Cell {
         Ok(Claim { rows: index.rows, term: term.clone(), searched: scan.until(), is_taken })
     }
 
-    /// Returns when the term's claim names this transaction.
-    async fn take_claim(&self, id: &TxId, wanted: &Unclaimed, deadline: Instant) -> Result<(), RequestError> {
-        let (key, mut pause) = (wanted.term.claim_key(&wanted.index), Duration::from_millis(1));
+    /// Returns when the claims of these terms name this transaction. It takes all or none, so it
+    /// holds none of them while it waits.
+    async fn take_claims(
+        &self,
+        id: &TxId,
+        terms: &[Unclaimed],
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        let keys: BTreeSet<Bytes> = terms.iter().map(|it| it.term.claim_key(&it.index)).collect();
         let value = Value { content_type: ContentType::binary(), bytes: id.clone().into() };
-        let mut holder: Option<(TxId, Instant)> = None;
         while Instant::now() < deadline {
-            let read = self.boxed_read(CLAIMS, key.clone(), None, deadline).await?;
-            if let Some(other) = read.value.as_ref().map(|value| TxId::from_be_bytes(&value.bytes)) {
-                if other == *id {
-                    return Ok(());
-                }
-                holder.take_if(|(known, _)| *known != other);
-                let since = holder.get_or_insert((other.clone(), Instant::now())).1;
-                if self.tx_look(other.clone(), deadline).await?.is_none() {
-                    if since.elapsed() < ABORT_AFTER {
-                        sleep(pause).await;
-                        pause = LOOK_MAX.min(2 * pause);
-                        continue;
-                    }
-                    self.tx_status(other, deadline).await?;
+            let reads: Vec<_> =
+                keys.iter().map(|key| self.boxed_read(CLAIMS, key.clone(), None, deadline)).collect();
+            let (mut ops, mut holders) = (Vec::new(), BTreeSet::new());
+            for (key, read) in keys.iter().zip(try_join_all(reads).await?) {
+                let holder = read.value.map(|value| TxId::from_be_bytes(&value.bytes));
+                if holder.as_ref() != Some(id) {
+                    let op = RowOp::new(CLAIMS, key.clone(), WriteOp::Update(value.clone()));
+                    let expect = vec![Expect::unchanged(holder.as_ref().map(|_| read.time))];
+                    ops.push(RowOp { expect, lifetime: Some(CLAIM_KEPT), ..op });
+                    holders.extend(holder);
                 }
             }
-            let op = RowOp::new(CLAIMS, key.clone(), WriteOp::Update(value.clone()));
-            let expect = vec![Expect::unchanged(read.value.map(|_| read.time))];
+            if ops.is_empty() {
+                return Ok(());
+            }
+            let waits: Vec<_> =
+                holders.into_iter().map(|holder| self.await_holder(id, holder, deadline)).collect();
+            if try_join_all(waits).await?.contains(&false) {
+                break;
+            }
             // The outcome of this write tells nothing about the client's transaction.
-            match self.write_own(vec![RowOp { expect, lifetime: Some(CLAIM_KEPT), ..op }], deadline).await {
+            match self.write_own(ops, deadline).await {
                 Ok(Some(_)) => return Ok(()),
                 Ok(None) | Err(RequestError::Unknown { .. }) => {}
                 Err(error) => return Err(error),
             }
         }
-        Err(RequestError::Unclaimed { terms: vec![wanted.clone()] })
+        Err(RequestError::Unclaimed { terms: terms.to_vec() })
+    }
+
+    /// Waits for the transaction that holds a claim, or aborts it. Returns whether it is decided.
+    async fn await_holder(&self, id: &TxId, holder: TxId, deadline: Instant) -> Result<bool, RequestError> {
+        let aborts = Instant::now() + if *id < holder { ABORT_AFTER } else { ABORT_AFTER + HEAD_START };
+        let mut pause = Duration::from_millis(1);
+        while Instant::now() < deadline {
+            if self.tx_look(holder.clone(), deadline).await?.is_some() {
+                return Ok(true);
+            } else if aborts <= Instant::now() {
+                return self.tx_status(holder, deadline).await.map(|_| true);
+            }
+            sleep(pause).await;
+            pause = LOOK_MAX.min(2 * pause);
+        }
+        Ok(false)
     }
 }

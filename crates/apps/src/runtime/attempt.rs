@@ -61,7 +61,8 @@ fn too_large(what: &str, limit: usize) -> Stop {
 fn refuse_large(value: Option<&Value>) -> Result<(), Stop> {
     match value.and_then(Value::large_size) {
         Some(size) => {
-            Err(failed(format!("a value has {size} bytes, and handlers read at most {VALUE_BYTES_MAX}")))
+            let why = format!("a value has {size} bytes, and handlers read at most {VALUE_BYTES_MAX}");
+            Err(AppError::TooLarge(why).into())
         }
         None => Ok(()),
     }

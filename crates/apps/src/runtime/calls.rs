@@ -129,6 +129,8 @@ struct PendingCall {
     has_killed: bool,
     /// Whether it needs a commit of its own, because a shared one was refused.
     runs_alone: bool,
+    /// Why an index has refused its commit. This answer has yet to be recorded.
+    refusal: Option<AppError>,
     /// The answer of an attempt that was not committed.
     stale: Option<Result<Called, AppError>>,
     answer: oneshot::Sender<Result<Called, AppError>>,
@@ -227,6 +229,7 @@ impl Apps {
             deadline,
             has_killed: false,
             runs_alone: false,
+            refusal: None,
             stale: None,
             answer,
         };
@@ -336,6 +339,15 @@ impl Apps {
                         waiting.push_front(PendingCall { runs_alone: true, ..pending });
                     }
                 }
+                Err(error @ AppError::Refused { .. }) => {
+                    for (pending, _) in calls {
+                        waiting.push_front(PendingCall {
+                            runs_alone: true,
+                            refusal: Some(error.clone()),
+                            ..pending
+                        });
+                    }
+                }
                 Err(error) => {
                     for (pending, _) in calls {
                         let is_open = pending.call.is_ambiguous && !matches!(error, AppError::Unknown(_));
@@ -406,7 +418,7 @@ impl Apps {
         snapshot: Option<TxClock>,
     ) -> Result<Result<Called, AppError>, Stop> {
         let (call, deadline) = (&pending.call, pending.deadline);
-        let CallRequest { app, name, key, data, mode, .. } = &call.request;
+        let CallRequest { app, name, key, mode, .. } = &call.request;
         if deadline <= Instant::now() {
             return Err(
                 AppError::TimedOut("the call waited too long for its turn, or met conflicts".into()).into()
@@ -424,22 +436,9 @@ impl Apps {
         {
             return Ok(call.repeats(&head));
         }
-        let pool = self.pool(app, Some(&attempt.scope.version));
-        let no_worker =
-            || AppError::TimedOut(format!("no worker of {app} was free in time; see skein app top {app}"));
-        let lease = timeout_at(deadline, pool.take(Waiter::Call)).await.map_err(|_| no_worker())?;
-        let time = if let CallMode::Read(Some(time)) = mode { *time } else { call.time };
-        let message = Call {
-            handler: name.clone(),
-            key: key.clone(),
-            time,
-            seed: call.seed,
-            data: data.clone(),
-            ahead: None,
-        };
-        let ran = match lease {
-            Ok(lease) => attempt.run(lease, message).await,
-            Err(why) => Err(AppError::Failed(why).into()),
+        let ran = match pending.refusal.clone() {
+            Some(refusal) => Err(refusal.into()),
+            None => self.run_call(&mut attempt, call, deadline).await,
         };
         let ending: Ending = match ran {
             Ok(()) => Ok(std::mem::take(&mut attempt.replies)),
@@ -453,17 +452,42 @@ impl Apps {
         if ending.is_err() {
             draft.discard_effects();
         }
-        // A trigger has to see each value that a handler has written.
-        let has_trigger = |table| scope.state.apps.triggers.iter().any(|it| it.table == table);
-        let hides_a_value =
-            draft.writes.keys().any(|row| turn.draft.writes.contains_key(row) && has_trigger(row.0));
-        if hides_a_value || (SHARED_BYTES_MAX < draft.bytes && !turn.calls.is_empty()) {
+        if !turn.calls.is_empty()
+            && (SHARED_BYTES_MAX < draft.bytes || turn.draft.is_hidden_by(&draft, &scope.state))
+        {
             return Err(Stop::Again);
         }
         (turn.has_effects, turn.author) = (turn.has_effects || draft.has_effects(), scope.user.author());
         let answer = self.record(call, ending, &scope, &mut draft, &mut turn.own_ops);
         turn.draft.absorb(draft);
         Ok(answer)
+    }
+
+    /// Waits for a worker, and has it run the handler.
+    async fn run_call(
+        &self,
+        attempt: &mut Attempt<'_>,
+        call: &RoutedCall,
+        deadline: Instant,
+    ) -> Result<(), Stop> {
+        let CallRequest { app, name, key, data, mode, .. } = &call.request;
+        let pool = self.pool(app, Some(&attempt.scope.version));
+        let no_worker =
+            || AppError::TimedOut(format!("no worker of {app} was free in time; see skein app top {app}"));
+        let lease = timeout_at(deadline, pool.take(Waiter::Call)).await.map_err(|_| no_worker())?;
+        let time = if let CallMode::Read(Some(time)) = mode { *time } else { call.time };
+        let message = Call {
+            handler: name.clone(),
+            key: key.clone(),
+            time,
+            seed: call.seed,
+            data: data.clone(),
+            ahead: None,
+        };
+        match lease {
+            Ok(lease) => attempt.run(lease, message).await,
+            Err(why) => Err(AppError::Failed(why).into()),
+        }
     }
 
     /// Adds the events of a call to its transaction, and the rows of its run if it needs them.

@@ -9,6 +9,7 @@ use crate::rules::manifest::Listener;
 use crate::rules::rows::{Event, Input, RunPlace};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use skein_cell::catalog::CatalogState;
 use skein_model::apps::EventKey;
 use skein_model::planted::{self, Bug};
 use skein_model::{Expect, RowOp, TableId, TxClock, Value, WriteOp, row_hash};
@@ -70,6 +71,27 @@ impl Draft {
     pub(super) fn discard_effects(&mut self) {
         self.writes.clear();
         self.emits.clear();
+    }
+
+    /// Whether a trigger or an index would miss a write of this transaction, if it shared a commit
+    /// with the next one.
+    pub(super) fn is_hidden_by(&self, next: &Draft, state: &CatalogState) -> bool {
+        next.writes.keys().any(|row @ (table, _)| {
+            let mut indexes = state.schema.indexes(*table).map(|(_, index)| index);
+            let Some(hidden) = self.written(row) else {
+                // A row that exists may give up a unique value that this transaction must not have.
+                let first = self.writes.range((*table, Bytes::new())..).next();
+                return indexes.any(|index| index.is_unique)
+                    && !matches!(next.reads.get(row), Some((_, false)))
+                    && first.is_some_and(|(row, _)| row.0 == *table);
+            };
+            state.apps.triggers.iter().any(|it| it.table == *table)
+                || indexes.any(|index| {
+                    let terms = index.terms(hidden.as_ref());
+                    terms.is_none()
+                        || index.is_unique && terms != index.terms(next.written(row).flatten().as_ref())
+                })
+        })
     }
 
     /// Adds a transaction that has seen this one's writes.

@@ -32,6 +32,8 @@ const PAUSE: Duration = Duration::from_millis(300);
 const CONFLICTS_MAX: u32 = 8;
 /// After this time without a worker, an event checks whether it still has to run.
 const WAIT_MAX: Duration = Duration::from_secs(5);
+/// A commit gets this much more time for each row, which may have unique values to claim.
+const COMMIT_TIME_PER_ROW: Duration = Duration::from_millis(3);
 const DEAD_KEPT: Lifetime = Lifetime { seconds: 14 * 86_400, idle: false };
 
 /// An event as it was read.
@@ -495,7 +497,8 @@ impl Apps {
             0,
             if let Fate::Stays = fate { stored.guarded(event.op(stored.key)) } else { stored.deletion() },
         );
-        match (self.commit(ops, author, soon()).await?, &event.place) {
+        let deadline = soon() + COMMIT_TIME_PER_ROW * ops.len() as u32;
+        match (self.commit(ops, author, deadline).await?, &event.place) {
             (Ok(time), place) => {
                 place.iter().for_each(|place| self.0.watchers.notify(place.run));
                 (stored.time, stored.event) = (time, event);

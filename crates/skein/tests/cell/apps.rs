@@ -8,9 +8,11 @@ mod waiting;
 
 use crate::peers::{Ground, Peer};
 use crate::support::shared::{problem, problem_saying, written};
-use crate::support::wire::{Reply, ask};
+use crate::support::wire::{Connection, Reply, ask, head};
 use crate::support::within;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
+use std::time::Duration;
 
 /// The handlers that most tests use.
 const LAB: &str = include_str!("apps/lab.js");
@@ -49,6 +51,17 @@ fn post(peer: &Peer, target: &str, data: Value) -> Reply {
 /// Waits until a row has a value.
 fn becomes(peer: &Peer, row: &str, value: Value) {
     within(|| Some(peer.get(row)).filter(|reply| reply.status == 200 && reply.json() == value));
+}
+
+fn kill_workers(peer: &Peer, signal: Signal) {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", peer.server.pid())).unwrap();
+    let children =
+        threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("children")).ok());
+    for pid in
+        children.collect::<String>().split_whitespace().filter_map(|pid| Pid::from_raw(pid.parse().ok()?))
+    {
+        let _ = kill_process(pid, signal);
+    }
 }
 
 fn lab(ground: &Ground) -> Peer {
@@ -149,7 +162,6 @@ fn events_wait_for_their_time_and_runs_gather_or_drop_them() {
         assert_eq!(reply.status, 202, "{reply:?}");
         reply.said("location").to_owned()
     };
-    // Test 24: no client waits meanwhile.
     let soon = location(post(&peer, "/lab@add/soon?in=1s", json!(7)));
     let never = location(post(&peer, "/lab@add/never?in=1s", json!(7)));
     assert_eq!(
@@ -161,7 +173,6 @@ fn events_wait_for_their_time_and_runs_gather_or_drop_them() {
     assert_eq!(ok(peer.ask("POST", "/lab@add/b", &[("Prefer", "respond-async, wait=30")], "2")), 2);
     assert_eq!(ok(post(&peer, "/lab@fan", json!(40))), Value::from_iter(0..40));
     assert_eq!(peer.ask("POST", "/lab@fan", &[("Accept", "application/x-ndjson")], "2").text(), "0\n1\n");
-    // Tests 23 and 25.
     assert_eq!(ok(post(&peer, "/lab@chain", json!(5))), 5);
     assert_eq!(ok(post(&peer, "/lab@steps/s", json!(10))), 10);
     assert_eq!(ok(post(&peer, "/lab@early/e", json!(0))), "soon");
@@ -221,4 +232,64 @@ fn a_unique_index_refuses_only_the_calls_and_events_that_break_it() {
     peer.put("/wishes/a", "9");
     becomes(&peer, "/users/wish", json!({"mail": 9}));
     assert!(admin(&peer, "GET", "/admin/apps/u/dead", "").text().contains("unique"));
+}
+
+#[test]
+fn a_later_call_does_not_hide_a_duplicate_and_the_refusal_is_repeated() {
+    let ground = Ground::new();
+    let peer = solo(&ground, &[]);
+    peer.command(&["table", "create", "users", "--unique", "mail"]);
+    upload(&peer, "u", "export function set(mail, db) { db.put('users', db.key, { mail }) }");
+    peer.put("/users/alice", r#"{"mail":0}"#);
+    let client = |number: u32| {
+        for mail in (1..30).map(|round| if (round + number).is_multiple_of(2) { 0 } else { round }) {
+            assert_eq!(post(&peer, "/u@set/bob", json!(mail)).status == 409, mail == 0);
+        }
+    };
+    std::thread::scope(|scope| (0..6).for_each(|number| drop(scope.spawn(move || client(number)))));
+    let take = |id| peer.ask("POST", "/u@set/carl", &[("Transaction-ID", id)], "0");
+    problem_saying(&take("1"), 409, "app-refused", "unique");
+    written(&peer.ask("DELETE", "/users/alice", &[], ""));
+    problem_saying(&take("1"), 409, "app-refused", "unique");
+    assert!(take("2").status < 300);
+}
+
+#[test]
+fn a_trigger_hears_the_size_of_a_large_value_and_a_handler_cannot_read_it() {
+    let ground = Ground::new();
+    let peer = solo(&ground, &["films", "sizes"]);
+    let code = "export const on = { hear: 'table films' }
+        export function hear({ key, size }, db) { db.put('sizes', key, size) }
+        export function read(_, db) { db.get('films', db.key) }";
+    upload(&peer, "f", code);
+    let (film, headers) = (vec![0; 17 << 20], [("Content-Type", "video/mp4")]);
+    written(&within(|| {
+        Some(ask(&peer.server.http, "PUT", "/films/dune", &headers, &film)).filter(|it| it.status != 503)
+    }));
+    becomes(&peer, "/sizes/dune", json!(film.len()));
+    problem_saying(&post(&peer, "/f@read/dune", json!(0)), 413, "too-large", "handlers read at most");
+}
+
+/// Test 23. There are far fewer workers than workflows.
+#[test]
+fn two_hundred_workflows_wait_for_others_without_a_worker() {
+    let ground = Ground::new();
+    let peer = lab(&ground);
+    let run = peer.ask("POST", "/lab@crowd", ASYNC, "200");
+    let ended = || Some(peer.get(&format!("{}&wait=20", run.said("location")))).filter(|it| it.status != 202);
+    assert_eq!(ok(within(ended)), json!(vec![1; 200]));
+}
+
+/// Test 24.
+#[test]
+fn a_run_ends_after_its_client_has_left() {
+    let ground = Ground::new();
+    let peer = lab(&ground);
+    let id = [("Transaction-ID", "24")];
+    let mut client = Connection::try_open(&peer.server.http, Duration::from_secs(30)).unwrap();
+    client.send(&[&head("POST", "/lab@steps/k", &id, b"9")[..], b"9"].concat()).unwrap();
+    within(|| (peer.get("/t/k").status == 200).then_some(()));
+    drop(client);
+    becomes(&peer, "/t/k", json!(9));
+    assert_eq!(ok(peer.ask("POST", "/lab@steps/k", &id, "9")), 9);
 }

@@ -2,10 +2,9 @@
 
 use super::*;
 use crate::backups::{back_up, path, restored};
-use crate::support::wire::Connection;
 use crate::tables::{reshard, take_leader, three_peers};
 use std::sync::RwLock;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// How many events [`each_event_counts_once_while_workers_leaders_and_all_peers_are_killed`] has
 /// in flight, in runs of 10,000 at most. `SKEIN_TEST_EVENTS` sets another number.
@@ -18,28 +17,10 @@ fn insist(addrs: &RwLock<Vec<String>>, target: &str, id: u64, data: &str) -> Rep
         turn += 1;
         let addr = addrs.read().map(|addrs| addrs[turn % addrs.len()].clone()).unwrap();
         let mut connection = Connection::try_open(&addr, Duration::from_secs(30)).ok()?;
-        let head = crate::support::wire::head(
-            "POST",
-            target,
-            &[("Transaction-ID", &format!("{id:x}"))],
-            data.as_bytes(),
-        );
+        let head = head("POST", target, &[("Transaction-ID", &format!("{id:x}"))], data.as_bytes());
         connection.send(&[&head, data.as_bytes()].concat()).ok()?;
         connection.reply_to("POST").filter(|reply| reply.whole && !matches!(reply.status, 503 | 504))
     })
-}
-
-fn kill_workers(peer: &Peer) {
-    let threads = std::fs::read_dir(format!("/proc/{}/task", peer.server.pid())).unwrap();
-    let children =
-        threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("children")).ok());
-    for pid in children
-        .collect::<String>()
-        .split_whitespace()
-        .filter_map(|pid| rustix::process::Pid::from_raw(pid.parse().ok()?))
-    {
-        let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
-    }
 }
 
 /// Tests 11, 13, 15, 19, 22, 25 and 29.
@@ -96,7 +77,7 @@ fn each_event_counts_once_while_workers_leaders_and_all_peers_are_killed() {
             within(|| (put().status == 200).then_some(()));
         };
         write(&peers);
-        peers.iter().for_each(kill_workers);
+        peers.iter().for_each(|peer| kill_workers(peer, Signal::KILL));
         let leader = take_leader(&mut peers);
         leader.server.kill();
         write(&peers);

@@ -1,7 +1,7 @@
 //! Code and workers that misbehave harm only their own calls.
 
 use super::*;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 const EVIL: &str = "export const limits = { runEvents: 200, cpuMillis: 300 }
     export const allow = { fetch: ['localhost:ADMIN_PORT'] }
@@ -50,6 +50,28 @@ fn endless_code_and_endless_events_stop_at_their_limits() {
     upload(&peer, "evil", "export function deep(_, db) { db.put('t', 'mended', true) }");
     assert_eq!(ok(admin(&peer, "POST", "/admin/apps/evil/dead", ""))["events"], 1);
     becomes(&peer, "/t/mended", json!(true));
+}
+
+/// Test 6.
+#[test]
+fn a_call_during_which_each_worker_crashes_fails_alone() {
+    let ground = Ground::new();
+    let peer = solo(&ground, &[]);
+    let code = "export const limits = { cpuMillis: 60000 }
+        export function spin() { while (true) {} }
+        export function fine() { return 1 }";
+    upload(&peer, "crash", code);
+    let reply = std::thread::scope(|scope| {
+        let client = scope.spawn(|| post(&peer, "/crash@spin", json!(0)));
+        within(|| {
+            std::thread::sleep(Duration::from_millis(300));
+            kill_workers(&peer, Signal::SEGV);
+            client.is_finished().then_some(())
+        });
+        client.join().unwrap()
+    });
+    problem(&reply, 500, "app-failed");
+    assert_eq!(ok(post(&peer, "/crash@fine", json!(0))), 1);
 }
 
 /// Test 9.

@@ -37,6 +37,9 @@ export function hear({ key, value, deleted, expired }, db) {
 export async function chain(n, flow) {
   return n === 0 ? 0 : 1 + (await flow.call("chain", n - 1))
 }
+export function crowd(n, db) {
+  for (let at = 0; at < n; at++) db.emit("chain", 1)
+}
 export async function steps(n, flow) {
   let sum
   for (let step = 0; step < n; step++) {

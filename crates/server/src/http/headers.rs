@@ -23,7 +23,7 @@ pub(crate) const RETRY_AFTER: HeaderName = header::RETRY_AFTER;
 const REQUEST_ID_BYTES_MAX: usize = 128;
 
 /// The headers of one request, not yet parsed.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct RequestHeaders<'a> {
     pub(crate) read: Option<&'a HeaderValue>,
     pub(crate) condition: Option<&'a HeaderValue>,

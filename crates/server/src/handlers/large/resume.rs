@@ -36,6 +36,8 @@ struct Session {
     length: Option<u64>,
     content_type: ContentType,
     terms: WriteTerms,
+    /// The header `Copies` of the first request.
+    copies: Option<Vec<u8>>,
 }
 
 impl Session {
@@ -229,6 +231,7 @@ pub(crate) async fn begin(
     is_last(headers)?;
     let mut pieces = Pieces::new(view.config(), body);
     terms.check_early(view, &row).await?;
+    view.plan_write(&[RowOp::new(row.table, row.key.clone(), WriteOp::Delete)], headers)?;
     let id = terms
         .id
         .get_or_insert_with(|| view.draw_tx_id(&[RowOp::new(row.table, row.key.clone(), WriteOp::Hold)]))
@@ -242,6 +245,7 @@ pub(crate) async fn begin(
         length: None,
         content_type,
         terms,
+        copies: headers.copies.map(|copies| copies.as_bytes().to_vec()),
     };
     session.learn_length(headers, &pieces)?;
     // A repeated first request starts from the beginning.
@@ -290,6 +294,8 @@ pub(crate) async fn answer(
         let detail = "This row has no such upload. One that gets no part for a day expires. Send the value from its beginning.";
         Problem::new(Kind::UploadNotFound, detail)
     })?;
+    let copies = session.copies.as_deref().and_then(|copies| HeaderValue::from_bytes(copies).ok());
+    let headers = &RequestHeaders { copies: headers.copies.or(copies.as_ref()), ..headers.clone() };
     let mut pieces = Pieces::new(view.config(), body);
     let mut response = match (verb, upload) {
         (Verb::Delete, Some(upload)) => {

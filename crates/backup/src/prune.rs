@@ -112,6 +112,7 @@ mod tests {
             authors: vec![],
             cohorts: 1,
             restored: None,
+            groups: Default::default(),
         };
         repository.put(&repository.run(number, 0).file, "x".into()).await.unwrap();
         repository

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skein_model::table_events::MARKERS;
 use skein_model::{TableId, TxClock, Window};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub use skein_storage::rows::OUTCOMES;
@@ -82,6 +83,9 @@ pub struct Cut {
     pub cohorts: usize,
     /// The cell from which this one was restored, and when.
     pub restored: Option<(String, TxClock)>,
+    /// The names of its groups, with their tables.
+    #[serde(default)]
+    pub groups: BTreeMap<String, BTreeSet<TableId>>,
 }
 
 /// Some megabytes of versions.

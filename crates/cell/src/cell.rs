@@ -307,24 +307,18 @@ impl Cell {
         }
     }
 
-    /// Runs a transaction of the server itself. Returns its time; `None` if it was not written.
-    fn write_own(
-        &self,
-        ops: Vec<RowOp>,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Option<TxClock>, RequestError>> {
-        let tx = Transaction {
-            id: self.draw_tx_id(&ops),
-            id_from_client: false,
-            condition: None,
-            author: None,
-            ops,
-        };
-        Box::pin(async move {
-            Ok(match self.write(tx, deadline).await? {
-                TxOutcome::Committed(time) => Some(time),
-                TxOutcome::Refused(_) | TxOutcome::Aborted => None,
-            })
+    /// Runs a transaction of the server itself.
+    fn run_own(&self, ops: Vec<RowOp>, deadline: Instant) -> BoxFuture<'_, Result<TxOutcome, RequestError>> {
+        let id = self.draw_tx_id(&ops);
+        let tx = Transaction { id, id_from_client: false, condition: None, author: None, ops };
+        Box::pin(self.write(tx, deadline))
+    }
+
+    /// Like [`Cell::run_own`]. Returns the time of the commit; `None` if nothing was written.
+    async fn write_own(&self, ops: Vec<RowOp>, deadline: Instant) -> Result<Option<TxClock>, RequestError> {
+        Ok(match self.run_own(ops, deadline).await? {
+            TxOutcome::Committed(time) => Some(time),
+            TxOutcome::Refused(_) | TxOutcome::Aborted => None,
         })
     }
 

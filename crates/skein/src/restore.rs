@@ -86,6 +86,11 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices, dir: &Path) -> 
         began.elapsed().as_secs_f64(),
     );
     let mut report = json!({"rows": rows, "time": snapshot.at.0, "cell": cell, "host": host});
+    for group in snapshot.cut().groups.keys() {
+        text += &format!(
+            "\nthe tables of group {group} accept writes after skein group apply, or after skein group remove {group}"
+        );
+    }
     if choices.history {
         let since = snapshot.history_since(None);
         text += &format!("\nits history begins at {}, and stays as long as retain says", moment(since));

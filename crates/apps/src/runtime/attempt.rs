@@ -134,7 +134,7 @@ impl Scope {
         match self.state.geo.filling(table, &keys) {
             Some((_, range)) => {
                 let detail = format!("this cell is getting its first copy of {}", range.share);
-                Err(RequestError::Unreachable { detail }.into())
+                Err(RequestError::Filling { detail }.into())
             }
             None => Ok(()),
         }

@@ -25,7 +25,8 @@ impl CatalogState {
     /// Decides whether the cell's groups allow a transaction, and prepares its operations.
     #[inline]
     pub(crate) fn admit(&self, ops: &mut [RowOp]) -> Admission {
-        if self.geo.version == 0 { Admission::Allowed } else { self.geo.admit(self.site(), ops) }
+        let has_groups = self.geo.version != 0 || !self.geo.former.is_empty();
+        if has_groups { self.geo.admit(self.site(), ops) } else { Admission::Allowed }
     }
 }
 

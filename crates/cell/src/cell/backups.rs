@@ -149,6 +149,7 @@ impl Cell {
             authors: state.access.authors(),
             cohorts: state.atlas.cohorts.len(),
             restored: state.backups.restored.as_ref().map(|restored| (restored.from.clone(), restored.start)),
+            groups: state.geo.tables(),
         })
     }
 

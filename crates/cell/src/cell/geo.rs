@@ -20,7 +20,7 @@ pub use writers::NewWriter;
 use crate::catalog::{CatalogError, Command};
 use crate::cell::large::{FETCHED_AT_ONCE, UploadError};
 use crate::cell::{Cell, soon};
-use crate::rules::api::{ScanRequest, ScanWindow};
+use crate::rules::api::{ScanRequest, ScanWindow, TxOutcome};
 use crate::rules::geo::document::GroupDocument;
 use crate::rules::geo::group::{GeoGroup, digest};
 use crate::rules::geo::messages::{
@@ -33,7 +33,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_cohort::RequestError;
 use skein_model::large::{PART_BYTES, UploadId};
-use skein_model::{KeyRange, Pick, RowOp, TableId, TxClock};
+use skein_model::{KeyRange, Pick, Refusal, RowOp, TableId, TxClock};
 use skein_storage::blocking;
 use std::sync::Arc;
 use std::time::Duration;
@@ -112,17 +112,30 @@ impl Cell {
     }
 
     /// Takes this cell out of a group. Its rows stay, and it accepts writes of all of them.
-    pub async fn remove_group(&self, name: &str, deadline: Instant) -> Result<(), GeoError> {
+    /// Returns the group; `None` if only the cell of the restored backup was in it.
+    pub async fn remove_group(
+        &self,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<Option<Arc<GeoGroup>>, GeoError> {
         self.refresh(deadline).await?;
+        if self.peer.catalog_state().geo.former.contains_key(name) {
+            return self.change_group(name, GeoChange::Remove, deadline).await.map(|()| None);
+        }
         let group = self.group(name)?;
         self.change_group(name, GeoChange::Remove, deadline).await?;
         if let Err(error) = self.forget_progress(&group).await {
             tracing::warn!(group = name, %error, "a few rows with the progress of a removed group remain");
         }
-        Ok(())
+        Ok(Some(group))
     }
 
-    async fn change_group(&self, name: &str, change: GeoChange, deadline: Instant) -> Result<(), GeoError> {
+    pub(super) async fn change_group(
+        &self,
+        name: &str,
+        change: GeoChange,
+        deadline: Instant,
+    ) -> Result<(), GeoError> {
         let command = Command::Geo { group: name.to_owned(), change };
         let outcome = self.peer.catalog.change_for(self.requester(), command, deadline).await?;
         if self.user.is_some() || !outcome.changed {
@@ -255,8 +268,15 @@ impl Cell {
     /// Runs a transaction of a link. Fails with [`GeoError::Changed`] if a condition or a fence
     /// stops it.
     pub(super) async fn commit(&self, ops: Vec<RowOp>) -> Result<TxClock, GeoError> {
-        match self.write_own(ops, soon()).await {
-            Ok(time) => time.ok_or(GeoError::Changed),
+        self.try_commit(ops).await?.map_err(|_| GeoError::Changed)
+    }
+
+    /// Like [`Cell::commit`], and tells why a transaction was refused.
+    async fn try_commit(&self, ops: Vec<RowOp>) -> Result<Result<TxClock, Refusal>, GeoError> {
+        match self.run_own(ops, soon()).await {
+            Ok(TxOutcome::Committed(time)) => Ok(Ok(time)),
+            Ok(TxOutcome::Refused(refusal)) => Ok(Err(refusal)),
+            Ok(TxOutcome::Aborted) => Err(GeoError::Changed),
             Err(RequestError::Fenced) => {
                 self.refresh(soon()).await.map_err(Into::into).and(Err(GeoError::Changed))
             }

@@ -190,6 +190,12 @@ pub enum RequestError {
         /// The terms.
         terms: Vec<skein_model::index::Unclaimed>,
     },
+    /// This cell has yet to get the rows from the other cells of a group.
+    #[error("{detail}")]
+    Filling {
+        /// What it waits for, and the way out.
+        detail: String,
+    },
 }
 
 /// The delay that an overloaded peer asks clients for.

@@ -115,9 +115,15 @@ async fn remove(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>) -> An
     if conditions.if_match.is_some() || conditions.if_none_match.is_some() {
         return Err(Problem::bad_request("A DELETE of a group takes no condition. Nothing changed."));
     }
-    let group = view.group(name)?;
-    view.remove_group(name).await?;
-    json(&GroupLine::of(&group))
+    json(&match view.remove_group(name).await? {
+        Some(group) => GroupLine::of(&group),
+        None => GroupLine {
+            name: name.to_owned(),
+            cell: "the restored cell".to_owned(),
+            others: Vec::new(),
+            version: 0,
+        },
+    })
 }
 
 async fn hand_over(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {

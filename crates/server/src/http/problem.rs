@@ -483,6 +483,8 @@ impl From<RequestError> for Box<Problem> {
                 Kind::TooLarge,
                 format!("{said}. Raise the table's size, or the server's --memory. Nothing changed."),
             ),
+            RequestError::Filling { .. } => Problem::new(Kind::Filling, format!("{said}. Nothing changed."))
+                .retry_after(Duration::from_secs(1)),
             RequestError::NoAtlas => Problem::new(Kind::NoAtlas, format!("{said}. {NO_ATLAS_NEXT}")),
             RequestError::NotAdmitted { .. } => Problem::new(
                 Kind::NotInCell,

@@ -8,6 +8,7 @@ use crate::catalog::backups::{BackupChange, Restored};
 use crate::cell::{Cell, soon};
 use crate::peer::options::CellOptions;
 use crate::rules::api::ScanRequest;
+use crate::rules::geo::state::GeoChange;
 use crate::rules::wire;
 use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, join, try_join_all};
@@ -226,6 +227,9 @@ async fn found(
     let restored = Restored { from: cut.cell.clone(), at: snapshot.at, start };
     cell.change_backups(BackupChange::Restored(restored, cut.authors.clone()), soon()).await?;
     cell.put_schema(snapshot.schema()?.text(), None, soon()).await?;
+    for (name, tables) in &cut.groups {
+        cell.change_group(name, GeoChange::Restored(tables.clone()), soon()).await?;
+    }
     let mut keys = snapshot.read(CATALOG_KEYS, KeyRange::ALL);
     while let Some(rows) = keys.next().await? {
         for rows in rows.chunks(32) {

@@ -23,7 +23,7 @@ use futures_util::future::BoxFuture;
 use futures_util::future::join_all;
 use skein_cohort::RequestError;
 use skein_model::origin::CONFLICTS;
-use skein_model::{Conflict, KeyRange, Lifetime, RowOp, TxClock, WriteOp};
+use skein_model::{Conflict, KeyRange, Lifetime, Refusal, RowOp, TxClock, WriteOp};
 use std::collections::BTreeMap;
 
 /// How many rows of a system table one cell examines for a page.
@@ -96,7 +96,7 @@ impl Cell {
                  remove it from the group"
             )));
         }
-        let (mut decided, mut ops, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let (mut decided, mut pending, mut bytes) = (Vec::new(), Vec::new(), 0);
         for StrayEntry { record, value, .. } in
             open_strays(entries).into_iter().filter_map(|mut row| row.pop())
         {
@@ -107,7 +107,7 @@ impl Cell {
             if refused.is_none() {
                 let key = [&record.row_key(name)[..], &[StrayRecord::NOTE]].concat();
                 let note = RowOp::new(STRAYS, key.into(), WriteOp::Create(to_value(&record)));
-                ops.push(RowOp { lifetime: Some(NOTES_KEPT), ..note });
+                pending.push((decided.len(), RowOp { lifetime: Some(NOTES_KEPT), ..note }));
                 bytes += 2 * record.key.len() + value.as_ref().map_or(0, |value| value.bytes.len());
                 let lifetime = record.lifetime.filter(|_| value.is_some());
                 let write = RowOp::new(
@@ -115,22 +115,28 @@ impl Cell {
                     record.key.clone(),
                     value.map_or(WriteOp::Delete, WriteOp::Update),
                 );
-                ops.extend(decision.take.then_some(RowOp { lifetime, ..write }));
+                pending.extend(decision.take.then_some((decided.len(), RowOp { lifetime, ..write })));
             }
             decided.push(DecidedStray { row: group.row_name(record.table, &record.key), refused });
-            if BYTES_MAX <= bytes || 2 * PAGE_ROWS <= ops.len() {
+            if BYTES_MAX <= bytes || 2 * PAGE_ROWS <= pending.len() {
                 bytes = 0;
-                self.commit_strays(&group, std::mem::take(&mut ops)).await?;
+                self.commit_strays(&group, std::mem::take(&mut pending), &mut decided).await?;
             }
         }
-        if !ops.is_empty() {
-            self.commit_strays(&group, ops).await?;
-        }
+        self.commit_strays(&group, pending, &mut decided).await?;
         Ok(GroupListing { entries: decided, next: next.as_deref().map(escape), missing })
     }
 
     /// Writes stray values. Each cell that has replaced a large one keeps its parts.
-    async fn commit_strays(&self, group: &GeoGroup, mut ops: Vec<RowOp>) -> Result<(), GeoError> {
+    ///
+    /// Each operation comes with the position of its row in `decided`. A row that an index refuses
+    /// is marked there, and left out.
+    async fn commit_strays(
+        &self,
+        group: &GeoGroup,
+        mut pending: Vec<(usize, RowOp)>,
+        decided: &mut [DecidedStray],
+    ) -> Result<(), GeoError> {
         let fetch = |row: LargeRow, upload, number| -> BoxFuture<'_, Result<Bytes, GeoError>> {
             Box::pin(async move {
                 let mut part = self.stored_part(&row, upload, number).await.map_err(GeoError::from);
@@ -142,8 +148,19 @@ impl Cell {
                 part
             })
         };
-        self.gather_parts(&mut ops, fetch).await?;
-        self.commit(ops).await.map(drop)
+        while !pending.is_empty() {
+            let mut ops = pending.iter().map(|(_, op)| op.clone()).collect();
+            self.gather_parts(&mut ops, &fetch).await?;
+            match self.try_commit(ops).await? {
+                Ok(_) => break,
+                Err(Refusal::Change { op, why }) if let Some(&(row, _)) = pending.get(op as usize) => {
+                    decided[row].refused = Some(why.to_string());
+                    pending.retain(|(other, _)| *other != row);
+                }
+                Err(_) => return Err(GeoError::Changed),
+            }
+        }
+        Ok(())
     }
 
     fn refusal_to_take(&self, group: &GeoGroup, record: &StrayRecord) -> Option<String> {

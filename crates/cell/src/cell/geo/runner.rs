@@ -194,8 +194,10 @@ impl GroupRun {
         if group.fenced_at.is_none() {
             return self.settle(&group).await;
         }
-        if let Some(range) =
-            group.ranges.iter().find(|it| it.adopts_strays(&group.me) && !it.is_opening(&group.me))
+        if let Some(range) = group
+            .ranges
+            .iter()
+            .find(|it| it.filled && it.adopts_strays(&group.me) && !it.is_opening(&group.me))
         {
             return cell.adopt_strays(&group, range).await;
         }
@@ -205,8 +207,8 @@ impl GroupRun {
         let progress = cell.progress(&group, None).await?;
         let (mut filled, mut opened) = (Vec::new(), Vec::new());
         for range in &group.ranges {
-            let (Some(epochs), marks) = (&range.epochs, progress.marks(range.id)) else { continue };
-            let writer = epochs.last_open();
+            let marks = progress.marks(range.id);
+            let writer = range.epochs.as_ref().map_or(&group.me[..], |epochs| epochs.last_open());
             // A restored writer may have written nothing that the other cells know of.
             if !range.filled
                 && (group.reached(&marks, writer) != TxClock::ZERO || (writer == group.me && marks.has_any()))
@@ -214,7 +216,7 @@ impl GroupRun {
                 filled.push(range.id);
             }
             if range.is_opening(&group.me) && group.may_open(range, &marks) {
-                opened.push((range.id, epochs.present()));
+                opened.extend(range.epochs.as_ref().map(|epochs| (range.id, epochs.present())));
             }
         }
         if !filled.is_empty() {

@@ -534,6 +534,7 @@ pub(crate) fn attempt(error: RequestError, host: HostId) -> Attempt<RowResponse>
         | RequestError::Fenced
         | RequestError::WrittenElsewhere { .. }
         | RequestError::InGroup { .. }
+        | RequestError::Filling { .. }
         | RequestError::TableDropped { .. }
         | RequestError::MemoryTable { .. }
         | RequestError::LargerThanTable { .. }

@@ -24,6 +24,9 @@ pub struct GeoState {
     pub version: u64,
     /// The groups by name.
     pub groups: BTreeMap<String, Arc<GeoGroup>>,
+    /// The groups of the cell from whose backup this one was restored, with their tables. A write
+    /// to these would be based on old rows, and win over the newer ones in the other cells.
+    pub former: BTreeMap<String, BTreeSet<TableId>>,
     /// The next unused ID of a group or range.
     next_id: u64,
 }
@@ -80,6 +83,8 @@ pub enum GeoChange {
     AllowDeletions(Vec<u64>),
     /// Other cells need only the history after this time.
     Pin(TxClock),
+    /// The cell of the restored backup was in the group with these tables.
+    Restored(BTreeSet<TableId>),
 }
 
 /// What the groups of a cell say about a transaction.
@@ -119,6 +124,17 @@ impl GeoState {
             table.is_none_or(|it| group.ranges.iter().any(|r| r.share.table == it))
         };
         self.groups.values().filter(has)
+    }
+
+    /// The tables of each present and [former](GeoState::former) group.
+    pub(crate) fn tables(&self) -> BTreeMap<String, BTreeSet<TableId>> {
+        let tables = |group: &GeoGroup| group.ranges.iter().map(|it| it.share.table).collect();
+        let present = self.groups.iter().map(|(name, group)| (name.clone(), tables(group)));
+        self.former.clone().into_iter().chain(present).collect()
+    }
+
+    fn former_group_of(&self, table: TableId) -> Option<&String> {
+        self.former.iter().find(|(_, tables)| tables.contains(&table)).map(|(name, _)| name)
     }
 
     /// A range that has some of these keys, and whose first copy is not complete.
@@ -163,7 +179,14 @@ impl GeoState {
             let of_op = match (Marker::of(op.table, &op.key), range) {
                 (Some(marker), _) => self.admit_marker(marker),
                 (None, Some((group, range))) => admit_write(group, range, op),
-                (None, None) => Admission::Allowed,
+                (None, None) => self.former_group_of(op.table).map_or(Admission::Allowed, |group| {
+                    let detail = format!(
+                        "this cell was restored, and the other cells of group {group} may have newer rows of table {}; \
+                         apply the group's document, or run skein group remove {group} to use this cell alone",
+                        op.table
+                    );
+                    Admission::Soon(RequestError::Filling { detail })
+                }),
             };
             op.origin = range.map(|_| Origin::here(site));
             op.fence = if of_op == Admission::Allowed { self.version } else { 0 };
@@ -201,13 +224,18 @@ impl GeoState {
     ) -> Result<(), String> {
         if let GeoChange::Put { document, cell, .. } = change {
             return self.put(name, document, *cell, home, schema);
+        } else if let GeoChange::Restored(tables) = change {
+            self.former.insert(name.to_owned(), tables.clone());
+            return Ok(());
+        } else if *change == GeoChange::Remove && self.former.remove(name).is_some() {
+            return Ok(());
         }
         let group = self.groups.get_mut(name).ok_or_else(|| format!("this cell is in no group {name}"))?;
         let group = Arc::make_mut(group);
         let mut needs_fence = false;
         let among = |ids: &[u64], range: &GroupRange| ids.contains(&range.id);
         match change {
-            GeoChange::Put { .. } => {}
+            GeoChange::Put { .. } | GeoChange::Restored(_) => {}
             GeoChange::Remove => {
                 self.groups.remove(name);
                 return Ok(());
@@ -284,6 +312,7 @@ impl GeoState {
             return Ok(());
         }
         self.version += 1;
+        self.former.remove(name);
         let mut sites = before.as_ref().map(|before| before.sites.clone()).unwrap_or_default();
         sites.insert(home.site, me.clone());
         if let Some((former, _)) = home.former {
@@ -346,11 +375,14 @@ impl GeoState {
         let inherited = whole.filter(|_| share.writer.is_some());
         let epochs =
             inherited.and_then(|it| it.epochs.clone()).or(share.writer.as_deref().map(Epochs::first));
+        let writes = |writer: Option<&str>| writer.is_none_or(|it| it == me);
+        let is_outdated = self.former_group_of(share.table).is_some()
+            || overlapping.iter().any(|it| !it.filled && writes(it.writer()));
         Ok(GroupRange {
             id: self.draw_id(),
             piece_of: whole.map(|it| it.piece_of.unwrap_or(it.id)),
             indexed_after: whole.and_then(|it| it.indexed_after),
-            filled: share.writer.as_deref().is_none_or(|it| it == me) || whole.is_some_and(|it| it.filled),
+            filled: (writes(share.writer.as_deref()) && !is_outdated) || whole.is_some_and(|it| it.filled),
             epochs,
             pending: None,
             cleaning: None,
@@ -382,6 +414,12 @@ fn admit_write(group: &GeoGroup, range: &GroupRange, op: &RowOp) -> Admission {
             "this cell accepts writes of {} once it has those of the last writer; see skein group status {}",
             range.share, group.name
         ))),
+        _ if !range.filled => Admission::Soon(RequestError::Filling {
+            detail: format!(
+                "this cell accepts writes of {} once it has got the newer rows of another cell; see skein group status {}",
+                range.share, group.name
+            ),
+        }),
         _ => Admission::Allowed,
     }
 }

@@ -43,6 +43,7 @@ fn errors() -> Vec<RequestError> {
         RequestError::InGroup { detail: detail() },
         RequestError::TooLarge { detail: detail() },
         RequestError::Unclaimed { terms: Vec::new() },
+        RequestError::Filling { detail: detail() },
     ]
 }
 

@@ -59,7 +59,7 @@ impl View<'_> {
         Ok(self.cell_for_user().put_group(name, document, if_version, self.group_deadline()).await?)
     }
 
-    pub(crate) async fn remove_group(&self, name: &str) -> Answer<()> {
+    pub(crate) async fn remove_group(&self, name: &str) -> Answer<Option<Arc<GeoGroup>>> {
         self.check(&Action::Access)?;
         Ok(self.cell_for_user().remove_group(name, self.deadline()).await?)
     }

@@ -66,3 +66,34 @@ fn a_stray_append_keeps_the_parts_that_it_shares_with_a_value_that_is_gone() {
     ended(0, &world.group("osl", &["strays", "shop", "--take", "all"]));
     arrives(&osl.http, &[&film[..], b"end"].concat());
 }
+
+#[test]
+fn an_upload_waits_for_the_copies_that_its_first_request_wants() {
+    let mut world = World::start(&["ams", "osl"]);
+    world.join();
+    world.kill("osl");
+    let ams = &world.server("ams").http;
+    let headers = [("Upload-Complete", "?0"), ("Copies", "2; within=1s"), ("Transaction-ID", "7")];
+    assert_eq!(ask(ams, "PUT", "/orders/k", &headers, b"1").status, 201);
+    let last =
+        ask(ams, "PATCH", "/orders/k?upload=7", &[("Upload-Complete", "?1"), ("Upload-Offset", "1")], b"2");
+    assert_eq!(last.status, 202, "{last:?}");
+}
+
+#[test]
+fn a_stray_that_a_unique_index_refuses_does_not_hold_up_the_others() {
+    let world = World::start(&["ams", "osl"]);
+    let (ams, osl) = (world.server("ams"), world.server("osl"));
+    assert_eq!(http(&osl.admin, "PUT", "/admin/tables/orders", &[], r#"{"unique":{"n":"/n"}}"#).status, 200);
+    world.join();
+    world.cut("ams");
+    ended(0, &world.group("osl", &["take-over", "shop", "--at", "osl", "--lost", "ams", "--yes"]));
+    put(&ams.http, "/orders/a", r#"{"n":1}"#);
+    put(&ams.http, "/orders/b", r#"{"n":2}"#);
+    put(&osl.http, "/orders/c", r#"{"n":1}"#);
+    world.mend("ams");
+    world.become_equal();
+    let text = said(&world.group("osl", &["strays", "shop", "--take", "all"]));
+    assert!(text.contains("orders/a") && text.contains("unique"), "{text}");
+    assert_eq!(Vec::from_iter(world.rows("osl", "orders").into_keys()), ["b", "c"]);
+}

@@ -81,13 +81,31 @@ fn a_restored_cell_gets_the_missing_writes_back_with_its_own() {
     ended(0, &run(&["restore", &backups, &world.dir("ams").display().to_string()]));
     world.restart("ams");
     assert_eq!(keys(&world, "ams", "orders"), ["changed", "deleted", "kept"]);
+    let refuses = |world: &World, path, says| {
+        let answer = http(&world.server("ams").http, "PUT", path, &[], "0");
+        assert_eq!(answer.status, 503, "{}", answer.body);
+        has(&answer.body, &["filling", says]);
+    };
+    refuses(&world, "/orders/changed", "skein group remove shop");
     waits(&world, "osl", "its address leads to the cell");
     has(&ended(1, &world.apply(&old)), &["the document does not name the cell"]);
+    // No link runs until both cells have the new document.
+    let document = world.document().to_string();
+    assert!(http(&world.server("ams").admin, "PUT", "/admin/groups/shop", &[], &document).status < 300);
+    for path in ["/orders/changed", "/carts/changed"] {
+        refuses(&world, path, "skein group status shop");
+    }
     world.join();
     world.become_equal();
     assert_eq!(rows(&world), before);
     put(&world.server("ams").http, "/orders/later", "4");
     eventually("the restored cell is the writer", || world.rows("osl", "orders").contains_key("later"));
+    put(&world.server("ams").http, "/carts/later", "4");
+
+    ended(0, &run(&["restore", &backups, &world.dir("alone").display().to_string()]));
+    let alone = Server::solo(&world.dir("alone"));
+    ended(0, &run(&["group", "remove", "shop", "--yes", "--admin-url", &alone.admin]));
+    put(&alone.http, "/orders/changed", "5");
 }
 
 #[test]

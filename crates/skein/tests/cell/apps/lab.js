@@ -1,5 +1,6 @@
 export const table = "t"
 export const on = { hear: "table watched" }
+export const limits = { cpuMillis: 20000 }
 
 export function add(n, db) {
   const sum = (db.get("t", db.key) ?? 0) + n

@@ -28,7 +28,7 @@ pub(crate) fn number_value(number: u64) -> HeaderValue {
 /// Seconds since the Unix epoch as an HTTP date. `None` after the year 9999.
 pub(crate) fn date_value(seconds: u64) -> Option<HeaderValue> {
     thread_local! {
-        // An answer has two dates: the present, which the next one needs again, and that of its row.
+        // An answer has two dates: that of its row, and the present, which is needed again soon.
         static KNOWN: RefCell<[Option<(u64, HeaderValue)>; 2]> = const { RefCell::new([None, None]) };
     }
     if DATE_SECONDS_END <= seconds {

@@ -77,6 +77,10 @@ fn exposing(bug: Bug) -> Option<&'static [Fault]> {
     match bug {
         Bug::TrustedClock => Some(&[Fault::ClockOff, Fault::Schema]),
         Bug::SkippedLease => Some(&[Fault::IsolatedLeader]),
+        Bug::SkippedCut => Some(&[Fault::ClockJump, Fault::LeaderLoss]),
+        Bug::LostTableEvent => Some(&[Fault::Move]),
+        Bug::HastyAbort => Some(&[Fault::SlowLink, Fault::SlowDisk]),
+        Bug::LostChange | Bug::ExpiredShown => Some(&[Fault::SlowDisk]),
         _ => None,
     }
 }

@@ -10,6 +10,7 @@ use skein_check::accounts::{self, Balance};
 use skein_check::linear::{self, Action, Version};
 use skein_check::{Answer, Asked, Change, Demand, Row, When};
 use skein_model::access::UserNumber;
+use skein_model::planted::{self, Bug};
 use skein_model::{
     ContentType, Expect, RowOp, Slice, TableId, Transaction, TxClock, TxId, Value, VersionInfo, WriteOp,
     row_hash,
@@ -96,7 +97,24 @@ impl<P: Peer> Client<P> {
     }
 
     async fn step(&mut self) {
-        match self.rng.below(if P::OVER_COHORTS { 118 } else { 100 }) {
+        const PUT: u64 = 34;
+        const BATCH: u64 = 79;
+        const SCAN: u64 = 83;
+        const ASK: u64 = 90;
+        const COUNT: u64 = 95;
+        const LEASE: u64 = 97;
+        const TABLES: u64 = 103;
+        // The search for a planted bug prefers the requests that can show it.
+        let preferred: &[u64] = match Bug::ALL.iter().find(|bug| planted::is(**bug)) {
+            Some(Bug::SkippedCut) => &[PUT, PUT, SCAN],
+            Some(Bug::HastyAbort) => &[BATCH, ASK],
+            Some(Bug::LostChange) => &[COUNT],
+            Some(Bug::ExpiredShown) => &[LEASE],
+            Some(Bug::LostTableEvent) => &[TABLES],
+            _ => &[],
+        };
+        let choice = self.rng.below(if P::OVER_COHORTS { 118 } else { 100 });
+        match preferred.get(choice as usize % (preferred.len() + 1)).copied().unwrap_or(choice) {
             0..=24 => self.read(When::Present).await,
             25..=28 => {
                 let at = self.lately();
@@ -106,22 +124,22 @@ impl<P: Peer> Client<P> {
                 let at = self.back_in_time();
                 self.read(at).await;
             }
-            34..=46 => self.write(Kind::Put).await,
+            PUT..=46 => self.write(Kind::Put).await,
             47..=53 => self.transfer().await,
             54..=65 => self.write(Kind::PutIf).await,
             66..=72 => self.write(Kind::Create).await,
             73..=78 => self.write(Kind::Delete).await,
-            79..=82 => self.write(Kind::Batch).await,
-            83..=85 => self.scan(When::Present, Slice::ALL).await,
+            BATCH..=82 => self.write(Kind::Batch).await,
+            SCAN..=85 => self.scan(When::Present, Slice::ALL).await,
             86 => {
                 let at = self.lately();
                 self.scan(at, Slice::ALL).await;
             }
             87..=89 => self.slice().await,
-            90..=92 => self.ask().await,
+            ASK..=92 => self.ask().await,
             93 | 94 => self.repeat().await,
-            95 | 96 => self.count().await,
-            97 => self.lease().await,
+            COUNT | 96 => self.count().await,
+            LEASE => self.lease().await,
             98 | 99 => self.key().await,
             100..=102 => self.back_up().await,
             _ => self.use_tables().await,

@@ -7,17 +7,13 @@ use std::process::Command;
 fn likely_seed(bug: Bug) -> u64 {
     match bug {
         Bug::ForgottenPromise | Bug::ForgottenOutcome | Bug::IgnoredHold | Bug::LostIndexRow => 3,
-        Bug::LostTableEvent | Bug::ReadPastUndecided | Bug::IntervalWithoutCut => 3,
+        Bug::ReadPastUndecided | Bug::IntervalWithoutCut => 3,
         Bug::LostHold => 1,
         Bug::EventTwice => 7,
         Bug::StaleShown => 4,
         Bug::LostDirectory => 5,
         Bug::LostLogTail => 11,
         Bug::LostCeiling => 13,
-        Bug::LostChange => 25,
-        Bug::HastyAbort => 34,
-        Bug::ExpiredShown => 67,
-        Bug::SkippedCut => 21,
         _ => 2,
     }
 }

@@ -19,7 +19,7 @@ use crate::rules::geo::watermarks::{Home, Watermarks};
 use futures_util::future::{join, join_all, join3};
 use metrics::gauge;
 use skein_model::table_events::MARKERS;
-use skein_model::{Marker, RowOp, SiteId, Slice, TableEvent, TableId, TxClock, WriteOp, locked};
+use skein_model::{Marker, RowOp, SiteId, Slice, TableEvent, TxClock, WriteOp, locked};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, Weak};
 use std::time::Duration;
@@ -234,7 +234,7 @@ impl GroupRun {
     async fn settle(&self, group: &GeoGroup) -> Result<(), GeoError> {
         let (cell, fence) = (&self.cell, group.fence);
         let slices = cell.peer.router.routes(soon()).await?.len() as i64;
-        let tables: BTreeSet<TableId> = group.ranges.iter().map(|range| range.share.table).collect();
+        let tables = group.tables();
         let slices = (0..).map_while(|slice| Slice::new(slice, slices).ok());
         let markers = slices.flat_map(|slice| {
             tables.iter().map(move |table| Marker { table: *table, event: TableEvent::Fenced, slice, fence })

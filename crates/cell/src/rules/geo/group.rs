@@ -157,6 +157,11 @@ impl GeoGroup {
         (share.table == table && share.keys.contains(key)).then_some(position)
     }
 
+    /// The tables of which it has rows.
+    pub(crate) fn tables(&self) -> BTreeSet<TableId> {
+        self.ranges.iter().map(|range| range.share.table).collect()
+    }
+
     /// The names of the other cells.
     pub fn others(&self) -> impl Iterator<Item = &String> {
         self.document.cells.keys().filter(|name| **name != self.me)

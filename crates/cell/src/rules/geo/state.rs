@@ -128,8 +128,7 @@ impl GeoState {
 
     /// The tables of each present and [former](GeoState::former) group.
     pub(crate) fn tables(&self) -> BTreeMap<String, BTreeSet<TableId>> {
-        let tables = |group: &GeoGroup| group.ranges.iter().map(|it| it.share.table).collect();
-        let present = self.groups.iter().map(|(name, group)| (name.clone(), tables(group)));
+        let present = self.groups.iter().map(|(name, group)| (name.clone(), group.tables()));
         self.former.clone().into_iter().chain(present).collect()
     }
 

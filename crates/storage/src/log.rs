@@ -377,14 +377,20 @@ impl GroupLog {
     }
 
     /// Saves a hint of how far the group has committed, in any bytes, up to 512 (longer ones are
-    /// ignored). It is written along with the group's next record, or at close, and never causes a
-    /// sync.
+    /// ignored). It is written along with the group's next record, at close, or after
+    /// [`GroupLog::flush_committed`].
     pub fn save_committed(&self, committed: Bytes) {
         if committed.len() <= BLOB_BYTES_MAX {
             let mut memory = self.group.lock();
             memory.summary.committed = Some(committed);
             memory.hint_unwritten = true;
         }
+    }
+
+    /// Has the hint written and synced in the background, if it has changed since it was last
+    /// written.
+    pub fn flush_committed(&self) {
+        self.handle.shared.queue_hint(&self.group);
     }
 
     /// The group's state, including queued operations.

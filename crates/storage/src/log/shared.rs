@@ -343,26 +343,32 @@ impl Shared {
         self.wake_all();
     }
 
+    /// Queues the group's commit hint if it has changed. Does not wait: without room in the current
+    /// segment, the hint stays for the group's next record.
+    pub fn queue_hint(&self, group: &Arc<Group>) {
+        let mut memory = group.lock();
+        let Some(hint) = memory.summary.committed.clone().filter(|_| memory.hint_unwritten) else { return };
+        let mut queue = lock(&self.queue);
+        if queue.check().is_err()
+            || self.count_group(&mut memory, &mut queue).is_err()
+            || !queue.room.place_here(record_bytes(hint.len() as u64))
+        {
+            return;
+        }
+        memory.hint_unwritten = false;
+        queue.push(Op { group: group.clone(), id: 0, work: Work::Committed(hint), done: None });
+        let wake = !queue.turn_taken && std::mem::take(&mut queue.writer_waits);
+        drop((queue, memory));
+        if wake {
+            self.writer_wakes.notify_one();
+            self.wake_driver();
+        }
+    }
+
     /// Queues the last hints and refuses all later operations.
     pub fn ask_to_close(&self) {
         let groups: Vec<Arc<Group>> = lock(&self.groups).values().cloned().collect();
-        for group in groups {
-            let mut memory = group.lock();
-            if memory.hint_unwritten
-                && let Some(hint) = memory.summary.committed.clone()
-            {
-                let mut queue = lock(&self.queue);
-                // It is only a hint, so it is dropped if there is no room.
-                if queue.check().is_ok()
-                    && self.count_group(&mut memory, &mut queue).is_ok()
-                    && queue.room.place_here(record_bytes(hint.len() as u64))
-                {
-                    memory.hint_unwritten = false;
-                    let group = group.clone();
-                    queue.push(Op { group, id: 0, work: Work::Committed(hint), done: None });
-                }
-            }
-        }
+        groups.iter().for_each(|group| self.queue_hint(group));
         {
             let mut queue = lock(&self.queue);
             queue.closing = true;

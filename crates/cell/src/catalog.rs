@@ -8,6 +8,7 @@
 //! * [`table_ids`]: the IDs that tables have or had;
 //! * [`audit`]: who has changed the cell; [`peer_keys`]: the keys in the peers' certificates;
 //! * [`keys`]: the users' store, which only the members of the group keep;
+//! * `recovery`: what a forced recovery changes;
 //! * `recent`: makes sure that a repeated request takes effect once;
 //! * [`handle`](Catalog): the catalog as one peer sees it.
 
@@ -29,6 +30,7 @@ pub mod link;
 pub mod machine;
 pub mod peer_keys;
 mod recent;
+mod recovery;
 pub mod reshard;
 pub mod state;
 mod store;
@@ -37,8 +39,8 @@ pub mod table_ids;
 
 pub use audit::AuditRecord;
 pub use command::{
-    AccessChange, Bootstrap, Command, KeyExpect, Outcome, Refusal, Request, RequestFault, Requester, Step,
-    StepFrom, Subject,
+    AccessChange, Bootstrap, Command, KeyExpect, Outcome, RecoveryRecord, Refusal, Request, RequestFault,
+    Requester, Step, StepFrom, Subject,
 };
 pub use content::Content;
 pub use errors::{CatalogError, OpenCatalogError};
@@ -47,5 +49,6 @@ pub use keys::{KeyEntry, Keys};
 pub use known::TwoBootstraps;
 pub(crate) use link::fuzz as fuzz_messages;
 pub use link::{CatalogLink, LinkError};
+pub(crate) use recovery::ForcedCatalog;
 pub use state::{BootstrapId, CATALOG_HOSTS_MAX, CatalogState, CohortFacts, StateFault, catalog_hosts};
 pub use store::Freshness;

@@ -13,6 +13,7 @@ mod indexes;
 mod large;
 mod monitoring;
 mod reclaim;
+mod recovery;
 mod scans;
 mod shutdown;
 mod startup;
@@ -27,6 +28,7 @@ pub use backups::{BackupStatus, RestoreError, RestoreOptions, compare_restored, 
 pub use health::Displaced;
 pub use indexes::{IndexQuery, IndexScan};
 pub use large::{Download, Upload, UploadError, keys_of_parts};
+pub use recovery::RecoveryError;
 pub use scans::Scan;
 pub use tables::{TableError, TablePut, TableWish};
 pub use watch::{Watch, WatchEvent, WatchRequest};

@@ -3,6 +3,7 @@
 
 use crate::catalog::{self, Summary};
 use crate::peer::gossip;
+use crate::peer::recovery::{PeerSurvey, RecoveryStep};
 use crate::rules::status::ReplicaStatus;
 use crate::rules::wire::{self, Envelope, HostReport, RowCall, RowResponse};
 use bytes::Bytes;
@@ -17,6 +18,8 @@ pub fn peer_messages(bytes: &[u8]) {
     again::<RowCall>(bytes);
     again::<Result<RowResponse, RequestError>>(bytes);
     again::<HostReport>(bytes);
+    again::<RecoveryStep>(bytes);
+    again::<PeerSurvey>(bytes);
     again::<Vec<ReplicaStatus>>(bytes);
     again::<Vec<skein_model::GroupId>>(bytes);
     again::<Vec<Option<skein_cohort::Closed>>>(bytes);

@@ -54,8 +54,8 @@ pub use catalog::backups::BackupSchedule;
 pub use catalog::supervisor;
 pub use cell::{
     AccessChanged, BackupStatus, Cell, Displaced, Download, IndexQuery, IndexScan, LedSlice, PutAtlasError,
-    PutSchemaError, RestoreError, RestoreOptions, Scan, TableError, TablePut, TableWish, Upload, UploadError,
-    Watch, WatchEvent, WatchRequest, compare_restored, keys_of_parts, restore,
+    PutSchemaError, RecoveryError, RestoreError, RestoreOptions, Scan, TableError, TablePut, TableWish,
+    Upload, UploadError, Watch, WatchEvent, WatchRequest, compare_restored, keys_of_parts, restore,
 };
 pub use peer::drives::DirectoryRecovery;
 pub use peer::memory::{MemoryBudget, Permit};
@@ -71,6 +71,7 @@ pub use rules::drives::{
 pub use rules::facts::{FactError, FactValue};
 pub use rules::indexes::IndexState;
 pub use rules::leaders;
+pub use rules::recovery::{GroupRecovery, PlannedReplica, RecoveryAction, RecoveryPlan, ReplicaCondition};
 pub use rules::status::{
     CatalogMember, CatalogStatus, CellStatus, CohortState, CohortStatus, CopyStatus, Health, MoveStatus,
     PeerReclaim, PeerStatus, ReplicaStatus, ReportedAlert, ReshardStatus,

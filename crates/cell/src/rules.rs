@@ -9,6 +9,7 @@ pub(crate) mod geo;
 pub(crate) mod indexes;
 pub mod leaders;
 pub(crate) mod progress;
+pub(crate) mod recovery;
 pub(crate) mod retention;
 pub(crate) mod status;
 pub(crate) mod table_events;

@@ -82,6 +82,10 @@ named! {
         UnclaimedTerm = "unclaimed-term",
         /// Parts are deleted although their row refers to them.
         LostPart = "lost-part",
+        /// A replica from an older copy of its directory votes again after 20 s without a leader.
+        TimedTrust = "timed-trust",
+        /// A replica is rebuilt although it has committed entries that the leader lacks.
+        DivergedRebuilt = "diverged-rebuilt",
         /// A leader commits an entry of an earlier term as soon as a majority has it (figure 8 of
         /// the Raft paper).
         CountedReplicas = "counted-replicas",
@@ -112,6 +116,11 @@ impl Bug {
     /// Whether only indexes or large values can show it.
     pub const fn is_in_data(self) -> bool {
         Bug::LostIndexRow as u8 <= self as u8 && self as u8 <= Bug::LostPart as u8
+    }
+
+    /// Whether it shows only when peers return from snapshots of their machines.
+    pub const fn is_in_rollbacks(self) -> bool {
+        matches!(self, Bug::TimedTrust | Bug::DivergedRebuilt)
     }
 
     /// Whether the bug breaks a rule of Raft. The tests of the Raft core find these bugs: a

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! log id:      | term u64 | node u64 | index u64 |
+//! lineage:     | log id of the last entry | { term u64 | node u64 | first index u64 } … |
 //! vote:        | term u64 | node u64, 0 for none | 0 u8 (readers also accept 1) |
 //! entry:       | term u64 | node u64 | kind u8 (0 blank, 1 command, 4 membership) | body |
 //! membership:  | configs u16 | { voters u16 | node u64 … } …
@@ -25,6 +26,7 @@
 
 use super::membership::{Membership, StoredMembership};
 use super::types::{LeaderId, LogId, Payload, Vote};
+use crate::lineage::{LEADERS_MAX, Lineage};
 use crate::machine::{MachineError, RestsOn};
 use crate::peers::ReplicaAddr;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -70,6 +72,33 @@ pub(crate) fn encode_log_id(id: &LogId) -> Bytes {
 pub(crate) fn decode_log_id(mut bytes: Bytes) -> io::Result<LogId> {
     let id = get_log_id(&mut bytes)?;
     if bytes.is_empty() { Ok(id) } else { Err(malformed("end")) }
+}
+
+/// Encodes a lineage. An empty one has no bytes.
+pub(crate) fn encode_lineage(lineage: &Lineage) -> Bytes {
+    let mut out = BytesMut::new();
+    let firsts = lineage.spans().iter().map(|(index, leader)| LogId { leader: *leader, index: *index });
+    lineage.last().into_iter().chain(firsts).for_each(|id| put_log_id(&mut out, &id));
+    out.freeze()
+}
+
+pub(crate) fn decode_lineage(mut bytes: Bytes) -> io::Result<Lineage> {
+    if bytes.is_empty() {
+        return Ok(Lineage::default());
+    }
+    let last = get_log_id(&mut bytes)?;
+    let end = last.index.checked_add(1).ok_or_else(|| malformed("lineage"))?;
+    let mut spans = Vec::new();
+    while !bytes.is_empty() && spans.len() < LEADERS_MAX {
+        spans.push(get_log_id(&mut bytes).map(|first| (first.index, first.leader))?);
+    }
+    let is_sorted = spans.is_sorted_by(|(first, _), (next, _)| first < next);
+    let lineage = Lineage::new(spans, end);
+    if bytes.is_empty() && is_sorted && lineage.last() == Some(last) {
+        Ok(lineage)
+    } else {
+        Err(malformed("lineage"))
+    }
 }
 
 pub(crate) fn encode_vote(vote: &Vote) -> Bytes {
@@ -305,6 +334,16 @@ pub fn as_received(place: Bytes) -> Result<Bytes, MachineError> {
     Ok(encode_place(&Place { origin: Origin::Received, ..place }))
 }
 
+/// The place of a machine that claims to include all entries up to `index`, which lies beyond its
+/// log. When the replica is opened, its log continues after that index.
+///
+/// Errors: [`MachineError::Damaged`] for bytes that are not a valid place.
+pub fn place_skipping_to(place: Bytes, index: u64) -> Result<Bytes, MachineError> {
+    let place = decode_place(place).map_err(|e| MachineError::Damaged(e.to_string()))?;
+    let last = Some(LogId { index, ..place.last.unwrap_or_default() });
+    Ok(encode_place(&Place { origin: Origin::Received, last, ..place }))
+}
+
 /// The place of a machine that has applied this entry, for tests of machines.
 pub fn place_after(index: u64, term: u64, node: u64) -> Bytes {
     let last = Some(LogId { leader: LeaderId { term, node }, index });
@@ -342,6 +381,14 @@ mod tests {
             prop_assert_eq!(decode_log_id(encode_log_id(&id)).unwrap(), id);
             let vote = Vote { term, node };
             prop_assert_eq!(decode_vote(encode_vote(&vote)).unwrap(), vote);
+        }
+
+        #[test]
+        fn lineages_round_trip_and_fit_into_a_purge_record(lengths in proptest::collection::vec(1u64..1000, 0..40)) {
+            let lineage = Lineage::of_terms(&(1..).zip(lengths).collect::<Vec<_>>());
+            let bytes = encode_lineage(&lineage);
+            prop_assert!(bytes.len() <= 512);
+            prop_assert_eq!(decode_lineage(bytes).unwrap(), lineage);
         }
 
         #[test]

@@ -28,6 +28,7 @@ mod tests;
 
 use super::membership::{Membership, StoredMembership};
 use super::types::{LogEntry, LogId, Member, Payload, Vote};
+use crate::lineage::Lineage;
 use crate::timing::Timing;
 use election::Campaign;
 use heartbeats::Rng;
@@ -99,8 +100,9 @@ pub(crate) enum Effect {
         to: Member,
         message: Message,
     },
-    /// Stop: this replica's log contradicts committed entries.
-    Stop(String),
+    /// Stop: the leader's log contradicts entries that this replica knows to be committed. They may
+    /// be the only copy of acknowledged writes.
+    Diverged(String),
     /// Stop: this replica has lost entries that it had acknowledged, so its votes and responses
     /// cannot be trusted.
     Forgot(String),
@@ -151,6 +153,8 @@ enum Role {
 #[cfg_attr(test, derive(Clone, Hash))]
 pub(crate) struct Core {
     me: Member,
+    /// The `node` in the IDs of the entries that this replica appends as the leader.
+    author: u64,
     timing: Timing,
     heartbeats_from: Instant,
     rng: Rng,
@@ -201,6 +205,7 @@ impl Core {
         Core {
             election_timeout: rng.within(timing.campaign_spread),
             me,
+            author: me.replica_id,
             timing,
             heartbeats_from,
             rng,
@@ -225,6 +230,35 @@ impl Core {
             effects: VecDeque::new(),
             news: true,
         }
+    }
+
+    /// Makes the IDs of this replica's entries depend on a number that is unique to its process.
+    /// A replica that is restored from an older copy may win the same term a second time, and its
+    /// new entries must not pass for those that it has forgotten.
+    pub(crate) fn set_run(&mut self, run: u64) {
+        self.author = self.me.replica_id ^ run;
+    }
+
+    /// See [`Core::set_run`].
+    pub(crate) fn author(&self) -> u64 {
+        self.author
+    }
+
+    /// The lineage of the entries that are known to be committed.
+    pub(crate) fn lineage(&self) -> Lineage {
+        self.ids.lineage(self.committed)
+    }
+
+    /// Stops the replica if a snapshot with this lineage lacks entries that are committed here.
+    pub(crate) fn check_snapshot(&mut self, lineage: &Lineage) {
+        if self.lineage().conflicts_with(lineage) {
+            self.diverged(self.committed.min(lineage.end()) - 1);
+        }
+    }
+
+    fn diverged(&mut self, index: u64) {
+        let text = format!("entry {index} is committed here, but the leader has a different one");
+        self.effects.push_back(Effect::Diverged(text));
     }
 
     /// Processes a message that another replica sent to this replica ID.
@@ -383,6 +417,11 @@ impl Core {
         self.news = true;
         self.acknowledge();
         Installed { conflicts, epoch: self.epoch }
+    }
+
+    /// Records the lineage of the snapshot that was just [installed](Core::installed).
+    pub(crate) fn remember(&mut self, past: Lineage) {
+        self.ids.remember(past);
     }
 
     /// The log has removed its entries up to `last`, which is applied.

@@ -1,7 +1,10 @@
 //! Gives fuzz targets access to the decoders of Raft's records on disk and of the messages between
 //! replicas. Not part of the public interface.
 
-use crate::codec::{decode_log_id, decode_place, decode_vote, encode_log_id, encode_place, encode_vote};
+use crate::codec::{
+    decode_lineage, decode_log_id, decode_place, decode_vote, encode_lineage, encode_log_id, encode_place,
+    encode_vote,
+};
 use crate::core::Message;
 use crate::shell::rpc::{
     Installing, Piece, Presence, RebuildAnswer, Request, decode_may_end, encode_may_end,
@@ -26,6 +29,7 @@ pub fn raft_records(bytes: &[u8]) {
     if let Ok(id) = decode_log_id(bytes.clone()) {
         assert_eq!(encode_log_id(&id), bytes);
     }
+    again(&bytes, decode_lineage, encode_lineage);
     if let Ok(place) = decode_place(bytes) {
         assert_eq!(decode_place(encode_place(&place)).ok(), Some(place));
     }
@@ -83,7 +87,7 @@ mod tests {
             bytes in proptest::collection::vec(any::<u8>(), 0..100), kind in 0u8..40,
         ) {
             super::group_messages(&bytes);
-            super::group_messages(&[&[3, kind], &bytes[..]].concat());
+            super::group_messages(&[&[4, kind], &bytes[..]].concat());
         }
     }
 }

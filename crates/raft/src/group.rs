@@ -4,6 +4,7 @@
 mod barriers;
 mod copy_throttle;
 mod driver;
+mod forced;
 pub(crate) mod housekeeping;
 mod lease;
 mod members;
@@ -40,10 +41,11 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
 pub use copy_throttle::{CopyRate, CopyThrottle};
+pub use forced::ReplicaSummary;
 pub use members::Reconcile;
 pub use options::{GroupOptions, SuspendClock};
 pub use relocation::{Relocation, RelocationError};
-pub use replica_ids::{LastEntry, RebuildAdvice, ask_to_rebuild, may_remove};
+pub use replica_ids::{RebuildAdvice, ask_to_rebuild, may_remove};
 pub use status::{GroupStatus, MemberStatus};
 
 /// Why a group refused or failed a request.
@@ -154,7 +156,8 @@ impl<M: Machine> Group<M> {
             heartbeats_from: options.heartbeats_from,
             seed: options.seed,
         };
-        let core = Core::new(rules, recovered, Instant::now());
+        let mut core = Core::new(rules, recovered, Instant::now());
+        core.set_run(options.seed);
         let (engine, wanted) =
             Engine::new(member, options.group, options.peers.clone(), store, health, core, place.end());
         let outbound = Outbound::new(options.seed, options.throttle.clone());

@@ -18,6 +18,7 @@ mod core;
 #[doc(hidden)]
 pub mod fuzzing;
 mod group;
+mod lineage;
 mod machine;
 mod membership;
 mod peers;
@@ -26,12 +27,13 @@ mod shell;
 mod timing;
 mod types;
 
-pub use codec::{as_received, place_after, place_rests_on, position_at};
+pub use codec::{as_received, place_after, place_rests_on, place_skipping_to, position_at};
 pub use core::CommitWait;
 pub use group::{
-    CopyRate, CopyThrottle, Group, GroupError, GroupOptions, GroupStatus, LastEntry, MemberStatus,
-    RebuildAdvice, Reconcile, Relocation, RelocationError, SuspendClock, ask_to_rebuild, may_remove,
+    CopyRate, CopyThrottle, Group, GroupError, GroupOptions, GroupStatus, MemberStatus, RebuildAdvice,
+    Reconcile, Relocation, RelocationError, ReplicaSummary, SuspendClock, ask_to_rebuild, may_remove,
 };
+pub use lineage::Lineage;
 pub use machine::{Chunk, CommittedEntry, Machine, MachineError, RestsOn, Staging, View};
 pub use peers::{MessageOrder, NoPeers, PeerError, Peers, ReplicaAddr};
 pub use role::{ProposalResult, Role};

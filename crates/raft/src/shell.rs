@@ -11,5 +11,5 @@ mod recovery;
 pub(crate) mod rpc;
 pub(crate) mod speed;
 
-pub(crate) use log_store::LogStore;
+pub(crate) use log_store::{LogStore, durably};
 pub(crate) use recovery::recover;

@@ -4,13 +4,14 @@ use super::codec;
 use super::membership::Membership;
 use crate::peers::ReplicaAddr;
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use std::io;
 
 /// The leader of a term. Each term has at most one. The derived order compares terms first.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct LeaderId {
     pub(crate) term: u64,
-    /// The ID of the leader's replica.
+    /// Identifies the leader's replica and its process; see `Core::set_run`.
     pub(crate) node: u64,
 }
 

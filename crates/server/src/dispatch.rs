@@ -397,6 +397,7 @@ async fn other(
         (Route::Drives, _) => drives::get(view, query).await,
         (Route::Rejoin, _) => admin::drain(view, query, false).await,
         (Route::Forget, _) => admin::forget(view, query).await,
+        (Route::Recovery, _) => Box::pin(admin::recovery(view, query, verb == Verb::Post)).await,
         (Route::Ping, _) => Ok(health::ping()),
         (Route::Live, _) => Ok(health::live()),
         (Route::Ready, _) => health::ready(view),

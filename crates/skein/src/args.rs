@@ -19,7 +19,7 @@ pub use atlas::{AtlasArgs, AtlasVerb, BalanceArgs, Wanted};
 pub use bulk::{ExportArgs, Format, ImportArgs};
 pub use group_checks::{CompareArgs, StraysArgs};
 pub use groups::{GroupArgs, GroupFileArgs, GroupVerb, TakeOverArgs};
-pub use peers::{DrainArgs, ForgetArgs, RejoinArgs};
+pub use peers::{DrainArgs, ForgetArgs, RecoverArgs, RejoinArgs};
 pub use rows::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, WatchArgs};
 pub use security::{AuditArgs, CertArgs, CertVerb, TicketsArgs, UserArgs, UserVerb};
 pub use serve::{Find, InitArgs, Load, LogFormat, ServeArgs, Settings};
@@ -117,6 +117,9 @@ pub enum Command {
     /// Give up the lost directory of a host, so that the host can come back with an empty one
     #[command(after_help = peers::FORGET_HELP)]
     Forget(ForgetArgs),
+    /// Make a cell available again after a majority of replicas is lost; may lose writes
+    #[command(after_help = peers::RECOVER_HELP)]
+    Recover(RecoverArgs),
     /// Create a CA, and the certificates that peers use for mutual TLS
     #[command(after_help = security::CERT_HELP)]
     Cert(CertArgs),

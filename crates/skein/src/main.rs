@@ -40,6 +40,7 @@ mod memory;
 mod open_console;
 mod output;
 mod peers;
+mod recover;
 mod restore;
 mod rows;
 mod serve;
@@ -107,6 +108,7 @@ fn main() -> ExitCode {
         Command::Drive(args) => run(Box::pin(drive::run(args))),
         Command::Rejoin(args) => run(Box::pin(peers::rejoin(args))),
         Command::Forget(args) => run(Box::pin(peers::forget(args))),
+        Command::Recover(args) => run(Box::pin(recover::run(args))),
         Command::User(args) => run(Box::pin(users::run(args))),
         Command::Audit(args) => run(Box::pin(audit::run(args))),
         Command::Cert(args) => cert::run(&args),

@@ -27,6 +27,8 @@ pub enum AuditSubject {
     Access,
     /// The members of the cell, and its groups.
     Members,
+    /// A forced recovery.
+    Recovery,
 }
 
 /// A change that a user made.
@@ -101,6 +103,7 @@ fn describe(command: &Command, before: &CatalogState) -> Option<(AuditSubject, S
             about(AuditSubject::Schema, format!("schema:{changed}"))
         }
         Command::Forget { host } => about(AuditSubject::Members, format!("forgot host {host}")),
+        Command::Recover(record) => about(AuditSubject::Recovery, record.description.clone()),
         Command::ChangeAccess { change, .. } => about(AuditSubject::Access, describe_access(change, before)?),
         Command::Geo { group, change } => about(AuditSubject::Members, super::geo::describe(group, change)?),
         Command::Apps(change) => about(AuditSubject::Access, super::apps::describe(change)?),

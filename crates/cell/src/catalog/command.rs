@@ -148,6 +148,17 @@ pub enum Command {
     },
     /// Changes the apps.
     Apps(skein_model::apps::AppChange),
+    /// Records an operator's forced recovery, before it can lose any write.
+    Recover(RecoveryRecord),
+}
+
+/// What the catalog keeps of a forced recovery.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryRecord {
+    /// The directories that can never rejoin the cell, and their hosts.
+    pub excluded: BTreeMap<StoreId, HostId>,
+    /// The text for the audit trail.
+    pub description: String,
 }
 
 /// A change of users or tokens.
@@ -467,6 +478,16 @@ pub enum Refusal {
     BadApp {
         /// The reason, and the way out.
         detail: String,
+    },
+    /// A forced recovery has given up the directory.
+    #[error(
+        "the directory of host {host} (store {store}) was excluded by `skein recover` and can never rejoin; it may have writes that the cell has lost, so keep it if you need them, and start the host with an empty directory"
+    )]
+    Excluded {
+        /// The host.
+        host: HostId,
+        /// Its directory.
+        store: StoreId,
     },
 }
 

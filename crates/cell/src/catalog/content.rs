@@ -96,6 +96,7 @@ impl Content {
             Command::PutSchema { text, if_version } => put_schema(&self.state, text, *if_version)?,
             Command::Join { host, store } => join(&self.state, *host, *store)?,
             Command::Forget { host } => forget(&self.state, *host)?,
+            Command::Recover(record) => Some(super::recovery::exclude(&self.state, record)),
             Command::Advance { opened, steps } => Some(advance(&self.state, index, opened, steps)?),
             Command::Reshard(step) => Some(reshard::advance(&self.state, index, step)?),
             Command::ChangeAccess { change, now } => change_access(&self.state, change, *now)?,
@@ -144,6 +145,7 @@ fn first_state(before: &CatalogState, index: u64, bootstrap: &Bootstrap) -> Resu
         table_ids: TableIds::default(),
         members: bootstrap.members.clone(),
         peer_keys: PeerKeys::default(),
+        excluded: Default::default(),
         resharding: None,
         then: None,
         division: 0,
@@ -319,6 +321,9 @@ fn change_access(
 }
 
 fn join(before: &CatalogState, host: HostId, store: StoreId) -> Result<Option<CatalogState>, Refusal> {
+    if before.excluded.contains_key(&store) {
+        return Err(Refusal::Excluded { host, store });
+    }
     match before.members.get(&host) {
         Some(known) if *known == store => return Ok(None),
         Some(known) => return Err(Refusal::OtherStore { host, known: *known, joining: store }),

@@ -7,6 +7,7 @@ use super::file::{self, REPLICA};
 use super::known::{Known, TwoBootstraps};
 use super::link::CatalogLink;
 use super::machine::CatalogMachine;
+use super::recovery::ForcedCatalog;
 use super::state::{BootstrapId, CatalogState};
 use super::supervisor::{Observed, Report};
 use super::{bootstrap, driver};
@@ -23,9 +24,13 @@ use skein_storage::drives::Drives;
 use skein_storage::log::GroupLog;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, RwLock};
+use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
+
+/// The timeout for applying the log during a forced recovery.
+const APPLIED_WITHIN: Duration = Duration::from_secs(20);
 
 /// A source of random numbers. No two peers, and no two processes of one peer, may use the same
 /// sequence, because the numbers identify requests.
@@ -251,6 +256,9 @@ impl Catalog {
         version: u64,
     ) -> Result<(), String> {
         let state = self.inner.known.state();
+        if state.excluded.contains_key(&store) {
+            return Err(super::Refusal::Excluded { host, store }.to_string());
+        }
         if key.is_some_and(|key| state.peer_keys.is_barred(key)) {
             return Err(barred(host));
         }
@@ -411,27 +419,50 @@ impl Catalog {
         self.inner.group()
     }
 
-    /// Stops this peer's replica and opens it again with its present content. With `anew`, opens an
-    /// empty replica instead, under the given new ID.
+    /// Replaces this peer's replica by an empty one with a new ID.
     ///
     /// Errors: what failed. Call it again then.
-    pub async fn renew(&self, anew: Option<(Arc<dyn Drives>, ReplicaId)>) -> Result<(), RequestError> {
+    pub async fn renew(&self, drives: Arc<dyn Drives>, drawn: ReplicaId) -> Result<(), RequestError> {
         let inner = &self.inner;
         self.tasks.stop();
         inner.group().close().await;
-        let mut options = inner.options.clone();
-        options.replica_id = inner.group().replica_id();
-        if let Some((drives, drawn)) = anew {
-            remove_replica(drives.clone(), GroupId::CATALOG, &inner.log).await?;
-            inner.machine.clear().await.map_err(Failure::from)?;
-            record_replica(drives, GroupId::CATALOG, drawn).await?;
-            options.replica_id = drawn;
-        }
-        let opened = Group::open(inner.log.clone(), inner.machine.clone(), options).await;
-        let opened = opened.map_err(|error| RequestError::Damaged { detail: error.to_string() })?;
-        *write_locked(&inner.replica) = opened;
-        *locked(&self.tasks.0) = driver::start(inner);
+        remove_replica(drives.clone(), GroupId::CATALOG, &inner.log).await?;
+        inner.machine.clear().await.map_err(Failure::from)?;
+        record_replica(drives, GroupId::CATALOG, drawn).await?;
+        self.resume(inner.open_replica(drawn).await?);
         Ok(())
+    }
+
+    /// Makes this peer's replica the only member of the catalog's group, and records the recovery.
+    /// Changes that only other replicas have are lost.
+    ///
+    /// Errors: what failed. The replica has stopped then, and the call may be repeated.
+    pub(crate) async fn force(&self, forced: ForcedCatalog) -> Result<(), RequestError> {
+        let inner = &self.inner;
+        let replica_id = inner.group().replica_id();
+        self.tasks.stop();
+        inner.group().force_single_member(forced.term).await?;
+        // This replica only applies the rest of the log. No request can reach it.
+        let applying = inner.open_replica(replica_id).await?;
+        let mut role = applying.role();
+        let led = tokio::time::timeout(APPLIED_WITHIN, role.wait_for(|role| role.leading)).await;
+        let led = led.is_ok_and(|led| led.is_ok());
+        let failure = applying.failure();
+        applying.close().await;
+        if !led {
+            let detail = "the catalog's log was not applied in time".to_owned();
+            return Err(failure.map_or(RequestError::DiskFailed { detail }, RequestError::from));
+        }
+        let saved = forced.apply(inner.machine.saved(), inner.draw_id()).map_err(Failure::from)?;
+        inner.machine.replace(saved).await.map_err(Failure::from)?;
+        self.resume(inner.open_replica(replica_id).await?);
+        Ok(())
+    }
+
+    /// Puts a newly opened replica to use.
+    fn resume(&self, replica: Group<CatalogMachine>) {
+        *write_locked(&self.inner.replica) = replica;
+        *locked(&self.tasks.0) = driver::start(&self.inner);
     }
 
     /// Stops the background tasks and this peer's replica. The log stays open. A second call does
@@ -452,6 +483,12 @@ impl Catalog {
 impl Inner {
     pub(super) fn group(&self) -> Group<CatalogMachine> {
         read_locked(&self.replica).clone()
+    }
+
+    async fn open_replica(&self, replica_id: ReplicaId) -> Result<Group<CatalogMachine>, RequestError> {
+        let options = GroupOptions { replica_id, ..self.options.clone() };
+        let opened = Group::open(self.log.clone(), self.machine.clone(), options).await;
+        opened.map_err(|error| RequestError::Damaged { detail: error.to_string() })
     }
 
     pub(super) fn observed(&self) -> std::sync::MutexGuard<'_, Observed> {

@@ -94,11 +94,17 @@ impl CatalogMachine {
 
     /// Removes the whole content, durably.
     pub(crate) async fn clear(&self) -> Result<(), MachineError> {
+        self.replace(Saved::default()).await
+    }
+
+    /// Replaces the whole content and its position, durably.
+    pub(crate) async fn replace(&self, saved: Saved) -> Result<(), MachineError> {
         let _one_at_a_time = self.writing.clone().lock_owned().await;
-        self.write(Saved::default()).await?;
-        self.durable.store(0, Ordering::Release);
-        *self.now() = Now::default();
-        self.publish(Arc::default(), 0);
+        self.write(saved.clone()).await?;
+        let (state, position) = (saved.content.state.clone(), saved.position);
+        self.durable.store(position, Ordering::Release);
+        *self.now() = Now { saved, results: VecDeque::new() };
+        self.publish(state, position);
         Ok(())
     }
 
@@ -188,13 +194,7 @@ impl Machine for CatalogMachine {
         let sound = saved.content.state.check();
         sound.map_err(|fault| MachineError::Refused(format!("a snapshot of the catalog: {fault}")))?;
         saved.place = Some(place);
-        let _one_at_a_time = self.writing.clone().lock_owned().await;
-        self.write(saved.clone()).await?;
-        let (state, position) = (saved.content.state.clone(), saved.position);
-        self.durable.store(position, Ordering::Release);
-        self.now().saved = saved;
-        self.publish(state, position);
-        Ok(())
+        self.replace(saved).await
     }
 }
 

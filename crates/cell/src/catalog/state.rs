@@ -95,6 +95,8 @@ pub struct CatalogState {
     pub members: BTreeMap<HostId, StoreId>,
     /// The keys in the certificates of members, and those of forgotten hosts.
     pub peer_keys: PeerKeys,
+    /// The directories that a forced recovery has given up, and their hosts. They can never rejoin.
+    pub excluded: BTreeMap<StoreId, HostId>,
     /// The resharding that is under way.
     pub resharding: Option<Resharding>,
     /// The target cohorts that follow once the present change is complete.
@@ -125,6 +127,7 @@ impl Default for CatalogState {
             table_ids: TableIds::default(),
             members: BTreeMap::new(),
             peer_keys: PeerKeys::default(),
+            excluded: BTreeMap::new(),
             resharding: None,
             then: None,
             division: 0,
@@ -160,6 +163,12 @@ impl CatalogState {
     /// The replica on a host. `None` if the host has not joined or was forgotten.
     pub fn replica(&self, host: HostId) -> Option<ReplicaAddr> {
         self.members.get(&host).map(|store| ReplicaAddr { store: *store, host })
+    }
+
+    /// The hosts that a forced recovery has excluded, and that have not joined with a new directory
+    /// since. The atlas may still name them.
+    pub(crate) fn excluded_hosts(&self) -> BTreeSet<HostId> {
+        self.excluded.values().copied().filter(|host| !self.members.contains_key(host)).collect()
     }
 
     /// The replicas on these hosts. Hosts without a known directory are left out.
@@ -210,7 +219,8 @@ impl CatalogState {
         match self.position(group) {
             _ if group == GroupId::CATALOG => "catalog".to_owned(),
             Some(position) => format!("cohort {position}"),
-            None => format!("new cohort of group {group}"),
+            None if self.new_cohort(group).is_some() => format!("new cohort of group {group}"),
+            None => format!("former cohort of group {group}"),
         }
     }
 
@@ -326,6 +336,7 @@ struct Body {
     table_ids: TableIds,
     members: BTreeMap<HostId, StoreId>,
     peer_keys: PeerKeys,
+    excluded: BTreeMap<StoreId, HostId>,
     resharding: Option<Resharding>,
     then: Option<Vec<Cohort>>,
     division: u64,
@@ -349,6 +360,7 @@ impl From<CatalogState> for Body {
             table_ids: state.table_ids,
             members: state.members,
             peer_keys: state.peer_keys,
+            excluded: state.excluded,
             resharding: state.resharding,
             then: state.then,
             division: state.division,
@@ -377,6 +389,7 @@ impl TryFrom<Body> for CatalogState {
             table_ids: body.table_ids,
             members: body.members,
             peer_keys: body.peer_keys,
+            excluded: body.excluded,
             resharding: body.resharding,
             then: body.then,
             division: body.division,

@@ -59,9 +59,11 @@ impl Observed {
         self.seen.get(&host).copied().unwrap_or(0)
     }
 
-    /// The hosts that use this catalog version or a newer one.
-    fn who_knows(&self, since: u64) -> BTreeSet<HostId> {
-        self.seen.iter().filter(|(_, seen)| since <= **seen).map(|(host, _)| *host).collect()
+    /// The hosts that use this catalog version or a newer one. Hosts that a recovery has excluded
+    /// count as well: they can only return with a new directory, which learns the newest catalog.
+    fn who_knows(&self, state: &CatalogState, since: u64) -> BTreeSet<HostId> {
+        let seen = self.seen.iter().filter(|(_, seen)| since <= **seen).map(|(host, _)| *host);
+        seen.chain(state.excluded_hosts()).collect()
     }
 
     /// Records a report, unless a newer one of the same group is known.
@@ -140,7 +142,7 @@ pub fn next_command(state: &CatalogState, observed: &Observed) -> Option<Command
 fn reshard(state: &CatalogState, change: &Resharding, observed: &Observed) -> Option<ReshardStep> {
     let reports = || change.cohorts.iter().filter_map(|it| Some((it, observed.reports.get(&it.group)?)));
     let begun = reports().filter(|(it, _)| !it.begun).map(|(it, _)| it.group).collect();
-    let known = observed.who_knows(change.since);
+    let known = observed.who_knows(state, change.since);
     let issuing = change.phase == ReshardPhase::Issuing;
     let step = ReshardStep {
         since: change.since,
@@ -168,7 +170,7 @@ fn reshard(state: &CatalogState, change: &Resharding, observed: &Observed) -> Op
 }
 
 fn is_known_everywhere(state: &CatalogState, observed: &Observed, since: u64) -> bool {
-    let known = observed.who_knows(since);
+    let known = observed.who_knows(state, since);
     state.atlas.cohorts.iter().all(|cohort| cohort.has_quorum(&known))
 }
 

@@ -36,6 +36,21 @@ impl TableIds {
         }
     }
 
+    /// Marks all IDs from the first one for new tables up to the greatest one of `other` as used.
+    pub(super) fn skip_past(&mut self, other: &TableIds) {
+        let Some((_, last)) = other.0.range(FIRST..RESERVED).next_back() else { return };
+        // Ranges that overlap or touch the new one become part of it.
+        let (mut first, mut last) = (FIRST, *last);
+        for (from, to) in std::mem::take(&mut self.0) {
+            if to.saturating_add(1) < first || last.saturating_add(1) < from {
+                self.0.insert(from, to);
+            } else {
+                (first, last) = (first.min(from), last.max(to));
+            }
+        }
+        self.0.insert(first, last);
+    }
+
     fn close_a_gap(&mut self) {
         let gaps = self.0.iter().zip(self.0.iter().skip(1)).map(|((from, to), (next, end))| {
             // The ranges are disjoint and in order, unless a peer sent an invalid set, which must

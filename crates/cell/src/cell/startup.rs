@@ -80,8 +80,8 @@ impl Cell {
         let heartbeats_from = Instant::now();
         let marks = Arc::new(Marks::open(drives.small_files(), me.store, random.random_u64()).await?);
         let catalog = open_catalog(&options, &drives, &log, &client, &random, heartbeats_from).await?;
-        if let Some(why) = marks.why_lost(GroupId::CATALOG) {
-            catalog.group().distrust(&why);
+        if let Some(distrust) = marks.distrust_of(GroupId::CATALOG) {
+            catalog.group().distrust(&distrust.why);
         }
         let (routes, routed) = watch::channel(Arc::new(Routes::default()));
         let router = Router::new(

@@ -142,7 +142,9 @@ impl Cell {
             state.known_groups().map(|known| peer.router.leaders().known(known.group)).collect();
         let mut hosts: BTreeSet<HostId> = state.known_groups().flat_map(|known| known.hosts).collect();
         hosts.extend(state.members.keys());
-        hosts.extend(view.peers.keys());
+        // Gossip still remembers the hosts that a forced recovery has excluded.
+        let gone = &state.excluded_hosts() - &connected;
+        hosts.extend(view.peers.keys().filter(|host| !gone.contains(host)));
         hosts.insert(options.host);
         let peer = |host: HostId| {
             let is_me = host == options.host;

@@ -1,15 +1,16 @@
 //! Marks that reveal an older copy of this peer's directory.
 //!
 //! A peer writes a numbered random mark to its directory at each start, and every few seconds while
-//! its log grows. Other peers remember the latest mark and name it in each handshake. If the
-//! directory lacks it, the directory is an older copy, for example a restored backup or a snapshot
-//! of the machine. Its replicas may lack entries that they acknowledged, so they must not vote
-//! until they are rebuilt.
+//! it is connected to other peers. They remember the latest mark and name it in each handshake. If
+//! the directory lacks it, the directory is an older copy, for example a restored backup or a
+//! snapshot of the machine. Its replicas may lack entries that they acknowledged, so they must not
+//! vote until they are rebuilt.
 //!
-//! A copy stays undetected if no running peer knows a later mark. Even then nothing is lost as long
-//! as only a minority of a cohort is replaced at a time and the others are up: the Raft leader
-//! notices that the log is too short.
+//! A copy stays undetected if no running peer knows a later mark. It may then form a majority with
+//! stale replicas. A replica that returns with the missing entries stops as diverged and keeps them
+//! (`skein_raft::Lineage`).
 
+use crate::rules::recovery::ReplicaCondition;
 use crate::rules::wire::{self};
 use serde::{Deserialize, Serialize};
 use skein_model::locked;
@@ -24,7 +25,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 const NAME: &str = "marks";
-const KIND: Kind = Kind { name: "skein-marks", format: 1, bytes_max: 1 << 20 };
+const KIND: Kind = Kind { name: "skein-marks", format: 2, bytes_max: 1 << 20 };
 /// The number of this peer's marks that are kept. If another peer knows an older one, the directory
 /// cannot be checked and counts as the right one.
 const OWN_MAX: usize = 256;
@@ -33,6 +34,17 @@ const OTHERS_MAX: usize = 4096;
 /// The lost part may have had marks that no running peer knows. New numbers start this far beyond
 /// the known ones.
 const GAP: u64 = 1 << 32;
+
+/// Stands for a bound above all groups.
+const ALL_GROUPS: u64 = u64::MAX;
+
+/// Why a replica must not vote.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Distrust {
+    pub(crate) condition: ReplicaCondition,
+    /// The evidence, for the operator.
+    pub(crate) why: String,
+}
 
 /// The content of the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,8 +57,12 @@ pub(crate) struct SavedMarks {
     settled: u64,
     /// The latest mark of each peer: directory, number and ID.
     others: BTreeMap<HostId, (StoreId, u64, u64)>,
-    /// The replicas that lack entries which they acknowledged, and the evidence.
-    lost: BTreeMap<GroupId, String>,
+    /// The replicas that must not vote.
+    lost: BTreeMap<GroupId, Distrust>,
+    /// The directory may have had replicas of the groups below this one, and lost them without a
+    /// trace. [`ALL_GROUPS`] from the time at which it is found to be an older copy, until the
+    /// newest catalog is known.
+    forgotten_below: u64,
 }
 
 impl SavedMarks {
@@ -91,11 +107,18 @@ impl SavedMarks {
         }
     }
 
+    fn distrust(&mut self, group: GroupId, distrust: Distrust) {
+        if self.lost.get(&group).is_none_or(|known| known.condition < distrust.condition) {
+            self.lost.insert(group, distrust);
+        }
+    }
+
     /// Continues after the missing marks of an older copy.
     fn settle(&mut self, missing: u64) {
         self.last = self.last.max(missing).saturating_add(GAP);
         self.settled = self.last;
         self.own.clear();
+        self.forgotten_below = ALL_GROUPS;
     }
 }
 
@@ -200,7 +223,8 @@ impl Marks {
         id: u64,
     ) -> Result<(), FileError> {
         self.change(|saved| {
-            groups.iter().for_each(|group| _ = saved.lost.insert(*group, why.to_owned()));
+            let distrust = Distrust { condition: ReplicaCondition::RolledBack, why: why.to_owned() };
+            groups.iter().for_each(|group| saved.distrust(*group, distrust.clone()));
             saved.settle(missing.number);
             saved.draw(id);
         })
@@ -230,18 +254,19 @@ impl Marks {
         })
     }
 
-    /// Records a peer's mark, which is saved soon.
-    pub(crate) fn learn(&self, host: HostId, mark: Mark) {
+    /// Records a peer's mark. It is saved with this peer's next mark, or at once if `is_urgent`.
+    pub(crate) fn learn(&self, host: HostId, mark: Mark, is_urgent: bool) {
         let mut saved = self.saved();
-        let known = (mark.store, mark.number, mark.id);
         let news = match saved.others.get(&host) {
             // A mark with a lower number was delayed.
             Some((store, number, _)) => *store != mark.store || *number < mark.number,
             None => saved.others.len() < OTHERS_MAX,
         };
         if news {
-            saved.others.insert(host, known);
-            self.heard.notify_one();
+            saved.others.insert(host, (mark.store, mark.number, mark.id));
+            if is_urgent {
+                self.heard.notify_one();
+            }
         }
     }
 
@@ -251,21 +276,40 @@ impl Marks {
     }
 
     /// Why the replica of a group must not vote, if so.
-    pub(crate) fn why_lost(&self, group: GroupId) -> Option<String> {
-        self.accused().clone().or_else(|| self.saved().lost.get(&group).cloned())
+    pub(crate) fn distrust_of(&self, group: GroupId) -> Option<Distrust> {
+        let accused =
+            self.accused().clone().map(|why| Distrust { condition: ReplicaCondition::RolledBack, why });
+        self.saved().lost.get(&group).cloned().or(accused)
     }
 
     /// The replicas that must not vote, and the reasons.
-    pub(crate) fn lost(&self) -> BTreeMap<GroupId, String> {
+    pub(crate) fn lost(&self) -> BTreeMap<GroupId, Distrust> {
         self.saved().lost.clone()
     }
 
     /// Records that these replicas must not vote.
-    pub(crate) async fn lose(&self, lost: BTreeMap<GroupId, String>) -> Result<(), FileError> {
+    pub(crate) async fn lose(&self, lost: BTreeMap<GroupId, Distrust>) -> Result<(), FileError> {
         self.change(|saved| {
-            lost.iter().for_each(|(group, why)| _ = saved.lost.entry(*group).or_insert_with(|| why.clone()))
+            lost.iter().for_each(|(group, distrust)| saved.distrust(*group, distrust.clone()))
         })
         .await
+    }
+
+    /// Whether the directory may have had a replica of this group of which nothing is left, because
+    /// it is a copy from before the group began. A new replica must not take that one's ID.
+    pub(crate) fn may_have_forgotten(&self, group: GroupId) -> bool {
+        self.accused().is_some() || group.0 < self.saved().forgotten_below
+    }
+
+    /// Whether [`Marks::bound_forgotten`] is due.
+    pub(crate) fn is_forgotten_unbounded(&self) -> bool {
+        self.saved().forgotten_below == ALL_GROUPS
+    }
+
+    /// Records that the groups from `next` on had not begun when the directory was found to be an
+    /// older copy.
+    pub(crate) async fn bound_forgotten(&self, next: GroupId) -> Result<(), FileError> {
+        self.change(|saved| saved.forgotten_below = next.0).await
     }
 
     /// Allows the replica of a group to vote again.
@@ -313,7 +357,10 @@ mod tests {
         let marks = start(&disk, 11).await;
         let missing = [Mark { store: ME, number: 7, id: 1 }, Mark { store: ME, number: 99, id: 2 }];
         assert!(missing.iter().all(|mark| !marks.has(*mark)));
-        marks.lose([(GroupId(5), "a copy".to_owned())].into()).await.unwrap();
+        let distrust = |condition| Distrust { condition, why: "a copy".to_owned() };
+        for condition in [ReplicaCondition::Diverged, ReplicaCondition::RolledBack] {
+            marks.lose([(GroupId(5), distrust(condition))].into()).await.unwrap();
+        }
         let noted = marks.change(|saved| {
             saved.settle(7);
             saved.draw(12);
@@ -321,11 +368,14 @@ mod tests {
         noted.await.unwrap();
         let again = start(&disk.crash_losing_all(), 13).await;
         assert!(missing.iter().all(|mark| again.has(*mark)));
-        assert_eq!(again.why_lost(GroupId(5)).unwrap(), "a copy");
+        assert_eq!(again.distrust_of(GroupId(5)), Some(distrust(ReplicaCondition::Diverged)));
+        assert!(again.may_have_forgotten(GroupId(9)) && again.is_forgotten_unbounded());
+        again.bound_forgotten(GroupId(9)).await.unwrap();
+        assert!(again.may_have_forgotten(GroupId(8)) && !again.may_have_forgotten(GroupId(9)));
         // The next older copy is recognised as well.
         assert!(!marks.has(again.newest().unwrap()));
         again.trust(GroupId(5)).await.unwrap();
-        assert_eq!(again.why_lost(GroupId(5)), None);
+        assert_eq!(again.distrust_of(GroupId(5)), None);
     }
 
     #[tokio::test]
@@ -335,7 +385,7 @@ mod tests {
         for (reported, known) in
             [(mark(8, 2), mark(8, 2)), (mark(8, 1), mark(8, 2)), (mark(9, 1), mark(9, 1))]
         {
-            marks.learn(HostId(4), reported);
+            marks.learn(HostId(4), reported, false);
             assert_eq!(marks.of(HostId(4)), Some(known));
         }
     }

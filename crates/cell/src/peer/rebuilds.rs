@@ -23,7 +23,15 @@ pub(crate) struct RebuildCase {
     pub(crate) why: String,
     pub(crate) since: Instant,
     /// What has to happen before the replica can be replaced. `None` once it was.
-    pub(crate) waits_for: Option<String>,
+    pub(crate) waits_for: Option<RebuildWait>,
+}
+
+/// Why a replica cannot be replaced yet.
+pub(crate) enum RebuildWait {
+    /// It will be once this has happened.
+    For(String),
+    /// It will not be without `skein recover`, for this reason.
+    Operator(&'static str),
 }
 
 impl Rebuilds {

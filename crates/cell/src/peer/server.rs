@@ -53,6 +53,8 @@ pub(crate) trait Services: Send + Sync + 'static {
     fn server(&self, body: Bytes) -> BoxFuture<'static, Result<Bytes, Failure>>;
     /// Handles a request for this peer's runtime of apps.
     fn apps(&self, body: Bytes) -> BoxFuture<'static, Result<Bytes, Failure>>;
+    /// Handles a step of a forced recovery.
+    fn recovery(&self, body: Bytes) -> BoxFuture<'static, Result<Bytes, Failure>>;
     /// Returns the state of this peer.
     fn status(&self) -> BoxFuture<'static, Result<Bytes, Failure>>;
 }
@@ -157,7 +159,7 @@ impl Handler for PeerServer {
         self.clocks.learn(from.identity.host, reading);
         // The peer has answered, so it has not refused the connection because of an earlier mark.
         if let Some(mark) = from.mark {
-            self.marks.learn(from.identity.host, mark);
+            self.marks.learn(from.identity.host, mark, true);
         }
     }
 
@@ -173,7 +175,7 @@ impl Handler for PeerServer {
         let Ok(services) = self.services() else { return };
         if service == service::MARK {
             if let Ok((number, id)) = wire::decode("mark", &body) {
-                self.marks.learn(from.identity.host, Mark { store: from.identity.store, number, id });
+                self.marks.learn(from.identity.host, Mark { store: from.identity.store, number, id }, false);
             }
             return;
         }
@@ -208,6 +210,7 @@ impl Handler for PeerServer {
             service::CLOSED => services.closed(body),
             service::RECLAIM => services.reclaim(body),
             service::SERVER => services.server(body),
+            service::RECOVERY => services.recovery(body),
             service::APPS => services.apps(body),
             other => {
                 let failure = fail(failure::REFUSED, format!("this release has no service {other}"));

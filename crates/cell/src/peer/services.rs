@@ -188,6 +188,16 @@ impl Services for PeerServices {
         passed_on(self.0.upgrade().and_then(|peer| peer.apps.get().map(|answer| answer(body))))
     }
 
+    fn recovery(&self, body: Bytes) -> BoxFuture<'static, Result<Bytes, Failure>> {
+        let peer = self.peer();
+        // A task of its own completes the step even if the connection breaks.
+        let step =
+            tokio::spawn(
+                async move { peer?.recovery_step(body).await.map_err(|e| fail(failure::REFUSED, e)) },
+            );
+        Box::pin(async move { step.await.map_err(|e| fail(failure::NOT_READY, e))? })
+    }
+
     fn status(&self) -> BoxFuture<'static, Result<Bytes, Failure>> {
         let peer = match self.peer() {
             Ok(peer) => peer,

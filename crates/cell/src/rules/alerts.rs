@@ -56,11 +56,13 @@ pub enum AlertKind {
     AppStalled,
     /// An index cannot become ready until rows are changed.
     IndexStuck,
+    /// A replica on this peer has stopped, and only `skein recover` can resolve that.
+    RecoveryNeeded,
 }
 
 impl AlertKind {
     /// Every kind. Metrics report 0 for those without an alert.
-    pub const ALL: [AlertKind; 24] = [
+    pub const ALL: [AlertKind; 25] = [
         AlertKind::NotServing,
         AlertKind::NoMajority,
         AlertKind::PeerDown,
@@ -85,6 +87,7 @@ impl AlertKind {
         AlertKind::CellsDiffer,
         AlertKind::AppStalled,
         AlertKind::IndexStuck,
+        AlertKind::RecoveryNeeded,
     ];
 
     /// The name in metrics, in JSON and in alert rules.
@@ -112,6 +115,7 @@ impl AlertKind {
             AlertKind::AppStalled => "app-stalled",
             AlertKind::IndexStuck => "index-stuck",
             AlertKind::ReplicaRebuilding => "replica-rebuilding",
+            AlertKind::RecoveryNeeded => "recovery-needed",
             AlertKind::BackupLate => "backup-late",
             AlertKind::BackupUnverified => "backup-unverified",
         }
@@ -150,6 +154,7 @@ impl AlertKind {
             | AlertKind::CellsDiffer
             | AlertKind::AppStalled
             | AlertKind::IndexStuck
+            | AlertKind::RecoveryNeeded
             | AlertKind::ReplicaRebuilding => false,
         }
     }

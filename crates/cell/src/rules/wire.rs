@@ -12,6 +12,7 @@
 //! service RECLAIM  request: postcard of AskReclaim; answer: postcard of PeerReclaim
 //! service MARK     one-way message: postcard of number and ID: (u64, u64)
 //! service SERVER   request and answer: JSON that the HTTP server defines
+//! service RECOVERY request: postcard of RecoveryStep; response: postcard of PeerSurvey, or of ()
 //! service APPS     request and answer: what the crate skein-apps defines
 //! ```
 
@@ -54,6 +55,8 @@ pub(crate) mod service {
     pub(crate) const SERVER: u8 = 10;
     /// Requests between the runtimes of apps.
     pub(crate) const APPS: u8 = 11;
+    /// The steps of `skein recover`.
+    pub(crate) const RECOVERY: u8 = 12;
 }
 
 /// The largest number of rows in one chunk of a scan.

@@ -107,7 +107,7 @@ fn lasting(mut faults: Faults, since: &mut BTreeMap<(AlertKind, String), Instant
 
 /// The hosts that this peer watches: those that share a group with it, and the next [`WATCHED_MIN`]
 /// by ID.
-fn watched(state: &CatalogState, me: HostId) -> BTreeSet<HostId> {
+pub(super) fn watched(state: &CatalogState, me: HostId) -> BTreeSet<HostId> {
     let named = state.begun_groups();
     let mut all: BTreeSet<HostId> = named.iter().flat_map(|(_, hosts)| hosts).copied().collect();
     all.extend(state.members.keys());
@@ -135,7 +135,9 @@ fn faults(look: &Look) -> Faults {
         fault(AlertKind::NotServing, me.to_string(), why.clone());
     }
     let named = state.begun_groups();
+    let excluded = state.excluded_hosts();
     for (group, hosts) in &named {
+        let hosts = &(hosts - &excluded);
         let down: BTreeSet<HostId> =
             hosts.iter().copied().filter(|host| look.unreachable.contains_key(host)).collect();
         let led = match look.replicas.get(group) {
@@ -149,18 +151,17 @@ fn faults(look: &Look) -> Faults {
                 GroupId::CATALOG => "atlas and schema cannot be changed",
                 _ => "its rows can neither be read nor written",
             };
-            let of = match down.is_empty() {
-                true => String::new(),
+            let next = match down.is_empty() {
+                true => "next: see the other alerts for replicas that have stopped".to_owned(),
                 false => format!(
-                    "; {} of its {} hosts cannot be reached ({})",
+                    "waiting for {} of its {} hosts, which cannot be reached ({}); next: bring a majority \
+                     back, and nothing is lost; if their directories are gone for good, run `skein recover`",
                     down.len(),
                     hosts.len(),
                     listed(&down)
                 ),
             };
-            let detail = format!(
-                "no majority follows a leader, so {lost}{of}; next: bring a majority back, nothing is lost"
-            );
+            let detail = format!("no majority follows a leader, so {lost}; {next}");
             fault(AlertKind::NoMajority, state.group_name(*group), detail);
         }
     }
@@ -200,7 +201,7 @@ fn faults(look: &Look) -> Faults {
 }
 
 /// The IDs of some hosts, for a text.
-fn listed(hosts: &BTreeSet<HostId>) -> String {
+pub(super) fn listed(hosts: &BTreeSet<HostId>) -> String {
     hosts.iter().map(HostId::to_string).collect::<Vec<_>>().join(", ")
 }
 

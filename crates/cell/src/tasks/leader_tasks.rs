@@ -55,10 +55,14 @@ impl PeerState {
         let state = self.catalog_state();
         let Some(position) = state.position(group) else { return false };
         let wanted = state.wanted_replicas(position);
-        let hosts =
-            state.atlas.cohorts.get(position).map(|cohort| crate::catalog::state::wanted(cohort).len());
-        if hosts != Some(wanted.len()) {
+        let hosts = crate::catalog::state::wanted(&state.atlas.cohorts[position]);
+        if hosts.len() != wanted.len() {
             self.waits(group, Some("a host of the cohort has to join first".into()));
+            // After a forced recovery, the surviving hosts need not wait for the excluded ones.
+            if (hosts - &state.excluded_hosts()).len() == wanted.len() && !wanted.is_empty() {
+                // The next round continues.
+                let _ = tokio::time::timeout(WITHIN, cohort.reconcile(&wanted)).await;
+            }
             return false;
         }
         let facts = &state.cohorts[position];

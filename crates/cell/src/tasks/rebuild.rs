@@ -5,22 +5,26 @@
 //! deleted when the group's leader confirms that a majority without it has everything. The leader
 //! then fills the new replica like that of an added host.
 //!
-//! If all other replicas can be reached and still none leads, a majority has lost entries. That
-//! happens when all peers are restored from copies that were made one after the other. There is no
-//! better data then, so the replica with the longest log continues with what it has.
+//! Nothing else ends its wait. In particular no timeout does, because a peer that is down, however
+//! long, may have the only copy of an acknowledged write. A replica with committed entries that the
+//! leader lacks is never deleted automatically. These cases need `skein recover`.
 //!
 //! A replica that does not receive the rows that it lacks is also reported, for example one on a
 //! new host.
 
-use crate::peer::rebuilds::RebuildCase;
+use crate::catalog::CatalogState;
+use crate::peer::marks::Distrust;
+use crate::peer::rebuilds::{RebuildCase, RebuildWait};
+use crate::peer::recovery::condition_after;
 use crate::peer::state::PeerState;
 use crate::rules::alerts::AlertKind;
+use crate::rules::recovery::ReplicaCondition;
+use crate::tasks::checks::listed;
 use skein_cohort::{Cohort, RequestError};
+use skein_model::planted::{self, Bug};
 use skein_model::probe::{self, Probe};
 use skein_model::{GroupId, HostId, ReplicaId};
-use skein_raft::{
-    FailedCopies, Failure, GroupStatus, LastEntry, Peers, RebuildAdvice, ReplicaAddr, ask_to_rebuild,
-};
+use skein_raft::{FailedCopies, Failure, GroupStatus, Peers, RebuildAdvice, ReplicaAddr, ask_to_rebuild};
 use skein_storage::blocking;
 use skein_storage::drives::ReplicaRecord;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,10 +34,8 @@ use tokio::time::Instant;
 
 /// The timeout for the answers of other replicas.
 const ASK_WITHIN: Duration = Duration::from_secs(1);
-/// By then the newest catalog is known, and with it the other replicas of the group.
-const KNOWN_AFTER: Duration = Duration::from_secs(5);
-/// A group without a majority for this long has lost it.
-const GIVEN_UP_AFTER: Duration = Duration::from_secs(20);
+/// Why a diverged replica waits for the operator.
+const DIVERGED: &str = "it has acknowledged writes that the other replicas lack, and keeps them";
 /// If data is damaged again within this time, the drive is to blame, and the operator has to act.
 const DAMAGED_AGAIN: Duration = Duration::from_secs(600);
 /// How long a replica may wait for a leader, or fail to receive its copy, before that is reported.
@@ -63,10 +65,27 @@ fn is_voter(status: &GroupStatus) -> bool {
 enum RebuildStep {
     /// The replica was deleted, and a new one takes its place.
     Renewed,
-    /// The replica continues with what it has, or is deleted like any other that is not needed.
-    Trusted,
-    /// This has to happen first.
-    Waits(String),
+    /// The catalog no longer has the group on this host, so the replica is removed as usual.
+    Unneeded,
+    /// The replica stays as it is.
+    Waits(RebuildWait),
+}
+
+/// What a replica waits for while no leader confirms that the group can do without it. `others` is
+/// the number of other replicas.
+fn wait_for_others(advice: &RebuildAdvice, others: usize) -> RebuildWait {
+    let could_vote = others - advice.stopped.len();
+    if advice.absent.is_empty() && 2 * could_vote <= others + 1 {
+        return RebuildWait::Operator("too many replicas have stopped for the others to form a majority");
+    }
+    let majority = "a majority of the other replicas with all writes";
+    RebuildWait::For(match advice.absent.is_empty() {
+        true => majority.to_owned(),
+        false => format!(
+            "{majority}; {} must return first, and nothing is lost; if that is impossible, run `skein recover`",
+            listed(&advice.absent)
+        ),
+    })
 }
 
 impl PeerState {
@@ -77,9 +96,16 @@ impl PeerState {
 
     /// Takes the next step for each replica that has to be rebuilt, and updates the alerts.
     pub(crate) async fn rebuild_replicas(&self) {
+        if self.marks.is_forgotten_unbounded()
+            && let Ok(state) = self.catalog.read_linearizable(Instant::now() + ASK_WITHIN).await
+            && let Err(error) = self.marks.bound_forgotten(state.next_group).await
+        {
+            tracing::warn!(%error, "cannot record which groups an older copy may lack; retrying");
+        }
         let given_up = self.close_stranded().await;
         let unreadable = self.find_lost().await;
-        let mut lost = self.marks.lost();
+        let mut lost: BTreeMap<_, _> =
+            self.marks.lost().into_iter().map(|(group, it)| (group, it.why)).collect();
         lost.extend(unreadable);
         lost.extend(given_up);
         let steps = lost.iter().map(|(group, why)| async move {
@@ -100,13 +126,13 @@ impl PeerState {
                     self.rebuilds.state().renewed.insert(group, Instant::now());
                     None
                 }
-                Ok(RebuildStep::Trusted) => None,
-                Err(error) => Some(error),
+                Ok(RebuildStep::Unneeded) => None,
+                Err(error) => Some(RebuildWait::For(error)),
             };
             if waits_for.is_none()
                 && let Err(error) = self.marks.trust(group).await
             {
-                waits_for = Some(error.to_string());
+                waits_for = Some(RebuildWait::For(error.to_string()));
             }
             if let Some(case) = self.rebuilds.state().cases.get_mut(&group) {
                 case.waits_for = waits_for;
@@ -119,11 +145,18 @@ impl PeerState {
         let mut missed = self.find_missed();
         let state = self.catalog_state();
         let subject = |group: GroupId| format!("{} on {}", state.group_name(group), self.me().host);
-        let mut alerts = BTreeMap::new();
+        let (mut alerts, mut stuck) = (BTreeMap::new(), BTreeMap::new());
         self.rebuilds.state().cases.retain(|group, case| {
             let missed = missed.remove(group);
             let detail = match &case.waits_for {
-                Some(what) => format!("it will be rebuilt from the other replicas; waiting for {what}"),
+                Some(RebuildWait::Operator(why)) => {
+                    let next = "next: run `skein recover`, which shows what each replica has";
+                    stuck.insert(subject(*group), format!("{}; {why}; {next}", case.why));
+                    return true;
+                }
+                Some(RebuildWait::For(what)) => {
+                    format!("it will be rebuilt from the other replicas; waiting for {what}")
+                }
                 None if self.votes(*group) => {
                     let took = case.since.elapsed();
                     tracing::info!(%group, ?took, "the replica is rebuilt");
@@ -140,6 +173,7 @@ impl PeerState {
         let missed = missed.into_iter();
         alerts.extend(missed.map(|(group, why)| (subject(group), format!("it lacks rows, and {why}"))));
         self.alerts.set(AlertKind::ReplicaRebuilding, alerts);
+        self.alerts.set(AlertKind::RecoveryNeeded, stuck);
     }
 
     /// The replicas that do not receive what they lack, and why.
@@ -197,7 +231,9 @@ impl PeerState {
     async fn find_lost(&self) -> BTreeMap<GroupId, String> {
         let (mut lost, mut damaged, mut unreadable) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let mut sort = |group: GroupId, failure: Option<Failure>| match failure {
-            Some(Failure::Forgot(why)) => _ = lost.insert(group, why),
+            Some(ref failure @ (Failure::Forgot(ref why) | Failure::Diverged(ref why))) => {
+                lost.insert(group, Distrust { condition: condition_after(failure), why: why.clone() });
+            }
             Some(Failure::Damaged(why)) => _ = damaged.insert(group, why),
             _ => {}
         };
@@ -216,11 +252,18 @@ impl PeerState {
         };
         damaged.retain(|group, _| !is_repeated(group));
         unreadable.retain(|group, _| !is_repeated(group) && !self.others(*group).is_empty());
-        lost.extend(damaged);
+        lost.extend(
+            damaged
+                .into_iter()
+                .map(|(group, why)| (group, Distrust { condition: ReplicaCondition::Damaged, why })),
+        );
         let noted = self.marks.lost();
-        lost.retain(|group, _| !noted.contains_key(group) && !self.others(*group).is_empty());
-        for (group, why) in &lost {
-            tracing::error!(%group, why, "a replica has lost acknowledged writes, and will be rebuilt from the others");
+        lost.retain(|group, it| {
+            let is_new = noted.get(group).is_none_or(|noted| noted.condition < it.condition);
+            is_new && (it.condition == ReplicaCondition::Diverged || !self.others(*group).is_empty())
+        });
+        for (group, Distrust { condition, why }) in &lost {
+            tracing::error!(%group, condition = condition.name(), why, "a replica has stopped, and no longer votes");
         }
         if !lost.is_empty()
             && let Err(error) = self.marks.lose(lost).await
@@ -237,28 +280,33 @@ impl PeerState {
 
     async fn rebuild(&self, group: GroupId, since: Instant) -> Result<RebuildStep, String> {
         let (others, open) = (self.others(group), self.groups.get(group));
-        if let Some(why) = self.marks.why_lost(group) {
+        let distrust = self.marks.distrust_of(group);
+        if let Some(distrust) = &distrust {
             // The replica may just have been opened when the loss was found.
-            match &open {
-                _ if group == GroupId::CATALOG => self.catalog.group().distrust(&why),
-                Some(cohort) => cohort.distrust(&why),
-                None => {}
-            }
+            self.distrust(group, &distrust.why);
+        }
+        let condition = distrust.map(|it| it.condition);
+        if others.is_empty() && !self.hosts(group).contains(&self.me().host) {
+            return self.give_up_if_unneeded(group, open).await;
+        }
+        let protects = condition != Some(ReplicaCondition::Discarded) && !planted::is(Bug::DivergedRebuilt);
+        if protects && condition == Some(ReplicaCondition::Diverged) {
+            return Ok(RebuildStep::Waits(RebuildWait::Operator(DIVERGED)));
         }
         if others.is_empty() {
-            return self.keep_the_only_copy(group, since, open).await;
+            return Ok(RebuildStep::Waits(RebuildWait::Operator("no other peer is known to have a replica")));
         }
-        let (replica_id, last) = match (&open, group) {
-            (_, GroupId::CATALOG) => (self.catalog.group().replica_id(), self.catalog.group().last_entry()),
-            (Some(cohort), _) => (cohort.replica_id(), cohort.last_entry()),
-            (None, _) => {
+        let summary = self.summary(group);
+        let replica_id = match &summary {
+            Some(summary) => summary.replica_id,
+            None => {
                 let drives = self.drive_set.clone();
                 let replica_id = blocking(move || drives.replica_record(group))
                     .await
                     .map_err(|error| error.to_string())?;
                 match replica_id.map_err(|error| error.to_string())? {
-                    Some(ReplicaRecord::Exists(replica_id)) => (replica_id, None),
-                    None => (ReplicaId::of_store(self.me().store), None),
+                    Some(ReplicaRecord::Exists(replica_id)) => replica_id,
+                    None => ReplicaId::of_store(self.me().store),
                     // The others have confirmed it, and the deletion was interrupted.
                     Some(ReplicaRecord::Removed) => return self.begin_anew(group, None).await,
                 }
@@ -266,96 +314,74 @@ impl PeerState {
         };
         let peers: Arc<dyn Peers> = Arc::new(self.client.clone());
         let advice = ask_to_rebuild(&peers, group, replica_id, &others, ASK_WITHIN).await;
-        match advice.may {
-            true => self.begin_anew(group, open).await,
-            false => self.wait_for_others(group, &advice, last, since, open).await,
+        let Some(confirmed) = &advice.confirmed else {
+            if planted::is(Bug::TimedTrust) && open.is_some() && 20 < since.elapsed().as_secs() {
+                self.close_replica(group, open).await;
+                return Ok(RebuildStep::Unneeded);
+            }
+            return Ok(RebuildStep::Waits(wait_for_others(&advice, others.len())));
+        };
+        // An older copy may have committed entries with other stale replicas before it was noticed.
+        if protects && summary.is_some_and(|it| it.committed.conflicts_with(confirmed)) {
+            let why = "its committed entries differ from those of the leader".to_owned();
+            let diverged = Distrust { condition: ReplicaCondition::Diverged, why };
+            self.marks.lose([(group, diverged)].into()).await.map_err(|error| error.to_string())?;
+            return Ok(RebuildStep::Waits(RebuildWait::Operator(DIVERGED)));
         }
+        self.begin_anew(group, open).await
     }
 
     async fn begin_anew(&self, group: GroupId, open: Option<Cohort>) -> Result<RebuildStep, String> {
-        let renewed = match (group, open) {
-            (GroupId::CATALOG, _) => {
-                let anew = (self.drives.clone(), ReplicaId(self.random_u64()));
-                self.catalog.renew(Some(anew)).await
-            }
-            (_, Some(cohort)) => {
-                self.groups.close(group);
-                self.publish_routes();
-                cohort.halt().await;
+        let renewed = match group {
+            GroupId::CATALOG => self.catalog.renew(self.drives.clone(), ReplicaId(self.random_u64())).await,
+            _ => {
+                self.close_replica(group, open).await;
                 self.delete_replica(group).await
             }
-            (_, None) => self.delete_replica(group).await,
         };
         renewed.map(|()| RebuildStep::Renewed).map_err(|error| error.to_string())
     }
 
-    /// Opens the replica with what it has.
-    async fn trust(&self, group: GroupId, open: Option<Cohort>) -> Result<RebuildStep, String> {
-        if group == GroupId::CATALOG {
-            self.catalog.renew(None).await.map_err(|error| error.to_string())?;
-        } else if let Some(cohort) = open {
+    async fn close_replica(&self, group: GroupId, open: Option<Cohort>) {
+        if let Some(cohort) = open {
             self.groups.close(group);
             self.publish_routes();
             cohort.halt().await;
         }
-        Ok(RebuildStep::Trusted)
     }
 
-    /// No other host keeps the group, so the replica cannot be rebuilt.
-    async fn keep_the_only_copy(
-        &self,
-        group: GroupId,
-        since: Instant,
-        open: Option<Cohort>,
-    ) -> Result<RebuildStep, String> {
-        let knows = since.elapsed() >= KNOWN_AFTER
-            && (group == GroupId::CATALOG
-                || self.catalog.read_linearizable(Instant::now() + ASK_WITHIN).await.is_ok());
-        if !knows || !self.others(group).is_empty() {
-            return Ok(RebuildStep::Waits("the newest catalog, which lists the other replicas".to_owned()));
+    /// The catalog known here does not have the group. Checks that with the catalog's leader.
+    async fn give_up_if_unneeded(&self, group: GroupId, open: Option<Cohort>) -> Result<RebuildStep, String> {
+        let state = self.catalog.read_linearizable(Instant::now() + ASK_WITHIN).await;
+        let has_ended = |state: &CatalogState| state.known_groups().all(|it| it.group != group);
+        if group == GroupId::CATALOG || !state.is_ok_and(|state| has_ended(&state)) {
+            let what = "the newest catalog, which lists the other replicas";
+            return Ok(RebuildStep::Waits(RebuildWait::For(what.to_owned())));
         }
-        if self.hosts(group).contains(&self.me().host) {
-            tracing::warn!(%group, "there is no other copy of this replica, so it continues with its own data");
-        }
-        self.trust(group, open).await
-    }
-
-    async fn wait_for_others(
-        &self,
-        group: GroupId,
-        advice: &RebuildAdvice,
-        last: Option<LastEntry>,
-        since: Instant,
-        open: Option<Cohort>,
-    ) -> Result<RebuildStep, String> {
-        let majority = "a majority of the other replicas with all writes".to_owned();
-        if !advice.silent.is_empty() {
-            let silent: Vec<String> = advice.silent.iter().map(HostId::to_string).collect();
-            let silent = silent.join(", ");
-            return Ok(RebuildStep::Waits(format!(
-                "{majority}; {silent} does not respond: start it, nothing is lost"
-            )));
-        }
-        let is_first = self.marks.why_lost(group).is_some() && advice.last_of_stopped <= last;
-        if !is_first
-            || since.elapsed() < GIVEN_UP_AFTER
-            || self.reports(Instant::now() + ASK_WITHIN).await.led.contains_key(&group)
-        {
-            return Ok(RebuildStep::Waits(majority));
-        }
-        tracing::error!(
-            %group,
-            "all replicas respond, but no majority has all writes. This replica has the longest log \
-             of those that have stopped, and continues with it; later writes may be lost although \
-             they were acknowledged"
-        );
-        self.trust(group, open).await
+        self.close_replica(group, open).await;
+        Ok(RebuildStep::Unneeded)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stopped_replica_names_the_hosts_that_it_waits_for() {
+        let hosts = |hosts: &[u64]| hosts.iter().copied().map(HostId).collect();
+        let waits = |absent, stopped| {
+            let advice = RebuildAdvice { confirmed: None, absent: hosts(absent), stopped: hosts(stopped) };
+            match wait_for_others(&advice, 2) {
+                RebuildWait::For(what) => Some(what),
+                RebuildWait::Operator(_) => None,
+            }
+        };
+        assert!(waits(&[1], &[]).unwrap().contains(&HostId(1).to_string()));
+        assert!(waits(&[1], &[2]).unwrap().contains(&HostId(1).to_string()), "it may have the best copy");
+        assert!(waits(&[], &[]).is_some(), "the others are electing a leader");
+        assert_eq!(waits(&[], &[2]), None);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_replica_that_does_not_get_its_rows_is_reported_when_that_lasts() {

@@ -18,7 +18,7 @@ use skein_cohort::{Cohort, CohortOptions, RequestError};
 use skein_model::{Atlas, GroupId, ReplicaId};
 use skein_raft::{Peers, ReplicaAddr, may_remove};
 use skein_storage::blocking;
-use skein_storage::drives::{DrivesError, ReplicaRecord};
+use skein_storage::drives::ReplicaRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -117,28 +117,15 @@ impl PeerState {
     async fn kept(&self, state: &CatalogState) -> BTreeSet<GroupId> {
         let known: BTreeSet<GroupId> = state.known_groups().map(|known| known.group).collect();
         let running: BTreeSet<GroupId> = self.groups.open().keys().copied().collect();
-        let drives = self.drive_set.clone();
         if known.is_subset(&running) {
             return BTreeSet::new();
         }
-        let kept = blocking(move || {
-            let mut kept = drives.groups()?;
-            kept.retain(|group| known.contains(group) && !running.contains(group));
-            let mut living = BTreeSet::new();
-            for group in kept {
-                if drives.replica_record(group)? != Some(ReplicaRecord::Removed) {
-                    living.insert(group);
-                }
-            }
-            Ok::<_, DrivesError>(living)
-        });
-        match kept.await {
-            Ok(Ok(kept)) => kept,
-            Ok(Err(error)) => {
-                tracing::warn!(%error, "cannot list the replicas of this peer");
+        match self.stored_groups().await {
+            Ok(stored) => &(&stored & &known) - &running,
+            Err(error) => {
+                tracing::warn!(error, "cannot list the replicas of this peer");
                 BTreeSet::new()
             }
-            Err(_) => BTreeSet::new(),
         }
     }
 
@@ -146,12 +133,10 @@ impl PeerState {
         if self.groups.failed().get(&group).is_some_and(|(_, until)| Instant::now() < *until) {
             return false;
         }
+        let was_trusted = !self.marks.may_have_forgotten(group);
         match self.open_on_its_drive(group).await {
             Ok(None) => false,
             Ok(Some(cohort)) => {
-                if let Some(why) = self.marks.why_lost(group) {
-                    cohort.distrust(&why);
-                }
                 self.groups.failed().remove(&group);
                 crate::tasks::transaction_recovery::begin(
                     self.weak(),
@@ -159,7 +144,14 @@ impl PeerState {
                     &cohort,
                     self.stopping.subscribe(),
                 );
-                self.groups.open().insert(group, cohort);
+                // Under this lock, so that the discovery of an older copy cannot miss the replica.
+                let mut open = self.groups.open();
+                if let Some(distrust) = self.marks.distrust_of(group) {
+                    cohort.distrust(&distrust.why);
+                } else if was_trusted && self.marks.may_have_forgotten(group) {
+                    cohort.distrust("this peer's directory is an older copy");
+                }
+                open.insert(group, cohort);
                 true
             }
             Err(error) => {
@@ -175,6 +167,8 @@ impl PeerState {
         let (me, state) = (self.me(), self.catalog_state());
         let founder =
             state.known_groups().any(|it| it.group == group && it.founders.get(&me.host) == Some(&me.store));
+        // A founder's replica ID is fixed, so an empty replica would vote in place of a lost one.
+        let founder = founder && !self.marks.may_have_forgotten(group);
         let Some(drive) = self.prepare_drive(group, founder).await? else { return Ok(None) };
         Cohort::open(self.cohort_options(group, founder, &drive)).await.map(Some)
     }
@@ -226,9 +220,12 @@ impl PeerState {
                 Some(replica) => {
                     // If there is still no leader, the peer starts anyway, and the health check
                     // reports it.
-                    tokio::time::timeout(LEAD_WITHIN, replica.leads()).await.unwrap_or(Ok(()))?;
-                    // A replica that fails this soon is reported to the caller.
-                    replica.failure().map_or(Ok(()), Err)?;
+                    let leads = tokio::time::timeout(LEAD_WITHIN, replica.leads()).await.unwrap_or(Ok(()));
+                    // A replica that fails this soon is reported to the caller. But `skein recover`
+                    // needs a running peer to deal with one that must not vote.
+                    if self.marks.distrust_of(facts.group).is_none() {
+                        leads.and(replica.failure().map_or(Ok(()), Err))?;
+                    }
                 }
                 // The other drives serve their rows, and an alert names these.
                 None if self.drive_set.table().placed.contains_key(&facts.group) => {}
@@ -268,6 +265,8 @@ impl PeerState {
             if needed && let Some(replica) = self.groups.get(group) {
                 replica.retire(false);
             }
+            // A replica that must not vote may have diverged, so `tasks/rebuild.rs` decides first.
+            let needed = needed || self.marks.distrust_of(group).is_some();
             if needed || removing.get(&group).is_some_and(|until| Instant::now() < *until) {
                 removing.retain(|it, _| *it != group || !needed);
                 continue;

@@ -5,7 +5,9 @@ use crate::rules::error::RequestError;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use skein_model::{HostId, ReplicaId, StoreId};
-use skein_raft::{CommitWait, GroupError, GroupStatus, LastEntry, PeerError, Reconcile, ReplicaAddr, Role};
+use skein_raft::{
+    CommitWait, GroupError, GroupStatus, PeerError, Reconcile, ReplicaAddr, ReplicaSummary, Role,
+};
 use std::collections::BTreeSet;
 use tokio::sync::watch;
 
@@ -119,8 +121,15 @@ impl Cohort {
         self.inner.group.handle_fetch(from, body)
     }
 
-    /// The last entry in the replica's log, if there is one.
-    pub fn last_entry(&self) -> Option<LastEntry> {
-        self.inner.group.last_entry()
+    /// What this replica has; see [`skein_raft::Group::summary`].
+    pub fn summary(&self) -> ReplicaSummary {
+        self.inner.group.summary()
+    }
+
+    /// Stops the replica and makes it the only member of its group, which can lose acknowledged
+    /// writes; see [`skein_raft::Group::force_single_member`].
+    pub async fn force_single_member(&self, term: u64) -> Result<(), RequestError> {
+        self.halt().await;
+        Ok(self.inner.group.force_single_member(term).await?)
     }
 }

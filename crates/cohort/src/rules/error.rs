@@ -250,7 +250,9 @@ impl From<LogError> for RequestError {
 impl From<Failure> for RequestError {
     fn from(failure: Failure) -> RequestError {
         match failure {
-            Failure::Damaged(detail) | Failure::Forgot(detail) => RequestError::Damaged { detail },
+            Failure::Damaged(detail) | Failure::Forgot(detail) | Failure::Diverged(detail) => {
+                RequestError::Damaged { detail }
+            }
             Failure::DiskFailed(detail) => RequestError::DiskFailed { detail },
             Failure::Closed => RequestError::Closing,
         }

@@ -55,12 +55,11 @@ impl Core {
             let (term, end) = (self.vote.term, end.max(self.committed));
             return self.send(from, Message::AppendRejected { term, at: begin, end });
         }
-        // Committed entries are the same on all replicas. The log may have removed this one
-        // already.
-        if let Some(ours) = ours.filter(|ours| previous != Some(*ours)) {
-            let text =
-                format!("entry {} is committed as {ours:?}, but the leader has {previous:?}", ours.index);
-            return self.effects.push_back(Effect::Stop(text));
+        // The log may have purged these entries, so the comparison uses their remembered leaders.
+        let ids = previous.into_iter().chain(entries.iter().map(|entry| entry.id));
+        let differs = |id: &LogId| self.ids.recall(id.index).is_some_and(|ours| ours != *id);
+        if let Some(id) = ids.take_while(|id| id.index < self.committed).find(differs) {
+            return self.diverged(id.index);
         }
         let end = begin + entries.len() as u64;
         let mut wrote = false;
@@ -68,11 +67,6 @@ impl Core {
             let index = entry.id.index;
             if !wrote && (index < self.ids.start() || self.ids.get(index) == Some(entry.id)) {
                 continue;
-            }
-            if index < self.committed {
-                let (ours, theirs) = (self.ids.get(index), entry.id);
-                let text = format!("entry {index} is committed as {ours:?}, but the leader has {theirs:?}");
-                return self.effects.push_back(Effect::Stop(text));
             }
             if index < self.ids.end() {
                 probe::reached(Probe::EntriesCut);

@@ -105,7 +105,7 @@ impl Core {
 
     /// Appends an entry to the leader's log and returns its index.
     fn write(&mut self, payload: Payload) -> u64 {
-        let leader = LeaderId { term: self.vote.term, node: self.me.replica_id };
+        let leader = LeaderId { term: self.vote.term, node: self.author };
         let index = self.ids.end();
         self.add(LogEntry::new(LogId { leader, index }, payload));
         index

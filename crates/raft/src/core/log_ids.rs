@@ -1,6 +1,7 @@
 //! The term and leader of each entry: all that Raft's rules need to know of a log. Terms change
 //! rarely, so a few numbers describe a log of any length.
 
+use crate::lineage::Lineage;
 use crate::types::{LeaderId, LogId};
 
 /// The IDs of a log's entries.
@@ -8,6 +9,8 @@ use crate::types::{LeaderId, LogId};
 pub(crate) struct LogIds {
     /// The last entry that the log has removed.
     purged: Option<LogId>,
+    /// The leaders of the removed entries. It ends with `purged`.
+    past: Lineage,
     /// The first entry of each leader, in order.
     spans: Vec<(u64, LeaderId)>,
     /// The index of the next entry: the number of entries the log has ever had.
@@ -23,7 +26,8 @@ impl LogIds {
         mut leader_at: impl FnMut(u64) -> Result<LeaderId, E>,
     ) -> Result<LogIds, E> {
         let start = purged.map_or(0, |last| last.index + 1);
-        let mut ids = LogIds { purged, spans: Vec::new(), end: end.max(start) };
+        let past = purged.map(Lineage::of).unwrap_or_default();
+        let mut ids = LogIds { purged, past, spans: Vec::new(), end: end.max(start) };
         let mut from = start;
         while from < ids.end {
             let leader = leader_at(from)?;
@@ -63,6 +67,31 @@ impl LogIds {
         Some(LogId { leader: *leader, index })
     }
 
+    /// Like [`LogIds::get`], but also for purged entries, as far as their leaders are remembered.
+    pub(crate) fn recall(&self, index: u64) -> Option<LogId> {
+        self.get(index).or_else(|| self.past.get(index))
+    }
+
+    /// The lineage of the entries before `end`, which the log must have reached.
+    pub(crate) fn lineage(&self, end: u64) -> Lineage {
+        Lineage::new(self.past.spans().iter().chain(&self.spans).copied(), end)
+    }
+
+    /// The lineage up to `last`. If the log has no such entry, only `last` is known of it.
+    pub(crate) fn lineage_of(&self, last: LogId) -> Lineage {
+        match self.recall(last.index) == Some(last) {
+            true => self.lineage(last.index + 1),
+            false => Lineage::of(last),
+        }
+    }
+
+    /// Sets the leaders of the purged entries. Ignores a lineage that ends with another entry.
+    pub(crate) fn remember(&mut self, past: Lineage) {
+        if past.last() == self.purged {
+            self.past = past;
+        }
+    }
+
     /// The ID of the entry before `end`.
     pub(crate) fn before(&self, end: u64) -> Option<LogId> {
         self.get(end.checked_sub(1)?)
@@ -100,6 +129,7 @@ impl LogIds {
         if last.index < self.start() {
             return;
         }
+        self.past = self.lineage_of(last);
         let next = self.get(last.index + 1);
         self.spans.retain(|(first, _)| last.index + 1 < *first);
         if let Some(next) = next {
@@ -173,7 +203,9 @@ mod tests {
                 let found = LogIds::find(plain.purged, plain.end(), |index| {
                     Ok::<_, ()>(plain.entries[(index - ids.start()) as usize].leader)
                 });
-                prop_assert_eq!(found.unwrap(), ids.clone());
+                let mut found = found.unwrap();
+                found.remember(ids.lineage(ids.start()));
+                prop_assert_eq!(found, ids.clone());
             }
         }
     }

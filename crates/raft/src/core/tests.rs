@@ -102,7 +102,38 @@ fn a_replica_that_has_something_else_where_all_is_committed_stops() {
     let previous = Some(entry(1, 0).id);
     core.receive(member(2), Message::Append { term: 2, stamp: 1, committed: 0, previous, entries }, now);
     assert!(matches!(core.next_effect(), Some(Effect::SaveVote(_))));
-    assert!(matches!(core.next_effect(), Some(Effect::Stop(_))));
+    assert!(matches!(core.next_effect(), Some(Effect::Diverged(_))));
+}
+
+/// A follower that has committed ten entries of term 1 and five of term 2, and has purged them all.
+fn purged_follower(now: Instant) -> Core {
+    let rules = Rules { me: member(1), timing: Timing::default(), heartbeats_from: now, seed: 1 };
+    let mut ids = LogIds::default();
+    (0..15).for_each(|index| ids.append(LogId { leader: LeaderId { term: 1 + index / 10, node: 1 }, index }));
+    ids.purge(ids.last().unwrap());
+    let vote = Vote { term: 3, node: 2 };
+    Core::new(rules, Recovered { vote, ids, committed: 15, ..Recovered::default() }, now)
+}
+
+#[test]
+fn entries_that_contradict_purged_ones_stop_the_replica() {
+    let now = Instant::now();
+    let mut core = purged_follower(now);
+    let previous = Some(LogId { leader: LeaderId { term: 1, node: 1 }, index: 9 });
+    let entries =
+        vec![LogEntry::new(LogId { leader: LeaderId { term: 3, node: 2 }, index: 10 }, Payload::Blank)];
+    core.receive(member(2), Message::Append { term: 3, stamp: 1, committed: 0, previous, entries }, now);
+    assert!(matches!(core.next_effect(), Some(Effect::Diverged(_))));
+    assert_eq!(core.next_effect(), None, "nothing is acknowledged");
+}
+
+#[test]
+fn a_snapshot_that_lacks_committed_entries_stops_the_replica() {
+    let mut core = purged_follower(Instant::now());
+    core.check_snapshot(&Lineage::of_terms(&[(1, 10), (2, 7), (3, 1000)]));
+    assert_eq!(core.next_effect(), None);
+    core.check_snapshot(&Lineage::of_terms(&[(1, 10), (2, 4), (3, 1000)]));
+    assert!(matches!(core.next_effect(), Some(Effect::Diverged(_))));
 }
 
 #[test]

@@ -49,6 +49,11 @@ impl<M: Machine> Housekeeper<M> {
             }
             self.engine.retry();
             let log = &self.engine.log;
+            // After a crash, only entries that are known to be committed are protected from a
+            // leader that was elected with the vote of a restored replica.
+            if self.engine.look(|core| 1 < core.membership().nodes().len()) {
+                log.flush_committed();
+            }
             if log.bytes_live() < self.log_bytes_max {
                 continue;
             }

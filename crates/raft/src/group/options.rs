@@ -29,7 +29,7 @@ pub struct GroupOptions {
     /// far less.
     pub heartbeats_from: Instant,
     /// The seed of the replica's random numbers, which decide the order of candidates in an
-    /// election. It should differ between replicas.
+    /// election. It must differ between replicas, and between the runs of a replica's process.
     pub seed: u64,
     /// The machine is checkpointed, and the log purged, when the log holds this many bytes since
     /// the last checkpoint.

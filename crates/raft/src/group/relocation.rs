@@ -7,16 +7,15 @@
 use super::Group;
 use crate::codec::{Place, decode_place};
 use crate::machine::{CommittedEntry, Machine, Staging as _, View as _};
-use crate::shell::LogStore;
 use crate::shell::applier::placed;
 use crate::shell::outbound::{Load, Throttle};
+use crate::shell::{LogStore, durably};
 use crate::types::{LogEntry, LogId};
 use skein_model::planted::{self, Bug};
 use skein_storage::blocking;
-use skein_storage::log::{Done, GroupLog, LogError};
+use skein_storage::log::GroupLog;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tokio::sync::oneshot;
 
 /// Why a copy failed. The original replica is unchanged.
 pub type RelocationError = Box<dyn std::error::Error + Send + Sync>;
@@ -96,8 +95,9 @@ impl<M: Machine> Relocation<M> {
     fn span(&self) -> Result<(LogId, LogId), RelocationError> {
         let applied = self.group.inner.machine.place().map(decode_place).transpose()?;
         let (purged, ..) = self.log().extent()?;
-        let is_in_log =
-            |id: &LogId| purged == Some(*id) || self.log().leader(id.index).is_ok_and(|it| it == id.leader);
+        let is_in_log = |id: &LogId| {
+            purged.last() == Some(*id) || self.log().leader(id.index).is_ok_and(|it| it == id.leader)
+        };
         let span = self.place.last.filter(is_in_log).zip(applied.and_then(|it| it.last).filter(is_in_log));
         Ok(span.ok_or("the replica's log no longer continues the copy")?)
     }
@@ -130,7 +130,8 @@ impl<M: Machine> Relocation<M> {
         let (copied, _) = self.span()?;
         let (_, mut end, committed) = self.log().extent()?;
         let target = LogStore::new(to.clone());
-        durably(|done| target.purge(&copied, done)).await?;
+        let past = self.group.inner.engine.look(|core| core.ids().lineage_of(copied));
+        durably(|done| target.purge(&past, done)).await?;
         if planted::is(Bug::LostLogTail) {
             end = 0;
         }
@@ -154,11 +155,4 @@ impl<M: Machine> Drop for Relocation<M> {
     fn drop(&mut self) {
         self.group.inner.engine.log_holds.fetch_sub(1, Ordering::SeqCst);
     }
-}
-
-/// Submits a change of a log, and waits until it is durable.
-async fn durably(submit: impl FnOnce(Done) -> Result<(), LogError>) -> Result<(), LogError> {
-    let (done, result) = oneshot::channel();
-    submit(Box::new(move |result| _ = done.send(result)))?;
-    result.await.unwrap_or(Err(LogError::Closed))
 }

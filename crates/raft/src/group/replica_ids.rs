@@ -18,10 +18,10 @@
 //! leader then replaces it like any other ID that no longer exists.
 
 use super::{Group, GroupError, GroupStatus};
+use crate::lineage::Lineage;
 use crate::machine::Machine;
 use crate::peers::{PeerError, Peers, ReplicaAddr};
 use crate::shell::rpc::{Endpoints, Presence, RebuildAnswer, Request, decode_may_end};
-use crate::types::LogId;
 use bytes::Bytes;
 use skein_model::{GroupId, HostId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,21 +33,13 @@ use tokio::time::{Instant, timeout_at};
 /// The responses of the other replicas to one that wants to be rebuilt.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RebuildAdvice {
-    /// Whether the replica may be deleted: a majority without it, including the leader, has all
-    /// committed entries.
-    pub may: bool,
-    /// The hosts that did not answer.
-    pub silent: BTreeSet<HostId>,
-    /// The greatest last entry of the other replicas that have stopped as well.
-    pub last_of_stopped: Option<LastEntry>,
-}
-
-/// Term, leader's node and index of a log's last entry. The log with the greatest value is the most
-/// complete.
-pub type LastEntry = (u64, u64, u64);
-
-fn last_entry(last: LogId) -> LastEntry {
-    (last.leader.term, last.leader.node, last.index)
+    /// The lineage of the committed entries, if the leader confirms that a majority without the
+    /// replica has them all. The replica may be deleted unless its own lineage conflicts with it.
+    pub confirmed: Option<Lineage>,
+    /// The hosts that did not respond, or whose replica is not open.
+    pub absent: BTreeSet<HostId>,
+    /// The hosts whose replicas have stopped as well.
+    pub stopped: BTreeSet<HostId>,
 }
 
 /// The replica IDs that should be members.
@@ -143,20 +135,15 @@ impl<M: Machine> Group<M> {
         Presence::decode(answer).map_err(|error| PeerError::Refused(error.to_string()))
     }
 
-    /// The last entry in the log, if there is one.
-    pub fn last_entry(&self) -> Option<LastEntry> {
-        self.inner.engine.look(|core| core.ids().last()).map(last_entry)
-    }
-
     /// The response to a replica that has lost entries it had acknowledged.
     pub(super) async fn may_rebuild(&self, replica_id: ReplicaId) -> RebuildAnswer {
         let engine = &self.inner.engine;
         if self.failure().is_some() {
-            return RebuildAnswer::Stopped { last: engine.look(|core| core.ids().last()) };
+            return RebuildAnswer::Stopped;
         }
         let leads = self.inner.role.borrow().leading && self.read_barrier().await.is_ok();
         match leads && engine.look(|core| core.needs_not(replica_id.0)) {
-            true => RebuildAnswer::Yes,
+            true => RebuildAnswer::Yes(engine.look(|core| core.lineage())),
             false => RebuildAnswer::NotNow,
         }
     }
@@ -239,17 +226,11 @@ pub async fn ask_to_rebuild(
     });
     let mut advice = RebuildAdvice::default();
     for (host, answer) in futures_util::future::join_all(asks).await {
-        match answer {
-            Ok(answer) => match RebuildAnswer::decode(answer) {
-                Ok(RebuildAnswer::Yes) => advice.may = true,
-                Ok(RebuildAnswer::Stopped { last }) => {
-                    advice.last_of_stopped = advice.last_of_stopped.max(last.map(last_entry));
-                }
-                Ok(RebuildAnswer::NotNow) | Err(_) => {}
-            },
-            // The host has no such replica, or one that cannot be opened.
-            Err(PeerError::Refused(_)) => {}
-            Err(_) => _ = advice.silent.insert(host),
+        match answer.ok().and_then(|answer| RebuildAnswer::decode(answer).ok()) {
+            Some(RebuildAnswer::Yes(lineage)) => advice.confirmed = Some(lineage),
+            Some(RebuildAnswer::Stopped) => _ = advice.stopped.insert(host),
+            Some(RebuildAnswer::NotNow) => {}
+            None => _ = advice.absent.insert(host),
         }
     }
     advice

@@ -9,6 +9,7 @@ use super::engine::Engine;
 use super::health::Failure;
 use super::log_store::READ_BYTES_MAX;
 use crate::codec::{Origin, Place, encode_place};
+use crate::lineage::Lineage;
 use crate::machine::{CommittedEntry, Machine, MachineError};
 use crate::membership::StoredMembership;
 use crate::types::{LogEntry, LogId, Payload};
@@ -35,6 +36,7 @@ pub(crate) struct Received<M: Machine> {
     pub(crate) staged: M::Staging,
     pub(crate) last: LogId,
     pub(crate) membership: StoredMembership,
+    pub(crate) lineage: Lineage,
     /// Gets `Ok` once the snapshot is installed or no longer needed, or else the reason for the
     /// failure.
     pub(crate) done: oneshot::Sender<Result<(), String>>,
@@ -119,7 +121,8 @@ impl<M: Machine> Applier<M> {
     async fn apply_committed(&mut self) -> Result<bool, Failure> {
         let mut own = false;
         loop {
-            let (next, committed) = (self.place.end(), self.engine.look(|core| core.committed()));
+            let next = self.place.end();
+            let (committed, author) = self.engine.look(|core| (core.committed(), core.author()));
             if committed <= next {
                 return Ok(own);
             }
@@ -128,7 +131,7 @@ impl<M: Machine> Applier<M> {
             let some = LAG_BYTES_MAX * entries.len() as u64 / (bytes as u64).max(1);
             self.some = some.clamp(1, LAG_ENTRIES_MAX);
             for of_one in entries.chunk_by(|entry, next| entry.id.leader == next.id.leader) {
-                own |= of_one.iter().any(|entry| entry.id.leader.node == self.engine.me.replica_id);
+                own |= of_one.iter().any(|entry| entry.id.leader.node == author);
                 self.apply(of_one).await?;
             }
         }
@@ -186,14 +189,14 @@ impl<M: Machine> Applier<M> {
     }
 
     async fn install(&mut self, received: Received<M>) -> Result<(), Failure> {
-        let Received { staged, last, membership, done, alone } = received;
+        let Received { staged, last, membership, lineage, done, alone } = received;
         let mut came = Ok(());
         if self.place.end() <= last.index {
             let place = Place { origin: Origin::Received, last: Some(last), membership: membership.clone() };
             match self.machine.promote(staged, encode_place(&place)).await {
                 Ok(()) => {
                     self.place = place;
-                    self.engine.installed(last, membership);
+                    self.engine.installed(last, membership, lineage);
                 }
                 // The previous state is intact, and the leader sends another snapshot.
                 Err(error @ (MachineError::Full(_) | MachineError::Refused(_))) => {

@@ -10,6 +10,7 @@ use super::health::{Failure, Health};
 use super::log_store::LogStore;
 use super::rpc::Endpoints;
 use crate::core::{Core, Effect, Message, NotTaken, Replicate};
+use crate::lineage::Lineage;
 use crate::membership::StoredMembership;
 use crate::peers::{MessageOrder, Peers, ReplicaAddr};
 use crate::role::{ProposalResult, Role};
@@ -222,7 +223,7 @@ impl Engine {
                 self.send(to, &message);
                 Ok(())
             }
-            Effect::Stop(text) => Err(Failure::Damaged(text)),
+            Effect::Diverged(text) => Err(Failure::Diverged(text)),
             Effect::Forgot(text) => Err(Failure::Forgot(text)),
         }
     }
@@ -279,7 +280,7 @@ impl Engine {
                 }
                 Owed::Purge { last, epoch } => {
                     let done = self.when_durable(move |core, _| core.written(epoch, last.index + 1));
-                    self.log.purge(&last, done)?;
+                    self.log.purge(&state.core.ids().lineage_of(last), done)?;
                 }
             }
             state.owed.pop_front();
@@ -425,7 +426,7 @@ impl Engine {
     }
 
     /// The machine holds a snapshot that ends with this entry.
-    pub(crate) fn installed(self: &Arc<Engine>, last: LogId, membership: StoredMembership) {
+    pub(crate) fn installed(self: &Arc<Engine>, last: LogId, membership: StoredMembership, past: Lineage) {
         self.step(|state, _, later| {
             self.applied.store(last.index + 1, Ordering::Release);
             while let Some((_, settle)) = state.take_settled(last.index) {
@@ -433,6 +434,7 @@ impl Engine {
                 later.settled.push((settle, ProposalResult::Unknown { why }));
             }
             let installed = state.core.installed(last, membership);
+            state.core.remember(past);
             // No completion is needed for the truncation, because the log continues after the
             // snapshot.
             let truncate = Owed::Truncate { end: last.index, epoch: u64::MAX };
@@ -451,7 +453,7 @@ impl Engine {
             if is_held || last.index < state.core.ids().start() || !state.owed.is_empty() {
                 return;
             }
-            match self.log.purge(&last, Box::new(|_| ())) {
+            match self.log.purge(&state.core.ids().lineage_of(last), Box::new(|_| ())) {
                 Ok(()) => state.core.purged(last),
                 // The log has no space even for the purge. The entries stay for now, and the next
                 // purge removes them.

@@ -16,6 +16,10 @@ pub enum Failure {
     /// more, and a new replica takes its place.
     #[error("acknowledged entries are missing on the disk: {0}")]
     Forgot(String),
+    /// The group has committed other entries than this replica, because some replica was restored
+    /// from an older copy. The data is intact, and only an operator may discard it.
+    #[error("the replica has acknowledged entries that its leader lacks: {0}")]
+    Diverged(String),
     /// The disk failed, and the result of its last writes is unknown.
     #[error("the disk failed: {0}")]
     DiskFailed(String),

@@ -184,7 +184,8 @@ impl<M: Machine> Receiver<M> {
         let place = self.install.place.clone();
         let last = place.last.ok_or("the snapshot contains no last log entry")?;
         let (done, installed) = oneshot::channel();
-        let received = Received { staged, last, membership: place.membership, done, alone };
+        let lineage = self.install.lineage.clone();
+        let received = Received { staged, last, membership: place.membership, lineage, done, alone };
         // Both calls fail only when the replica stops.
         self.received.send(received).await.map_err(|_| "the replica stopped")?;
         installed.await.unwrap_or_else(|_| Err("the replica stopped".to_owned()))

@@ -1,6 +1,9 @@
 //! Raft's records in the durable log that all groups of a drive share.
 
-use crate::codec::{decode_leader, decode_log_id, decode_vote, encode_log_id, encode_vote};
+use crate::codec::{
+    decode_leader, decode_lineage, decode_log_id, decode_vote, encode_lineage, encode_log_id, encode_vote,
+};
+use crate::lineage::Lineage;
 use crate::types::{LeaderId, LogEntry, LogId, Vote};
 use skein_storage::log::{Done, GroupLog, LogError};
 use std::io;
@@ -46,11 +49,11 @@ impl LogStore {
         self.log.state().vote.map(decode_vote).transpose()
     }
 
-    /// The last purged entry, the end of the log, and the last saved commit index.
-    pub(crate) fn extent(&self) -> io::Result<(Option<LogId>, u64, Option<LogId>)> {
+    /// The lineage of the purged entries, the end of the log, and the last saved commit index.
+    pub(crate) fn extent(&self) -> io::Result<(Lineage, u64, Option<LogId>)> {
         let state = self.log.state();
-        let purged = state.purged.map(|(_, id)| decode_log_id(id)).transpose()?;
-        let end = state.last.map_or(purged.map_or(0, |last| last.index + 1), |last| last + 1);
+        let purged = state.purged.map(|(_, past)| decode_lineage(past)).transpose()?.unwrap_or_default();
+        let end = state.last.map_or(purged.end(), |last| last + 1);
         Ok((purged, end, state.committed.map(decode_log_id).transpose()?))
     }
 
@@ -95,6 +98,11 @@ impl LogStore {
         self.log.save_committed(encode_log_id(last));
     }
 
+    /// Has the saved commit index written without waiting for another entry.
+    pub(crate) fn flush_committed(&self) {
+        self.log.flush_committed();
+    }
+
     pub(crate) fn write(&self, entries: &[LogEntry], done: Done) -> Result<(), LogError> {
         self.log.append(entries.iter().map(|entry| (entry.id.index, entry.bytes().clone())).collect(), done)
     }
@@ -104,8 +112,15 @@ impl LogStore {
         self.log.truncate_after(end.checked_sub(1), done)
     }
 
-    /// Removes the entries up to `last`.
-    pub(crate) fn purge(&self, last: &LogId, done: Done) -> Result<(), LogError> {
-        self.log.purge(last.index, encode_log_id(last), done)
+    /// Removes the entries up to the end of `past`, which is not empty, and keeps their lineage.
+    pub(crate) fn purge(&self, past: &Lineage, done: Done) -> Result<(), LogError> {
+        self.log.purge(past.end().saturating_sub(1), encode_lineage(past), done)
     }
+}
+
+/// Submits a change of a log, and waits until it is durable.
+pub(crate) async fn durably(submit: impl FnOnce(Done) -> Result<(), LogError>) -> Result<(), LogError> {
+    let (done, result) = tokio::sync::oneshot::channel();
+    submit(Box::new(move |result| _ = done.send(result)))?;
+    result.await.unwrap_or(Err(LogError::Closed))
 }

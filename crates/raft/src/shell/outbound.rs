@@ -155,7 +155,8 @@ impl<M: Machine> Outbound<M> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (bytes_total, index) = (view.bytes_estimate(), last.index);
         let place = Place { origin: Origin::Received, ..place };
-        let request = Request::Install(Install { term, place, snapshot: id, bytes: bytes_total });
+        let lineage = engine.look(|core| core.ids().lineage_of(last));
+        let request = Request::Install(Install { term, place, lineage, snapshot: id, bytes: bytes_total });
         let request = request.encode(Endpoints { from: engine.me.replica_id, to: to.replica_id });
         let progress = SnapshotProgress {
             bytes: 0,

@@ -29,7 +29,8 @@ pub(crate) fn recover(log: &LogStore, place: &Place) -> Result<Recovered, Failur
     }
     let vote = log.vote().map_err(damaged)?;
     let (purged, end, hint) = log.extent().map_err(damaged)?;
-    let mut ids = LogIds::find(purged, end, |index| log.leader(index))?;
+    let mut ids = LogIds::find(purged.last(), end, |index| log.leader(index))?;
+    ids.remember(purged);
     let applied = place.end();
     if applied < ids.start() {
         let text =
@@ -78,7 +79,7 @@ fn go_on_after(log: &LogStore, ids: &mut LogIds, last: LogId) -> Result<(), LogE
         log.truncate(last.index, Box::new(|_| ()))?;
         ids.truncate(last.index);
     }
-    log.purge(&last, Box::new(|_| ()))?;
+    log.purge(&ids.lineage_of(last), Box::new(|_| ()))?;
     ids.purge(last);
     Ok(())
 }

@@ -2,7 +2,7 @@
 //! `docs/FORMAT.md` has drawings of the records inside.
 //!
 //! ```text
-//! all:       | version u8 = 3 | kind u8 | from: replica ID u64
+//! all:       | version u8 = 4 | kind u8 | from: replica ID u64
 //!            | to: replica ID u64, 0 for any | body |
 //!
 //! one-way messages, see `Message`:
@@ -16,11 +16,11 @@
 //!   9 TimeoutNow:     | term u64 | flag u8 | last log id |
 //!
 //! requests, see `Request`:
-//!   32 Install:  | term u64 | snapshot u64 | bytes u64 | place |
+//!   32 Install:  | term u64 | snapshot u64 | bytes u64 | length u32 | lineage | place |
 //!   33 Fetch:    | snapshot u64 | position |
 //!   34 Who, 35 MayEnd, 36 MayRebuild: no body
-//! response:  | version u8 = 3 | kind u8 | body |
-//! chunk:     | version u8 = 3 | last u8 | xxh3 of position, next and bytes: u64
+//! response:  | version u8 = 4 | kind u8 | body |
+//! chunk:     | version u8 = 4 | last u8 | xxh3 of position, next and bytes: u64
 //!            | length of next u32 | next | bytes |
 //! ```
 //!
@@ -28,15 +28,17 @@
 //! count that it has not checked.
 
 use crate::codec::{
-    Origin, Place, decode_place, encode_place, get_optional_log_id, malformed, need, put_optional_log_id,
+    Origin, Place, decode_lineage, decode_place, encode_lineage, encode_place, get_optional_log_id,
+    malformed, need, put_optional_log_id,
 };
 use crate::core::Message;
-use crate::types::{LogEntry, LogId};
+use crate::lineage::Lineage;
+use crate::types::LogEntry;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::io;
 use xxhash_rust::xxh3::Xxh3;
 
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 
 /// The replica IDs of sender and receiver. A `to` of 0 addresses any replica at that store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,14 +63,15 @@ pub(crate) enum Request {
 }
 
 /// The response to [`Request::MayRebuild`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RebuildAnswer {
     /// The sender's data may still be needed for committed entries.
     NotNow,
-    /// A majority without the sender, including the leader, has all committed entries.
-    Yes,
-    /// The responding replica has stopped as well. Its log ends with `last`.
-    Stopped { last: Option<LogId> },
+    /// A majority without the sender, including the leader, has all committed entries. They have
+    /// this lineage.
+    Yes(Lineage),
+    /// The responding replica has stopped as well.
+    Stopped,
 }
 
 /// The response to [`Request::Who`].
@@ -87,6 +90,8 @@ pub(crate) struct Install {
     pub(crate) term: u64,
     /// The place of the snapshot.
     pub(crate) place: Place,
+    /// The lineage of the entries that the snapshot includes.
+    pub(crate) lineage: Lineage,
     /// The snapshot's ID, valid as long as the sender keeps it.
     pub(crate) snapshot: u64,
     /// The approximate size in bytes.
@@ -192,6 +197,9 @@ impl Request {
                 out.put_u64_le(install.term);
                 out.put_u64_le(install.snapshot);
                 out.put_u64_le(install.bytes);
+                let lineage = encode_lineage(&install.lineage);
+                put_len(&mut out, &lineage);
+                out.put_slice(&lineage);
                 out.put_slice(&encode_place(&install.place));
                 out
             }
@@ -215,11 +223,14 @@ impl Request {
                 let term = get_u64(&mut bytes, "term")?;
                 let snapshot = get_u64(&mut bytes, "snapshot")?;
                 let estimate = get_u64(&mut bytes, "size")?;
+                let length = get_u32(&mut bytes, "lineage length")? as usize;
+                need(&bytes, length, "lineage")?;
+                let lineage = decode_lineage(bytes.split_to(length))?;
                 let place = decode_place(bytes)?;
                 if place.origin != Origin::Received || place.last.is_none() {
                     return Err(malformed("place"));
                 }
-                Request::Install(Install { term, place, snapshot, bytes: estimate })
+                Request::Install(Install { term, place, lineage, snapshot, bytes: estimate })
             }
             33 => {
                 let snapshot = get_u64(&mut bytes, "snapshot")?;
@@ -378,29 +389,27 @@ pub(crate) fn decode_may_end(mut bytes: Bytes) -> io::Result<bool> {
 }
 
 impl RebuildAnswer {
-    pub(crate) fn encode(self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         match self {
             RebuildAnswer::NotNow => begin(0, 0),
-            RebuildAnswer::Yes => begin(1, 0),
-            RebuildAnswer::Stopped { last } => {
-                let mut out = begin(2, 32);
-                put_optional_log_id(&mut out, last.as_ref());
+            RebuildAnswer::Yes(lineage) => {
+                let mut out = begin(1, 512);
+                out.put_slice(&encode_lineage(lineage));
                 out
             }
+            RebuildAnswer::Stopped => begin(2, 0),
         }
         .freeze()
     }
 
     pub(crate) fn decode(mut bytes: Bytes) -> io::Result<RebuildAnswer> {
         version(&mut bytes)?;
-        let answer = match get_u8(&mut bytes, "answer")? {
-            0 => RebuildAnswer::NotNow,
-            1 => RebuildAnswer::Yes,
-            2 => RebuildAnswer::Stopped { last: get_optional_log_id(&mut bytes)? },
-            _ => return Err(malformed("answer")),
-        };
-        at_end(&bytes)?;
-        Ok(answer)
+        match get_u8(&mut bytes, "answer")? {
+            0 => at_end(&bytes).map(|()| RebuildAnswer::NotNow),
+            1 => decode_lineage(bytes).map(RebuildAnswer::Yes),
+            2 => at_end(&bytes).map(|()| RebuildAnswer::Stopped),
+            _ => Err(malformed("answer")),
+        }
     }
 }
 

@@ -1,11 +1,12 @@
-//! What an administrator does to peers: drain a peer, let it lead again, and forget a lost
-//! directory.
+//! What an administrator does to peers: drain a peer, let it lead again, forget a lost directory,
+//! and force a recovery.
 
 use crate::handlers::relay::{self, PeerRequest};
-use crate::http::params::only_parameter;
-use crate::http::problem::{Answer, Problem};
+use crate::http::params::{only_parameter, parameters};
+use crate::http::problem::{Answer, Kind, Problem};
 use crate::http::reply::{JSON, whole};
 use crate::state::view::View;
+use skein_cell::RecoveryError;
 use skein_model::HostId;
 
 /// Makes a peer hand over its leaderships, or lead again. Returns at once. `/admin/status` shows
@@ -26,6 +27,34 @@ pub(crate) async fn forget(view: &View<'_>, query: Option<&str>) -> Answer {
     })?;
     let forgotten = view.forget(host).await?;
     Ok(whole(JSON, format!("{{\"host\":\"{host}\",\"forgotten\":{forgotten}}}\n")))
+}
+
+/// Returns the plan for a forced recovery. With `confirms`, carries out the plan that the request
+/// names.
+pub(crate) async fn recovery(view: &View<'_>, query: Option<&str>, confirms: bool) -> Answer {
+    let [keep, confirmed] = match confirms {
+        true => parameters(query, ["keep", "plan"])?,
+        false => [only_parameter(query, "keep")?, None],
+    };
+    if confirms && confirmed.is_none() {
+        return Err(Problem::bad_request(
+            "The parameter plan is missing. GET /admin/recovery returns the plan and its ID. Nothing changed.",
+        ));
+    }
+    let keep = keep.map(relay::parse_host).transpose()?;
+    let plan = view.recovery(keep, confirmed).await?.map_err(|error| {
+        let (kind, next) = match error {
+            RecoveryError::Unsurveyed { .. } => {
+                (Kind::NotReady, "Nothing changed. Retry, or stop that host.")
+            }
+            RecoveryError::PlanChanged => (Kind::Stale, "Nothing changed. Review the new plan."),
+            RecoveryError::Obstacle(_) => (Kind::LastCopies, "Nothing changed."),
+            RecoveryError::Incomplete(_) => (Kind::OutcomeUnknown, "A new plan shows what is left to do."),
+        };
+        Problem::new(kind, format!("{error}. {next}"))
+    })?;
+    let body = serde_json::to_vec(&plan).map_err(|why| Problem::new(Kind::Internal, why.to_string()))?;
+    Ok(whole(JSON, body))
 }
 
 /// The parameter `host`, if there is one.

@@ -363,6 +363,14 @@ fn facts(route: Route, verb: Verb) -> Facts {
                 None,
             )
         },
+        (Route::Recovery, Verb::Post) => Facts {
+            parameters: vec!["requiredPlan", "keepHost"],
+            ..plain("Carry out a plan for a forced recovery. Acknowledged writes may be lost.", json, None)
+        },
+        (Route::Recovery, _) => Facts {
+            parameters: vec!["keepHost"],
+            ..plain("The plan for a forced recovery: what each reachable replica has.", json, None)
+        },
         (Route::Status, _) => plain("How the cell is doing: peers, cohorts, moves, the catalog.", json, None),
         (Route::Ping, _) => plain("Answers pong.", "text/plain", Some("Text")),
         (Route::OpenApi, _) => plain("This document.", json, None),
@@ -482,6 +490,9 @@ fn parameters() -> Value {
         parameter("clip", "query", "Most bytes of each value; clipped is the size of a longer one.");
     all["rowKey"]["required"] = true.into();
     all["requiredHost"]["required"] = true.into();
+    all["keepHost"] = parameter("keep", "query", "The host whose writes stay where replicas conflict.");
+    all["requiredPlan"] = parameter("plan", "query", "The ID of the confirmed plan.");
+    all["requiredPlan"]["required"] = true.into();
     for (reference, name, place, is_required, what) in
         groups::PARAMETERS.iter().chain(apps::PARAMETERS).chain(data::PARAMETERS)
     {

@@ -66,7 +66,9 @@ fn refused(refusal: Refusal, said: String) -> Box<Problem> {
         Refusal::BadGroup { .. } => nothing(Kind::InvalidGroup),
         Refusal::BadApp { .. } => nothing(Kind::InvalidApp),
         Refusal::BadSchema { .. } => Problem::new(Kind::InvalidSchema, said),
-        Refusal::OtherStore { .. } | Refusal::StoreTaken { .. } => nothing(Kind::OtherStore),
+        Refusal::OtherStore { .. } | Refusal::StoreTaken { .. } | Refusal::Excluded { .. } => {
+            nothing(Kind::OtherStore)
+        }
         Refusal::LastCopies { .. } => nothing(Kind::LastCopies),
         Refusal::MayVote { .. } => nothing(Kind::HostVotes),
         Refusal::KeyLength { bytes: 0 } => nothing(Kind::BadRequest),

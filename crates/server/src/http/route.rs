@@ -53,6 +53,8 @@ pub(crate) enum Route {
     Drain,
     Rejoin,
     Forget,
+    /// Forced recovery after the loss of a majority.
+    Recovery,
     Ping,
     OpenApi,
     Live,
@@ -128,7 +130,7 @@ impl Route {
             Route::App(route) => route.needs(verb),
             Route::Drives if reads => Needs::OneOf(&[Action::Observe, Action::Operate]),
             Route::Drives => OPERATE,
-            Route::Drain | Route::Rejoin | Route::Forget => OPERATE,
+            Route::Drain | Route::Rejoin | Route::Forget | Route::Recovery => OPERATE,
             Route::Access | Route::Tokens | Route::Audit => ACCESS,
         }
     }
@@ -264,7 +266,7 @@ pub(crate) fn routes() -> impl Iterator<Item = &'static RouteSpec> {
     ROUTES.iter().chain(groups::GROUP_ROUTES).chain(apps::APP_ROUTES)
 }
 
-static ROUTES: [RouteSpec; 44] = [
+static ROUTES: [RouteSpec; 45] = [
     RouteSpec { route: Route::Table, paths: &["/table/{table}"], ports: BOTH, verbs: ROW, allow: ALLOW_ROW },
     RouteSpec { route: Route::Row, paths: &["/{name}/{key}"], ports: DATA, verbs: ROW, allow: ALLOW_ROW },
     RouteSpec {
@@ -355,6 +357,13 @@ static ROUTES: [RouteSpec; 44] = [
     },
     post(Route::Rejoin, &["/admin/rejoin"], ADMIN),
     post(Route::Forget, &["/admin/forget"], ADMIN),
+    RouteSpec {
+        route: Route::Recovery,
+        paths: &["/admin/recovery"],
+        ports: ADMIN,
+        verbs: &[Verb::Get, Verb::Head, Verb::Post],
+        allow: "GET, HEAD, POST, OPTIONS",
+    },
     read(Route::Ping, &["/admin/ping"], ADMIN),
     read(Route::OpenApi, &["/openapi.json"], BOTH),
     read(Route::Live, &["/health/live"], BOTH),

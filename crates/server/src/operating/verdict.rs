@@ -101,6 +101,7 @@ fn may_fail(status: &CellStatus, alerts: &[ReportedAlert]) -> Option<usize> {
         AlertKind::PeerDown | AlertKind::HostMissing => it.alert.subject == host.to_string(),
         AlertKind::ReplicaFailed
         | AlertKind::ReplicaRebuilding
+        | AlertKind::RecoveryNeeded
         | AlertKind::LogFailed
         | AlertKind::DiskFull
         | AlertKind::DriveFailed => it.reported_by == host,
@@ -192,6 +193,10 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
         AlertKind::ReplicaRebuilding => (
             "a replica lacks data that it had acknowledged, and is rebuilt from the others; or a new replica has waited 30 s for its rows, because there is no leader or copying fails",
             "nothing, if the text gives no reason; else remove the reason: a peer that is down, a full disk",
+        ),
+        AlertKind::RecoveryNeeded => (
+            "a replica has stopped, and no automatic repair is possible without a risk to acknowledged writes",
+            "start all peers that still exist, then run `skein recover`",
         ),
         AlertKind::LogFailed => {
             ("the disk failed to make a write durable", "restart the peer; it then finds out what survived")

@@ -631,6 +631,20 @@ impl View<'_> {
         Ok(self.cell_for_user().forget(host, self.deadline()).await?)
     }
 
+    /// Plans a forced recovery, or carries out the `confirmed` plan.
+    pub(crate) async fn recovery(
+        &self,
+        keep: Option<HostId>,
+        confirmed: Option<&str>,
+    ) -> Answer<Result<skein_cell::RecoveryPlan, skein_cell::RecoveryError>> {
+        self.check(&Action::Operate)?;
+        let cell = self.cell_for_user();
+        Ok(match confirmed {
+            Some(confirmed) => cell.recover(keep, confirmed).await,
+            None => cell.plan_recovery(keep).await,
+        })
+    }
+
     /// Frees the disk space of a table's deleted data on all peers.
     pub(crate) async fn reclaim(&self, table: TableId) -> Answer<BTreeMap<HostId, PeerReclaim>> {
         self.check(&Action::Schema)?;

@@ -1,4 +1,4 @@
-//! The arguments of `skein drain`, `skein rejoin` and `skein forget`.
+//! The arguments of `skein drain`, `skein rejoin`, `skein forget` and `skein recover`.
 
 use super::AdminArgs;
 use crate::units::Span;
@@ -20,6 +20,17 @@ The cell refuses a host that returns with a different directory, because the wri
 acknowledged may be missing there. If the old directory is lost for good, this command lets the host
 return with an empty one, which is then filled from the other peers. The command fails if a cohort
 would have no majority without the lost directory.";
+
+pub(super) const RECOVER_HELP: &str = "\
+Examples:
+  skein recover --dry-run
+  skein recover --keep 0xF47F4AA7602F3857
+
+A cell never discards an acknowledged write on its own. If most replicas of a cohort are lost, or
+were restored from snapshots, it stays unavailable until you run this command. First start every
+peer that still has its directory: those that cannot be reached are excluded for good.
+
+The command shows what each replica has and what may be lost, and asks before it changes anything.";
 
 /// Arguments of `skein drain`.
 #[derive(Debug, Args)]
@@ -54,4 +65,21 @@ pub struct ForgetArgs {
     pub yes: bool,
     /// ID of the host whose directory is lost
     pub host: HostId,
+}
+
+/// Arguments of `skein recover`.
+#[derive(Debug, Args)]
+pub struct RecoverArgs {
+    /// Any running peer.
+    #[command(flatten)]
+    pub admin: AdminArgs,
+    /// Where replicas have conflicting writes, keep those of this host
+    #[arg(long, value_name = "HOST")]
+    pub keep: Option<HostId>,
+    /// Show the plan and change nothing
+    #[arg(long, conflicts_with = "yes")]
+    pub dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    pub yes: bool,
 }

@@ -92,6 +92,7 @@ const ADMIN: &[(&str, &str)] = &[
     ("/admin/treode/drives", "GET HEAD POST"),
     ("/admin/rejoin", "POST"),
     ("/admin/forget", "POST"),
+    ("/admin/recovery", "GET HEAD POST"),
     ("/admin/ping", "GET HEAD"),
     ("/metrics", "GET HEAD"),
     ("/health/live", "GET HEAD"),

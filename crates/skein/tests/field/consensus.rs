@@ -3,7 +3,7 @@
 
 use crate::peers::{FIRST, Ground, Peer, SECOND, THIRD, settled, wait_for_atlas};
 use crate::support::start::own_loopback;
-use crate::support::within;
+use crate::support::{run, said, within};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -181,6 +181,127 @@ fn an_older_copy_of_a_directory_does_not_vote_acknowledged_writes_away() {
     leader.server.kill();
     assert_rows(&other, 0..120);
     write(&other, 120..121);
+}
+
+/// Runs `skein recover` against a peer. Returns whether it succeeded, and its output.
+fn recover(peer: &Peer, flags: &[&str]) -> (bool, String) {
+    let output = run(&[&["recover", "--admin-url", &peer.server.admin_url()], flags].concat());
+    (output.status.success(), said(&output))
+}
+
+/// Waits for an alert of this kind, and returns its text.
+fn alert(peer: &Peer, name: &str) -> String {
+    within(|| {
+        let status = peer.status();
+        let found = status["alerts"].as_array()?.iter().find(|it| it["name"] == name)?;
+        found["detail"].as_str().map(str::to_owned)
+    })
+}
+
+fn wait_until_healthy(peer: &Peer) {
+    let url = peer.server.admin_url();
+    within(|| run(&["status", "--check", "--admin-url", &url]).status.success().then_some(()));
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn two_older_copies_wait_for_the_operator_who_loses_nothing_with_the_third() {
+    let (cell, mut peers) = Cell::new(&[FIRST, SECOND, THIRD]);
+    write(&peers[0], 0..10);
+    let first = peers.remove(0);
+    peers.into_iter().for_each(|peer| peer.server.kill());
+    [SECOND, THIRD].iter().for_each(|host| cell.copy(host));
+    let second = cell.start(SECOND);
+    write(&first, 10..20);
+    let third = cell.start(THIRD);
+    wait_until_healthy(&first);
+    [second, third].into_iter().for_each(|peer| peer.server.kill());
+    // One at a time, so that the copies are recognised before they can form a majority.
+    let [second, _third] = [SECOND, THIRD].map(|host| {
+        cell.put_back(host);
+        let peer = cell.start(host);
+        within(|| peer.server.complaints().contains("older copy").then_some(()));
+        peer
+    });
+    assert!(alert(&second, "recovery-needed").contains("skein recover"));
+    assert!(!try_write(&first));
+
+    let shown = within(|| Some(recover(&second, &["--dry-run"])).filter(|it| it.0)).1;
+    assert!(shown.contains("rolled back") && shown.contains(&format!("that {FIRST} lacks")), "{shown}");
+    let (done, output) = recover(&second, &[]);
+    assert!(!done && output.contains("--yes"), "{output}");
+    assert!(!try_write(&first), "nothing happens without a confirmation");
+    let (done, output) = recover(&second, &["--yes"]);
+    assert!(done && !output.contains("never rejoin"), "{output}");
+    wait_until_healthy(&first);
+    assert_rows(&second, 0..20);
+    assert!(recover(&first, &[]).1.contains("nothing to recover"));
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn the_last_directory_recovers_the_cell_and_the_lost_ones_never_rejoin() {
+    let (cell, mut peers) = Cell::new(&[FIRST, SECOND, THIRD]);
+    write(&peers[0], 0..10);
+    peers.pop().unwrap().server.kill();
+    write(&peers[0], 10..20);
+    peers.pop().unwrap().server.kill();
+    let first = peers.remove(0);
+    within(|| alert(&first, "no-majority").contains(&format!("{SECOND}, {THIRD}")).then_some(()));
+
+    let stale = crate::support::wire::ask(&first.server.admin, "POST", "/admin/recovery?plan=0", &[], b"");
+    assert_eq!(stale.status, 412, "{stale:?}");
+    let (done, output) = recover(&first, &["--yes"]);
+    assert!(done && output.contains(&format!("{SECOND}, {THIRD} can never rejoin")), "{output}");
+    assert_rows(&first, 0..20);
+    write(&first, 20..30);
+
+    // The decision survives a crash.
+    first.server.kill();
+    let first = cell.start(FIRST);
+    let audit = within(|| {
+        Some(said(&run(&["audit", "--admin-url", &first.server.admin_url()])))
+            .filter(|it| it.contains("forced"))
+    });
+    assert!(audit.contains(&format!("cohort 0 continues from {FIRST}")), "{audit}");
+    let old = cell.start(SECOND);
+    within(|| old.server.complaints().contains("can never rejoin").then_some(()));
+    old.server.kill();
+
+    let [second, _third] = [SECOND, THIRD].map(|host| {
+        fs::remove_dir_all(cell.dir(host)).unwrap();
+        cell.ground.start(host, Some(&first))
+    });
+    within(|| first.command(&["status"]).contains("One more peer may fail").then_some(()));
+    first.server.kill();
+    assert_rows(&second, 0..30);
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn writes_that_an_unrecognised_copy_has_overruled_are_kept_for_the_operator() {
+    let (cell, mut peers) = Cell::new(&[FIRST, SECOND, THIRD]);
+    write(&peers[0], 0..10);
+    let first = peers.remove(0);
+    // The copy is made after the second peer has stopped, so that peer cannot recognise it.
+    peers.into_iter().for_each(|peer| peer.server.kill());
+    cell.copy(THIRD);
+    let third = cell.start(THIRD);
+    write(&first, 10..20);
+    third.server.kill();
+    first.server.kill();
+    cell.put_back(THIRD);
+    let (second, _third) = (cell.start(SECOND), cell.start(THIRD));
+    write(&second, 100..101);
+
+    let first = cell.start(FIRST);
+    alert(&first, "recovery-needed");
+    let output = within(|| Some(recover(&second, &["--yes"]).1).filter(|it| it.contains("conflicting")));
+    assert!(output.contains("--keep") && output.contains("nothing changed"), "{output}");
+    within(|| recover(&second, &["--keep", FIRST, "--yes"]).0.then_some(()));
+    wait_until_healthy(&second);
+    assert_rows(&second, 0..20);
+    assert_eq!(second.get(&row(100)).status, 404);
 }
 
 #[test]

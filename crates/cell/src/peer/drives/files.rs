@@ -21,7 +21,7 @@ const WITNESS_FILE: &str = "has-drives";
 const WITNESS: Kind = Kind { name: "skein-has-drives", format: 1, bytes_max: 0 };
 pub(super) const RECOVERY_FILE: &str = "recovery";
 pub(super) const RECOVERY_CATALOG: &str = "recovery.catalog";
-const RECOVERY: Kind = Kind { name: "skein-recovery", format: 1, bytes_max: 8 << 20 };
+const RECOVERY: Kind = Kind { name: "skein-recovery", format: 2, bytes_max: 8 << 20 };
 
 fn read<T: DeserializeOwned>(disk: &dyn Disk, name: &str, kind: Kind) -> Result<Option<T>, FileError> {
     let decoded = small_file::read(disk, name, kind)?.map(|body| wire::decode(kind.name, &body));

@@ -162,7 +162,7 @@ impl Cluster {
                     Effect::Write { entries, .. } if 0 < self.full && self.rng.below(100) < self.full => {
                         core.not_written(entries[0].id.index);
                     }
-                    Effect::Stop(_) | Effect::Forgot(_) => {
+                    Effect::Diverged(_) | Effect::Forgot(_) => {
                         self.stopped.insert(node, effect);
                         self.kill(node);
                         return Some(result);
@@ -216,7 +216,7 @@ impl Cluster {
                 disk.queue.push_back(Write::Append(entries, epoch));
             }
             Effect::Send { to, message } => drop(self.push(node, to.replica_id, Content::Message(message))),
-            Effect::Stop(_) | Effect::Forgot(_) => {}
+            Effect::Diverged(_) | Effect::Forgot(_) => {}
         }
     }
 

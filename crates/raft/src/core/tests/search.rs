@@ -197,7 +197,7 @@ impl State {
                             self.mail.push(Mail { from: at, to, message: Arc::new(message), digest });
                         }
                     }
-                    Effect::Stop(why) | Effect::Forgot(why) => {
+                    Effect::Diverged(why) | Effect::Forgot(why) => {
                         return Err(format!("replica {at} stops: {why}"));
                     }
                 }

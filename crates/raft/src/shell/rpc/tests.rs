@@ -1,6 +1,7 @@
 use super::*;
 use crate::membership::{Membership, StoredMembership};
 use crate::peers::ReplicaAddr;
+use crate::types::LogId;
 use crate::types::{LeaderId, LogId, Payload};
 use proptest::prelude::*;
 use skein_model::{HostId, StoreId};
@@ -91,7 +92,7 @@ proptest! {
         let membership = Membership::of([(bytes, replica(1))].into());
         let membership = StoredMembership { at: Some(last), membership };
         let place = Place { origin: Origin::Received, last: Some(last), membership };
-        let install = Install { term, place, snapshot, bytes };
+        let install = Install { term, place, lineage: Lineage::of_terms(&[(1, 5), (3, 2)]), snapshot, bytes };
         for request in [Request::Install(install), Request::Who, Request::MayEnd, Request::MayRebuild] {
             same(&request, Request::encode, Request::decode, |_| true);
         }
@@ -101,8 +102,9 @@ proptest! {
     }
 
     #[test]
-    fn answers_travel(yes: bool, bytes: u64, last in proptest::option::of(log_ids())) {
-        for answer in [RebuildAnswer::NotNow, RebuildAnswer::Yes, RebuildAnswer::Stopped { last }] {
+    fn answers_travel(yes: bool, bytes: u64) {
+        let lineage = Lineage::of_terms(&[(1, 5), (3, 2)]);
+        for answer in [RebuildAnswer::NotNow, RebuildAnswer::Yes(lineage), RebuildAnswer::Stopped] {
             prop_assert_eq!(RebuildAnswer::decode(answer.encode()).unwrap(), answer);
         }
         let presence = Presence { replica_id: bytes, stays: yes };

@@ -27,6 +27,7 @@ pub(crate) enum Label {
     Drain,
     Rejoin,
     Forget,
+    Recovery,
     Ping,
     OpenApi,
     Live,
@@ -47,7 +48,7 @@ pub(crate) enum Label {
 
 impl Label {
     /// All labels. `ALL[label as usize]` is the label.
-    pub(crate) const ALL: [Label; 38] = [
+    pub(crate) const ALL: [Label; 39] = [
         Label::Row,
         Label::Scan,
         Label::Watch,
@@ -70,6 +71,7 @@ impl Label {
         Label::Drain,
         Label::Rejoin,
         Label::Forget,
+        Label::Recovery,
         Label::Ping,
         Label::OpenApi,
         Label::Live,
@@ -114,6 +116,7 @@ impl Label {
             Route::Drives => Label::Drives,
             Route::Rejoin => Label::Rejoin,
             Route::Forget => Label::Forget,
+            Route::Recovery => Label::Recovery,
             Route::Ping => Label::Ping,
             Route::OpenApi => Label::OpenApi,
             Route::Live => Label::Live,
@@ -156,6 +159,7 @@ impl Label {
             Label::Drives => "drives",
             Label::Rejoin => "rejoin",
             Label::Forget => "forget",
+            Label::Recovery => "recovery",
             Label::Ping => "ping",
             Label::OpenApi => "openapi",
             Label::Live => "live",

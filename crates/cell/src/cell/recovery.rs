@@ -1,0 +1,234 @@
+//! Forced recovery, as an operator asks for it with `skein recover`: surveys the reachable peers,
+//! makes a plan (`rules/recovery.rs`), and carries it out once it is confirmed.
+//!
+//! Every step is durable on its own. After a crash, a new plan contains what is left to do.
+
+use crate::catalog::{CatalogState, Command, ForcedCatalog, RecoveryRecord, Requester};
+use crate::cell::Cell;
+use crate::peer::recovery::{PeerSurvey, RecoveryStep};
+use crate::rules::recovery::{
+    ExpectedGroup, GroupRecovery, RecoveryAction, RecoveryPlan, ReplicaReports, plan,
+};
+use crate::rules::wire::{self, service};
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use skein_model::{GroupId, HostId};
+use skein_transport::CallError;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The timeout for a peer's survey. A peer that is connected and slower fails the command.
+const SURVEY_WITHIN: Duration = Duration::from_secs(5);
+/// The timeout of each step that changes something.
+const STEP_WITHIN: Duration = Duration::from_secs(30);
+/// The number of peers that are surveyed at a time.
+const SURVEYS_MAX: usize = 32;
+
+/// Why a recovery was not planned or not completed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RecoveryError {
+    /// A peer runs, but has not shown what it has. Nothing changed.
+    #[error("host {host} is running, but has not reported its replicas: {why}")]
+    Unsurveyed {
+        /// The peer.
+        host: HostId,
+        /// The cause.
+        why: String,
+    },
+    /// The present plan is not the confirmed one. Nothing changed.
+    #[error("the cell has changed since the plan was made")]
+    PlanChanged,
+    /// The plan cannot be carried out; see [`RecoveryPlan::obstacle`]. Nothing changed.
+    #[error("{0}")]
+    Obstacle(&'static str),
+    /// A step has failed, or its outcome is unknown. Earlier steps have taken effect.
+    #[error("the recovery is incomplete: {0}")]
+    Incomplete(String),
+}
+
+/// What the reachable peers have.
+struct CellSurvey {
+    newest: Arc<CatalogState>,
+    reports: ReplicaReports,
+}
+
+impl CellSurvey {
+    fn plan(&self, keep: Option<HostId>) -> RecoveryPlan {
+        let expected = |(group, hosts)| ExpectedGroup { group, name: self.newest.group_name(group), hosts };
+        let mut expected: Vec<_> = self.newest.begun_groups().into_iter().map(expected).collect();
+        // The catalog comes first, because it records the recovery.
+        expected.sort_by_key(|it| it.group != GroupId::CATALOG);
+        plan(&expected, &self.reports, keep)
+    }
+}
+
+impl Cell {
+    /// Returns what [`Cell::recover`] would do now, and changes nothing. Where replicas have
+    /// conflicting writes, those that agree with the replica on `keep` stay.
+    ///
+    /// # Errors
+    ///
+    /// [`RecoveryError::Unsurveyed`].
+    pub fn plan_recovery(&self, keep: Option<HostId>) -> BoxFuture<'_, Result<RecoveryPlan, RecoveryError>> {
+        Box::pin(async move { Ok(self.survey().await?.plan(keep)) })
+    }
+
+    /// Carries out the plan with the ID `confirmed`, and returns it. **This can lose acknowledged
+    /// writes.** The audit trail records it first.
+    ///
+    /// # Errors
+    ///
+    /// After [`RecoveryError::Incomplete`], or if the future is dropped, make a new plan.
+    pub fn recover<'a>(
+        &'a self,
+        keep: Option<HostId>,
+        confirmed: &'a str,
+    ) -> BoxFuture<'a, Result<RecoveryPlan, RecoveryError>> {
+        Box::pin(async move {
+            let survey = self.survey().await?;
+            let plan = survey.plan(keep);
+            if plan.id != confirmed {
+                return Err(RecoveryError::PlanChanged);
+            }
+            if let Some(obstacle) = plan.obstacle() {
+                return Err(RecoveryError::Obstacle(obstacle));
+            }
+            if !plan.groups.is_empty() {
+                self.carry_out(&plan, &survey).await.map_err(RecoveryError::Incomplete)?;
+            }
+            Ok(plan)
+        })
+    }
+
+    async fn carry_out(&self, plan: &RecoveryPlan, survey: &CellSurvey) -> Result<(), String> {
+        let excluded = survey.newest.replicas(&plan.excluded).into_iter().map(|it| (it.store, it.host));
+        let record = RecoveryRecord { excluded: excluded.collect(), description: plan.describe(true) };
+        let by =
+            self.requester().unwrap_or_else(|| Requester { user: "operator".to_owned(), time: self.now() });
+        tracing::warn!(user = by.user, "{}", record.description.replace('\n', "; "));
+        let (catalog, cohorts): (Vec<_>, Vec<_>) =
+            plan.groups.iter().partition(|it| it.group == GroupId::CATALOG);
+        let deadline = Instant::now() + STEP_WITHIN;
+        if let Some(catalog) = catalog.first() {
+            let (newest, continues) = (survey.newest.clone(), catalog.discarded().next().is_none());
+            let forced =
+                Box::new(ForcedCatalog { term: catalog.forced_term(), newest, continues, by, record });
+            self.recover_group(catalog, survey, |replica_id| RecoveryStep::ForceCatalog {
+                replica_id,
+                forced,
+            })
+            .await?;
+        } else {
+            let recorded = self.peer.catalog.change_for(Some(by), Command::Recover(record), deadline).await;
+            recorded.map_err(|error| error.to_string())?;
+        }
+        // All peers should reject the excluded directories before a cohort continues without them.
+        let state = self.peer.catalog.read_linearizable(deadline).await.map_err(|error| error.to_string())?;
+        self.peer.catalog.learn(state).await.map_err(|error| error.to_string())?;
+        self.peer.catalog.spread(deadline).await;
+        for cohort in cohorts {
+            let (group, term) = (cohort.group, cohort.forced_term());
+            self.recover_group(cohort, survey, |replica_id| RecoveryStep::ForceCohort {
+                group,
+                replica_id,
+                term,
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Stops the discarded replicas of a group, and then sends `force` to the source, if it has one.
+    async fn recover_group(
+        &self,
+        planned: &GroupRecovery,
+        survey: &CellSurvey,
+        force: impl FnOnce(skein_model::ReplicaId) -> RecoveryStep,
+    ) -> Result<(), String> {
+        let group = planned.group;
+        let id = |host| Some(survey.reports.get(&host)?.get(&group)?.summary.as_ref()?.replica_id);
+        let discard = |host| Some((host, RecoveryStep::Discard { group, replica_id: id(host)? }));
+        let mut steps: Vec<_> = planned.discarded().filter_map(discard).collect();
+        if let RecoveryAction::Force { source } = planned.action {
+            steps.extend(id(source).map(|replica_id| (source, force(replica_id))));
+        }
+        for (host, step) in steps {
+            let done = self.send_step(host, &step, STEP_WITHIN).await;
+            done.map_err(|error| format!("{} on {host}: {}", planned.name, error.why))?;
+        }
+        Ok(())
+    }
+
+    async fn send_step(
+        &self,
+        host: HostId,
+        step: &RecoveryStep,
+        within: Duration,
+    ) -> Result<Bytes, StepError> {
+        let failed = |why: String| StepError { is_running: true, why };
+        let (body, deadline) =
+            (wire::encode(step).map_err(|e| failed(e.to_string()))?, Instant::now() + within);
+        if host == self.host() {
+            // A task of its own completes the step even if the operator's request is dropped.
+            let peer = self.peer.clone();
+            let step = tokio::spawn(async move { peer.recovery_step(body).await });
+            let done = tokio::time::timeout_at(deadline, step).await.map_err(|e| failed(e.to_string()))?;
+            return done.map_err(|e| failed(e.to_string()))?.map_err(failed);
+        }
+        self.peer.client.request(host, service::RECOVERY, body, deadline).await.map_err(|error| match error {
+            CallError::NotSent { why, .. } => StepError { is_running: false, why },
+            CallError::NoAnswer { why, .. } => failed(why),
+            CallError::Failed(failure) => failed(failure.text),
+        })
+    }
+
+    /// Surveys this peer, and all members that any surveyed peer knows of. A host counts as
+    /// unreachable only if no connection can be opened, and no other peer has one.
+    async fn survey(&self) -> Result<CellSurvey, RecoveryError> {
+        let mut survey = CellSurvey { newest: self.peer.catalog_state(), reports: BTreeMap::new() };
+        let (mut asked, mut next) = (BTreeSet::new(), vec![self.host()]);
+        let mut seen_by = BTreeMap::new();
+        while !next.is_empty() {
+            asked.extend(next.iter().copied());
+            let ask = |host| async move {
+                (host, self.send_step(host, &RecoveryStep::Survey, SURVEY_WITHIN).await)
+            };
+            let responses: Vec<_> =
+                futures_util::stream::iter(next).map(ask).buffered(SURVEYS_MAX).collect().await;
+            for (host, response) in responses {
+                let unsurveyed = |why| RecoveryError::Unsurveyed { host, why };
+                let found: PeerSurvey = match response {
+                    Ok(body) => {
+                        wire::decode("survey", &body).map_err(|error| unsurveyed(error.to_string()))?
+                    }
+                    Err(StepError { is_running: true, why }) => return Err(unsurveyed(why)),
+                    Err(_) => continue,
+                };
+                if survey.newest.version < found.state.version {
+                    survey.newest = found.state;
+                }
+                seen_by.extend(found.connected.into_iter().map(|other| (other, host)));
+                survey.reports.insert(host, found.replicas);
+            }
+            next = survey.newest.members.keys().copied().filter(|host| !asked.contains(host)).collect();
+        }
+        match seen_by.into_iter().find(|(host, _)| asked.contains(host) && !survey.reports.contains_key(host))
+        {
+            Some((host, by)) => {
+                let why = format!("host {by} is connected to it, but this peer cannot connect");
+                Err(RecoveryError::Unsurveyed { host, why })
+            }
+            None => Ok(survey),
+        }
+    }
+}
+
+/// Why a peer did not complete a step.
+struct StepError {
+    /// Whether there was a connection to the peer.
+    is_running: bool,
+    why: String,
+}

@@ -1,0 +1,180 @@
+//! One peer's part in a forced recovery: it reports its replicas, and carries out the orders of the
+//! peer that the operator asked (`cell/recovery.rs`).
+
+use crate::catalog::{CatalogState, ForcedCatalog};
+use crate::peer::marks::Distrust;
+use crate::peer::state::PeerState;
+use crate::rules::recovery::{ReplicaCondition, ReplicaReport};
+use crate::rules::wire;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use skein_model::{GroupId, HostId, ReplicaId};
+use skein_raft::{Failure, ReplicaSummary};
+use skein_storage::blocking;
+use skein_storage::drives::{DrivesError, ReplicaRecord};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// A request to a peer during a forced recovery. Orders name the replica that was surveyed, so that
+/// a late one cannot harm its successor.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum RecoveryStep {
+    /// Returns a [`PeerSurvey`], and changes nothing.
+    Survey,
+    /// Stops the replica. It is deleted once its group has a leader that does not need it.
+    Discard { group: GroupId, replica_id: ReplicaId },
+    /// Makes the replica the only member of its cohort.
+    ForceCohort { group: GroupId, replica_id: ReplicaId, term: u64 },
+    /// Makes the replica the only member of the catalog's group.
+    ForceCatalog { replica_id: ReplicaId, forced: Box<ForcedCatalog> },
+}
+
+/// What a peer has.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PeerSurvey {
+    pub(crate) state: Arc<CatalogState>,
+    pub(crate) replicas: BTreeMap<GroupId, ReplicaReport>,
+    /// The hosts to which the peer is connected.
+    pub(crate) connected: BTreeSet<HostId>,
+}
+
+/// The condition of a replica that has stopped for this reason.
+pub(crate) fn condition_after(failure: &Failure) -> ReplicaCondition {
+    match failure {
+        Failure::Forgot(_) => ReplicaCondition::RolledBack,
+        Failure::Diverged(_) => ReplicaCondition::Diverged,
+        Failure::Damaged(_) | Failure::DiskFailed(_) | Failure::Closed => ReplicaCondition::Damaged,
+    }
+}
+
+impl PeerState {
+    /// Decodes and carries out a [`RecoveryStep`]. The error is for the operator.
+    pub(crate) async fn recovery_step(&self, body: Bytes) -> Result<Bytes, String> {
+        let step = wire::decode("step of a recovery", &body).map_err(|error| error.to_string())?;
+        // No replica is opened, moved or deleted meanwhile.
+        let _alone = self.drive_set.replica_changes.lock().await;
+        match step {
+            RecoveryStep::Survey => return wire::encode(&self.survey().await?).map_err(|e| e.to_string()),
+            RecoveryStep::Discard { group, replica_id } => {
+                let why = "an operator has discarded it with skein recover";
+                self.stop_for_recovery(group, replica_id, ReplicaCondition::Discarded, why).await?;
+                tracing::warn!(%group, "{why}");
+            }
+            RecoveryStep::ForceCohort { group, replica_id, term } => {
+                self.stop_for_recovery(group, replica_id, ReplicaCondition::RolledBack, INTERRUPTED).await?;
+                let cohort = self.groups.get(group).ok_or("the replica is not open")?;
+                let forced = cohort.force_single_member(term).await;
+                // The next round of `tasks/replicas.rs` opens it again.
+                self.groups.close(group);
+                self.publish_routes();
+                forced.map_err(|error| error.to_string())?;
+                self.finish_forcing(group).await?;
+            }
+            RecoveryStep::ForceCatalog { replica_id, forced } => {
+                let group = GroupId::CATALOG;
+                self.stop_for_recovery(group, replica_id, ReplicaCondition::RolledBack, INTERRUPTED).await?;
+                self.catalog.force(*forced).await.map_err(|error| error.to_string())?;
+                self.finish_forcing(group).await?;
+            }
+        }
+        Ok(Bytes::new())
+    }
+
+    /// What the open replica of a group has.
+    pub(crate) fn summary(&self, group: GroupId) -> Option<ReplicaSummary> {
+        match group {
+            GroupId::CATALOG => Some(self.catalog.group().summary()),
+            _ => self.groups.get(group).map(|cohort| cohort.summary()),
+        }
+    }
+
+    /// Stops the open replica of a group, if there is one.
+    pub(crate) fn distrust(&self, group: GroupId, why: &str) {
+        match self.groups.get(group) {
+            _ if group == GroupId::CATALOG => self.catalog.group().distrust(why),
+            Some(cohort) => cohort.distrust(why),
+            None => {}
+        }
+    }
+
+    /// Stops a replica, so that it also stays stopped after a crash.
+    async fn stop_for_recovery(
+        &self,
+        group: GroupId,
+        replica_id: ReplicaId,
+        condition: ReplicaCondition,
+        why: &str,
+    ) -> Result<(), String> {
+        if self.summary(group).is_none_or(|it| it.replica_id != replica_id) {
+            return Err(format!("its replica of {} has changed", self.catalog_state().group_name(group)));
+        }
+        let distrust = Distrust { condition, why: why.to_owned() };
+        self.marks.lose([(group, distrust)].into()).await.map_err(|error| error.to_string())?;
+        self.distrust(group, why);
+        Ok(())
+    }
+
+    async fn finish_forcing(&self, group: GroupId) -> Result<(), String> {
+        tracing::warn!(%group, "skein recover has made this replica the only member of its group");
+        self.marks.trust(group).await.map_err(|error| error.to_string())?;
+        self.rebuilds.state().cases.remove(&group);
+        Ok(())
+    }
+
+    async fn survey(&self) -> Result<PeerSurvey, String> {
+        let state = self.catalog_state();
+        let report = |group, failure: Option<Failure>, summary, ceiling| {
+            let noted = self.marks.distrust_of(group).map(|it| it.condition);
+            let condition =
+                noted.max(failure.as_ref().map(condition_after)).unwrap_or(ReplicaCondition::Sound);
+            (group, ReplicaReport { condition, summary, ceiling })
+        };
+        let catalog = self.catalog.group();
+        let mut replicas =
+            BTreeMap::from([report(GroupId::CATALOG, catalog.failure(), Some(catalog.summary()), None)]);
+        for (group, cohort) in self.groups.all() {
+            // Damaged rows stop a cohort, but not its Raft group.
+            let failure =
+                cohort.status().failure.or(cohort.failure().map(|it| Failure::Damaged(it.to_string())));
+            if failure == Some(Failure::Closed) {
+                return Err(format!("its replica of {} is restarting", state.group_name(group)));
+            }
+            replicas.extend([report(
+                group,
+                failure,
+                Some(cohort.summary()),
+                Some(cohort.rows().meta().ceiling),
+            )]);
+        }
+        for group in self.stored_groups().await? {
+            if replicas.contains_key(&group) || state.known_groups().all(|it| it.group != group) {
+                continue;
+            }
+            // A replica that is not open yet may have the most complete log.
+            let why = self.groups.failure(group).or(self.drive_set.of(group).err());
+            let why = why
+                .ok_or_else(|| format!("it has not opened its replica of {} yet", state.group_name(group)))?;
+            replicas.extend([report(group, Some(Failure::Damaged(why)), None, None)]);
+        }
+        let connected = self.client.connected().into_iter().map(|peer| peer.identity.host).collect();
+        Ok(PeerSurvey { state, replicas, connected })
+    }
+
+    /// The groups of which this peer has a replica that was not deleted, whether it runs or not.
+    pub(crate) async fn stored_groups(&self) -> Result<BTreeSet<GroupId>, String> {
+        let drives = self.drive_set.clone();
+        let stored = blocking(move || {
+            let mut stored = BTreeSet::new();
+            for group in drives.groups()? {
+                if drives.replica_record(group)? != Some(ReplicaRecord::Removed) {
+                    stored.insert(group);
+                }
+            }
+            Ok::<_, DrivesError>(stored)
+        });
+        stored.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+    }
+}
+
+/// Why the source of a recovery stays stopped if its peer crashes in the middle.
+const INTERRUPTED: &str = "skein recover was interrupted";

@@ -1,0 +1,102 @@
+use super::RecoveryAction::{Discard, Force, NoCopy, Undecided};
+use super::ReplicaCondition::{Damaged, Discarded, Diverged, RolledBack, Sound};
+use super::*;
+use skein_model::ReplicaId;
+use skein_raft::Lineage;
+
+const COHORT: GroupId = GroupId::FIRST;
+/// Logs, as the number of entries in each term. `ORIGINAL` and `FORK` both continue `OLD`.
+const OLD: &[(u64, u64)] = &[(1, 10)];
+const ORIGINAL: &[(u64, u64)] = &[(1, 20)];
+const FORK: &[(u64, u64)] = &[(1, 10), (2, 30)];
+
+type Replica = (u64, ReplicaCondition, &'static [(u64, u64)]);
+
+/// The plan for a group on the hosts 1, 2 and 3, of which only these replicas can be reached.
+fn planned(group: GroupId, replicas: &[Replica], keep: Option<u64>) -> RecoveryPlan {
+    let hosts: BTreeSet<HostId> = [1, 2, 3].map(HostId).into();
+    let report = |(host, condition, log): &Replica| {
+        let committed = Lineage::of_terms(log);
+        let summary = log.last().map(|(term, _)| ReplicaSummary {
+            replica_id: ReplicaId(*host),
+            term: *term,
+            last: (*term, committed.end()),
+            committed,
+            voters: vec![[1, 2, 3].map(ReplicaId).into()],
+            hosts: hosts.clone(),
+        });
+        (HostId(*host), [(group, ReplicaReport { condition: *condition, summary, ceiling: None })].into())
+    };
+    let reports = replicas.iter().map(report).collect();
+    plan(&[ExpectedGroup { group, name: "a group".into(), hosts }], &reports, keep.map(HostId))
+}
+
+/// The action, the discarded hosts and the excluded hosts.
+fn decisions(plan: &RecoveryPlan) -> (RecoveryAction, Vec<u64>, Vec<u64>) {
+    let discarded = plan.groups[0].discarded().map(|host| host.0).collect();
+    (plan.groups[0].action, discarded, plan.excluded.iter().map(|host| host.0).collect())
+}
+
+fn force(source: u64) -> RecoveryAction {
+    Force { source: HostId(source) }
+}
+
+#[test]
+fn a_group_with_a_sound_majority_is_left_alone() {
+    for replicas in [
+        &[(1, Sound, ORIGINAL), (2, Sound, OLD)][..],
+        &[(1, Sound, ORIGINAL), (2, Sound, OLD), (3, RolledBack, OLD)],
+        &[(1, Discarded, ORIGINAL), (2, Sound, FORK), (3, Sound, FORK)],
+    ] {
+        let plan = planned(COHORT, replicas, Some(1));
+        assert!(plan.groups.is_empty() && plan.excluded.is_empty() && plan.obstacle().is_none(), "{plan:?}");
+    }
+}
+
+#[test]
+fn the_most_complete_replica_continues_and_unreachable_hosts_are_excluded() {
+    let plan = planned(COHORT, &[(2, Sound, OLD)], None);
+    assert_eq!(decisions(&plan), (force(2), vec![], vec![1, 3]));
+    let plan = planned(COHORT, &[(2, Sound, OLD), (3, RolledBack, ORIGINAL)], None);
+    assert_eq!(decisions(&plan), (force(3), vec![], vec![1]));
+    assert_eq!((plan.obstacle(), plan.groups[0].forced_term()), (None, 1 + TERM_GAP));
+}
+
+#[test]
+fn a_damaged_replica_continues_only_on_request_or_as_the_last_one() {
+    let replicas = [(1, Damaged, ORIGINAL), (2, Sound, OLD)];
+    assert_eq!(decisions(&planned(COHORT, &replicas, None)), (force(2), vec![1], vec![3]));
+    assert_eq!(decisions(&planned(COHORT, &replicas, Some(1))), (force(1), vec![], vec![3]));
+    assert_eq!(decisions(&planned(COHORT, &replicas[..1], None)).0, force(1));
+    let unreadable = planned(COHORT, &[(1, Damaged, &[])], None);
+    assert_eq!(decisions(&unreadable), (NoCopy, vec![], vec![]));
+    assert!(unreadable.obstacle().is_some());
+}
+
+#[test]
+fn the_operator_chooses_between_conflicting_writes() {
+    let replicas = [(1, Diverged, ORIGINAL), (2, Sound, FORK), (3, Sound, FORK)];
+    for keep in [None, Some(9)] {
+        let plan = planned(COHORT, &replicas, keep);
+        assert_eq!(decisions(&plan), (Undecided, vec![], vec![]));
+        assert!(plan.obstacle().unwrap().contains("--keep"));
+    }
+    assert_eq!(decisions(&planned(COHORT, &replicas, Some(1))), (force(1), vec![2, 3], vec![]));
+    assert_eq!(decisions(&planned(COHORT, &replicas, Some(3))), (Discard, vec![1], vec![]));
+    assert_eq!(decisions(&planned(GroupId::CATALOG, &replicas, Some(3))), (force(2), vec![1, 3], vec![]));
+}
+
+#[test]
+fn a_conflict_is_found_before_any_replica_has_noticed_it() {
+    let replicas = [(1, Sound, ORIGINAL), (2, RolledBack, FORK), (3, RolledBack, OLD)];
+    assert_eq!(decisions(&planned(COHORT, &replicas, None)).0, Undecided);
+    assert_eq!(decisions(&planned(COHORT, &replicas, Some(3))).0, Undecided, "it is on neither side");
+    assert_eq!(decisions(&planned(COHORT, &replicas, Some(1))).0, force(1));
+}
+
+#[test]
+fn the_id_changes_with_the_decisions_but_not_with_further_writes() {
+    let id = |replicas: &[Replica]| planned(COHORT, replicas, None).id;
+    assert_eq!(id(&[(1, Sound, OLD)]), id(&[(1, Sound, ORIGINAL)]));
+    assert_ne!(id(&[(1, Sound, OLD)]), id(&[(1, Sound, OLD), (2, RolledBack, OLD)]));
+}

@@ -1,0 +1,84 @@
+//! Forced reconfiguration of a group that has lost its majority, like etcd's `--force-new-cluster`.
+//!
+//! This step can lose committed entries, so only an operator's command may lead here.
+
+use super::Group;
+use crate::codec::decode_place;
+use crate::lineage::Lineage;
+use crate::machine::Machine;
+use crate::membership::Membership;
+use crate::shell::health::Failure;
+use crate::shell::{durably, recover};
+use crate::types::{LeaderId, LogEntry, LogId, Payload, Vote};
+use serde::{Deserialize, Serialize};
+use skein_model::{HostId, ReplicaId};
+use std::collections::BTreeSet;
+
+/// What a replica has, for the comparison with other replicas of its group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaSummary {
+    /// The ID of the replica.
+    pub replica_id: ReplicaId,
+    /// The latest term that the replica knows.
+    pub term: u64,
+    /// The term of the last entry, and the number of entries that the log has ever had. Raft
+    /// considers the log with the greatest pair the most complete.
+    pub last: (u64, u64),
+    /// The lineage of the entries that are known to be committed.
+    pub committed: Lineage,
+    /// The sets of voters: none before the replica has members, two during a change.
+    pub voters: Vec<BTreeSet<ReplicaId>>,
+    /// The hosts of all members, learners included.
+    pub hosts: BTreeSet<HostId>,
+}
+
+impl ReplicaSummary {
+    /// Whether this replica can be elected by the votes of these replicas, which include itself.
+    pub fn is_electable_by(&self, replicas: &[&ReplicaSummary]) -> bool {
+        let votes = |id: &&ReplicaId| replicas.iter().any(|it| it.replica_id == **id && it.last <= self.last);
+        let is_majority =
+            |voters: &BTreeSet<ReplicaId>| voters.len() < 2 * voters.iter().filter(votes).count();
+        !self.voters.is_empty() && self.voters.iter().all(is_majority)
+    }
+}
+
+impl<M: Machine> Group<M> {
+    /// What this replica has. Also works after it has stopped.
+    pub fn summary(&self) -> ReplicaSummary {
+        self.inner.engine.look(|core| {
+            let ids = |voters: &BTreeSet<u64>| voters.iter().copied().map(ReplicaId).collect();
+            ReplicaSummary {
+                replica_id: self.inner.replica_id,
+                term: core.term(),
+                last: (core.ids().last().map_or(0, |last| last.leader.term), core.ids().end()),
+                committed: core.lineage(),
+                voters: core.membership().configs().iter().map(ids).collect(),
+                hosts: core.membership().nodes().values().map(|replica| replica.host).collect(),
+            }
+        })
+    }
+
+    /// Closes the replica, and durably appends an entry that makes it the only member. When it is
+    /// opened again, it leads, commits its whole log, and adds other members as any leader does.
+    ///
+    /// `term` must be above the terms of all replicas that may contact it, and the caller must
+    /// make sure that the former members can no longer form a majority.
+    ///
+    /// # Errors
+    ///
+    /// The log cannot be read or written. The call may be repeated.
+    pub async fn force_single_member(&self, term: u64) -> Result<(), Failure> {
+        self.close().await;
+        let (log, node) = (&self.inner.engine.log, self.inner.replica_id.0);
+        let place = self.inner.machine.place().map(decode_place).transpose();
+        let place = place.map_err(|error| Failure::Damaged(error.to_string()))?.unwrap_or_default();
+        // A replica that has stopped may have entries in memory that never reached its log.
+        let stored = recover(log, &place)?;
+        let term = term.max(stored.vote.term + 1);
+        let id = LogId { leader: LeaderId { term, node }, index: stored.ids.end() };
+        let entry = LogEntry::new(id, Payload::Membership(Membership::of([(node, self.inner.me)].into())));
+        let failed = |error| Failure::from(&error);
+        durably(|done| log.save_vote(&Vote { term, node }, done)).await.map_err(failed)?;
+        durably(|done| log.write(&[entry], done)).await.map_err(failed)
+    }
+}

@@ -1,0 +1,116 @@
+//! `skein recover`: shows the plan for a forced recovery, asks, and has the cell carry it out.
+
+use crate::args::RecoverArgs;
+use crate::atlas::confirmed;
+use crate::client::Call;
+use crate::output;
+use crate::status::{columns, connection, parse, request};
+use crate::trouble::{Exit, Trouble};
+use crate::units::date_and_time;
+use http::Method;
+use skein_cell::{GroupRecovery, PlannedReplica, RecoveryAction, RecoveryPlan};
+use skein_model::{GroupId, HostId};
+
+/// Runs `skein recover`.
+pub async fn run(args: RecoverArgs) -> Result<Exit, Trouble> {
+    let what = "cannot recover the cell";
+    let mut admin = connection(&args.admin, what)?;
+    let keep = args.keep.map(|host| format!("keep={host}")).unwrap_or_default();
+    let call = Call::new(Method::GET, format!("/admin/recovery?{keep}")).slow();
+    let plan: RecoveryPlan = parse(&request(&mut admin, &args.admin, what, call).await?, what)?;
+    if plan.groups.is_empty() {
+        output::out("nothing to recover: the catalog and every cohort have a majority of sound replicas");
+        return Ok(Exit::Done);
+    }
+    output::out(render(&plan));
+    if let Some(obstacle) = plan.obstacle() {
+        let (cause, next) = obstacle.split_once("; ").unwrap_or((obstacle, ""));
+        return Err(Trouble::new(Exit::Failed, what).because(cause).next(format!("{next}; nothing changed")));
+    }
+    if args.dry_run || !args.yes && !confirmed()? {
+        output::out("nothing changed");
+        return Ok(Exit::Done);
+    }
+    let call = Call::new(Method::POST, format!("/admin/recovery?plan={}&{keep}", plan.id)).slow();
+    request(&mut admin, &args.admin, what, call).await?;
+    output::out("recovered; skein audit has the record. Next:");
+    if !plan.excluded.is_empty() {
+        output::out(format_args!(
+            "- start {} with an empty directory (and a new ticket or certificate), or apply an atlas \
+             without these hosts",
+            listed(&plan.excluded)
+        ));
+    }
+    output::out(
+        "- wait until skein status reports no problem\n\
+         - check users and tables, and repeat the changes that are missing\n\
+         - take a new full backup, and run skein group check for each replication group",
+    );
+    Ok(Exit::Done)
+}
+
+fn listed<'a>(hosts: impl IntoIterator<Item = &'a HostId>) -> String {
+    hosts.into_iter().map(HostId::to_string).collect::<Vec<_>>().join(", ")
+}
+
+fn render(plan: &RecoveryPlan) -> String {
+    let mut rows =
+        vec![["GROUP", "HOST", "CONDITION", "TERM", "ENTRIES", "WRITES UP TO", "PLAN"].map(String::from)];
+    for group in &plan.groups {
+        let number = |number: Option<u64>| number.map_or("-".to_owned(), |it| it.to_string());
+        rows.extend(group.replicas.iter().map(|it| {
+            let ceiling = it.ceiling.filter(|it| 0 < it.0).map_or("-".to_owned(), |it| date_and_time(it.0));
+            let (host, condition) = (it.host.to_string(), it.condition.name().to_owned());
+            let fate = fate(group.action, it).to_owned();
+            [group.name.clone(), host, condition, number(it.term), number(it.entries), ceiling, fate]
+        }));
+        rows.extend(group.unreachable.iter().map(|host| {
+            let fate = if plan.excluded.contains(host) { "exclude" } else { "-" };
+            [&group.name, &host.to_string(), "unreachable", "?", "?", "?", fate].map(String::from)
+        }));
+    }
+    let mut text = columns(&rows);
+    for loss in plan.groups.iter().filter_map(loss) {
+        text += &format!("\n{loss}");
+    }
+    if !plan.excluded.is_empty() {
+        text += &format!(
+            "\n\nThe directories of {} can never rejoin the cell. If any of them still exists, start \
+             its peer instead. Otherwise make sure that these hosts are stopped.",
+            listed(&plan.excluded)
+        );
+    }
+    text
+}
+
+fn fate(action: RecoveryAction, replica: &PlannedReplica) -> &'static str {
+    match action {
+        _ if replica.discard => "discard",
+        RecoveryAction::Force { source } if source == replica.host => "continue from here",
+        RecoveryAction::Force { .. } => "refill",
+        RecoveryAction::Discard => "keep",
+        RecoveryAction::Undecided | RecoveryAction::NoCopy => "-",
+    }
+}
+
+/// What a group may lose.
+fn loss(group: &GroupRecovery) -> Option<String> {
+    let name = &group.name;
+    let writes = match group.group {
+        GroupId::CATALOG => "changes of tables, users and the atlas",
+        _ => "writes, and parts of transactions,",
+    };
+    let discarded: Vec<HostId> = group.discarded().collect();
+    Some(match group.action {
+        RecoveryAction::Force { source } => {
+            format!("{name}: acknowledged {writes} that {source} lacks will be lost.")
+        }
+        RecoveryAction::Discard => {
+            format!("{name}: acknowledged {writes} that only {} had will be lost.", listed(&discarded))
+        }
+        RecoveryAction::NoCopy => {
+            format!("{name} stays unavailable: no reachable peer has a readable replica.")
+        }
+        RecoveryAction::Undecided => return None,
+    })
+}

@@ -13,6 +13,7 @@
 //! * [`groups`]: several cells that copy tables to each other.
 //! * [`apps`]: the whole cell with an app, whose calls and events are checked.
 //! * [`data`]: the whole cell with indexes and large values.
+//! * [`rollbacks`]: the whole cell with restored snapshots, long outages and forced recoveries.
 //! * [`plan`]: the plan of a run, generated from its seed: the number of peers, cohorts and
 //!   clients, and the faults.
 //! * [`workload`]: clients; [`watcher`]: clients that watch; [`nemesis`]: faults; [`finale`]: the
@@ -40,6 +41,7 @@ pub mod panics;
 pub mod plan;
 pub mod process;
 pub mod rng;
+pub mod rollbacks;
 pub mod shared;
 pub mod system;
 mod tables;

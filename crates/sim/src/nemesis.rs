@@ -4,6 +4,7 @@
 //! disks, the clocks, and which machines run.
 
 mod losses;
+mod rollback;
 
 use super::machine::Machine;
 use super::plan::{Fault, Plan};
@@ -11,6 +12,7 @@ use super::rng::Rng;
 use super::shared::{Order, Shared, hosts_of};
 use super::system::System;
 use super::workload::TABLE;
+use rollback::Incident;
 use skein_model::failpoint::{self, Step};
 use skein_model::probe::{self, Probe};
 use skein_storage::drives::MemDrives;
@@ -43,8 +45,8 @@ enum Cure {
     Forget(usize),
 }
 
-/// A machine that is about to lose data that it has acknowledged. Skein only guarantees that
-/// nothing is lost if this happens to one machine at a time, without other faults.
+/// A machine that is about to lose data that it has acknowledged, while all others run. Losses
+/// during outages of other machines are staged by [`rollback`].
 struct Amnesia {
     fault: Fault,
     victim: usize,
@@ -94,6 +96,8 @@ pub struct Nemesis<S> {
     forgot: bool,
     /// The kinds of faults that have not been chosen yet. Each should happen at least once.
     fresh: Vec<Fault>,
+    /// The steps of [`Plan::rollback`].
+    incident: Incident,
 }
 
 impl<S: System> Nemesis<S> {
@@ -103,7 +107,9 @@ impl<S: System> Nemesis<S> {
         let aim = shared.plan.atlas.clone();
         let fresh = rng.sample(&shared.plan.faults, shared.plan.faults.len());
         let founder_dies = rng.one_in(3);
+        let incident = shared.plan.rollback.map(|it| Incident::draw(it, shared.plan.peers, &mut rng));
         Nemesis {
+            incident: incident.unwrap_or_default(),
             shared,
             system,
             rng,
@@ -186,9 +192,17 @@ impl<S: System> Nemesis<S> {
         self.lose_coordinator(sim);
     }
 
+    /// Whether the plan's incident, if it has one, has been staged to its end.
+    pub fn is_done(&self) -> bool {
+        self.incident.is_over()
+    }
+
     /// Ends faults that are due, and injects a new one if it is time.
     pub fn act(&mut self, sim: &mut turmoil::Sim<'_>) {
         self.nurse(sim);
+        if self.shared.plan.rollback.is_some() {
+            return self.stage_incident(sim);
+        }
         let (now, sealed) = (self.shared.millis(), sealed());
         if std::mem::replace(&mut self.sealed, sealed) < sealed {
             if let Some(aim) = self.then.take() {

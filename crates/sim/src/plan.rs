@@ -2,6 +2,7 @@
 
 use super::machine::Machine;
 use super::rng::Rng;
+use super::rollbacks::Rollback;
 use skein_model::planted::{self, Bug};
 use std::collections::BTreeSet;
 
@@ -113,6 +114,8 @@ pub struct Plan {
     pub tick_millis: u64,
     /// Longest time that healing may take, in ms.
     pub heal_millis: u64,
+    /// The incident that takes the place of randomly chosen faults, if any.
+    pub rollback: Option<Rollback>,
 }
 
 impl Plan {
@@ -155,6 +158,7 @@ impl Plan {
             faults,
             tick_millis: rng.between(2, 4),
             heal_millis: 180_000,
+            rollback: None,
         }
     }
 
@@ -162,7 +166,7 @@ impl Plan {
     pub fn has_several_drives(&self) -> bool {
         // Moves restart leaders so often that other planted bugs take longer to show.
         let seeks_another = Bug::ALL.iter().any(|bug| *bug != Bug::LostLogTail && planted::is(*bug));
-        self.seed % 4 == 3 && !seeks_another
+        self.seed % 4 == 3 && !seeks_another && self.rollback.is_none()
     }
 
     /// Random hosts for a cohort: an odd number of the machines.
@@ -180,7 +184,8 @@ impl Plan {
     /// A one-line summary of the plan.
     pub fn brief(&self) -> String {
         let sizes: Vec<String> = self.atlas.iter().map(|hosts| hosts.len().to_string()).collect();
-        let faults: Vec<&str> = self.faults.iter().map(|fault| fault.name()).collect();
+        let faults = self.faults.iter().map(|fault| fault.name());
+        let faults: Vec<&str> = faults.chain(self.rollback.map(Rollback::name)).collect();
         format!(
             "{} peers, cohorts of {}, {} clients each, {} rows, {} s; {}",
             self.peers,

@@ -3,7 +3,7 @@
 
 use super::trace::Trace;
 use super::world::{Failure, Outcome};
-use super::{Plan, apps, cohorts, data, groups, whole};
+use super::{Plan, apps, cohorts, data, groups, rollbacks, whole};
 use crate::say;
 use serde::{Deserialize, Serialize};
 use skein_model::planted::{self, Bug};
@@ -37,6 +37,8 @@ pub enum What {
     Apps,
     /// The whole cell with indexes and large values.
     Data,
+    /// The whole cell with restored snapshots, long outages and forced recoveries.
+    Rollbacks,
 }
 
 impl What {
@@ -50,6 +52,7 @@ impl What {
             What::Drills => "drills",
             What::Apps => "apps",
             What::Data => "data",
+            What::Rollbacks => "rollbacks",
         }
     }
 
@@ -60,6 +63,7 @@ impl What {
             What::Groups | What::Loss | What::Drills => groups::brief(self, seed),
             What::Apps => apps::plan(seed).brief(),
             What::Data => data::plan(seed).brief(),
+            What::Rollbacks => rollbacks::plan(seed).brief(),
         }
     }
 }
@@ -165,6 +169,7 @@ fn here(what: What, seed: u64, print: Print, moved: Arc<AtomicU64>) -> Report {
         What::Groups | What::Loss | What::Drills => groups::simulate(what, seed, trace),
         What::Apps => apps::simulate(seed, trace),
         What::Data => data::simulate(seed, trace),
+        What::Rollbacks => whole::simulate(rollbacks::plan(seed), trace),
     };
     let (outcome, why) = match result {
         Ok(outcome) => (outcome, None),

@@ -41,6 +41,8 @@ pub enum Order {
     Drain(bool),
     /// Allow another directory to replace that of this host.
     Forget(HostId),
+    /// Force a recovery that keeps the writes of this host, until nothing is left to recover.
+    Recover(HostId),
     /// Wait until everything is settled, and read all data.
     Finale,
 }
@@ -102,6 +104,10 @@ pub struct Shared {
     pub orders: RefCell<Vec<VecDeque<Order>>>,
     /// The number of orders in progress.
     pub under_way: Cell<usize>,
+    /// Whether an [`Order::Recover`] is pending.
+    pub recovering: Cell<bool>,
+    /// Whether processes that start wait before they start their clients.
+    pub holds_clients: Cell<bool>,
     /// Recently sent transactions.
     pub sent: RefCell<VecDeque<Sent>>,
     /// Recent times of reads and writes.
@@ -160,6 +166,8 @@ impl Shared {
             machines: RefCell::new(machines),
             orders: RefCell::new(vec![VecDeque::new(); plan.peers]),
             under_way: Cell::new(0),
+            recovering: Cell::new(false),
+            holds_clients: Cell::new(false),
             sent: RefCell::default(),
             times: RefCell::default(),
             watched: RefCell::default(),

@@ -193,6 +193,11 @@ pub trait Peer: 'static {
     /// Allows another directory to replace that of a host.
     fn forget(&self, host: HostId) -> impl Future<Output = Result<(), Trouble>>;
 
+    /// Forces a recovery that keeps the writes of this host. Returns whether one was needed.
+    fn recover(&self, _keep: HostId) -> impl Future<Output = Result<bool, Trouble>> {
+        async { Err(Trouble::Broken("this system has no forced recovery".into())) }
+    }
+
     /// The number of voting replicas of the catalog, as far as this peer knows. A new cell begins
     /// with one.
     fn catalog_copies(&self) -> usize {

@@ -301,6 +301,12 @@ impl Peer for WholePeer {
         Box::pin(self.cell.forget(host, deadline)).await.map(|_| ()).map_err(catalog_trouble)
     }
 
+    async fn recover(&self, keep: HostId) -> Result<bool, Trouble> {
+        let failed = |error: skein_cell::RecoveryError| Trouble::Unknown(error.to_string());
+        let plan = self.cell.plan_recovery(Some(keep)).await.map_err(failed)?;
+        Ok(!self.cell.recover(Some(keep), &plan.id).await.map_err(failed)?.groups.is_empty())
+    }
+
     fn catalog_copies(&self) -> usize {
         self.cell.catalog().info().voters.len()
     }

@@ -29,6 +29,9 @@ const CALM_MILLIS: u64 = 6_000;
 /// How much longer they continue at most, until they have done [`System::ENOUGH`], in ms.
 const CATCH_UP_MILLIS: u64 = 30_000;
 
+/// An incident that takes longer than this, in ms, is stuck.
+const INCIDENT_MILLIS_MAX: u64 = 900_000;
+
 /// A successful run.
 #[derive(Debug, Clone)]
 pub struct Outcome {
@@ -114,6 +117,14 @@ fn carry_out<S: System>(system: &Rc<S>, shared: &Rc<Shared>) -> Result<(), Strin
     shared.phase.set(Phase::Chaos);
     let end = shared.millis() + plan.chaos_millis;
     until(&mut sim, shared, u64::MAX, |shared| end <= shared.millis(), |sim| nemesis.act(sim))?;
+    let is_done = std::cell::Cell::new(nemesis.is_done());
+    if !is_done.get() {
+        let stage = |sim: &mut _| {
+            nemesis.act(sim);
+            is_done.set(nemesis.is_done());
+        };
+        until(&mut sim, shared, INCIDENT_MILLIS_MAX, |_| is_done.get(), stage)?;
+    }
     nemesis.heal(&mut sim);
     let end = shared.millis() + CALM_MILLIS;
     // Clients whose peers crashed often need more time.
@@ -198,7 +209,17 @@ async fn peer<S: System>(
         }
     };
     shared.trace.say(|| format!("peer-{index} is up"));
-    system.start_clients(&shared, &peer, index);
+    if shared.holds_clients.get() {
+        let (shared, peer) = (shared.clone(), peer.clone());
+        tokio::task::spawn_local(async move {
+            while shared.holds_clients.get() {
+                sleep(Duration::from_millis(200)).await;
+            }
+            system.start_clients(&shared, &peer, index);
+        });
+    } else {
+        system.start_clients(&shared, &peer, index);
+    }
     tokio::task::spawn_local(watch(shared.clone(), peer.clone(), index));
     Box::pin(administrate(shared, peer, index)).await
 }
@@ -279,6 +300,13 @@ async fn administrate<P: Peer>(shared: Rc<Shared>, peer: Rc<P>, index: usize) ->
                 Order::Schema(text) => peer.put_schema(text).await,
                 Order::Drain(on) => peer.drain(*on).await,
                 Order::Forget(host) => peer.forget(*host).await,
+                Order::Recover(keep) => match peer.recover(*keep).await {
+                    Ok(true) => {
+                        shared.count("forced recoveries");
+                        Err(Trouble::Nothing("more may be left to recover".into()))
+                    }
+                    done => done.map(|_| shared.recovering.set(false)),
+                },
                 Order::Finale => Ok(()),
             };
             let why = match done {
@@ -315,6 +343,9 @@ async fn administrate<P: Peer>(shared: Rc<Shared>, peer: Rc<P>, index: usize) ->
             }
             // An administrator would also give up an atlas that has been superseded.
             let newer = matches!(&order, Order::Atlas(cohorts) if *cohorts != shared.goal());
+            if give_up < Instant::now() && matches!(order, Order::Recover(_)) {
+                shared.break_with(format!("the forced recovery does not end: {why}"));
+            }
             if give_up < Instant::now() && order != Order::Finale || newer {
                 shared.count("orders given up");
                 break;

@@ -9,6 +9,7 @@ fn likely_seed(bug: Bug) -> u64 {
         Bug::ForgottenPromise | Bug::ForgottenOutcome | Bug::IgnoredHold | Bug::LostIndexRow => 3,
         Bug::ReadPastUndecided | Bug::IntervalWithoutCut => 3,
         Bug::LostHold => 1,
+        Bug::TimedTrust => 6,
         Bug::EventTwice => 7,
         Bug::StaleShown => 4,
         Bug::LostDirectory => 5,
@@ -26,6 +27,7 @@ fn every_bug_planted_in_the_server_is_caught_within_200_seeds() {
             _ if bug.is_in_groups() => "groups",
             _ if bug.is_in_apps() => "apps",
             _ if bug.is_in_data() => "data",
+            _ if bug.is_in_rollbacks() => "rollbacks",
             _ => "cell",
         };
         let ran = Command::new(env!("CARGO_BIN_EXE_skein-sim"))

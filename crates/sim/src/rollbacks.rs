@@ -1,0 +1,48 @@
+//! Incidents in which peers return from snapshots of their machines, or not at all, while the peers
+//! with the newest writes are down for a long time.
+//!
+//! Every incident leaves an intact copy of each acknowledged write. So the usual checkers apply
+//! without any allowance: nothing may be lost, whether or not an operator has to step in.
+//! `nemesis/rollback.rs` stages the incidents.
+
+use super::plan::{Fault, Plan};
+use super::rng::Rng;
+
+skein_model::named! {
+    /// The kinds of incidents.
+    Rollback {
+        /// The sound replicas form a majority, and the stale ones recognise the snapshots. The cell
+        /// has to recover without an operator.
+        Recognised = "recognised snapshots",
+        /// The snapshots were taken after the stale peers had stopped. Together they form a
+        /// majority, and cannot know that they lack writes.
+        Unrecognised = "unrecognised snapshots",
+        /// A majority returns from snapshots.
+        Majority = "snapshots of a majority",
+        /// A majority of the disks is gone for good.
+        LostDisks = "lost majority",
+    }
+}
+
+/// Generates the plan of a seed. The load is light, because most of a run is spent waiting.
+pub fn plan(seed: u64) -> Plan {
+    let mut rng = Rng::new(seed).fork("rollback", 0);
+    let peers = if rng.one_in(4) { 5 } else { 3 };
+    let rollback = match seed % 5 {
+        0 | 1 => Rollback::Recognised,
+        2 => Rollback::Unrecognised,
+        3 => Rollback::Majority,
+        _ => Rollback::LostDisks,
+    };
+    Plan {
+        peers,
+        atlas: vec![(0..peers).collect(); 1 << rng.below(2)],
+        clients: 1,
+        think_millis: rng.between(150, 300),
+        chaos_millis: 0,
+        faults: vec![Fault::OlderCopy],
+        tick_millis: rng.between(8, 12),
+        rollback: Some(rollback),
+        ..Plan::draw(seed)
+    }
+}

@@ -173,6 +173,52 @@ async fn a_cell_takes_over_in_the_middle_of_a_merge_from_the_lost_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn rows_of_an_abandoned_merge_are_cleaned_when_their_writer_is_lost() {
+    let world = World::open(&[1, 1, 1]).await;
+    let [ams, nyc, osl] = [0, 1, 2].map(|at| &world.cells[at]);
+    let schema = "table orders { id: 1; retain: 1s; }; table carts { id: 2; };";
+    for cell in [ams, osl] {
+        cell.put_schema(schema, None, soon()).await.unwrap();
+    }
+    world.join("1s").await;
+    let batch =
+        |op: WriteOp| (0..20).map(|n| RowOp::new(ORDERS, format!("{n}").into(), op.clone())).collect();
+    world::write(ams, batch(WriteOp::Update(json("1")))).await.unwrap();
+    world.become_equal().await;
+    // nyc misses the deletions, so it needs a merge, which then waits for the operator's consent.
+    world.cut(0, 1, true);
+    world.cut(1, 2, true);
+    world::write(ams, batch(WriteOp::Delete)).await.unwrap();
+    eventually("osl has the deletions", async || rows(osl, ORDERS).await.is_empty()).await;
+    world.cut(0, 2, true);
+    let written = world::put(ams, ORDERS, "new", Some("2")).await.unwrap();
+    for cell in [ams, osl] {
+        let (store, after) = (cell.replicas()[0].1.rows(), written.max(cell.now()));
+        eventually("the deletions are forgotten", async || after < store.horizon(ORDERS)).await;
+        store.reclaim(&Rows::RECLAIMED).unwrap();
+    }
+    world.mend_one_way(1, 0);
+    eventually("the merge has brought a row", async || rows(nyc, ORDERS).await.len() == 21).await;
+    // ams falls silent, and a merge from osl, which lacks that row, takes the place of its merge.
+    world.cut(0, 1, true);
+    world.cut(1, 2, false);
+    eventually("the merge from osl waits", async || {
+        let status = nyc.group_status("shop", soon()).await.unwrap();
+        status.links.iter().any(|link| link.from == "osl" && link.merges.iter().any(|it| it.needs_consent))
+    })
+    .await;
+    nyc.allow_deletions("shop", soon()).await.unwrap();
+    eventually("the merge has ended", async || {
+        let status = nyc.group_status("shop", soon()).await.unwrap();
+        rows(nyc, ORDERS).await.len() == 1 && status.links.iter().all(|link| link.merges.is_empty())
+    })
+    .await;
+    osl.take_over("shop", ["ams".into()].into(), None, soon()).await.unwrap();
+    eventually("the survivors are equal", async || rows(nyc, ORDERS).await == rows(osl, ORDERS).await).await;
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_old_write_stays_deleted_if_any_cell_still_knows_the_deletion() {
     let world = World::open(&[1, 1, 1]).await;
     let [ams, nyc, osl] = [0, 1, 2].map(|at| &world.cells[at]);

@@ -68,6 +68,7 @@ impl GeoLink<'_> {
         // before.
         let own = if have.has_any() { TxClock::MAX } else { TxClock::ZERO };
         let have = have.with(self.run.home.site, own);
+        let earlier = noted.value.clone();
         // Two merges at once could each pass a row before the other one writes it.
         let mut merge = match noted.value.take().filter(|it| it.cleans == range.cleaning) {
             Some(merge) if merge.site == state.site => merge,
@@ -104,7 +105,9 @@ impl GeoLink<'_> {
         if merge.next.is_none() && !merge.deletes {
             (merge.next, merge.deletes) = (merge.listed.first().cloned(), true);
         }
-        self.store(&mut noted, &merge).await?;
+        let replaced = earlier.filter(|it| (it.site, it.at) != (merge.site, merge.at));
+        let abandon = |merge| progress.abandon(group, range.id, self.run.home.site, &merge);
+        self.store(&mut noted, &merge, replaced.map(abandon).unwrap_or_default()).await?;
         let mut work =
             Merging { link: self, group, range, have, ops: Vec::new(), bytes: 0, lacking: Vec::new() };
         let (at, have, turn_ends) = (merge.at, work.have.clone(), Instant::now() + TURN);
@@ -113,14 +116,17 @@ impl GeoLink<'_> {
         while let Some(fetched) = page {
             let Some((rows, next)) = fetched else {
                 // The other cell no longer has that time, so the merge begins again.
-                self.cell.commit(vec![noted.without_value().op()]).await?;
+                let progress = self.cell.progress(group, None).await?;
+                let mut ops = progress.abandon(group, range.id, self.run.home.site, &merge);
+                ops.push(noted.without_value().op());
+                self.cell.commit(ops).await?;
                 return Err(GeoError::Changed);
             };
             let following = next.clone().filter(|_| Instant::now() < turn_ends).map(fetch);
             let (applied, following) =
                 join(work.page(&mut merge, rows, next), OptionFuture::from(following)).await;
             applied?;
-            self.store(&mut noted, &merge).await?;
+            self.store(&mut noted, &merge, Vec::new()).await?;
             page = following.transpose()?;
         }
         if merge.next.is_some() || (!merge.deletes && 0 < merge.deletions) {
@@ -131,9 +137,16 @@ impl GeoLink<'_> {
         Ok(Some(!merge.is_review))
     }
 
-    async fn store(&self, noted: &mut Noted<RangeMerge>, merge: &RangeMerge) -> Result<(), GeoError> {
+    /// Stores the merge's row in one transaction with `ops`.
+    async fn store(
+        &self,
+        noted: &mut Noted<RangeMerge>,
+        merge: &RangeMerge,
+        mut ops: Vec<RowOp>,
+    ) -> Result<(), GeoError> {
         noted.value = Some(merge.clone());
-        noted.time = Some(self.cell.commit(vec![noted.op()]).await?);
+        ops.push(noted.op());
+        noted.time = Some(self.cell.commit(ops).await?);
         Ok(())
     }
 
@@ -188,6 +201,10 @@ impl GeoLink<'_> {
             let mut arrived = progress.of(range.id);
             if !merge.is_review && arrived.watermark < marks.of(site) {
                 (arrived.watermark, arrived.merged) = (marks.of(site), marks.of(site));
+            }
+            if merge.cleans.is_some() {
+                // A lost cell's watermark never gets that far, and its uncovered rows are gone now.
+                arrived.abandoned = TxClock::ZERO;
             }
             if is_lapse {
                 arrived.review = Some(review);

@@ -76,7 +76,6 @@ impl<T: Serialize> Noted<T> {
     }
 }
 
-/// A value of a system table.
 /// What has arrived of one site in one range.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Arrived {
@@ -85,6 +84,8 @@ pub(super) struct Arrived {
     pub(super) merged: TxClock,
     /// A [review](RangeMerge::is_review) against the site's cell is due once it has these writes.
     pub(super) review: Option<[Origin; 2]>,
+    /// A merge that was abandoned may have brought some writes up to this time.
+    pub(super) abandoned: TxClock,
 }
 
 impl Arrived {
@@ -117,6 +118,25 @@ impl GroupProgress {
     /// The watermarks of a range, without that of this cell's own site.
     pub(super) fn marks(&self, range: u64) -> Watermarks {
         Watermarks(self.0.iter().map(|(site, it)| (*site, it.of(range).watermark)).collect())
+    }
+
+    /// Whether an abandoned merge may have left rows in a range that the watermarks do not cover.
+    pub(super) fn has_uncovered_rows(&self, range: u64) -> bool {
+        self.0.values().map(|site| site.of(range)).any(|it| it.watermark < it.abandoned)
+    }
+
+    /// The operations that record how far an unfinished merge may have got. They belong in the
+    /// transaction that replaces or deletes the merge's row.
+    pub(super) fn abandon(self, group: &GeoGroup, range: u64, own: SiteId, merge: &RangeMerge) -> Vec<RowOp> {
+        let others = self.0.into_iter().filter(|(site, _)| *site != own && !merge.is_review);
+        let record = |(site, mut progress): (SiteId, SiteProgress)| {
+            let (arrived, abandoned) = (progress.of(range), merge.marks.of(site));
+            (arrived.watermark.max(arrived.abandoned) < abandoned).then(|| {
+                progress.set(group, range, Arrived { abandoned, ..arrived });
+                progress.op()
+            })
+        };
+        others.filter_map(record).collect()
     }
 
     /// The watermarks of all ranges. This cell has its own writes up to `own`.

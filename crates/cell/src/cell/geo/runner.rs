@@ -244,8 +244,9 @@ impl GroupRun {
         cell.inherit_progress(group).await?;
         // The merges come first, because the end of one raises watermarks.
         let (merges, progress) = (cell.merges(group, None).await?, cell.progress(group, None).await?);
-        let progress =
-            group.ranges.iter().zip(merges).map(|(it, merge)| (progress.marks(it.id), merge.is_some()));
+        let progress = group.ranges.iter().zip(merges).map(|(it, merge)| {
+            (progress.marks(it.id), merge.is_some() || progress.has_uncovered_rows(it.id))
+        });
         cell.change_group(&self.name, GeoChange::Settle { fence, time, progress: progress.collect() }, soon())
             .await
     }

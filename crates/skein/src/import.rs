@@ -154,7 +154,10 @@ impl Notes<'_> {
     fn choice(&self) -> String {
         let removal = match self {
             Notes::File(path) => format!("remove {}", path.display()),
-            Notes::None | Notes::Cell(_) => "run it again".to_owned(),
+            Notes::None => "run it again".to_owned(),
+            Notes::Cell(_) => {
+                return "remove --import, and load the missing rows with skein import".to_owned();
+            }
         };
         format!(
             "{removal} to import all rows again, which overwrites later changes; or add --resume-late to \
@@ -374,8 +377,10 @@ impl Import {
                     .next("run the same command again"));
             }
         };
+        // No user has agreed that `serve --import` may overwrite later writes with its last batches.
+        let may_be_late = self.late && !(earlier.is_old() && matches!(notes, Notes::Cell(_)));
         match why {
-            Some(why) if self.late => output::err(format_args!("importing only the rest, although {why}")),
+            Some(why) if may_be_late => output::err(format_args!("importing only the rest, although {why}")),
             Some(why) => return Err(self.trouble(Exit::Failed).because(why).next(notes.choice())),
             None => {}
         }

@@ -138,8 +138,8 @@ pub async fn load(
         lanes: 4,
         retry_for: Duration::from_secs(60),
         file: load.file.clone(),
-        // No user is present to decide, and the server must load its file eventually. At worst, the
-        // last batches are written twice.
+        // No user is present to decide. While the cell knows the outcomes of the last batches, it
+        // does not write them again.
         late: true,
     };
     let started = Instant::now();

@@ -69,6 +69,13 @@ pub async fn look(client: &Client, table: &Table, witness: &Witness) -> Result<F
     let newest = client.get(table, &witness.key).await?;
     let has_value = newest.value.is_some();
     if newest.time <= witness.time {
+        // Once retention has removed a deletion, the row looks as if it had never been written.
+        if !has_value {
+            match client.get_at(table, &witness.key, witness.time).await {
+                Err(Error::HistoryGone(_)) => return Ok(Found::Deleted),
+                read => drop(read?),
+            }
+        }
         return Ok(found(witness.time, &[(newest.time, has_value)]));
     }
     match versions_since(client, table, witness, newest.time).await {

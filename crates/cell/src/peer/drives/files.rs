@@ -64,10 +64,14 @@ impl DriveTable {
     /// The table in a data directory. `None` if the peer has never had a further drive.
     pub fn read(disk: &dyn Disk) -> Result<Option<DriveTable>, FileError> {
         match read(disk, TABLE_FILE, TABLE)? {
-            None if disk.open(WITNESS_FILE).is_ok() => {
-                let detail = "it is missing, and this server has further drives".to_owned();
-                Err(FileError::Damaged { file: disk.describe(TABLE_FILE), detail })
-            }
+            None => match disk.open(WITNESS_FILE) {
+                Ok(_) => {
+                    let detail = "it is missing, and this server has further drives".to_owned();
+                    Err(FileError::Damaged { file: disk.describe(TABLE_FILE), detail })
+                }
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+                Err(source) => Err(FileError::Io { verb: "open", file: disk.describe(WITNESS_FILE), source }),
+            },
             table => Ok(table),
         }
     }

@@ -100,6 +100,9 @@ impl PeerState {
         // A replica that does not open anyway need not wait for the copies.
         set.of(group).map_err(disk_failed)?;
         self.update_recovery_copies().await;
+        if !self.recovery_copies_place(group).await {
+            return Ok(None);
+        }
         let drive = set.of(group).map_err(disk_failed)?;
         let Some((_, replica_id)) = set.table().placed.get(&group).copied() else { return Ok(Some(drive)) };
         let stores = drive.stores.clone();

@@ -7,7 +7,7 @@
 
 use super::files::{RECOVERY_CATALOG, RECOVERY_FILE};
 use super::{Drive, in_words};
-use crate::catalog::file::{self, Saved};
+use crate::catalog::file::{self, FileError, Saved};
 use crate::peer::marks::SavedMarks;
 use crate::peer::state::PeerState;
 use crate::rules::drives::{DriveLabel, DriveTable, PRIMARY};
@@ -45,6 +45,18 @@ impl PeerState {
         let drives = self.drive_set.working().into_iter().skip(1);
         let updates = drives.map(|it| tokio::time::timeout(WRITTEN_WITHIN, self.update_recovery_copy(it)));
         futures_util::future::join_all(updates).await;
+    }
+
+    /// Whether a data directory that is recovered now would look for the group's replica on the
+    /// right drive. Otherwise it would delete the replica as a leftover of a move.
+    pub(super) async fn recovery_copies_place(&self, group: GroupId) -> bool {
+        let read = |drive: Arc<Drive>| {
+            let read = blocking(move || RecoveryCopy::read(&*drive.stores.small_files()));
+            async { tokio::time::timeout(WRITTEN_WITHIN, read).await.ok()?.ok()?.ok()? }
+        };
+        let copies = futures_util::future::join_all(self.drive_set.working().into_iter().skip(1).map(read));
+        let newest = copies.await.into_iter().flatten().max_by_key(|copy| copy.table.generation);
+        newest.is_none_or(|copy| copy.table.drive_of(group) == self.drive_set.table().drive_of(group))
     }
 
     /// Brings the copy on one drive up to date. A full drive keeps its older copy.
@@ -95,8 +107,13 @@ impl FoundDrive {
         let disk = files(path).map_err(|error| error.to_string())?;
         let label = DriveLabel::read(&*disk).map_err(|error| in_words(&error))?;
         let label = label.ok_or("it is not a further drive of a server")?;
-        let catalog = file::read(&*disk, RECOVERY_CATALOG).ok().flatten();
-        let copy = RecoveryCopy::read(&*disk).ok().flatten().zip(catalog);
+        let copy =
+            RecoveryCopy::read(&*disk).and_then(|copy| Ok(copy.zip(file::read(&*disk, RECOVERY_CATALOG)?)));
+        // A file that cannot be read now may be the newest copy.
+        if let Err(error @ FileError::Io { .. }) = &copy {
+            return Err(in_words(error));
+        }
+        let copy = copy.ok().flatten();
         Ok(FoundDrive { path: path.to_owned(), disk, label, copy })
     }
 }

@@ -284,7 +284,11 @@ impl Cell {
                         let alone = routes.is_alone(part, self.host())
                             && !cohort.is_relocating()
                             && ambiguous.is_none();
-                        ambiguous = self.unless_elsewhere(error, alone)?.or(ambiguous);
+                        // An error of this attempt says nothing about an earlier one.
+                        let unknown = |why| RequestError::Unknown { id: tx.id.clone(), why };
+                        let next = self.unless_elsewhere(error, alone);
+                        ambiguous =
+                            next.map_err(|error| ambiguous.clone().map_or(error, unknown))?.or(ambiguous);
                     }
                 }
             }

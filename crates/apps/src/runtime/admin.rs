@@ -143,6 +143,7 @@ impl Apps {
             self.refresh(soon()).await?;
             let app = self.known_app(name)?;
             cell.change_apps(AppChange::Remove(name.to_owned()), soon()).await?;
+            self.refresh(soon()).await.map_err(unconfirmed)?;
             self.settled(cell).await?;
             self.delete_code(app.versions().filter_map(|it| it.code.as_ref())).await;
             Ok(())
@@ -168,7 +169,7 @@ impl Apps {
     ) -> Result<Arc<App>, AdminError> {
         let version = AppVersion { number, code, manifest, time: self.now() };
         let put = cell.change_apps(AppChange::Put(name.to_owned(), version.clone()), soon()).await;
-        self.refresh(soon()).await.ok();
+        let refreshed = self.refresh(soon()).await;
         // Several external workers may upload the same manifest when they start.
         let is_there = |app: Arc<App>| {
             code.is_none() && app.version.code.is_none() && app.version.manifest == version.manifest
@@ -178,6 +179,7 @@ impl Apps {
         {
             put?;
         }
+        refreshed.map_err(unconfirmed)?;
         self.settled(cell).await?;
         let app = self.known_app(name)?;
         let old = before.iter().flat_map(|it| it.versions()).filter_map(|it| it.code.as_ref());
@@ -260,4 +262,9 @@ impl Apps {
         cell.change_apps(AppChange::Settled(state.version), soon()).await?;
         Ok(self.refresh(soon()).await?)
     }
+}
+
+/// Without the newest catalog, this peer cannot tell whether a change is in force everywhere.
+fn unconfirmed(error: impl std::fmt::Display) -> AppError {
+    AppError::Unknown(format!("the app has changed, but its triggers may not be in force yet: {error}"))
 }

@@ -101,6 +101,12 @@ pub async fn forget(args: ForgetArgs) -> Result<Exit, Trouble> {
             args.host
         )),
     }
+    if status.resharding.is_some() {
+        output::out(
+            "A resharding is in progress. If this host is needed for a majority of a new cohort, the \
+             writes that this cohort has acknowledged may be lost.",
+        );
+    }
     if !args.yes && !confirmed()? {
         output::out("nothing changed");
         return Ok(Exit::Done);

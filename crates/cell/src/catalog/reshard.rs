@@ -242,8 +242,9 @@ fn begin(before: &CatalogState, index: u64, targets: &[Cohort]) -> Result<Catalo
 /// Records that the directory of a host is lost, which is no longer a member. A new cohort may lose
 /// its majority by that. If it has no other host and no rows move yet, it gets a new group, which
 /// begins when the host joins with another directory. If the resharding was cancelled, the cohort
-/// counts as lost, because the old cohorts have all rows. Otherwise the directory is needed, and
-/// the error is the cohort's position.
+/// counts as lost, and the old cohorts serve their rows again. Writes to a part that it had taken
+/// over without a report are lost with the directory; `skein forget` warns of that. Otherwise the
+/// directory is needed, and the error is the cohort's position.
 pub(super) fn loses(state: &mut CatalogState, host: HostId) -> Result<(), usize> {
     let left: BTreeSet<HostId> = state.members.keys().copied().collect();
     let Some(change) = &mut state.resharding else { return Ok(()) };

@@ -80,8 +80,10 @@ fn needed(state: &CatalogState, host: HostId, led: &BTreeMap<GroupId, LedStatus>
     let groups: Vec<GroupId> = shared.map(|it| it.group).chain([GroupId::CATALOG]).collect();
     groups.into_iter().find_map(|group| {
         let Some(status) = led.get(&group) else {
-            // Without a leader of the catalog, the host cannot be forgotten anyway.
-            return (group != GroupId::CATALOG).then_some(Needed::NoLeader(group));
+            // A missing report does not mean that the catalog has no leader to forget the host.
+            let hosts = state.catalog_hosts();
+            let may_vote = group != GroupId::CATALOG || hosts.contains(&host) && 1 < hosts.len();
+            return may_vote.then_some(Needed::NoLeader(group));
         };
         let voters = || status.replicas.iter().filter(|replica| replica.votes);
         let others = || voters().filter(|replica| replica.host != host);
@@ -125,12 +127,17 @@ mod tests {
         (group, status)
     }
 
+    /// These reports, and one of a catalog that needs no host.
+    fn leaders<const N: usize>(cohorts: [(GroupId, LedStatus); N]) -> BTreeMap<GroupId, LedStatus> {
+        cohorts.into_iter().chain([led(GroupId::CATALOG, &[(1, 101)])]).collect()
+    }
+
     #[test]
     fn a_host_is_needed_while_the_new_directory_of_another_one_has_no_vote() {
         let mut state = state_of(&[&[1, 2, 3]]);
         let group = state.cohorts[0].group;
         state.cohorts[0].opened = true;
-        let all = BTreeMap::from([led(group, &[(1, 101), (2, 102), (3, 103)])]);
+        let all = leaders([led(group, &[(1, 101), (2, 102), (3, 103)])]);
         assert_eq!(needed(&state, HostId(2), &all), None);
         // Host 3 has another directory now, and the group does not count on that yet.
         state.members.insert(HostId(3), StoreId(203));
@@ -141,10 +148,10 @@ mod tests {
         // Itself it may lose that again.
         assert_eq!(needed(&state, HostId(3), &all), None);
         // Or its replica is rebuilt in the same one.
-        let mut rebuilt = BTreeMap::from([led(group, &[(1, 101), (2, 102), (3, 203), (3, 203)])]);
+        let mut rebuilt = leaders([led(group, &[(1, 101), (2, 102), (3, 203), (3, 203)])]);
         rebuilt.get_mut(&group).unwrap().replicas[3].votes = false;
         assert!(needed(&state, HostId(2), &rebuilt).is_some());
-        let filled = BTreeMap::from([led(group, &[(1, 101), (2, 102), (3, 203)])]);
+        let filled = leaders([led(group, &[(1, 101), (2, 102), (3, 203)])]);
         assert_eq!(needed(&state, HostId(2), &filled), None);
     }
 
@@ -152,7 +159,8 @@ mod tests {
     fn a_host_is_needed_where_nobody_leads() {
         let mut state = state_of(&[&[1, 2, 3], &[1]]);
         let group = state.cohorts[0].group;
-        assert_eq!(needed(&state, HostId(2), &BTreeMap::new()), None, "it has not begun");
+        assert_eq!(needed(&state, HostId(2), &leaders([])), None, "it has not begun");
+        assert_eq!(needed(&state, HostId(2), &BTreeMap::new()), Some(Needed::NoLeader(GroupId::CATALOG)));
         state.cohorts.iter_mut().for_each(|facts| facts.opened = true);
         assert_eq!(needed(&state, HostId(2), &BTreeMap::new()), Some(Needed::NoLeader(group)));
         assert_eq!(needed(&state, HostId(9), &BTreeMap::new()), None, "nobody knows it");

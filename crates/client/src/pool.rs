@@ -451,7 +451,7 @@ impl Pool {
             .header(HOST, address)
             .header(USER_AGENT, concat!("skein-client/", env!("CARGO_PKG_VERSION")))
             .header("x-request-id", id);
-        // The server remembers who opened a shared connection, so messages in frames need no token.
+        // Frames inherit the token of the request that opened their connection, so they need none.
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, token.header());
         }

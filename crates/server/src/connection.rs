@@ -5,10 +5,10 @@
 //! generic over its byte stream.
 
 pub(crate) mod accept;
+pub(crate) mod credentials;
 pub(crate) mod limits;
 pub(crate) mod shared;
 mod tls;
-pub(crate) mod user;
 pub(crate) mod watched;
 
 use crate::http::body::Body;

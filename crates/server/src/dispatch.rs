@@ -175,7 +175,9 @@ fn log_refusal(
         return;
     }
     let Some(held_back) = state.problem_log.may_log(problem.kind, Instant::now()) else { return };
-    let user = state.refused_user(conn, &RequestHeaders::pick(&parts.headers));
+    let mut headers = RequestHeaders::pick(&parts.headers);
+    conn.credentials.inherit(&mut headers);
+    let user = state.refused_user(conn, &headers);
     tracing::info!(
         target: "audit", ?id, user = user.as_ref().map(Principal::name), from = %conn.from, method = %parts.method,
         route = label.name(), problem = problem.kind.name(), held_back, "a request was refused"
@@ -194,7 +196,8 @@ async fn answer(
     let path = parts.uri.path();
     let found = find(port, path);
     seen.label = found.map_or(Label::Unknown, |found| Label::of(found.spec.route));
-    let headers = RequestHeaders::pick(&parts.headers);
+    let mut headers = RequestHeaders::pick(&parts.headers);
+    conn.credentials.inherit(&mut headers);
     headers.check()?;
     let changes = matches!(verb, Verb::Put | Verb::Post | Verb::Patch | Verb::Delete);
     origin::check(&headers, changes, port, &state.config, || state.asks_for_users())?;

@@ -149,10 +149,7 @@ async fn answer<H: Handler>(
     let mut response = handler.handle(port, conn, request.map(RequestBody::Arriving)).await;
     response.body_mut().keep_while_streaming(busy);
     Ok(match shares {
-        Some(socket) => {
-            let mut upgrade = locked(upgrade);
-            shared::accept(socket, response, &mut upgrade)
-        }
+        Some(request) => shared::accept(request, response, &mut locked(upgrade)),
         None => response,
     })
 }

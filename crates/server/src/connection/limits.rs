@@ -4,7 +4,7 @@
 //! [`TICK`]. One sweeper for the whole server cuts the connections that take too long.
 
 use crate::config::ServerConfig;
-use crate::connection::user::ConnectionUser;
+use crate::connection::credentials::Credentials;
 use crate::http::route::Port;
 use futures_util::task::AtomicWaker;
 use metrics::{Counter, counter};
@@ -62,10 +62,10 @@ pub(crate) struct Connection {
     clock: Arc<AtomicU32>,
     /// See [`Connection::note_fragment`].
     fragment: AtomicBool,
-    /// The client's address.
+    /// The address of the client, or of the proxy in front of it.
     pub(crate) from: IpAddr,
     is_encrypted: AtomicBool,
-    pub(crate) user: ConnectionUser,
+    pub(crate) credentials: Credentials,
 }
 
 /// What a connection has to do. An order never replaces a later one of this list.
@@ -92,7 +92,7 @@ impl Connection {
             fragment: AtomicBool::new(false),
             from: from.to_canonical(),
             is_encrypted: AtomicBool::new(false),
-            user: ConnectionUser::default(),
+            credentials: Credentials::default(),
         };
         conn.enter(Phase::Idle);
         conn
@@ -135,7 +135,7 @@ impl Connection {
     /// Notes that a TLS handshake is complete. The next byte begins a request.
     pub(crate) fn encrypted(&self, client: Option<ClientCertificate>) {
         if let Some(certificate) = client {
-            self.user.certified(certificate);
+            self.credentials.certified(certificate);
         }
         self.is_encrypted.store(true, Ordering::Relaxed);
         self.enter(Phase::Idle);
@@ -301,7 +301,8 @@ impl Connections {
         self.asks_for_users.store(asks_for_users, Ordering::Relaxed);
         let now = self.clock.fetch_add(1, Ordering::Relaxed) + 1;
         for (_, conn) in self.live().values() {
-            let stranger_for = conn.user.certificate().and_then(|shown| shown.invalid_for(SystemTime::now()));
+            let stranger_for =
+                conn.credentials.certificate().and_then(|shown| shown.invalid_for(SystemTime::now()));
             if let Some(reason) = conn.overdue(now, &self.limits) {
                 tracing::debug!(reason, "a connection is cut");
                 conn.give(CUT);
@@ -359,7 +360,7 @@ impl Connections {
         // Users must get in, however many connections strangers open. The oldest has had its time
         // to name a user.
         let is_stranger =
-            |conn: &Connection| !conn.user.is_known() && conn.order.load(Ordering::Relaxed) != CUT;
+            |conn: &Connection| !conn.credentials.has_cached() && conn.order.load(Ordering::Relaxed) != CUT;
         let strangers = live.iter().filter(|(_, (at, conn))| *at == port && is_stranger(conn));
         let oldest =
             strangers.min_by_key(|(id, _)| **id).filter(|_| self.asks_for_users.load(Ordering::Relaxed));

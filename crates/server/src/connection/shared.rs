@@ -5,7 +5,10 @@
 //! frame, with the number 0, holds that answer. Requests mean the same as elsewhere, except that
 //! watches and scans without a limit are refused, as they may have no end. Answers leave in the
 //! order in which they become ready, and all that are ready leave in one write.
+//!
+//! Frames inherit the token and the forwarding headers of the upgrade request ([`UpgradeHeaders`]).
 
+use crate::connection::credentials::UpgradeHeaders;
 use crate::connection::limits::{Connection, Order};
 use crate::connection::watched::Watched;
 use crate::connection::{ByteStream, Handler};
@@ -49,31 +52,38 @@ const HEADERS_MAX: usize = 100;
 
 /// What a connection continues with after HTTP/1.1.
 pub(crate) struct Upgrade {
-    socket: OnUpgrade,
+    request: UpgradeRequest,
     first: Response<Body>,
 }
 
+/// A request to share the connection.
+pub(crate) struct UpgradeRequest {
+    socket: OnUpgrade,
+    headers: UpgradeHeaders,
+}
+
 /// Takes the future socket out of a request whose client wants to share the connection.
-pub(crate) fn requested<B>(request: &mut Request<B>) -> Option<OnUpgrade> {
+pub(crate) fn requested<B>(request: &mut Request<B>) -> Option<UpgradeRequest> {
     let named = request.headers().get(UPGRADE)?;
     // The first answer is sent with its body.
     if !named.as_bytes().eq_ignore_ascii_case(PROTOCOL.as_bytes()) || request.method() == Method::HEAD {
         return None;
     }
-    request.extensions_mut().remove::<OnUpgrade>()
+    let socket = request.extensions_mut().remove::<OnUpgrade>()?;
+    Some(UpgradeRequest { socket, headers: UpgradeHeaders::of(request.headers()) })
 }
 
 /// Answers the request that asked to share the connection. If `first` is whole and a success, the
 /// connection is shared from now on, and `first` goes into `upgrade`.
 pub(crate) fn accept(
-    socket: OnUpgrade,
+    request: UpgradeRequest,
     first: Response<Body>,
     upgrade: &mut Option<Upgrade>,
 ) -> Response<Body> {
     if !first.status().is_success() || !matches!(first.body(), Body::Bytes(_)) {
         return first;
     }
-    *upgrade = Some(Upgrade { socket, first });
+    *upgrade = Some(Upgrade { request, first });
     let mut response = empty(StatusCode::SWITCHING_PROTOCOLS);
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("upgrade"));
     response.headers_mut().insert(UPGRADE, HeaderValue::from_static(PROTOCOL));
@@ -88,11 +98,11 @@ pub(crate) async fn serve<H: Handler, S: ByteStream>(
     conn: &Arc<Connection>,
     upgrade: Upgrade,
 ) -> io::Result<()> {
-    let upgraded = upgrade.socket.await.map_err(io::Error::other)?;
+    let upgraded = upgrade.request.socket.await.map_err(io::Error::other)?;
     let parts = upgraded
         .downcast::<TokioIo<Watched<S>>>()
         .map_err(|_| io::Error::other("the socket is not the one that was accepted"))?;
-    conn.user.share();
+    conn.credentials.upgraded(upgrade.request.headers);
     let mut line = Line {
         socket: parts.io.into_inner(),
         inbox: BytesMut::from(&parts.read_buf[..]),

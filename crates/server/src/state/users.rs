@@ -46,13 +46,19 @@ impl State {
             Some(user) => {
                 let renewed = self.issuers.renewed(&access, &user, self.cell.now());
                 let renewed = renewed.map_err(|why| refuse(conn, &why))?;
-                if renewed.login() != user.login() {
-                    conn.user.renew(&user, &renewed);
+                if let Some(value) = headers.authorization
+                    && (renewed.version() != user.version() || renewed.login() != user.login())
+                {
+                    conn.credentials.cache(value, &renewed);
                 }
                 renewed
             }
             None => self.identify(conn, headers, &access)?,
         };
+        // This depends on the request, so it also applies if the local key was cached.
+        if user.is_internal() && !(conn.is_local() && headers.forwarded_for.is_empty()) {
+            return Err(refuse(conn, "this token is valid on the server's own machine only"));
+        }
         if let Some(limit) = user.limit()
             && !self.rates.admit(&user, limit)
         {
@@ -62,7 +68,7 @@ impl State {
         Ok(user)
     }
 
-    /// The user of a request that was refused, if the connection has one.
+    /// The user of a request that was rejected, if its credentials are valid.
     pub(crate) fn refused_user(&self, conn: &Connection, headers: &RequestHeaders<'_>) -> Option<Principal> {
         let access = self.catalog.borrow().access.clone();
         recognise(conn, headers, &access).ok().flatten()
@@ -75,7 +81,7 @@ impl State {
         renew(&access, &self.issuers, user, is_locked, || self.cell.now())
     }
 
-    /// Looks up the user of a token, and remembers it for this connection.
+    /// Looks up the user of a token, and caches the result on this connection.
     fn identify(
         &self,
         conn: &Connection,
@@ -96,15 +102,12 @@ impl State {
             let user = access.log_in(Arc::new(login), self.cell.now());
             let user = user.map_err(|why| refuse(conn, &why.to_string()))?;
             self.check_encrypted(conn, &user, "Log in again, with https://")?;
-            conn.user.remember(value, &user);
+            conn.credentials.cache(value, &user);
             return Ok(user);
         }
         let token = AccessToken::parse(token).map_err(|why| refuse(conn, &why.to_string()))?;
         let hash = hash(&token);
         let user = if self.config.local_key.is_some_and(|(id, local)| id == token.id && local == hash) {
-            if !conn.is_local() || !headers.forwarded_for.is_empty() {
-                return Err(refuse(conn, "this token is valid on the server's own machine only"));
-            }
             self.local.clone()
         } else {
             let is_first = access.version() == 0 && self.config.first_admin == Some((token.id, hash));
@@ -117,7 +120,7 @@ impl State {
             self.check_encrypted(conn, &user, &replace)?;
             user
         };
-        conn.user.remember(value, &user);
+        conn.credentials.cache(value, &user);
         Ok(user)
     }
 
@@ -141,23 +144,22 @@ impl State {
     }
 }
 
-/// The user that the connection is known to have, perhaps with earlier rights. `None` if it has
-/// sent a new token. Changes nothing.
+/// The user of the request's token or else of the client certificate, perhaps with outdated
+/// permissions. `None` if the token is not cached. Changes nothing.
 fn recognise(
     conn: &Connection,
     headers: &RequestHeaders<'_>,
     access: &AccessState,
 ) -> Answer<Option<Principal>> {
     if let Some(value) = headers.authorization {
-        return Ok(conn.user.of(value));
+        return Ok(conn.credentials.cached(value));
     }
-    match (conn.user.owner(), conn.user.certificate()) {
-        (Some(owner), _) => Ok(Some(owner)),
-        (None, Some(shown)) => access
+    match conn.credentials.certificate() {
+        Some(shown) => access
             .of_certificate(&shown.name)
             .map(Some)
             .ok_or_else(|| unauthenticated(&format!("No user has the certificate {}.", clip(&shown.name)))),
-        (None, None) => Err(unauthenticated("This server asks who you are.")),
+        None => Err(unauthenticated("This server asks who you are.")),
     }
 }
 
@@ -194,7 +196,7 @@ fn unauthenticated(what: &str) -> Box<Problem> {
 
 fn refuse(conn: &Connection, why: &str) -> Box<Problem> {
     let problem = unauthenticated(&format!("The token was refused: {why}."));
-    if REFUSALS_MAX <= conn.user.refuse() { problem.closing() } else { problem }
+    if REFUSALS_MAX <= conn.credentials.refuse() { problem.closing() } else { problem }
 }
 
 /// Names the users that wrote versions.

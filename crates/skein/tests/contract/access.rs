@@ -1,64 +1,12 @@
 //! Users, rights and tokens.
 
+use crate::support::locked::{Locked, bearer};
 use crate::support::wire::{Connection, Reply, ask, head};
 use crate::support::{Server, run, said, skein, within};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
-
-/// A server whose cell has users.
-pub(crate) struct Locked {
-    pub(crate) server: Server,
-    pub(crate) dir: PathBuf,
-    /// The token of a user with all rights.
-    pub(crate) root: String,
-    _scratch: tempfile::TempDir,
-}
-
-impl Locked {
-    pub(crate) fn new() -> Locked {
-        let scratch = tempfile::tempdir().unwrap();
-        let dir = scratch.path().join("db");
-        let server = Server::solo(&dir);
-        for table in ["orders", "airports"] {
-            let created = ask(&server.admin, "PUT", &format!("/admin/tables/{table}"), &[], b"");
-            assert_eq!(created.status, 201, "{created:?}");
-        }
-        let mut locked = Locked { server, dir, root: String::new(), _scratch: scratch };
-        locked.root = locked.user("root", "all");
-        locked
-    }
-
-    /// Runs `skein user` on the server's machine.
-    pub(crate) fn command(&self, words: &[&str]) -> (bool, String, String) {
-        let mut command = skein();
-        command.arg("user").args(words).args(["--admin-url", &self.server.admin]).env("SKEIN_DIR", &self.dir);
-        let output = command.output().unwrap();
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        (output.status.success(), text(&output.stdout), text(&output.stderr))
-    }
-
-    /// Adds a user with these rights, and returns its token.
-    pub(crate) fn user(&self, name: &str, may: &str) -> String {
-        let (done, token, trouble) = self.command(&["add", name, "--may", may]);
-        assert!(done, "{trouble}");
-        token
-    }
-
-    pub(crate) fn data(&self, token: &str, method: &str, target: &str, body: &str) -> Reply {
-        ask(&self.server.http, method, target, &[("Authorization", &bearer(token))], body.as_bytes())
-    }
-
-    pub(crate) fn admin(&self, token: &str, method: &str, target: &str, body: &str) -> Reply {
-        ask(&self.server.admin, method, target, &[("Authorization", &bearer(token))], body.as_bytes())
-    }
-}
-
-pub(crate) fn bearer(token: &str) -> String {
-    format!("Bearer {token}")
-}
 
 #[track_caller]
 pub(crate) fn problem(reply: &Reply, status: u16, kind: &str) {
@@ -415,6 +363,39 @@ fn a_shared_connection_belongs_to_the_user_that_opened_it() {
         assert!(cell.command(&["revoke", "one"]).0);
         assert_eq!(status("orders", "").await, "401");
     });
+}
+
+#[test]
+fn a_shared_connection_does_not_inherit_the_user_of_an_earlier_request() {
+    let cell = Locked::new();
+    let root = [("Authorization", &*bearer(&cell.root))];
+    for upgrade in [&[][..], &[("Authorization", "Bearer nonsense")]] {
+        // A proxy sends the requests of different clients over one connection.
+        let mut pooled = Connection::open(&cell.server.http);
+        assert_eq!(pooled.ask("PUT", "/orders/a", &root, b"1").status, 200);
+        pooled.share(upgrade);
+        problem(&pooled.ask_in_frame("GET", "/orders/a", &[], b""), 401, "unauthenticated");
+        assert_eq!(pooled.ask_in_frame("GET", "/orders/a", &root, b"").text(), "1");
+        problem(&pooled.ask_in_frame("PUT", "/orders/a", &[], b"2"), 401, "unauthenticated");
+    }
+}
+
+#[test]
+fn the_local_key_is_rejected_through_a_proxy_whatever_the_connection_carried_before() {
+    let cell = Locked::new();
+    let key = bearer(std::fs::read_to_string(cell.dir.join("local.key")).unwrap().trim());
+    let (local, forwarded) = (("Authorization", &*key), ("X-Forwarded-For", "192.0.2.7"));
+    let mut pooled = Connection::open(&cell.server.http);
+    assert_eq!(pooled.ask("PUT", "/orders/a", &[local], b"1").status, 200);
+    problem(&pooled.ask("GET", "/orders/a", &[local, forwarded], b""), 401, "unauthenticated");
+    // A proxy adds its header to the upgrade request, but not to the frames.
+    pooled.share(&[local, forwarded]);
+    for headers in [&[][..], &[local]] {
+        problem(&pooled.ask_in_frame("GET", "/orders/a", headers, b""), 401, "unauthenticated");
+    }
+    let mut direct = Connection::open(&cell.server.http);
+    direct.share(&[local]);
+    assert_eq!(direct.ask_in_frame("GET", "/orders/a", &[], b"").text(), "1");
 }
 
 #[test]

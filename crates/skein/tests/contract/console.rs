@@ -1,8 +1,8 @@
 //! What the console needs of the server: its files, rows on the admin port, and `clip`. The tests
 //! of its pages are in `crates/console`.
 
-use crate::access::Locked;
 use crate::support::Server;
+use crate::support::locked::Locked;
 use crate::support::shared::{Table, problem, problem_saying, solo, written};
 use crate::support::wire::ask;
 use serde_json::json;

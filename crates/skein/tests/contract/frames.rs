@@ -3,7 +3,6 @@
 use crate::support::Server;
 use crate::support::shared::Table;
 use crate::support::wire::Connection;
-use bytes::BytesMut;
 use skein_client::{Connector, SharedConnection};
 use skein_model::frames;
 use std::time::Duration;
@@ -90,24 +89,8 @@ fn any_request_with_a_whole_answer_may_ask_for_it_and_has_that_answer_in_the_fir
     assert_eq!(solo.ask("GET", &table.path(), &wish, "").status, 200);
     assert_eq!(solo.admin("GET", "/health/live", &wish, "").status, 200);
     let mut connection = Connection::open(&solo.server.http);
-    let reply = connection.ask("GET", "/health/live", &wish, b"");
-    assert_eq!((reply.status, reply.said("upgrade")), (101, frames::PROTOCOL));
-    let mut request = BytesMut::new();
-    let frame = frames::begin(&mut request, 7);
-    request.extend_from_slice(b"GET /health/live HTTP/1.1\r\n\r\n");
-    frames::end(&mut request, frame, 0).unwrap();
-    connection.send(&request).unwrap();
-    let mut arrived = BytesMut::new();
-    for number in [0, 7] {
-        let (output, message) = loop {
-            match frames::take(&mut arrived, 1 << 20).unwrap() {
-                Some(frame) => break frame,
-                None => arrived.extend_from_slice(&connection.take_arrived()),
-            }
-        };
-        assert_eq!(output, number);
-        assert!(message.starts_with(b"HTTP/1.1 200 OK\r\n"), "{message:?}");
-    }
+    connection.share(&[]);
+    assert_eq!(connection.ask_in_frame("GET", "/health/live", &[], b"").status, 200);
 }
 
 #[tokio::test]

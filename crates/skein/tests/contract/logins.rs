@@ -1,7 +1,8 @@
 //! Users whom others have identified: with client certificates, and with tokens of an OpenID
 //! Connect server.
 
-use crate::access::{Locked, bearer, problem};
+use crate::access::problem;
+use crate::support::locked::{Locked, bearer};
 use crate::support::wire::{Reply, ask};
 use crate::support::{Server, said, skein, within};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};

@@ -1,6 +1,6 @@
 //! Statistics, the log, facts and queries on one server.
 
-use crate::access::Locked;
+use crate::support::locked::Locked;
 use crate::support::shared::problem_saying;
 use crate::support::wire::{Connection, ask, head};
 use crate::support::{Server, within};
@@ -139,7 +139,7 @@ fn keys_show_only_to_users_that_may_read_them() {
     assert_eq!(cell.admin(&cell.root, "PUT", "/admin/schema", &schema).status, 200);
     let (watcher, clerk) =
         (cell.user("watcher", "observe"), cell.user("clerk", "observe; read orders/\"eu:\""));
-    let bearer = crate::access::bearer(&cell.root);
+    let bearer = crate::support::locked::bearer(&cell.root);
     let slow_writes = ["/orders/eu:secret", "/orders/us:secret"].map(|target| {
         let mut connection = Connection::open(&cell.server.http);
         connection.send(&head("PUT", target, &[("Authorization", &bearer)], b"1")).unwrap();

@@ -1,6 +1,6 @@
 //! The rights that each route needs.
 
-use crate::access::{Locked, bearer};
+use crate::support::locked::{Locked, bearer};
 use crate::support::wire::ask;
 
 /// The rights that open a route, as `docs/HTTP.md` lists them. `None`: no token is needed. An empty

@@ -1,6 +1,7 @@
 //! Tests of HTTP responses: they are correct, immediate, and say what to do.
 
 use crate::peers::{CELL, FIRST, Ground, Peer, SECOND, THIRD, settled, wait_for_atlas};
+use crate::support::locked::{Locked, bearer};
 use crate::support::shared::{Table, problem, problem_saying, written};
 use crate::support::start::Process;
 use crate::support::wire::{Connection, Reply, ask, head};
@@ -252,14 +253,21 @@ fn a_browser_gets_a_page_and_a_program_a_problem() {
 /// Starts nginx with its default settings as a proxy for a data port, at `/` and below a folder.
 /// `None` if it is not installed.
 pub fn nginx(dir: &std::path::Path, behind: &str) -> Option<(Process, String)> {
+    let locations = format!(
+        "location / {{ proxy_pass http://{behind}; }} location /some/folder/ {{ proxy_pass http://{behind}/; }}"
+    );
+    nginx_with(dir, "", &locations)
+}
+
+/// Starts nginx with these directives in its `http` block and in its `server` block.
+fn nginx_with(dir: &std::path::Path, http: &str, server: &str) -> Option<(Process, String)> {
     let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|name| format!("{name}_temp_path {}/{name};", dir.display()))
         .join(" ");
     let settings = format!(
         "daemon off; master_process off; pid {0}/pid; error_log {0}/errors; events {{}}\n\
-         http {{ access_log off; {temporary} server {{ listen {free}; location / {{ proxy_pass http://{behind}; }}\n\
-         location /some/folder/ {{ proxy_pass http://{behind}/; }} }} }}",
+         http {{ access_log off; {temporary} {http} server {{ listen {free}; {server} }} }}",
         dir.display()
     );
     std::fs::write(dir.join("nginx.conf"), settings).unwrap();
@@ -272,6 +280,37 @@ pub fn nginx(dir: &std::path::Path, behind: &str) -> Option<(Process, String)> {
     let process = Process(child);
     within(|| TcpStream::connect(free).ok());
     Some((process, free.to_string()))
+}
+
+#[test]
+fn clients_of_a_pooling_proxy_do_not_inherit_each_others_identity() {
+    let cell = Locked::with(&["--behind-proxy"]);
+    let reader = bearer(&cell.user("reader", "read orders"));
+    let local = bearer(std::fs::read_to_string(cell.dir.join("local.key")).unwrap().trim());
+    // The usual configuration for keep-alive connections and WebSockets.
+    let pool = format!(
+        "map $http_upgrade $hop {{ default upgrade; '' ''; }} upstream skein {{ server {}; keepalive 8; }}",
+        cell.server.http
+    );
+    let location = "location / { proxy_pass http://skein; proxy_http_version 1.1; \
+        proxy_set_header Upgrade $http_upgrade; proxy_set_header Connection $hop; \
+        proxy_set_header X-Forwarded-For $remote_addr; }";
+    let dir = tempfile::tempdir().unwrap();
+    let Some((_nginx, proxy)) = nginx_with(dir.path(), &pool, location) else { return };
+    let share_after_administrator = |headers: &[(&str, &str)]| {
+        written(&ask(&proxy, "PUT", "/orders/a", &[("Authorization", &bearer(&cell.root))], b"1"));
+        let mut client = Connection::open(&proxy);
+        client.share(headers);
+        client
+    };
+    let mut anonymous = share_after_administrator(&[]);
+    problem(&anonymous.ask_in_frame("GET", "/orders/a", &[], b""), 401, "unauthenticated");
+    problem(&anonymous.ask_in_frame("PUT", "/orders/a", &[], b"2"), 401, "unauthenticated");
+    let with_local_key = anonymous.ask_in_frame("GET", "/orders/a", &[("Authorization", &local)], b"");
+    problem(&with_local_key, 401, "unauthenticated");
+    let mut user = share_after_administrator(&[("Authorization", &reader)]);
+    assert_eq!(user.ask_in_frame("GET", "/orders/a", &[], b"").text(), "1");
+    problem(&user.ask_in_frame("PUT", "/orders/a", &[], b"2"), 403, "forbidden");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "clippy does not see that helpers of tests are tests")]
 
 pub mod clock;
+pub mod locked;
 pub mod shared;
 pub mod small_disk;
 pub mod start;

@@ -1,6 +1,7 @@
 //! A strict HTTP/1.1 client that sends exactly the given bytes, and panics on any violation in a
 //! response.
 
+use skein_model::frames;
 use std::fmt;
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
@@ -175,10 +176,30 @@ impl Connection {
         }
     }
 
-    /// Waits for bytes that belong to no response, and returns them.
-    pub fn take_arrived(&mut self) -> Vec<u8> {
-        self.wait_for_bytes();
-        std::mem::take(&mut self.buffer)
+    /// Upgrades to a shared connection with a request that needs no user and has these headers.
+    pub fn share(&mut self, headers: &[(&str, &str)]) {
+        let headers = [&[("Connection", "upgrade"), ("Upgrade", frames::PROTOCOL)], headers].concat();
+        let reply = self.ask("GET", "/health/live", &headers, b"");
+        assert_eq!((reply.status, reply.said("upgrade")), (101, frames::PROTOCOL));
+        let (number, first) = self.frame();
+        assert_eq!((number, first.status), (0, 200));
+    }
+
+    /// Sends a request over a shared connection and reads the response.
+    pub fn ask_in_frame(&mut self, method: &str, target: &str, headers: Headers<'_>, body: &[u8]) -> Reply {
+        self.send(&frame(7, &[&head(method, target, headers, body), body].concat())).unwrap();
+        let (number, reply) = self.frame();
+        assert_eq!(number, 7);
+        reply
+    }
+
+    /// Reads the next frame of a shared connection: its number and its response.
+    fn frame(&mut self) -> (u32, Reply) {
+        let mut word = || u32::from_le_bytes(self.take(4).expect("no frame").try_into().unwrap());
+        let (length, number) = (word(), word());
+        let message = self.take(length as usize).unwrap();
+        let end = find(&message, b"\r\n\r\n").unwrap();
+        (number, Reply { body: message[end + 4..].to_vec(), ..parse_head(&message[..end]) })
     }
 
     /// Waits for the first byte of a response.
@@ -212,6 +233,11 @@ pub fn head(method: &str, target: &str, headers: &[(&str, &str)], body: &[u8]) -
     }
     head.push_str("\r\n");
     head.into_bytes()
+}
+
+/// Formats a frame of a shared connection.
+pub fn frame(number: u32, message: &[u8]) -> Vec<u8> {
+    [&(message.len() as u32).to_le_bytes()[..], &number.to_le_bytes(), message].concat()
 }
 
 fn parse_head(head: &[u8]) -> Reply {

@@ -1,0 +1,124 @@
+//! What a connection contributes to the authentication of its requests.
+//!
+//! A proxy sends the requests of many clients over one connection, so an earlier request says
+//! nothing about the next. A user can therefore be obtained from this module only by presenting its
+//! token. The connection itself contributes two things: the certificate of its TLS handshake and,
+//! once it is shared, the headers of the request that upgraded it.
+
+use crate::http::headers::RequestHeaders;
+use http::header::{HeaderMap, HeaderValue};
+use skein_model::access::Principal;
+use skein_model::locked;
+use skein_transport::ClientCertificate;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, OnceLock};
+use subtle::ConstantTimeEq as _;
+
+/// The credentials that belong to a connection, and a cache of its last token lookup.
+#[derive(Default)]
+pub(crate) struct Credentials {
+    /// The last value of `Authorization` that was valid, and its user.
+    cache: Mutex<Option<(Box<[u8]>, Principal)>>,
+    /// Requests with a token that is not valid.
+    refused: AtomicU32,
+    certificate: OnceLock<ClientCertificate>,
+    upgrade: OnceLock<UpgradeHeaders>,
+}
+
+/// The headers of an upgrade request that apply to all frames after it. From the upgrade on, a
+/// proxy relays the bytes of this one client, and adds no headers.
+pub(crate) struct UpgradeHeaders {
+    authorization: Option<HeaderValue>,
+    forwarded_for: Vec<HeaderValue>,
+}
+
+impl UpgradeHeaders {
+    pub(crate) fn of(request: &HeaderMap) -> UpgradeHeaders {
+        let headers = RequestHeaders::pick(request);
+        UpgradeHeaders {
+            authorization: headers.authorization.cloned(),
+            forwarded_for: headers.forwarded_for.into_iter().cloned().collect(),
+        }
+    }
+}
+
+impl Credentials {
+    /// The user of this value of `Authorization`, if the lookup is cached. The caller still has to
+    /// check everything that depends on the request or on the time.
+    pub(crate) fn cached(&self, authorization: &HeaderValue) -> Option<Principal> {
+        let cache = locked(&self.cache);
+        let (value, user) = cache.as_ref()?;
+        // The cached token may be another client's, so the time must not tell how much is right.
+        constant_time_eq(value, authorization.as_bytes()).then(|| user.clone())
+    }
+
+    /// Caches the result of a lookup.
+    pub(crate) fn cache(&self, authorization: &HeaderValue, user: &Principal) {
+        *locked(&self.cache) = Some((authorization.as_bytes().into(), user.clone()));
+    }
+
+    /// Whether a request on this connection had a valid token.
+    pub(crate) fn has_cached(&self) -> bool {
+        locked(&self.cache).is_some()
+    }
+
+    /// Records that the connection is shared from now on.
+    pub(crate) fn upgraded(&self, headers: UpgradeHeaders) {
+        // A connection is upgraded once.
+        let _ = self.upgrade.set(headers);
+    }
+
+    /// Whether the connection is shared.
+    pub(crate) fn is_upgraded(&self) -> bool {
+        self.upgrade.get().is_some()
+    }
+
+    /// Adds the headers of the upgrade request to those of a frame. A frame may send a token of its
+    /// own, but cannot hide that it came through a proxy.
+    pub(crate) fn inherit<'a>(&'a self, headers: &mut RequestHeaders<'a>) {
+        if let Some(upgrade) = self.upgrade.get() {
+            headers.authorization = headers.authorization.or(upgrade.authorization.as_ref());
+            headers.forwarded_for.extend(&upgrade.forwarded_for);
+        }
+    }
+
+    /// The client has shown this certificate.
+    pub(crate) fn certified(&self, certificate: ClientCertificate) {
+        // A connection has one handshake.
+        let _ = self.certificate.set(certificate);
+    }
+
+    /// The client's certificate.
+    pub(crate) fn certificate(&self) -> Option<&ClientCertificate> {
+        self.certificate.get()
+    }
+
+    /// Counts a token that is not valid, and returns how many there were on this connection.
+    pub(crate) fn refuse(&self) -> u32 {
+        self.refused.fetch_add(1, Ordering::Relaxed) + 1
+    }
+}
+
+/// Compares eight bytes at a time, because every authenticated request pays for it.
+fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
+    let ((a_words, a_rest), (b_words, b_rest)) = (a.as_chunks::<8>(), b.as_chunks::<8>());
+    let words = a_words.iter().zip(b_words).map(|(a, b)| u64::from_ne_bytes(*a) ^ u64::from_ne_bytes(*b));
+    let rest = a_rest.iter().zip(b_rest).map(|(a, b)| u64::from(a ^ b));
+    a.len() == b.len() && words.chain(rest).fold(0, |all, bits| all | bits).ct_eq(&0).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tokens_that_differ_in_any_byte_or_in_length_are_not_equal() {
+        let token = b"Bearer 0123456789abcdef";
+        assert!(constant_time_eq(token, token));
+        for at in 0..token.len() {
+            let mut other = *token;
+            other[at] ^= 1;
+            assert!(!constant_time_eq(token, &other) && !constant_time_eq(token, &token[..at]), "{at}");
+        }
+    }
+}

@@ -22,7 +22,7 @@ use crate::http::route::{AppRoute, Found, Label, Needs, Port, Route, Verb, find}
 use crate::state::State;
 use crate::state::view::View;
 use bytes::Bytes;
-use http::header::{ALLOW, EXPECT, HOST, HeaderValue};
+use http::header::{ALLOW, CONNECTION, EXPECT, HOST, HeaderValue};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use http_body::Body as _;
@@ -93,14 +93,12 @@ async fn handle(
             }
             log_problem(state, &problem, &parts, &id, label);
             log_refusal(state, conn, &problem, &parts, &id, label);
-            // A closing problem has dealt with the body already. A client that expects
-            // `100 Continue` has not sent it.
-            if !problem.close && !body.is_end_stream() && !parts.headers.contains_key(EXPECT) {
-                Box::pin(discard(Pin::new(&mut body))).await;
-            }
             problem.into_response(id.to_str().unwrap_or_default())
         }
     };
+    if !body.is_end_stream() {
+        Box::pin(skip_body(&parts, &mut body, &mut response)).await;
+    }
     let headers = response.headers_mut();
     if label.is_about_rows() {
         headers.insert(&SERVER_TX_CLOCK, number_value(state.now().0));
@@ -120,6 +118,19 @@ async fn handle(
     response.headers_mut().insert(&X_REQUEST_ID, id);
     state.requests.record(label, verb, response.status(), took);
     response
+}
+
+/// Discards the unread rest of a body, or else closes the connection after the response. Bytes that
+/// arrive later would be attributed to the next request, which may come from another client.
+async fn skip_body(parts: &Parts, body: &mut RequestBody, response: &mut Response<Body>) {
+    body.stop_decoding();
+    // A client that expects `100 Continue` has not sent the body.
+    if !response.headers().contains_key(CONNECTION) && !parts.headers.contains_key(EXPECT) {
+        discard(Pin::new(&mut *body)).await;
+    }
+    if !body.is_end_stream() {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
 }
 
 /// What the log says about a request.

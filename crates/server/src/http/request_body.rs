@@ -48,6 +48,13 @@ impl RequestBody {
         }
         Ok(())
     }
+
+    /// Frees the decoder. The rest of the body is then read as it was sent.
+    pub(crate) fn stop_decoding(&mut self) {
+        if let RequestBody::Compressed(body) = self {
+            *self = std::mem::replace(&mut body.0, RequestBody::Whole(Bytes::new()));
+        }
+    }
 }
 
 fn poll_decoded(
@@ -80,8 +87,16 @@ impl http_body::Body for RequestBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        match self.get_mut() {
-            RequestBody::Arriving(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
+        let this = self.get_mut();
+        match this {
+            RequestBody::Arriving(body) => {
+                let frame = ready!(Pin::new(body).poll_frame(cx));
+                if frame.is_none() {
+                    // hyper does not remember the end of a chunked body.
+                    *this = RequestBody::Whole(Bytes::new());
+                }
+                Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
+            }
             RequestBody::Compressed(body) => poll_decoded(body, cx),
             RequestBody::Whole(bytes) if bytes.is_empty() => Poll::Ready(None),
             RequestBody::Whole(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),

@@ -199,6 +199,18 @@ fn the_body_of_a_refused_request_is_never_taken_for_the_next_one() {
 }
 
 #[test]
+fn a_body_that_no_handler_reads_does_not_affect_the_next_request() {
+    let table = Table::new();
+    // Behind a proxy, the two requests come from different clients. The line that looks like a
+    // request with a fragment is beyond the server's first read.
+    let body = format!("{}\nGET /a#b HTTP/1.1\r\n", "x".repeat(9000));
+    let mut pooled = Connection::open(&table.solo.server.http);
+    pooled.send(&[&head("GET", "/health/live", &[], body.as_bytes()), body.as_bytes()].concat()).unwrap();
+    assert_eq!(pooled.reply_to("GET").unwrap().status, 200);
+    assert_eq!(pooled.ask("GET", "/health/live", &[], b"").status, 200);
+}
+
+#[test]
 fn pipelined_requests_are_answered_in_order() {
     let table = Table::new();
     let mut connection = Connection::open(&table.solo.server.http);

@@ -58,7 +58,7 @@ pub use cell::{
     Upload, UploadError, Watch, WatchEvent, WatchRequest, compare_restored, keys_of_parts, restore,
 };
 pub use peer::drives::DirectoryRecovery;
-pub use peer::memory::{MemoryBudget, Permit};
+pub use peer::memory::{MemoryBudget, Permit, ShareKind};
 pub use peer::options::{CellOptions, LogOpener, OpenError, OwnerCheck};
 pub use peer::phases::{PhaseTimes, RequestPhase};
 pub use rules::alerts::{Alert, AlertKind};

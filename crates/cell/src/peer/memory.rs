@@ -3,6 +3,11 @@
 //!
 //! Answers may use at most half of the budget, so that slow readers and watchers cannot prevent
 //! writes.
+//!
+//! Each user reserves through a share of the budget. Shares have dynamic thresholds (Choudhury and
+//! Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches", 1998): a share grows
+//! only while it leaves a quarter of its own size free. A single user can therefore use most of the
+//! budget, and the next user still finds room.
 
 use bytes::Bytes;
 use std::sync::Arc;
@@ -12,6 +17,39 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 #[derive(Debug, Clone)]
 pub struct MemoryBudget {
     shared: Arc<BudgetState>,
+    share: Option<Arc<ShareState>>,
+}
+
+/// Whom a share of a [`MemoryBudget`] is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ShareKind {
+    /// All unauthenticated clients together. They get at most a sixteenth of the budget.
+    Unauthenticated,
+    /// One user, who gets at most 70 % of the budget.
+    User,
+    /// One administrator. Unlike other users, it may use the last eighth of the budget.
+    Administrator,
+}
+
+/// What one share has reserved, in bytes.
+#[derive(Debug)]
+struct ShareState {
+    kind: ShareKind,
+    used: AtomicUsize,
+    answers: AtomicUsize,
+}
+
+impl ShareState {
+    /// The level up to which this share may fill a pool, if it then holds `held` bytes of it. Users
+    /// may fill `common` bytes of the pool. `limit` is the size of the whole budget.
+    fn threshold(&self, held: usize, common: usize, limit: usize) -> usize {
+        let (held_max, ceiling) = match self.kind {
+            ShareKind::Unauthenticated => (limit / 16, common),
+            ShareKind::User => (common / 5 * 4, common),
+            ShareKind::Administrator => (common / 5 * 4, common + limit / 8),
+        };
+        if held <= held_max { ceiling - held / 4 } else { 0 }
+    }
 }
 
 #[derive(Debug)]
@@ -26,7 +64,14 @@ impl MemoryBudget {
     /// Creates a budget of `limit` bytes.
     pub fn new(limit: usize) -> Self {
         let (used, answers, limit) = (AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(limit));
-        Self { shared: Arc::new(BudgetState { used, answers, limit }) }
+        Self { shared: Arc::new(BudgetState { used, answers, limit }), share: None }
+    }
+
+    /// Creates an empty share of the same budget. What is reserved through the result or its clones
+    /// counts against both the share and the budget.
+    pub fn share(&self, kind: ShareKind) -> Self {
+        let share = ShareState { kind, used: AtomicUsize::new(0), answers: AtomicUsize::new(0) };
+        Self { shared: self.shared.clone(), share: Some(Arc::new(share)) }
     }
 
     /// Reserves `bytes` until the permit is dropped. `None` if they do not fit.
@@ -44,12 +89,12 @@ impl MemoryBudget {
         permit.try_grow(bytes).then_some(permit)
     }
 
-    /// The number of reserved bytes.
+    /// The number of reserved bytes. For a share, only its own.
     pub fn used(&self) -> usize {
-        self.shared.used.load(Ordering::Relaxed)
+        self.share.as_ref().map_or(&self.shared.used, |share| &share.used).load(Ordering::Relaxed)
     }
 
-    /// The number of bytes that can be reserved in total.
+    /// The number of bytes that can be reserved in total, by all shares together.
     pub fn limit(&self) -> usize {
         self.shared.limit.load(Ordering::Relaxed)
     }
@@ -73,14 +118,28 @@ impl Permit {
     pub fn try_grow(&mut self, more: usize) -> bool {
         let BudgetState { used, answers, limit } = &*self.budget.shared;
         let limit = limit.load(Ordering::Relaxed);
-        if self.answer && !add_within(answers, more, limit / 2) {
+        let (mut used_max, mut answers_max) = (limit, limit / 2);
+        if let Some(share) = &self.budget.share {
+            let held = |count: &AtomicUsize| count.load(Ordering::Relaxed).saturating_add(more);
+            used_max = share.threshold(held(&share.used), limit - limit / 8, limit);
+            if self.answer {
+                answers_max = share.threshold(held(&share.answers), limit / 2, limit);
+            }
+        }
+        if self.answer && !add_within(answers, more, answers_max) {
             return false;
         }
-        if !add_within(used, more, limit) {
+        if !add_within(used, more, used_max) {
             if self.answer {
                 answers.fetch_sub(more, Ordering::Relaxed);
             }
             return false;
+        }
+        if let Some(share) = &self.budget.share {
+            share.used.fetch_add(more, Ordering::Relaxed);
+            if self.answer {
+                share.answers.fetch_add(more, Ordering::Relaxed);
+            }
         }
         self.bytes += more;
         true
@@ -99,9 +158,15 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.budget.shared.used.fetch_sub(self.bytes, Ordering::Relaxed);
-        if self.answer {
-            self.budget.shared.answers.fetch_sub(self.bytes, Ordering::Relaxed);
+        let release = |used: &AtomicUsize, answers: &AtomicUsize| {
+            used.fetch_sub(self.bytes, Ordering::Relaxed);
+            if self.answer {
+                answers.fetch_sub(self.bytes, Ordering::Relaxed);
+            }
+        };
+        release(&self.budget.shared.used, &self.budget.shared.answers);
+        if let Some(share) = &self.budget.share {
+            release(&share.used, &share.answers);
         }
     }
 }
@@ -163,6 +228,40 @@ mod tests {
         let _bodies = budget.try_reserve(80).unwrap();
         assert!(budget.try_reserve_for_answer(21).is_none());
         assert!(budget.try_reserve_for_answer(20).is_some(), "a refusal reserves nothing");
+    }
+
+    /// Reserves as much as a new share can get, byte by byte.
+    fn fill(budget: &MemoryBudget, kind: ShareKind, answer: bool) -> Permit {
+        let mut permit = budget.share(kind).reserve(0, answer).unwrap();
+        while permit.try_grow(1) {}
+        permit
+    }
+
+    #[test]
+    fn one_user_gets_most_of_the_budget_and_leaves_room_for_the_next() {
+        for kind in [ShareKind::User, ShareKind::Administrator] {
+            for (answer, sizes) in [(false, [1120, 224]), (true, [640, 128])] {
+                let budget = MemoryBudget::new(1600);
+                let permits = [kind, ShareKind::User].map(|kind| fill(&budget, kind, answer));
+                assert_eq!(permits.each_ref().map(Permit::bytes), sizes);
+                let share = permits[0].budget.clone();
+                assert_eq!((share.used(), budget.used()), (sizes[0], sizes[0] + sizes[1]));
+                drop(permits);
+                assert!(share.reserve(sizes[0], answer).is_some());
+                assert_eq!((share.used(), budget.used()), (0, 0));
+            }
+        }
+    }
+
+    #[test]
+    fn an_administrator_gets_a_tenth_of_the_budget_whatever_other_clients_hold() {
+        for answer in [false, true] {
+            let budget = MemoryBudget::new(1600);
+            let unauthenticated = fill(&budget, ShareKind::Unauthenticated, answer);
+            assert_eq!(unauthenticated.bytes(), 100);
+            let _users: Vec<Permit> = (0..20).map(|_| fill(&budget, ShareKind::User, answer)).collect();
+            assert_eq!(fill(&budget, ShareKind::Administrator, answer).bytes(), 160);
+        }
     }
 
     #[test]

@@ -61,7 +61,7 @@ pub struct ServerConfig {
     /// The lines that `/admin/log` shows. The subscriber of the process has to record them.
     pub log: RecentLog,
     /// Memory for request bodies, answers and scans in progress. If the cell has the same budget,
-    /// requests of other peers count, too.
+    /// requests of other peers count, too. Each user gets a share of it.
     pub memory: MemoryBudget,
     /// How long a connection may be idle.
     pub idle_timeout: Duration,
@@ -72,13 +72,23 @@ pub struct ServerConfig {
     pub body_timeout: Duration,
     /// How long a client may leave an answer unread before its connection is cut.
     pub write_timeout: Duration,
-    /// Most connections on the data port. At the limit, a new connection replaces the one that has
-    /// been idle for longest. If all were in use lately, the new one gets a 503 and is closed.
+    /// Most connections on the data port. At the limit, a new connection replaces one that no
+    /// user's quota covers. In a cell without users it replaces the one that has been idle for
+    /// longest; if all were in use lately, the new one gets a 503 and is closed.
     pub connections_max: usize,
     /// Most connections on the admin port.
     pub admin_connections_max: usize,
     /// How long requests in flight may take to finish when the server stops.
     pub shutdown_grace: Duration,
+}
+
+/// The limits of one request.
+#[derive(Clone, Copy)]
+pub(crate) struct RequestConfig<'a> {
+    /// The requester's share of [`ServerConfig::memory`].
+    pub(crate) memory: &'a MemoryBudget,
+    /// See [`ServerConfig::body_timeout`].
+    pub(crate) body_timeout: Duration,
 }
 
 impl Default for ServerConfig {

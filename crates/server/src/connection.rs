@@ -6,7 +6,9 @@
 
 pub(crate) mod accept;
 pub(crate) mod credentials;
+mod evictable;
 pub(crate) mod limits;
+pub(crate) mod quota;
 pub(crate) mod shared;
 mod tls;
 pub(crate) mod watched;
@@ -17,15 +19,19 @@ use crate::http::route::Port;
 use http::{Request, Response};
 use limits::Connection;
 use std::future::Future;
+use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// Answers the requests that arrive on connections.
 pub(crate) trait Handler: Send + Sync + 'static {
+    /// Whether requests need an authenticated user.
+    fn requires_users(&self) -> bool;
+
     /// Answers one request that arrived on `port` over `conn`.
     fn handle(
         &self,
         port: Port,
-        conn: &Connection,
+        conn: &Arc<Connection>,
         request: Request<RequestBody>,
     ) -> impl Future<Output = Response<Body>> + Send;
 }

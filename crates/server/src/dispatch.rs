@@ -4,6 +4,7 @@
 use crate::config::ServerConfig;
 use crate::connection::Handler;
 use crate::connection::limits::Connection;
+use crate::connection::quota::Requester;
 use crate::handlers::row::RowName;
 use crate::handlers::{
     access, admin, apps, atlas, audit, backups, batch, batch_read, catalog_keys, console, delete_range,
@@ -26,9 +27,10 @@ use http::header::{ALLOW, CONNECTION, EXPECT, HOST, HeaderValue};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use http_body::Body as _;
-use skein_cell::PhaseTimes;
+use skein_cell::{MemoryBudget, PhaseTimes};
 use skein_model::access::Principal;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -39,10 +41,14 @@ const REFRESH_WITHIN: Duration = Duration::from_millis(500);
 const STRANGERS_BODY_BYTES_MAX: u64 = 1 << 20;
 
 impl Handler for State {
+    fn requires_users(&self) -> bool {
+        self.asks_for_users()
+    }
+
     fn handle(
         &self,
         port: Port,
-        conn: &Connection,
+        conn: &Arc<Connection>,
         request: Request<RequestBody>,
     ) -> impl Future<Output = Response<Body>> + Send {
         handle(self, port, conn, request)
@@ -53,7 +59,7 @@ impl Handler for State {
 async fn handle(
     state: &State,
     port: Port,
-    conn: &Connection,
+    conn: &Arc<Connection>,
     request: Request<RequestBody>,
 ) -> Response<Body> {
     let started = Instant::now();
@@ -61,7 +67,7 @@ async fn handle(
     let (parts, mut body) = request.into_parts();
     let id = sane_request_id(&parts.headers).cloned().unwrap_or_else(|| state.ids.next());
     let verb = Verb::of(&parts.method);
-    let mut seen = Seen { label: Label::Unknown, administrator: None };
+    let mut seen = Seen { label: Label::Unknown, administrator: None, memory: None };
     let mut phases = PhaseTimes::default();
     let answered = match conn.take_fragment() {
         true => Err(Problem::bad_request(
@@ -74,14 +80,15 @@ async fn handle(
         }
     };
     let label = seen.label;
-    if let Some(user) = seen.administrator {
-        log_change(conn, &parts, &id, &user, answered.as_ref().err().map(|problem| &**problem));
+    let memory = memory_of(state, conn, &mut seen.memory);
+    if let Some(user) = &seen.administrator {
+        log_change(conn, &parts, &id, user, answered.as_ref().err().map(|problem| &**problem));
     }
     let mut response = match answered {
         Ok(mut response) => {
             // A watch has to send each change at once, and links compress by themselves.
             if label != Label::Watch && label != Label::Link {
-                encoding::compress(&parts.headers, &mut response, &state.config.memory);
+                encoding::compress(&parts.headers, &mut response, memory);
             }
             response
         }
@@ -133,11 +140,13 @@ async fn skip_body(parts: &Parts, body: &mut RequestBody, response: &mut Respons
     }
 }
 
-/// What the log says about a request.
+/// What is known about a request, whether it succeeds or not.
 struct Seen {
     label: Label,
     /// The user, if the request changes the cell itself and the user may do that.
     administrator: Option<Principal>,
+    /// The requester's share of the memory, once the connection is charged for this request.
+    memory: Option<MemoryBudget>,
 }
 
 /// Logs who changed the atlas, the schema, the users or the peers.
@@ -198,7 +207,7 @@ fn log_refusal(
 async fn answer(
     state: &State,
     port: Port,
-    conn: &Connection,
+    conn: &Arc<Connection>,
     verb: Verb,
     parts: &Parts,
     body: &mut RequestBody,
@@ -222,8 +231,12 @@ async fn answer(
             Port::Admin if is_start => Some(console::redirect()),
             Port::Admin => console::get(&state.config, path, &headers.if_none_match),
             Port::Data => is_start.then(|| {
-                let user = state.user(conn, &headers).unwrap_or_else(|_| Principal::without_rights());
-                welcome::page(&state.view(&user), parts.headers.get(HOST))
+                let user = authenticate(state, conn, &headers, &mut seen.memory);
+                let user = user.unwrap_or_else(|_| Principal::without_rights());
+                welcome::page(
+                    &state.view(&user, memory_of(state, conn, &mut seen.memory)),
+                    parts.headers.get(HOST),
+                )
             }),
         };
         return page.ok_or_else(|| nothing_here(&state.config, port, path));
@@ -239,22 +252,22 @@ async fn answer(
         // Before anything is looked up, so that strangers learn nothing about tables.
         return Ok(options(found));
     }
-    let user = match found.spec.route.needs(verb) {
+    let needs = found.spec.route.needs(verb);
+    let user = match authenticate(state, conn, &headers, &mut seen.memory) {
         // These answers tell more to a user.
-        Needs::NoUser => state.user(conn, &headers).unwrap_or_else(|_| Principal::without_rights()),
-        Needs::User => state.user(conn, &headers)?,
-        Needs::OneOf(rights) => {
-            let user = state.user(conn, &headers)?;
-            if !rights.iter().any(|right| user.allows(right)) {
-                rights.first().map_or(Ok(()), |right| state.view(&user).check(right))?;
-            }
-            seen.administrator = (changes && found.spec.route.is_audited()).then(|| user.clone());
-            user
-        }
+        Err(_) if needs == Needs::NoUser => Principal::without_rights(),
+        user => user?,
     };
-    let view = state.view(&user);
-    if let Some(coding) = headers.content_encoding.filter(|_| changes) {
-        body.decode(coding, &state.config)?;
+    let view = state.view(&user, memory_of(state, conn, &mut seen.memory));
+    if let Needs::OneOf(rights) = needs {
+        if !rights.iter().any(|right| user.allows(right)) {
+            rights.first().map_or(Ok(()), |right| view.check(right))?;
+        }
+        seen.administrator = (changes && found.spec.route.is_audited()).then(|| user.clone());
+    }
+    // A decoder is large, and routes that need no user read no body.
+    if let Some(coding) = headers.content_encoding.filter(|_| changes && needs != Needs::NoUser) {
+        body.decode(coding, view.config())?;
     }
     if let Some(cell) = headers.cell {
         view.check_cell(cell)?;
@@ -272,6 +285,29 @@ async fn answer(
         // Other routes are rarer. Boxed, they take no room in the future that each connection has.
         _ => Box::pin(other(&view, port, verb, found, path, query, &headers, body)).await,
     }
+}
+
+/// Finds the user of a request, charges the connection to it, and sets `memory` to its share.
+fn authenticate(
+    state: &State,
+    conn: &Arc<Connection>,
+    headers: &RequestHeaders<'_>,
+    memory: &mut Option<MemoryBudget>,
+) -> Answer<Principal> {
+    let user = state.user(conn, headers)?;
+    *memory = Some(conn.charge(Requester::of(&user)));
+    state.check_rate(&user)?;
+    Ok(user)
+}
+
+/// The share that [`authenticate`] has set. Without one, the request and its connection are charged
+/// to the unauthenticated clients, regardless of earlier requests on the connection.
+fn memory_of<'a>(
+    state: &State,
+    conn: &Arc<Connection>,
+    memory: &'a mut Option<MemoryBudget>,
+) -> &'a MemoryBudget {
+    memory.get_or_insert_with(|| conn.charge(Requester::unknown(state.asks_for_users())))
 }
 
 #[allow(clippy::too_many_arguments)] // One call; a struct for it would only be taken apart again.
@@ -423,7 +459,7 @@ async fn other(
         (Route::Tokens, _) => access::tokens(view),
         (Route::Audit, _) => audit::get(view).await,
         (Route::OpenApi, _) => Ok(whole(JSON, openapi::document(port))),
-        (Route::Table | Route::Row | Route::Scan, _) => Err(nothing_here(view.config(), port, path)),
+        (Route::Table | Route::Row | Route::Scan, _) => Err(nothing_here(view.server_config(), port, path)),
     }
 }
 
@@ -503,7 +539,7 @@ mod tests {
     #[test]
     fn what_a_connection_holds_for_its_request_is_small() {
         fn size_of_future<'a, F>(
-            _: impl Fn(&'a State, Port, &'a Connection, Request<RequestBody>) -> F,
+            _: impl Fn(&'a State, Port, &'a Arc<Connection>, Request<RequestBody>) -> F,
         ) -> usize {
             size_of::<F>()
         }

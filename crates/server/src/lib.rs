@@ -18,7 +18,8 @@
 //! Each connection is one task on hyper's HTTP/1 core, or answers many requests at a time. One
 //! sweeper keeps the time limits of all connections, so a request that is neither slow nor large
 //! sets no timer. Bodies and scans count against a [`MemoryBudget`](skein_cell::MemoryBudget). Past
-//! it the server refuses requests rather than run out of memory.
+//! it the server refuses requests rather than run out of memory. Each user has a quota of this
+//! memory and of the connections (`connection::quota`).
 #![forbid(unsafe_code)]
 
 mod config;

@@ -206,7 +206,7 @@ async fn sweep(state: Arc<State>) {
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for count in 0u32.. {
         interval.tick().await;
-        state.connections.sweep(state.asks_for_users());
+        state.sweep_connections();
         if count % SWEEPS_PER_UPKEEP == 0 {
             state.metrics.upkeep();
         }

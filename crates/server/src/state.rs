@@ -21,8 +21,8 @@ use metrics::{MetricsHandle, RequestMetrics};
 use rates::RateLimits;
 use request_ids::RequestIds;
 use skein_apps::Apps;
-use skein_cell::Cell;
 use skein_cell::catalog::CatalogState;
+use skein_cell::{Cell, MemoryBudget};
 use skein_model::TxClock;
 use skein_model::access::Principal;
 use std::sync::Arc;
@@ -101,10 +101,15 @@ impl State {
         }
     }
 
-    /// The view for one request of a user. Only `dispatch.rs` makes it, once it knows what is asked
-    /// for.
-    pub(crate) fn view<'a>(&'a self, user: &'a Principal) -> View<'a> {
-        View::new(self, user)
+    /// The view for one request of a client, which reserves from `memory`. Only `dispatch.rs` makes
+    /// it, once it knows what is asked for.
+    pub(crate) fn view<'a>(&'a self, user: &'a Principal, memory: &'a MemoryBudget) -> View<'a> {
+        View::new(self, user, memory)
+    }
+
+    /// The view for work of the server itself or of another peer, to which no quota applies.
+    pub(crate) fn internal_view<'a>(&'a self, user: &'a Principal) -> View<'a> {
+        self.view(user, &self.config.memory)
     }
 
     /// Keeps the public keys of issuers up to date. Never returns.

@@ -53,12 +53,16 @@ pub(crate) async fn accept<H: Handler>(
             accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok((stream, from)) => match connections.open(port, from.ip()) {
+            Ok((stream, from)) => match connections.open(port, from.ip(), handler.requires_users()) {
                 Some(slot) => {
                     // Answers leave when they are ready, not when they fill a packet. Without this
                     // option they are only slower.
                     let _ = stream.set_nodelay(true);
                     tokio::spawn(open(handler.clone(), https.clone(), stream, slot));
+                    if connections.is_full(port) {
+                        // Lets this connection read its request before later ones can evict it.
+                        tokio::task::yield_now().await;
+                    }
                 }
                 None => refuse(stream),
             },
@@ -80,23 +84,23 @@ async fn open<H: Handler>(handler: Arc<H>, https: Option<Https>, stream: TcpStre
     let Some(https) = https else {
         return serve(handler, Box::new(stream) as Box<dyn ByteStream>, slot).await;
     };
-    match tls::open(&https, stream, &slot).await {
-        Ok((stream, _memory)) => serve(handler, stream, slot).await,
+    match tls::open(&https, stream, &slot.conn).await {
+        Ok(stream) => serve(handler, stream, slot).await,
         Err(error) => tracing::debug!(%error, "a connection ended before its first request"),
     }
 }
 
 /// Serves one connection until it ends or is cut.
 async fn serve<H: Handler, S: ByteStream>(handler: Arc<H>, stream: S, slot: Slot) {
-    let (handler, conn, memory) = (&*handler, &slot.conn, &slot.connections.memory);
+    let (handler, conn) = (&*handler, &slot.conn);
     let upgrade = Mutex::new(None);
-    let socket = Watched::new(stream, conn.clone(), memory.clone());
-    if let Err(error) = serve_http1(handler, socket, slot.port, conn, &upgrade).await {
+    let socket = Watched::new(stream, conn.clone());
+    if let Err(error) = serve_http1(handler, socket, conn.port, conn, &upgrade).await {
         tracing::debug!(%error, "a connection ended badly");
         return;
     }
     if let Some(upgrade) = upgrade.into_inner().unwrap_or_else(PoisonError::into_inner)
-        && let Err(error) = shared::serve::<H, S>(handler, memory, conn, upgrade).await
+        && let Err(error) = shared::serve::<H, S>(handler, conn, upgrade).await
     {
         tracing::debug!(%error, "a shared connection ended badly");
     }
@@ -167,7 +171,16 @@ mod tests {
     struct Echo;
 
     impl Handler for Echo {
-        async fn handle(&self, _: Port, _: &Connection, request: Request<RequestBody>) -> Response<Body> {
+        fn requires_users(&self) -> bool {
+            false
+        }
+
+        async fn handle(
+            &self,
+            _: Port,
+            _: &Arc<Connection>,
+            request: Request<RequestBody>,
+        ) -> Response<Body> {
             Response::new(Body::full(request.uri().path().to_owned()))
         }
     }
@@ -185,7 +198,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn answers_leave_a_stream_that_buffers_what_is_written() {
         let slot = Arc::new(Connections::new(&ServerConfig::default()))
-            .open(Port::Data, Ipv4Addr::LOCALHOST.into())
+            .open(Port::Data, Ipv4Addr::LOCALHOST.into(), false)
             .unwrap();
         let (mut client, server) = tokio::io::duplex(1 << 16);
         tokio::spawn(serve(Arc::new(Echo), BufStream::new(server), slot));

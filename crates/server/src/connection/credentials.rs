@@ -57,11 +57,6 @@ impl Credentials {
         *locked(&self.cache) = Some((authorization.as_bytes().into(), user.clone()));
     }
 
-    /// Whether a request on this connection had a valid token.
-    pub(crate) fn has_cached(&self) -> bool {
-        locked(&self.cache).is_some()
-    }
-
     /// Records that the connection is shared from now on.
     pub(crate) fn upgraded(&self, headers: UpgradeHeaders) {
         // A connection is upgraded once.

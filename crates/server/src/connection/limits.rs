@@ -5,10 +5,11 @@
 
 use crate::config::ServerConfig;
 use crate::connection::credentials::Credentials;
+use crate::connection::quota::{Account, Quotas};
 use crate::http::route::Port;
 use futures_util::task::AtomicWaker;
 use metrics::{Counter, counter};
-use skein_cell::MemoryBudget;
+use skein_model::access::Principal;
 use skein_model::locked;
 use skein_transport::ClientCertificate;
 use std::collections::HashMap;
@@ -66,6 +67,9 @@ pub(crate) struct Connection {
     pub(crate) from: IpAddr,
     is_encrypted: AtomicBool,
     pub(crate) credentials: Credentials,
+    pub(super) port: Port,
+    pub(super) quotas: Arc<Quotas>,
+    pub(super) account: Mutex<Account>,
 }
 
 /// What a connection has to do. An order never replaces a later one of this list.
@@ -79,7 +83,7 @@ pub(crate) enum Order {
 }
 
 impl Connection {
-    fn new(clock: Arc<AtomicU32>, from: IpAddr) -> Self {
+    fn new(connections: &Connections, port: Port, from: IpAddr) -> Self {
         let conn = Self {
             phase: AtomicU64::new(0),
             requests: AtomicU32::new(0),
@@ -88,11 +92,14 @@ impl Connection {
             taken: AtomicUsize::new(0),
             order: AtomicU8::new(RUN),
             waker: AtomicWaker::new(),
-            clock,
+            clock: connections.clock.clone(),
             fragment: AtomicBool::new(false),
             from: from.to_canonical(),
             is_encrypted: AtomicBool::new(false),
             credentials: Credentials::default(),
+            port,
+            quotas: connections.quotas.clone(),
+            account: Mutex::default(),
         };
         conn.enter(Phase::Idle);
         conn
@@ -173,6 +180,23 @@ impl Connection {
         self.waker.wake();
     }
 
+    /// Closes the connection after the requests in flight.
+    pub(super) fn drain(&self) {
+        if self.order.load(Ordering::Relaxed) == RUN {
+            self.give(DRAIN);
+        }
+    }
+
+    /// Closes the connection without waiting for its requests.
+    pub(super) fn cut(&self) {
+        self.give(CUT);
+    }
+
+    /// Whether the connection is about to close.
+    pub(super) fn is_cut(&self) -> bool {
+        self.order.load(Ordering::Relaxed) == CUT
+    }
+
     /// What the connection has to do. Wakes the task when that changes.
     pub(crate) fn poll_order(&self, cx: &Context<'_>) -> Order {
         self.waker.register(cx.waker());
@@ -243,16 +267,13 @@ fn ticks(limit: Duration) -> u32 {
 
 /// All connections of a server.
 pub(crate) struct Connections {
-    /// Counts the heads and frames that arrive.
-    pub(crate) memory: MemoryBudget,
+    quotas: Arc<Quotas>,
     clock: Arc<AtomicU32>,
-    live: Mutex<HashMap<u64, (Port, Arc<Connection>)>>,
+    live: Mutex<HashMap<u64, Arc<Connection>>>,
     next_id: AtomicU64,
     data: AtomicUsize,
     admin: AtomicUsize,
     limits: Limits,
-    /// Whether every request needs a user. Then strangers make room for others.
-    asks_for_users: AtomicBool,
     one_closed: Notify,
     refused: Counter,
 }
@@ -260,7 +281,7 @@ pub(crate) struct Connections {
 impl Connections {
     pub(crate) fn new(config: &ServerConfig) -> Self {
         Self {
-            memory: config.memory.clone(),
+            quotas: Arc::new(Quotas::new(config)),
             clock: Arc::new(AtomicU32::new(0)),
             live: Mutex::new(HashMap::new()),
             next_id: AtomicU64::new(0),
@@ -273,7 +294,6 @@ impl Connections {
                 head: ticks(config.header_timeout),
                 write: ticks(config.write_timeout),
             },
-            asks_for_users: AtomicBool::new(false),
             one_closed: Notify::new(),
             refused: counter!("skein_http_connections_refused_total"),
         }
@@ -291,16 +311,17 @@ impl Connections {
         self.counter(port).load(Ordering::Relaxed)
     }
 
-    fn live(&self) -> MutexGuard<'_, HashMap<u64, (Port, Arc<Connection>)>> {
+    fn live(&self) -> MutexGuard<'_, HashMap<u64, Arc<Connection>>> {
         // Single calls change the map, so a panic elsewhere leaves it whole.
         locked(&self.live)
     }
 
-    /// Advances the clock by one tick and cuts overdue connections.
-    pub(crate) fn sweep(&self, asks_for_users: bool) {
-        self.asks_for_users.store(asks_for_users, Ordering::Relaxed);
+    /// Advances the clock by one tick, cuts overdue connections, and reviews who pays for the
+    /// others. `renew` returns a user with its current permissions, if its credentials are valid.
+    pub(crate) fn sweep(&self, requires_users: bool, renew: impl Fn(&Principal) -> Option<Principal>) {
         let now = self.clock.fetch_add(1, Ordering::Relaxed) + 1;
-        for (_, conn) in self.live().values() {
+        for conn in self.live().values() {
+            conn.review(requires_users, &renew);
             let stranger_for =
                 conn.credentials.certificate().and_then(|shown| shown.invalid_for(SystemTime::now()));
             if let Some(reason) = conn.overdue(now, &self.limits) {
@@ -311,32 +332,42 @@ impl Connections {
                 conn.give(if span < CERTIFICATE_GRACE { DRAIN } else { CUT });
             }
         }
+        self.quotas.prune();
+    }
+
+    /// Whether a new connection on this port has to replace another one.
+    pub(crate) fn is_full(&self, port: Port) -> bool {
+        self.max(port) <= self.count(port)
+    }
+
+    fn max(&self, port: Port) -> usize {
+        match port {
+            Port::Data => self.limits.data,
+            Port::Admin => self.limits.admin,
+        }
     }
 
     /// Takes a slot on a port for a new connection. `None` if the port is full and all its
-    /// connections were in use lately.
-    pub(crate) fn open(self: &Arc<Self>, port: Port, from: IpAddr) -> Option<Slot> {
-        let max = match port {
-            Port::Data => self.limits.data,
-            Port::Admin => self.limits.admin,
-        };
+    /// connections were in use lately, which happens only in a cell without users.
+    pub(crate) fn open(self: &Arc<Self>, port: Port, from: IpAddr, requires_users: bool) -> Option<Slot> {
         // Only the port's accept task adds connections, so the count cannot grow between check and
         // addition. A connection that makes room may count for a moment longer.
-        if max <= self.count(port) && !self.is_clearing(port, max) && !self.make_room(port) {
+        let has_room = || self.quotas.evict_from(port) || self.is_clearing(port) || self.make_room(port);
+        if self.is_full(port) && !has_room() {
             self.refused.increment(1);
             return None;
         }
-        let conn = Arc::new(Connection::new(self.clock.clone(), from));
+        let conn = Arc::new(Connection::new(self, port, from));
+        conn.open_account(requires_users);
         self.counter(port).fetch_add(1, Ordering::Relaxed);
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        self.live().insert(id, (port, conn.clone()));
-        Some(Slot { connections: self.clone(), port, id, conn })
+        self.live().insert(id, conn.clone());
+        Some(Slot { connections: self.clone(), id, conn })
     }
 
     /// Whether connections that are being cut leave room on a port. Their tasks end in a moment.
-    fn is_clearing(&self, port: Port, max: usize) -> bool {
-        let stays = |conn: &Connection| conn.order.load(Ordering::Relaxed) != CUT;
-        self.live().values().filter(|(at, conn)| *at == port && stays(conn)).count() < max
+    fn is_clearing(&self, port: Port) -> bool {
+        self.live().values().filter(|conn| conn.port == port && !conn.is_cut()).count() < self.max(port)
     }
 
     /// Closes the connection on a port that has been idle for longest. False if all of them were in
@@ -345,33 +376,18 @@ impl Connections {
         let now = self.clock.load(Ordering::Relaxed);
         let live = self.live();
         let idle =
-            live.values().filter(|(at, conn)| *at == port && conn.order.load(Ordering::Relaxed) == RUN);
-        let idle = idle.filter_map(|(_, conn)| match conn.phase() {
+            live.values().filter(|conn| conn.port == port && conn.order.load(Ordering::Relaxed) == RUN);
+        let idle = idle.filter_map(|conn| match conn.phase() {
             (Phase::Idle, since) => Some((since, conn)),
             _ => None,
         });
         let longest = idle.min_by_key(|(since, _)| *since);
-        if let Some((_, conn)) =
-            longest.filter(|(since, _)| ticks(REPLACED_AFTER) <= now.saturating_sub(*since))
-        {
-            conn.give(DRAIN);
-            return true;
-        }
-        // Users must get in, however many connections strangers open. The oldest has had its time
-        // to name a user.
-        let is_stranger =
-            |conn: &Connection| !conn.credentials.has_cached() && conn.order.load(Ordering::Relaxed) != CUT;
-        let strangers = live.iter().filter(|(_, (at, conn))| *at == port && is_stranger(conn));
-        let oldest =
-            strangers.min_by_key(|(id, _)| **id).filter(|_| self.asks_for_users.load(Ordering::Relaxed));
-        if let Some((_, (_, conn))) = oldest {
-            conn.give(CUT);
-        }
-        oldest.is_some()
+        let longest = longest.filter(|(since, _)| ticks(REPLACED_AFTER) <= now.saturating_sub(*since));
+        longest.map(|(_, conn)| conn.give(DRAIN)).is_some()
     }
 
     fn give_all(&self, port: Port, order: u8) {
-        self.live().values().filter(|(at, _)| *at == port).for_each(|(_, conn)| conn.give(order));
+        self.live().values().filter(|conn| conn.port == port).for_each(|conn| conn.give(order));
     }
 
     /// Lets the requests in flight on a port finish for at most `grace`, then cuts the rest. Call
@@ -397,8 +413,7 @@ impl Connections {
 
 /// One open connection among the [`Connections`]. Frees its slot when dropped.
 pub(crate) struct Slot {
-    pub(crate) connections: Arc<Connections>,
-    pub(crate) port: Port,
+    connections: Arc<Connections>,
     pub(crate) conn: Arc<Connection>,
     id: u64,
 }
@@ -406,7 +421,8 @@ pub(crate) struct Slot {
 impl Drop for Slot {
     fn drop(&mut self) {
         self.connections.live().remove(&self.id);
-        self.connections.counter(self.port).fetch_sub(1, Ordering::Relaxed);
+        self.conn.close_account();
+        self.connections.counter(self.conn.port).fetch_sub(1, Ordering::Relaxed);
         self.connections.one_closed.notify_waiters();
     }
 }
@@ -422,7 +438,9 @@ mod tests {
     }
 
     fn conn() -> Arc<Connection> {
-        Arc::new(Connection::new(Arc::new(AtomicU32::new(100)), LOCAL))
+        let connections = Connections::new(&ServerConfig::default());
+        connections.clock.store(100, Ordering::Relaxed);
+        Arc::new(Connection::new(&connections, Port::Data, LOCAL))
     }
 
     #[test]
@@ -489,8 +507,8 @@ mod tests {
     fn the_connection_that_was_idle_for_longest_makes_room() {
         let connections = Connections::new(&ServerConfig::default());
         let begin = |id: u64, port| {
-            let conn = Arc::new(Connection::new(connections.clock.clone(), LOCAL));
-            connections.live().insert(id, (port, conn.clone()));
+            let conn = Arc::new(Connection::new(&connections, port, LOCAL));
+            connections.live().insert(id, conn.clone());
             conn
         };
         let pass = |time| connections.clock.fetch_add(ticks(time), Ordering::Relaxed);
@@ -509,10 +527,6 @@ mod tests {
         assert!(connections.make_room(Port::Data));
         assert_eq!(closing(), [false, false, true, true]);
         assert!(!connections.make_room(Port::Data), "nobody is closed twice");
-        let cut = || [&busy, &admin].map(|c| c.order.load(Ordering::Relaxed) == CUT);
-        connections.asks_for_users.store(true, Ordering::Relaxed);
-        assert!(connections.make_room(Port::Data), "a stranger makes room although it is busy");
-        assert_eq!(cut(), [true, false]);
     }
 
     #[test]

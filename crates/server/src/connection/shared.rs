@@ -26,7 +26,7 @@ use http::header::{
 use http::{Method, Request, Response, StatusCode, Uri};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use skein_cell::MemoryBudget;
+use skein_cell::Permit;
 use skein_model::frames::{self, PROTOCOL, REQUEST_BYTES_MAX};
 use std::collections::VecDeque;
 use std::future::{Future as _, poll_fn};
@@ -94,7 +94,6 @@ pub(crate) fn accept(
 /// stream that was accepted.
 pub(crate) async fn serve<H: Handler, S: ByteStream>(
     handler: &H,
-    memory: &MemoryBudget,
     conn: &Arc<Connection>,
     upgrade: Upgrade,
 ) -> io::Result<()> {
@@ -124,8 +123,8 @@ pub(crate) async fn serve<H: Handler, S: ByteStream>(
             let room = REQUESTS_MAX - in_flight.len();
             let open = 0 < room && !line.outbox.is_full();
             if open {
-                line.poll_requests(cx, room, |number, message| {
-                    in_flight.push(answer(handler, memory, conn, number, message));
+                line.poll_requests(cx, conn, room, |number, message, permit| {
+                    in_flight.push(answer(handler, conn, number, message, permit));
                 })?;
             }
             while !line.outbox.is_full()
@@ -171,20 +170,31 @@ struct Line<S> {
 }
 
 impl<S: ByteStream> Line<S> {
-    /// Reads what has arrived, and passes at most `room` requests to `begin`.
+    /// Reads what has arrived, and passes at most `room` requests to `begin`, each with its memory.
+    /// Rejects those for which there is none.
     fn poll_requests(
         &mut self,
         cx: &mut Context<'_>,
+        conn: &Connection,
         mut room: usize,
-        mut begin: impl FnMut(u32, Bytes),
+        mut begin: impl FnMut(u32, Bytes, Permit),
     ) -> io::Result<()> {
+        let mut memory = None;
         while !self.ended {
             while let Some((number, message)) =
                 frames::take(&mut self.inbox, REQUEST_BYTES_MAX).map_err(io::Error::other)?
             {
-                begin(number, message);
-                room -= 1;
-                if room == 0 {
+                let memory = memory.get_or_insert_with(|| conn.frame_memory());
+                match memory.try_reserve(REQUEST_BYTES.max(message.len())) {
+                    Some(permit) => {
+                        begin(number, message, permit);
+                        room -= 1;
+                    }
+                    None => self.outbox.put(number, overloaded(), false)?,
+                }
+                if room == 0 || self.outbox.is_full() {
+                    // The socket has not registered the waker, and more frames may be waiting.
+                    cx.waker().wake_by_ref();
                     return Ok(());
                 }
             }
@@ -219,20 +229,12 @@ struct Answered {
 
 async fn answer<H: Handler>(
     handler: &H,
-    memory: &MemoryBudget,
     conn: &Arc<Connection>,
     number: u32,
     message: Bytes,
+    _permit: Permit,
 ) -> Answered {
     let _busy = conn.busy();
-    // Held until the request is answered.
-    let Some(_permit) = memory.try_reserve(REQUEST_BYTES.max(message.len())) else {
-        let problem = Problem::overloaded(
-            "Requests under way hold all the memory that they may. Try again later.",
-            Duration::from_secs(1),
-        );
-        return Answered { number, response: problem.into_response(""), bare: false };
-    };
     match parse(&message) {
         Ok(request) => {
             let bare = request.method() == Method::HEAD;
@@ -244,6 +246,11 @@ async fn answer<H: Handler>(
             Answered { number, response: problem.into_response(""), bare: false }
         }
     }
+}
+
+fn overloaded() -> Response<Body> {
+    let detail = "Requests under way hold all the memory that they may. Try again later.";
+    Problem::overloaded(detail, Duration::from_secs(1)).into_response("")
 }
 
 fn endless() -> Response<Body> {
@@ -358,6 +365,9 @@ impl Outbox {
             if self.whole.is_empty() {
                 if self.tail.is_empty() {
                     return Pin::new(&mut *socket).poll_flush(cx);
+                }
+                if 2 * READ_BYTES < self.tail.len() {
+                    socket.note_growth();
                 }
                 let tail = self.tail.split().freeze();
                 self.whole_bytes += tail.len();

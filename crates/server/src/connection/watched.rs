@@ -7,7 +7,7 @@
 
 use crate::connection::ByteStream;
 use crate::connection::limits::{Connection, Phase};
-use skein_cell::{MemoryBudget, Permit};
+use crate::connection::quota::Buffer;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,46 +23,16 @@ pub(crate) const BUFFER_BYTES_MAX: usize = 128 << 10;
 pub(crate) struct Watched<S> {
     stream: S,
     conn: Arc<Connection>,
-    head: HeadMemory,
+    /// The bytes of the head or frame that is arriving.
+    unfinished_bytes: usize,
     /// The connection is shared: requests arrive in frames, and [`Watched::unfinished`] counts
     /// them.
     framed: bool,
     first_line: FirstLine,
     /// The last flush had to wait for the client.
     flush_waits: bool,
-}
-
-/// The memory of a head or a frame while it arrives. Only unusually long ones count.
-struct HeadMemory {
-    memory: MemoryBudget,
-    bytes: usize,
-    permit: Option<Permit>,
-}
-
-impl HeadMemory {
-    /// Counts bytes that arrived in a phase. Fails if the memory budget has no room for so long a
-    /// head.
-    fn count(&mut self, phase: Phase, bytes: usize) -> io::Result<()> {
-        self.hold(match phase {
-            Phase::Idle => bytes,
-            Phase::Head => self.bytes + bytes,
-            Phase::Busy => 0,
-        })
-    }
-
-    /// Sets the number of unfinished bytes. Fails if the memory budget has no room for them.
-    fn hold(&mut self, bytes: usize) -> io::Result<()> {
-        self.bytes = bytes;
-        if bytes <= HEAD_BYTES_FREE {
-            self.permit = None;
-        } else if self.permit.is_none() {
-            self.permit = self.memory.try_reserve(BUFFER_BYTES_MAX);
-            if self.permit.is_none() {
-                return Err(io::Error::new(io::ErrorKind::OutOfMemory, "no memory for so long a head"));
-            }
-        }
-        Ok(())
-    }
+    /// See [`Watched::note_growth`].
+    has_grown: bool,
 }
 
 /// Looks for a `#` in the first line of a request. Lines before it belong to the unread body of an
@@ -106,14 +76,15 @@ impl FirstLine {
 }
 
 impl<S> Watched<S> {
-    pub(crate) fn new(stream: S, conn: Arc<Connection>, memory: MemoryBudget) -> Watched<S> {
+    pub(crate) fn new(stream: S, conn: Arc<Connection>) -> Watched<S> {
         Watched {
             stream,
             conn,
-            head: HeadMemory { memory, bytes: 0, permit: None },
+            unfinished_bytes: 0,
             framed: false,
             first_line: FirstLine::default(),
             flush_waits: false,
+            has_grown: false,
         }
     }
 
@@ -121,12 +92,37 @@ impl<S> Watched<S> {
     /// no room for them.
     pub(crate) fn unfinished(&mut self, bytes: usize) -> io::Result<()> {
         self.framed = true;
-        self.head.hold(bytes)
+        self.hold(bytes)
     }
 
-    fn note(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    /// Sets the number of unfinished bytes. Only unusually many count against the memory budget.
+    fn hold(&mut self, bytes: usize) -> io::Result<()> {
+        let was_long = HEAD_BYTES_FREE < std::mem::replace(&mut self.unfinished_bytes, bytes);
+        match (was_long, HEAD_BYTES_FREE < bytes) {
+            (false, true) => {
+                self.note_growth();
+                self.conn.hold(Buffer::Head, BUFFER_BYTES_MAX)
+            }
+            (true, false) => self.conn.hold(Buffer::Head, 0),
+            _ => Ok(()),
+        }
+    }
+
+    /// Notes that the buffers above this stream have grown beyond their initial size.
+    pub(crate) fn note_growth(&mut self) {
+        if !std::mem::replace(&mut self.has_grown, true) {
+            self.conn.note_growth();
+        }
+    }
+
+    fn write_waits(&mut self) {
+        self.conn.write_waits();
+        self.note_growth();
+    }
+
+    fn note(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         match &written {
-            Poll::Pending => self.conn.write_waits(),
+            Poll::Pending => self.write_waits(),
             Poll::Ready(written) => self.conn.write_moved(*written.as_ref().unwrap_or(&0)),
         }
         written
@@ -144,8 +140,16 @@ impl<S: ByteStream> AsyncRead for Watched<S> {
         let arrived = buf.filled().len() - before;
         if 0 < arrived {
             let phase = self.conn.bytes_arrived();
+            if HEAD_BYTES_FREE < arrived {
+                self.note_growth();
+            }
             if !self.framed {
-                self.head.count(phase, arrived)?;
+                let head_bytes = match phase {
+                    Phase::Idle => arrived,
+                    Phase::Head => self.unfinished_bytes + arrived,
+                    Phase::Busy => 0,
+                };
+                self.hold(head_bytes)?;
                 if self.first_line.look(phase, &buf.filled()[before..]) {
                     self.conn.note_fragment();
                 }
@@ -178,7 +182,7 @@ impl<S: ByteStream> AsyncWrite for Watched<S> {
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
         // A stream with its own buffer, such as TLS, waits for the client here.
         if flushed.is_pending() {
-            self.conn.write_waits();
+            self.write_waits();
         } else if self.flush_waits {
             self.conn.write_moved(0);
         }
@@ -194,6 +198,12 @@ impl<S: ByteStream> AsyncWrite for Watched<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::ServerConfig;
+    use crate::connection::limits::Connections;
+    use crate::http::route::Port;
+    use skein_cell::MemoryBudget;
+    use std::net::Ipv4Addr;
+    use tokio::io::AsyncReadExt as _;
 
     #[test]
     fn a_hash_is_seen_in_the_first_line_of_a_request_however_that_arrives() {
@@ -211,17 +221,23 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_long_head_counts_against_the_memory_budget_until_its_request_begins() {
+    #[tokio::test]
+    async fn a_long_head_counts_against_the_memory_budget_until_its_request_begins() {
         let memory = MemoryBudget::new(BUFFER_BYTES_MAX);
-        let mut head = HeadMemory { memory: memory.clone(), bytes: 0, permit: None };
-        head.count(Phase::Idle, HEAD_BYTES_FREE).unwrap();
+        let config = ServerConfig { memory: memory.clone(), ..ServerConfig::default() };
+        let connections = Arc::new(Connections::new(&config));
+        let slots =
+            [(); 2].map(|()| connections.open(Port::Data, Ipv4Addr::LOCALHOST.into(), false).unwrap());
+        let [mut first, mut second] = slots.each_ref().map(|slot| {
+            Watched::new(tokio::io::join(tokio::io::repeat(b'x'), tokio::io::sink()), slot.conn.clone())
+        });
+        first.read_exact(&mut [0; HEAD_BYTES_FREE]).await.unwrap();
         assert_eq!(memory.used(), 0);
-        head.count(Phase::Head, 1).unwrap();
+        first.read_u8().await.unwrap();
         assert_eq!(memory.used(), BUFFER_BYTES_MAX);
-        let mut other = HeadMemory { memory: memory.clone(), bytes: 0, permit: None };
-        assert!(other.count(Phase::Idle, HEAD_BYTES_FREE + 1).is_err());
-        head.count(Phase::Busy, 1).unwrap();
+        assert!(second.read_exact(&mut [0; HEAD_BYTES_FREE + 1]).await.is_err());
+        let _request = slots[0].conn.busy();
+        first.read_u8().await.unwrap();
         assert_eq!(memory.used(), 0);
     }
 }

@@ -209,7 +209,7 @@ pub(crate) async fn get(
     let unchanged = conditions.if_none_match.is_some_and(|tags| tags.contain(TxClock(version)));
     let mut response = empty(if unchanged { StatusCode::NOT_MODIFIED } else { StatusCode::OK });
     if !unchanged {
-        put_value(&mut response, counted(&view.config().memory, value)?);
+        put_value(&mut response, counted(view.config().memory, value)?);
     }
     put_version_tag(&mut response, version);
     put_read(&mut response, freshness);

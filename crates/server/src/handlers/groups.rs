@@ -75,7 +75,7 @@ async fn link(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &
     view.check(&Action::Copy(name))?;
     let limit = BodyLimit { what: "A request of a link", bytes_max: QUESTION_BYTES_MAX };
     let request = read_body(view.config(), body, limit, headers.expects_continue).await?;
-    let memory = &view.config().memory;
+    let memory = view.config().memory;
     let mut permit =
         memory.try_reserve_for_answer(LINK_RESERVED_BYTES).ok_or_else(Problem::no_memory_for_answer)?;
     let answer = view.answer_link(name, request).await?;

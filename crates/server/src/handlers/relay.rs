@@ -44,7 +44,9 @@ impl PeerRequest {
         Ok(match self {
             PeerRequest::Stats { categories } => json!(monitor::stats::collect(view, &categories)),
             PeerRequest::Series { of_day, names } => json!(monitor::series::collect(view, of_day, &names)),
-            PeerRequest::Log { after, with_audit } => json!(view.config().log.lines(after, with_audit)),
+            PeerRequest::Log { after, with_audit } => {
+                json!(view.server_config().log.lines(after, with_audit))
+            }
             PeerRequest::Drives => json!(view.drives().await),
             PeerRequest::ChangeDrives(change) => json!(drives::change(view, &change).await?),
             PeerRequest::Drain(on) => json!(view.drain(on)?),
@@ -164,7 +166,7 @@ async fn run_relayed(state: &Weak<State>, body: &[u8]) -> Answer<Value> {
         ))
     })?;
     let principal = Principal::internal(&user);
-    let view = state.view(&principal);
+    let view = state.internal_view(&principal);
     if access < view.access().version() {
         let detail =
             "The rights were checked by an older access list than that peer has. Nothing changed. Try again.";

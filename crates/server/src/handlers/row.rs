@@ -92,7 +92,7 @@ pub(crate) async fn get(
         }
         Ok((mut response, value)) => {
             if let Some(value) = value {
-                put_value(&mut response, counted(&view.config().memory, value)?);
+                put_value(&mut response, counted(view.config().memory, value)?);
             }
             Ok(response)
         }
@@ -356,7 +356,7 @@ async fn show(view: &View<'_>, row: RowName, member: &str, mut written: Response
         let found = skein_model::patch::member(text, member).unwrap_or("null");
         value.bytes = Bytes::copy_from_slice(found.as_bytes());
     }
-    put_value(&mut written, counted(&view.config().memory, value)?);
+    put_value(&mut written, counted(view.config().memory, value)?);
     Ok(written)
 }
 

@@ -28,7 +28,7 @@ pub(crate) struct Ended<'a> {
 #[cold]
 pub(crate) fn note(state: &State, Ended { port, parts, id, label, status, took, phases }: Ended<'_>) {
     let user = Principal::internal("log");
-    let view = state.view(&user);
+    let view = state.internal_view(&user);
     let found = find(port, parts.uri.path()).filter(|found| !found.table.is_empty());
     let table = found.and_then(|found| {
         let name = decoded("the path", found.table, Place::Path).ok()?;

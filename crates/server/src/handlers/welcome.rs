@@ -26,7 +26,7 @@ pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
 
 /// The page. `host` is the name by which the browser knows this port.
 pub(crate) fn page(view: &View<'_>, host: Option<&HeaderValue>) -> Response<Body> {
-    let (data, admin) = (view.config().http_addr.port(), view.config().admin_addr.port());
+    let (data, admin) = (view.server_config().http_addr.port(), view.server_config().admin_addr.port());
     let host = host.and_then(|host| host.to_str().ok()).unwrap_or("localhost");
     // The name without its port. An IPv6 address has colons of its own.
     let name = match host.rsplit_once(':') {

@@ -1,6 +1,6 @@
 //! Reading the body of a request, within limits of length, memory and time.
 
-use crate::config::ServerConfig;
+use crate::config::RequestConfig;
 use crate::http::encoding::Decoder;
 use crate::http::problem::{Answer, Kind, Problem};
 use bytes::Bytes;
@@ -41,8 +41,8 @@ type BodyError = Box<dyn std::error::Error + Send + Sync>;
 
 impl RequestBody {
     /// Undoes a `Content-Encoding` from now on. Limits then count the plain bytes.
-    pub(crate) fn decode(&mut self, coding: &HeaderValue, config: &ServerConfig) -> Answer<()> {
-        if let Some(decoder) = Decoder::new(coding, &config.memory)? {
+    pub(crate) fn decode(&mut self, coding: &HeaderValue, config: RequestConfig<'_>) -> Answer<()> {
+        if let Some(decoder) = Decoder::new(coding, config.memory)? {
             let compressed = std::mem::replace(self, RequestBody::Whole(Bytes::new()));
             *self = RequestBody::Compressed(Box::new((compressed, Some(decoder))));
         }
@@ -138,7 +138,7 @@ impl BodyLimit {
 /// because a write may go on after its client got a timeout. `expects_continue` says that the
 /// client sends the body only after `100 Continue`.
 pub(crate) async fn read_body<B>(
-    config: &ServerConfig,
+    config: RequestConfig<'_>,
     body: B,
     limit: BodyLimit,
     expects_continue: bool,
@@ -201,7 +201,11 @@ where
 }
 
 /// The next bytes of a body, after `received` earlier ones; `None` at its end.
-async fn next_data<B>(config: &ServerConfig, mut body: Pin<&mut B>, received: u64) -> Answer<Option<Bytes>>
+async fn next_data<B>(
+    config: RequestConfig<'_>,
+    mut body: Pin<&mut B>,
+    received: u64,
+) -> Answer<Option<Bytes>>
 where
     B: http_body::Body<Data = Bytes>,
     B::Error: std::fmt::Display,
@@ -221,7 +225,7 @@ where
 
 /// Reads a body of any length, in pieces of a chosen size.
 pub(crate) struct Pieces<'a> {
-    config: &'a ServerConfig,
+    config: RequestConfig<'a>,
     body: &'a mut RequestBody,
     declared: Option<u64>,
     /// What has arrived beyond the last piece.
@@ -231,7 +235,7 @@ pub(crate) struct Pieces<'a> {
 }
 
 impl<'a> Pieces<'a> {
-    pub(crate) fn new(config: &'a ServerConfig, body: &'a mut RequestBody) -> Pieces<'a> {
+    pub(crate) fn new(config: RequestConfig<'a>, body: &'a mut RequestBody) -> Pieces<'a> {
         let declared = http_body::Body::size_hint(&*body).exact();
         Pieces { config, body, declared, unread: Bytes::new(), received: 0, has_ended: false }
     }
@@ -312,8 +316,8 @@ mod tests {
 
     const LIMIT: BodyLimit = BodyLimit { what: "A value", bytes_max: 10 };
 
-    fn config(memory: usize) -> ServerConfig {
-        ServerConfig { memory: MemoryBudget::new(memory), ..ServerConfig::default() }
+    fn config(memory: &MemoryBudget) -> RequestConfig<'_> {
+        RequestConfig { memory, body_timeout: Duration::from_secs(15) }
     }
 
     /// A body in pieces, without a declared length.
@@ -343,8 +347,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_body_in_pieces_is_put_together_and_counted() {
-        let config = config(100);
-        let body = read_body(&config, pieces(&[b"ab", b"", b"cde", b"f"]), LIMIT, false).await.unwrap();
+        let memory = MemoryBudget::new(100);
+        let config = config(&memory);
+        let body = read_body(config, pieces(&[b"ab", b"", b"cde", b"f"]), LIMIT, false).await.unwrap();
         let part = body.slice(1..3);
         drop(body);
         assert_eq!((&part[..], config.memory.used()), (&b"bc"[..], 6));
@@ -355,37 +360,44 @@ mod tests {
     #[tokio::test]
     async fn a_body_in_one_piece_is_not_copied() {
         let bytes = Bytes::from(vec![7; 10]);
-        let body = read_body(&config(100), Full::new(bytes.clone()), LIMIT, false).await.unwrap();
+        let body =
+            read_body(config(&MemoryBudget::new(100)), Full::new(bytes.clone()), LIMIT, false).await.unwrap();
         assert_eq!(body.as_ptr(), bytes.as_ptr());
     }
 
     #[tokio::test]
     async fn a_body_past_the_limit_is_refused_whether_or_not_it_said_its_length() {
-        let config = config(100);
-        let declared = read_body(&config, Full::new(Bytes::from(vec![7; 11])), LIMIT, false).await;
+        let memory = MemoryBudget::new(100);
+        let config = config(&memory);
+        let declared = read_body(config, Full::new(Bytes::from(vec![7; 11])), LIMIT, false).await;
         assert_eq!(declared.unwrap_err().kind, Kind::TooLarge);
-        let streamed = read_body(&config, pieces(&[b"12345", b"678901"]), LIMIT, false).await;
+        let streamed = read_body(config, pieces(&[b"12345", b"678901"]), LIMIT, false).await;
         assert_eq!(streamed.unwrap_err().kind, Kind::TooLarge);
         assert_eq!(config.memory.used(), 0);
     }
 
     #[tokio::test]
     async fn a_client_that_waits_to_be_asked_is_refused_without_being_asked() {
-        assert_eq!(read_body(&config(100), Unasked, LIMIT, true).await.unwrap_err().kind, Kind::TooLarge);
+        assert_eq!(
+            read_body(config(&MemoryBudget::new(100)), Unasked, LIMIT, true).await.unwrap_err().kind,
+            Kind::TooLarge
+        );
     }
 
     #[tokio::test]
     async fn a_body_that_the_memory_cannot_hold_is_turned_away() {
-        let config = config(8);
-        let refused = read_body(&config, pieces(&[b"12345", b"6789"]), LIMIT, false).await;
+        let memory = MemoryBudget::new(8);
+        let config = config(&memory);
+        let refused = read_body(config, pieces(&[b"12345", b"6789"]), LIMIT, false).await;
         assert_eq!(refused.unwrap_err().kind, Kind::Overloaded);
         assert_eq!(config.memory.used(), 0);
     }
 
     #[tokio::test]
     async fn a_body_that_stops_is_given_up() {
-        let config = ServerConfig { body_timeout: Duration::from_millis(1), ..config(100) };
+        let config =
+            RequestConfig { memory: &MemoryBudget::new(100), body_timeout: Duration::from_millis(1) };
         let stopped = StreamBody::new(futures_util::stream::pending::<Result<Frame<Bytes>, Infallible>>());
-        assert_eq!(read_body(&config, stopped, LIMIT, false).await.unwrap_err().kind, Kind::SlowRequest);
+        assert_eq!(read_body(config, stopped, LIMIT, false).await.unwrap_err().kind, Kind::SlowRequest);
     }
 }

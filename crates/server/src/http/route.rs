@@ -167,7 +167,7 @@ impl Route {
 }
 
 /// A port of the server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Port {
     Data,
     Admin,

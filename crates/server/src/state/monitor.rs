@@ -54,7 +54,8 @@ impl State {
         /// Rates over a shorter time would be noise.
         const WINDOW_MICROS_MIN: u64 = 1_000_000;
         let user = Principal::internal("monitor");
-        let measure = || (samples::Samples::parse(&self.view(&user).registered_metrics()), Instant::now());
+        let measure =
+            || (samples::Samples::parse(&self.internal_view(&user).registered_metrics()), Instant::now());
         let (mut before, mut began) = measure();
         loop {
             let now = wall_micros();

@@ -34,8 +34,7 @@ impl State {
 
     /// The user of a request, with its present rights. In a cell without users, anybody.
     ///
-    /// Errors: 401 without a valid token, 403 for a token that others may have read, 429 for a user
-    /// that asks too much.
+    /// Errors: 401 without a valid token, 403 for a token that others may have read.
     pub(crate) fn user(&self, conn: &Connection, headers: &RequestHeaders<'_>) -> Answer<Principal> {
         if !self.asks_for_users() {
             return Ok(self.anybody.clone());
@@ -59,19 +58,35 @@ impl State {
         if user.is_internal() && !(conn.is_local() && headers.forwarded_for.is_empty()) {
             return Err(refuse(conn, "this token is valid on the server's own machine only"));
         }
+        Ok(user)
+    }
+
+    /// Counts a request against its user's rate limit. Errors: 429 beyond the limit.
+    pub(crate) fn check_rate(&self, user: &Principal) -> Answer<()> {
         if let Some(limit) = user.limit()
-            && !self.rates.admit(&user, limit)
+            && !self.rates.admit(user, limit)
         {
             let detail = format!("User {} may make {limit} requests a second on each peer.", user.name());
             return Err(Problem::new(Kind::RateLimited, detail).retry_after(Duration::from_secs(1)));
         }
-        Ok(user)
+        Ok(())
     }
 
     /// The user of a request that was rejected, if its credentials are valid.
     pub(crate) fn refused_user(&self, conn: &Connection, headers: &RequestHeaders<'_>) -> Option<Principal> {
         let access = self.catalog.borrow().access.clone();
         recognise(conn, headers, &access).ok().flatten()
+    }
+
+    /// Enforces the time limits of connections, and stops charging them to users whose credentials
+    /// have been revoked or have expired.
+    pub(crate) fn sweep_connections(&self) {
+        let (access, now) = (self.catalog.borrow().access.clone(), self.cell.now());
+        self.connections.sweep(self.asks_for_users(), |user| {
+            // A request may have seen a newer access list meanwhile.
+            let is_current = access.version() <= user.version() && user.ends().is_none_or(|ends| now < ends);
+            if is_current { Some(user.clone()) } else { self.issuers.renewed(&access, user, now).ok() }
+        });
     }
 
     /// The same user with its present rights.

@@ -11,7 +11,7 @@ mod group_checks;
 mod groups;
 mod monitoring;
 
-use crate::config::ServerConfig;
+use crate::config::{RequestConfig, ServerConfig};
 use crate::http::headers::clip;
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::state::State;
@@ -24,7 +24,7 @@ use skein_cell::{
     PutSchemaError, ReadReply, Readiness, RequestError, Scan, ScanRequest, TableError, TableInfo, TablePut,
     TableWish, TxOutcome, TxStatus, Watch, WatchRequest,
 };
-use skein_cell::{DriveChange, DriveChangeError, DriveStatus, RequestPhase};
+use skein_cell::{DriveChange, DriveChangeError, DriveStatus, MemoryBudget, RequestPhase};
 use skein_model::access::{AccessState, Action, FIRST_ADMIN, Forbidden, NewToken, Principal, TableRef};
 use skein_model::{
     Atlas, Cohort, Expect, HostId, KeyRange, Lifetime, RowOp, Schema, Slice, TableId, Transaction, TxClock,
@@ -46,12 +46,13 @@ const SEEN_WITHIN: Duration = Duration::from_secs(3);
 pub(crate) struct View<'a> {
     state: &'a State,
     user: &'a Principal,
+    memory: &'a MemoryBudget,
 }
 
 /// The server itself: its settings, and whether it stops.
 impl<'a> View<'a> {
-    pub(super) fn new(state: &'a State, user: &'a Principal) -> View<'a> {
-        View { state, user }
+    pub(super) fn new(state: &'a State, user: &'a Principal, memory: &'a MemoryBudget) -> View<'a> {
+        View { state, user, memory }
     }
 
     /// The user that makes the request.
@@ -76,7 +77,12 @@ impl<'a> View<'a> {
         })
     }
 
-    pub(crate) fn config(&self) -> &'a ServerConfig {
+    /// The limits of this request. All its memory has to be reserved from here.
+    pub(crate) fn config(&self) -> RequestConfig<'a> {
+        RequestConfig { memory: self.memory, body_timeout: self.state.config.body_timeout }
+    }
+
+    pub(crate) fn server_config(&self) -> &'a ServerConfig {
         &self.state.config
     }
 
@@ -572,7 +578,7 @@ impl View<'_> {
 
     pub(crate) async fn change_access(&self, change: AccessChange) -> Answer<AccessChanged> {
         self.check(&Action::Access)?;
-        if !self.config().trusts_peers && !self.access().has_users() {
+        if !self.server_config().trusts_peers && !self.access().has_users() {
             return Err(Problem::new(
                 Kind::PeersUnguarded,
                 "Anyone who reaches this server's peer port could join the cell, and read and change everything. Before it gets \
@@ -587,7 +593,8 @@ impl View<'_> {
 
     /// Puts the first administrator into the access list, unless that has ever been changed.
     async fn add_first_admin(&self) -> Answer<()> {
-        let Some((id, hash)) = self.config().first_admin.filter(|_| self.access().version() == 0) else {
+        let Some((id, hash)) = self.server_config().first_admin.filter(|_| self.access().version() == 0)
+        else {
             return Ok(());
         };
         let token = NewToken { id, user: FIRST_ADMIN.to_owned(), hash, ends: None, replaces: None };

@@ -281,8 +281,6 @@ fn a_request_whose_body_arrives_after_the_right_has_ended_changes_nothing() {
 #[test]
 fn users_get_in_however_many_connections_strangers_open() {
     let cell = Locked::new();
-    // The server notices four times a second whether there are users.
-    std::thread::sleep(Duration::from_millis(500));
     let begin = |_| {
         let mut connection = Connection::open(&cell.server.admin);
         // The server may close it at once.

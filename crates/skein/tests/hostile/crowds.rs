@@ -11,7 +11,7 @@ use std::time::Duration;
 const IDLE: usize = 2000;
 
 /// Raises the limit of open files for this process and its children.
-fn allow_open_files(count: u64) {
+pub(crate) fn allow_open_files(count: u64) {
     let limit = getrlimit(Resource::Nofile);
     if limit.current.is_some_and(|current| current < count) {
         setrlimit(Resource::Nofile, Rlimit { current: Some(count), maximum: limit.maximum }).unwrap();

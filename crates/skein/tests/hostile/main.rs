@@ -11,6 +11,7 @@ mod crowds;
 mod framing;
 mod mutants;
 mod nonsense;
+mod quotas;
 
 use support::Server;
 use support::shared::Table;

@@ -202,10 +202,11 @@ impl Connection {
         (number, Reply { body: message[end + 4..].to_vec(), ..parse_head(&message[..end]) })
     }
 
-    /// Waits for the first byte of a response.
-    pub fn wait_for_bytes(&mut self) {
+    /// Waits for the first byte of a response, and returns what has arrived.
+    pub fn wait_for_bytes(&mut self) -> &[u8] {
         let began = self.until(|buffer| (!buffer.is_empty()).then_some(()));
         assert!(began.is_some(), "the connection ended before an answer began");
+        &self.buffer
     }
 
     /// Waits until the server closes the connection or sends a byte. Returns true if it closed.

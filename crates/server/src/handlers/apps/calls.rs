@@ -190,7 +190,7 @@ fn gathered(view: &View<'_>, mut replies: Vec<Value>, headers: &RequestHeaders<'
     };
     let mut response = whole("", "");
     // The call has taken effect, so a lack of memory must not refuse it any more.
-    put_value(&mut response, counted(&view.config().memory, value.clone()).unwrap_or(value));
+    put_value(&mut response, counted(view.config().memory, value.clone()).unwrap_or(value));
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     Ok(response)
 }

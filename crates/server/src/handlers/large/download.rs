@@ -45,7 +45,7 @@ pub(crate) async fn send(
     }
     let range = range.unwrap_or(0..size);
     if value.large_size().is_none() {
-        value = counted(&view.config().memory, value)?;
+        value = counted(view.config().memory, value)?;
         value.bytes = value.bytes.slice(range.start as usize..range.end as usize);
         put_value(&mut response, value);
         return Ok(response);

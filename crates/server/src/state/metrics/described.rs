@@ -63,6 +63,7 @@ pub(crate) const METRICS: &[(MetricKind, &str, &str)] = &[
     (Gauge, "skein_group_waiting", "1 while a link makes no progress, by group and source."),
     (Counter, "skein_handovers_total", "Leaderships that this peer handed over."),
     (Gauge, "skein_http_connections", "Open HTTP connections, by port."),
+    (Counter, "skein_http_connections_evicted_total", "HTTP connections closed to make room, because they were unauthenticated or over their user's quota."),
     (Counter, "skein_http_connections_refused_total", "HTTP connections refused at the limit."),
     (Gauge, "skein_http_inflight", "HTTP requests under way."),
     (Histogram, "skein_http_request_seconds", "Time from receiving a request's headers to sending those of the answer, by route."),

@@ -1,0 +1,407 @@
+//! Admission control: who pays for the memory of a request, and for the connection that carries it.
+//!
+//! Each user has a quota, which consists of shares of the request memory and of each port's
+//! connections. A connection counts against the quota of its latest request, because a proxy uses
+//! it for one user after another. A connection that no quota covers, because it has no user or the
+//! quota is exhausted, is still served, but from the [`EvictablePool`]. Quotas never cover all
+//! connections of a port, so there is always room for a new one.
+//!
+//! A cell without users has no quotas. Nothing in this module grants a permission.
+
+use crate::config::ServerConfig;
+use crate::connection::evictable::{Class, EvictablePool, PoolKey, PoolSource};
+use crate::connection::limits::Connection;
+use crate::http::route::Port;
+use metrics::{Counter, counter};
+use skein_cell::{MemoryBudget, Permit, ShareKind};
+use skein_model::access::{Action, Principal};
+use skein_model::locked;
+use std::collections::HashMap;
+use std::io;
+use std::sync::{Arc, Mutex};
+
+/// The memory of a connection with the smallest buffers.
+const CONNECTION_BYTES: usize = 16 << 10;
+/// What a connection counts for in addition once its I/O buffers have grown. They never shrink.
+const GROWTH_BYTES: usize = 128 << 10;
+
+/// Who makes a request.
+#[derive(Clone, Copy)]
+pub(crate) enum Requester<'a> {
+    /// Any client of a cell without users.
+    OpenCell,
+    /// A client that has not authenticated, although the cell requires it.
+    Unauthenticated,
+    User(&'a Principal),
+}
+
+impl<'a> Requester<'a> {
+    /// The requester of a request that has passed authentication.
+    pub(crate) fn of(user: &'a Principal) -> Self {
+        if user.is_anonymous() && !user.is_internal() { Requester::OpenCell } else { Requester::User(user) }
+    }
+
+    /// The requester of any other request.
+    pub(crate) fn unknown(requires_users: bool) -> Self {
+        if requires_users { Requester::Unauthenticated } else { Requester::OpenCell }
+    }
+}
+
+/// A buffer of a connection that counts against the request memory.
+#[derive(Clone, Copy)]
+pub(super) enum Buffer {
+    /// The keys and buffers of TLS.
+    Tls,
+    /// A long head or frame that is still arriving.
+    Head,
+}
+
+/// The shares of one user.
+struct Quota {
+    memory: MemoryBudget,
+    /// Indexed by [`Port`].
+    connections: [MemoryBudget; 2],
+    growth: MemoryBudget,
+}
+
+/// The quotas of all users, and the connections that they do not cover.
+pub(super) struct Quotas {
+    memory: MemoryBudget,
+    unauthenticated_memory: MemoryBudget,
+    /// The connections that quotas may cover, at [`CONNECTION_BYTES`] each. Indexed by [`Port`].
+    connections: [MemoryBudget; 2],
+    /// The grown I/O buffers that quotas may cover. Idle connections hold them, so they must not
+    /// take the memory of requests.
+    growth: MemoryBudget,
+    /// By name: ordinary users, and administrators.
+    users: [Mutex<HashMap<String, Arc<Quota>>>; 2],
+    pool: Mutex<EvictablePool<Arc<Connection>>>,
+    evicted: Counter,
+}
+
+impl Quotas {
+    pub(super) fn new(config: &ServerConfig) -> Quotas {
+        let memory = &config.memory;
+        let connections = [config.connections_max, config.admin_connections_max]
+            .map(|max| MemoryBudget::new((max.saturating_mul(CONNECTION_BYTES) / 8 * 7).min(memory.limit())));
+        Quotas {
+            memory: memory.clone(),
+            unauthenticated_memory: memory.share(ShareKind::Unauthenticated),
+            connections,
+            growth: MemoryBudget::new(memory.limit()),
+            users: Default::default(),
+            // The pool is outside the budget, so that a full budget cannot block a health check.
+            pool: Mutex::new(EvictablePool::new([4, 4, 8].map(|part| memory.limit() / part))),
+            evicted: counter!("skein_http_connections_evicted_total"),
+        }
+    }
+
+    fn payer(&self, requester: Requester<'_>) -> Payer {
+        match requester {
+            Requester::OpenCell => Payer::OpenCell,
+            Requester::Unauthenticated => Payer::Unauthenticated,
+            Requester::User(user) => Payer::User(user.clone(), self.quota(user)),
+        }
+    }
+
+    fn quota(&self, user: &Principal) -> Arc<Quota> {
+        let is_administrator = user.allows(&Action::Access);
+        let mut users = locked(&self.users[usize::from(is_administrator)]);
+        if let Some(quota) = users.get(user.name()) {
+            return quota.clone();
+        }
+        let kind = if is_administrator { ShareKind::Administrator } else { ShareKind::User };
+        let connections = self.connections.each_ref().map(|budget| budget.share(kind));
+        let (memory, growth) = (self.memory.share(kind), self.growth.share(kind));
+        let quota = Arc::new(Quota { memory, connections, growth });
+        users.insert(user.name().to_owned(), quota.clone());
+        quota
+    }
+
+    fn memory<'a>(&'a self, payer: &'a Payer) -> &'a MemoryBudget {
+        match payer {
+            Payer::OpenCell => &self.memory,
+            Payer::Unauthenticated => &self.unauthenticated_memory,
+            Payer::User(_, quota) => &quota.memory,
+        }
+    }
+
+    /// Forgets the quotas of users that hold nothing. A write may outlive its connection.
+    pub(super) fn prune(&self) {
+        for users in &self.users {
+            locked(users).retain(|_, quota| 1 < Arc::strong_count(quota) || 0 < quota.memory.used());
+        }
+    }
+
+    /// Closes a connection on this port that no quota covers. False if there is none.
+    pub(super) fn evict_from(&self, port: Port) -> bool {
+        let conn = locked(&self.pool).evict(|source| source.port == port);
+        conn.map(|conn| self.evict(&conn)).is_some()
+    }
+
+    fn evict(&self, conn: &Connection) {
+        conn.cut();
+        self.evicted.increment(1);
+    }
+}
+
+/// Whom a connection is charged to.
+#[derive(Default)]
+enum Payer {
+    #[default]
+    OpenCell,
+    Unauthenticated,
+    /// The principal is kept only to notice when its credentials end.
+    User(Principal, Arc<Quota>),
+}
+
+impl Payer {
+    fn is(&self, requester: Requester<'_>) -> bool {
+        match (self, requester) {
+            (Payer::OpenCell, Requester::OpenCell) | (Payer::Unauthenticated, Requester::Unauthenticated) => {
+                true
+            }
+            (Payer::User(a, _), Requester::User(b)) => {
+                (a.version(), a.token(), a.ends()) == (b.version(), b.token(), b.ends())
+                    && a.name() == b.name()
+            }
+            _ => false,
+        }
+    }
+}
+
+/// What one connection holds, and who pays for it.
+#[derive(Default)]
+pub(super) struct Account {
+    payer: Payer,
+    /// One of the payer's connections.
+    slot: Option<Permit>,
+    /// The size of each [`Buffer`], and its reservation if the payer had room for it.
+    buffers: [(usize, Option<Permit>); 2],
+    /// The position in the pool, and what the connection counts as there.
+    pooled: Option<(PoolKey, (Class, usize))>,
+    /// See [`Class::Established`].
+    is_established: bool,
+    /// Whether [`GROWTH_BYTES`] applies, and its reservation.
+    has_grown: bool,
+    growth: Option<Permit>,
+}
+
+impl Account {
+    /// Reserves whatever is not reserved yet. False if the payer does not cover everything.
+    fn reserve(&mut self, quotas: &Quotas, port: Port) -> bool {
+        match &self.payer {
+            Payer::OpenCell => {}
+            Payer::Unauthenticated => return false,
+            Payer::User(_, quota) => {
+                if self.slot.is_none() {
+                    self.slot = quota.connections[port as usize].try_reserve(CONNECTION_BYTES);
+                }
+                if self.has_grown && self.growth.is_none() {
+                    self.growth = quota.growth.try_reserve(GROWTH_BYTES);
+                }
+                if self.slot.is_none() || (self.has_grown && self.growth.is_none()) {
+                    return false;
+                }
+            }
+        }
+        let memory = quotas.memory(&self.payer);
+        self.buffers.iter_mut().filter(|(bytes, permit)| 0 < *bytes && permit.is_none()).all(
+            |(bytes, permit)| {
+                *permit = memory.try_reserve(*bytes);
+                permit.is_some()
+            },
+        )
+    }
+
+    fn set_payer(&mut self, payer: Payer) {
+        if !matches!((&self.payer, &payer), (Payer::User(_, a), Payer::User(_, b)) if Arc::ptr_eq(a, b)) {
+            (self.slot, self.growth) = (None, None);
+            self.buffers.iter_mut().for_each(|(_, permit)| *permit = None);
+        }
+        self.payer = payer;
+    }
+}
+
+impl Connection {
+    /// Begins to count a connection that has just been accepted.
+    pub(super) fn open_account(self: &Arc<Self>, requires_users: bool) {
+        let mut account = locked(&self.account);
+        account.payer = self.quotas.payer(Requester::unknown(requires_users));
+        self.settle(&mut account);
+    }
+
+    /// Notes that the TLS handshake is complete.
+    pub(super) fn note_handshake(self: &Arc<Self>) {
+        let mut account = locked(&self.account);
+        account.is_established = true;
+        self.settle(&mut account);
+    }
+
+    /// Charges the connection to the requester, and returns the budget for the request. A shared
+    /// connection has concurrent requests, so it stays with its user while that one is valid.
+    pub(crate) fn charge(self: &Arc<Self>, requester: Requester<'_>) -> MemoryBudget {
+        let mut account = locked(&self.account);
+        if !account.payer.is(requester) || !account.is_established {
+            account.is_established = true;
+            let payer = self.quotas.payer(requester);
+            if self.credentials.is_upgraded() && matches!(account.payer, Payer::User(..)) {
+                return self.quotas.memory(&payer).clone();
+            }
+            account.set_payer(payer);
+            self.settle(&mut account);
+        }
+        self.quotas.memory(&account.payer).clone()
+    }
+
+    /// The budget for the frames of a shared connection, whose users are not known yet.
+    pub(super) fn frame_memory(&self) -> MemoryBudget {
+        self.quotas.memory(&locked(&self.account).payer).clone()
+    }
+
+    /// Sets the size of a buffer. Fails only in a cell without users, if the budget is exhausted.
+    pub(super) fn hold(self: &Arc<Self>, buffer: Buffer, bytes: usize) -> io::Result<()> {
+        let mut account = locked(&self.account);
+        account.buffers[buffer as usize] = (bytes, None);
+        match self.settle(&mut account) {
+            true => Ok(()),
+            false => Err(io::Error::new(io::ErrorKind::OutOfMemory, "the memory for requests is exhausted")),
+        }
+    }
+
+    /// Notes that the connection's I/O buffers have grown.
+    pub(super) fn note_growth(self: &Arc<Self>) {
+        let mut account = locked(&self.account);
+        account.has_grown = true;
+        self.settle(&mut account);
+    }
+
+    /// Takes the connection away from a user whose credentials have ended, and out of the pool if
+    /// its user has room again. `renew` returns a user with its current permissions.
+    pub(super) fn review(
+        self: &Arc<Self>,
+        requires_users: bool,
+        renew: impl Fn(&Principal) -> Option<Principal>,
+    ) {
+        let mut account = locked(&self.account);
+        let user = match &account.payer {
+            Payer::User(user, _) => renew(user),
+            Payer::OpenCell | Payer::Unauthenticated => None,
+        };
+        let requester = user.as_ref().map_or(Requester::unknown(requires_users), Requester::User);
+        if !account.payer.is(requester) {
+            account.set_payer(self.quotas.payer(requester));
+        }
+        self.settle(&mut account);
+    }
+
+    /// Releases everything when the connection has closed.
+    pub(super) fn close_account(&self) {
+        if let Some((key, _)) = std::mem::take(&mut *locked(&self.account)).pooled {
+            locked(&self.quotas.pool).remove(key);
+        }
+    }
+
+    /// Has either the payer or the pool cover the connection. False if neither does.
+    fn settle(self: &Arc<Self>, account: &mut Account) -> bool {
+        let quotas = &*self.quotas;
+        let is_covered = account.reserve(quotas, self.port);
+        if is_covered || matches!(account.payer, Payer::OpenCell) {
+            if let Some((key, _)) = account.pooled.take() {
+                locked(&quotas.pool).remove(key);
+            }
+            return is_covered;
+        }
+        let [(tls, _), (head, _)] = account.buffers;
+        let bytes = CONNECTION_BYTES.max(tls);
+        let (class, bytes) = match (account.has_grown || 0 < head, account.is_established) {
+            (true, _) => (Class::Large, bytes + GROWTH_BYTES),
+            (false, true) => (Class::Established, bytes),
+            (false, false) => (Class::Opening, bytes),
+        };
+        if account.pooled.is_none_or(|(_, counted)| counted != (class, bytes)) && !self.is_cut() {
+            let previous = account.pooled.map(|(key, _)| key);
+            let source = PoolSource { port: self.port, address: self.from, class };
+            let key =
+                locked(&quotas.pool).put(previous, source, (bytes, self.clone()), |conn| quotas.evict(&conn));
+            account.pooled = Some((key, (class, bytes)));
+        }
+        if class == Class::Large && matches!(account.payer, Payer::User(..)) {
+            // Closing between two requests frees the buffers, and is gentler than an eviction.
+            self.drain();
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::connection::limits::{Connections, Slot};
+    use std::net::Ipv4Addr;
+
+    fn connections(connections_max: usize) -> Arc<Connections> {
+        Arc::new(Connections::new(&ServerConfig { connections_max, ..ServerConfig::default() }))
+    }
+
+    fn open(connections: &Arc<Connections>, requester: Requester<'_>) -> Slot {
+        let slot = connections.open(Port::Data, Ipv4Addr::LOCALHOST.into(), true).unwrap();
+        slot.conn.charge(requester);
+        slot
+    }
+
+    fn is_pooled(slot: &Slot) -> bool {
+        locked(&slot.conn.account).pooled.is_some()
+    }
+
+    #[test]
+    fn a_user_keeps_most_connections_during_a_flood_and_loses_them_with_its_credentials() {
+        let (connections, user) = (connections(256), Principal::local_key());
+        let held: Vec<Slot> = (0..256).map(|_| open(&connections, Requester::User(&user))).collect();
+        let flood = || {
+            let _flood: Vec<Slot> =
+                (0..300).map(|_| open(&connections, Requester::Unauthenticated)).collect();
+            held.iter().filter(|slot| !slot.conn.is_cut()).count()
+        };
+        connections.sweep(true, |user| Some(user.clone()));
+        assert_eq!(flood(), 156);
+        connections.sweep(true, |_| None);
+        assert_eq!(flood(), 0);
+    }
+
+    #[test]
+    fn a_connection_and_its_buffers_are_charged_to_its_latest_request() {
+        let (connections, user) = (connections(256), Principal::local_key());
+        let slot = open(&connections, Requester::Unauthenticated);
+        slot.conn.hold(Buffer::Tls, 1000).unwrap();
+        assert_eq!((is_pooled(&slot), slot.conn.quotas.memory.used()), (true, 0));
+        let memory = slot.conn.charge(Requester::User(&user));
+        assert_eq!((is_pooled(&slot), memory.used()), (false, 1000));
+        slot.conn.charge(Requester::Unauthenticated);
+        assert_eq!((is_pooled(&slot), memory.used()), (true, 0));
+        let conn = Arc::downgrade(&slot.conn);
+        drop(slot);
+        assert!(conn.upgrade().is_none(), "the pool has released the connection");
+    }
+
+    #[test]
+    fn the_grown_buffers_of_a_user_are_bounded() {
+        let (connections, user) = (connections(4096), Principal::local_key());
+        let held: Vec<Slot> = (0..1000).map(|_| open(&connections, Requester::User(&user))).collect();
+        held.iter().for_each(|slot| slot.conn.note_growth());
+        let open = held.iter().filter(|slot| !slot.conn.is_cut()).count();
+        assert!((32 << 20..64 << 20).contains(&(open * GROWTH_BYTES)), "{open}");
+        assert_eq!(held[0].conn.quotas.memory.used(), 0, "they take no memory from requests");
+    }
+
+    #[test]
+    fn reconnecting_does_not_reset_a_quota() {
+        let (connections, user) = (connections(256), Principal::local_key());
+        let memory = || {
+            connections.sweep(true, |_| None);
+            open(&connections, Requester::Unauthenticated).conn.charge(Requester::User(&user))
+        };
+        let _write = memory().try_reserve(1000).unwrap();
+        assert_eq!(memory().used(), 1000);
+    }
+}

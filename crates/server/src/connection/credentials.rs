@@ -29,6 +29,8 @@ pub(crate) struct Credentials {
 /// proxy relays the bytes of this one client, and adds no headers.
 pub(crate) struct UpgradeHeaders {
     authorization: Option<HeaderValue>,
+    /// The cached lookup of `authorization`, which most frames use.
+    user: Mutex<Option<Principal>>,
     forwarded_for: Vec<HeaderValue>,
 }
 
@@ -37,6 +39,7 @@ impl UpgradeHeaders {
         let headers = RequestHeaders::pick(request);
         UpgradeHeaders {
             authorization: headers.authorization.cloned(),
+            user: Mutex::default(),
             forwarded_for: headers.forwarded_for.into_iter().cloned().collect(),
         }
     }
@@ -46,6 +49,9 @@ impl Credentials {
     /// The user of this value of `Authorization`, if the lookup is cached. The caller still has to
     /// check everything that depends on the request or on the time.
     pub(crate) fn cached(&self, authorization: &HeaderValue) -> Option<Principal> {
+        if let Some(upgrade) = self.inherited_from(authorization) {
+            return locked(&upgrade.user).clone();
+        }
         let cache = locked(&self.cache);
         let (value, user) = cache.as_ref()?;
         // The cached token may be another client's, so the time must not tell how much is right.
@@ -54,7 +60,16 @@ impl Credentials {
 
     /// Caches the result of a lookup.
     pub(crate) fn cache(&self, authorization: &HeaderValue, user: &Principal) {
-        *locked(&self.cache) = Some((authorization.as_bytes().into(), user.clone()));
+        match self.inherited_from(authorization) {
+            Some(upgrade) => *locked(&upgrade.user) = Some(user.clone()),
+            None => *locked(&self.cache) = Some((authorization.as_bytes().into(), user.clone())),
+        }
+    }
+
+    /// The upgrade request, if this is its own header. The bytes then need no comparison.
+    fn inherited_from(&self, authorization: &HeaderValue) -> Option<&UpgradeHeaders> {
+        let upgrade = self.upgrade.get()?;
+        std::ptr::eq(upgrade.authorization.as_ref()?, authorization).then_some(upgrade)
     }
 
     /// Records that the connection is shared from now on.

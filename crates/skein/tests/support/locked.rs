@@ -10,7 +10,7 @@ pub struct Locked {
     pub server: Server,
     /// Its data directory.
     pub dir: PathBuf,
-    /// The token of a user with all rights.
+    /// The token of a user with all permissions.
     pub root: String,
     _scratch: tempfile::TempDir,
 }
@@ -44,7 +44,7 @@ impl Locked {
         (output.status.success(), text(&output.stdout), text(&output.stderr))
     }
 
-    /// Adds a user with these rights, and returns its token.
+    /// Adds a user with these permissions, and returns its token.
     pub fn user(&self, name: &str, may: &str) -> String {
         let (done, token, trouble) = self.command(&["add", name, "--may", may]);
         assert!(done, "{trouble}");

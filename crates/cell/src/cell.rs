@@ -46,7 +46,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_cohort::{Cohort as CohortHandle, MemoryWrite, RequestError};
 use skein_model::{
-    Atlas, CellId, GroupId, HostId, RowOp, Schema, TableId, Transaction, TxClock, TxId, Value, row_hash,
+    Atlas, CellId, Cost, GroupId, HostId, PatchFault, Refusal, RowOp, Schema, TableId, Transaction, TxClock,
+    TxId, Value, row_hash,
 };
 use skein_raft::{Load, Throttle};
 use std::sync::Arc;
@@ -100,6 +101,51 @@ impl Cell {
     /// issued, seen or promised.
     pub fn now(&self) -> TxClock {
         self.peer.now()
+    }
+
+    /// The cell's current time for clients. It is always valid as a timestamp in a request, and at
+    /// or after the timestamps of the reads and writes that this peer has answered.
+    pub fn current_time(&self) -> TxClock {
+        self.peer.current_time()
+    }
+
+    /// Returns when a timestamp is not in the future, so that a cohort may advance its clock to it.
+    /// Every method that passes a timestamp to a cohort calls this first. The result is `deadline`,
+    /// extended by the time of the wait.
+    ///
+    /// Errors: [`RequestError::FutureTime`] if the timestamp is more than two seconds ahead of the
+    /// wall clock and of all leaders. The error of a leader that may have issued it and does not
+    /// answer.
+    pub async fn await_timestamp(&self, time: TxClock, deadline: Instant) -> Result<Instant, RequestError> {
+        if time.0 <= self.peer.wall() || time <= self.current_time() {
+            return Ok(deadline);
+        }
+        let began = Instant::now();
+        self.boxed_wait(time, deadline).await?;
+        Ok(deadline + began.elapsed())
+    }
+
+    fn boxed_wait(&self, time: TxClock, deadline: Instant) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(self.peer.await_timestamp(time, deadline))
+    }
+
+    /// The outcome of a transaction for its client.
+    fn finish_write(&self, outcome: TxOutcome) -> Result<TxOutcome, RequestError> {
+        match outcome {
+            TxOutcome::Committed(time) | TxOutcome::Refused(Refusal::Stale { latest: time, .. }) => {
+                self.peer.issued.note(time);
+            }
+            TxOutcome::Refused(Refusal::Change { op, why: PatchFault::TooMuchWork }) => {
+                let (work, bytes) = (Cost::TRANSACTION.work >> 20, Cost::TRANSACTION.bytes >> 20);
+                let detail = format!(
+                    "the transaction exceeded its limit of {bytes} MiB of memory or {work} MiB of JSON parsing \
+                     at operation {op}; change fewer or smaller rows at a time, or replace the value"
+                );
+                return Err(RequestError::TooLarge { detail });
+            }
+            TxOutcome::Refused(_) | TxOutcome::Aborted => {}
+        }
+        Ok(outcome)
     }
 
     /// Returns a new transaction ID, for a client that gave none. The ID makes the cohort of the
@@ -167,8 +213,11 @@ impl Cell {
         table: TableId,
         key: Bytes,
         at: Option<TxClock>,
-        deadline: Instant,
+        mut deadline: Instant,
     ) -> Result<ReadReply, RequestError> {
+        if let Some(at) = at {
+            deadline = self.await_timestamp(at, deadline).await?;
+        }
         let router = &self.peer.router;
         let routes = router.routes(deadline).await?;
         let part = routes.part_for(row_hash(table, &key));
@@ -202,7 +251,7 @@ impl Cell {
         // Boxed, because few reads come here and every request reserves room for this future.
         match Box::pin(router.ask(&place, want, None, deadline, None)).await? {
             RowResponse::Read { read_time, time, value, info } => {
-                Ok(ReadReply { read_time, time, value, info })
+                Ok(ReadReply { read_time: self.peer.issued.note(read_time), time, value, info })
             }
             other => Err(unexpected(&other)),
         }
@@ -218,7 +267,7 @@ impl Cell {
         if alone && !elsewhere {
             return Err(error);
         }
-        if let RequestError::Gone { .. } | RequestError::FutureTime(_) = error {
+        if let RequestError::Gone { .. } = error {
             return Err(error);
         }
         match attempt(error, self.host()) {
@@ -234,9 +283,12 @@ impl Cell {
     ///
     /// If all rows and the ID belong to one cohort, the transaction is one log entry there.
     /// Otherwise a coordinator runs it over several cohorts; see `rules/coordinator.rs`.
-    pub async fn write(&self, mut tx: Transaction, deadline: Instant) -> Result<TxOutcome, RequestError> {
+    pub async fn write(&self, mut tx: Transaction, mut deadline: Instant) -> Result<TxOutcome, RequestError> {
         // No replica could read such a row back from its log.
         tx.ops.iter().try_for_each(RowOp::check_size).map_err(|detail| RequestError::TooLarge { detail })?;
+        if let Some(condition) = tx.condition {
+            deadline = self.await_timestamp(condition, deadline).await?;
+        }
         let router = &self.peer.router;
         let (mut ambiguous, mut pause) = (None, Backoff::for_rows());
         loop {
@@ -260,14 +312,14 @@ impl Cell {
                 RequestPhase::Transaction.enter(Instant::now());
                 let cell = self.clone();
                 let claim = Box::new(move |tx, terms, until| cell.claim(tx, terms, until));
-                return Box::pin(transactions::run(self.peer.clone(), routes, tx, Some(claim), deadline))
-                    .await;
+                let running = transactions::run(self.peer.clone(), routes, tx, Some(claim), deadline);
+                return self.finish_write(Box::pin(running).await?);
             };
             if let Some(cohort) = routes.local(part)
                 && cohort.leader().borrow().leading
             {
                 match cohort.write(tx.clone(), ambiguous.is_some(), deadline).await {
-                    Ok(outcome) => return Ok(outcome.into()),
+                    Ok(outcome) => return self.finish_write(outcome.into()),
                     Err(RequestError::IdReused { id }) => return Err(RequestError::IdReused { id }),
                     Err(RequestError::Unclaimed { terms }) => {
                         let id = tx.id.clone();
@@ -296,7 +348,7 @@ impl Cell {
             let id = tx.id.clone();
             let want = RowRequest::Write(tx.clone());
             match Box::pin(router.ask(&place, want, Some(&id), deadline, ambiguous.take())).await {
-                Ok(RowResponse::Written(outcome)) => return Ok(outcome),
+                Ok(RowResponse::Written(outcome)) => return self.finish_write(outcome),
                 Ok(other) => return Err(unexpected(&other)),
                 // The rows belong to several cohorts now.
                 Err(RequestError::Moved { ambiguous: why }) if Instant::now() < deadline => ambiguous = why,
@@ -370,25 +422,28 @@ impl Cell {
         &self,
         tx: Transaction,
         size: u64,
-        deadline: Instant,
+        mut deadline: Instant,
     ) -> Result<(TxOutcome, Option<Value>), RequestError> {
         let Transaction { id, condition, author, ops, .. } = tx;
         let table = ops.first().map_or(TableId(0), |op| op.table);
         let [op] = <[RowOp; 1]>::try_from(ops).map_err(|_| RequestError::MemoryTable { table })?;
+        if let Some(condition) = condition {
+            deadline = self.await_timestamp(condition, deadline).await?;
+        }
         let router = &self.peer.router;
         let routes = router.routes(deadline).await?;
         let part = routes.part_for(row_hash(table, &op.key));
         let write = MemoryWrite { op, condition, author, size };
         if let Some(cohort) = routes.local(part) {
             match cohort.write_in_memory(router.memory_tables(), &write, deadline).await {
-                Ok((outcome, changed)) => return Ok((outcome.into(), changed)),
+                Ok((outcome, changed)) => return Ok((self.finish_write(outcome.into())?, changed)),
                 Err(error) => self
                     .unless_elsewhere(error, routes.is_alone(part, self.host()) && !cohort.is_relocating())?,
             };
         }
         let (place, want) = (router.place(&routes, part)?, RowRequest::WriteInMemory(Box::new(write)));
         match Box::pin(router.ask(&place, want, Some(&id), deadline, None)).await? {
-            RowResponse::WrittenInMemory(outcome, changed) => Ok((outcome, changed)),
+            RowResponse::WrittenInMemory(outcome, changed) => Ok((self.finish_write(outcome)?, changed)),
             other => Err(unexpected(&other)),
         }
     }

@@ -5,6 +5,7 @@ mod closed;
 mod cut;
 pub(crate) mod expiry;
 pub(crate) mod handoff;
+mod look_up;
 mod membership;
 mod memory_rows;
 pub(crate) mod participant;
@@ -21,6 +22,7 @@ use crate::replica::rows_machine::RowsMachine;
 use crate::replica::shared::{Leadership, Reply, Shared};
 use crate::rules::error::RequestError;
 use crate::rules::ownership::OwnedSlices;
+pub use look_up::LookUpPool;
 pub(crate) use scans::read_chunk;
 pub use scans::{Scan, ScanOptions};
 use skein_model::{GroupId, Transaction, TxClock, Value, VersionInfo, row_hash};
@@ -49,6 +51,7 @@ pub(crate) struct Inner {
     log: GroupLog,
     id: GroupId,
     requests: mpsc::Sender<Request>,
+    look_ups: Arc<LookUpPool>,
     waiting_max: usize,
     queue_max: Duration,
     relocating: AtomicBool,
@@ -89,15 +92,14 @@ impl Read {
 pub(crate) enum At {
     /// The present.
     Present,
-    /// Requested by a client. It must not push the clock far ahead.
-    TxQuery(TxClock),
-    /// Promised by a leader, whose clock may differ much from this one.
+    /// A time that the wall clock or some leader has reached. That leader's clock may differ much
+    /// from this one.
     Promised(TxClock),
 }
 
 impl At {
     pub(crate) fn asked(at: Option<TxClock>) -> At {
-        at.map_or(At::Present, At::TxQuery)
+        at.map_or(At::Present, At::Promised)
     }
 }
 
@@ -112,6 +114,18 @@ impl Cohort {
     /// The present: at or after every time that this replica has issued or promised.
     pub fn now(&self) -> TxClock {
         self.inner.shared.leader_state().clock.now(self.inner.shared.wall())
+    }
+
+    /// The latest time that this replica knows to be issued or promised. For a follower this is
+    /// earlier than [`Cohort::now`], which includes the ceiling.
+    pub fn issued(&self) -> TxClock {
+        let shared = &self.inner.shared;
+        let leader_state = shared.leader_state();
+        if leader_state.leadership.is_some() {
+            return leader_state.clock.last();
+        }
+        drop(leader_state);
+        shared.max_exposed_time().max(self.closed())
     }
 
     /// Why this replica has stopped answering, if it has.
@@ -131,10 +145,7 @@ impl Cohort {
 
     /// What a look-up needs: the current leadership, the rows, and a position up to which they are
     /// applied at least.
-    pub(crate) fn observe(
-        &self,
-        condition: Option<TxClock>,
-    ) -> Result<(Leadership, Rows, Observed), RequestError> {
+    pub(crate) fn observe(&self) -> Result<(Leadership, Rows, Observed), RequestError> {
         let shared = &self.inner.shared;
         if let Some(refusal) = shared.refusal() {
             return Err(self.elsewhere(refusal));
@@ -144,25 +155,21 @@ impl Cohort {
         let observed = Observed { sequence: shared.applied(), ..Observed::default() };
         let leader_state = shared.leader_state();
         let leadership = leader_state.leadership()?;
-        if let Some(condition) = condition {
-            leader_state.clock.check_asked(shared.wall(), condition)?;
-        }
         Ok((leadership, leader_state.rows.clone(), observed))
     }
 
     /// Like [`Cohort::observe`], if the cohort owns what the request concerns.
     pub(crate) fn observe_of(
         &self,
-        condition: Option<TxClock>,
         has: impl FnOnce(&OwnedSlices) -> bool,
     ) -> Result<(Leadership, Rows, Observed), RequestError> {
-        let observed = self.observe(condition)?;
+        let observed = self.observe()?;
         if self.inner.shared.is_whole() {
             return Ok(observed);
         }
         self.check_owned(has)?;
         // The earlier rows may lack a slice that was opened a moment ago.
-        self.observe(condition)
+        self.observe()
     }
 
     /// The check before a look-up on the leader. Its result is valid only for rows that the cohort

@@ -23,7 +23,7 @@ pub use cohort::expiry::Expired;
 pub use cohort::handoff::{Attempt, ExportStart, ExportedRows, last_epoch};
 pub use cohort::participant::Undecided;
 pub use cohort::relocation::ReplicaCopy;
-pub use cohort::{Cohort, CohortOptions, Read, Scan, ScanOptions};
+pub use cohort::{Cohort, CohortOptions, LookUpPool, Read, Scan, ScanOptions};
 pub use leader::memory_tables::{MemoryTables, MemoryWrite};
 pub use leader::proposer::Room;
 pub use leader::sequencer;

@@ -1,6 +1,6 @@
 //! Times: the [`TxClock`] that orders the versions of a row, and the hybrid clock that issues them.
 
-use crate::limits::SKEW_MAX_MICROS;
+use crate::limits::FUTURE_MAX_MICROS;
 use crate::number::{NumberError, parse_u64};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -51,14 +51,21 @@ impl FromStr for TxClock {
     }
 }
 
-/// A client named a time that lies too far ahead of the wall clock.
+/// A request contains a timestamp that is too far ahead of the cell's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-#[error("the time {asked} is in the future; the latest time allowed now is {latest}")]
+#[error("the timestamp {asked} is in the future; the cell's current time is {now}")]
 pub struct FutureTime {
-    /// The time in the request.
+    /// The timestamp in the request.
     pub asked: TxClock,
-    /// The latest time that would have been accepted.
-    pub latest: TxClock,
+    /// The cell's current time.
+    pub now: TxClock,
+}
+
+impl FutureTime {
+    /// The latest timestamp for which a request would have waited.
+    pub fn latest(self) -> TxClock {
+        TxClock(self.now.0.saturating_add(FUTURE_MAX_MICROS))
+    }
 }
 
 /// A clock that never issues the same time twice, and never a time at or before a promised one,
@@ -100,17 +107,6 @@ impl HybridClock {
     pub fn promise(&mut self, read: TxClock) {
         self.last = self.last.max(read);
     }
-
-    /// Accepts a time that a client names, unless it lies [`SKEW_MAX_MICROS`] or more ahead of the
-    /// wall clock and is also later than every time that this clock issued or promised.
-    ///
-    /// Because of the second condition clients can repeat times that they received before the wall
-    /// clock was set back. The bound is `last`, not `last + SKEW_MAX_MICROS`: otherwise clients
-    /// could push the clock ahead step by step.
-    pub fn check_asked(&self, wall: u64, asked: TxClock) -> Result<(), FutureTime> {
-        let latest = TxClock(wall.saturating_add(SKEW_MAX_MICROS).saturating_sub(1)).max(self.last);
-        if latest < asked { Err(FutureTime { asked, latest }) } else { Ok(()) }
-    }
 }
 
 #[cfg(test)]
@@ -145,37 +141,6 @@ mod tests {
     fn a_write_is_later_than_the_rows_it_replaces() {
         let mut clock = HybridClock::starting_after(TxClock::ZERO);
         assert_eq!(clock.issue(WALL, TxClock(WALL + 99)), TxClock(WALL + 100));
-    }
-
-    #[test]
-    fn a_time_five_minutes_ahead_is_refused_and_one_microsecond_less_is_not() {
-        let clock = HybridClock::starting_after(TxClock::ZERO);
-        let latest = TxClock(WALL + SKEW_MAX_MICROS - 1);
-        assert_eq!(clock.check_asked(WALL, latest), Ok(()));
-        let asked = latest.next();
-        assert_eq!(clock.check_asked(WALL, asked), Err(FutureTime { asked, latest }));
-        assert!(clock.check_asked(WALL, TxClock::MAX).is_err());
-    }
-
-    #[test]
-    fn a_time_we_gave_out_is_accepted_after_the_wall_clock_was_set_back_a_day() {
-        let mut clock = HybridClock::starting_after(TxClock::ZERO);
-        let given = clock.issue(WALL, TxClock::ZERO);
-        let yesterday = WALL - 86_400_000_000;
-        assert_eq!(clock.check_asked(yesterday, given), Ok(()));
-        assert!(clock.check_asked(yesterday, given.next()).is_err());
-    }
-
-    #[test]
-    fn clients_cannot_walk_the_clock_ahead_step_by_step() {
-        let mut clock = HybridClock::starting_after(TxClock::ZERO);
-        for _ in 0..3 {
-            let asked = TxClock(clock.now(WALL).0 + SKEW_MAX_MICROS - 1);
-            if clock.check_asked(WALL, asked).is_ok() {
-                clock.promise(asked);
-            }
-        }
-        assert_eq!(clock.last(), TxClock(WALL + SKEW_MAX_MICROS - 1));
     }
 
     #[test]

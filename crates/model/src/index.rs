@@ -2,12 +2,12 @@
 //! `docs/internals/indexes.md` has the whole picture.
 
 use crate::anchor::place;
-use crate::patch::{Unescaped, member};
+use crate::patch::{STRING_WORK, Unescaped, for_each_element, get};
 use crate::table_events::MARKERS;
-use crate::{ContentType, KeyRange, TableId, TxClock, Value, row_hash};
+use crate::{Budget, ContentType, Cost, KeyRange, OverBudget, PatchFault, TableId, TxClock, Value, row_hash};
 use bytes::{BufMut, Bytes};
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
+use std::collections::BTreeSet;
 use xxhash_rust::xxh3::xxh3_128;
 
 /// The most indexes of a table.
@@ -53,20 +53,35 @@ impl Index {
     /// The distinct terms of a value, in ascending order. `None` if there are more than
     /// [`TERMS_MAX`].
     pub fn terms(&self, value: Option<&Value>) -> Option<Vec<Term>> {
-        let json = value.filter(|it| it.content_type == ContentType::Json).map(|it| &it.bytes[..]);
-        let found = json.and_then(|json| member(str::from_utf8(json).ok()?, &self.pointer));
-        let Some(found) = found.map(str::trim) else { return Some(Vec::new()) };
-        if !found.starts_with('[') {
-            return Some(Vec::from_iter(Term::of(found)));
+        self.terms_within(value, &mut Budget::new(Cost::UNLIMITED)).unwrap_or_default()
+    }
+
+    /// Like [`Index::terms`], and charges the work to a budget.
+    pub fn terms_within(
+        &self,
+        value: Option<&Value>,
+        budget: &mut Budget,
+    ) -> Result<Option<Vec<Term>>, OverBudget> {
+        let Some(value) = value.filter(|it| it.content_type == ContentType::Json) else {
+            return Ok(Some(Vec::new()));
+        };
+        budget.copy(value.bytes.len())?;
+        let mut terms = BTreeSet::new();
+        let mut add = |json: &str, budget: &mut Budget| {
+            budget.work(2 * STRING_WORK + json.len())?;
+            terms.extend(Term::of(json));
+            if TERMS_MAX < terms.len() { Err(PatchFault::TooManyTerms) } else { Ok(()) }
+        };
+        let json = str::from_utf8(&value.bytes).unwrap_or_default();
+        let added = get(json, &self.pointer, budget).and_then(|found| match found.trim() {
+            array if array.starts_with('[') => for_each_element(array, budget, add),
+            scalar => add(scalar, budget),
+        });
+        match added {
+            Err(PatchFault::TooMuchWork) => Err(OverBudget),
+            Err(PatchFault::TooManyTerms) => Ok(None),
+            _ => Ok(Some(Vec::from_iter(terms))),
         }
-        let mut terms = std::collections::BTreeSet::new();
-        for item in serde_json::from_str::<Vec<&RawValue>>(found).unwrap_or_default() {
-            terms.extend(Term::of(item.get()));
-            if TERMS_MAX < terms.len() {
-                return None;
-            }
-        }
-        Some(Vec::from_iter(terms))
     }
 
     /// The key of the hidden row that says that the row with this key and hash has a term. It has

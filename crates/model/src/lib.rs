@@ -4,7 +4,7 @@
 //! Nothing here opens a file, reads a clock or generates random numbers. The caller passes all of
 //! these as arguments. Read in this order: [`ids`], [`clock`], [`row`], [`tx`], [`anchor`],
 //! [`window`], [`schema`], [`atlas`], [`access`], [`table_events`], [`origin`], [`apps`],
-//! [`index`], [`large`], [`frames`].
+//! [`index`], [`budget`], [`large`], [`frames`].
 #![forbid(unsafe_code)]
 
 #[macro_use]
@@ -14,6 +14,7 @@ pub mod access;
 pub mod anchor;
 pub mod apps;
 pub mod atlas;
+pub mod budget;
 pub mod clock;
 pub mod failpoint;
 pub mod frames;
@@ -36,6 +37,7 @@ pub mod tx;
 pub mod window;
 
 pub use atlas::{Atlas, AtlasError, Cohort, CohortFault};
+pub use budget::{Budget, Cost, OverBudget};
 pub use clock::{FutureTime, HybridClock, TxClock};
 pub use ids::{CellId, GroupId, HostId, PeerKey, ReplicaId, SiteId, StoreId, TableId};
 pub use key_range::{KeyRange, Order};

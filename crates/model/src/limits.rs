@@ -14,7 +14,12 @@ pub const BATCH_BYTES_MAX: usize = 32 << 20;
 pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 /// Longest transaction ID in hexadecimal digits, leading zeros not counted.
 pub const TX_ID_DIGITS_MAX: usize = 512;
-/// How far ahead of the wall clock a time in a client's request may lie: five minutes.
+/// Most ETags in one condition of a batch operation.
+pub const BATCH_ETAGS_MAX: usize = 100;
+/// How far ahead of the cell's clock a timestamp in a request may be, in microseconds. The request
+/// waits until the clock has reached the timestamp.
+pub const FUTURE_MAX_MICROS: u64 = 2_000_000;
+/// The largest assumed difference between the clocks of two machines: five minutes.
 pub const SKEW_MAX_MICROS: u64 = 300_000_000;
 /// Longest schema text in bytes.
 pub const SCHEMA_BYTES_MAX: usize = 1 << 20;

@@ -3,20 +3,28 @@
 //!
 //! What a change does not name keeps its bytes. So long numbers survive, which parsing and printing
 //! would round.
+//!
+//! Every pass over JSON text and every allocation that depends on it is charged to a [`Budget`].
 
 use crate::limits::VALUE_BYTES_MAX;
-use crate::{ContentType, Value};
+use crate::{Budget, ContentType, Cost, OverBudget, Value};
 use bytes::Bytes;
-use serde::de::{MapAccess, Visitor};
+use serde::de::{Error as _, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use std::borrow::Cow;
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::fmt;
 
 /// How deeply arrays and objects may nest. Common parsers accept this depth when they read a value
 /// back.
 pub const JSON_DEPTH_MAX: usize = 128;
+
+/// The work of visiting one field or element, in addition to parsing its bytes.
+const CHILD_WORK: usize = 16;
+/// The work of allocating or hashing a short string.
+pub(crate) const STRING_WORK: usize = 64;
 
 /// A change of a value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,8 +72,9 @@ pub enum PatchFault {
     /// The result exceeds the limits of values.
     #[error("the result would be too long or nest too deeply")]
     TooLarge,
-    /// The patch would take too long.
-    #[error("the patch has too many steps for a value of this size")]
+    /// The [`Budget`] is exhausted. This rejects the whole transaction, even if the operation may
+    /// be skipped.
+    #[error("the transaction exceeds its limit on work or memory")]
     TooMuchWork,
     /// The result does not fit into an index.
     #[error("an indexed member would have more than {} distinct elements", crate::index::TERMS_MAX)]
@@ -100,24 +109,55 @@ impl PatchFault {
     }
 }
 
+impl From<OverBudget> for PatchFault {
+    fn from(OverBudget: OverBudget) -> PatchFault {
+        PatchFault::TooMuchWork
+    }
+}
+
 impl Patch {
-    /// The value after the change.
-    pub fn apply(&self, old: Option<&Value>) -> Result<Value, PatchFault> {
+    /// The value after the change. Its bytes remain charged to the budget.
+    ///
+    /// # Errors
+    ///
+    /// The outer error if the budget is exhausted, and the inner one if the change does not fit the
+    /// value.
+    pub fn apply(
+        &self,
+        old: Option<&Value>,
+        budget: &mut Budget,
+    ) -> Result<Result<Value, PatchFault>, OverBudget> {
+        match budget.temporarily(|budget| self.compute(old, budget)) {
+            Ok(new) => budget.allocate(new.bytes.len()).map(|()| Ok(new)),
+            Err(PatchFault::TooMuchWork) => Err(OverBudget),
+            Err(fault) => Ok(Err(fault)),
+        }
+    }
+
+    fn compute(&self, old: Option<&Value>, budget: &mut Budget) -> Result<Value, PatchFault> {
+        let old_bytes = old.map_or(0, |old| old.bytes.len());
+        budget.allocate(old_bytes)?;
+        budget.copy(old_bytes + self.len())?;
         let json = || match old {
             None => Ok(None),
-            Some(Value { content_type: ContentType::Json, bytes }) => {
-                std::str::from_utf8(bytes).map(Some).map_err(|_| PatchFault::NotJson)
-            }
+            Some(Value { content_type: ContentType::Json, bytes }) => text(bytes).map(Some),
             Some(_) => Err(PatchFault::NotJson),
         };
         let new = match self {
-            Patch::Add { by, min, max, at } => add(json()?, *by, [*min, *max], at)?,
-            Patch::Merge(patch) => merge(json()?, text(patch)?),
-            Patch::Json(patch) => apply_steps(json()?.ok_or(PatchFault::NoMember)?, text(patch)?)?,
-            Patch::Append(added) => return append(old, added),
+            Patch::Add { by, min, max, at } => add(json()?, *by, [*min, *max], at, budget)?,
+            Patch::Merge(patch) => merge(json()?, text(patch)?, budget)?,
+            Patch::Json(patch) => apply_steps(json()?.ok_or(PatchFault::NoMember)?, text(patch)?, budget)?,
+            Patch::Append(added) => return append(old, added, budget),
         };
-        if VALUE_BYTES_MAX < new.len() || too_deep_at(new.as_bytes()).is_some() {
+        if VALUE_BYTES_MAX < new.len() {
             return Err(PatchFault::TooLarge);
+        }
+        // The other changes cannot nest more deeply than their inputs.
+        if let Patch::Json(_) = self {
+            budget.work(new.len())?;
+            if too_deep_at(new.as_bytes()).is_some() {
+                return Err(PatchFault::TooLarge);
+            }
         }
         Ok(Value { content_type: ContentType::Json, bytes: Bytes::from(new) })
     }
@@ -139,13 +179,15 @@ impl Patch {
 
 /// Checks the form of a JSON Patch. The error says what is wrong with which step, counted from 1.
 pub fn check_json_patch(patch: &str) -> Result<(), String> {
-    let Node::Array(steps) = node(patch) else {
-        return Err("a JSON Patch is an array of operations".to_owned());
-    };
-    for (number, step) in steps.into_iter().enumerate() {
-        Step::parse(step).map_err(|why| format!("{why} (operation {} of the patch)", number + 1))?;
-    }
-    Ok(())
+    let (mut number, mut error) = (0, None);
+    let checked = for_each_element(patch, &mut Budget::new(Cost::UNLIMITED), |step, _| {
+        number += 1;
+        Step::parse(step).map(drop).map_err(|why| {
+            error = Some(format!("{why} (operation {number} of the patch)"));
+            PatchFault::NoMember
+        })
+    });
+    checked.map_err(|_| error.unwrap_or_else(|| "a JSON Patch is an array of operations".to_owned()))
 }
 
 /// Whether this is a JSON Pointer.
@@ -156,7 +198,7 @@ pub fn is_pointer(text: &str) -> bool {
 
 /// The member of a JSON value that a pointer names.
 pub fn member<'a>(json: &'a str, pointer: &str) -> Option<&'a str> {
-    get(json, &tokens(pointer)).ok()
+    get(json, pointer, &mut Budget::new(Cost::UNLIMITED)).ok()
 }
 
 /// The byte at which JSON nests more deeply than [`JSON_DEPTH_MAX`], if it does.
@@ -182,12 +224,11 @@ pub fn too_deep_at(json: &[u8]) -> Option<usize> {
     None
 }
 
-fn text(patch: &Bytes) -> Result<&str, PatchFault> {
-    // Requests with other patches are refused.
-    std::str::from_utf8(patch).map_err(|_| PatchFault::NotJson)
+fn text(json: &Bytes) -> Result<&str, PatchFault> {
+    std::str::from_utf8(json).map_err(|_| PatchFault::NotJson)
 }
 
-fn append(old: Option<&Value>, added: &Value) -> Result<Value, PatchFault> {
+fn append(old: Option<&Value>, added: &Value, budget: &mut Budget) -> Result<Value, PatchFault> {
     let Some(old) = old else { return Ok(added.clone()) };
     if old.content_type == ContentType::Json {
         return Err(PatchFault::IsJson);
@@ -195,61 +236,112 @@ fn append(old: Option<&Value>, added: &Value) -> Result<Value, PatchFault> {
     if old.large_size().is_some() || VALUE_BYTES_MAX < old.bytes.len() + added.bytes.len() {
         return Err(PatchFault::TooLarge);
     }
+    budget.allocate(old.bytes.len() + added.bytes.len())?;
     let bytes = [&old.bytes[..], &added.bytes[..]].concat().into();
     Ok(Value { content_type: old.content_type.clone(), bytes })
 }
 
-fn add(old: Option<&str>, by: i64, [min, max]: [Option<i64>; 2], at: &str) -> Result<String, PatchFault> {
+fn add(
+    old: Option<&str>,
+    by: i64,
+    [min, max]: [Option<i64>; 2],
+    at: &str,
+    budget: &mut Budget,
+) -> Result<String, PatchFault> {
+    budget.work(at.len())?;
     let tokens = tokens(at);
-    let old = old.unwrap_or(if tokens.is_empty() { "0" } else { "{}" });
-    let number = match get(old, &tokens) {
-        Ok(number) => number.trim().parse().map_err(|_| PatchFault::NotANumber)?,
-        Err(_) => 0i64,
+    let mut tree = Tree::Text(old.unwrap_or(if tokens.is_empty() { "0" } else { "{}" }).into());
+    let number = match tree.at(&tokens, budget) {
+        Ok(Tree::Text(number)) => {
+            budget.work(number.len())?;
+            number.trim().parse().map_err(|_| PatchFault::NotANumber)?
+        }
+        Ok(_) => return Err(PatchFault::NotANumber),
+        Err(PatchFault::NoMember) => 0i64,
+        Err(fault) => return Err(fault),
     };
     let sum = number.checked_add(by).ok_or(PatchFault::OutOfBounds)?;
     if min.is_some_and(|min| sum < min) || max.is_some_and(|max| max < sum) {
         return Err(PatchFault::OutOfBounds);
     }
-    let sum = sum.to_string();
-    let mut tree = Tree::Text(old.into());
-    tree.edit(&tokens, Edit::Set((&sum).into()), &mut Work::default())?;
-    Ok(tree.print())
+    tree.edit(&tokens, Edit::Set(sum.to_string().into()), budget)?;
+    tree.print(budget)
 }
 
-fn merge(old: Option<&str>, patch: &str) -> String {
-    let Node::Object(changes) = node(patch) else { return patch.to_owned() };
-    let mut members: Vec<(Cow<'_, str>, Option<Cow<'_, str>>)> = match old.map(node) {
-        Some(Node::Object(members)) => {
-            members.into_iter().map(|(name, member)| (name, Some(member.into()))).collect()
-        }
-        _ => Vec::new(),
+fn merge(old: Option<&str>, patch: &str, budget: &mut Budget) -> Result<String, PatchFault> {
+    let capacity = VALUE_BYTES_MAX.min(old.map_or(0, str::len) + patch.len());
+    budget.allocate(capacity)?;
+    let mut out = String::with_capacity(capacity);
+    merge_into(&mut out, old, patch, budget)?;
+    out.shrink_to_fit();
+    Ok(out)
+}
+
+fn merge_into(
+    out: &mut String,
+    old: Option<&str>,
+    patch: &str,
+    budget: &mut Budget,
+) -> Result<(), PatchFault> {
+    let fits = |out: &String, more: usize| match out.len() + more <= VALUE_BYTES_MAX {
+        true => Ok(()),
+        false => Err(PatchFault::TooLarge),
     };
-    let mut places: HashMap<String, usize> = HashMap::new();
-    for at in 0..members.len() {
-        // Of repeated names only the last one counts.
-        if let Some(earlier) = places.insert(members[at].0.clone().into_owned(), at) {
-            members[earlier].1 = None;
-        }
+    if shape(patch) != Shape::Object {
+        return fits(out, patch.len()).map(|()| out.push_str(patch));
     }
-    for (name, change) in changes {
-        let place = places.get(&*name).copied();
-        let merged = match change {
-            "null" => None,
-            change => {
-                let old = place.and_then(|at| members[at].1.as_deref());
-                Some(merge(old, change).into())
-            }
-        };
-        match place {
-            Some(at) => members[at].1 = merged,
-            None if merged.is_none() => {}
-            None => {
-                places.insert(name.clone().into_owned(), members.len());
-                members.push((name, merged));
+    budget.temporarily(|budget| {
+        let changes = UniqueFields::parse(patch, budget)?;
+        let old = old.filter(|old| shape(old) == Shape::Object);
+        let old = old.map_or_else(|| Ok(UniqueFields::default()), |old| UniqueFields::parse(old, budget))?;
+        let kept = old.list.iter().map(|(name, value)| (name, Some(*value), changes.get(name)));
+        let added = changes.list.iter().filter(|(name, _)| old.get(name).is_none());
+        let fields = kept.chain(added.map(|(name, change)| (name, None, Some(*change))));
+        out.push('{');
+        for (number, (name, value, change)) in fields.filter(|field| field.2 != Some("null")).enumerate() {
+            fits(out, name_len(name))?;
+            push_name(out, number, name);
+            match (change, value.unwrap_or_default()) {
+                (Some(change), _) => merge_into(out, value, change, budget)?,
+                (None, value) => fits(out, value.len()).map(|()| out.push_str(value))?,
             }
         }
+        out.push('}');
+        Ok(())
+    })
+}
+
+/// The fields of an object, in their order. Of repeated names, only the last value counts.
+#[derive(Default)]
+struct UniqueFields<'a> {
+    list: Vec<(Cow<'a, str>, &'a str)>,
+    positions: HashMap<Cow<'a, str>, usize>,
+}
+
+impl<'a> UniqueFields<'a> {
+    /// The memory of one field in the list and in the map, including their spare capacity.
+    const FIELD_BYTES: usize = 160;
+
+    fn parse(object: &'a str, budget: &mut Budget) -> Result<UniqueFields<'a>, PatchFault> {
+        let UniqueFields { mut list, mut positions } = UniqueFields::default();
+        for_each_field(object, budget, |name, value, budget| {
+            budget.work(STRING_WORK + name.len())?;
+            match positions.entry(name) {
+                Entry::Occupied(entry) => list[*entry.get()].1 = value,
+                Entry::Vacant(entry) => {
+                    budget.allocate(UniqueFields::FIELD_BYTES + 2 * entry.key().len())?;
+                    list.push((entry.key().clone(), value));
+                    entry.insert(list.len() - 1);
+                }
+            }
+            Ok(())
+        })?;
+        Ok(UniqueFields { list, positions })
     }
-    print(members.iter().filter_map(|(name, member)| Some((&**name, member.as_deref()?))))
+
+    fn get(&self, name: &str) -> Option<&'a str> {
+        self.positions.get(name).map(|position| self.list[*position].1)
+    }
 }
 
 /// One operation of a JSON Patch.
@@ -262,8 +354,18 @@ enum Step<'a> {
 
 impl<'a> Step<'a> {
     fn parse(step: &'a str) -> Result<Step<'a>, &'static str> {
-        let Node::Object(members) = node(step) else { return Err("it is not an object") };
-        let raw = |name| members.iter().rev().find(|(it, _)| it == name).map(|(_, member)| *member);
+        const NAMES: [&str; 4] = ["op", "path", "from", "value"];
+        let mut fields = [None; NAMES.len()];
+        let position = |name: &str| NAMES.iter().position(|it| *it == name);
+        // The caller has charged for the whole step.
+        let parsed = for_each_field(step, &mut Budget::new(Cost::UNLIMITED), |name, value, _| {
+            if let Some(position) = position(&name) {
+                fields[position] = Some(value);
+            }
+            Ok(())
+        });
+        parsed.map_err(|_| "it is not an object")?;
+        let raw = |name| fields[position(name)?];
         let text = |name| raw(name).and_then(|member| serde_json::from_str::<String>(member).ok());
         let pointer = |name| text(name).filter(|text| is_pointer(text)).map(|text| tokens(&text));
         let path = pointer("path").ok_or("its path is not a JSON Pointer, such as /a/0")?;
@@ -281,53 +383,30 @@ impl<'a> Step<'a> {
     }
 }
 
-fn apply_steps(old: &str, patch: &str) -> Result<String, PatchFault> {
-    let Node::Array(steps) = node(patch) else { return Err(PatchFault::NoMember) };
-    let (mut tree, mut work) = (Tree::Text(old.into()), Work::default());
-    for step in steps {
+fn apply_steps(old: &str, patch: &str, budget: &mut Budget) -> Result<String, PatchFault> {
+    let mut tree = Tree::Text(old.into());
+    for_each_element(patch, budget, |step, budget| {
+        budget.work(4 * STRING_WORK + 3 * step.len())?;
         match Step::parse(step).map_err(|_| PatchFault::NoMember)? {
-            Step::Edit(path, change) => tree.edit(&path, change, &mut work)?,
+            Step::Edit(path, change) => tree.edit(&path, change, budget),
             Step::Copy { from, to } => {
-                let copy = tree.at(&from, &mut work)?.print();
-                work.copy(copy.len())?;
-                tree.edit(&to, Edit::Add(copy.into()), &mut work)?;
+                let copy = tree.at(&from, budget)?.print(budget)?;
+                tree.edit(&to, Edit::Add(copy.into()), budget)
             }
+            Step::Move { from, to } if from == to => tree.at(&from, budget).map(drop),
             Step::Move { from, to } => {
-                let moved = tree.at(&from, &mut work)?.print();
-                work.copy(moved.len())?;
-                if from != to {
-                    tree.edit(&from, Edit::Remove, &mut work)?;
-                    tree.edit(&to, Edit::Add(moved.into()), &mut work)?;
-                }
+                let moved = tree.at(&from, budget)?.print(budget)?;
+                tree.edit(&from, Edit::Remove, budget)?;
+                tree.edit(&to, Edit::Add(moved.into()), budget)
             }
             Step::Test(path, value) => {
-                let found = tree.at(&path, &mut work)?.print();
-                work.copy(found.len())?;
-                if !is_same(&found, value) {
-                    return Err(PatchFault::TestFailed);
-                }
+                let found = tree.at(&path, budget)?;
+                let same = budget.temporarily(|budget| is_same(&found.print(budget)?, value, budget))?;
+                if same { Ok(()) } else { Err(PatchFault::TestFailed) }
             }
         }
-    }
-    Ok(tree.print())
-}
-
-/// What a patch has cost so far: members that were passed or moved, and copied bytes.
-#[derive(Default)]
-struct Work(usize);
-
-impl Work {
-    /// About a tenth of a second.
-    const MAX: usize = 20_000_000;
-
-    fn pass(&mut self, members: usize) -> Result<(), PatchFault> {
-        self.0 = self.0.saturating_add(members);
-        if Work::MAX < self.0 { Err(PatchFault::TooMuchWork) } else { Ok(()) }
-    }
-
-    fn copy(&mut self, bytes: usize) -> Result<(), PatchFault> {
-        self.pass(bytes / 4)
-    }
+    })?;
+    tree.print(budget)
 }
 
 /// A change of one member.
@@ -349,54 +428,57 @@ enum Tree<'a> {
 }
 
 impl<'a> Tree<'a> {
-    fn of_node(node: Node<'a>) -> Option<Tree<'a>> {
-        let text = |text: &'a str| Tree::Text(text.into());
-        match node {
-            Node::Object(members) => {
-                Some(Tree::Object(members.into_iter().map(|(name, member)| (name, text(member))).collect()))
-            }
-            Node::Array(items) => Some(Tree::Array(items.into_iter().map(text).collect())),
-            Node::Other => None,
-        }
-    }
+    /// The memory of one field or element, including the spare capacity of its parent.
+    const NODE_BYTES: usize = 96;
 
-    /// The same without references.
-    fn into_owned(self) -> Tree<'static> {
-        match self {
-            Tree::Text(text) => Tree::Text(text.into_owned().into()),
-            Tree::Array(items) => Tree::Array(items.into_iter().map(Tree::into_owned).collect()),
-            Tree::Object(members) => {
-                let owned = |(name, member): (Cow<'_, str>, Tree<'_>)| {
-                    (name.into_owned().into(), member.into_owned())
-                };
-                Tree::Object(members.into_iter().map(owned).collect())
-            }
+    /// Parses one level. `keep` converts the names and children, which borrow from `json`.
+    fn parse<'b>(
+        json: &'b str,
+        keep: impl Fn(Cow<'b, str>) -> Cow<'a, str>,
+        budget: &mut Budget,
+    ) -> Result<Tree<'a>, PatchFault> {
+        if shape(json) == Shape::Object {
+            let mut members = Vec::new();
+            for_each_field(json, budget, |name, member, budget| {
+                budget.allocate(Tree::NODE_BYTES + name.len())?;
+                members.push((keep(name), Tree::Text(keep(member.into()))));
+                Ok(())
+            })?;
+            return Ok(Tree::Object(members));
         }
+        let mut items = Vec::new();
+        for_each_element(json, budget, |item, budget| {
+            budget.allocate(Tree::NODE_BYTES)?;
+            items.push(Tree::Text(keep(item.into())));
+            Ok(())
+        })?;
+        Ok(Tree::Array(items))
     }
 
     /// Takes one level apart.
-    fn open(&mut self, work: &mut Work) -> Result<(), PatchFault> {
-        let Tree::Text(text) = self else { return Ok(()) };
-        work.copy(text.len())?;
-        let opened = match text {
-            Cow::Borrowed(text) => Tree::of_node(node(text)),
-            Cow::Owned(text) => Tree::of_node(node(text)).map(Tree::into_owned),
+    fn open(&mut self, budget: &mut Budget) -> Result<(), PatchFault> {
+        *self = match self {
+            Tree::Text(Cow::Borrowed(text)) => Tree::parse(text, |text| text, budget)?,
+            Tree::Text(Cow::Owned(text)) => {
+                budget.allocate(text.len())?;
+                Tree::parse(text, |text| text.into_owned().into(), budget)?
+            }
+            Tree::Object(_) | Tree::Array(_) => return Ok(()),
         };
-        *self = opened.ok_or(PatchFault::NoMember)?;
         Ok(())
     }
 
-    fn at(&mut self, path: &[String], work: &mut Work) -> Result<&mut Tree<'a>, PatchFault> {
+    fn at(&mut self, path: &[String], budget: &mut Budget) -> Result<&mut Tree<'a>, PatchFault> {
         // Each level is one call when the tree is printed.
         if JSON_DEPTH_MAX < path.len() {
             return Err(PatchFault::TooLarge);
         }
         let mut tree = self;
         for name in path {
-            tree.open(work)?;
+            tree.open(budget)?;
             tree = match tree {
                 Tree::Object(members) => {
-                    work.pass(members.len())?;
+                    budget.work(search_work(members.len(), name))?;
                     let found = members.iter_mut().rev().find(|(it, _)| it == name);
                     &mut found.ok_or(PatchFault::NoMember)?.1
                 }
@@ -410,7 +492,7 @@ impl<'a> Tree<'a> {
         Ok(tree)
     }
 
-    fn edit(&mut self, path: &[String], change: Edit<'a>, work: &mut Work) -> Result<(), PatchFault> {
+    fn edit(&mut self, path: &[String], change: Edit<'a>, budget: &mut Budget) -> Result<(), PatchFault> {
         let Some((name, parents)) = path.split_last() else {
             let (Edit::Add(value) | Edit::Set(value) | Edit::Replace(value)) = change else {
                 return Err(PatchFault::NoMember);
@@ -418,11 +500,12 @@ impl<'a> Tree<'a> {
             *self = Tree::Text(value);
             return Ok(());
         };
-        let parent = self.at(parents, work)?;
-        parent.open(work)?;
+        budget.allocate(Tree::NODE_BYTES + name.len())?;
+        let parent = self.at(parents, budget)?;
+        parent.open(budget)?;
         match parent {
             Tree::Object(members) => {
-                work.pass(members.len())?;
+                budget.work(search_work(members.len(), name))?;
                 let place = members.iter().rposition(|(it, _)| it == name);
                 match (place, change) {
                     (Some(at), Edit::Add(value) | Edit::Set(value) | Edit::Replace(value)) => {
@@ -438,7 +521,7 @@ impl<'a> Tree<'a> {
             Tree::Array(items) => {
                 let at = index(name, items.len())?;
                 if matches!(change, Edit::Add(_) | Edit::Remove) {
-                    work.pass(items.len() - at)?;
+                    budget.work(4 * (items.len() - at))?;
                 }
                 match change {
                     Edit::Add(value) => items.insert(at, Tree::Text(value)),
@@ -452,10 +535,28 @@ impl<'a> Tree<'a> {
         Ok(())
     }
 
-    fn print(&self) -> String {
-        let mut out = String::new();
+    fn print(&self, budget: &mut Budget) -> Result<String, PatchFault> {
+        let len = self.printed_len(budget)?;
+        budget.allocate(len)?;
+        budget.copy(len)?;
+        let mut out = String::with_capacity(len);
         self.print_to(&mut out);
-        out
+        Ok(out)
+    }
+
+    /// The length of the text, with a comma after every field and element.
+    fn printed_len(&self, budget: &mut Budget) -> Result<usize, OverBudget> {
+        budget.work(CHILD_WORK)?;
+        match self {
+            Tree::Text(text) => Ok(text.len()),
+            Tree::Object(members) => members.iter().try_fold(2, |len, (name, member)| {
+                budget.work(name.len())?;
+                Ok(len + name_len(name) + member.printed_len(budget)?)
+            }),
+            Tree::Array(items) => {
+                items.iter().try_fold(2, |len, item| Ok(len + 1 + item.printed_len(budget)?))
+            }
+        }
     }
 
     fn print_to(&self, out: &mut String) {
@@ -483,6 +584,21 @@ impl<'a> Tree<'a> {
     }
 }
 
+/// The work of comparing a name with the names of so many fields.
+fn search_work(fields: usize, name: &str) -> usize {
+    fields.saturating_mul(4 + name.len() / 8)
+}
+
+/// The most bytes that [`push_name`] appends.
+fn name_len(name: &str) -> usize {
+    let escaped = |byte| match byte {
+        b'"' | b'\\' | b'\n' | b'\r' | b'\t' | 0x08 | 0x0c => 2,
+        ..0x20 => 6,
+        _ => 1,
+    };
+    4 + name.bytes().map(escaped).sum::<usize>()
+}
+
 /// Appends the name of a member, and what stands before and after it.
 fn push_name(out: &mut String, number: usize, name: &str) {
     if 0 < number {
@@ -493,17 +609,24 @@ fn push_name(out: &mut String, number: usize, name: &str) {
     out.push(':');
 }
 
-fn get<'a>(json: &'a str, path: &[String]) -> Result<&'a str, PatchFault> {
-    let mut json = json;
-    for name in path {
-        json = match node(json) {
-            Node::Object(members) => {
-                let found = members.into_iter().rev().find(|(it, _)| it == name);
-                found.ok_or(PatchFault::NoMember)?.1
-            }
-            Node::Array(items) => *items.get(index(name, items.len())?).ok_or(PatchFault::NoMember)?,
-            Node::Other => return Err(PatchFault::NoMember),
-        };
+/// The part of a JSON value that a pointer names. Keeps nothing of the other parts in memory.
+pub(crate) fn get<'a>(mut json: &'a str, pointer: &str, budget: &mut Budget) -> Result<&'a str, PatchFault> {
+    for token in tokens(pointer) {
+        let mut found = None;
+        if shape(json) == Shape::Object {
+            for_each_field(json, budget, |name, value, _| {
+                found = if name == token { Some(value) } else { found };
+                Ok(())
+            })?;
+        } else {
+            let (wanted, mut position) = (index(&token, usize::MAX)?, 0);
+            for_each_element(json, budget, |item, _| {
+                found = if position == wanted { Some(item) } else { found };
+                position += 1;
+                Ok(())
+            })?;
+        }
+        json = found.ok_or(PatchFault::NoMember)?;
     }
     Ok(json)
 }
@@ -519,102 +642,162 @@ fn index(token: &str, length: usize) -> Result<usize, PatchFault> {
     at.ok_or(PatchFault::NoMember)
 }
 
+/// The tokens of a JSON Pointer. A pointer that is too long for any value is truncated, and remains
+/// too long.
 fn tokens(pointer: &str) -> Vec<String> {
-    pointer.split('/').skip(1).map(|token| token.replace("~1", "/").replace("~0", "~")).collect()
+    let tokens = pointer.split('/').skip(1).take(JSON_DEPTH_MAX + 2);
+    tokens.map(|token| token.replace("~1", "/").replace("~0", "~")).collect()
 }
 
 /// Whether two JSON values mean the same.
-fn is_same(a: &str, b: &str) -> bool {
-    match (node(a), node(b)) {
-        (Node::Object(a), Node::Object(b)) => {
-            // Of repeated names the last one counts.
-            let (a, b): (HashMap<_, _>, HashMap<_, _>) = (a.into_iter().collect(), b.into_iter().collect());
-            let is_in_b =
-                |(name, member): (&Cow<'_, str>, &&str)| b.get(name).is_some_and(|it| is_same(member, it));
-            a.len() == b.len() && a.iter().all(is_in_b)
-        }
-        (Node::Array(a), Node::Array(b)) => {
-            a.len() == b.len() && a.iter().zip(&b).all(|(a, b)| is_same(a, b))
-        }
-        (Node::Other, Node::Other) => {
-            let (a, b) = (a.trim(), b.trim());
-            let string = |json| serde_json::from_str::<String>(json).ok();
-            let is_whole = |json: &str| !json.contains(['.', 'e', 'E']);
-            match (string(a), string(b)) {
-                (Some(a), Some(b)) => a == b,
-                (None, None) if a == b => true,
-                (None, None) if is_whole(a) && is_whole(b) => false,
-                (None, None) => a.parse::<f64>().is_ok_and(|a| b.parse() == Ok(a)),
-                _ => false,
+fn is_same(a: &str, b: &str, budget: &mut Budget) -> Result<bool, PatchFault> {
+    budget.temporarily(|budget| match (shape(a), shape(b)) {
+        (Shape::Object, Shape::Object) => {
+            let (a, b) = (UniqueFields::parse(a, budget)?, UniqueFields::parse(b, budget)?);
+            for (name, value) in &a.list {
+                if !b.get(name).map_or(Ok(false), |other| is_same(value, other, budget))? {
+                    return Ok(false);
+                }
             }
+            Ok(a.list.len() == b.list.len())
         }
-        _ => false,
-    }
+        (Shape::Array, Shape::Array) => {
+            let mut items = Vec::new();
+            for_each_element(a, budget, |item, budget| {
+                budget.allocate(2 * size_of::<&str>())?;
+                items.push(item);
+                Ok(())
+            })?;
+            let (mut items, mut same) = (items.into_iter(), true);
+            for_each_element(b, budget, |other, budget| {
+                same = same && items.next().map_or(Ok(false), |item| is_same(item, other, budget))?;
+                Ok(())
+            })?;
+            Ok(same && items.next().is_none())
+        }
+        (Shape::Scalar, Shape::Scalar) => {
+            budget.work(2 * STRING_WORK + a.len() + b.len())?;
+            budget.allocate(a.len() + b.len())?;
+            Ok(is_same_scalar(a.trim(), b.trim()))
+        }
+        _ => Ok(false),
+    })
 }
 
-fn print<'a>(members: impl Iterator<Item = (&'a str, &'a str)>) -> String {
-    let mut out = String::from("{");
-    for (number, (name, member)) in members.enumerate() {
-        push_name(&mut out, number, name);
-        out.push_str(member);
-    }
-    out.push('}');
-    out
+fn is_same_scalar(a: &str, b: &str) -> bool {
+    let string = |json: &str| json.starts_with('"').then(|| serde_json::from_str::<String>(json).ok())?;
+    let is_whole = |json: &str| !json.contains(['.', 'e', 'E']);
+    a == b
+        || match (string(a), string(b)) {
+            (Some(a), Some(b)) => a == b,
+            (None, None) if is_whole(a) && is_whole(b) => false,
+            (None, None) => a.parse::<f64>().is_ok_and(|a| b.parse() == Ok(a)),
+            _ => false,
+        }
 }
 
-/// One level of a JSON value. What is below stays text.
-enum Node<'a> {
-    Object(Vec<(Cow<'a, str>, &'a str)>),
-    Array(Vec<&'a str>),
-    /// A text, number, `true`, `false` or `null`.
-    Other,
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Shape {
+    Object,
+    Array,
+    /// A string, number, `true`, `false` or `null`.
+    Scalar,
 }
 
-fn node(json: &str) -> Node<'_> {
+fn shape(json: &str) -> Shape {
     match json.trim_start().as_bytes().first() {
-        Some(b'{') => {
-            serde_json::from_str(json).map_or(Node::Other, |Members(members)| Node::Object(members))
-        }
-        Some(b'[') => match serde_json::from_str::<Vec<&RawValue>>(json) {
-            Ok(items) => Node::Array(items.into_iter().map(RawValue::get).collect()),
-            Err(_) => Node::Other,
-        },
-        _ => Node::Other,
+        Some(b'{') => Shape::Object,
+        Some(b'[') => Shape::Array,
+        _ => Shape::Scalar,
     }
 }
 
-/// The members of an object, in their order.
-struct Members<'a>(Vec<(Cow<'a, str>, &'a str)>);
+/// Visits the name and the text of each field. Fails with [`PatchFault::NoMember`] if `json` is not
+/// an object.
+fn for_each_field<'a>(
+    json: &'a str,
+    budget: &mut Budget,
+    mut visit: impl FnMut(Cow<'a, str>, &'a str, &mut Budget) -> Result<(), PatchFault>,
+) -> Result<(), PatchFault> {
+    for_each_child(json, Shape::Object, budget, &mut visit)
+}
+
+/// Visits the text of each element. Fails with [`PatchFault::NoMember`] if `json` is not an array.
+pub(crate) fn for_each_element<'a>(
+    json: &'a str,
+    budget: &mut Budget,
+    mut visit: impl FnMut(&'a str, &mut Budget) -> Result<(), PatchFault>,
+) -> Result<(), PatchFault> {
+    for_each_child(json, Shape::Array, budget, &mut |_, item, budget| visit(item, budget))
+}
+
+/// Receives the name and the text of a child. The elements of an array have empty names.
+type Visit<'v, 'a> = &'v mut dyn FnMut(Cow<'a, str>, &'a str, &mut Budget) -> Result<(), PatchFault>;
+
+/// Parses one level of a JSON value as a stream, and charges for it. Stops at the first error.
+fn for_each_child<'a>(
+    json: &'a str,
+    expected: Shape,
+    budget: &mut Budget,
+    visit: Visit<'_, 'a>,
+) -> Result<(), PatchFault> {
+    budget.work(STRING_WORK + json.len())?;
+    if shape(json) != expected {
+        return Err(PatchFault::NoMember);
+    }
+    let mut children = Children { visit, budget, fault: PatchFault::NoMember };
+    let parsed = serde_json::Deserializer::from_str(json).deserialize_any(&mut children);
+    parsed.map_err(|_| children.fault)
+}
 
 /// The bytes of a JSON string. They are not UTF-8 if it has half of a surrogate pair.
 #[derive(Deserialize)]
 pub(crate) struct Unescaped<'a>(#[serde(borrow)] pub(crate) Cow<'a, [u8]>);
 
-impl<'de: 'a, 'a> Deserialize<'de> for Members<'a> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Members<'a>, D::Error> {
-        from.deserialize_map(MembersVisitor)
+/// The serde visitor of [`for_each_child`].
+struct Children<'v, 'b, 'a> {
+    visit: Visit<'v, 'a>,
+    budget: &'b mut Budget,
+    /// Why the visit stopped.
+    fault: PatchFault,
+}
+
+impl<'a> Children<'_, '_, 'a> {
+    /// Returns whether to continue.
+    fn child(&mut self, name: Cow<'a, str>, child: &'a RawValue) -> bool {
+        let charged = self.budget.work(CHILD_WORK).map_err(PatchFault::from);
+        let visited = charged.and_then(|()| (self.visit)(name, child.get(), self.budget));
+        visited.map_err(|fault| self.fault = fault).is_ok()
     }
 }
 
-struct MembersVisitor;
-
-impl<'de> Visitor<'de> for MembersVisitor {
-    type Value = Members<'de>;
+impl<'de> Visitor<'de> for &mut Children<'_, '_, 'de> {
+    type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
+        f.write_str("an object or an array")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Members<'de>, A::Error> {
-        let mut members = Vec::new();
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         while let Some((Unescaped(name), member)) = map.next_entry::<Unescaped<'de>, &'de RawValue>()? {
             let name = match name {
                 Cow::Borrowed(name) => String::from_utf8_lossy(name),
                 Cow::Owned(name) => String::from_utf8_lossy(&name).into_owned().into(),
             };
-            members.push((name, member.get()));
+            if !self.child(name, member) {
+                return Err(A::Error::custom("stopped"));
+            }
         }
-        Ok(Members(members))
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
+        while let Some(item) = items.next_element::<&'de RawValue>()? {
+            if !self.child("".into(), item) {
+                return Err(A::Error::custom("stopped"));
+            }
+        }
+        Ok(())
     }
 }
 

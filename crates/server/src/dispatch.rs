@@ -12,6 +12,7 @@ use crate::handlers::{
     table, table_names, tables, tx_status, watch, welcome,
 };
 use crate::http::body::Body;
+use crate::http::conditions::latest_in_headers;
 use crate::http::encoding;
 use crate::http::headers::{RequestHeaders, SERVER_TX_CLOCK, X_REQUEST_ID, clip, sane_request_id};
 use crate::http::origin;
@@ -274,6 +275,9 @@ async fn answer(
     }
     if changes && (headers.copies.is_some() || headers.after.is_some()) {
         check_waits(found.spec.route, &headers)?;
+    }
+    if let Some(time) = latest_in_headers(&headers).filter(|_| seen.label.takes_timestamps()) {
+        view.await_timestamp(time).await?;
     }
     match found.spec.route {
         Route::Table | Route::Row | Route::Scan => {

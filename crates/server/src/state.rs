@@ -119,7 +119,7 @@ impl State {
 
     /// The cell's present time.
     pub(crate) fn now(&self) -> TxClock {
-        self.cell.now()
+        self.cell.current_time()
     }
 
     /// Makes long waits end and `/health/ready` answer 503.

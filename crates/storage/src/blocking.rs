@@ -131,6 +131,14 @@ pub(crate) fn blocking_here<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
+/// Runs `work`, whose duration is proportional to `bytes`, without leaving the task. If the input
+/// is large, the thread's other tasks first move to another thread.
+///
+/// Panics when called from within a [`tokio::task::LocalSet`] on a multi-threaded runtime.
+pub fn blocking_if_large<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
+    if bytes <= skein_model::Cost::INLINE.work { work() } else { blocking_here(work) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

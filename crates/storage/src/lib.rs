@@ -16,4 +16,4 @@ pub mod small_file;
 
 mod blocking;
 
-pub use blocking::{Unfinished, Urgency, blocking, in_background};
+pub use blocking::{Unfinished, Urgency, blocking, blocking_if_large, in_background};

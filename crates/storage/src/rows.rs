@@ -249,17 +249,22 @@ impl Rows {
     ///
     /// A tombstone counts until compaction drops it, which may be long after the horizon passed it.
     pub fn latest(&self, table: TableId, key: &[u8]) -> Result<Latest, RowsError> {
+        self.latest_with_size(table, key).map(|(latest, _)| latest)
+    }
+
+    /// Like [`Rows::latest`]. Also returns the number of bytes that the engine had to read.
+    pub fn latest_with_size(&self, table: TableId, key: &[u8]) -> Result<(Latest, usize), RowsError> {
         let head_key = codec::head_key(table, key);
         let Some(head) = self.engine().get(Keyspace::Head, &head_key)? else {
-            return Ok(Latest::default());
+            return Ok((Latest::default(), 0));
         };
         let damaged = |e| RowsError::undecodable(Keyspace::Head, &head_key, e);
         let (time, live) = codec::decode_stamp(&head).map_err(damaged)?;
         if live && let Some(time) = self.table_state(table).and_then(|state| state.emptied_after(time)) {
-            return Ok(Latest { time, ..Latest::default() });
+            return Ok((Latest { time, ..Latest::default() }, head.len()));
         }
         let origin = codec::decode_origin(&head).map_err(damaged)?;
-        Ok(Latest { time, live, ends: codec::decode_end(&head).map_err(damaged)?, origin })
+        Ok((Latest { time, live, ends: codec::decode_end(&head).map_err(damaged)?, origin }, head.len()))
     }
 
     /// The newest version of a row as it is stored, even if its value has expired. `None` if the

@@ -18,7 +18,7 @@ use skein_cell::{RequestError, ScanRequest};
 use skein_model::access::{Action, Principal, TableRef};
 use skein_model::apps::{App, AppVersion};
 use skein_model::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, VALUE_BYTES_MAX};
-use skein_model::{KeyRange, Lifetime, RowOp, TableId, TxClock, Value, WriteOp, row_hash};
+use skein_model::{Cost, KeyRange, Lifetime, RowOp, TableId, TxClock, Value, WriteOp, row_hash};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -339,13 +339,14 @@ impl<'a> Attempt<'a> {
     }
 
     fn check_limits(&self) -> Result<(), Stop> {
-        let Draft { reads, writes, emits, bytes, .. } = &self.draft;
+        let Draft { reads, writes, emits, bytes, read_bytes, .. } = &self.draft;
         let replies = self.replies.iter().map(|it| it.bytes.len() + 300).sum();
         let counts = [
             (reads.len(), "rows to read", BATCH_OPS_MAX),
             (writes.len(), "rows to write", BATCH_OPS_MAX),
             (emits.len(), "events", BATCH_OPS_MAX),
             (*bytes, "bytes of rows and events", BATCH_BYTES_MAX),
+            (*read_bytes, "bytes of values to read", Cost::TRANSACTION.work),
             (replies, "bytes of replies", DATA_BYTES_MAX),
         ];
         counts.iter().find(|(count, _, limit)| limit < count).map_or(Ok(()), |it| Err(too_large(it.1, it.2)))
@@ -381,7 +382,8 @@ impl<'a> Attempt<'a> {
 
     /// Like [`Attempt::check_limits`], and cheap enough for each item of a report.
     fn check_limits_soon(&self) -> Result<(), Stop> {
-        let is_within = self.draft.writes.len().max(self.draft.emits.len()) <= BATCH_OPS_MAX;
+        let Draft { writes, emits, bytes, .. } = &self.draft;
+        let is_within = writes.len().max(emits.len()) <= BATCH_OPS_MAX && *bytes <= BATCH_BYTES_MAX;
         if is_within { Ok(()) } else { self.check_limits() }
     }
 
@@ -437,6 +439,7 @@ impl<'a> Attempt<'a> {
         self.scope.begin_read(row.0, only_it)?;
         self.scope.home.get_or_insert_with(|| row_hash(row.0, &row.1));
         let value = self.read(&row).await?;
+        self.draft.read_bytes += value.as_ref().map_or(0, |value| value.bytes.len());
         refuse_large(value.as_ref())?;
         let answer = Object::new().value(value.as_ref()).end();
         self.asked.reads_own_row |= self.key.as_ref() == Some(&row.1)
@@ -468,6 +471,7 @@ impl<'a> Attempt<'a> {
         request.window.until = self.scope.snapshot;
         let (stored, _) =
             self.apps.scan(request, (wanted + own.len(), VALUE_BYTES_MAX), self.scope.deadline).await?;
+        self.draft.read_bytes += value_bytes(&stored);
         if VALUE_BYTES_MAX < value_bytes(&stored) {
             return Err(failed(format!(
                 "a scan returns at most {VALUE_BYTES_MAX} bytes; give it a lower limit"

@@ -8,7 +8,7 @@ use crate::rules::error::AppError;
 use crate::rules::manifest::Listener;
 use crate::rules::rows::{Event, Input, RunPlace};
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{TryFutureExt as _, try_join_all};
 use skein_cell::catalog::CatalogState;
 use skein_model::apps::EventKey;
 use skein_model::planted::{self, Bug};
@@ -38,6 +38,8 @@ pub(super) struct Draft {
     pub(super) emits: Vec<Emitted>,
     /// The size of the keys and values in `reads`, `writes` and `emits`.
     pub(super) bytes: usize,
+    /// The size of the values that gets and scans have returned.
+    pub(super) read_bytes: usize,
     /// The number of scans.
     pub(super) scans: usize,
     /// Whether a scan has not allowed phantoms.
@@ -127,12 +129,13 @@ impl Apps {
         } else if draft.scans != 0 {
             return Ok(false);
         }
-        for rows in draft.reads.iter().collect::<Vec<_>>().chunks(64) {
-            let again = try_join_all(
-                rows.iter().map(|((table, key), _)| self.read(*table, key.clone(), None, deadline)),
-            );
-            if again.await?.iter().zip(rows).any(|(now, (_, seen))| (now.time, now.value.is_some()) != **seen)
-            {
+        for rows in draft.reads.iter().collect::<Vec<_>>().chunks(16) {
+            // Each value is dropped as soon as it arrives.
+            let again = try_join_all(rows.iter().map(|((table, key), seen)| {
+                self.read(*table, key.clone(), None, deadline)
+                    .map_ok(|now| (now.time, now.value.is_some()) == **seen)
+            }));
+            if again.await?.contains(&false) {
                 return Ok(false);
             }
         }

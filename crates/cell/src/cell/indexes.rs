@@ -11,7 +11,8 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use skein_cohort::RequestError;
 use skein_model::index::{INDEX_STATES, Index, Term, split_key};
-use skein_model::{KeyRange, Order, Pick, TableId, TxClock};
+use skein_model::{KeyRange, Order, Pick, TableId, TxClock, Value};
+use skein_storage::blocking_if_large;
 use skein_storage::rows::ScanRow;
 use std::collections::{BTreeMap, VecDeque};
 use tokio::time::Instant;
@@ -110,6 +111,11 @@ impl Cell {
     }
 }
 
+/// [`Index::terms`], without blocking other tasks for a large value.
+fn terms_of(index: &Index, value: Option<&Value>) -> Option<Vec<Term>> {
+    blocking_if_large(value.map_or(0, |value| value.bytes.len()), || index.terms(value))
+}
+
 impl IndexScan {
     /// The time of its rows.
     pub fn until(&self) -> TxClock {
@@ -177,7 +183,7 @@ impl Cell {
         };
         let (term, key) = split_key(index_key).ok_or_else(damaged)?;
         let read = self.boxed_read(query.table, key.clone(), Some(at), soon()).await?;
-        let terms = query.index.terms(read.value.as_ref()).unwrap_or_default();
+        let terms = terms_of(&query.index, read.value.as_ref()).unwrap_or_default();
         let has_all = query.also.iter().chain([&term]).all(|term| terms.binary_search(term).is_ok());
         Ok(has_all.then_some(ScanRow { key, time: read.time, value: read.value, info: read.info }))
     }

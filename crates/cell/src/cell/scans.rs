@@ -44,6 +44,8 @@ impl Cell {
 
     /// Starts a scan, and settles one time for all cohorts that have rows of the slice.
     pub async fn scan(&self, request: ScanRequest, deadline: Instant) -> Result<Scan, RequestError> {
+        let deadline =
+            self.await_timestamp(request.window.until.unwrap_or(request.window.since), deadline).await?;
         let mut pause = Backoff::for_rows();
         loop {
             match self.begin_scan(request.clone(), deadline).await {
@@ -168,7 +170,7 @@ impl Cell {
         deadline: Instant,
     ) -> Result<TxClock, RequestError> {
         if places.len() < 2 {
-            return self.promised(places, None, deadline).await;
+            return Ok(self.peer.issued.note(self.promised(places, None, deadline).await?));
         }
         let slices: Vec<Slice> = places.iter().map(|place| place.slice).collect();
         let router = &self.peer.router;
@@ -178,7 +180,8 @@ impl Cell {
                 other => Err(unexpected(&other)),
             }
         };
-        find_cut(&slices, beyond, ask, deadline).await.map_err(no_cut)
+        let cut = find_cut(&slices, beyond, TxClock(self.peer.wall()), ask, deadline).await;
+        Ok(self.peer.issued.note(cut.map_err(no_cut)?))
     }
 
     /// Has all leaders promise a time. With `None`, returns the present of the only cohort.

@@ -26,9 +26,8 @@ use catch_up::CatchUp;
 use futures_util::future::join_all;
 use live::{Live, Moved, Pull};
 use skein_cohort::{Changes, ChangesAt, RequestError, Watched};
-use skein_model::limits::SKEW_MAX_MICROS;
 use skein_model::probe::{self, Probe};
-use skein_model::{FutureTime, Order, Pick, Slice, TableId, TxClock, Window};
+use skein_model::{Order, Pick, Slice, TableId, TxClock, Window};
 use skein_storage::rows::{ScanRow, ScanSpec};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -210,6 +209,7 @@ impl Cell {
     /// is zero. Others if the cohorts' leaders cannot be asked.
     pub async fn watch(&self, request: WatchRequest, deadline: Instant) -> Result<Watch, RequestError> {
         let WatchRequest { table, since, key, end, slice } = request;
+        let deadline = self.await_timestamp(since.unwrap_or_default(), deadline).await?;
         let router = self.peer.router.clone();
         let routes = router.routes(deadline).await?;
         routes.check_on_disk(table)?;
@@ -222,13 +222,7 @@ impl Cell {
                 source.reach(now, deadline).await?;
                 (now, Stage::Following(source.follow(now)), None)
             }
-            Some(since) => {
-                let latest = TxClock(self.peer.wall().saturating_add(SKEW_MAX_MICROS)).max(self.now());
-                if latest < since {
-                    return Err(FutureTime { asked: since, latest }.into());
-                }
-                (since, source.first(since, deadline).await?, Some(since))
-            }
+            Some(since) => (since, source.first(since, deadline).await?, Some(since)),
         };
         let said = Instant::now();
         let _count = Counted::new();

@@ -12,6 +12,7 @@ use crate::peer::facts::PublishedFacts;
 use crate::peer::follower_reads::FollowerReadDemand;
 use crate::peer::gossip::Gossip;
 use crate::peer::groups::Groups;
+use crate::peer::issued::IssuedTimestamps;
 use crate::peer::marks::Marks;
 use crate::peer::options::CellOptions;
 use crate::peer::random::Random;
@@ -23,7 +24,7 @@ use crate::peer::routing::router::Router;
 use crate::peer::routing::routes::Routes;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use skein_cohort::Cohort;
+use skein_cohort::{Cohort, LookUpPool};
 use skein_model::locked;
 use skein_model::{GroupId, HostId, HybridClock, TxClock};
 use skein_raft::{CopyThrottle, ReplicaAddr, Speed};
@@ -62,6 +63,9 @@ pub(crate) struct PeerState {
     pub(crate) copy_throttle: Arc<CopyThrottle>,
     /// See [`skein_cohort::CohortOptions::scans_at_once`].
     pub(crate) scans_at_once: Arc<Semaphore>,
+    /// See [`skein_cohort::CohortOptions::look_ups`].
+    pub(crate) look_ups: Arc<LookUpPool>,
+    pub(crate) issued: IssuedTimestamps,
     pub(crate) marks: Arc<Marks>,
     pub(crate) rebuilds: Rebuilds,
     pub(crate) client: PeerClient,

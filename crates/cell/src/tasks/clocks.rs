@@ -4,7 +4,6 @@ use crate::peer::gossip::fact;
 use crate::peer::state::PeerState;
 use crate::rules::alerts::AlertKind;
 use crate::tasks::periodic::Periodic;
-use skein_model::limits::SKEW_MAX_MICROS;
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
@@ -75,13 +74,8 @@ impl PeerState {
         if ahead <= AHEAD_MICROS {
             return self.alerts.clear(AlertKind::TimesAhead, "rows");
         }
-        // A client may name a time that is minutes ahead. All later writes then get later times.
-        let why = match ahead <= SKEW_MAX_MICROS + AHEAD_MICROS {
-            true => "a clock was ahead, or a client sent a time in the future",
-            false => "a clock was ahead, or this one is behind",
-        };
         let detail = format!(
-            "the newest stored time is {} ahead of the clock: {why}; new rows get later times still, and nothing is lost; next: if the clock \
+            "the newest stored time is {} ahead of the clock: a clock was ahead, or this one is behind; new rows get later times still, and nothing is lost; next: if the clock \
              is wrong, set it right",
             length(ahead)
         );

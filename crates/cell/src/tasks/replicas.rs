@@ -195,6 +195,7 @@ impl PeerState {
             waiting_max: options.waiting_max,
             queue_max: options.queue_max,
             scans_at_once: self.scans_at_once.clone(),
+            look_ups: self.look_ups.clone(),
             change_logs_bytes_max: options.change_logs_bytes_max,
             scans_kept_for: options.scans_kept_for,
             checkpoint_log_bytes: options.checkpoint_log_bytes,

@@ -1,8 +1,9 @@
 //! Several peers in one process, with a network in memory. They find each other, share an atlas,
 //! move rows, and continue when one of them is lost.
 
-use crate::peers::{Peers, hosts, key, now, soon};
+use crate::peers::{Peers, TABLE, hosts, key, now, soon};
 use skein_cell::{MemoryBudget, PutAtlasError, Readiness, RequestError, TxOutcome};
+use skein_model::{TxClock, row_hash};
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -343,5 +344,54 @@ async fn a_leader_whose_clock_is_wrong_gives_right_times_and_hands_over_until_th
     peers.restart(3).await;
     let time = peers.put(3, "a", "last").await;
     assert!(time.0.abs_diff(now()) < 30_000_000, "{time}");
+    peers.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_timestamp_from_a_cohort_that_is_ahead_is_valid_on_every_peer_and_in_every_cohort() {
+    const HOUR: i64 = 3_600_000_000;
+    let mut peers = Peers::new();
+    peers.start_all(3).await;
+    peers.put_atlas(1, &[&[1], &[2]]).await;
+    let key_in = |cohort| (0..).map(key).find(|it| row_hash(TABLE, it.as_bytes()) % 2 == cohort).unwrap();
+    let (ahead, behind) = (key_in(0), key_in(1));
+    peers.put(1, &behind, "1").await;
+    // All clocks jump, the first cohort issues a timestamp, and the clocks are corrected.
+    (1..=3).for_each(|host| peers.set_clock(host, HOUR));
+    peers.restart(2).await;
+    peers.restart(3).await;
+    peers.restart(1).await;
+    let mut issued = TxClock::ZERO;
+    let began = std::time::Instant::now();
+    while issued.0 < now() + HOUR as u64 / 2 {
+        assert!(began.elapsed() < Duration::from_secs(60), "the clock did not jump");
+        issued = peers.put(1, &ahead, "2").await;
+    }
+    (1..=3).for_each(|host| peers.set_clock(host, 0));
+    // This peer has no replica, and forgets all that it has seen.
+    peers.restart(3).await;
+    let read = |at| peers.cell(3).read(TABLE, behind.clone().into(), Some(at), soon());
+    assert_eq!(read(issued).await.unwrap().read_time, issued);
+    assert!(issued < peers.put(2, &behind, "3").await);
+    let error = read(TxClock(issued.0 + HOUR as u64)).await.unwrap_err();
+    assert!(matches!(error, RequestError::FutureTime(future) if issued <= future.now), "{error:?}");
+    peers.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reading_at_the_current_time_of_a_follower_does_not_advance_the_clock() {
+    let mut peers = Peers::new();
+    peers.start_all(3).await;
+    peers.put_atlas(1, &[&[1, 2, 3]]).await;
+    let lead = |time: TxClock| time.0.saturating_sub(now());
+    let before = lead(peers.put(1, "a", "0").await);
+    let follower = peers.leader(1).await % 3 + 1;
+    for _ in 0..40 {
+        let cell = peers.cell(follower);
+        cell.read(TABLE, "a".into(), Some(cell.current_time()), soon()).await.unwrap();
+        peers.put(follower, "a", "1").await;
+    }
+    // An election may add three seconds. Reads at the ceiling would add fifteen.
+    assert!(lead(peers.put(1, "a", "2").await) < before + 7_000_000);
     peers.stop().await;
 }

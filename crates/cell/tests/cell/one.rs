@@ -267,15 +267,13 @@ async fn times_rise_and_reads_stay_true_while_the_wall_clock_jumps() {
 async fn a_time_too_far_ahead_is_refused_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let cell = Cell::open(options(dir.path(), &Wall::new())).await.unwrap();
-    let far = TxClock(START + 300_000_000 + 3_000_000);
+    let far = TxClock(START + 10_000_000);
     let error = cell.read(T, Bytes::from_static(b"k"), Some(far), soon()).await.unwrap_err();
     assert!(matches!(error, RequestError::FutureTime(_)), "{error:?}");
     let mut tx = put(&cell, "k", "1");
     tx.condition = Some(far);
     assert!(matches!(cell.write(tx, soon()).await, Err(RequestError::FutureTime(_))));
-    let near = TxClock(START + 200_000_000);
-    assert_eq!(get(&cell, "k", Some(near)).await, None);
-    assert!(near < commit(&cell, put(&cell, "k", "1")).await, "the read promised that");
+    assert!(commit(&cell, put(&cell, "k", "1")).await < far);
 }
 
 #[tokio::test]

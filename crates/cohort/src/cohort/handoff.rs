@@ -90,7 +90,7 @@ impl Cohort {
         command: u64,
         deadline: Instant,
     ) -> Result<Attempt, RequestError> {
-        self.observe(None)?;
+        self.observe()?;
         let epoch = epoch_of(command, self.ownership().epoch).ok_or(RequestError::StaleHandoff)?;
         self.put_step(OwnershipStep::StartImport { slice, from, epoch }, deadline).await?;
         // This must not be read earlier, because a chunk of the previous epoch may have been on its
@@ -161,7 +161,7 @@ impl Cohort {
     ///
     /// Errors: [`RequestError::StaleHandoff`] if the cohort knows of a later target.
     pub async fn cancel_import(&self, command: u64, deadline: Instant) -> Result<u64, RequestError> {
-        self.observe(None)?;
+        self.observe()?;
         let epoch = epoch_of(command, self.ownership().epoch).ok_or(RequestError::StaleHandoff)?;
         self.put_step(OwnershipStep::CancelImport { epoch }, deadline).await?;
         Ok(epoch)
@@ -186,7 +186,7 @@ impl Cohort {
         deadline: Instant,
     ) -> Result<ExportStart, RequestError> {
         let ChangeLogScope { slice, to, epoch, .. } = of;
-        self.observe(None)?;
+        self.observe()?;
         let noted = |ownership: &Ownership| {
             let exports = ownership.exports(slice, to);
             exports.is_some_and(|it| it.epoch == epoch && it.is_on())
@@ -308,7 +308,7 @@ impl Cohort {
         epoch: u64,
         deadline: Instant,
     ) -> Result<(), RequestError> {
-        self.observe(None)?;
+        self.observe()?;
         let known = |ownership: &Ownership| ownership.exports(slice, to).is_some_and(|it| epoch <= it.epoch);
         if known(&self.ownership()) {
             return Ok(());
@@ -332,7 +332,7 @@ impl Cohort {
     ) -> Result<(), RequestError> {
         let started = Instant::now();
         loop {
-            let (leadership, ..) = self.observe(None)?;
+            let (leadership, ..) = self.observe()?;
             let Submitted { answer, .. } =
                 self.submit(&leadership, Command::Ownership(command.clone()), deadline)?;
             let leader = || self.inner.shared.leader_state().leader;

@@ -1,13 +1,17 @@
 //! Reads and writes of tables that are kept in memory only. They need the leader's lease and its
 //! clock, but no log entry.
 
+use super::look_up::unfinished;
 use super::{Cohort, Read};
 use crate::leader::memory_tables::{Epoch, MemoryTables, MemoryWrite};
 use crate::leader::proposer::Rise;
 use crate::replica::shared::Leadership;
 use crate::rules::entry::Outcome;
 use crate::rules::error::RequestError;
-use skein_model::{TableId, TxClock, Value, locked, row_hash};
+use skein_model::{
+    Budget, Cost, OverBudget, Patch, PatchFault, Refusal, TableId, TxClock, Value, locked, row_hash,
+};
+use skein_storage::blocking;
 use std::sync::Mutex;
 use tokio::time::Instant;
 
@@ -37,24 +41,56 @@ impl Cohort {
     ) -> Result<(Outcome, Option<Value>), RequestError> {
         let shared = &self.inner.shared;
         let after = write.condition.unwrap_or_default();
+        // The result of a change that was too slow to compute under the lock, and the value that it
+        // started from.
+        let mut computed: Option<(Option<Value>, Result<Value, PatchFault>)> = None;
+        let mut _memory = None;
         loop {
             self.lead_row(write.op.table, &write.op.key, deadline).await?;
-            let (leadership, floor) = {
+            let mut slow = None;
+            let apply = |patch: &Patch, old: Option<Value>| {
+                let place = |value: &Option<Value>| {
+                    value.as_ref().map(|it| (it.content_type.clone(), it.bytes.as_ptr_range()))
+                };
+                match computed.as_ref().filter(|(from, _)| place(from) == place(&old)) {
+                    Some((_, result)) => result.clone(),
+                    None => {
+                        patch.apply(old.as_ref(), &mut Budget::new(Cost::INLINE)).unwrap_or_else(|over| {
+                            slow = Some((patch.clone(), old));
+                            Err(over.into())
+                        })
+                    }
+                }
+            };
+            let (leadership, written) = {
                 // The lock keeps the writes of a row in the order of their times.
                 let mut tables = locked(tables);
                 let (leadership, epoch) = self.epoch(write.op.table)?;
-                let wall = shared.wall();
-                let issued = {
-                    let clock = &mut shared.leader_state().clock;
-                    clock.check_asked(wall, after)?;
-                    clock.issue_unlogged(wall, after)
-                };
-                match issued {
-                    Ok(time) => return tables.write(epoch, write, time),
-                    Err(floor) => (leadership, floor),
-                }
+                let issued = shared.leader_state().clock.issue_unlogged(shared.wall(), after);
+                (leadership, issued.map(|time| tables.write(epoch, write, time, apply)))
             };
-            self.raise(&leadership, Rise { floor, ..Rise::default() }, deadline).await?;
+            match (written, slow) {
+                (Ok(written), None) => return written,
+                (Err(floor), _) => {
+                    self.raise(&leadership, Rise { floor, ..Rise::default() }, deadline).await?
+                }
+                (Ok(_), Some((patch, old))) => {
+                    drop((computed.take(), _memory.take()));
+                    let memory = self.inner.look_ups.reserve(Cost::TRANSACTION, deadline).await?;
+                    let applying = blocking(move || {
+                        (patch.apply(old.as_ref(), &mut Budget::new(Cost::TRANSACTION)), old, memory)
+                    });
+                    match applying.await.map_err(unfinished)? {
+                        (Ok(result), old, memory) => {
+                            (computed, _memory) = (Some((old, result)), Some(memory))
+                        }
+                        (Err(OverBudget), ..) => {
+                            let refusal = Refusal::Change { op: 0, why: PatchFault::TooMuchWork };
+                            return Ok((Outcome::Refused(refusal), None));
+                        }
+                    }
+                }
+            }
         }
     }
 

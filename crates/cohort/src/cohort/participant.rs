@@ -11,6 +11,7 @@
 //! when the read began. So the read takes place just before that attempt's p and waits no further.
 //! A request for a scan's time waits in the same way, once, for all attempts that it finds.
 
+use crate::cohort::look_up::{Allowance, LookUpRequest};
 use crate::cohort::{At, Cohort, has_all};
 use crate::leader::proposer::Command;
 use crate::replica::shared::{Leadership, Reply};
@@ -67,10 +68,10 @@ impl Cohort {
         let begin = Arc::new(begin);
         let id = &begin.tx.id;
         let until = deadline.min(Instant::now() + patience);
-        let mut first = None;
+        let (mut first, mut allowance) = (None, Allowance::default());
         loop {
             let about = |owned: &OwnedSlices| has_all(owned, &begin.tx, begin.stage.is_some());
-            let (leadership, rows, mut observed) = self.observe_of(begin.tx.condition, about)?;
+            let (leadership, rows, mut observed) = self.observe_of(about)?;
             if *first.get_or_insert(leadership.first) != leadership.first {
                 return Err(RequestError::NotLeader { leader: self.inner.shared.leader_state().leader });
             }
@@ -82,10 +83,18 @@ impl Cohort {
                 }
                 Recorded::GivenUp(given_up) => given_up,
             };
-            if let Err(dropped) = self.consult_tables(&rows, &begin.tx, &mut observed) {
-                return self.confirm(&leadership, deadline).await.and(Err(dropped));
+            let request = LookUpRequest { rows: &rows, tx: &begin.tx, attempt: Some(begin.attempt) };
+            let mut looked_up = self.look_up_inline(request, &mut allowance, &mut observed);
+            if let Ok(false) = looked_up {
+                looked_up =
+                    Box::pin(self.look_up_slowly(request, &mut allowance, &mut observed, deadline)).await;
             }
-            self.look_up(&rows, &begin.tx, &mut observed)?;
+            match looked_up {
+                Ok(true) => {}
+                Ok(false) => continue,
+                Err(error) if error.is_fatal() => return Err(error),
+                Err(error) => return self.confirm(&leadership, deadline).await.and(Err(error)),
+            }
             let command = Command::Begin { begin: begin.clone(), given_up, observed };
             match self.put(&leadership, command, until, deadline, id).await? {
                 // An unrecorded refusal is valid only if the rows that caused it are the newest
@@ -105,7 +114,7 @@ impl Cohort {
     pub async fn ask(&self, asked: TxQuery, deadline: Instant) -> Result<TxState, RequestError> {
         let TxQuery { id, fingerprint, question, about, .. } = &asked;
         loop {
-            let (leadership, rows, observed) = self.observe_of(None, |owned| owned.has(*about))?;
+            let (leadership, rows, observed) = self.observe_of(|owned| owned.has(*about))?;
             // Components other than the coordinator may know only the transaction's ID.
             let of_its_own =
                 matches!(question, TxRequest::Staged { .. } | TxRequest::Decide { owner: Some(_) });
@@ -141,7 +150,7 @@ impl Cohort {
     /// Reports that all participants of a committed transaction know its outcome, so that its
     /// anchor can remove its record. With `at_once`, that is written soon.
     pub async fn settled(&self, id: TxId, at_once: bool, deadline: Instant) -> Result<(), RequestError> {
-        let (leadership, ..) = self.observe(None)?;
+        let (leadership, ..) = self.observe()?;
         let command = Command::Settled { id: id.clone(), at_once };
         self.put(&leadership, command, deadline, deadline, &id).await.map(drop)
     }

@@ -23,6 +23,9 @@ const CONFIRM_PAUSE: Duration = Duration::from_millis(5);
 
 impl Cohort {
     /// Reads a row at `at`, or at the present.
+    ///
+    /// The cohort advances its clock to every timestamp that it is given, here and in scans and
+    /// conditions. The caller must keep timestamps in the future away from it.
     pub async fn read(
         &self,
         table: TableId,
@@ -75,10 +78,6 @@ impl Cohort {
                 leader_state.reads = leader_state.reads.saturating_add(1);
                 let step = match at {
                     At::Present => leader_state.clock.read_present(shared.wall(), wait),
-                    At::TxQuery(time) => {
-                        leader_state.clock.check_asked(shared.wall(), time)?;
-                        leader_state.clock.read_at(time)
-                    }
                     At::Promised(time) => leader_state.clock.read_at(time),
                 };
                 (step, leadership, leader_state.rows.clone())
@@ -133,7 +132,7 @@ impl Cohort {
                         // The present can be read slightly in the past instead: reads continue
                         // while writes are impossible.
                         (Err(_), At::Present) => wait = settle(),
-                        (Err(error), At::TxQuery(_) | At::Promised(_)) => return Err(error),
+                        (Err(error), At::Promised(_)) => return Err(error),
                     }
                 }
             }

@@ -95,8 +95,7 @@ impl Cohort {
     ///
     /// The promise covers the rows of the slice `about`, which this cohort must own completely.
     ///
-    /// Errors: [`RequestError::FutureTime`] for a time too far ahead, [`RequestError::NotLeader`],
-    /// [`RequestError::Moved`].
+    /// Errors: [`RequestError::NotLeader`], [`RequestError::Moved`].
     pub async fn promise(
         &self,
         at: Option<TxClock>,

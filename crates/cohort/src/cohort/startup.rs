@@ -1,6 +1,6 @@
 //! The startup of a replica, and its options.
 
-use super::{Cohort, Inner};
+use super::{Cohort, Inner, LookUpPool};
 use crate::leader::proposer::{Proposer, ProposerState, Room};
 use crate::replica::change_log::ChangeLogs;
 use crate::replica::pins::Pins;
@@ -68,6 +68,8 @@ pub struct CohortOptions {
     /// Limits the scan chunks that all cohorts of the peer read at the same time. More would only
     /// take processor time from writers.
     pub scans_at_once: Arc<Semaphore>,
+    /// Limits the memory of expensive transactions in all cohorts of the peer.
+    pub look_ups: Arc<LookUpPool>,
     /// The limit for the bytes of change logs, which hold writes to rows that are moving to other
     /// cohorts. If it is too low, the importers have to read all rows again.
     pub change_logs_bytes_max: usize,
@@ -147,8 +149,20 @@ impl Cohort {
         tokio::spawn(proposer.run(receiver));
         let CohortOptions { drives, log, waiting_max, queue_max, throttle, .. } = options;
         let relocating = false.into();
-        let inner =
-            Inner { shared, group, drives, log, id, requests, waiting_max, queue_max, relocating, throttle };
+        let look_ups = options.look_ups;
+        let inner = Inner {
+            shared,
+            group,
+            drives,
+            log,
+            id,
+            requests,
+            look_ups,
+            waiting_max,
+            queue_max,
+            relocating,
+            throttle,
+        };
         Ok(Cohort { inner: Arc::new(inner) })
     }
 }

@@ -1,18 +1,15 @@
 //! Writes, and other requests to the proposer.
 
+use super::look_up::{Allowance, LookUpRequest};
 use super::{Cohort, Submitted, has_all};
 use crate::leader::proposer::{Claim, Command, Request, Rise, WaitedFor};
-use crate::leader::sequencer::{Fired, Indexed, Latest, Observed, depends_on_rows, has_changes, is_slow};
 use crate::replica::shared::{Leadership, Reply};
 use crate::rules::entry::Outcome;
 use crate::rules::error::RequestError;
 use crate::rules::ownership::OwnedSlices;
 use crate::rules::recorded::{fingerprint, recorded};
 use skein_model::planted::{self, Bug};
-use skein_model::table_events::MARKERS;
-use skein_model::{
-    Expect, Marker, Precedes, Refusal, Retain, RowOp, TableId, Transaction, TxClock, TxId, WriteOp,
-};
+use skein_model::{Expect, Precedes, Refusal, Retain, RowOp, TableId, Transaction, TxClock, TxId};
 use skein_storage::rows::Rows;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,15 +29,14 @@ impl Cohort {
         deadline: Instant,
     ) -> Result<Outcome, RequestError> {
         let fingerprint = if tx.id_from_client { fingerprint(&tx) } else { 0 };
-        let depends = depends_on_rows(&tx);
         // A transaction that holds a claim for too long is aborted, and has to notice that.
         let claims = |op: &RowOp| op.expect.iter().any(|it| matches!(it, Expect::Claimed(_)));
         let mut again = again || tx.ops.iter().any(claims);
-        let mut first = None;
+        let (mut first, mut allowance) = (None, Allowance::default());
         let tx = Arc::new(tx);
         loop {
             let about = |owned: &OwnedSlices| has_all(owned, &tx, true);
-            let (leadership, rows, mut observed) = self.observe_of(tx.condition, about)?;
+            let (leadership, rows, mut observed) = self.observe_of(about)?;
             if *first.get_or_insert(leadership.first) != leadership.first {
                 // Another leader may have received the same request since.
                 return Err(RequestError::NotLeader { leader: self.inner.shared.leader_state().leader });
@@ -53,11 +49,17 @@ impl Cohort {
                 self.wait_visible(&leadership, &outcome, &tx.id, deadline).await?;
                 return Ok(outcome);
             }
-            if let Err(dropped) = self.consult_tables(&rows, &tx, &mut observed) {
-                return self.confirm(&leadership, deadline).await.and(Err(dropped));
+            let request = LookUpRequest { rows: &rows, tx: &tx, attempt: None };
+            let mut looked_up = self.look_up_inline(request, &mut allowance, &mut observed);
+            if let Ok(false) = looked_up {
+                looked_up =
+                    Box::pin(self.look_up_slowly(request, &mut allowance, &mut observed, deadline)).await;
             }
-            if depends || observed.indexed.iter().any(|it| it.old_ends.is_some()) {
-                self.look_up(&rows, &tx, &mut observed)?;
+            match looked_up {
+                Ok(true) => {}
+                Ok(false) => continue,
+                Err(error) if error.is_fatal() => return Err(error),
+                Err(error) => return self.confirm(&leadership, deadline).await.and(Err(error)),
             }
             let command = Command::Write { tx: tx.clone(), again, fingerprint, observed };
             let submitted = self.submit(&leadership, command, deadline)?;
@@ -86,51 +88,6 @@ impl Cohort {
     /// The longest entry that this replica's log accepts, in bytes.
     pub fn entry_bytes_max(&self) -> usize {
         self.inner.log.entry_bytes_max()
-    }
-
-    /// Looks up the newest versions of the transaction's rows, and the values that it changes.
-    pub(crate) fn look_up(
-        &self,
-        rows: &Rows,
-        tx: &Transaction,
-        observed: &mut Observed,
-    ) -> Result<(), RequestError> {
-        let look_up = |op: &RowOp| {
-            let latest = rows.latest(op.table, &op.key).map_err(|e| self.rows_error(e))?;
-            let time = latest_possible(rows, latest.time, latest.live, op, tx.condition);
-            if time == TxClock::ZERO {
-                return check_not_forgotten(rows, op).map(|()| Latest::default());
-            }
-            Ok(Latest { time, live: latest.live, ends: latest.ends, origin: latest.origin })
-        };
-        if !has_changes(tx) {
-            observed.rows = tx.ops.iter().map(look_up).collect::<Result<_, RequestError>>()?;
-            return Ok(());
-        }
-        for (position, op) in tx.ops.iter().enumerate() {
-            let WriteOp::Change(patch) = &op.op else {
-                observed.rows.push(look_up(op)?);
-                observed.values.push(None);
-                continue;
-            };
-            // Time and value have to come from one version.
-            let newest = rows.newest(op.table, &op.key).map_err(|e| self.rows_error(e))?;
-            let (time, live) =
-                newest.as_ref().map_or_else(Default::default, |it| (it.time, it.value.is_some()));
-            let ends = newest.as_ref().and_then(|version| version.info.ends(time));
-            observed.rows.push(Latest {
-                time: latest_possible(rows, time, live, op, tx.condition),
-                live,
-                ends,
-                origin: None,
-            });
-            let value = newest.and_then(|version| version.value);
-            if let Some(value) = value.as_ref().filter(|value| is_slow(patch, value)) {
-                observed.results.insert(position, patch.apply(Some(value)));
-            }
-            observed.values.push(value);
-        }
-        Ok(())
     }
 
     /// Waits until readers of the present see the effect of an outcome from the store. The store
@@ -206,7 +163,7 @@ impl Cohort {
         over: u64,
         deadline: Instant,
     ) -> Result<bool, RequestError> {
-        let (leadership, rows, _) = self.observe(None)?;
+        let (leadership, rows, _) = self.observe()?;
         if leadership.bootstrapped_at.is_none()
             && leadership.since.elapsed() < self.inner.shared.pins.kept_for()
         {
@@ -303,50 +260,10 @@ impl Cohort {
         };
         Err(RequestError::Unknown { id: id.clone(), why: why.into() })
     }
-
-    /// Applies the states of a transaction's tables: refuses it for a dropped table or a fence, and
-    /// notes the triggers and indexes that it concerns. A refusal is valid only if this replica
-    /// still leads afterwards.
-    pub(super) fn consult_tables(
-        &self,
-        rows: &Rows,
-        tx: &Transaction,
-        observed: &mut Observed,
-    ) -> Result<(), RequestError> {
-        let mut index_bytes = 0;
-        for (position, op) in tx.ops.iter().enumerate() {
-            let state = match Marker::of(op.table, &op.key) {
-                Some(marker) => rows.table_state(marker.table),
-                None => rows.usable_table(op.table, TxClock::MAX)?,
-            };
-            let Some(state) = state else { continue };
-            if op.fence < state.fence() && op.op.writes() && !planted::is(Bug::IgnoredFence) {
-                return Err(RequestError::Fenced);
-            }
-            if op.table == MARKERS {
-                continue;
-            }
-            observed.fired.extend(Fired::by(position, op, &state));
-            if op.op.writes() && !state.config().indexes.is_empty() {
-                let stored = rows.newest(op.table, &op.key).map_err(|e| self.rows_error(e))?;
-                let max = self.entry_bytes_max();
-                let indexed = Indexed::of(position, op, state, stored, max)?;
-                index_bytes += indexed.bytes;
-                if max < index_bytes {
-                    let detail = format!(
-                        "the indexes need more than the {max} bytes of a log entry; write fewer rows at a time"
-                    );
-                    return Err(RequestError::TooLarge { detail });
-                }
-                observed.indexed.push(indexed);
-            }
-        }
-        Ok(())
-    }
 }
 
 /// Refuses a copy for a row without a version, if a later deletion of the row may be forgotten.
-fn check_not_forgotten(rows: &Rows, op: &RowOp) -> Result<(), RequestError> {
+pub(super) fn check_not_forgotten(rows: &Rows, op: &RowOp) -> Result<(), RequestError> {
     if let [Expect::Precedes(Precedes { needs_history: true, .. })] = op.expect[..]
         && let oldest = rows.horizon(op.table)
         && op.origin.is_some_and(|origin| origin.time <= oldest)
@@ -359,7 +276,7 @@ fn check_not_forgotten(rows: &Rows, op: &RowOp) -> Result<(), RequestError> {
 /// The time to compare with a condition. Normally this is the time of the row's newest version. If
 /// the row has none, there may have been a tombstone up to the horizon that is already removed. A
 /// client that saw an older version (other than nothing, at time zero) must learn that it is gone.
-fn latest_possible(
+pub(super) fn latest_possible(
     rows: &Rows,
     found: TxClock,
     live: bool,

@@ -10,7 +10,9 @@ use bytes::Bytes;
 use lru::LruCache;
 use serde::{Deserialize, Serialize};
 use skein_model::access::UserNumber;
-use skein_model::{GroupId, Refusal, RowOp, TableId, TxClock, Value, VersionInfo, WriteOp};
+use skein_model::{
+    GroupId, Patch, PatchFault, Refusal, RowOp, TableId, TxClock, Value, VersionInfo, WriteOp,
+};
 use skein_storage::rows::Version;
 use std::collections::BTreeMap;
 
@@ -95,12 +97,14 @@ impl MemoryTables {
         }
     }
 
-    /// Writes a row at `time` if its conditions hold. Also returns the result of a change.
+    /// Writes a row at `time` if its conditions hold. Also returns the result of a change, which
+    /// `apply` computes.
     pub(crate) fn write(
         &mut self,
         epoch: Epoch,
         write: &MemoryWrite,
         time: TxClock,
+        apply: impl FnOnce(&Patch, Option<Value>) -> Result<Value, PatchFault>,
     ) -> Result<(Outcome, Option<Value>), RequestError> {
         let MemoryWrite { op, condition, author, size } = write;
         let refused = |refusal| {
@@ -118,7 +122,7 @@ impl MemoryTables {
             WriteOp::Hold => return Ok((Outcome::Committed(time), None)),
             WriteOp::Delete => (None, None),
             WriteOp::Create(value) | WriteOp::Update(value) => (Some(value.clone()), None),
-            WriteOp::Change(patch) => match patch.apply(before.value.as_ref()) {
+            WriteOp::Change(patch) => match apply(patch, before.value) {
                 Ok(value) => (Some(value.clone()), Some(value)),
                 Err(why) => return refused(Refusal::Change { op: 0, why }),
             },
@@ -183,6 +187,10 @@ mod tests {
         MemoryWrite { op, condition: None, author: None, size: 3 * ROW }
     }
 
+    fn no_change(_: &Patch, _: Option<Value>) -> Result<Value, PatchFault> {
+        unreachable!("these tests write whole values")
+    }
+
     fn has(tables: &mut MemoryTables, epoch: Epoch, key: &str) -> bool {
         tables.read(epoch, TableId(1), key.as_bytes(), TxClock(100)).value.is_some()
     }
@@ -191,16 +199,16 @@ mod tests {
     fn the_rows_used_last_stay_and_an_evicted_write_still_fails_a_condition() {
         let mut tables = MemoryTables::new(4 * ROW);
         for (time, key) in (10..).zip(["a", "b", "c", "d"]) {
-            tables.write(EPOCH, &put(1, key), TxClock(time)).unwrap();
+            tables.write(EPOCH, &put(1, key), TxClock(time), no_change).unwrap();
             assert!(has(&mut tables, EPOCH, "a"));
         }
         assert_eq!(["a", "b", "c", "d"].map(|key| has(&mut tables, EPOCH, key)), [true, false, true, true]);
         let late = MemoryWrite { condition: Some(TxClock(10)), ..put(1, "b") };
         let stale = Outcome::Refused(Refusal::Stale { op: 0, latest: TxClock(11) });
-        assert_eq!(tables.write(EPOCH, &late, TxClock(20)), Ok((stale, None)));
+        assert_eq!(tables.write(EPOCH, &late, TxClock(20), no_change), Ok((stale, None)));
         // The largest table yields when all together reach the limit.
-        tables.write(EPOCH, &put(2, "x"), TxClock(21)).unwrap();
-        tables.write(EPOCH, &put(2, "y"), TxClock(22)).unwrap();
+        tables.write(EPOCH, &put(2, "x"), TxClock(21), no_change).unwrap();
+        tables.write(EPOCH, &put(2, "y"), TxClock(22), no_change).unwrap();
         assert_eq!((tables.bytes(), has(&mut tables, EPOCH, "a")), (4 * ROW, false));
         assert!(!has(&mut tables, Epoch { term: 2, ..EPOCH }, "d"));
         tables.resize(|table| (table == TableId(2)).then_some(ROW));

@@ -21,7 +21,8 @@ use skein_model::index::Unclaimed;
 use skein_model::planted::{self, Bug};
 use skein_model::table_events::MARKERS;
 use skein_model::{
-    Patch, PatchFault, Refusal, RowOp, Slice, TableId, Transaction, TxClock, TxId, Value, WriteOp,
+    Budget, Cost, OverBudget, Patch, PatchFault, Refusal, RowOp, Slice, TableId, Transaction, TxClock, TxId,
+    Value, WriteOp,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -47,11 +48,11 @@ pub struct Observed {
     pub sequence: u64,
     /// The rows of the transaction, in its order; empty if its outcome does not depend on them.
     pub rows: Vec<Latest>,
-    /// The values of these rows; empty unless the transaction [changes](WriteOp::Change) some.
-    pub values: Vec<Option<Value>>,
-    /// The results of changes that take long, by the position of the operation. They were computed
-    /// from `values`.
-    pub results: BTreeMap<usize, Result<Value, PatchFault>>,
+    /// The results of its [changes](WriteOp::Change), by the position of the operation.
+    pub changes: BTreeMap<usize, Changed>,
+    /// The position of the operation at which the transaction exceeded its budget, if it did. Then
+    /// there are no other results.
+    pub over_budget: Option<u32>,
     /// The triggers that its operations fire.
     pub fired: Vec<Fired>,
     /// Its operations on tables with indexes.
@@ -61,8 +62,53 @@ pub struct Observed {
 impl Observed {
     /// The bytes that changes, triggers and indexes may add to those of the transaction.
     pub fn bytes(&self) -> usize {
-        let values = self.values.iter().flatten().map(|value| value.bytes.len());
+        let values = self.changes.values().map(|it| it.bytes);
         values.chain(self.fired.iter().map(|it| it.bytes)).chain(self.indexed.iter().map(|it| it.bytes)).sum()
+    }
+
+    /// Discards the results, because the transaction has exceeded its budget at this operation.
+    pub(crate) fn reject(&mut self, op: u32) {
+        *self = Observed { sequence: self.sequence, over_budget: Some(op), ..Observed::default() };
+    }
+
+    /// What the sequencer may spend on changes of rows that were written after the look-up. Their
+    /// results may exceed [`Observed::bytes`], so an entry that may be nearly full gets none.
+    fn budget_for_repeats(&self) -> Budget {
+        const BYTES_MAX: usize = 24 << 20;
+        Budget::new(if self.bytes() <= BYTES_MAX { Cost::INLINE } else { Cost::default() })
+    }
+}
+
+/// The result of a change, computed during the look-up.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Changed {
+    /// The result for the stored value, if there is one.
+    of_stored: Option<Result<Value, PatchFault>>,
+    /// The result for a missing row, if the row is missing or may expire.
+    of_missing: Option<Result<Value, PatchFault>>,
+    /// The bytes to reserve in the log, in addition to those of the patch.
+    bytes: usize,
+}
+
+impl Changed {
+    /// Applies a patch to the stored value of a row.
+    pub(crate) fn of(
+        patch: &Patch,
+        stored: Option<&Value>,
+        expires: bool,
+        budget: &mut Budget,
+    ) -> Result<Changed, OverBudget> {
+        let of_stored = stored.map(|stored| patch.apply(Some(stored), budget)).transpose()?;
+        let of_missing = (stored.is_none() || expires).then(|| patch.apply(None, budget)).transpose()?;
+        let mut changed = Changed { of_stored, of_missing, bytes: 0 };
+        let longest = changed.values().map(|it| it.bytes.len() + it.content_type.name().len()).max();
+        changed.bytes = longest.unwrap_or(0).saturating_sub(patch.len());
+        Ok(changed)
+    }
+
+    /// The values that the change may write.
+    fn values(&self) -> impl Iterator<Item = &Value> {
+        self.of_stored.iter().chain(&self.of_missing).flatten()
     }
 }
 
@@ -304,7 +350,7 @@ impl Sequencer {
         if observed.sequence < self.table_event {
             return Verdict::LookAfter { sequence: self.table_event };
         }
-        let depends = depends_on_rows(tx) || !observed.indexed.is_empty();
+        let depends = depends_on_rows(tx) || !observed.indexed.is_empty() || observed.over_budget.is_some();
         let recorded = again || tx.id_from_client;
         if (depends || recorded) && observed.sequence < self.forgotten {
             return Verdict::LookAgain;
@@ -460,6 +506,10 @@ impl Sequencer {
         observed: &Observed,
         commits: bool,
     ) -> Result<Plan, Stop> {
+        if let Some(op) = observed.over_budget {
+            let refusal = Refusal::Change { op, why: PatchFault::TooMuchWork };
+            return Err(Stop::Refused { refusal, newest_entry: 0 });
+        }
         let mut judged = self.judge(tx, observed, TxClock::ZERO);
         let mut time = None;
         if judged.ends {
@@ -472,20 +522,21 @@ impl Sequencer {
         if let Some(refusal) = refusal {
             return Err(refused(refusal));
         }
-        let mut values = BTreeMap::new();
+        let (mut values, mut budget) = (BTreeMap::new(), observed.budget_for_repeats());
         for (position, op) in tx.ops.iter().enumerate() {
             let WriteOp::Change(patch) = &op.op else { continue };
             if skipped.contains(&position) {
                 continue;
             }
-            match self.changed(position, op, patch, observed, time.unwrap_or_default())? {
+            match self.changed(position, op, patch, observed, time.unwrap_or_default(), &mut budget)? {
                 Ok(value) => _ = values.insert(position, value),
                 Err(_) if op.or_skip => _ = skipped.insert(position),
                 Err(why) => return Err(refused(Refusal::Change { op: position as u32, why })),
             }
         }
         let mut plan = Plan { time, after, skipped, values, added: conflicts, terms: BTreeMap::new() };
-        self.add_index_rows(&mut plan, tx, observed, newest_entry, time.filter(|_| commits)).map(|()| plan)
+        self.add_index_rows(&mut plan, tx, observed, newest_entry, time.filter(|_| commits), &mut budget)
+            .map(|()| plan)
     }
 
     /// Checks the transaction's conditions against its rows, as they count at a time.
@@ -535,30 +586,25 @@ impl Sequencer {
         patch: &Patch,
         observed: &Observed,
         at: TxClock,
+        budget: &mut Budget,
     ) -> Result<Result<Value, PatchFault>, Stop> {
         let (latest, entry) = self.latest(position, op, observed);
-        if !latest.at(at).live {
-            return Ok(patch.apply(None));
-        }
-        if entry == 0 || planted::is(Bug::LostChange) {
-            let seen = || observed.values.get(position).and_then(Option::as_ref);
-            // What takes long was computed together with the look-up.
-            let result = observed.results.get(&position).cloned();
-            return Ok(result.unwrap_or_else(|| patch.apply(seen())));
-        }
-        match self.values.get(&(op.table, op.key.clone()), entry) {
-            Some(value) if !is_slow(patch, value) => Ok(patch.apply(Some(value))),
-            _ => Err(self.look_after(entry)),
+        let computed = observed.changes.get(&position);
+        let of_missing = computed.and_then(|it| it.of_missing.as_ref());
+        let (computed, old) = if !latest.at(at).live {
+            (of_missing, None)
+        } else if entry == 0 || planted::is(Bug::LostChange) {
+            (computed.and_then(|it| it.of_stored.as_ref()).or(of_missing), None)
+        } else {
+            let proposed = self.values.get(&(op.table, op.key.clone()), entry);
+            (None, Some(proposed.ok_or_else(|| self.look_after(entry))?))
+        };
+        match computed {
+            Some(result) => Ok(result.clone()),
+            // What takes long is left to the next look-up.
+            None => patch.apply(old, budget).map_err(|OverBudget| self.look_after(entry)),
         }
     }
-}
-
-/// Whether a change takes so long that it is computed before the sequencer gets it.
-pub fn is_slow(patch: &Patch, value: &Value) -> bool {
-    const QUICK_BYTES_MAX: usize = 64 << 10;
-    // Each step of a patch may pass the whole value.
-    const QUICK_PRODUCT_MAX: usize = 16 << 20;
-    QUICK_BYTES_MAX < value.bytes.len() || QUICK_PRODUCT_MAX < value.bytes.len() * patch.len()
 }
 
 /// What the conditions of a transaction come to.

@@ -19,7 +19,7 @@
 //! time by which the wall clock was ahead.
 
 use skein_model::planted::{self, Bug};
-use skein_model::{FutureTime, HybridClock, TxClock};
+use skein_model::{HybridClock, TxClock};
 use std::collections::VecDeque;
 
 /// How far a renewed ceiling lies ahead of the present, in microseconds. A restarted cohort begins
@@ -114,11 +114,6 @@ impl CohortClock {
         self.hybrid.now(wall)
     }
 
-    /// Whether a time requested by a client is acceptable; see [`HybridClock::check_asked`].
-    pub fn check_asked(&self, wall: u64, asked: TxClock) -> Result<(), FutureTime> {
-        self.hybrid.check_asked(wall, asked)
-    }
-
     /// The ceiling for an entry proposed now. Once the entry is applied, `floor` can be promised.
     pub fn next_ceiling(&self, wall: u64, floor: TxClock) -> TxClock {
         // Measured from the wall clock. Measured from the present, each new leader would begin
@@ -207,8 +202,8 @@ impl CohortClock {
         time
     }
 
-    /// A read at a given time. The time either comes from a client and passed
-    /// [`CohortClock::check_asked`], or another leader has promised it.
+    /// A read at a given time. It advances the clock to that time, so the caller must have checked
+    /// that the wall clock or the clock of some leader has reached it.
     pub fn read_at(&mut self, time: TxClock) -> ReadAt {
         // This also applies to a time that was issued already: its write may never become durable.
         if self.ceiling < time {

@@ -61,7 +61,7 @@ fn a_read_at_a_named_time_is_repeatable_after_a_crash_with_the_clock_set_back() 
     let (promised, before) = on_runtime(async {
         let cohort = machine.start().await;
         cohort.write(put(1, "k", "one"), false, soon()).await.unwrap();
-        // Four minutes ahead is still acceptable.
+        // Another leader, whose clock is ahead, has issued this time.
         let promised = TxClock(EPOCH + 240 * SECOND);
         let before = cohort.read(TABLE, b"k", Some(promised), soon()).await.unwrap();
         (promised, before)
@@ -132,7 +132,7 @@ fn a_read_beside_a_write_that_a_crash_takes_away_is_repeatable_too() {
 
 /// In a scan over several cohorts, the time comes from the leader whose clock is furthest ahead.
 #[test]
-fn a_chunk_is_read_at_a_time_that_a_leader_a_day_ahead_promised_while_a_client_may_not_ask_for_that_time() {
+fn a_chunk_is_read_at_a_time_that_a_leader_a_day_ahead_promised() {
     use skein_model::{Pick, Slice, Window};
     use skein_storage::rows::{ChunkBudget, ScanPosition, ScanSpec};
     let machine = Machine::new();
@@ -140,10 +140,6 @@ fn a_chunk_is_read_at_a_time_that_a_leader_a_day_ahead_promised_while_a_client_m
         let cohort = machine.start().await;
         cohort.write(put(1, "k", "one"), false, soon()).await.unwrap();
         let until = TxClock(EPOCH + DAY);
-        assert!(
-            cohort.promise(Some(until), skein_model::Slice::ALL, soon()).await.is_err(),
-            "a client's command has a limit"
-        );
         let spec = ScanSpec {
             table: TABLE,
             window: Window { pick: Pick::Latest, since: TxClock::ZERO, until },

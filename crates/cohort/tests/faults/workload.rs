@@ -80,11 +80,8 @@ async fn one_step(
             let key = KEYS[random.below(5) as usize];
             // Slightly before or after the latest observed time.
             let at = TxClock(latest_seen.0.saturating_sub(2) + random.below(5));
-            match journal.read(cohort, key, Some(at), soon()).await {
-                Ok(_) => *latest_seen = at.max(*latest_seen),
-                Err(RequestError::FutureTime(_)) => {}
-                Err(error) => return Err(error),
-            }
+            journal.read(cohort, key, Some(at), soon()).await?;
+            *latest_seen = at.max(*latest_seen);
         }
         // The status of one of this client's last transactions, of this one, or of a future one.
         16 | 17 => {

@@ -128,7 +128,7 @@ where
             match tokio::time::timeout_at(until, asked).await {
                 Ok(Ok(Ok(answer))) => return Ok(answer),
                 Ok(Ok(Err(RequestError::NotLeader { leader }))) => hint = leader.map(|leader| leader.store.0),
-                Ok(Ok(Err(error @ (RequestError::IdReused { .. } | RequestError::FutureTime(_))))) => {
+                Ok(Ok(Err(error @ RequestError::IdReused { .. }))) => {
                     return Err(error);
                 }
                 Ok(Ok(Err(error))) => last = error,

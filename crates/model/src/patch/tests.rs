@@ -9,8 +9,16 @@ fn raw(text: &str) -> Value {
     Value { content_type: ContentType::Other("text/plain".into()), ..json(text) }
 }
 
+fn applied(patch: &Patch, old: Option<&Value>) -> Result<Value, PatchFault> {
+    patch.apply(old, &mut Budget::new(Cost::TRANSACTION))?
+}
+
+fn same(a: &str, b: &str) -> bool {
+    is_same(a, b, &mut Budget::new(Cost::TRANSACTION)).unwrap()
+}
+
 fn after(patch: &Patch, old: Option<&str>) -> Result<String, PatchFault> {
-    let new = patch.apply(old.map(json).as_ref())?;
+    let new = applied(patch, old.map(json).as_ref())?;
     Ok(String::from_utf8(new.bytes.to_vec()).unwrap())
 }
 
@@ -144,15 +152,15 @@ fn a_counter_stays_within_its_bounds() {
     ] {
         assert_eq!(after(&change, Some(old)), Err(fault), "{change:?} {old}");
     }
-    assert_eq!(add(1, "").apply(Some(&raw("1"))), Err(PatchFault::NotJson));
+    assert_eq!(applied(&add(1, ""), Some(&raw("1"))), Err(PatchFault::NotJson));
 }
 
 #[test]
 fn bytes_are_appended_to_what_is_not_json() {
     let append = Patch::Append(raw("b\n"));
-    assert_eq!(append.apply(None), Ok(raw("b\n")));
-    assert_eq!(append.apply(Some(&raw("a\n"))), Ok(raw("a\nb\n")));
-    assert_eq!(append.apply(Some(&json("1"))), Err(PatchFault::IsJson));
+    assert_eq!(applied(&append, None), Ok(raw("b\n")));
+    assert_eq!(applied(&append, Some(&raw("a\n"))), Ok(raw("a\nb\n")));
+    assert_eq!(applied(&append, Some(&json("1"))), Err(PatchFault::IsJson));
 }
 
 #[test]
@@ -161,8 +169,7 @@ fn a_result_that_no_value_may_be_is_refused() {
     let steps = format!("[{}]", vec![doubled; 200].join(","));
     assert_eq!(patched("{}", &steps), Err(PatchFault::TooLarge));
     let long = format!(r#"{{"x":"{}"}}"#, "x".repeat(VALUE_BYTES_MAX / 2));
-    let steps = format!("[{}]", [r#"{"op":"copy","from":"","path":"/a"}"#; 3].join(","));
-    assert_eq!(patched(&long, &steps), Err(PatchFault::TooLarge));
+    assert_eq!(patched(&long, &format!("[{doubled}]")), Err(PatchFault::TooLarge));
 }
 
 #[test]
@@ -225,8 +232,8 @@ proptest! {
 
     #[test]
     fn values_are_the_same_as_themselves_and_as_no_others(a in any_json(), b in any_json()) {
-        prop_assert!(is_same(&a.to_string(), &serde_json::to_string_pretty(&a).unwrap()));
-        prop_assert_eq!(is_same(&a.to_string(), &b.to_string()), a == b);
+        prop_assert!(same(&a.to_string(), &serde_json::to_string_pretty(&a).unwrap()));
+        prop_assert_eq!(same(&a.to_string(), &b.to_string()), a == b);
     }
 
     #[test]
@@ -239,9 +246,8 @@ proptest! {
 
 #[test]
 fn a_removed_member_does_not_come_back_if_it_was_there_twice() {
-    let merged = merge(Some("{\"a\":1,\"a\":2,\"b\":3}"), "{\"a\":null}");
-    assert_eq!(merged, "{\"b\":3}");
-    assert_eq!(merge(Some("{\"a\":1,\"a\":2}"), "{\"b\":3}"), "{\"a\":2,\"b\":3}");
+    assert_eq!(merged("{\"a\":1,\"a\":2,\"b\":3}", "{\"a\":null}"), "{\"b\":3}");
+    assert_eq!(merged("{\"a\":1,\"a\":2}", "{\"b\":3}"), "{\"a\":2,\"b\":3}");
 }
 
 #[test]
@@ -250,20 +256,54 @@ fn a_patch_takes_time_in_proportion_to_what_it_touches_or_is_refused() {
     let steps = |step: &str, times| format!("[{}]", vec![step; times].join(","));
     let began = std::time::Instant::now();
     let first = steps(r#"{"op":"replace","path":"/0","value":2}"#, 10_000);
-    assert!(apply_steps(&array, &first).unwrap().starts_with("[2,1,"));
+    assert!(patched(&array, &first).unwrap().starts_with("[2,1,"));
     let shift = steps(r#"{"op":"add","path":"/0","value":2}"#, 10_000);
-    assert_eq!(apply_steps(&array, &shift), Err(PatchFault::TooMuchWork));
+    assert_eq!(patched(&array, &shift), Err(PatchFault::TooMuchWork));
     let (one, other): (Vec<_>, Vec<_>) =
         (0..20_000).map(|n| (format!("\"{n}\":{n}"), format!("\"{0}\":{0}", 19_999 - n))).unzip();
     let (one, other) = (format!("{{{}}}", one.join(",")), format!("{{{}}}", other.join(",")));
-    assert!(is_same(&one, &other));
+    assert!(same(&one, &other));
     assert!(began.elapsed().as_secs() < 20, "{:?}", began.elapsed());
     let deep = format!("[{{\"op\":\"test\",\"path\":\"{}\",\"value\":1}}]", "/a".repeat(1000));
-    assert_eq!(apply_steps("{}", &deep), Err(PatchFault::TooLarge));
+    assert_eq!(patched("{}", &deep), Err(PatchFault::TooLarge));
     assert!(is_pointer("/a~0~1") && !is_pointer("/~2") && !is_pointer("/a~"));
 }
 
 #[test]
 fn half_a_surrogate_pair_in_a_name_does_not_hide_the_other_members() {
-    assert!(merge(Some(r#"{"\ud800":1,"kept":2}"#), r#"{"new":3}"#).ends_with(r#":1,"kept":2,"new":3}"#));
+    assert!(merged(r#"{"\ud800":1,"kept":2}"#, r#"{"new":3}"#).ends_with(r#":1,"kept":2,"new":3}"#));
+}
+
+#[test]
+fn a_merge_patch_applies_only_the_last_of_repeated_names() {
+    assert_eq!(merged("{}", r#"{"a":{"b":1},"a":{"c":2}}"#), r#"{"a":{"c":2}}"#);
+    let old = json(&format!(r#"{{"a":{{"b":[{}]}}}}"#, ["0"; 20_000].join(",")));
+    let patch = Patch::Merge(format!("{{{}}}", [r#""a":{}"#; 1500].join(",")).into());
+    assert_eq!(patch.apply(Some(&old), &mut Budget::new(Cost::INLINE)), Ok(Ok(old)));
+}
+
+#[test]
+fn every_kind_of_amplification_exhausts_the_budget() {
+    let zeros = format!("[{}]", ["0"; 10_000].join(","));
+    let nested = |inner: &str| format!("{}{inner}{}", r#"{"a":"#.repeat(100), "}".repeat(100));
+    let steps = |steps: Vec<String>| Patch::Json(format!("[{}]", steps.join(",")).into());
+    let doubling = (0..30).map(|n| format!(r#"{{"op":"copy","from":"","path":"/{n}"}}"#)).collect();
+    let test = format!(r#"{{"op":"test","path":"","value":{}}}"#, nested(&zeros));
+    for (name, old, patch) in [
+        ("output", "{}".to_owned(), steps(doubling)),
+        ("nodes", zeros.clone(), steps(vec![r#"{"op":"remove","path":"/0"}"#.to_owned()])),
+        ("nested merge", nested(&zeros), Patch::Merge(nested("1").into())),
+        ("nested patch", "{}".to_owned(), Patch::Merge(nested(&zeros).into())),
+        ("nested add", nested(&zeros), add(1, &"/a".repeat(100))),
+        ("nested test", nested(&zeros), steps(vec![test])),
+    ] {
+        assert_eq!(patch.apply(Some(&json(&old)), &mut Budget::new(Cost::INLINE)), Err(OverBudget), "{name}");
+    }
+}
+
+#[test]
+fn the_results_of_several_patches_share_one_budget() {
+    let (old, mut budget) = (raw(&"x".repeat(Cost::INLINE.bytes / 4)), Budget::new(Cost::INLINE));
+    let fits = [(); 3].map(|()| Patch::Append(raw("y")).apply(Some(&old), &mut budget).is_ok());
+    assert_eq!(fits, [true, true, false]);
 }

@@ -3,11 +3,11 @@
 use crate::handlers::patch;
 use crate::handlers::row::{RowName, commit};
 use crate::handlers::table_names::{self, table_or_id};
-use crate::http::conditions::expects_of;
+use crate::http::conditions::{expects_of, latest_in};
 use crate::http::headers::{RequestHeaders, clip};
 use crate::http::json::check_depth;
 use crate::http::params::time;
-use crate::http::problem::{Answer, Problem};
+use crate::http::problem::{Answer, Kind, Problem};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::value::{checked_value, content_type_of};
 use crate::state::view::View;
@@ -16,6 +16,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
+use skein_cell::blocking_if_large;
 use skein_model::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX};
 use skein_model::{ContentType, Lifetime, Patch, RowOp, TableId, Value, WriteOp};
 use std::borrow::Cow;
@@ -42,6 +43,9 @@ pub(crate) async fn batch_write(
         }
         (ops, _) => ops?,
     };
+    if let Some(time) = ops.iter().flat_map(|op| &op.expect).filter_map(latest_in).max() {
+        view.await_timestamp(time).await?;
+    }
     let rows: Vec<RowName> = ops.iter().map(|op| RowName { table: op.table, key: op.key.clone() }).collect();
     commit(view, headers, client_id, condition, (ops, Vec::new()), &rows).await
 }
@@ -51,17 +55,14 @@ pub(crate) async fn batch_write(
 fn parse_with(view: &View<'_>, body: &Bytes) -> (Answer<Vec<RowOp>>, Option<String>) {
     let schema = view.schema();
     let unknown = RefCell::new(None);
-    let ops = parse_batch(
-        body,
-        |table| {
-            let found = table_or_id(&schema, table);
-            if found.is_none() {
-                *unknown.borrow_mut() = Some(table.to_owned());
-            }
-            found
-        },
-        |table| schema.expire(table),
-    );
+    let resolve = |table: &str| {
+        let found = table_or_id(&schema, table);
+        if found.is_none() {
+            *unknown.borrow_mut() = Some(table.to_owned());
+        }
+        found
+    };
+    let ops = blocking_if_large(body.len(), || parse_batch(body, resolve, |table| schema.expire(table)));
     (ops, unknown.into_inner())
 }
 
@@ -182,7 +183,7 @@ impl<'a> Element<'a> {
             (tags("ifMatch", self.if_match)?, tags("ifNoneMatch", self.if_none_match)?);
         let condition = self.condition.map(|raw| time("conditionTxClock", &plain(raw))).transpose()?;
         let expect = expects_of(if_match.as_deref(), if_none_match.as_deref(), condition)
-            .map_err(|problem| bad(problem.detail))?;
+            .map_err(|problem| if problem.kind == Kind::TooLarge { problem } else { bad(problem.detail) })?;
         let lifetime = match self.expires_in {
             None => expire(table),
             Some(raw) => Lifetime::parse(&plain(raw)).ok_or_else(|| {

@@ -14,15 +14,18 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt as _};
 use serde::Deserialize;
-use skein_cell::ScanRow;
+use serde::de::{Deserializer, IgnoredAny, SeqAccess, Visitor};
+use skein_cell::{ScanRow, blocking_if_large};
 use skein_model::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX};
+use std::fmt;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// How many rows are read at the same time.
-const READS_AT_ONCE: usize = 64;
+const READS_AT_ONCE: usize = 16;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Wanted {
+pub(crate) struct Wanted {
     table: String,
     key: Option<String>,
     #[serde(rename = "keyBase64")]
@@ -42,6 +45,45 @@ impl Wanted {
     }
 }
 
+/// Collects at most one row more than a batch may have.
+struct WantedVisitor;
+
+impl<'de> Visitor<'de> for WantedVisitor {
+    type Value = Vec<Wanted>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an array of rows")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Vec<Wanted>, A::Error> {
+        let mut rows = Vec::new();
+        while let Some(row) = list.next_element()? {
+            rows.push(row);
+            if BATCH_OPS_MAX < rows.len() {
+                while list.next_element::<IgnoredAny>()?.is_some() {}
+                break;
+            }
+        }
+        Ok(rows)
+    }
+}
+
+/// Parses the body of a request.
+pub(crate) fn parse_rows(body: &[u8]) -> Answer<Vec<Wanted>> {
+    let mut json = serde_json::Deserializer::from_slice(body);
+    let wanted = json.deserialize_seq(WantedVisitor).and_then(|wanted| json.end().map(|()| wanted));
+    let wanted = wanted.map_err(|why| {
+        Problem::bad_request(format!(
+            "The body is not like [{{\"table\":\"fruit\",\"key\":\"apple\"}}]: {}.",
+            why.to_string().chars().take(300).collect::<String>()
+        ))
+    })?;
+    if BATCH_OPS_MAX < wanted.len() {
+        return Err(Problem::too_large("A batch", BATCH_OPS_MAX, "rows"));
+    }
+    Ok(wanted)
+}
+
 /// Answers with the rows in the order of the request, and `null` for each that has no value.
 pub(crate) async fn batch_read(
     view: &View<'_>,
@@ -51,14 +93,7 @@ pub(crate) async fn batch_read(
     let at = headers.read_clock()?;
     let limit = BodyLimit { what: "The body of a batch", bytes_max: BATCH_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
-    let wanted: Vec<Wanted> = serde_json::from_slice(&body).map_err(|why| {
-        Problem::bad_request(format!(
-            "The body is not like [{{\"table\":\"fruit\",\"key\":\"apple\"}}]: {why}."
-        ))
-    })?;
-    if BATCH_OPS_MAX < wanted.len() {
-        return Err(Problem::too_large("A batch", BATCH_OPS_MAX, "rows"));
-    }
+    let wanted = blocking_if_large(body.len(), || parse_rows(&body))?;
     let mut rows = Vec::with_capacity(wanted.len());
     for row in &wanted {
         let table = table_names::find(view, &row.table, true).await?;
@@ -78,10 +113,22 @@ pub(crate) async fn batch_read(
     let authors = view.authors();
     let mut out = BytesMut::from(&b"["[..]);
     let keys: Vec<Bytes> = rows.iter().map(|(_, key)| key.clone()).collect();
-    let reads = rows.into_iter().map(|(table, key)| view.read_row(table, key, Some(at)));
+    // Values count as they arrive, not when it is their turn in the response.
+    let read_bytes = &AtomicUsize::new(0);
+    let count = move |bytes| match read_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= BATCH_BYTES_MAX {
+        true => Ok(()),
+        false => Err(Problem::too_large("A batch read", BATCH_BYTES_MAX, "bytes of values")),
+    };
+    let reads = rows.into_iter().map(|(table, key)| async move {
+        count(0)?;
+        let reply = view.read_row(table, key, Some(at)).await?;
+        count(reply.value.as_ref().map_or(0, |value| value.bytes.len())).map(|()| reply)
+    });
     let mut replies = stream::iter(reads).buffered(READS_AT_ONCE).zip(stream::iter(keys));
     while let Some((reply, key)) = replies.next().await {
         let reply = reply?;
+        // Local reads never wait.
+        tokio::task::coop::consume_budget().await;
         let before = out.len();
         if out.len() != 1 {
             out.extend_from_slice(b",\n");
@@ -94,6 +141,9 @@ pub(crate) async fn batch_read(
             }
         }
         if !permit.try_grow(out.len() - before) {
+            drop((out, permit));
+            // A retry cannot help if the values also exceed the limit of a batch.
+            while replies.next().await.map(|(reply, _)| reply).transpose()?.is_some() {}
             return Err(Problem::no_memory_for_answer());
         }
     }

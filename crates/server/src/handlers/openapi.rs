@@ -430,7 +430,8 @@ fn parameters() -> Value {
             "schema": { "type": "string" },
         })
     };
-    let clock = "A time: microseconds since 1970, decimal, 0x hexadecimal, or leading-0 octal.";
+    let clock = "A timestamp: microseconds since 1970, decimal, 0x hexadecimal, or leading-0 octal. At most 2 s \
+                 in the future; the request waits until then.";
     let tags = "* or versions such as \"0x4FC23BE9A3251\".";
     let mut all = json!({
         "table": parameter("table", "path", "The table's ID such as 0x1, or its name."),

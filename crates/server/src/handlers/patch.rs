@@ -8,6 +8,7 @@ use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::value::content_type;
 use crate::state::view::View;
 use bytes::Bytes;
+use skein_cell::blocking_if_large;
 use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::patch::{check_json_patch, is_pointer};
 use skein_model::{ContentType, Patch};
@@ -111,7 +112,8 @@ pub(crate) fn merge(patch: Bytes) -> Answer<Patch> {
 pub(crate) fn json_patch(patch: Bytes) -> Answer<Patch> {
     let checked = check_json(&patch).map_err(|why| why.to_string());
     let text = checked.map(|()| std::str::from_utf8(&patch).unwrap_or_default());
-    text.and_then(check_json_patch).map_err(|why| Problem::bad_request(format!("Bad JSON Patch: {why}.")))?;
+    let checked = text.and_then(|text| blocking_if_large(text.len(), || check_json_patch(text)));
+    checked.map_err(|why| Problem::bad_request(format!("Bad JSON Patch: {why}.")))?;
     Ok(Patch::Json(patch))
 }
 

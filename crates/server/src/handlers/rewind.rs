@@ -40,7 +40,8 @@ pub(crate) async fn rewind(view: &View<'_>, table: TableId, query: Option<&str>)
             _ => return Err(unknown_parameter(name, &["to", "key"])),
         }
     }
-    if to == TxClock::ZERO || view.now() < to {
+    view.await_timestamp(to).await?;
+    if to == TxClock::ZERO {
         return Err(Problem::bad_request(
             "The parameter to needs a time in the past, in microseconds since 1970. Nothing changed.",
         ));

@@ -21,7 +21,7 @@ use http::header::{CACHE_CONTROL, DATE, ETAG, HeaderMap, HeaderValue, VARY};
 use http::{Response, StatusCode};
 use http_body::Body as _;
 use serde::{Deserialize, Serialize};
-use skein_cell::{ReadReply, TxOutcome, UploadError};
+use skein_cell::{ReadReply, TxOutcome, UploadError, blocking_if_large};
 use skein_model::access::{Action, TableRef};
 use skein_model::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use skein_model::{
@@ -353,7 +353,8 @@ async fn show(view: &View<'_>, row: RowName, member: &str, mut written: Response
     let Some(mut value) = value.filter(|value| value.large_size().is_none()) else { return Ok(written) };
     if !member.is_empty() {
         let text = std::str::from_utf8(&value.bytes).unwrap_or_default();
-        let found = skein_model::patch::member(text, member).unwrap_or("null");
+        let found =
+            blocking_if_large(text.len(), || skein_model::patch::member(text, member)).unwrap_or("null");
         value.bytes = Bytes::copy_from_slice(found.as_bytes());
     }
     put_value(&mut written, counted(view.config().memory, value)?);

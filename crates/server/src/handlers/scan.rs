@@ -160,16 +160,17 @@ pub(crate) async fn scan(
     params.keys_only |= shape.counts;
     // `Read-TxClock` also bounds a scan without `until`, which would else show the present.
     params.until = params.until.or(at);
-    if params.until.is_none() && view.now() < params.since {
-        // Another peer, whose clock is ahead, issued `since`. No version is later yet.
-        params.until = Some(params.since);
-    }
     let keys = KeyRange { start: params.key.clone(), end: params.end.clone() };
     let more = view.prepare_range(table, keys.clone(), headers).await?;
-    let scan = match headers.max_age() {
+    let mut scan = match headers.max_age() {
         Some(age) => view.scan_recent(params.request(table), age).await?,
         None => view.scan(params.request(table)).await?,
     };
+    if params.until.is_none() && scan.until() < params.since {
+        // Another cohort, whose clock is ahead, issued `since`. No version is later yet.
+        params.until = Some(params.since);
+        scan = Box::pin(view.scan(params.request(table))).await?;
+    }
     let until = scan.until();
     let link = |_: &Bytes, row: &ScanRow| params.next_link(path, until, row);
     respond(view, Rows::Table(scan), (table, keys), shape, &link, headers, more).await

@@ -4,6 +4,7 @@
 use crate::http::headers::{RequestHeaders, clip};
 use crate::http::problem::{Answer, Problem};
 use http::header::HeaderValue;
+use skein_model::limits::BATCH_ETAGS_MAX;
 use skein_model::number::parse_u64;
 use skein_model::{Expect, TxClock};
 use std::time::UNIX_EPOCH;
@@ -95,6 +96,35 @@ impl Conditions {
     }
 }
 
+/// The latest timestamp in the headers of a request about rows, if there is one. Malformed headers
+/// are left to the handlers that use them.
+#[inline]
+pub(crate) fn latest_in_headers(headers: &RequestHeaders<'_>) -> Option<TxClock> {
+    let single =
+        headers.read.or(headers.condition).or(headers.if_modified_since).or(headers.if_unmodified_since);
+    if single.is_none() && headers.if_match.is_empty() && headers.if_none_match.is_empty() {
+        return None;
+    }
+    let conditions = Conditions::parse(headers).unwrap_or_default();
+    let dates = [conditions.modified_since, conditions.unmodified_since];
+    let dates = dates.map(|date| date.map(|seconds| TxClock(seconds.saturating_mul(1_000_000))));
+    let tags = [conditions.if_match, conditions.if_none_match].map(|tags| match tags {
+        Some(Tags::Listed(times)) => times.into_iter().max(),
+        _ => None,
+    });
+    let clocks = [headers.read_clock(), headers.condition_clock()].map(Result::unwrap_or_default);
+    [dates, tags, clocks].into_iter().flatten().max().flatten()
+}
+
+/// The latest timestamp in a condition of a batch operation.
+pub(crate) fn latest_in(expect: &Expect) -> Option<TxClock> {
+    match expect {
+        Expect::VersionIn(times) | Expect::VersionNotIn(times) => times.iter().copied().max(),
+        Expect::NotAfter(time) => Some(*time),
+        _ => None,
+    }
+}
+
 /// The conditions of one operation of a batch, as members instead of headers.
 pub(crate) fn expects_of(
     if_match: Option<&str>,
@@ -102,6 +132,9 @@ pub(crate) fn expects_of(
     unchanged_since: Option<TxClock>,
 ) -> Answer<Vec<Expect>> {
     let parse = |name, text: Option<&str>| {
+        if text.is_some_and(|text| text.split(',').nth(BATCH_ETAGS_MAX).is_some()) {
+            return Err(Problem::too_large(name, BATCH_ETAGS_MAX, "ETags"));
+        }
         let value = text.map(HeaderValue::from_str).transpose();
         let value = value.map_err(|_| Problem::bad_request(format!("Bad ETag in {name}.")))?;
         tags(name, &value.iter().collect::<Vec<_>>())

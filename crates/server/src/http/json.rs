@@ -4,7 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{BufMut, BytesMut};
 use serde::de::IgnoredAny;
-use skein_cell::ScanRow;
+use skein_cell::{ScanRow, blocking_if_large};
 use skein_model::patch::{JSON_DEPTH_MAX, too_deep_at};
 use skein_model::{ContentType, Value};
 
@@ -24,9 +24,11 @@ pub(crate) enum JsonError {
 
 /// Checks that `bytes` are exactly one JSON value, in linear time and with constant stack.
 pub(crate) fn check_json(bytes: &[u8]) -> Result<(), JsonError> {
-    let text = std::str::from_utf8(bytes).map_err(|e| JsonError::NotUtf8 { offset: e.valid_up_to() })?;
-    serde_json::from_str::<IgnoredAny>(text).map_err(JsonError::Malformed)?;
-    check_depth(bytes)
+    blocking_if_large(bytes.len(), || {
+        let text = std::str::from_utf8(bytes).map_err(|e| JsonError::NotUtf8 { offset: e.valid_up_to() })?;
+        serde_json::from_str::<IgnoredAny>(text).map_err(JsonError::Malformed)?;
+        check_depth(bytes)
+    })
 }
 
 /// Checks the nesting of well-formed JSON.

@@ -530,7 +530,8 @@ impl From<RequestError> for Box<Problem> {
             .member("oldest", oldest.0),
             RequestError::FutureTime(future) => {
                 Problem::new(Kind::FutureTime, format!("{said}. Nothing was written."))
-                    .member("latest", future.latest.0)
+                    .member("now", future.now.0)
+                    .member("latest", future.latest().0)
             }
             RequestError::Full { .. } => Problem::new(
                 Kind::DiskFull,

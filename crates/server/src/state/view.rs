@@ -392,6 +392,12 @@ impl View<'_> {
         Ok(self.state.cell.watch(request, self.deadline()).await?)
     }
 
+    /// Waits for a timestamp that is at most two seconds in the future, and rejects a later one.
+    /// The cell does this itself for every timestamp that could advance its clock.
+    pub(crate) async fn await_timestamp(&self, time: TxClock) -> Answer<()> {
+        Ok(self.state.cell.await_timestamp(time, self.deadline()).await.map(drop)?)
+    }
+
     /// The cell's present time.
     pub(crate) fn now(&self) -> TxClock {
         self.state.cell.now()

@@ -371,7 +371,8 @@ pub async fn scan(
                     }
                 }
             };
-            find_cut(&vec![Slice::ALL; cohorts], false, ask, deadline).await.map_err(no_cut)?
+            // This client has no clock, so its margin always starts at the leaders' present.
+            find_cut(&vec![Slice::ALL; cohorts], false, TxClock::MAX, ask, deadline).await.map_err(no_cut)?
         }
         Some(at) => {
             for cohort in 0..cohorts {

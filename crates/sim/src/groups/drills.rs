@@ -55,6 +55,10 @@ impl Stage {
     ) -> Result<DrillWrite, String> {
         let write = async move |cell: Cell| {
             let row = Row { table, key: key.into() };
+            // No request can advance the clock to the condition, so this bypasses the cell.
+            for (_, cohort) in cell.replicas().into_iter().filter(|_| condition.is_some()) {
+                let _ = Box::pin(cohort.read(table, &row.key, condition, soon())).await;
+            }
             let value = Value { content_type: ContentType::Json, bytes: region.to_string().into() };
             let ops = vec![RowOp::new(table, row.key.clone(), WriteOp::Update(value))];
             let plan =
@@ -168,7 +172,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Test 3. A write gets the first time after its condition, if that lies in the future.
+    /// Test 3. A write gets the first time after its condition, if the clock has just got there.
     async fn tie(&self) -> Result<(), String> {
         self.isolate(0);
         let tie = async || {

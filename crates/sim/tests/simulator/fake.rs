@@ -8,8 +8,8 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use skein_check::{Answer, Row, When};
 use skein_model::{
-    Atlas, Cohort, ContentType, GroupId, HostId, Slice, StoreId, TableId, Transaction, TxClock, TxId, Value,
-    WriteOp,
+    Atlas, Budget, Cohort, ContentType, Cost, GroupId, HostId, Slice, StoreId, TableId, Transaction, TxClock,
+    TxId, Value, WriteOp,
 };
 use skein_sim::machine::Machine;
 use skein_sim::system::{Digest, Found, KeyAnswer, NoStart, Peer, Place, ScanRows, System, Trouble};
@@ -113,7 +113,9 @@ impl Store {
                 WriteOp::Change(patch) => {
                     let old = self.newest(&row(op.table, &op.key), TxClock::MAX).1;
                     let old = old.map(|bytes| Value { content_type: ContentType::Json, bytes });
-                    let changed = patch.apply(old.as_ref());
+                    let changed = patch
+                        .apply(old.as_ref(), &mut Budget::new(Cost::UNLIMITED))
+                        .expect("there is no limit");
                     Some(changed.expect("the simulator changes values of the right type").bytes)
                 }
             };

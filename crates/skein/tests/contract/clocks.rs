@@ -2,11 +2,15 @@
 //! time guarantees.
 
 use crate::support::Server;
-use crate::support::shared::{Table, problem, problem_saying, solo, written};
+use crate::support::shared::{Table, etag, problem, problem_saying, solo, written};
 use crate::support::wire;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-const FIVE_MINUTES: u64 = 300_000_000;
+const SECOND: u64 = 1_000_000;
+
+fn wall() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros() as u64
+}
 
 #[test]
 fn a_time_may_be_decimal_hexadecimal_or_octal() {
@@ -115,67 +119,89 @@ fn a_read_in_the_past_shows_what_was() {
 }
 
 #[test]
-fn the_future_may_be_asked_about_for_less_than_five_minutes_of_the_wall_clock() {
-    // Use a separate server: a read in the future advances the clock for all rows.
+fn every_timestamp_far_in_the_future_is_rejected_with_the_current_time() {
+    let table = Table::new();
+    let first = table.put("a", "1");
+    let (row, scan, name) = (table.row("a"), table.path(), table.name());
+    let delete = |more: &str| format!(r#"[{{"table":"{name}","key":"a","op":"delete"{more}}}]"#);
+    let read = format!(r#"[{{"table":"{name}","key":"a"}}]"#);
+    // Even a very busy machine does not take four minutes for this test.
+    for time in [wall() + 240 * SECOND, u64::MAX] {
+        let (text, tag) = (time.to_string(), etag(time));
+        let mut replies = Vec::new();
+        for header in [
+            ("Read-TxClock", &*text),
+            ("Condition-TxClock", &*text),
+            ("If-Match", &*tag),
+            ("If-None-Match", &*tag),
+            ("If-Modified-Since", "Fri, 01 Jan 2100 00:00:00 GMT"),
+            ("If-Unmodified-Since", "Fri, 01 Jan 2100 00:00:00 GMT"),
+        ] {
+            for (method, path, body) in [
+                ("GET", &*row, ""),
+                ("PUT", &*row, "2"),
+                ("PATCH", &*row, "2"),
+                ("DELETE", &*row, ""),
+                ("GET", &*scan, ""),
+                ("POST", "/batch-write", &*delete("")),
+                ("POST", "/batch-read", &*read),
+                ("GET", "/app@handler", ""),
+            ] {
+                replies.push(table.solo.ask(method, path, &[header], body));
+            }
+        }
+        for query in ["until=", "since=", "count&until=", "pick=between&until=", "watch&since="] {
+            replies.push(table.scan(&format!("{query}{time}")));
+        }
+        replies.push(table.solo.ask("GET", &format!("{scan}?watch"), &[("Last-Event-ID", &text)], ""));
+        for field in ["conditionTxClock", "ifMatch", "ifNoneMatch"] {
+            replies.push(table.solo.batch(&[], &delete(&format!(r#","{field}":"{time}""#))));
+        }
+        replies.push(table.solo.admin("POST", &format!("/admin/tables/{name}/rewind?to={time}"), &[], ""));
+        for reply in replies {
+            let rejected = problem(&reply, 400, "future-time");
+            let now = rejected["now"].as_u64().unwrap();
+            assert!((first..wall() + 10 * SECOND).contains(&now), "{now}");
+            assert_eq!(rejected["latest"], now + 2 * SECOND);
+        }
+    }
+    let unchanged = table.get("a");
+    assert_eq!(unchanged.number("value-txclock"), first, "nothing was written");
+    assert!(unchanged.number("read-txclock") < wall() + 10 * SECOND);
+}
+
+#[test]
+fn a_request_waits_for_a_timestamp_in_the_near_future_instead_of_advancing_the_clock() {
+    // The clock of a new server is the wall clock.
     let dir = tempfile::tempdir().unwrap();
     let server = Server::solo(dir.path());
-    let ask = |method, name, time: u64| {
-        wire::ask(&server.http, method, "/table/0x1?key=a", &[(name, &time.to_string())], b"1")
+    let ask = |method, query: &str, headers: &[(&str, &str)]| {
+        wire::ask(&server.http, method, &format!("/table/0x1?{query}"), headers, b"1")
     };
-    let first = written(&ask("PUT", "X-Nothing", 0));
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros() as u64;
-    // A margin of half a minute is far longer than the test takes.
-    let (near, far) = (now + FIVE_MINUTES - 30_000_000, now + FIVE_MINUTES + 30_000_000);
-    for time in [far, u64::MAX] {
-        let refused = problem(&ask("GET", "Read-TxClock", time), 400, "future-time");
-        let latest = refused["latest"].as_u64().unwrap();
-        assert!((near..far).contains(&latest), "{latest}");
-        for method in ["PUT", "DELETE"] {
-            problem(&ask(method, "Condition-TxClock", time), 400, "future-time");
-        }
-        let scan = wire::ask(&server.http, "GET", &format!("/table/0x1?until={time}"), &[], b"");
-        problem(&scan, 400, "future-time");
-        let condition = [("Condition-TxClock", &*time.to_string())];
-        let batch = br#"[{"table":"0x1","key":"a","op":"delete"}]"#;
-        problem(&wire::ask(&server.http, "POST", "/batch-write", &condition, batch), 400, "future-time");
-        // The condition of a read is only compared, so it may be in the future.
-        assert_eq!(ask("GET", "Condition-TxClock", time).status, 304);
+    for kind in ["Read-TxClock", "Condition-TxClock", "until"] {
+        let ahead = written(&ask("PUT", "key=a", &[])) + SECOND / 3;
+        let reply = match kind {
+            "until" => ask("GET", &format!("until={ahead}"), &[]),
+            "Read-TxClock" => ask("GET", "key=a", &[(kind, &ahead.to_string())]),
+            _ => ask("PUT", "key=a", &[(kind, &ahead.to_string())]),
+        };
+        assert!(reply.status == 200 && ahead <= wall(), "{kind}: {reply:?}");
+        assert!(ahead < written(&ask("PUT", "key=a", &[])), "what was read at {ahead} must not change");
     }
-    assert_eq!(ask("GET", "X-Nothing", 0).number("value-txclock"), first, "nothing was written");
-    let read = ask("GET", "Read-TxClock", near);
-    assert_eq!((read.status, read.number("read-txclock")), (200, near));
-    let second = written(&ask("PUT", "X-Nothing", 0));
-    assert!(near < second, "what was read at {near} may not change");
-    // The limit depends on the wall clock, not on the clock that the read advanced.
-    problem(&ask("GET", "Read-TxClock", second + FIVE_MINUTES), 400, "future-time");
 }
 
 #[test]
 fn no_write_gets_a_time_at_or_before_one_that_was_read() {
     let table = Table::new();
     let first = table.put("a", "1");
-    let ahead = first + 20_000_000;
+    let ahead = first + SECOND / 20;
     assert_eq!(table.ask("GET", "a", &[("Read-TxClock", &ahead.to_string())], "").text(), "1");
     let second = table.put("a", "2");
     assert!(ahead < second, "the read at {ahead} would have to change");
     assert_eq!(table.ask("GET", "a", &[("Read-TxClock", &ahead.to_string())], "").text(), "1");
-    let scanned = second + 20_000_000;
-    table.scan(&format!("until={scanned}"));
-    let third = table.put("new", "3");
-    assert!(scanned < third);
-    assert!(third <= table.get("new").number("read-txclock"), "and a plain read still sees it");
+    assert!(second <= table.get("a").number("read-txclock"), "and a plain read still sees it");
     let present = table.get("a").number("read-txclock");
     assert!(present < table.put("a", "4"), "also after a read at the present");
-}
-
-#[test]
-fn a_write_comes_after_its_condition_time() {
-    let table = Table::new();
-    let now = table.put("a", "1");
-    let ahead = now + 5_000_000;
-    let time = written(&table.ask("PUT", "a", &[("Condition-TxClock", &ahead.to_string())], "2"));
-    assert!(ahead < time);
-    assert!(time < table.put("a", "3"), "a plain PUT never fails with 412, wherever the row's version lies");
 }
 
 #[test]

@@ -3,9 +3,14 @@
 
 use crate::support::shared::{Table, etag, problem, problem_saying, written};
 use crate::support::wire::Connection;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const PAST: &str = "Thu, 01 Jan 1970 00:00:01 GMT";
-const FUTURE: &str = "Thu, 01 Jan 2037 00:00:00 GMT";
+
+/// The HTTP date of the second that contains a timestamp.
+fn date_of(time: u64) -> String {
+    httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_micros(time))
+}
 
 /// The value of an ETag header in a test case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,11 +85,12 @@ impl Case {
                 Tag::Other => Some((name, etag(version + 1))),
             });
         }
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros() as u64;
         for (name, when) in [("If-Unmodified-Since", self.unmodified), ("If-Modified-Since", self.modified)] {
             headers.extend(match when {
                 When::Absent => None,
                 When::Before => Some((name, PAST.to_owned())),
-                When::After => Some((name, FUTURE.to_owned())),
+                When::After => Some((name, date_of(now.max(version)))),
             });
         }
         headers
@@ -336,7 +342,7 @@ fn a_not_modified_says_the_version_and_has_no_body() {
     for (name, value) in [
         ("Condition-TxClock", time.to_string()),
         ("If-None-Match", "*".to_owned()),
-        ("If-Modified-Since", FUTURE.to_owned()),
+        ("If-Modified-Since", date_of(time)),
     ] {
         let known = table.ask("GET", "a", &[(name, &value)], "");
         assert_eq!((known.status, known.number("value-txclock")), (304, time), "{name}");

@@ -17,6 +17,7 @@ mod clocks;
 mod compression;
 mod conditions;
 mod console;
+mod costs;
 mod expiry;
 mod frames;
 mod history;

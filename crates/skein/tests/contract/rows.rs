@@ -210,7 +210,7 @@ fn a_missing_row_is_a_404_whatever_the_conditions_say() {
             ("If-Match", "*"),
             ("If-Match", "\"0x1\""),
             ("If-None-Match", "*"),
-            ("If-Modified-Since", "Thu, 01 Jan 2037 00:00:00 GMT"),
+            ("If-Modified-Since", "Wed, 01 Jan 2025 00:00:00 GMT"),
             ("If-Unmodified-Since", "Thu, 01 Jan 1970 00:00:01 GMT"),
         ] {
             let reply = table.ask("GET", key, &[header], "");

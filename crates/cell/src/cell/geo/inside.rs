@@ -28,7 +28,7 @@ impl Cell {
             return Err(GeoError::Refused("The cell is being resharded. Try again afterwards".into()));
         }
         let time = match at {
-            Some(at) => at,
+            Some(at) => self.await_timestamp(at, soon()).await.map(|_| at)?,
             None => self.present_cut().await?,
         };
         let (cell, host) = (self.cell(), self.peer.me().host);

@@ -237,7 +237,7 @@ impl Cell {
             while let rows @ [_, ..] = &scan.next(ROWS_AT_ONCE, BYTES_AT_ONCE).await?[..] {
                 let (mut keys, mut bytes) = (Vec::new(), 0);
                 for row in rows {
-                    let Some(terms) = index.terms(row.value.as_ref()) else {
+                    let Some(terms) = super::terms_of(index, row.value.as_ref()) else {
                         build.stuck_at = Some(row.key.clone());
                         break;
                     };

@@ -4,7 +4,7 @@
 //! searches the index. The claim passes to another transaction only when this one is decided. So
 //! each search sees all earlier additions of the term, and no later one can come first.
 
-use super::IndexQuery;
+use super::{IndexQuery, terms_of};
 use crate::cell::Cell;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
@@ -91,7 +91,7 @@ impl Cell {
         let (mut scan, mut is_taken) = (self.search(query, deadline).await?, false);
         let loses_term = |op: &RowOp| match &op.op {
             _ if op.or_skip => false,
-            WriteOp::Update(value) => index.terms(Some(value)).is_some_and(|terms| !terms.contains(term)),
+            WriteOp::Update(value) => terms_of(index, Some(value)).is_some_and(|terms| !terms.contains(term)),
             op => *op == WriteOp::Delete,
         };
         while !is_taken && let Some((_, row)) = scan.next(1, 0).await?.pop() {

@@ -16,7 +16,7 @@ fn errors() -> Vec<RequestError> {
         RequestError::TimedOut { waited: Duration::from_millis(1500) },
         RequestError::Unknown { id: id.clone(), why: detail() },
         RequestError::Gone { oldest: TxClock(9) },
-        RequestError::FutureTime(FutureTime { asked: TxClock(10), latest: TxClock(8) }),
+        RequestError::FutureTime(FutureTime { asked: TxClock(10), now: TxClock(8) }),
         RequestError::Full { detail: detail() },
         RequestError::overloaded(detail()),
         RequestError::Waited { waited: Duration::from_millis(1400), locked: true },

@@ -1,15 +1,14 @@
 //! Adds the rows of indexes to the writes that change them.
 
-use super::{Observed, Plan, Sequencer, Stop, Verdict};
+use super::{Changed, Observed, Plan, Sequencer, Stop, Verdict};
 use crate::rules::entry::Write;
 use crate::rules::error::RequestError;
 use skein_model::index::{Claim, Index, TERMS_MAX, Term, Unclaimed};
 use skein_model::planted::{self, Bug};
 use skein_model::{
-    Expect, Marker, Origin, PatchFault, Refusal, RowOp, TableState, Transaction, TxClock, Value, VersionInfo,
-    WriteOp, row_hash,
+    Budget, Expect, Marker, Origin, OverBudget, PatchFault, Refusal, RowOp, TableState, Transaction, TxClock,
+    Value, VersionInfo, WriteOp, row_hash,
 };
-use skein_storage::rows::Version;
 use std::sync::Arc;
 
 /// The terms of one version, for each index of its table.
@@ -27,28 +26,31 @@ pub struct Indexed {
     pub(crate) old_ends: Option<TxClock>,
     /// The terms of the new version, unless the sequencer computes its value.
     new: Option<Terms>,
+    /// For a change, the values that the look-up computed, each with its terms unless it has too
+    /// many.
+    computed: Vec<(Value, Option<Terms>)>,
     /// The most bytes that the index rows add to an entry.
     pub(crate) bytes: usize,
 }
 
 impl Indexed {
     /// Finds the terms of an operation, and those of the newest stored version of its row.
-    /// `bytes_max` is the size of the longest entry.
+    /// `changed` has the results of a change, and `bytes_max` is the size of the longest entry.
     pub(crate) fn of(
-        position: usize,
-        op: &RowOp,
+        (position, op): (usize, &RowOp),
         state: Arc<TableState>,
-        stored: Option<Version>,
+        (old_value, old_ends): (Option<&Value>, Option<TxClock>),
+        changed: Option<&Changed>,
         bytes_max: usize,
-    ) -> Result<Indexed, RequestError> {
+        budget: &mut Budget,
+    ) -> Result<Result<Indexed, RequestError>, OverBudget> {
         let indexes = &state.config().indexes;
         let none = || vec![Vec::new(); indexes.len()];
         let size =
             |terms: &Terms| terms.iter().flatten().map(|term| write_bytes(term.len() + op.key.len())).sum();
-        let old_value = stored.as_ref().and_then(|version| version.value.as_ref());
-        let old_ends = stored.as_ref().and_then(|version| version.info.ends(version.time));
         // A row with too many terms is older than the index, and was never added to it.
-        let old: Terms = indexes.iter().map(|index| index.terms(old_value).unwrap_or_default()).collect();
+        let old = indexes.iter().map(|index| Ok(index.terms_within(old_value, budget)?.unwrap_or_default()));
+        let old: Terms = old.collect::<Result<_, OverBudget>>()?;
         // Every row can be deleted. Index rows that stay behind are harmless.
         let old = if size(&old) <= bytes_max / 2 { old } else { none() };
         let too_many = |index: &Index| RequestError::TooLarge {
@@ -59,21 +61,27 @@ impl Indexed {
                 op.table
             ),
         };
+        let mut computed = Vec::new();
         let (new, new_bytes) = match &op.op {
-            WriteOp::Create(value) | WriteOp::Update(value) => {
-                let new = terms(indexes, Some(value)).map_err(too_many)?;
-                let bytes = size(&new);
-                (Some(new), bytes)
-            }
-            WriteOp::Change(patch) => {
-                let bytes = |old| terms(indexes, patch.apply(old).ok().as_ref()).map_or(0, |new| size(&new));
-                (None, bytes(old_value).max(if old_ends.is_some() { bytes(None) } else { 0 }))
+            WriteOp::Create(value) | WriteOp::Update(value) => match terms(indexes, Some(value), budget)? {
+                Ok(new) => {
+                    let bytes = size(&new);
+                    (Some(new), bytes)
+                }
+                Err(index) => return Ok(Err(too_many(index))),
+            },
+            WriteOp::Change(_) => {
+                for value in changed.into_iter().flat_map(Changed::values) {
+                    computed.push((value.clone(), terms(indexes, Some(value), budget)?.ok()));
+                }
+                (None, computed.iter().flat_map(|(_, terms)| terms).map(size).max().unwrap_or(0))
             }
             WriteOp::Delete | WriteOp::Hold => (Some(none()), 0),
         };
         // The margin is for a version that is proposed meanwhile.
         let bytes = size(&old) + new_bytes + 2 * write_bytes(op.key.len() + 32);
-        Ok(Indexed { position, state, old, old_ends, new, bytes })
+        budget.allocate(bytes)?;
+        Ok(Ok(Indexed { position, state, old, old_ends, new, computed, bytes }))
     }
 }
 
@@ -82,9 +90,13 @@ fn write_bytes(term_and_key: usize) -> usize {
     term_and_key + 40
 }
 
-/// The terms of a value. The error is an index in which it has too many.
-fn terms<'a>(indexes: &'a [Index], value: Option<&Value>) -> Result<Terms, &'a Index> {
-    indexes.iter().map(|index| index.terms(value).ok_or(index)).collect()
+/// The terms of a value. The inner error is an index in which it has too many.
+fn terms<'a>(
+    indexes: &'a [Index],
+    value: Option<&Value>,
+    budget: &mut Budget,
+) -> Result<Result<Terms, &'a Index>, OverBudget> {
+    indexes.iter().map(|index| Ok(index.terms_within(value, budget)?.ok_or(index))).collect()
 }
 
 /// What one operation changes in the indexes of its table.
@@ -156,9 +168,10 @@ impl Sequencer {
         observed: &Observed,
         newest_entry: u64,
         time: Option<TxClock>,
+        budget: &mut Budget,
     ) -> Result<(), Stop> {
         let mut unclaimed = Vec::new();
-        for Indexed { position, state, old, old_ends, new, bytes } in &observed.indexed {
+        for Indexed { position, state, old, old_ends, new, computed, bytes } in &observed.indexed {
             let Some(op) = tx.ops.get(*position).filter(|_| !plan.skipped.contains(position)) else {
                 continue;
             };
@@ -169,8 +182,17 @@ impl Sequencer {
                 None => return Err(self.look_after(entry)),
             };
             let renews = ends.is_some_and(|end| time.is_none_or(|time| end <= time));
-            let computed = || terms(&state.config().indexes, plan.values.get(position));
-            let new = new.clone().map_or_else(computed, Ok).map_err(|_| PatchFault::TooManyTerms);
+            let value = plan.values.get(position);
+            // A result of the look-up is passed on without being copied.
+            let is_written = |it: &Value| value.is_some_and(|value| std::ptr::eq(&*value.bytes, &*it.bytes));
+            let new = match (new, computed.iter().find(|(it, _)| is_written(it))) {
+                (Some(new), _) => Some(new.clone()),
+                (None, Some((_, terms))) => terms.clone(),
+                (None, None) => terms(&state.config().indexes, value, budget)
+                    .map_err(|OverBudget| self.look_after(entry))?
+                    .ok(),
+            };
+            let new = new.ok_or(PatchFault::TooManyTerms);
             match new.and_then(|new| Ok((IndexChange::of(op, state, old, &new, renews)?, new))) {
                 // Only that many bytes are reserved in the log.
                 Ok((change, _)) if entry != 0 && *bytes < change.bytes => return Err(self.look_after(entry)),

@@ -11,7 +11,7 @@ pub struct Fired {
     position: usize,
     queue: QueueId,
     /// The most bytes that the event adds to an entry.
-    pub(super) bytes: usize,
+    pub(crate) bytes: usize,
 }
 
 impl Fired {

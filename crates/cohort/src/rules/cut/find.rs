@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 /// The number of attempts without a write pause.
 const TRIES_WITHOUT_LULL: u32 = 3;
-/// The chosen time is at least this far ahead of every leader's present. Times that are issued
+/// The chosen time is normally this far ahead of every leader's present. Times that are issued
 /// before the leaders are raised then lie before it.
 const MARGIN_MIN: Duration = Duration::from_micros(500);
 /// The largest such distance, even if the leaders take longer to answer.
@@ -43,12 +43,13 @@ pub enum CutError<E> {
 /// these cohorts that were acknowledged before the call. If it omits a write, it shows none that
 /// began after that write had ended.
 ///
-/// `beyond` says that there are cohorts besides these.
+/// `beyond` says that there are cohorts besides these. `wall` is the caller's wall clock.
 ///
 /// Errors: those of `ask`; [`CutError::TimedOut`] if no time was found before the deadline.
 pub async fn find_cut<E, F>(
     slices: &[Slice],
     beyond: bool,
+    wall: TxClock,
     ask: impl Fn(usize, CutRequest) -> F,
     deadline: Instant,
 ) -> Result<TxClock, CutError<E>>
@@ -74,7 +75,13 @@ where
             return Ok(present);
         }
         let margin = round.clamp(MARGIN_MIN, MARGIN_MAX).as_micros() as u64;
-        let at = TxClock(present.0.saturating_add(margin));
+        // The first attempt measures the margin from the wall clock. Otherwise each scan would
+        // advance the clocks by the margin, and frequent scans would outrun real time.
+        let from = match attempt {
+            0 => wall.0.saturating_add(round.as_micros() as u64),
+            _ => present.0,
+        };
+        let at = present.max(TxClock(from.min(present.0).saturating_add(margin)));
         // The pause is long enough to raise all leaders and to ask them again.
         let write_pause = match attempt.checked_sub(TRIES_WITHOUT_LULL) {
             Some(more) => round * 2 * (1 << more.min(8)) + Duration::from_millis(2),
@@ -160,7 +167,14 @@ mod tests {
 
     async fn run(script: &Script) -> Result<TxClock, CutError<Infallible>> {
         let slices = vec![Slice::ALL; script.presents.len()];
-        find_cut(&slices, false, |cohort, want| script.ask(cohort, want), Instant::now() + SOON).await
+        find_cut(
+            &slices,
+            false,
+            TxClock(9_000),
+            |cohort, want| script.ask(cohort, want),
+            Instant::now() + SOON,
+        )
+        .await
     }
 
     #[tokio::test(start_paused = true)]
@@ -191,6 +205,12 @@ mod tests {
         let lulls = script.lulls();
         assert_eq!(lulls.len(), 5);
         assert!(lulls[..3].iter().all(Duration::is_zero) && !lulls[3].is_zero() && lulls[3] < lulls[4]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_scan_does_not_advance_clocks_that_are_ahead_of_the_wall_clock() {
+        let script = Script { presents: vec![5_000, 900_000], unshown: vec![], asked: RefCell::default() };
+        assert_eq!(run(&script).await.unwrap(), TxClock(900_000));
     }
 
     #[tokio::test(start_paused = true)]

@@ -178,6 +178,12 @@ impl Label {
         }
     }
 
+    /// Whether the conditional headers of requests contain timestamps. Elsewhere an ETag is a
+    /// version number or a digest.
+    pub(crate) fn takes_timestamps(self) -> bool {
+        self.is_about_rows() || matches!(self, Label::BatchRead | Label::Call)
+    }
+
     /// Whether answers carry `Server-TxClock`.
     pub(crate) fn is_about_rows(self) -> bool {
         matches!(self, Label::Row | Label::Scan | Label::Watch | Label::BatchWrite | Label::TxStatus)

@@ -147,6 +147,9 @@ impl View<'_> {
             );
             return Err(Problem::new(Kind::InGroup, detail));
         }
+        if write.site == cell.home().site {
+            self.await_timestamp(write.time).await?;
+        }
         let arrival = tokio::select! {
             arrival = cell.await_write(keys, write, Instant::now() + within) => arrival?,
             () = self.stopped() => return Err(RequestError::Closing.into()),

@@ -1,0 +1,127 @@
+//! The latest timestamp that the cell is known to have issued.
+//!
+//! A cohort that reads at a timestamp, or writes after one, advances its clock to that timestamp.
+//! The same clock expires rows and tokens. So a timestamp from a client reaches a cohort only when
+//! it is no longer in the future: the wall clock has passed it, or some leader's clock has. A
+//! client can therefore never advance the latest of the cell's clocks.
+
+use crate::peer::routing::router::unexpected;
+use crate::peer::routing::routes::Place;
+use crate::peer::state::PeerState;
+use crate::rules::wire::{RowRequest, RowResponse};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use skein_cohort::{Cohort, RequestError};
+use skein_model::limits::FUTURE_MAX_MICROS;
+use skein_model::{FutureTime, Slice, TxClock};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+const FUTURE_MAX: Duration = Duration::from_micros(FUTURE_MAX_MICROS);
+/// The longest wait for a timestamp. A clock that is ahead of the wall clock runs at half speed.
+const WAIT_MAX: Duration = Duration::from_micros(3 * FUTURE_MAX_MICROS);
+/// Waiting this long is cheaper than asking the leaders.
+const SHORT_WAIT: Duration = Duration::from_millis(5);
+/// The time limit for one poll of the leaders.
+const POLL_WITHIN: Duration = Duration::from_secs(1);
+/// The pause after a poll that some leader did not answer.
+const RETRY_AFTER: Duration = Duration::from_millis(50);
+
+/// What this peer has learned about the clocks of leaders.
+#[derive(Default)]
+pub(crate) struct IssuedTimestamps {
+    latest: AtomicU64,
+    /// The number of polls that have started.
+    polls: AtomicU64,
+    /// The number of the last poll that all leaders answered. Locked during a poll.
+    complete_poll: Mutex<u64>,
+}
+
+impl IssuedTimestamps {
+    /// Records a timestamp that a leader has issued or promised, and returns it.
+    pub(crate) fn note(&self, time: TxClock) -> TxClock {
+        if self.latest.load(Ordering::Acquire) < time.0 {
+            self.latest.fetch_max(time.0, Ordering::AcqRel);
+        }
+        time
+    }
+}
+
+impl PeerState {
+    /// The cell's current time for clients: the wall clock, or the latest timestamp that is known
+    /// to be issued. Unlike [`PeerState::now`] it excludes the ceilings that followers know. They
+    /// lie ahead of the leader's clock, and rise whenever a client reads at them.
+    pub(crate) fn current_time(&self) -> TxClock {
+        let wall = TxClock(self.wall());
+        let local = self.routes.borrow().replicas.values().map(Cohort::issued).max().unwrap_or_default();
+        if wall < local {
+            // The result must not fall when the replica stops leading.
+            self.issued.note(local);
+        }
+        wall.max(TxClock(self.issued.latest.load(Ordering::Acquire)))
+    }
+
+    /// See [`Cell::await_timestamp`](crate::Cell::await_timestamp).
+    pub(crate) async fn await_timestamp(&self, time: TxClock, deadline: Instant) -> Result<(), RequestError> {
+        let began = Instant::now();
+        let lead = || Duration::from_micros(time.0.saturating_sub(self.current_time().0));
+        let future = || FutureTime { asked: time, now: self.current_time() }.into();
+        loop {
+            let (ahead, now) = (lead(), Instant::now());
+            if ahead.is_zero() {
+                return Ok(());
+            } else if ahead <= FUTURE_MAX && began + WAIT_MAX <= now {
+                return Err(future());
+            } else if u128::from(time.0.saturating_sub(self.wall())) <= SHORT_WAIT.as_micros() {
+                sleep(ahead).await;
+                continue;
+            }
+            let until = now + ahead.clamp(SHORT_WAIT, POLL_WITHIN);
+            let timed_out = || RequestError::TimedOut { waited: began.elapsed() };
+            let polled = timeout_at(until, self.poll_leaders(time, until)).await;
+            match (lead(), polled.unwrap_or_else(|_| Err(timed_out()))) {
+                (Duration::ZERO, _) => return Ok(()),
+                (ahead, _) if ahead <= FUTURE_MAX => sleep_until(until).await,
+                (_, Ok(())) => return Err(future()),
+                // A leader that has not answered may have issued the timestamp.
+                (_, Err(RequestError::Moved { .. })) if deadline <= Instant::now() => return Err(timed_out()),
+                (_, Err(error)) if deadline <= Instant::now() => return Err(error),
+                (_, Err(_)) => sleep(RETRY_AFTER).await,
+            }
+        }
+    }
+
+    /// Learns the present from the leaders, until one of them has reached `time` or all have
+    /// answered. Only one poll runs at a time, and the requests that wait for it share the next
+    /// one.
+    async fn poll_leaders(&self, time: TxClock, deadline: Instant) -> Result<(), RequestError> {
+        let (issued, router) = (&self.issued, &self.router);
+        let started_before = issued.polls.load(Ordering::Acquire);
+        let mut complete_poll = issued.complete_poll.lock().await;
+        if started_before < *complete_poll || time <= self.current_time() {
+            return Ok(());
+        }
+        let number = issued.polls.fetch_add(1, Ordering::AcqRel) + 1;
+        let places = router.places_of_parts(&*router.routes(deadline).await?, Slice::ALL)?;
+        let mut responses: FuturesUnordered<_> =
+            places.iter().map(|place| self.present_at(place, deadline)).collect();
+        let mut result = Ok(());
+        while let Some(response) = responses.next().await {
+            match response {
+                Ok(present) if time <= present => return Ok(()),
+                Ok(_) => {}
+                Err(error) => result = Err(error),
+            }
+        }
+        result.inspect(|()| *complete_poll = number)
+    }
+
+    async fn present_at(&self, place: &Place, deadline: Instant) -> Result<TxClock, RequestError> {
+        match self.router.ask(place, RowRequest::Promise(None, place.slice), None, deadline, None).await? {
+            RowResponse::Promised(present) => Ok(self.issued.note(present)),
+            other => Err(unexpected(&other)),
+        }
+    }
+}

@@ -1,0 +1,337 @@
+//! The look-up of a transaction: reads its rows, applies its patches and extracts its index terms,
+//! so that the sequencer only has to compare and append.
+//!
+//! All of that is charged to one [`Budget`]. A look-up starts on the caller's thread with a small
+//! budget. If that is exhausted, it is repeated on a blocking thread with a larger one, whose
+//! memory is first reserved in the peer's [`LookUpPool`]. If the largest budget is exhausted too,
+//! the sequencer rejects the transaction.
+
+use super::Cohort;
+use super::writes::{check_not_forgotten, latest_possible};
+use crate::leader::sequencer::{Changed, Fired, Indexed, Latest, Observed, depends_on_rows};
+use crate::rules::error::RequestError;
+use skein_model::planted::{self, Bug};
+use skein_model::table_events::MARKERS;
+use skein_model::{
+    Budget, Cost, Expect, GroupId, Marker, Origin, OverBudget, RowOp, TableState, Transaction, TxClock, TxId,
+    WriteOp, locked,
+};
+use skein_storage::blocking;
+use skein_storage::rows::Rows;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout_at};
+
+/// The budgets of a look-up, in the order in which they are tried. The second one lets ordinary
+/// batches run in parallel without reserving the memory of the last one.
+const TIERS: [Cost; 3] = [Cost::INLINE, Cost { work: 24 << 20, bytes: 6 << 20 }, Cost::TRANSACTION];
+/// The work of finding one row in the store, without its bytes.
+const ROW_WORK: usize = 512;
+
+/// The memory for the slow look-ups of all cohorts of a peer.
+#[derive(Debug)]
+pub struct LookUpPool {
+    /// One permit per KiB.
+    memory: Arc<Semaphore>,
+    /// What attempts of transactions over several cohorts have cost on this peer.
+    attempts: Mutex<BTreeMap<(TxId, u32), AttemptCosts>>,
+}
+
+#[derive(Debug)]
+struct AttemptCosts {
+    deadline: Instant,
+    by_cohort: BTreeMap<GroupId, Cost>,
+}
+
+impl LookUpPool {
+    /// A pool of `bytes`, but at least large enough for one transaction at its limit and a few
+    /// smaller ones.
+    pub fn new(bytes: usize) -> Arc<LookUpPool> {
+        let kib = bytes.max(Cost::TRANSACTION.bytes + 3 * TIERS[1].bytes) >> 10;
+        let memory = Arc::new(Semaphore::new(kib.min(Semaphore::MAX_PERMITS)));
+        Arc::new(LookUpPool { memory, attempts: Mutex::default() })
+    }
+
+    /// Waits until the memory of a budget is free.
+    pub(super) async fn reserve(
+        &self,
+        limit: Cost,
+        deadline: Instant,
+    ) -> Result<OwnedSemaphorePermit, RequestError> {
+        let began = Instant::now();
+        let reserving = self.memory.clone().acquire_many_owned((limit.bytes >> 10) as u32);
+        match timeout_at(deadline, reserving).await {
+            Ok(Ok(memory)) if Instant::now() < deadline => Ok(memory),
+            _ => Err(RequestError::Waited { waited: began.elapsed(), locked: false }),
+        }
+    }
+
+    /// Records what an attempt has cost in one cohort, and returns its cost in the others.
+    fn record(&self, attempt: (TxId, u32), group: GroupId, cost: Cost, deadline: Instant) -> Cost {
+        let (mut attempts, now) = (locked(&self.attempts), Instant::now());
+        attempts.retain(|_, costs| now < costs.deadline);
+        let costs = attempts.entry(attempt).or_insert(AttemptCosts { deadline, by_cohort: BTreeMap::new() });
+        costs.by_cohort.remove(&group);
+        let others = costs.by_cohort.values().copied().fold(Cost::default(), Cost::plus);
+        costs.by_cohort.insert(group, cost);
+        others
+    }
+}
+
+/// The budget that a request has reached. It holds the memory of the look-up's results, so it must
+/// live until the request is answered.
+#[derive(Default)]
+pub(super) struct Allowance {
+    /// The position in [`TIERS`].
+    tier: usize,
+    memory: Option<OwnedSemaphorePermit>,
+    /// The operation at which the last budget was exhausted. That work is not repeated.
+    over_budget: Option<u32>,
+}
+
+impl Allowance {
+    fn is_reserved(&self) -> bool {
+        self.memory.as_ref().is_some_and(|memory| TIERS[self.tier].bytes >> 10 <= memory.num_permits())
+    }
+}
+
+/// What a look-up is for.
+#[derive(Clone, Copy)]
+pub(super) struct LookUpRequest<'a> {
+    pub(super) rows: &'a Rows,
+    pub(super) tx: &'a Transaction,
+    /// The number of the attempt, if `tx` is this cohort's part of a transaction over several.
+    pub(super) attempt: Option<u32>,
+}
+
+impl Cohort {
+    /// Completes `observed` on this thread, if that is quick. Otherwise returns false, and the
+    /// caller continues with [`Cohort::look_up_slowly`].
+    ///
+    /// An error is valid only if this replica still leads afterwards.
+    pub(super) fn look_up_inline(
+        &self,
+        request: LookUpRequest<'_>,
+        allowance: &mut Allowance,
+        observed: &mut Observed,
+    ) -> Result<bool, RequestError> {
+        if allowance.tier != 0 {
+            observed.over_budget = allowance.over_budget;
+            return Ok(allowance.over_budget.is_some());
+        }
+        LookUp::new(self, request, Cost::INLINE).run(observed)?;
+        allowance.tier = usize::from(observed.over_budget.is_some());
+        Ok(allowance.tier == 0)
+    }
+
+    /// Completes `observed` on a blocking thread. Returns false if it had to wait for memory
+    /// instead. The caller then starts again, because `observed` may be too old by now.
+    pub(super) async fn look_up_slowly(
+        &self,
+        request: LookUpRequest<'_>,
+        allowance: &mut Allowance,
+        observed: &mut Observed,
+        deadline: Instant,
+    ) -> Result<bool, RequestError> {
+        let pool = &self.inner.look_ups;
+        if allowance.is_reserved() {
+            let LookUpRequest { rows, tx, attempt } = request;
+            let client_ops = tx.ops.iter().filter(|op| is_of_client(op)).count();
+            let record = |cost| match attempt.filter(|_| client_ops != 0) {
+                Some(attempt) => pool.record((tx.id.clone(), attempt), self.inner.id, cost, deadline),
+                None => Cost::default(),
+            };
+            let others = record(Cost::default());
+            let is_last = allowance.tier + 1 == TIERS.len();
+            let limit = if is_last { Cost::TRANSACTION.minus(others) } else { TIERS[allowance.tier] };
+            // Any single row can be written and deleted, whatever its indexes cost.
+            let limits_only_patches = is_last && client_ops <= 1 && others == Cost::default();
+            if !others.is_within(Cost::TRANSACTION) {
+                (observed.over_budget, allowance.over_budget, allowance.memory) = (Some(0), Some(0), None);
+                return Ok(true);
+            }
+            let (cohort, rows, tx) = (self.clone(), rows.clone(), tx.clone());
+            let (mut fresh, memory) = (std::mem::take(observed), allowance.memory.take());
+            // The memory stays reserved until the work is done, even if the caller is gone.
+            let done = blocking(move || {
+                let mut look_up =
+                    LookUp::new(&cohort, LookUpRequest { rows: &rows, tx: &tx, attempt }, limit);
+                look_up.unlimited = limits_only_patches.then(|| Budget::new(Cost::UNLIMITED));
+                look_up.run(&mut fresh).map(|used| (fresh, used, memory))
+            });
+            let used;
+            (*observed, used, allowance.memory) = done.await.map_err(unfinished)??;
+            if is_last || observed.over_budget.is_none() {
+                // The other cohorts may have finished meanwhile. If this one has failed, they stop.
+                let others = record(if observed.over_budget.is_some() { Cost::UNLIMITED } else { used });
+                if others != Cost::default() && !others.plus(used).is_within(Cost::TRANSACTION) {
+                    observed.reject(observed.over_budget.unwrap_or(0));
+                }
+                allowance.over_budget = observed.over_budget;
+                if let Some(memory) = &mut allowance.memory {
+                    let kept = if observed.over_budget.is_some() { 0 } else { used.bytes.div_ceil(1 << 10) };
+                    drop(memory.split(memory.num_permits().saturating_sub(kept)));
+                }
+                return Ok(true);
+            }
+            allowance.tier += 1;
+        }
+        // A request that waits for memory must not hold any.
+        (*observed, allowance.memory) = (Observed::default(), None);
+        allowance.memory = Some(pool.reserve(TIERS[allowance.tier], deadline).await?);
+        Ok(false)
+    }
+}
+
+/// The error for blocking work that panicked or was never started.
+pub(super) fn unfinished(error: skein_storage::Unfinished) -> RequestError {
+    RequestError::overloaded(error.to_string())
+}
+
+/// Whether a client of this cell has sent the operation. The cell's own operations, such as the
+/// deletion of an expired row or a copy from another cell, must not be rejected for their cost.
+fn is_of_client(op: &RowOp) -> bool {
+    !op.table.is_reserved() && Origin::is_local(op.origin) && !matches!(op.expect[..], [Expect::Expired(_)])
+}
+
+/// Why a look-up ends early.
+enum LookUpError {
+    OverBudget,
+    Failed(RequestError),
+}
+
+impl From<OverBudget> for LookUpError {
+    fn from(OverBudget: OverBudget) -> LookUpError {
+        LookUpError::OverBudget
+    }
+}
+
+impl From<RequestError> for LookUpError {
+    fn from(error: RequestError) -> LookUpError {
+        LookUpError::Failed(error)
+    }
+}
+
+/// One run of a look-up.
+struct LookUp<'a> {
+    cohort: &'a Cohort,
+    request: LookUpRequest<'a>,
+    budget: Budget,
+    /// If present, everything but patches is charged to this budget instead.
+    unlimited: Option<Budget>,
+    /// The position of the current operation.
+    position: usize,
+}
+
+impl<'a> LookUp<'a> {
+    fn new(cohort: &'a Cohort, request: LookUpRequest<'a>, limit: Cost) -> LookUp<'a> {
+        LookUp { cohort, request, budget: Budget::new(limit), unlimited: None, position: 0 }
+    }
+
+    /// Fills `observed`, and returns the cost.
+    fn run(mut self, observed: &mut Observed) -> Result<Cost, RequestError> {
+        match self.fill(observed) {
+            Ok(()) => {}
+            Err(LookUpError::OverBudget) => observed.reject(self.position as u32),
+            Err(LookUpError::Failed(error)) => return Err(error),
+        }
+        Ok(self.unlimited.map_or(Cost::default(), |budget| budget.used()).plus(self.budget.used()))
+    }
+
+    fn budget_for_rows(&mut self) -> &mut Budget {
+        self.unlimited.as_mut().unwrap_or(&mut self.budget)
+    }
+
+    fn fill(&mut self, observed: &mut Observed) -> Result<(), LookUpError> {
+        let LookUpRequest { rows, tx, attempt } = self.request;
+        let (mut changed_rows, mut index_bytes) = (BTreeMap::new(), 0);
+        for (position, op) in tx.ops.iter().enumerate() {
+            self.position = position;
+            let indexed = self.consult_table(op, observed)?;
+            if indexed.is_none() && !matches!(op.op, WriteOp::Change(_)) {
+                continue;
+            }
+            // Timestamp and value have to come from one version.
+            let stored = rows.newest(op.table, &op.key).map_err(|e| self.cohort.rows_error(e))?;
+            let old = stored.as_ref().and_then(|version| version.value.as_ref());
+            let ends = stored.as_ref().and_then(|version| version.info.ends(version.time));
+            self.charge_row(old.map_or(0, |old| old.bytes.len()))?;
+            if let WriteOp::Change(patch) = &op.op {
+                observed.changes.insert(position, Changed::of(patch, old, ends.is_some(), &mut self.budget)?);
+                let (time, live) = (stored.as_ref().map_or(TxClock::ZERO, |it| it.time), old.is_some());
+                let time = latest_possible(rows, time, live, op, tx.condition);
+                changed_rows.insert(position, Latest { time, live, ends, origin: None });
+            }
+            if let Some(state) = indexed {
+                let (max, changed) = (self.cohort.entry_bytes_max(), observed.changes.get(&position));
+                let indexed =
+                    Indexed::of((position, op), state, (old, ends), changed, max, self.budget_for_rows())??;
+                index_bytes += indexed.bytes;
+                if max < index_bytes {
+                    let detail = format!(
+                        "the indexes need more than the {max} bytes of a log entry; write fewer rows at a time"
+                    );
+                    return Err(RequestError::TooLarge { detail }.into());
+                }
+                observed.indexed.push(indexed);
+            }
+        }
+        if attempt.is_some() || depends_on_rows(tx) || observed.indexed.iter().any(|it| it.old_ends.is_some())
+        {
+            observed.rows.reserve_exact(tx.ops.len());
+            for (position, op) in tx.ops.iter().enumerate() {
+                self.position = position;
+                observed
+                    .rows
+                    .push(changed_rows.get(&position).map_or_else(|| self.latest(op), |it| Ok(*it))?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the state of an operation's table: rejects the operation for a dropped table or a
+    /// fence, and notes the triggers that it fires. Returns the state if it changes indexes.
+    fn consult_table(
+        &mut self,
+        op: &RowOp,
+        observed: &mut Observed,
+    ) -> Result<Option<Arc<TableState>>, LookUpError> {
+        let rows = self.request.rows;
+        let state = match Marker::of(op.table, &op.key) {
+            Some(marker) => rows.table_state(marker.table),
+            None => rows.usable_table(op.table, TxClock::MAX).map_err(RequestError::from)?,
+        };
+        let Some(state) = state else { return Ok(None) };
+        if op.fence < state.fence() && op.op.writes() && !planted::is(Bug::IgnoredFence) {
+            return Err(RequestError::Fenced.into());
+        }
+        if op.table == MARKERS {
+            return Ok(None);
+        }
+        for fired in Fired::by(self.position, op, &state) {
+            self.budget_for_rows().allocate(fired.bytes)?;
+            observed.fired.push(fired);
+        }
+        Ok((op.op.writes() && !state.config().indexes.is_empty()).then_some(state))
+    }
+
+    /// The newest version of a row whose value is not needed.
+    fn latest(&mut self, op: &RowOp) -> Result<Latest, LookUpError> {
+        let LookUpRequest { rows, tx, .. } = self.request;
+        let (latest, bytes) =
+            rows.latest_with_size(op.table, &op.key).map_err(|e| self.cohort.rows_error(e))?;
+        self.charge_row(bytes)?;
+        let time = latest_possible(rows, latest.time, latest.live, op, tx.condition);
+        if time == TxClock::ZERO {
+            check_not_forgotten(rows, op)?;
+            return Ok(Latest::default());
+        }
+        Ok(Latest { time, live: latest.live, ends: latest.ends, origin: latest.origin })
+    }
+
+    fn charge_row(&mut self, bytes: usize) -> Result<(), OverBudget> {
+        let budget = self.budget_for_rows();
+        budget.work(ROW_WORK).and_then(|()| budget.copy(bytes))
+    }
+}

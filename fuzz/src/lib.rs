@@ -1,5 +1,6 @@
 //! What is fuzzed: every function here takes any bytes, hands them to one of the places that read
 //! what others wrote, and panics if the answer breaks a promise. A clean refusal is a fine answer.
+//! The targets for HTTP requests also panic if they use too much memory or CPU time.
 //!
 //! Each is a libFuzzer target under `fuzz_targets/`; the test `smoke` runs all of them over the
 //! seeds and some mutations of them, without a fuzzer.
@@ -8,6 +9,7 @@
 mod bytes_of;
 mod backup;
 mod chunks;
+mod cost;
 mod flock;
 mod flock_wire;
 mod log;
@@ -21,12 +23,14 @@ pub use log::log;
 
 use bytes::Bytes;
 use bytes_of::Take;
+use cost::{bounded, expand};
 use skein_cell::catalog::{Request, file};
 use skein_cohort::Outcome;
 use skein_cohort::entry::{EntryBuilder, WriteEntry};
 use skein_model::access::{AccessList, AccessState, AccessToken};
+use skein_model::frames::REQUEST_BYTES_MAX;
 use skein_model::number::parse_u64;
-use skein_model::{Atlas, Cohort, HostId, Pick, Schema, TableId, TxClock, TxId};
+use skein_model::{Atlas, Cohort, Cost, HostId, Pick, Schema, TableId, TxClock, TxId};
 use skein_server::fuzzing;
 use skein_storage::rows::{TxRecord, decode_head, decode_past};
 use std::str::from_utf8;
@@ -35,12 +39,13 @@ use std::str::from_utf8;
 pub type Target = fn(&[u8]);
 
 /// All of them by name; the name is also that of the directory with its seeds.
-pub const TARGETS: [(&str, Target); 29] = [
+pub const TARGETS: [(&str, Target); 30] = [
     ("schema", schema),
     ("access", access),
     ("atlas", atlas),
     ("numbers", numbers),
     ("batch", batch),
+    ("patch", patch),
     ("target", target),
     ("headers", headers),
     ("frames", frames),
@@ -140,25 +145,39 @@ pub fn numbers(data: &[u8]) {
 
 /// The body of a batch.
 pub fn batch(data: &[u8]) {
-    fuzzing::batch(data);
+    /// The parsed operations of the largest batch.
+    const OPERATIONS_BYTES: usize = 8 << 20;
+    let body = expand(data);
+    bounded(body.len(), OPERATIONS_BYTES.min(256 * body.len()), || fuzzing::batch(&body));
+}
+
+/// A JSON value, a line feed, and a patch to apply to it. The budget is small, so that a cost that
+/// is not charged to it stands out.
+pub fn patch(data: &[u8]) {
+    let end = data.iter().position(|byte| *byte == b'\n').unwrap_or(data.len());
+    let (old, change) = (expand(&data[..end]), expand(data.get(end + 1..).unwrap_or_default()));
+    bounded(old.len() + change.len(), 2 * Cost::INLINE.bytes, || {
+        fuzzing::patch(&old, &change, Cost::INLINE);
+    });
 }
 
 /// The path and query of a request.
 pub fn target(data: &[u8]) {
     if let Ok(text) = from_utf8(data) {
-        fuzzing::target(text);
+        bounded(data.len(), 0, || fuzzing::target(text));
     }
 }
 
 /// What arrives on a connection that many requests share.
 pub fn frames(data: &[u8]) {
-    fuzzing::frames(data);
+    // The buffer grows to the length that a frame announces.
+    bounded(data.len(), 2 * REQUEST_BYTES_MAX + 64 * data.len(), || fuzzing::frames(data));
 }
 
 /// The headers of a request, one to a line.
 pub fn headers(data: &[u8]) {
     if let Ok(text) = from_utf8(data) {
-        fuzzing::headers(text);
+        bounded(data.len(), 64 * data.len(), || fuzzing::headers(text));
     }
 }
 
@@ -169,7 +188,7 @@ pub fn link(data: &[u8]) {
     let Ok(query) = from_utf8(&data[..end]) else { return };
     let mut rest = Take(data.get(end + 1..).unwrap_or_default());
     let (time, until) = (rest.number(), rest.number());
-    fuzzing::link(query, rest.0, TxClock(time), TxClock(until));
+    bounded(data.len(), 0, || fuzzing::link(query, rest.0, TxClock(time), TxClock(until)));
 }
 
 /// An entry of a cohort: what is read survives being written and read again.

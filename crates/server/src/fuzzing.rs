@@ -3,10 +3,13 @@
 
 use crate::connection::shared::parse;
 use crate::handlers::batch::parse_batch;
+use crate::handlers::batch_read::parse_rows;
+use crate::handlers::patch;
 use crate::handlers::scan::ScanParams;
 use crate::handlers::table_names::table_or_id;
 use crate::http::conditions::Conditions;
 use crate::http::headers::RequestHeaders;
+use crate::http::json::check_json;
 use crate::http::params::{Place, RawParams, decode, encode};
 use crate::http::request_body::RequestBody;
 use crate::http::route::{Port, find};
@@ -14,16 +17,40 @@ use crate::http::value::content_type;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue};
 use skein_cell::ScanRow;
-use skein_model::VersionInfo;
-use skein_model::{Schema, TxClock, frames};
+use skein_model::index::Index;
+use skein_model::{Budget, ContentType, Cost, Schema, TableId, TxClock, Value, VersionInfo, frames};
 
-/// Parses the body of a batch. An accepted batch is within the limits.
+/// Parses the body of a batch, as writes and as reads. An accepted batch is within the limits.
 pub fn batch(body: &[u8]) {
+    assert!(parse_rows(body).ok().is_none_or(|rows| rows.len() <= skein_model::limits::BATCH_OPS_MAX));
     let schema = Schema::default();
     if let Ok(ops) = parse_batch(&Bytes::copy_from_slice(body), |name| table_or_id(&schema, name), |_| None) {
         assert!((1..=skein_model::limits::BATCH_OPS_MAX).contains(&ops.len()));
         assert!(ops.iter().all(|op| op.key.len() <= skein_model::limits::KEY_BYTES_MAX));
     }
+}
+
+/// Applies `change` to the JSON value `old` as a merge patch, as a JSON Patch and as the pointer of
+/// an `add`, and extracts index terms at that pointer. Each of them has a budget of `limit`. Every
+/// result is valid JSON, and its bytes are charged. Returns the number of results.
+pub fn patch(old: &[u8], change: &[u8], limit: Cost) -> usize {
+    let (old, change) = (Bytes::copy_from_slice(old), Bytes::copy_from_slice(change));
+    let old = check_json(&old).is_ok().then_some(Value { content_type: ContentType::Json, bytes: old });
+    let pointer = String::from_utf8_lossy(&change).into_owned();
+    let index = Index::new(TableId(1), pointer.clone(), false);
+    let _ = index.terms_within(old.as_ref(), &mut Budget::new(limit));
+    let patches =
+        [patch::merge(change.clone()), patch::json_patch(change), patch::add(1, None, None, pointer)];
+    let mut results = 0;
+    for patch in patches.into_iter().flatten() {
+        let mut budget = Budget::new(limit);
+        if let Ok(Ok(new)) = patch.apply(old.as_ref(), &mut budget) {
+            assert!(budget.used().is_within(limit) && new.bytes.len() == budget.used().bytes);
+            assert!(check_json(&new.bytes).is_ok(), "{new:?}");
+            results += 1;
+        }
+    }
+    results
 }
 
 /// Parses a path and a query. A decoded key survives another round of encoding and decoding.
@@ -91,10 +118,21 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    #[test]
+    fn the_patch_target_applies_every_kind_of_patch_within_its_budget() {
+        let old = br#"{"a":[1]}"#;
+        let copy = r#"[{"op":"copy","from":"","path":"/b"}]"#;
+        for (change, results) in [(r#"{"b":2}"#, 1), ("/a/0", 1), (copy, 2)] {
+            assert_eq!(patch(old, change.as_bytes(), Cost::INLINE), results, "{change}");
+            assert_eq!(patch(old, change.as_bytes(), Cost { work: 1 << 20, bytes: 10 }), 0, "{change}");
+        }
+    }
+
     proptest! {
         #[test]
         fn the_doors_hold_against_anything(bytes in any::<Vec<u8>>(), text in any::<String>(), time: u64, until: u64) {
             batch(&bytes);
+            patch(&bytes, text.as_bytes(), Cost::INLINE);
             target(&text);
             headers(&text);
             frames(&bytes);

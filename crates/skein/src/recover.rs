@@ -10,6 +10,7 @@ use crate::units::date_and_time;
 use http::Method;
 use skein_cell::{GroupRecovery, PlannedReplica, RecoveryAction, RecoveryPlan};
 use skein_model::{GroupId, HostId};
+use std::collections::BTreeMap;
 
 /// Runs `skein recover`.
 pub async fn run(args: RecoverArgs) -> Result<Exit, Trouble> {
@@ -55,7 +56,7 @@ fn listed<'a>(hosts: impl IntoIterator<Item = &'a HostId>) -> String {
 
 fn render(plan: &RecoveryPlan) -> String {
     let mut rows =
-        vec![["GROUP", "HOST", "CONDITION", "TERM", "ENTRIES", "WRITES UP TO", "PLAN"].map(String::from)];
+        vec![["COHORT", "HOST", "CONDITION", "TERM", "ENTRIES", "WRITES UP TO", "PLAN"].map(String::from)];
     for group in &plan.groups {
         let number = |number: Option<u64>| number.map_or("-".to_owned(), |it| it.to_string());
         rows.extend(group.replicas.iter().map(|it| {
@@ -70,13 +71,17 @@ fn render(plan: &RecoveryPlan) -> String {
         }));
     }
     let mut text = columns(&rows);
-    for loss in plan.groups.iter().filter_map(loss) {
-        text += &format!("\n{loss}");
+    let mut losses: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for group in &plan.groups {
+        loss(group).into_iter().for_each(|loss| losses.entry(loss).or_default().push(&group.name));
+    }
+    for (loss, names) in losses {
+        text += &format!("\n{}: {loss}", names.join(", "));
     }
     if !plan.excluded.is_empty() {
         text += &format!(
-            "\n\nThe directories of {} can never rejoin the cell. If any of them still exists, start \
-             its peer instead. Otherwise make sure that these hosts are stopped.",
+            "\n\nIf you continue, the directories of {} can never rejoin the cell.\nIf any of them \
+             still exists, start its peer instead. Otherwise make sure that these hosts are stopped.",
             listed(&plan.excluded)
         );
     }
@@ -95,7 +100,6 @@ fn fate(action: RecoveryAction, replica: &PlannedReplica) -> &'static str {
 
 /// What a group may lose.
 fn loss(group: &GroupRecovery) -> Option<String> {
-    let name = &group.name;
     let writes = match group.group {
         GroupId::CATALOG => "changes of tables, users and the atlas",
         _ => "writes, and parts of transactions,",
@@ -103,13 +107,13 @@ fn loss(group: &GroupRecovery) -> Option<String> {
     let discarded: Vec<HostId> = group.discarded().collect();
     Some(match group.action {
         RecoveryAction::Force { source } => {
-            format!("{name}: acknowledged {writes} that {source} lacks will be lost.")
+            format!("acknowledged {writes} that {source} lacks will be lost.")
         }
         RecoveryAction::Discard => {
-            format!("{name}: acknowledged {writes} that only {} had will be lost.", listed(&discarded))
+            format!("acknowledged {writes} that only {} had will be lost.", listed(&discarded))
         }
         RecoveryAction::NoCopy => {
-            format!("{name} stays unavailable: no reachable peer has a readable replica.")
+            "stays unavailable, because no reachable peer has a readable replica.".to_owned()
         }
         RecoveryAction::Undecided => return None,
     })

@@ -494,7 +494,7 @@ pub enum Refusal {
 /// What to tell a host whose certificate is barred.
 pub(super) fn barred(host: HostId) -> String {
     format!(
-        "the certificate of host {host} is barred, because the host was forgotten: make a new one with \
+        "the certificate of host {host} is barred, because the host was forgotten or excluded: make a new one with \
          `skein tickets` or `skein cert`, and start the host with an empty directory"
     )
 }

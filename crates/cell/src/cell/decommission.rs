@@ -53,7 +53,7 @@ impl PeerState {
                 }
                 Some(Needed::NoLeader(group)) => format!(
                     "{} has no leader that responds, so it may have no majority without this host: restart the host, or repeat the command when \
-                     `skein status` shows a leader",
+                     `skein status` shows a leader; if most directories are gone for good, run `skein recover`",
                     name(group)
                 ),
                 Some(Needed::Filling(group, lost)) => format!(

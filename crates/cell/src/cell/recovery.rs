@@ -3,7 +3,7 @@
 //!
 //! Every step is durable on its own. After a crash, a new plan contains what is left to do.
 
-use crate::catalog::{CatalogState, Command, ForcedCatalog, RecoveryRecord, Requester};
+use crate::catalog::{CatalogLink as _, CatalogState, Command, ForcedCatalog, RecoveryRecord, Requester};
 use crate::cell::Cell;
 use crate::peer::recovery::{PeerSurvey, RecoveryStep};
 use crate::rules::recovery::{
@@ -24,6 +24,8 @@ use tokio::time::Instant;
 const SURVEY_WITHIN: Duration = Duration::from_secs(5);
 /// The timeout of each step that changes something.
 const STEP_WITHIN: Duration = Duration::from_secs(30);
+/// How long a completed recovery waits for leaders.
+const LED_WITHIN: Duration = Duration::from_secs(10);
 /// The number of peers that are surveyed at a time.
 const SURVEYS_MAX: usize = 32;
 
@@ -38,6 +40,12 @@ pub enum RecoveryError {
         /// The cause.
         why: String,
     },
+    /// A running peer rejects this one, so a recovery here would create a second cell.
+    #[error("a recovery here could create a second cell: {0}")]
+    Rejected(String),
+    /// The host whose writes are to be kept is unknown or unreachable.
+    #[error("the writes of host {0} cannot be kept, because the cell has no such host, or cannot reach it")]
+    CannotKeep(HostId),
     /// The present plan is not the confirmed one. Nothing changed.
     #[error("the cell has changed since the plan was made")]
     PlanChanged,
@@ -56,12 +64,15 @@ struct CellSurvey {
 }
 
 impl CellSurvey {
-    fn plan(&self, keep: Option<HostId>) -> RecoveryPlan {
+    fn plan(&self, keep: Option<HostId>) -> Result<RecoveryPlan, RecoveryError> {
+        if let Some(host) = keep.filter(|host| !self.reports.contains_key(host)) {
+            return Err(RecoveryError::CannotKeep(host));
+        }
         let expected = |(group, hosts)| ExpectedGroup { group, name: self.newest.group_name(group), hosts };
         let mut expected: Vec<_> = self.newest.begun_groups().into_iter().map(expected).collect();
         // The catalog comes first, because it records the recovery.
         expected.sort_by_key(|it| it.group != GroupId::CATALOG);
-        plan(&expected, &self.reports, keep)
+        Ok(plan(&expected, &self.reports, keep))
     }
 }
 
@@ -71,9 +82,9 @@ impl Cell {
     ///
     /// # Errors
     ///
-    /// [`RecoveryError::Unsurveyed`].
+    /// [`RecoveryError::Unsurveyed`], [`RecoveryError::Rejected`] and [`RecoveryError::CannotKeep`].
     pub fn plan_recovery(&self, keep: Option<HostId>) -> BoxFuture<'_, Result<RecoveryPlan, RecoveryError>> {
-        Box::pin(async move { Ok(self.survey().await?.plan(keep)) })
+        Box::pin(async move { self.survey().await?.plan(keep) })
     }
 
     /// Carries out the plan with the ID `confirmed`, and returns it. **This can lose acknowledged
@@ -89,7 +100,7 @@ impl Cell {
     ) -> BoxFuture<'a, Result<RecoveryPlan, RecoveryError>> {
         Box::pin(async move {
             let survey = self.survey().await?;
-            let plan = survey.plan(keep);
+            let plan = survey.plan(keep)?;
             if plan.id != confirmed {
                 return Err(RecoveryError::PlanChanged);
             }
@@ -138,7 +149,21 @@ impl Cell {
             })
             .await?;
         }
+        self.await_leaders(plan).await;
         Ok(())
+    }
+
+    /// Waits a while for the forced groups to serve, so that the operator's next command works.
+    async fn await_leaders(&self, plan: &RecoveryPlan) {
+        let deadline = Instant::now() + LED_WITHIN;
+        let forced = || plan.groups.iter().filter(|it| matches!(it.action, RecoveryAction::Force { .. }));
+        while Instant::now() < deadline {
+            let led = self.peer.reports(deadline).await.led;
+            if forced().all(|it| led.contains_key(&it.group)) {
+                return;
+            }
+            tokio::time::sleep(LED_WITHIN / 50).await;
+        }
     }
 
     /// Stops the discarded replicas of a group, and then sends `force` to the source, if it has one.
@@ -214,6 +239,10 @@ impl Cell {
                 survey.reports.insert(host, found.replicas);
             }
             next = survey.newest.members.keys().copied().filter(|host| !asked.contains(host)).collect();
+        }
+        // A host that rejects this peer is running, although no connection to it can be opened.
+        if let Some(why) = self.peer.client.turned_away().filter(|_| survey.reports.len() < asked.len()) {
+            return Err(RecoveryError::Rejected(why));
         }
         match seen_by.into_iter().find(|(host, _)| asked.contains(host) && !survey.reports.contains_key(host))
         {

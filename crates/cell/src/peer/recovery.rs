@@ -41,9 +41,10 @@ pub(crate) struct PeerSurvey {
 /// The condition of a replica that has stopped for this reason.
 pub(crate) fn condition_after(failure: &Failure) -> ReplicaCondition {
     match failure {
-        Failure::Forgot(_) => ReplicaCondition::RolledBack,
+        // A replica is left closed only by a recovery that has failed.
+        Failure::Forgot(_) | Failure::Closed => ReplicaCondition::RolledBack,
         Failure::Diverged(_) => ReplicaCondition::Diverged,
-        Failure::Damaged(_) | Failure::DiskFailed(_) | Failure::Closed => ReplicaCondition::Damaged,
+        Failure::Damaged(_) | Failure::DiskFailed(_) => ReplicaCondition::Damaged,
     }
 }
 
@@ -57,11 +58,12 @@ impl PeerState {
             RecoveryStep::Survey => return wire::encode(&self.survey().await?).map_err(|e| e.to_string()),
             RecoveryStep::Discard { group, replica_id } => {
                 let why = "an operator has discarded it with skein recover";
-                self.stop_for_recovery(group, replica_id, ReplicaCondition::Discarded, why).await?;
+                self.note_recovery(group, replica_id, ReplicaCondition::Discarded, why).await?;
+                self.distrust(group, why);
                 tracing::warn!(%group, "{why}");
             }
             RecoveryStep::ForceCohort { group, replica_id, term } => {
-                self.stop_for_recovery(group, replica_id, ReplicaCondition::RolledBack, INTERRUPTED).await?;
+                self.note_recovery(group, replica_id, ReplicaCondition::RolledBack, INTERRUPTED).await?;
                 let cohort = self.groups.get(group).ok_or("the replica is not open")?;
                 let forced = cohort.force_single_member(term).await;
                 // The next round of `tasks/replicas.rs` opens it again.
@@ -72,7 +74,7 @@ impl PeerState {
             }
             RecoveryStep::ForceCatalog { replica_id, forced } => {
                 let group = GroupId::CATALOG;
-                self.stop_for_recovery(group, replica_id, ReplicaCondition::RolledBack, INTERRUPTED).await?;
+                self.note_recovery(group, replica_id, ReplicaCondition::RolledBack, INTERRUPTED).await?;
                 self.catalog.force(*forced).await.map_err(|error| error.to_string())?;
                 self.finish_forcing(group).await?;
             }
@@ -97,8 +99,8 @@ impl PeerState {
         }
     }
 
-    /// Stops a replica, so that it also stays stopped after a crash.
-    async fn stop_for_recovery(
+    /// Records that a replica must not vote, so that it stays stopped after a crash.
+    async fn note_recovery(
         &self,
         group: GroupId,
         replica_id: ReplicaId,
@@ -109,13 +111,12 @@ impl PeerState {
             return Err(format!("its replica of {} has changed", self.catalog_state().group_name(group)));
         }
         let distrust = Distrust { condition, why: why.to_owned() };
-        self.marks.lose([(group, distrust)].into()).await.map_err(|error| error.to_string())?;
-        self.distrust(group, why);
-        Ok(())
+        self.marks.lose([(group, distrust)].into()).await.map_err(|error| error.to_string())
     }
 
     async fn finish_forcing(&self, group: GroupId) -> Result<(), String> {
-        tracing::warn!(%group, "skein recover has made this replica the only member of its group");
+        let name = self.catalog_state().group_name(group);
+        tracing::warn!(%group, "skein recover has made this peer's replica the only one of {name}");
         self.marks.trust(group).await.map_err(|error| error.to_string())?;
         self.rebuilds.state().cases.remove(&group);
         Ok(())

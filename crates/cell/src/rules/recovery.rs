@@ -166,9 +166,12 @@ impl RecoveryPlan {
                 RecoveryAction::Undecided => write!(text, "\n{} has conflicting writes", group.name),
                 RecoveryAction::NoCopy => write!(text, "\n{} has no replica", group.name),
             };
-            for PlannedReplica { host, entries, discard, .. } in &group.replicas {
+            for PlannedReplica { host, entries, ceiling, discard, .. } in &group.replicas {
                 if let Some(entries) = entries.filter(|_| positions) {
                     let _ = write!(text, "; {host} had {entries} entries");
+                    if let Some(ceiling) = ceiling {
+                        let _ = write!(text, " and writes up to {}", skein_backup::moment(*ceiling));
+                    }
                 }
                 if *discard {
                     let _ = write!(text, "; {host} is discarded");

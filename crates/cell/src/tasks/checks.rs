@@ -58,6 +58,8 @@ struct Look {
     unanswered: BTreeMap<HostId, (String, String)>,
     /// Why this peer cannot serve any row, if so.
     not_serving: Option<String>,
+    /// Whether this peer has no connection, because the others reject it.
+    is_rejected: bool,
     /// The replicas on this peer that have stopped, and why.
     failed: BTreeMap<GroupId, String>,
     log: Option<String>,
@@ -136,7 +138,8 @@ fn faults(look: &Look) -> Faults {
     }
     let named = state.begun_groups();
     let excluded = state.excluded_hosts();
-    for (group, hosts) in &named {
+    // A peer that the others reject cannot tell whether they have a majority.
+    for (group, hosts) in named.iter().filter(|_| !look.is_rejected) {
         let hosts = &(hosts - &excluded);
         let down: BTreeSet<HostId> =
             hosts.iter().copied().filter(|host| look.unreachable.contains_key(host)).collect();
@@ -175,7 +178,7 @@ fn faults(look: &Look) -> Faults {
     let hosts: BTreeSet<HostId> = named.iter().flat_map(|(_, hosts)| hosts).copied().collect();
     for host in hosts.into_iter().filter(|host| !state.members.contains_key(host)) {
         let detail = "the atlas names it, but it has not joined the cell or was forgotten; next: start it with an empty \
-                      directory, or apply an atlas without it";
+                      directory (and a new ticket or certificate, if it had one), or apply an atlas without it";
         fault(AlertKind::HostMissing, host.to_string(), detail.to_owned());
     }
     for (host, (addr, why)) in &look.unanswered {
@@ -292,6 +295,7 @@ impl PeerState {
             unreachable,
             unanswered,
             not_serving: self.not_serving(),
+            is_rejected: connected.is_empty() && self.client.turned_away().is_some(),
             failed: failed.collect(),
             log: self.log.health().err().map(|error| error.to_string()),
             full: self
@@ -345,6 +349,7 @@ mod tests {
             unreachable: BTreeMap::new(),
             unanswered: BTreeMap::new(),
             not_serving: None,
+            is_rejected: false,
             failed: BTreeMap::new(),
             log: None,
             full: None,

@@ -47,6 +47,12 @@ pub(crate) async fn recovery(view: &View<'_>, query: Option<&str>, confirms: boo
             RecoveryError::Unsurveyed { .. } => {
                 (Kind::NotReady, "Nothing changed. Retry, or stop that host.")
             }
+            RecoveryError::Rejected(_) => {
+                (Kind::NotInCell, "Nothing changed. Ask a peer of the running cell.")
+            }
+            RecoveryError::CannotKeep(_) => {
+                (Kind::BadRequest, "Nothing changed. Start it, or name another host.")
+            }
             RecoveryError::PlanChanged => (Kind::Stale, "Nothing changed. Review the new plan."),
             RecoveryError::Obstacle(_) => (Kind::LastCopies, "Nothing changed."),
             RecoveryError::Incomplete(_) => (Kind::OutcomeUnknown, "A new plan shows what is left to do."),

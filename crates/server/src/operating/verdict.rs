@@ -167,8 +167,8 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
             "the text says which; check its network and the other peers",
         ),
         AlertKind::NoMajority => (
-            "fewer than a majority of a cohort's peers are up; its rows cannot be written, and none are lost",
-            "bring one of the peers back",
+            "fewer than a majority of a cohort's peers are up; its rows can be neither read nor written",
+            "bring the peers back, and nothing is lost; if their disks are gone, see RECOVERY.md",
         ),
         AlertKind::PeerDown => (
             "the process, machine or network of a peer is down",

@@ -251,6 +251,8 @@ fn the_last_directory_recovers_the_cell_and_the_lost_ones_never_rejoin() {
 
     let stale = crate::support::wire::ask(&first.server.admin, "POST", "/admin/recovery?plan=0", &[], b"");
     assert_eq!(stale.status, 412, "{stale:?}");
+    let (done, output) = recover(&first, &["--keep", SECOND, "--yes"]);
+    assert!(!done && output.contains("cannot be kept"), "{output}");
     let (done, output) = recover(&first, &["--yes"]);
     assert!(done && output.contains(&format!("{SECOND}, {THIRD} can never rejoin")), "{output}");
     assert_rows(&first, 0..20);
@@ -266,6 +268,8 @@ fn the_last_directory_recovers_the_cell_and_the_lost_ones_never_rejoin() {
     assert!(audit.contains(&format!("cohort 0 continues from {FIRST}")), "{audit}");
     let old = cell.start(SECOND);
     within(|| old.server.complaints().contains("can never rejoin").then_some(()));
+    let (done, output) = recover(&old, &["--yes"]);
+    assert!(!done && output.contains("second cell"), "{output}");
     old.server.kill();
 
     let [second, _third] = [SECOND, THIRD].map(|host| {

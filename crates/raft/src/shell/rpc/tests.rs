@@ -1,7 +1,6 @@
 use super::*;
 use crate::membership::{Membership, StoredMembership};
 use crate::peers::ReplicaAddr;
-use crate::types::LogId;
 use crate::types::{LeaderId, LogId, Payload};
 use proptest::prelude::*;
 use skein_model::{HostId, StoreId};

@@ -44,7 +44,7 @@ pub fn group_messages(bytes: &[u8]) {
     again(&bytes, Installing::decode, Installing::encode);
     again(&bytes, Presence::decode, |presence| presence.encode());
     again(&bytes, RebuildAnswer::decode, |answer| answer.encode());
-    again(&bytes, decode_may_end, |may| encode_may_end(*may));
+    again(&bytes, decode_may_end, encode_may_end);
     let (snapshot, position) = (7, &b"here"[..]);
     // The checksum covers the whole piece, so the test also tries the bytes with a correct
     // checksum.

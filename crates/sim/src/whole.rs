@@ -303,8 +303,8 @@ impl Peer for WholePeer {
 
     async fn recover(&self, keep: HostId) -> Result<bool, Trouble> {
         let failed = |error: skein_cell::RecoveryError| Trouble::Unknown(error.to_string());
-        let plan = self.cell.plan_recovery(Some(keep)).await.map_err(failed)?;
-        Ok(!self.cell.recover(Some(keep), &plan.id).await.map_err(failed)?.groups.is_empty())
+        let plan = self.cell.plan_recovery(&[keep]).await.map_err(failed)?;
+        Ok(!self.cell.recover(&[keep], &plan.id).await.map_err(failed)?.groups.is_empty())
     }
 
     fn catalog_copies(&self) -> usize {

@@ -16,7 +16,10 @@ use std::collections::BTreeMap;
 pub async fn run(args: RecoverArgs) -> Result<Exit, Trouble> {
     let what = "cannot recover the cell";
     let mut admin = connection(&args.admin, what)?;
-    let keep = args.keep.map(|host| format!("keep={host}")).unwrap_or_default();
+    let keep = match args.keep.is_empty() {
+        true => String::new(),
+        false => format!("keep={}", listed(&args.keep).replace(' ', "")),
+    };
     let call = Call::new(Method::GET, format!("/admin/recovery?{keep}")).slow();
     let plan: RecoveryPlan = parse(&request(&mut admin, &args.admin, what, call).await?, what)?;
     if plan.groups.is_empty() {
@@ -43,7 +46,7 @@ pub async fn run(args: RecoverArgs) -> Result<Exit, Trouble> {
         ));
     }
     output::out(
-        "- wait until skein status reports no problem\n\
+        "- wait until skein status says that one more peer may fail\n\
          - check users and tables, and repeat the changes that are missing\n\
          - take a new full backup, and run skein group check for each replication group",
     );
@@ -94,7 +97,7 @@ fn fate(action: RecoveryAction, replica: &PlannedReplica) -> &'static str {
         RecoveryAction::Force { source } if source == replica.host => "continue from here",
         RecoveryAction::Force { .. } => "refill",
         RecoveryAction::Discard => "keep",
-        RecoveryAction::Undecided | RecoveryAction::NoCopy => "-",
+        RecoveryAction::Undecided | RecoveryAction::Replaced | RecoveryAction::NoCopy => "-",
     }
 }
 
@@ -115,6 +118,6 @@ fn loss(group: &GroupRecovery) -> Option<String> {
         RecoveryAction::NoCopy => {
             "stays unavailable, because no reachable peer has a readable replica.".to_owned()
         }
-        RecoveryAction::Undecided => return None,
+        RecoveryAction::Undecided | RecoveryAction::Replaced => return None,
     })
 }

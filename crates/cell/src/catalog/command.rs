@@ -150,6 +150,8 @@ pub enum Command {
     Apps(skein_model::apps::AppChange),
     /// Records an operator's forced recovery, before it can lose any write.
     Recover(RecoveryRecord),
+    /// The leader of groups that a resharding has replaced reports their committed entries.
+    Ended(BTreeMap<GroupId, skein_raft::Lineage>),
 }
 
 /// What the catalog keeps of a forced recovery.

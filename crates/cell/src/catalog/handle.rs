@@ -256,7 +256,7 @@ impl Catalog {
         version: u64,
     ) -> Result<(), String> {
         let state = self.inner.known.state();
-        if state.excluded.contains_key(&store) {
+        if state.excludes(host, store, version) {
             return Err(super::Refusal::Excluded { host, store }.to_string());
         }
         if key.is_some_and(|key| state.peer_keys.is_barred(key)) {
@@ -387,6 +387,11 @@ impl Catalog {
         let machine = &self.inner.machine;
         let kept = self.inner.known.state().catalog_replicas().contains(&self.inner.me);
         kept.then(|| machine.look(super::file::encode))
+    }
+
+    /// The state of this peer's own replica, whatever it has learned from others.
+    pub(crate) fn applied_state(&self) -> Arc<CatalogState> {
+        self.inner.machine.look(|content| content.state.clone())
     }
 
     /// Whether this peer's replica is the only one.

@@ -40,8 +40,9 @@ impl ForcedCatalog {
         // Clients and peers keep the atlas and the schema with the greatest version.
         state.schema_version = state.schema_version.max(newest.schema_version) + 1;
         Arc::make_mut(&mut state.atlas).version = state.atlas.version.max(newest.atlas.version) + 1;
-        saved.content.state = Arc::new(state);
         let index = saved.position.max(newest.version) + INDEX_GAP;
+        state.forced_at = index;
+        saved.content.state = Arc::new(state);
         let command = Command::Recover(record);
         let request = Request { id: request_id, after: index, again: false, by: Some(by), command };
         saved.content.apply(index, &request).map_err(|refusal| MachineError::Refused(refusal.to_string()))?;
@@ -101,6 +102,16 @@ mod tests {
             assert_eq!(content.state.cohorts_wanted == 7, continues);
             assert_eq!(content.state.table_ids.unused_from(TableId(0)), Some(TableId(0x1001)));
             assert_eq!(content.audit.records().map(|it| &*it.change).collect::<Vec<_>>(), ["why"]);
+        }
+    }
+
+    #[test]
+    fn a_directory_that_only_the_lost_catalog_knew_is_excluded() {
+        let state = recovered(true).content.state;
+        assert!(state.excludes(HostId(4), StoreId(104), 12));
+        assert!(!state.excludes(HostId(2), StoreId(102), 5), "a member that is behind");
+        for version in [0, state.version] {
+            assert!(!state.excludes(HostId(4), StoreId(204), version), "a new directory");
         }
     }
 

@@ -366,6 +366,10 @@ pub(super) fn advance(
             lingering_voters: BTreeSet::new(),
         };
         state.cohorts = next.cohorts.into_iter().map(facts).collect();
+        while EARLIER_GROUPS_MAX < state.ended.len() {
+            state.ended.pop_first();
+        }
+        state.ended.extend(before.cohorts.iter().map(|it| (it.group, None)));
         state.resharding = None;
     } else if given_up {
         state.resharding = None;
@@ -377,6 +381,21 @@ pub(super) fn advance(
     state.cohorts_wanted = u32::try_from(state.cohorts.len()).unwrap_or(u32::MAX);
     state = touched(state);
     Ok(go_on(state, index))
+}
+
+/// The number of groups of earlier reshardings that [`CatalogState::ended`] keeps.
+const EARLIER_GROUPS_MAX: usize = 256;
+
+/// Records the first lineage that is reported for each replaced group. `None` if nothing changes.
+pub(super) fn record_lineages(
+    before: &CatalogState,
+    lineages: &std::collections::BTreeMap<GroupId, skein_raft::Lineage>,
+) -> Option<CatalogState> {
+    let mut state = before.clone();
+    for (group, recorded) in state.ended.iter_mut().filter(|(_, recorded)| recorded.is_none()) {
+        *recorded = lineages.get(group).cloned();
+    }
+    (state.ended != before.ended).then_some(state)
 }
 
 /// Begins the next target once nothing else is under way, unless a host that it names was forgotten

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use skein_model::access::AccessState;
 use skein_model::apps::AppState;
 use skein_model::{Atlas, Cohort, GroupId, HostId, Schema, StoreId};
-use skein_raft::ReplicaAddr;
+use skein_raft::{Lineage, ReplicaAddr};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
@@ -97,6 +97,11 @@ pub struct CatalogState {
     pub peer_keys: PeerKeys,
     /// The directories that a forced recovery has given up, and their hosts. They can never rejoin.
     pub excluded: BTreeMap<StoreId, HostId>,
+    /// The version at which the catalog's own group was last forced; 0 if never.
+    pub forced_at: u64,
+    /// The groups that the latest reshardings have replaced, with the lineage of their committed
+    /// entries once their leader has reported it. A replica is compared with it before its removal.
+    pub ended: BTreeMap<GroupId, Option<Lineage>>,
     /// The resharding that is under way.
     pub resharding: Option<Resharding>,
     /// The target cohorts that follow once the present change is complete.
@@ -128,6 +133,8 @@ impl Default for CatalogState {
             members: BTreeMap::new(),
             peer_keys: PeerKeys::default(),
             excluded: BTreeMap::new(),
+            forced_at: 0,
+            ended: BTreeMap::new(),
             resharding: None,
             then: None,
             division: 0,
@@ -169,6 +176,19 @@ impl CatalogState {
     /// since. The atlas may still name them.
     pub(crate) fn excluded_hosts(&self) -> BTreeSet<HostId> {
         self.excluded.values().copied().filter(|host| !self.members.contains_key(host)).collect()
+    }
+
+    /// Whether a forced recovery has given up this directory, whose catalog has this version. A
+    /// catalog that was forced back to an older state does not know the directories that had joined
+    /// since, so it cannot list them.
+    pub(crate) fn excludes(&self, host: HostId, store: StoreId, version: u64) -> bool {
+        let is_unknown = self.members.get(&host) != Some(&store);
+        self.excluded.contains_key(&store) || is_unknown && (1..self.forced_at).contains(&version)
+    }
+
+    /// Whether the group of a cohort has existed, and no longer does. Group IDs are never reused.
+    pub(crate) fn has_ended(&self, group: GroupId) -> bool {
+        (GroupId::FIRST..self.next_group).contains(&group) && self.known_groups().all(|it| it.group != group)
     }
 
     /// The replicas on these hosts. Hosts without a known directory are left out.
@@ -337,6 +357,8 @@ struct Body {
     members: BTreeMap<HostId, StoreId>,
     peer_keys: PeerKeys,
     excluded: BTreeMap<StoreId, HostId>,
+    forced_at: u64,
+    ended: BTreeMap<GroupId, Option<Lineage>>,
     resharding: Option<Resharding>,
     then: Option<Vec<Cohort>>,
     division: u64,
@@ -361,6 +383,8 @@ impl From<CatalogState> for Body {
             members: state.members,
             peer_keys: state.peer_keys,
             excluded: state.excluded,
+            forced_at: state.forced_at,
+            ended: state.ended,
             resharding: state.resharding,
             then: state.then,
             division: state.division,
@@ -390,6 +414,8 @@ impl TryFrom<Body> for CatalogState {
             members: body.members,
             peer_keys: body.peer_keys,
             excluded: body.excluded,
+            forced_at: body.forced_at,
+            ended: body.ended,
             resharding: body.resharding,
             then: body.then,
             division: body.division,

@@ -5,9 +5,10 @@
 
 use crate::catalog::{CatalogLink as _, CatalogState, Command, ForcedCatalog, RecoveryRecord, Requester};
 use crate::cell::Cell;
-use crate::peer::recovery::{PeerSurvey, RecoveryStep};
+use crate::peer::recovery::{PeerSurvey, RecoveryStep, SurveyedReplica};
 use crate::rules::recovery::{
-    ExpectedGroup, GroupRecovery, RecoveryAction, RecoveryPlan, ReplicaReports, plan,
+    ExpectedGroup, GroupRecovery, RecoveryAction, RecoveryPlan, ReplicaCondition, ReplicaReports,
+    kept_catalog, plan,
 };
 use crate::rules::wire::{self, service};
 use bytes::Bytes;
@@ -60,30 +61,56 @@ pub enum RecoveryError {
 /// What the reachable peers have.
 struct CellSurvey {
     newest: Arc<CatalogState>,
+    /// The state of each peer's own replica of the catalog.
+    applied: BTreeMap<HostId, Arc<CatalogState>>,
     reports: ReplicaReports,
 }
 
 impl CellSurvey {
-    fn plan(&self, keep: Option<HostId>) -> Result<RecoveryPlan, RecoveryError> {
-        if let Some(host) = keep.filter(|host| !self.reports.contains_key(host)) {
-            return Err(RecoveryError::CannotKeep(host));
+    /// The catalog from which the cell continues. After a conflict, it need not be the newest.
+    fn kept(&self, keep: &[HostId]) -> &Arc<CatalogState> {
+        let kept = kept_catalog(&self.reports, keep).and_then(|host| self.applied.get(&host));
+        kept.unwrap_or(&self.newest)
+    }
+
+    fn plan(&self, keep: &[HostId]) -> Result<RecoveryPlan, RecoveryError> {
+        if let Some(host) = keep.iter().find(|host| !self.reports.contains_key(host)) {
+            return Err(RecoveryError::CannotKeep(*host));
         }
-        let expected = |(group, hosts)| ExpectedGroup { group, name: self.newest.group_name(group), hosts };
-        let mut expected: Vec<_> = self.newest.begun_groups().into_iter().map(expected).collect();
-        // The catalog comes first, because it records the recovery.
-        expected.sort_by_key(|it| it.group != GroupId::CATALOG);
-        Ok(plan(&expected, &self.reports, keep))
+        let state = self.kept(keep);
+        // The catalog's group has the lowest ID, so it comes first, and records the recovery.
+        let mut groups: BTreeMap<GroupId, BTreeSet<HostId>> = state.begun_groups().into_iter().collect();
+        let stored = self.reports.values().flat_map(BTreeMap::keys).copied();
+        let is_former =
+            |group: &GroupId| *group != GroupId::CATALOG && state.known_groups().all(|it| it.group != *group);
+        groups.extend(stored.filter(is_former).map(|group| (group, BTreeSet::new())));
+        let expected = |(group, hosts)| ExpectedGroup { group, name: state.group_name(group), hosts };
+        let expected: Vec<_> = groups.into_iter().map(expected).collect();
+        Ok(plan(&expected, &self.members(), &self.reports, keep))
+    }
+
+    /// The members according to any of the catalogs.
+    fn members(&self) -> BTreeSet<HostId> {
+        let conflicting = self.applied.iter().filter(|(host, _)| {
+            let catalog = self.reports.get(host).and_then(|it| it.get(&GroupId::CATALOG));
+            catalog.is_some_and(|it| it.condition == ReplicaCondition::Diverged)
+        });
+        let states = conflicting.map(|(_, state)| state).chain([&self.newest]);
+        states.flat_map(|state| state.members.keys().copied()).collect()
     }
 }
 
 impl Cell {
     /// Returns what [`Cell::recover`] would do now, and changes nothing. Where replicas have
-    /// conflicting writes, those that agree with the replica on `keep` stay.
+    /// conflicting writes, those stay that agree with the first host in `keep` that has one.
     ///
     /// # Errors
     ///
     /// [`RecoveryError::Unsurveyed`], [`RecoveryError::Rejected`] and [`RecoveryError::CannotKeep`].
-    pub fn plan_recovery(&self, keep: Option<HostId>) -> BoxFuture<'_, Result<RecoveryPlan, RecoveryError>> {
+    pub fn plan_recovery<'a>(
+        &'a self,
+        keep: &'a [HostId],
+    ) -> BoxFuture<'a, Result<RecoveryPlan, RecoveryError>> {
         Box::pin(async move { self.survey().await?.plan(keep) })
     }
 
@@ -95,7 +122,7 @@ impl Cell {
     /// After [`RecoveryError::Incomplete`], or if the future is dropped, make a new plan.
     pub fn recover<'a>(
         &'a self,
-        keep: Option<HostId>,
+        keep: &'a [HostId],
         confirmed: &'a str,
     ) -> BoxFuture<'a, Result<RecoveryPlan, RecoveryError>> {
         Box::pin(async move {
@@ -108,14 +135,20 @@ impl Cell {
                 return Err(RecoveryError::Obstacle(obstacle));
             }
             if !plan.groups.is_empty() {
-                self.carry_out(&plan, &survey).await.map_err(RecoveryError::Incomplete)?;
+                self.carry_out(&plan, &survey, keep).await.map_err(RecoveryError::Incomplete)?;
             }
             Ok(plan)
         })
     }
 
-    async fn carry_out(&self, plan: &RecoveryPlan, survey: &CellSurvey) -> Result<(), String> {
-        let excluded = survey.newest.replicas(&plan.excluded).into_iter().map(|it| (it.store, it.host));
+    async fn carry_out(
+        &self,
+        plan: &RecoveryPlan,
+        survey: &CellSurvey,
+        keep: &[HostId],
+    ) -> Result<(), String> {
+        let excluded = [&survey.newest, survey.kept(keep)].map(|state| state.replicas(&plan.excluded));
+        let excluded = excluded.iter().flatten().map(|it| (it.store, it.host));
         let record = RecoveryRecord { excluded: excluded.collect(), description: plan.describe(true) };
         let by =
             self.requester().unwrap_or_else(|| Requester { user: "operator".to_owned(), time: self.now() });
@@ -127,11 +160,8 @@ impl Cell {
             let (newest, continues) = (survey.newest.clone(), catalog.discarded().next().is_none());
             let forced =
                 Box::new(ForcedCatalog { term: catalog.forced_term(), newest, continues, by, record });
-            self.recover_group(catalog, survey, |replica_id| RecoveryStep::ForceCatalog {
-                replica_id,
-                forced,
-            })
-            .await?;
+            self.recover_group(catalog, survey, |surveyed| RecoveryStep::ForceCatalog { surveyed, forced })
+                .await?;
         } else {
             let recorded = self.peer.catalog.change_for(Some(by), Command::Recover(record), deadline).await;
             recorded.map_err(|error| error.to_string())?;
@@ -142,9 +172,9 @@ impl Cell {
         self.peer.catalog.spread(deadline).await;
         for cohort in cohorts {
             let (group, term) = (cohort.group, cohort.forced_term());
-            self.recover_group(cohort, survey, |replica_id| RecoveryStep::ForceCohort {
+            self.recover_group(cohort, survey, |surveyed| RecoveryStep::ForceCohort {
                 group,
-                replica_id,
+                surveyed,
                 term,
             })
             .await?;
@@ -171,14 +201,14 @@ impl Cell {
         &self,
         planned: &GroupRecovery,
         survey: &CellSurvey,
-        force: impl FnOnce(skein_model::ReplicaId) -> RecoveryStep,
+        force: impl FnOnce(SurveyedReplica) -> RecoveryStep,
     ) -> Result<(), String> {
         let group = planned.group;
-        let id = |host| Some(survey.reports.get(&host)?.get(&group)?.summary.as_ref()?.replica_id);
-        let discard = |host| Some((host, RecoveryStep::Discard { group, replica_id: id(host)? }));
+        let surveyed = |host| SurveyedReplica::of(survey.reports.get(&host)?.get(&group)?);
+        let discard = |host| Some((host, RecoveryStep::Discard { group, surveyed: surveyed(host)? }));
         let mut steps: Vec<_> = planned.discarded().filter_map(discard).collect();
         if let RecoveryAction::Force { source } = planned.action {
-            steps.extend(id(source).map(|replica_id| (source, force(replica_id))));
+            steps.extend(surveyed(source).map(|it| (source, force(it))));
         }
         for (host, step) in steps {
             let done = self.send_step(host, &step, STEP_WITHIN).await;
@@ -213,7 +243,11 @@ impl Cell {
     /// Surveys this peer, and all members that any surveyed peer knows of. A host counts as
     /// unreachable only if no connection can be opened, and no other peer has one.
     async fn survey(&self) -> Result<CellSurvey, RecoveryError> {
-        let mut survey = CellSurvey { newest: self.peer.catalog_state(), reports: BTreeMap::new() };
+        let mut survey = CellSurvey {
+            newest: self.peer.catalog_state(),
+            applied: BTreeMap::new(),
+            reports: BTreeMap::new(),
+        };
         let (mut asked, mut next) = (BTreeSet::new(), vec![self.host()]);
         let mut seen_by = BTreeMap::new();
         while !next.is_empty() {
@@ -236,9 +270,13 @@ impl Cell {
                     survey.newest = found.state;
                 }
                 seen_by.extend(found.connected.into_iter().map(|other| (other, host)));
+                // Only a replica with entries can be kept, and most peers have none.
+                if found.applied.is_bootstrapped() {
+                    survey.applied.insert(host, found.applied);
+                }
                 survey.reports.insert(host, found.replicas);
             }
-            next = survey.newest.members.keys().copied().filter(|host| !asked.contains(host)).collect();
+            next = survey.members().into_iter().filter(|host| !asked.contains(host)).collect();
         }
         // A host that rejects this peer is running, although no connection to it can be opened.
         if let Some(why) = self.peer.client.turned_away().filter(|_| survey.reports.len() < asked.len()) {

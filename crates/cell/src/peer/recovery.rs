@@ -4,7 +4,7 @@
 use crate::catalog::{CatalogState, ForcedCatalog};
 use crate::peer::marks::Distrust;
 use crate::peer::state::PeerState;
-use crate::rules::recovery::{ReplicaCondition, ReplicaReport};
+use crate::rules::recovery::{ReplicaCondition, ReplicaReport, TERM_GAP};
 use crate::rules::wire;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -15,24 +15,53 @@ use skein_storage::drives::{DrivesError, ReplicaRecord};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// A request to a peer during a forced recovery. Orders name the replica that was surveyed, so that
-/// a late one cannot harm its successor.
+/// A request to a peer during a forced recovery. Orders describe the replica that was surveyed, so
+/// that a late one cannot harm its successor, or undo another operator's recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RecoveryStep {
     /// Returns a [`PeerSurvey`], and changes nothing.
     Survey,
     /// Stops the replica. It is deleted once its group has a leader that does not need it.
-    Discard { group: GroupId, replica_id: ReplicaId },
+    Discard { group: GroupId, surveyed: SurveyedReplica },
     /// Makes the replica the only member of its cohort.
-    ForceCohort { group: GroupId, replica_id: ReplicaId, term: u64 },
+    ForceCohort { group: GroupId, surveyed: SurveyedReplica, term: u64 },
     /// Makes the replica the only member of the catalog's group.
-    ForceCatalog { replica_id: ReplicaId, forced: Box<ForcedCatalog> },
+    ForceCatalog { surveyed: SurveyedReplica, forced: Box<ForcedCatalog> },
+}
+
+/// The precondition of an order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SurveyedReplica {
+    replica_id: ReplicaId,
+    term: u64,
+    is_discarded: bool,
+}
+
+impl SurveyedReplica {
+    /// `None` if the replica cannot be opened.
+    pub(crate) fn of(report: &ReplicaReport) -> Option<SurveyedReplica> {
+        let ReplicaSummary { replica_id, term, .. } = *report.summary.as_ref()?;
+        Some(SurveyedReplica {
+            replica_id,
+            term,
+            is_discarded: report.condition == ReplicaCondition::Discarded,
+        })
+    }
+
+    /// Whether the replica is still the same, and no recovery has forced or discarded it since.
+    fn is_unchanged(self, now: SurveyedReplica) -> bool {
+        let was_forced = self.term.saturating_add(TERM_GAP) <= now.term;
+        (self.replica_id, self.is_discarded) == (now.replica_id, now.is_discarded) && !was_forced
+    }
 }
 
 /// What a peer has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PeerSurvey {
+    /// The newest catalog that it has learned.
     pub(crate) state: Arc<CatalogState>,
+    /// The state of its own replica of the catalog.
+    pub(crate) applied: Arc<CatalogState>,
     pub(crate) replicas: BTreeMap<GroupId, ReplicaReport>,
     /// The hosts to which the peer is connected.
     pub(crate) connected: BTreeSet<HostId>,
@@ -56,14 +85,14 @@ impl PeerState {
         let _alone = self.drive_set.replica_changes.lock().await;
         match step {
             RecoveryStep::Survey => return wire::encode(&self.survey().await?).map_err(|e| e.to_string()),
-            RecoveryStep::Discard { group, replica_id } => {
+            RecoveryStep::Discard { group, surveyed } => {
                 let why = "an operator has discarded it with skein recover";
-                self.note_recovery(group, replica_id, ReplicaCondition::Discarded, why).await?;
+                self.note_recovery(group, surveyed, ReplicaCondition::Discarded, why).await?;
                 self.distrust(group, why);
                 tracing::warn!(%group, "{why}");
             }
-            RecoveryStep::ForceCohort { group, replica_id, term } => {
-                self.note_recovery(group, replica_id, ReplicaCondition::RolledBack, INTERRUPTED).await?;
+            RecoveryStep::ForceCohort { group, surveyed, term } => {
+                self.note_recovery(group, surveyed, ReplicaCondition::RolledBack, INTERRUPTED).await?;
                 let cohort = self.groups.get(group).ok_or("the replica is not open")?;
                 let forced = cohort.force_single_member(term).await;
                 // The next round of `tasks/replicas.rs` opens it again.
@@ -72,9 +101,9 @@ impl PeerState {
                 forced.map_err(|error| error.to_string())?;
                 self.finish_forcing(group).await?;
             }
-            RecoveryStep::ForceCatalog { replica_id, forced } => {
+            RecoveryStep::ForceCatalog { surveyed, forced } => {
                 let group = GroupId::CATALOG;
-                self.note_recovery(group, replica_id, ReplicaCondition::RolledBack, INTERRUPTED).await?;
+                self.note_recovery(group, surveyed, ReplicaCondition::RolledBack, INTERRUPTED).await?;
                 self.catalog.force(*forced).await.map_err(|error| error.to_string())?;
                 self.finish_forcing(group).await?;
             }
@@ -103,11 +132,13 @@ impl PeerState {
     async fn note_recovery(
         &self,
         group: GroupId,
-        replica_id: ReplicaId,
+        surveyed: SurveyedReplica,
         condition: ReplicaCondition,
         why: &str,
     ) -> Result<(), String> {
-        if self.summary(group).is_none_or(|it| it.replica_id != replica_id) {
+        let noted = self.marks.distrust_of(group).map_or(ReplicaCondition::Sound, |it| it.condition);
+        let now = ReplicaReport { condition: noted, summary: self.summary(group), ceiling: None };
+        if SurveyedReplica::of(&now).is_none_or(|now| !surveyed.is_unchanged(now)) {
             return Err(format!("its replica of {} has changed", self.catalog_state().group_name(group)));
         }
         let distrust = Distrust { condition, why: why.to_owned() };
@@ -158,7 +189,7 @@ impl PeerState {
             replicas.extend([report(group, Some(Failure::Damaged(why)), None, None)]);
         }
         let connected = self.client.connected().into_iter().map(|peer| peer.identity.host).collect();
-        Ok(PeerSurvey { state, replicas, connected })
+        Ok(PeerSurvey { state, applied: self.catalog.applied_state(), replicas, connected })
     }
 
     /// The groups of which this peer has a replica that was not deleted, whether it runs or not.
@@ -179,3 +210,17 @@ impl PeerState {
 
 /// Why the source of a recovery stays stopped if its peer crashes in the middle.
 const INTERRUPTED: &str = "skein recover was interrupted";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_order_survives_elections_but_not_another_recovery() {
+        let surveyed = SurveyedReplica { replica_id: ReplicaId(1), term: 7, is_discarded: false };
+        assert!(surveyed.is_unchanged(SurveyedReplica { term: 9, ..surveyed }));
+        assert!(!surveyed.is_unchanged(SurveyedReplica { term: 7 + TERM_GAP, ..surveyed }));
+        assert!(!surveyed.is_unchanged(SurveyedReplica { is_discarded: true, ..surveyed }));
+        assert!(!surveyed.is_unchanged(SurveyedReplica { replica_id: ReplicaId(2), ..surveyed }));
+    }
+}

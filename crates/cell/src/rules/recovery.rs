@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// The distance between the greatest reported term and that of a forced membership. It covers the
 /// elections that only unreachable replicas know of.
-const TERM_GAP: u64 = 1000;
+pub(crate) const TERM_GAP: u64 = 1000;
 
 /// The condition of a replica. When a replica is given a second one, the greater one stays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -57,10 +57,11 @@ pub(crate) struct ReplicaReport {
 /// The reports of all reachable peers. A reachable peer without replicas has an empty entry.
 pub(crate) type ReplicaReports = BTreeMap<HostId, BTreeMap<GroupId, ReplicaReport>>;
 
-/// A group that has begun, according to the newest catalog.
+/// A group that has begun, according to the catalog that stays.
 pub(crate) struct ExpectedGroup {
     pub(crate) group: GroupId,
     pub(crate) name: String,
+    /// Empty if the catalog no longer has the group, but a peer still has a replica.
     pub(crate) hosts: BTreeSet<HostId>,
 }
 
@@ -106,6 +107,9 @@ pub enum RecoveryAction {
     /// The replicas have conflicting writes, and the operator has not said which to keep. A plan
     /// with this action cannot be carried out.
     Undecided,
+    /// A resharding has replaced the cohort, so its diverged replicas can only be discarded, and
+    /// the operator has not agreed to that. A plan with this action cannot be carried out.
+    Replaced,
     /// No reachable peer has a readable replica. The group stays unavailable.
     NoCopy,
 }
@@ -146,7 +150,12 @@ impl RecoveryPlan {
         let has_no_copy = |it: &&GroupRecovery| it.action == RecoveryAction::NoCopy;
         let (without_copy, all) = (self.groups.iter().filter(has_no_copy), self.groups.len());
         if self.groups.iter().any(|it| it.action == RecoveryAction::Undecided) {
-            Some("replicas have conflicting writes; name a host whose data to keep with --keep")
+            Some("replicas have conflicting writes; name the hosts whose data to keep with --keep")
+        } else if self.groups.iter().any(|it| it.action == RecoveryAction::Replaced) {
+            Some(
+                "a resharding has replaced a cohort with conflicting writes, so they cannot be kept; copy \
+                 the directory that has them, and name another host with --keep",
+            )
         } else if without_copy.clone().any(|it| it.group == GroupId::CATALOG) {
             Some("no reachable peer has a readable catalog; start a peer that has one, or restore a backup")
         } else if 0 < all && without_copy.count() == all {
@@ -162,8 +171,10 @@ impl RecoveryPlan {
         for group in &self.groups {
             let _ = match group.action {
                 RecoveryAction::Force { source } => write!(text, "\n{} continues from {source}", group.name),
-                RecoveryAction::Discard => write!(text, "\n{} keeps its majority", group.name),
-                RecoveryAction::Undecided => write!(text, "\n{} has conflicting writes", group.name),
+                RecoveryAction::Discard => write!(text, "\n{} is not forced", group.name),
+                RecoveryAction::Undecided | RecoveryAction::Replaced => {
+                    write!(text, "\n{} has conflicting writes", group.name)
+                }
                 RecoveryAction::NoCopy => write!(text, "\n{} has no replica", group.name),
             };
             for PlannedReplica { host, entries, ceiling, discard, .. } in &group.replicas {
@@ -185,19 +196,40 @@ impl RecoveryPlan {
     }
 }
 
-/// Decides what to do with each group. Where replicas conflict, those that agree with the replica
-/// on `keep` stay.
+/// Decides what to do with each group; the catalog's comes first. Where replicas conflict, those
+/// stay that agree with the first host in `keep` that has one. `members` are all hosts of the cell.
 pub(crate) fn plan(
     expected: &[ExpectedGroup],
+    members: &BTreeSet<HostId>,
     reports: &ReplicaReports,
-    keep: Option<HostId>,
+    keep: &[HostId],
 ) -> RecoveryPlan {
-    let groups: Vec<GroupRecovery> = expected.iter().filter_map(|it| plan_group(it, reports, keep)).collect();
-    let forced = groups.iter().filter(|it| matches!(it.action, RecoveryAction::Force { .. }));
-    let excluded = forced.flat_map(|it| &it.unreachable).copied().collect();
+    let catalog_conflicts = kept_catalog(reports, keep).is_some();
+    let plan_one = |it: &ExpectedGroup| match it.hosts.is_empty() {
+        true => plan_former_group(it, reports, keep, catalog_conflicts),
+        false => plan_group(it, reports, keep),
+    };
+    let groups: Vec<GroupRecovery> = expected.iter().filter_map(plan_one).collect();
+    let forced = || groups.iter().filter(|it| matches!(it.action, RecoveryAction::Force { .. }));
+    let mut excluded: BTreeSet<HostId> = forced().flat_map(|it| &it.unreachable).copied().collect();
+    if forced().any(|it| it.group == GroupId::CATALOG) {
+        // Rows may have moved to any member since the forced catalog was current. Only the hosts of
+        // a cohort that has no other copy are still awaited.
+        let awaited = groups.iter().filter(|it| it.action == RecoveryAction::NoCopy);
+        let awaited: BTreeSet<HostId> = awaited.flat_map(|it| &it.unreachable).copied().collect();
+        excluded.extend(members.difference(&awaited).filter(|host| !reports.contains_key(host)));
+    }
     let mut plan = RecoveryPlan { id: String::new(), groups, excluded };
     plan.id = format!("{:016x}", xxh3_64(plan.describe(false).as_bytes()));
     plan
+}
+
+/// The host whose catalog stays, if that of another host is discarded.
+pub(crate) fn kept_catalog(reports: &ReplicaReports, keep: &[HostId]) -> Option<HostId> {
+    match decide(GroupId::CATALOG, &readable_replicas(GroupId::CATALOG, reports), keep)? {
+        (RecoveryAction::Force { source }, discarded) if !discarded.is_empty() => Some(source),
+        _ => None,
+    }
 }
 
 /// A replica that can be opened and has entries.
@@ -221,20 +253,52 @@ fn can_elect(replicas: &[ReadableReplica<'_>]) -> bool {
     sound.iter().any(|it| it.is_electable_by(&sound))
 }
 
+fn readable_replicas(group: GroupId, reports: &ReplicaReports) -> Vec<ReadableReplica<'_>> {
+    let readable = reports.iter().filter_map(|(host, replicas)| {
+        let report = replicas.get(&group)?;
+        let summary = report.summary.as_ref().filter(|summary| 0 < summary.last.1)?;
+        Some(ReadableReplica { host: *host, condition: report.condition, summary })
+    });
+    readable.collect()
+}
+
 /// `None` if the group needs no operator.
-fn plan_group(
+fn plan_group(expected: &ExpectedGroup, reports: &ReplicaReports, keep: &[HostId]) -> Option<GroupRecovery> {
+    let (action, discarded) = decide(expected.group, &readable_replicas(expected.group, reports), keep)?;
+    Some(planned(expected, reports, action, &discarded))
+}
+
+/// The same for a group that the catalog which stays does not have.
+fn plan_former_group(
     expected: &ExpectedGroup,
     reports: &ReplicaReports,
-    keep: Option<HostId>,
+    keep: &[HostId],
+    catalog_conflicts: bool,
 ) -> Option<GroupRecovery> {
+    let is_given_up = |it: &ReadableReplica<'_>| {
+        it.condition == ReplicaCondition::Diverged
+            || catalog_conflicts && it.condition != ReplicaCondition::Discarded
+    };
+    let readable = readable_replicas(expected.group, reports).into_iter();
+    let discarded: BTreeSet<HostId> = readable.filter(is_given_up).map(|it| it.host).collect();
+    if discarded.is_empty() {
+        None
+    } else if catalog_conflicts || keep.iter().any(|host| !discarded.contains(host)) {
+        Some(planned(expected, reports, RecoveryAction::Discard, &discarded))
+    } else {
+        Some(planned(expected, reports, RecoveryAction::Replaced, &BTreeSet::new()))
+    }
+}
+
+fn planned(
+    expected: &ExpectedGroup,
+    reports: &ReplicaReports,
+    action: RecoveryAction,
+    discarded: &BTreeSet<HostId>,
+) -> GroupRecovery {
     let group = expected.group;
     let found = || reports.iter().filter_map(|(host, replicas)| Some((*host, replicas.get(&group)?)));
-    let readable = found().filter_map(|(host, report)| {
-        let summary = report.summary.as_ref().filter(|summary| 0 < summary.last.1)?;
-        Some(ReadableReplica { host, condition: report.condition, summary })
-    });
-    let readable: Vec<_> = readable.collect();
-    let (action, discarded) = decide(group, &readable, keep)?;
+    let readable = readable_replicas(group, reports);
     let members = readable.iter().filter(|it| action == RecoveryAction::Force { source: it.host });
     let hosts = expected.hosts.iter().chain(members.flat_map(|it| &it.summary.hosts));
     let replica = |(host, report): (HostId, &ReplicaReport)| PlannedReplica {
@@ -248,22 +312,23 @@ fn plan_group(
     // The catalog has an empty replica on every peer.
     let is_relevant =
         |host: &HostId| expected.hosts.contains(host) || readable.iter().any(|it| it.host == *host);
-    Some(GroupRecovery {
+    GroupRecovery {
         group,
         name: expected.name.clone(),
         action,
         replicas: found().filter(|(host, _)| is_relevant(host)).map(replica).collect(),
         unreachable: hosts.copied().filter(|host| !reports.contains_key(host)).collect(),
-    })
+    }
 }
 
 /// The action for a group, and the hosts whose replicas are discarded.
 fn decide(
     group: GroupId,
     readable: &[ReadableReplica<'_>],
-    keep: Option<HostId>,
+    keep: &[HostId],
 ) -> Option<(RecoveryAction, BTreeSet<HostId>)> {
     use ReplicaCondition::{Damaged, Discarded, Diverged};
+    let keep = keep.iter().copied().find(|host| readable.iter().any(|it| it.host == *host));
     // Replicas that were discarded before count again only if the group cannot do without them.
     let current: Vec<_> = readable.iter().copied().filter(|it| it.condition != Discarded).collect();
     let has_conflict = |replicas: &[ReadableReplica<'_>]| {

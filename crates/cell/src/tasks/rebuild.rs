@@ -12,7 +12,6 @@
 //! A replica that does not receive the rows that it lacks is also reported, for example one on a
 //! new host.
 
-use crate::catalog::CatalogState;
 use crate::peer::marks::Distrust;
 use crate::peer::rebuilds::{RebuildCase, RebuildWait};
 use crate::peer::recovery::condition_after;
@@ -65,7 +64,7 @@ fn is_voter(status: &GroupStatus) -> bool {
 enum RebuildStep {
     /// The replica was deleted, and a new one takes its place.
     Renewed,
-    /// The catalog no longer has the group on this host, so the replica is removed as usual.
+    /// The group has ended, and the replica was deleted.
     Unneeded,
     /// The replica stays as it is.
     Waits(RebuildWait),
@@ -286,12 +285,17 @@ impl PeerState {
             self.distrust(group, &distrust.why);
         }
         let condition = distrust.map(|it| it.condition);
-        if others.is_empty() && !self.hosts(group).contains(&self.me().host) {
-            return self.give_up_if_unneeded(group, open).await;
-        }
         let protects = condition != Some(ReplicaCondition::Discarded) && !planted::is(Bug::DivergedRebuilt);
+        let is_unknown = others.is_empty() && !self.hosts(group).contains(&self.me().host);
         if protects && condition == Some(ReplicaCondition::Diverged) {
+            if is_unknown {
+                // `skein recover` shows and discards only open replicas.
+                self.stored_lineage(group).await?;
+            }
             return Ok(RebuildStep::Waits(RebuildWait::Operator(DIVERGED)));
+        }
+        if is_unknown {
+            return self.give_up_if_unneeded(group).await;
         }
         if others.is_empty() {
             return Ok(RebuildStep::Waits(RebuildWait::Operator("no other peer is known to have a replica")));
@@ -323,9 +327,7 @@ impl PeerState {
         };
         // An older copy may have committed entries with other stale replicas before it was noticed.
         if protects && summary.is_some_and(|it| it.committed.conflicts_with(confirmed)) {
-            let why = "its committed entries differ from those of the leader".to_owned();
-            let diverged = Distrust { condition: ReplicaCondition::Diverged, why };
-            self.marks.lose([(group, diverged)].into()).await.map_err(|error| error.to_string())?;
+            self.note_divergence(group).await?;
             return Ok(RebuildStep::Waits(RebuildWait::Operator(DIVERGED)));
         }
         self.begin_anew(group, open).await
@@ -351,14 +353,12 @@ impl PeerState {
     }
 
     /// The catalog known here does not have the group. Checks that with the catalog's leader.
-    async fn give_up_if_unneeded(&self, group: GroupId, open: Option<Cohort>) -> Result<RebuildStep, String> {
-        let state = self.catalog.read_linearizable(Instant::now() + ASK_WITHIN).await;
-        let has_ended = |state: &CatalogState| state.known_groups().all(|it| it.group != group);
-        if group == GroupId::CATALOG || !state.is_ok_and(|state| has_ended(&state)) {
+    async fn give_up_if_unneeded(&self, group: GroupId) -> Result<RebuildStep, String> {
+        if !self.may_remove_ended(group).await? {
             let what = "the newest catalog, which lists the other replicas";
             return Ok(RebuildStep::Waits(RebuildWait::For(what.to_owned())));
         }
-        self.close_replica(group, open).await;
+        self.remove_replica(group).await?;
         Ok(RebuildStep::Unneeded)
     }
 }

@@ -9,14 +9,20 @@
 //! this host *and* the group's leader confirms that. The confirmation is needed because the atlas
 //! known here may be old. From its request on, the replica tells the others that it is leaving, so
 //! that it is not made a member again.
+//!
+//! Before any removal, the replica's committed entries are compared with those of the group's
+//! leader. If a resharding has replaced the group, that leader first saves their lineage in the
+//! catalog. A replica with other entries is kept as diverged.
 
-use crate::catalog::CatalogState;
+use crate::catalog::{CatalogState, Command};
 use crate::peer::drives::Drive;
+use crate::peer::marks::Distrust;
 use crate::peer::state::PeerState;
 use crate::peer::stopping::stopped;
+use crate::rules::recovery::ReplicaCondition;
 use skein_cohort::{Cohort, CohortOptions, RequestError};
 use skein_model::{Atlas, GroupId, ReplicaId};
-use skein_raft::{Peers, ReplicaAddr, may_remove};
+use skein_raft::{Lineage, Peers, ReplicaAddr, may_remove};
 use skein_storage::blocking;
 use skein_storage::drives::ReplicaRecord;
 use std::collections::{BTreeMap, BTreeSet};
@@ -244,6 +250,7 @@ impl PeerState {
         if !state.is_bootstrapped() {
             return;
         }
+        self.report_ended_groups(&state).await;
         let here: BTreeSet<GroupId> = self.groups.open().keys().copied().collect();
         let drives = self.drive_set.clone();
         let stored = match blocking(move || drives.groups()).await {
@@ -272,6 +279,10 @@ impl PeerState {
                 removing.retain(|it, _| *it != group || !needed);
                 continue;
             }
+            // The lineage is about to arrive with the next version of the catalog.
+            if self.groups.get(group).is_some() && self.catalog_state().ended.get(&group) == Some(&None) {
+                continue;
+            }
             removing.insert(group, Instant::now() + RETRY);
             match self.may_remove_replica(group).await {
                 Ok(true) => {}
@@ -291,19 +302,83 @@ impl PeerState {
         }
     }
 
+    /// Saves in the catalog the lineages of the replaced groups that this peer leads.
+    async fn report_ended_groups(&self, state: &CatalogState) {
+        let unreported = state.ended.iter().filter(|(_, lineage)| lineage.is_none());
+        let lineages = unreported.filter_map(|(group, _)| {
+            let replica = self.groups.get(*group).filter(|it| it.status().leading && it.status().led)?;
+            Some((*group, replica.summary().committed))
+        });
+        let lineages: BTreeMap<_, _> = lineages.collect();
+        if !lineages.is_empty()
+            && let Err(error) =
+                self.catalog.change(Command::Ended(lineages), Instant::now() + ASK_WITHIN).await
+        {
+            tracing::debug!(%error, "cannot report the replaced cohorts; retrying");
+        }
+    }
+
+    /// Whether the group has ended, and the replica here has no write that its successors lack.
+    pub(super) async fn may_remove_ended(&self, group: GroupId) -> Result<bool, String> {
+        // The state known here may be old, so the catalog's leader is asked.
+        let state = self.catalog.read_linearizable(Instant::now() + ASK_WITHIN).await;
+        let Some(state) = state.ok().filter(|state| state.has_ended(group)) else { return Ok(false) };
+        if self.marks.distrust_of(group).is_some_and(|it| it.condition == ReplicaCondition::Discarded) {
+            return Ok(true);
+        }
+        match state.ended.get(&group) {
+            // The group may need this replica's vote to elect the leader that reports.
+            Some(None) => self.stored_lineage(group).await.map(|own| own.is_none()),
+            Some(Some(committed)) => self.is_superseded(group, committed).await,
+            // A resharding that would have used the group was cancelled, or it ended long ago.
+            None => Ok(!self.has_diverged(GroupId::CATALOG)),
+        }
+    }
+
+    fn has_diverged(&self, group: GroupId) -> bool {
+        self.marks.distrust_of(group).is_some_and(|it| it.condition == ReplicaCondition::Diverged)
+    }
+
+    /// The committed entries of the replica here, which is opened for this. `None` if it is
+    /// unreadable, or its deletion has begun.
+    pub(super) async fn stored_lineage(&self, group: GroupId) -> Result<Option<Lineage>, String> {
+        if self.summary(group).is_none() {
+            if self.drive_set.of(group).is_err() || !self.stored_groups().await?.contains(&group) {
+                return Ok(None);
+            }
+            self.open_replica(group).await;
+        }
+        match self.summary(group) {
+            Some(summary) => Ok(Some(summary.committed)),
+            None if self.groups.damaged().iter().any(|(damaged, _)| *damaged == group) => Ok(None),
+            None => Err("the replica has not opened yet".to_owned()),
+        }
+    }
+
+    /// Whether the group's `committed` entries make the replica here unnecessary. If its own
+    /// entries conflict with them, it is recorded as diverged.
+    async fn is_superseded(&self, group: GroupId, committed: &Lineage) -> Result<bool, String> {
+        if self.stored_lineage(group).await?.is_some_and(|own| own.conflicts_with(committed)) {
+            self.note_divergence(group).await?;
+            return Ok(false);
+        }
+        // The operator may yet choose the catalog of this peer, which still has the replica here.
+        Ok(!self.has_diverged(GroupId::CATALOG))
+    }
+
+    /// Stops a replica for good, until an operator decides about it.
+    pub(super) async fn note_divergence(&self, group: GroupId) -> Result<(), String> {
+        let why = "its committed entries differ from those of the leader".to_owned();
+        tracing::error!(%group, why, "a replica has diverged, and is kept");
+        let diverged = Distrust { condition: ReplicaCondition::Diverged, why };
+        self.marks.lose([(group, diverged)].into()).await.map_err(|error| error.to_string())
+    }
+
     /// Whether this peer's replica of a group may be removed: no member counts on it, now or later.
     async fn may_remove_replica(&self, group: GroupId) -> Result<bool, String> {
         let me = self.me();
         if self.catalog_state().position(group).is_none() {
-            // The state known here may be old, so the catalog's leader is asked. Group IDs are
-            // never used again.
-            let state = self.catalog.read_linearizable(Instant::now() + ASK_WITHIN).await;
-            let is_over = |state: &CatalogState| {
-                state.position(group).is_none()
-                    && state.new_cohort(group).is_none()
-                    && group < state.next_group
-            };
-            return Ok(state.is_ok_and(|state| is_over(&state)));
+            return self.may_remove_ended(group).await;
         }
         let open = self.groups.get(group);
         let replica_id = match &open {
@@ -336,10 +411,13 @@ impl PeerState {
         }
         let peers: Arc<dyn Peers> = Arc::new(self.client.clone());
         let others = state.replicas(&cohort.hosts().collect::<BTreeSet<_>>());
-        Ok(may_remove(&peers, group, replica_id, &others, ASK_WITHIN).await)
+        match may_remove(&peers, group, replica_id, &others, ASK_WITHIN).await {
+            Some(committed) => self.is_superseded(group, &committed).await,
+            None => Ok(false),
+        }
     }
 
-    async fn remove_replica(&self, group: GroupId) -> Result<(), String> {
+    pub(super) async fn remove_replica(&self, group: GroupId) -> Result<(), String> {
         let open = self.groups.open().remove(&group);
         self.publish_routes();
         if let Some(replica) = open {

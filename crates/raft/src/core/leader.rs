@@ -121,6 +121,24 @@ impl Core {
         }
     }
 
+    /// Appends a blank entry if this replica leads, all its entries are committed, and a voter is
+    /// silent.
+    ///
+    /// That voter and a restored snapshot of this replica could later form a majority. A follower
+    /// notices this only if it knows of a committed entry that the snapshot lacks, and it never
+    /// learns that the leader's last entry was committed if the leader fails at once.
+    pub(crate) fn write_if_degraded(&mut self, now: Instant) {
+        let Role::Leader(leading) = &self.role else { return };
+        let is_silent = |voter| {
+            let progress = self.member_progress(voter, now);
+            progress.is_some_and(|it| it.silent.is_none_or(|silent| self.timing.lease < silent))
+        };
+        let is_idle = leading.transferee.is_none() && self.committed == self.ids.end();
+        if is_idle && self.membership().voters().any(is_silent) {
+            self.write(Payload::Blank);
+        }
+    }
+
     /// Proposes one step towards new members in a term that this replica leads, provided that the
     /// current membership still is the one of entry `at`.
     pub(crate) fn change(&mut self, term: u64, at: Option<LogId>, change: &Change) -> Result<(), NotTaken> {

@@ -12,6 +12,9 @@ use tokio::time::Instant;
 /// The interval between checks whether a checkpoint is due.
 const TICK: Duration = Duration::from_millis(500);
 
+/// The interval between the blank entries of an idle group that lacks a voter.
+const BLANK_AFTER: Duration = Duration::from_secs(2);
+
 /// For a follower that is behind, the log keeps up to this many times its usual size. Beyond that,
 /// the follower needs a snapshot.
 const KEEP_FOR_THE_SLOW: u64 = 4;
@@ -39,6 +42,7 @@ impl<M: Machine> Housekeeper<M> {
             tokio::time::interval_at(heartbeat_after(self.heartbeats_from, TICK, Instant::now()), TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         let mut troubled = false;
+        let (mut log_end, mut idle_since) = (0, Instant::now());
         loop {
             tick.tick().await;
             if self.engine.health.failure().is_some() {
@@ -53,6 +57,13 @@ impl<M: Machine> Housekeeper<M> {
             // leader that was elected with the vote of a restored replica.
             if self.engine.look(|core| 1 < core.membership().nodes().len()) {
                 log.flush_committed();
+            }
+            let end = self.engine.look(|core| core.ids().end());
+            if end != log_end || BLANK_AFTER <= idle_since.elapsed() {
+                if end == log_end {
+                    self.engine.update(|core, now| core.write_if_degraded(now));
+                }
+                (log_end, idle_since) = (end, Instant::now());
             }
             if log.bytes_live() < self.log_bytes_max {
                 continue;

@@ -41,7 +41,7 @@ impl<M: Machine> Group<M> {
         let inner = &*self.inner;
         match request {
             Request::Who => Ok(self.presence().encode()),
-            Request::MayEnd => Ok(encode_may_end(self.may_remove(from, ReplicaId(endpoints.from)).await?)),
+            Request::MayEnd => Ok(encode_may_end(&self.may_remove(from, ReplicaId(endpoints.from)).await?)),
             Request::MayRebuild => Ok(self.may_rebuild(ReplicaId(endpoints.from)).await.encode()),
             Request::Install(install) => {
                 self.check_endpoints(from, endpoints)?;

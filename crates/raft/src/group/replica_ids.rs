@@ -148,12 +148,12 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Whether a retired replica may be deleted, according to this leader.
+    /// The lineage of the committed entries, if this leader agrees that a retired replica is deleted.
     pub(super) async fn may_remove(
         &self,
         from: ReplicaAddr,
         replica_id: ReplicaId,
-    ) -> Result<bool, GroupError> {
+    ) -> Result<Option<Lineage>, GroupError> {
         let inner = &*self.inner;
         let role = *inner.role.borrow();
         if !role.leading {
@@ -161,7 +161,7 @@ impl<M: Machine> Group<M> {
         }
         // A replica may have been asked before it retired, and may be added now.
         if self.status().changing || 0 < inner.asking.load(Ordering::SeqCst) {
-            return Ok(false);
+            return Ok(None);
         }
         self.read_barrier().await?;
         let is_member = inner.engine.look(|core| {
@@ -171,7 +171,7 @@ impl<M: Machine> Group<M> {
         if is_member {
             tracing::debug!(group = %inner.group, host = %from.host, %replica_id, "a current member asked whether it may be deleted");
         }
-        Ok(!is_member)
+        Ok((!is_member).then(|| inner.engine.look(|core| core.lineage())))
     }
 }
 
@@ -192,14 +192,16 @@ async fn ask(
 /// Asks these replicas of a group whether a retired replica may be deleted. Only the leader can
 /// agree. The retired replica does not change.
 ///
-/// Each replica has `election_timeout` to answer. Returns `false` also if no leader was reached.
+/// If it agrees, returns the lineage of the committed entries. A replica whose own lineage conflicts
+/// with it has writes that the group lacks, and must be kept. Each replica has `election_timeout` to
+/// answer; returns `None` also if no leader was reached.
 pub async fn may_remove(
     peers: &Arc<dyn Peers>,
     group: GroupId,
     replica_id: ReplicaId,
     others: &BTreeSet<ReplicaAddr>,
     election_timeout: Duration,
-) -> bool {
+) -> Option<Lineage> {
     for to in others {
         let deadline = Instant::now() + election_timeout;
         if let Ok(answer) = ask(peers, group, replica_id, *to, Request::MayEnd, deadline).await
@@ -208,7 +210,7 @@ pub async fn may_remove(
             return may;
         }
     }
-    false
+    None
 }
 
 /// Asks these replicas of a group whether a replica that has lost acknowledged entries may be

@@ -376,16 +376,21 @@ impl Presence {
     }
 }
 
-/// The response to [`Request::MayEnd`].
-pub(crate) fn encode_may_end(may: bool) -> Bytes {
-    begin(u8::from(may), 0).freeze()
+/// The response to [`Request::MayEnd`]: the lineage of the committed entries if the leader agrees.
+pub(crate) fn encode_may_end(committed: &Option<Lineage>) -> Bytes {
+    let mut out = begin(u8::from(committed.is_some()), 512);
+    if let Some(committed) = committed {
+        out.put_slice(&encode_lineage(committed));
+    }
+    out.freeze()
 }
 
-pub(crate) fn decode_may_end(mut bytes: Bytes) -> io::Result<bool> {
+pub(crate) fn decode_may_end(mut bytes: Bytes) -> io::Result<Option<Lineage>> {
     version(&mut bytes)?;
-    let may = get_flag(&mut bytes, "answer")?;
-    at_end(&bytes)?;
-    Ok(may)
+    match get_flag(&mut bytes, "answer")? {
+        true => decode_lineage(bytes).map(Some),
+        false => at_end(&bytes).map(|()| None),
+    }
 }
 
 impl RebuildAnswer {

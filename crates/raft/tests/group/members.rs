@@ -138,7 +138,7 @@ fn who_retires_is_not_made_a_member_and_gets_leave_to_end_only_where_it_is_none(
         let ask = |cluster: &Cluster, host: u64| {
             let group = cluster.group(HostId(host));
             let (peers, replica_id, all) = (cluster.net.end_of(group.me()), group.replica_id(), all.clone());
-            async move { may_remove(&peers, GROUP, replica_id, &all, Duration::from_secs(1)).await }
+            async move { may_remove(&peers, GROUP, replica_id, &all, Duration::from_secs(1)).await.is_some() }
         };
         cluster.group(HostId(4)).retire(true);
         let group = cluster.group(leader).clone();

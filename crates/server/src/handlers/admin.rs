@@ -41,8 +41,9 @@ pub(crate) async fn recovery(view: &View<'_>, query: Option<&str>, confirms: boo
             "The parameter plan is missing. GET /admin/recovery returns the plan and its ID. Nothing changed.",
         ));
     }
-    let keep = keep.map(relay::parse_host).transpose()?;
-    let plan = view.recovery(keep, confirmed).await?.map_err(|error| {
+    let keep = keep.iter().flat_map(|hosts| hosts.split(',')).map(relay::parse_host);
+    let keep: Vec<_> = keep.collect::<Result<_, _>>()?;
+    let plan = view.recovery(&keep, confirmed).await?.map_err(|error| {
         let (kind, next) = match error {
             RecoveryError::Unsurveyed { .. } => {
                 (Kind::NotReady, "Nothing changed. Retry, or stop that host.")

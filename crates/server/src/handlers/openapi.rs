@@ -491,7 +491,8 @@ fn parameters() -> Value {
         parameter("clip", "query", "Most bytes of each value; clipped is the size of a longer one.");
     all["rowKey"]["required"] = true.into();
     all["requiredHost"]["required"] = true.into();
-    all["keepHost"] = parameter("keep", "query", "The host whose writes stay where replicas conflict.");
+    all["keepHost"] =
+        parameter("keep", "query", "The hosts whose writes stay in a conflict, separated by commas.");
     all["requiredPlan"] = parameter("plan", "query", "The ID of the confirmed plan.");
     all["requiredPlan"]["required"] = true.into();
     for (reference, name, place, is_required, what) in

@@ -647,7 +647,7 @@ impl View<'_> {
     /// Plans a forced recovery, or carries out the `confirmed` plan.
     pub(crate) async fn recovery(
         &self,
-        keep: Option<HostId>,
+        keep: &[HostId],
         confirmed: Option<&str>,
     ) -> Answer<Result<skein_cell::RecoveryPlan, skein_cell::RecoveryError>> {
         self.check(&Action::Operate)?;

@@ -126,7 +126,9 @@ async fn look_after(inner: &Arc<Inner>, index: usize) -> Result<(), String> {
     cohort.retire(spare);
     let others = locked(&inner.board).wanted(index).filter(|_| spare).unwrap_or_default();
     let peers: Arc<dyn Peers> = Arc::new(Link::new(inner));
-    if spare && may_remove(&peers, group, cohort.replica_id(), &others, Duration::from_secs(2)).await {
+    if spare
+        && may_remove(&peers, group, cohort.replica_id(), &others, Duration::from_secs(2)).await.is_some()
+    {
         inner.place.network.trace.say(|| format!("{}: {group} is given up", me.host));
         locked(&inner.cohorts).remove(&group);
         cohort.remove().await.map_err(|error| format!("remove {group}: {error}"))?;

@@ -73,9 +73,9 @@ pub struct RecoverArgs {
     /// Any running peer.
     #[command(flatten)]
     pub admin: AdminArgs,
-    /// Where replicas have conflicting writes, keep those of this host
-    #[arg(long, value_name = "HOST")]
-    pub keep: Option<HostId>,
+    /// Where replicas have conflicting writes, keep those of the first of these hosts that has one
+    #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
+    pub keep: Vec<HostId>,
     /// Show the plan and change nothing
     #[arg(long, conflicts_with = "yes")]
     pub dry_run: bool,

@@ -281,9 +281,9 @@ fn the_last_directory_recovers_the_cell_and_the_lost_ones_never_rejoin() {
     assert_rows(&second, 0..30);
 }
 
-#[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
-fn writes_that_an_unrecognised_copy_has_overruled_are_kept_for_the_operator() {
+/// A cell whose first peer is down and alone has the rows 10 to 19. The two others, which are
+/// returned, have formed a majority without these rows, and have written row 100.
+fn forked_cell() -> (Cell, Peer, Peer) {
     let (cell, mut peers) = Cell::new(&[FIRST, SECOND, THIRD]);
     write(&peers[0], 0..10);
     let first = peers.remove(0);
@@ -295,9 +295,46 @@ fn writes_that_an_unrecognised_copy_has_overruled_are_kept_for_the_operator() {
     third.server.kill();
     first.server.kill();
     cell.put_back(THIRD);
-    let (second, _third) = (cell.start(SECOND), cell.start(THIRD));
+    let (second, third) = (cell.start(SECOND), cell.start(THIRD));
     write(&second, 100..101);
+    (cell, second, third)
+}
 
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_move_does_not_delete_overruled_writes() {
+    let (cell, second, third) = forked_cell();
+    second.command(&["atlas", "apply", "--hosts", &[SECOND, THIRD].join(","), "--yes"]);
+    wait_for_atlas(&[&second, &third], &settled(&[&[SECOND, THIRD]]));
+    let first = cell.start(FIRST);
+    within(|| recover(&first, &["--dry-run"]).1.contains("diverged").then_some(()));
+    within(|| recover(&first, &["--keep", FIRST, "--yes"]).0.then_some(()));
+    assert_rows(&second, 0..20);
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_resharding_does_not_delete_overruled_writes() {
+    let (cell, second, third) = forked_cell();
+    let atlas = cell.ground.path("atlas.json");
+    let cohort = serde_json::json!({ "hosts": [SECOND, THIRD] });
+    fs::write(&atlas, serde_json::json!([cohort, cohort]).to_string()).unwrap();
+    second.command(&["atlas", "apply", atlas.to_str().unwrap(), "--yes"]);
+    for peer in [&second, &third] {
+        within(|| peer.server.complaints().contains("removed the replica").then_some(()));
+    }
+    let first = cell.start(FIRST);
+    within(|| first.status()["alerts"].to_string().contains("recovery-needed").then_some(()));
+    within(|| recover(&first, &["--dry-run"]).1.contains("a resharding has replaced").then_some(()));
+    within(|| recover(&first, &["--keep", SECOND, "--yes"]).0.then_some(()));
+    wait_until_healthy(&first);
+    assert_rows(&second, 100..101);
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn writes_that_an_unrecognised_copy_has_overruled_are_kept_for_the_operator() {
+    let (cell, second, _third) = forked_cell();
     let first = cell.start(FIRST);
     alert(&first, "recovery-needed");
     let output = within(|| Some(recover(&second, &["--yes"]).1).filter(|it| it.contains("conflicting")));

@@ -15,6 +15,12 @@ type Replica = (u64, ReplicaCondition, &'static [(u64, u64)]);
 /// The plan for a group on the hosts 1, 2 and 3, of which only these replicas can be reached.
 fn planned(group: GroupId, replicas: &[Replica], keep: Option<u64>) -> RecoveryPlan {
     let hosts: BTreeSet<HostId> = [1, 2, 3].map(HostId).into();
+    let expected = [ExpectedGroup { group, name: "a group".into(), hosts: hosts.clone() }];
+    plan(&expected, &hosts, &reports(group, replicas), keep.map(HostId).as_slice())
+}
+
+fn reports(group: GroupId, replicas: &[Replica]) -> ReplicaReports {
+    let hosts: BTreeSet<HostId> = [1, 2, 3].map(HostId).into();
     let report = |(host, condition, log): &Replica| {
         let committed = Lineage::of_terms(log);
         let summary = log.last().map(|(term, _)| ReplicaSummary {
@@ -27,8 +33,7 @@ fn planned(group: GroupId, replicas: &[Replica], keep: Option<u64>) -> RecoveryP
         });
         (HostId(*host), [(group, ReplicaReport { condition: *condition, summary, ceiling: None })].into())
     };
-    let reports = replicas.iter().map(report).collect();
-    plan(&[ExpectedGroup { group, name: "a group".into(), hosts }], &reports, keep.map(HostId))
+    replicas.iter().map(report).collect()
 }
 
 /// The action, the discarded hosts and the excluded hosts.
@@ -99,4 +104,36 @@ fn the_id_changes_with_the_decisions_but_not_with_further_writes() {
     let id = |replicas: &[Replica]| planned(COHORT, replicas, None).id;
     assert_eq!(id(&[(1, Sound, OLD)]), id(&[(1, Sound, ORIGINAL)]));
     assert_ne!(id(&[(1, Sound, OLD)]), id(&[(1, Sound, OLD), (2, RolledBack, OLD)]));
+}
+
+#[test]
+fn the_first_host_to_keep_that_has_a_replica_decides() {
+    let hosts: BTreeSet<HostId> = [1, 2, 3].map(HostId).into();
+    let expected = [ExpectedGroup { group: COHORT, name: "a group".into(), hosts: hosts.clone() }];
+    let reports = reports(COHORT, &[(1, Diverged, ORIGINAL), (2, Sound, FORK), (3, Sound, FORK)]);
+    let action = |keep: [u64; 3]| plan(&expected, &hosts, &reports, &keep.map(HostId)).groups[0].action;
+    assert_eq!((action([4, 1, 2]), action([4, 2, 1])), (force(1), Discard));
+}
+
+#[test]
+fn a_forced_catalog_excludes_every_unreachable_member() {
+    let members = [1, 2, 3, 4].map(HostId).into();
+    for (group, excluded) in [(COHORT, vec![2, 3]), (GroupId::CATALOG, vec![2, 3, 4])] {
+        let expected = [ExpectedGroup { group, name: "a group".into(), hosts: [1, 2, 3].map(HostId).into() }];
+        let plan = plan(&expected, &members, &reports(group, &[(1, Sound, OLD)]), &[]);
+        assert_eq!(decisions(&plan).2, excluded);
+    }
+}
+
+#[test]
+fn a_diverged_replica_of_a_replaced_cohort_is_discarded_only_with_consent() {
+    let expected = [ExpectedGroup { group: COHORT, name: "a group".into(), hosts: BTreeSet::new() }];
+    let planned = |condition, keep: &[HostId]| {
+        plan(&expected, &BTreeSet::new(), &reports(COHORT, &[(1, condition, ORIGINAL)]), keep)
+    };
+    assert!(planned(Sound, &[]).groups.is_empty());
+    for keep in [&[][..], &[HostId(1)]] {
+        assert!(planned(Diverged, keep).obstacle().unwrap().contains("resharding"));
+    }
+    assert_eq!(decisions(&planned(Diverged, &[HostId(2)])), (Discard, vec![1], vec![]));
 }

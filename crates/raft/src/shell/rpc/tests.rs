@@ -108,7 +108,8 @@ proptest! {
         }
         let presence = Presence { replica_id: bytes, stays: yes };
         prop_assert_eq!(Presence::decode(presence.encode()).unwrap(), presence);
-        prop_assert_eq!(decode_may_end(encode_may_end(yes)).unwrap(), yes);
+        let committed = yes.then(|| Lineage::of_terms(&[(1, 10), (4, 2)]));
+        prop_assert_eq!(decode_may_end(encode_may_end(&committed)).unwrap(), committed);
         for state in [
             Installing::Working { bytes, rows: bytes / 3 },
             Installing::Done,

@@ -16,6 +16,8 @@ pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 pub const TX_ID_DIGITS_MAX: usize = 512;
 /// Most ETags in one condition of a batch operation.
 pub const BATCH_ETAGS_MAX: usize = 100;
+/// Most ETags in all conditions of a batch.
+pub const BATCH_ETAGS_TOTAL_MAX: usize = 4 * BATCH_OPS_MAX;
 /// How far ahead of the cell's clock a timestamp in a request may be, in microseconds. The request
 /// waits until the clock has reached the timestamp.
 pub const FUTURE_MAX_MICROS: u64 = 2_000_000;

@@ -39,7 +39,7 @@ enum DriveCommand {
     /// Make a new data directory from the other drives, after its disk has died. The server must be
     /// stopped
     #[command(after_help = "Example:\n  skein drive recover /mnt/b /mnt/new")]
-    Recover(recover::RecoverArgs),
+    Recover(recover::DriveRecoverArgs),
 }
 
 #[derive(Debug, Subcommand)]

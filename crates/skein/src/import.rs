@@ -377,7 +377,7 @@ impl Import {
                     .next("run the same command again"));
             }
         };
-        // No user has agreed that `serve --import` may overwrite later writes with its last batches.
+        // No user has agreed that `serve --import` overwrites later writes with its last batches.
         let may_be_late = self.late && !(earlier.is_old() && matches!(notes, Notes::Cell(_)));
         match why {
             Some(why) if may_be_late => output::err(format_args!("importing only the rest, although {why}")),

@@ -80,6 +80,13 @@ impl CellSurvey {
         let state = self.kept(keep);
         // The catalog's group has the lowest ID, so it comes first, and records the recovery.
         let mut groups: BTreeMap<GroupId, BTreeSet<HostId>> = state.begun_groups().into_iter().collect();
+        // A group accepts writes before the catalog records that it has begun.
+        let has_entries = |group: &GroupId| {
+            let summaries = self.reports.values().filter_map(|it| it.get(group)?.summary.as_ref());
+            summaries.map(|it| it.last.1).any(|entries| 0 < entries)
+        };
+        groups
+            .extend(state.known_groups().filter(|it| has_entries(&it.group)).map(|it| (it.group, it.hosts)));
         let stored = self.reports.values().flat_map(BTreeMap::keys).copied();
         let is_former =
             |group: &GroupId| *group != GroupId::CATALOG && state.known_groups().all(|it| it.group != *group);
@@ -106,7 +113,8 @@ impl Cell {
     ///
     /// # Errors
     ///
-    /// [`RecoveryError::Unsurveyed`], [`RecoveryError::Rejected`] and [`RecoveryError::CannotKeep`].
+    /// [`RecoveryError::Unsurveyed`], [`RecoveryError::Rejected`] and
+    /// [`RecoveryError::CannotKeep`].
     pub fn plan_recovery<'a>(
         &'a self,
         keep: &'a [HostId],
@@ -196,7 +204,7 @@ impl Cell {
         }
     }
 
-    /// Stops the discarded replicas of a group, and then sends `force` to the source, if it has one.
+    /// Stops the discarded replicas of a group, and then sends `force` to its source, if any.
     async fn recover_group(
         &self,
         planned: &GroupRecovery,

@@ -8,10 +8,13 @@
 //! Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches", 1998): a share grows
 //! only while it leaves a quarter of its own size free. A single user can therefore use most of the
 //! budget, and the next user still finds room.
+//!
+//! A valid response can be larger than a small budget allows. One such response at a time may
+//! overdraw the budget, so that a retry always has a chance.
 
 use bytes::Bytes;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// A shared budget of bytes. Clones share it.
 #[derive(Debug, Clone)]
@@ -58,13 +61,18 @@ struct BudgetState {
     /// The part that is reserved for answers.
     answers: AtomicUsize,
     limit: AtomicUsize,
+    /// Whether a permit has the overdraft.
+    is_overdrawn: AtomicBool,
 }
 
 impl MemoryBudget {
     /// Creates a budget of `limit` bytes.
     pub fn new(limit: usize) -> Self {
         let (used, answers, limit) = (AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(limit));
-        Self { shared: Arc::new(BudgetState { used, answers, limit }), share: None }
+        Self {
+            shared: Arc::new(BudgetState { used, answers, limit, is_overdrawn: AtomicBool::new(false) }),
+            share: None,
+        }
     }
 
     /// Creates an empty share of the same budget. What is reserved through the result or its clones
@@ -85,7 +93,7 @@ impl MemoryBudget {
     }
 
     fn reserve(&self, bytes: usize, answer: bool) -> Option<Permit> {
-        let mut permit = Permit { budget: self.clone(), bytes: 0, answer };
+        let mut permit = Permit { budget: self.clone(), bytes: 0, answer, has_overdraft: false };
         permit.try_grow(bytes).then_some(permit)
     }
 
@@ -111,12 +119,13 @@ pub struct Permit {
     budget: MemoryBudget,
     bytes: usize,
     answer: bool,
+    has_overdraft: bool,
 }
 
 impl Permit {
     /// Reserves `more` additional bytes. Returns `false`, and changes nothing, if they do not fit.
     pub fn try_grow(&mut self, more: usize) -> bool {
-        let BudgetState { used, answers, limit } = &*self.budget.shared;
+        let BudgetState { used, answers, limit, .. } = &*self.budget.shared;
         let limit = limit.load(Ordering::Relaxed);
         let (mut used_max, mut answers_max) = (limit, limit / 2);
         if let Some(share) = &self.budget.share {
@@ -145,6 +154,42 @@ impl Permit {
         true
     }
 
+    /// Makes the permit of a response cover `bytes` in total, more or less than before. Returns
+    /// `false`, and changes nothing, if they do not fit. A response that takes a quarter of the
+    /// budget or more gets the overdraft instead, unless another one has it.
+    pub fn try_cover(&mut self, bytes: usize) -> bool {
+        if bytes <= self.bytes {
+            self.release(self.bytes - bytes);
+        } else if !self.try_grow(bytes - self.bytes) {
+            let is_overdrawn = &self.budget.shared.is_overdrawn;
+            self.has_overdraft = self.has_overdraft
+                || self.budget.limit() / 4 <= bytes && !is_overdrawn.swap(true, Ordering::Relaxed);
+            return self.has_overdraft;
+        }
+        self.end_overdraft();
+        true
+    }
+
+    fn end_overdraft(&mut self) {
+        if std::mem::take(&mut self.has_overdraft) {
+            self.budget.shared.is_overdrawn.store(false, Ordering::Relaxed);
+        }
+    }
+
+    fn release(&mut self, bytes: usize) {
+        let release = |used: &AtomicUsize, answers: &AtomicUsize| {
+            used.fetch_sub(bytes, Ordering::Relaxed);
+            if self.answer {
+                answers.fetch_sub(bytes, Ordering::Relaxed);
+            }
+        };
+        release(&self.budget.shared.used, &self.budget.shared.answers);
+        if let Some(share) = &self.budget.share {
+            release(&share.used, &share.answers);
+        }
+        self.bytes -= bytes;
+    }
+
     /// Returns the same bytes, which hold the permit until all references to them are dropped.
     pub fn hold(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(Held { bytes, _permit: self })
@@ -158,16 +203,8 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let release = |used: &AtomicUsize, answers: &AtomicUsize| {
-            used.fetch_sub(self.bytes, Ordering::Relaxed);
-            if self.answer {
-                answers.fetch_sub(self.bytes, Ordering::Relaxed);
-            }
-        };
-        release(&self.budget.shared.used, &self.budget.shared.answers);
-        if let Some(share) = &self.budget.share {
-            release(&share.used, &share.answers);
-        }
+        self.release(self.bytes);
+        self.end_overdraft();
     }
 }
 
@@ -202,6 +239,19 @@ mod tests {
         assert_eq!((&part[..], budget.used()), (&b"34"[..], 10));
         drop(part);
         assert_eq!(budget.used(), 0);
+    }
+
+    #[test]
+    fn one_large_response_at_a_time_overdraws_the_budget() {
+        let budget = MemoryBudget::new(100);
+        let [mut first, mut second] = [(); 2].map(|()| budget.try_reserve_for_answer(20).unwrap());
+        assert!(first.try_cover(90) && first.try_cover(500));
+        assert!(!second.try_cover(90));
+        assert!(budget.try_reserve(60).is_some(), "writes still find room");
+        assert!(first.try_cover(5) && second.try_cover(90));
+        drop(second);
+        assert!(first.try_cover(90));
+        assert_eq!(budget.used(), 5);
     }
 
     #[test]

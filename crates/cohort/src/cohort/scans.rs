@@ -263,7 +263,11 @@ pub(crate) async fn read_chunk(
         match next.map_err(|error| shared.note(error))? {
             Some(next) if out.is_empty() => from = next,
             next => {
-                if next.is_some() && out.len() < budget.rows {
+                // A row that exceeds the budget goes to the caller at once. Otherwise all scans
+                // could load one before any has counted its memory.
+                let value = out.last().and_then(|row| row.value.as_ref());
+                let is_oversized = value.is_some_and(|value| budget.bytes < value.bytes.len());
+                if next.is_some() && out.len() < budget.rows && !is_oversized {
                     // Matching rows are rare here, so other tasks get a turn first.
                     tokio::task::yield_now().await;
                 }

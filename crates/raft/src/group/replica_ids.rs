@@ -148,7 +148,7 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// The lineage of the committed entries, if this leader agrees that a retired replica is deleted.
+    /// The lineage of the committed entries, if this leader lets a retired replica be deleted.
     pub(super) async fn may_remove(
         &self,
         from: ReplicaAddr,
@@ -192,9 +192,9 @@ async fn ask(
 /// Asks these replicas of a group whether a retired replica may be deleted. Only the leader can
 /// agree. The retired replica does not change.
 ///
-/// If it agrees, returns the lineage of the committed entries. A replica whose own lineage conflicts
-/// with it has writes that the group lacks, and must be kept. Each replica has `election_timeout` to
-/// answer; returns `None` also if no leader was reached.
+/// If it agrees, returns the lineage of the committed entries. A replica whose own lineage
+/// conflicts with it has writes that the group lacks, and must be kept. Each replica has
+/// `election_timeout` to answer; returns `None` also if no leader was reached.
 pub async fn may_remove(
     peers: &Arc<dyn Peers>,
     group: GroupId,

@@ -17,8 +17,8 @@ use bytes::Bytes;
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 use skein_cell::blocking_if_large;
-use skein_model::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX};
-use skein_model::{ContentType, Lifetime, Patch, RowOp, TableId, Value, WriteOp};
+use skein_model::limits::{BATCH_BYTES_MAX, BATCH_ETAGS_TOTAL_MAX, BATCH_OPS_MAX};
+use skein_model::{ContentType, Expect, Lifetime, Patch, RowOp, TableId, Value, WriteOp};
 use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -91,8 +91,18 @@ pub(crate) fn parse_batch(
     };
     let mut seen = HashSet::with_capacity(elements.len());
     let mut ops = Vec::with_capacity(elements.len());
+    let mut etags = 0;
     for (number, element) in elements.iter().enumerate() {
-        ops.push(element.operation(body, number, &resolve, &expire, &mut seen)?);
+        let op = element.operation(body, number, &resolve, &expire, &mut seen)?;
+        for expect in &op.expect {
+            if let Expect::VersionIn(times) | Expect::VersionNotIn(times) = expect {
+                etags += times.len();
+            }
+        }
+        if BATCH_ETAGS_TOTAL_MAX < etags {
+            return Err(Problem::too_large("A batch", BATCH_ETAGS_TOTAL_MAX, "ETags"));
+        }
+        ops.push(op);
     }
     if ops.iter().all(|op| op.op == WriteOp::Hold) {
         return Err(Problem::bad_request(

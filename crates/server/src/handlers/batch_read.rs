@@ -129,7 +129,6 @@ pub(crate) async fn batch_read(
         let reply = reply?;
         // Local reads never wait.
         tokio::task::coop::consume_budget().await;
-        let before = out.len();
         if out.len() != 1 {
             out.extend_from_slice(b",\n");
         }
@@ -140,7 +139,7 @@ pub(crate) async fn batch_read(
                 authors.name(&row.info, |author| push_row(&mut out, &row, author, Some(Format::Array), None));
             }
         }
-        if !permit.try_grow(out.len() - before) {
+        if !permit.try_cover(out.len()) {
             drop((out, permit));
             // A retry cannot help if the values also exceed the limit of a batch.
             while replies.next().await.map(|(reply, _)| reply).transpose()?.is_some() {}

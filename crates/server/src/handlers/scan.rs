@@ -19,6 +19,7 @@ use skein_model::limits::KEY_BYTES_MAX;
 use skein_model::{KeyRange, Order, Pick, Slice, TableId, TxClock};
 use std::fmt::Write as _;
 use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -190,6 +191,21 @@ impl Rows {
             Rows::Index(scan) => Ok(Box::pin(scan.next(rows_max, CHUNK_BYTES)).await?.into_iter().unzip()),
         }
     }
+
+    /// The memory that the scan needs for the rows that it has not returned yet.
+    fn held_bytes_max(&self) -> usize {
+        match self {
+            Rows::Table(scan) => scan.held_bytes_max(),
+            Rows::Index(_) => 0,
+        }
+    }
+}
+
+/// The bytes by which the values of a chunk exceed what every scan and watch reserves for them. A
+/// chunk has at least one row, however large.
+pub(crate) fn excess_bytes(rows: &[ScanRow]) -> usize {
+    let values = rows.iter().filter_map(|row| row.value.as_ref());
+    values.map(|value| value.bytes.len()).sum::<usize>().saturating_sub(2 * CHUNK_BYTES)
 }
 
 /// What an answer shows of its rows.
@@ -264,6 +280,12 @@ async fn page(
     mut permit: Permit,
 ) -> Answer {
     let limit = usize::try_from(limit).unwrap_or(0);
+    let no_memory = || {
+        Problem::overloaded(
+            "Requests under way hold all the memory that they may. Try again later, or with a smaller limit.",
+            Duration::from_secs(1),
+        )
+    };
     let mut rows = 0;
     let next = 'page: loop {
         // One row more than fits tells whether there is a next page.
@@ -272,7 +294,13 @@ async fn page(
         if chunk.is_empty() {
             break None;
         }
-        let before = writer.out.len();
+        let excess = excess_bytes(&chunk);
+        if 0 < excess {
+            if !permit.try_cover(SCAN_RESERVED_BYTES + writer.out.len() + excess) {
+                return Err(no_memory());
+            }
+            tokio::task::yield_now().await;
+        }
         for (at, row) in chunk.into_iter().enumerate() {
             if rows == limit || PAGE_BYTES_MAX <= writer.out.len() {
                 break 'page Some(link(&positions.get(at).cloned().unwrap_or_default(), &row));
@@ -280,14 +308,15 @@ async fn page(
             writer.push(&row);
             rows += 1;
         }
-        if !permit.try_grow(writer.out.len() - before) {
-            return Err(Problem::overloaded(
-                "Requests under way hold all the memory that they may. Try again later, or with a smaller limit.",
-                Duration::from_secs(1),
-            ));
+        if !permit.try_cover(SCAN_RESERVED_BYTES + writer.out.len()) {
+            return Err(no_memory());
         }
     };
+    drop(scan);
     writer.finish();
+    if !permit.try_cover(writer.out.len()) {
+        return Err(no_memory());
+    }
     let mut response = whole(writer.format.media_type(), permit.hold(writer.out.freeze()));
     if let Some(link) = next {
         let value = HeaderValue::from_bytes(link.as_bytes())
@@ -299,21 +328,20 @@ async fn page(
 
 /// Streams all rows. The first chunk is read before the answer begins, so that an early error still
 /// has a status.
-async fn stream(mut scan: Rows, right: LongRead, mut writer: Writer, mut permit: Permit) -> Answer {
+async fn stream(mut scan: Rows, right: LongRead, mut writer: Writer, permit: Permit) -> Answer {
     let (_, rows) = scan.next(CHUNK_ROWS_MAX).await?;
     if rows.is_empty() {
         writer.finish();
         return Ok(Response::new(Body::full(writer.out.freeze())));
     }
-    if let Rows::Table(scan) = &scan
-        && !permit.try_grow(scan.held_bytes_max())
-    {
+    let mut memory = StreamMemory { permit, previous: 0 };
+    if !memory.try_cover(&scan, &rows) {
         return Err(Problem::no_memory_for_answer());
     }
     rows.iter().for_each(|row| writer.push(row));
     let chunk = Some(writer.take());
-    let chunks = chunks(scan, right);
-    let body = ScanBody { chunk, chunks, fetched: None, done: false, writer, _permit: permit };
+    let chunks = chunks(scan, right, memory);
+    let body = ScanBody { chunk, chunks, fetched: None, done: false, writer };
     Ok(Response::new(Body::stream(body)))
 }
 
@@ -364,16 +392,41 @@ impl Writer {
 
 type Chunks = Pin<Box<dyn Stream<Item = Result<Vec<ScanRow>, BrokenOff>> + Send>>;
 
-/// The rows of a scan in chunks, none of them empty.
-fn chunks(scan: Rows, right: LongRead) -> Chunks {
-    Box::pin(try_unfold((scan, right), |(mut scan, mut right)| async move {
-        let rows = scan.next(CHUNK_ROWS_MAX).await;
-        let (_, rows) = rows.map_err(|error| BrokenOff(error.to_string()))?;
-        if !right.is_allowed() {
-            return Err(BrokenOff("the user has lost the right to these rows".to_owned()));
-        }
-        Ok((!rows.is_empty()).then_some((rows, (scan, right))))
-    }))
+/// The share of the memory budget that a streamed scan has.
+struct StreamMemory {
+    permit: Permit,
+    /// The [`excess_bytes`] of the previous chunk, which may still wait for the client.
+    previous: usize,
+}
+
+impl StreamMemory {
+    fn try_cover(&mut self, scan: &Rows, chunk: &[ScanRow]) -> bool {
+        let excess = excess_bytes(chunk);
+        let waiting = excess.max(std::mem::replace(&mut self.previous, excess));
+        self.permit.try_cover(SCAN_RESERVED_BYTES + scan.held_bytes_max() + waiting)
+    }
+}
+
+/// The rows of a scan in chunks, none of them empty. The stream keeps `memory` until it is dropped.
+fn chunks(scan: Rows, right: LongRead, memory: StreamMemory) -> Chunks {
+    let memory = Arc::new(Mutex::new(memory));
+    Box::pin(try_unfold((scan, right), move |(scan, right)| next_chunk(scan, right, memory.clone())))
+}
+
+async fn next_chunk(
+    mut scan: Rows,
+    mut right: LongRead,
+    memory: Arc<Mutex<StreamMemory>>,
+) -> Result<Option<(Vec<ScanRow>, (Rows, LongRead))>, BrokenOff> {
+    let rows = scan.next(CHUNK_ROWS_MAX).await;
+    let (_, rows) = rows.map_err(|error| BrokenOff(error.to_string()))?;
+    if !right.is_allowed() {
+        return Err(BrokenOff("the user has lost the right to these rows".to_owned()));
+    }
+    if !memory.lock().unwrap_or_else(PoisonError::into_inner).try_cover(&scan, &rows) {
+        return Err(BrokenOff("there is no request memory for the next rows; retry later".to_owned()));
+    }
+    Ok((!rows.is_empty()).then_some((rows, (scan, right))))
 }
 
 /// The body of a streamed scan. It reads one chunk ahead of the connection and no further. So a
@@ -387,7 +440,6 @@ pub(crate) struct ScanBody {
     /// The scan has ended or failed.
     done: bool,
     writer: Writer,
-    _permit: Permit,
 }
 
 impl ScanBody {
@@ -555,7 +607,6 @@ mod tests {
                 fetched: None,
                 done: false,
                 writer: Writer::new(format, Authors::default(), false),
-                _permit: skein_cell::MemoryBudget::new(0).try_reserve(0).unwrap(),
             };
             std::future::ready(Ok::<_, std::convert::Infallible>(Response::new(Body::stream(body))))
         });

@@ -1,5 +1,6 @@
 //! Watches: the versions of a table as they are written, as NDJSON or as events for browsers.
 
+use crate::handlers::scan::excess_bytes;
 use crate::http::body::{Body, BrokenOff};
 use crate::http::headers::{RequestHeaders, X_ACCEL_BUFFERING};
 use crate::http::json::{Format, push_row, push_string};
@@ -72,6 +73,7 @@ pub(crate) async fn watch(
     let watch = view.watch(request).await.map_err(way_out)?;
     let events = Events {
         watch,
+        permit,
         right,
         authors: view.authors(),
         style,
@@ -86,7 +88,6 @@ pub(crate) async fn watch(
         given: None,
         over: false,
         bytes: counter!("skein_watch_bytes_total"),
-        _permit: permit,
     };
     let mut response = Response::new(Body::stream(body));
     let headers = response.headers_mut();
@@ -138,6 +139,7 @@ fn parse(table: TableId, raw: &RawParams<'_>, headers: &RequestHeaders<'_>) -> A
 /// Turns events of the cell into text.
 struct Events {
     watch: Watch,
+    permit: Permit,
     right: LongRead,
     clip: Option<usize>,
     authors: Authors,
@@ -161,6 +163,12 @@ impl Events {
             self.over = true;
             let detail = "The user has lost the right to these rows.";
             return Some((cut_text(self.style, Cut::Access, detail), self));
+        }
+        let excess = if let Some(Ok(WatchEvent::Rows(rows))) = &event { excess_bytes(rows) } else { 0 };
+        if !self.permit.try_cover(WATCH_RESERVED_BYTES + excess) {
+            self.over = true;
+            let detail = "Requests under way hold all the memory that they may. Try again later.";
+            return Some((cut_text(self.style, Cut::Behind, detail), self));
         }
         let text = match event {
             Some(Ok(WatchEvent::Rows(rows))) => {
@@ -258,7 +266,6 @@ pub(crate) struct WatchBody {
     given: Option<Instant>,
     over: bool,
     bytes: Counter,
-    _permit: Permit,
 }
 
 impl WatchBody {
@@ -356,7 +363,6 @@ mod tests {
             given: None,
             over: false,
             bytes: counter!("unused"),
-            _permit: skein_cell::MemoryBudget::new(1).try_reserve(1).unwrap(),
         };
         let mut next = async || poll_fn(|cx| body.poll_chunk(cx)).await.map(text);
         assert_eq!(next().await.as_deref(), Some("1\n"));

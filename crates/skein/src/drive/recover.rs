@@ -18,7 +18,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 /// Arguments of `skein drive recover`.
 #[derive(Debug, Args)]
-pub struct RecoverArgs {
+pub struct DriveRecoverArgs {
     /// Any working drive of the server
     drive: PathBuf,
     /// The new data directory, or the present one if only its file "drives" is lost
@@ -41,7 +41,7 @@ fn locked_files(path: &Path) -> io::Result<Arc<dyn Disk>> {
 }
 
 /// Runs `skein drive recover`.
-pub fn run(args: &RecoverArgs) -> Result<Exit, Trouble> {
+pub fn run(args: &DriveRecoverArgs) -> Result<Exit, Trouble> {
     let dir = absolute(&args.dir);
     let what = || format!("cannot recover {}", dir.display());
     let refused = |why: String| Trouble::new(Exit::WrongDirectory, what()).because(why);

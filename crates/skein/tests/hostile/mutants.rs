@@ -20,7 +20,7 @@ const SOUND: [&str; 8] = [
     "GET /table/0x1?key=a&time=9&end=z&since=1&until=0x9&pick=through&slice=1&nslices=2&limit=3 HTTP/1.1\r\nHost: x\r\n\r\n",
     "POST /batch-write HTTP/1.1\r\nHost: x\r\nTransaction-ID: beef\r\nContent-Length: 51\r\n\r\n[{\"table\":\"0x1\",\"key\":\"a\",\"op\":\"update\",\"value\":1}]",
     "GET /tx-status HTTP/1.1\r\nHost: x\r\nTransaction-ID: 0BEEF\r\n\r\n",
-    "DELETE /table/0x1?key=%FF HTTP/1.1\r\nHost: x\r\nIf-Unmodified-Since: Thu, 01 Jan 2037 00:00:00 GMT\r\n\r\n",
+    "DELETE /table/0x1?key=%FF HTTP/1.1\r\nHost: x\r\nIf-Unmodified-Since: Wed, 01 Jan 2025 00:00:00 GMT\r\n\r\n",
     "PUT /table/0x2?key=b HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3\r\n123\r\n0\r\n\r\n",
     "GET /table/0x1 HTTP/1.1\r\nHost: x\r\nAccept: application/x-ndjson;q=0.5, */*\r\nExpect: 100-continue\r\n\r\n",
 ];

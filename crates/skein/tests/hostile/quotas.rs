@@ -132,3 +132,32 @@ fn one_user_cannot_hold_the_admin_port() {
     assert_eq!(administrator.ask("DELETE", "/admin/access/tokens?user=small", &root, b"").status, 200);
     assert_open();
 }
+
+#[test]
+fn unread_scans_of_large_rows_count_against_their_user() {
+    let cell = Locked::new();
+    let token = cell.user("hog", "read orders; write orders");
+    let value = format!("\"{}\"", "x".repeat(14_000_000));
+    for key in ["a", "b", "c"] {
+        within(|| (cell.data(&token, "PUT", &format!("/orders/{key}"), &value).status == 200).then_some(()));
+    }
+    // The page has two rows, which is more than the user's share.
+    within(|| (cell.data(&token, "GET", "/orders?limit=2", "").status == 200).then_some(()));
+    let request =
+        format!("GET /orders HTTP/1.1\r\nHost: localhost\r\nAuthorization: {}\r\n\r\n", bearer(&token));
+    let mut scans = flood(&cell.server.http, 12, request.as_bytes());
+    let admitted =
+        scans.iter_mut().map(|it| it.wait_for_bytes().starts_with(b"HTTP/1.1 200")).filter(|it| *it);
+    assert!((1..=3).contains(&admitted.count()));
+}
+
+#[test]
+fn a_batch_has_a_limit_on_all_its_etags() {
+    let cell = Locked::new();
+    let tags = vec!["1"; 100].join(",");
+    let delete = |key| format!(r#"{{"table":"orders","key":"{key}","op":"delete","ifMatch":"{tags}"}}"#);
+    for (ops, status) in [(400, 412), (401, 413)] {
+        let batch = format!("[{}]", (0..ops).map(delete).collect::<Vec<_>>().join(","));
+        assert_eq!(cell.data(&cell.root, "POST", "/batch-write", &batch).status, status);
+    }
+}

@@ -68,6 +68,8 @@ impl Rank {
 struct Stream {
     source: Box<dyn RowSource>,
     rows: VecDeque<ScanRow>,
+    /// The size of the last row of the latest chunk, which alone can exceed the chunk's budget.
+    last_row_bytes: usize,
     next: NextChunk,
 }
 
@@ -95,7 +97,12 @@ impl Merge {
     pub(crate) fn new(sources: Vec<Box<dyn RowSource>>, order: Order, from: &ScanPosition) -> Merge {
         let share = HELD_BYTES / (2 * sources.len().max(1));
         let bytes = share.clamp(*CHUNK_BYTES.start(), *CHUNK_BYTES.end());
-        let stream = |source| Stream { source, rows: VecDeque::new(), next: NextChunk::From(from.clone()) };
+        let stream = |source| Stream {
+            source,
+            rows: VecDeque::new(),
+            last_row_bytes: 0,
+            next: NextChunk::From(from.clone()),
+        };
         Merge {
             empty: (0..sources.len()).collect(),
             streams: sources.into_iter().map(stream).collect(),
@@ -110,7 +117,10 @@ impl Merge {
     pub(crate) fn held_bytes_max(&self) -> usize {
         match self.heads.is_empty() && self.empty.is_empty() {
             true => 0,
-            false => 2 * self.streams.len() * self.budget.bytes,
+            false => {
+                let is_open = |it: &&Stream| !it.rows.is_empty() || !matches!(it.next, NextChunk::End);
+                self.streams.iter().filter(is_open).map(|it| 2 * self.budget.bytes + it.last_row_bytes).sum()
+            }
         }
     }
 
@@ -205,6 +215,7 @@ impl Stream {
         let chunk =
             chunk.map_err(|error| RequestError::Unreachable { detail: format!("read a chunk: {error}") })?;
         let (rows, next) = chunk?;
+        self.last_row_bytes = rows.last().map_or(0, row_bytes);
         self.rows = rows.into();
         self.next = next.map_or(NextChunk::End, NextChunk::From);
         Ok(())

@@ -188,6 +188,44 @@ impl Cell {
             .await?;
         }
         self.await_leaders(plan).await;
+        self.discard_refilled(plan).await
+    }
+
+    /// A replica that was empty during the survey may have been refilled by the discarded side
+    /// before that side stopped. It has only writes that the operator has given up.
+    async fn discard_refilled(&self, plan: &RecoveryPlan) -> Result<(), String> {
+        let source = |it: &GroupRecovery| match it.action {
+            RecoveryAction::Force { source } if it.discarded().next().is_some() => Some((it.group, source)),
+            _ => None,
+        };
+        let sources: Vec<_> = plan.groups.iter().filter_map(source).collect();
+        if sources.is_empty() {
+            return Ok(());
+        }
+        let deadline = Instant::now() + LED_WITHIN;
+        let survey = loop {
+            match self.survey().await {
+                Ok(survey) => break survey,
+                // Discarded replicas restart at about this time.
+                Err(_) if Instant::now() < deadline => tokio::time::sleep(LED_WITHIN / 50).await,
+                Err(error) => return Err(error.to_string()),
+            }
+        };
+        for (group, source) in sources {
+            let committed = |host| Some(&survey.reports.get(host)?.get(&group)?.summary.as_ref()?.committed);
+            let Some(kept) = committed(&source) else { continue };
+            for (host, report) in survey.reports.iter().filter_map(|(host, it)| Some((host, it.get(&group)?)))
+            {
+                if report.condition != ReplicaCondition::Discarded
+                    && committed(host).is_some_and(|it| it.conflicts_with(kept))
+                    && let Some(surveyed) = SurveyedReplica::of(report)
+                {
+                    let done =
+                        self.send_step(*host, &RecoveryStep::Discard { group, surveyed }, STEP_WITHIN).await;
+                    done.map_err(|error| format!("group {group} on {host}: {}", error.why))?;
+                }
+            }
+        }
         Ok(())
     }
 

@@ -10,7 +10,7 @@ fn likely_seed(bug: Bug) -> u64 {
         Bug::ReadPastUndecided | Bug::IntervalWithoutCut => 3,
         Bug::LostHold => 1,
         Bug::TimedTrust => 6,
-        Bug::EventTwice => 7,
+        Bug::EventTwice | Bug::DivergedRebuilt => 7,
         Bug::StaleShown => 4,
         Bug::LostDirectory => 5,
         Bug::LostLogTail => 11,

@@ -303,32 +303,30 @@ fn forked_cell() -> (Cell, Peer, Peer) {
 #[test]
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn a_move_does_not_delete_overruled_writes() {
-    let (cell, second, third) = forked_cell();
-    second.command(&["atlas", "apply", "--hosts", &[SECOND, THIRD].join(","), "--yes"]);
-    wait_for_atlas(&[&second, &third], &settled(&[&[SECOND, THIRD]]));
-    let first = cell.start(FIRST);
-    within(|| recover(&first, &["--dry-run"]).1.contains("diverged").then_some(()));
-    within(|| recover(&first, &["--keep", FIRST, "--yes"]).0.then_some(()));
-    assert_rows(&second, 0..20);
+    overruled_writes_survive_an_atlas_of(1);
 }
 
 #[test]
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn a_resharding_does_not_delete_overruled_writes() {
+    overruled_writes_survive_an_atlas_of(2);
+}
+
+/// The side without the writes puts this number of cohorts on the second peer alone.
+fn overruled_writes_survive_an_atlas_of(cohorts: usize) {
     let (cell, second, third) = forked_cell();
     let atlas = cell.ground.path("atlas.json");
-    let cohort = serde_json::json!({ "hosts": [SECOND, THIRD] });
-    fs::write(&atlas, serde_json::json!([cohort, cohort]).to_string()).unwrap();
+    let cohorts = vec![serde_json::json!({ "hosts": [SECOND] }); cohorts];
+    fs::write(&atlas, serde_json::json!(cohorts).to_string()).unwrap();
     second.command(&["atlas", "apply", atlas.to_str().unwrap(), "--yes"]);
-    for peer in [&second, &third] {
-        within(|| peer.server.complaints().contains("removed the replica").then_some(()));
-    }
+    within(|| third.server.complaints().contains("removed the replica").then_some(()));
+
     let first = cell.start(FIRST);
-    within(|| first.status()["alerts"].to_string().contains("recovery-needed").then_some(()));
-    within(|| recover(&first, &["--dry-run"]).1.contains("a resharding has replaced").then_some(()));
-    within(|| recover(&first, &["--keep", SECOND, "--yes"]).0.then_some(()));
+    within(|| first.server.complaints().contains("a replica has diverged, and is kept").then_some(()));
+    alert(&first, "recovery-needed");
+    within(|| recover(&first, &["--keep", FIRST, "--yes"]).0.then_some(()));
     wait_until_healthy(&first);
-    assert_rows(&second, 100..101);
+    assert_rows(&second, 0..20);
 }
 
 #[test]

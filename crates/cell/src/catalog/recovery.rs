@@ -108,10 +108,10 @@ mod tests {
     #[test]
     fn a_directory_that_only_the_lost_catalog_knew_is_excluded() {
         let state = recovered(true).content.state;
-        assert!(state.excludes(HostId(4), StoreId(104), 12));
+        assert!(state.excludes(HostId(99), StoreId(199), 12));
         assert!(!state.excludes(HostId(2), StoreId(102), 5), "a member that is behind");
         for version in [0, state.version] {
-            assert!(!state.excludes(HostId(4), StoreId(204), version), "a new directory");
+            assert!(!state.excludes(HostId(99), StoreId(299), version), "a new directory");
         }
     }
 

@@ -15,7 +15,7 @@ use http::Response;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, VARY};
 use http_body::Frame;
 use metrics::{Counter, counter};
-use skein_cell::{Permit, RequestError, ScanRow, Watch, WatchEvent, WatchRequest};
+use skein_cell::{RequestError, ScanRow, Watch, WatchEvent, WatchRequest};
 use skein_model::{KeyRange, TableId, TxClock};
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -71,9 +71,9 @@ pub(crate) async fn watch(
     })?;
     let right = view.long_read(table, request.key.clone(), request.end.clone());
     let watch = view.watch(request).await.map_err(way_out)?;
+    watch.count_memory_in(permit);
     let events = Events {
         watch,
-        permit,
         right,
         authors: view.authors(),
         style,
@@ -139,7 +139,6 @@ fn parse(table: TableId, raw: &RawParams<'_>, headers: &RequestHeaders<'_>) -> A
 /// Turns events of the cell into text.
 struct Events {
     watch: Watch,
-    permit: Permit,
     right: LongRead,
     clip: Option<usize>,
     authors: Authors,
@@ -165,7 +164,7 @@ impl Events {
             return Some((cut_text(self.style, Cut::Access, detail), self));
         }
         let excess = if let Some(Ok(WatchEvent::Rows(rows))) = &event { excess_bytes(rows) } else { 0 };
-        if !self.permit.try_cover(WATCH_RESERVED_BYTES + excess) {
+        if !self.watch.try_cover(WATCH_RESERVED_BYTES + excess) {
             self.over = true;
             let detail = "Requests under way hold all the memory that they may. Try again later.";
             return Some((cut_text(self.style, Cut::Behind, detail), self));

@@ -149,6 +149,9 @@ fn unread_scans_of_large_rows_count_against_their_user() {
     let admitted =
         scans.iter_mut().map(|it| it.wait_for_bytes().starts_with(b"HTTP/1.1 200")).filter(|it| *it);
     assert!((1..=3).contains(&admitted.count()));
+    // These scans still hold the memory that a watch would need for the same rows.
+    let watch = cell.data(&token, "GET", "/orders?watch&since=0&clip=1", "");
+    assert!(watch.text().contains(r#""cut":"behind""#), "{watch:?}");
 }
 
 #[test]

@@ -94,11 +94,11 @@ impl PeerState {
             RecoveryStep::ForceCohort { group, surveyed, term } => {
                 self.note_recovery(group, surveyed, ReplicaCondition::RolledBack, INTERRUPTED).await?;
                 let cohort = self.groups.get(group).ok_or("the replica is not open")?;
-                let forced = cohort.force_single_member(term).await;
-                // The next round of `tasks/replicas.rs` opens it again.
+                // A closed replica in the list would count as failed. The next round of
+                // `tasks/replicas.rs` opens it again.
                 self.groups.close(group);
                 self.publish_routes();
-                forced.map_err(|error| error.to_string())?;
+                cohort.force_single_member(term).await.map_err(|error| error.to_string())?;
                 self.finish_forcing(group).await?;
             }
             RecoveryStep::ForceCatalog { surveyed, forced } => {

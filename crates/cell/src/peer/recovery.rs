@@ -86,6 +86,10 @@ impl PeerState {
         match step {
             RecoveryStep::Survey => return wire::encode(&self.survey().await?).map_err(|e| e.to_string()),
             RecoveryStep::Discard { group, surveyed } => {
+                // Once the catalog has been forced, replicas that it does not have may be removed.
+                if self.summary(group).is_none() && !self.stored_groups().await?.contains(&group) {
+                    return Ok(Bytes::new());
+                }
                 let why = "an operator has discarded it with skein recover";
                 self.note_recovery(group, surveyed, ReplicaCondition::Discarded, why).await?;
                 self.distrust(group, why);

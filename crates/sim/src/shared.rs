@@ -106,6 +106,8 @@ pub struct Shared {
     pub under_way: Cell<usize>,
     /// Whether an [`Order::Recover`] is pending.
     pub recovering: Cell<bool>,
+    /// The hosts whose directories a forced recovery has excluded.
+    pub excluded: RefCell<BTreeSet<HostId>>,
     /// Whether processes that start wait before they start their clients.
     pub holds_clients: Cell<bool>,
     /// Recently sent transactions.
@@ -167,6 +169,7 @@ impl Shared {
             orders: RefCell::new(vec![VecDeque::new(); plan.peers]),
             under_way: Cell::new(0),
             recovering: Cell::new(false),
+            excluded: RefCell::default(),
             holds_clients: Cell::new(false),
             sent: RefCell::default(),
             times: RefCell::default(),

@@ -194,7 +194,12 @@ pub trait Peer: 'static {
     fn forget(&self, host: HostId) -> impl Future<Output = Result<(), Trouble>>;
 
     /// Forces a recovery that keeps the writes of this host. Returns whether one was needed.
-    fn recover(&self, _keep: HostId) -> impl Future<Output = Result<bool, Trouble>> {
+    /// The hosts that it excludes are added to `_excluded` first, because it may fail halfway.
+    fn recover(
+        &self,
+        _keep: HostId,
+        _excluded: &std::cell::RefCell<BTreeSet<HostId>>,
+    ) -> impl Future<Output = Result<bool, Trouble>> {
         async { Err(Trouble::Broken("this system has no forced recovery".into())) }
     }
 

@@ -301,9 +301,14 @@ impl Peer for WholePeer {
         Box::pin(self.cell.forget(host, deadline)).await.map(|_| ()).map_err(catalog_trouble)
     }
 
-    async fn recover(&self, keep: HostId) -> Result<bool, Trouble> {
+    async fn recover(
+        &self,
+        keep: HostId,
+        excluded: &std::cell::RefCell<BTreeSet<HostId>>,
+    ) -> Result<bool, Trouble> {
         let failed = |error: skein_cell::RecoveryError| Trouble::Unknown(error.to_string());
         let plan = self.cell.plan_recovery(&[keep]).await.map_err(failed)?;
+        excluded.borrow_mut().extend(&plan.excluded);
         Ok(!self.cell.recover(&[keep], &plan.id).await.map_err(failed)?.groups.is_empty())
     }
 

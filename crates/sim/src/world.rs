@@ -300,7 +300,7 @@ async fn administrate<P: Peer>(shared: Rc<Shared>, peer: Rc<P>, index: usize) ->
                 Order::Schema(text) => peer.put_schema(text).await,
                 Order::Drain(on) => peer.drain(*on).await,
                 Order::Forget(host) => peer.forget(*host).await,
-                Order::Recover(keep) => match peer.recover(*keep).await {
+                Order::Recover(keep) => match peer.recover(*keep, &shared.excluded).await {
                     Ok(true) => {
                         shared.count("forced recoveries");
                         Err(Trouble::Nothing("more may be left to recover".into()))

@@ -19,7 +19,8 @@ enum IncidentStep {
     Snapshot(usize),
     Stop(usize),
     Restore(usize),
-    /// The machine gets an empty disk. It has to be stopped.
+    /// The stopped machine gets an empty disk if it was excluded. After a move, the remaining peers
+    /// may be a majority, and then nothing is excluded.
     Wipe(usize),
     Start(usize),
     /// Processes that start from now on have no clients until this is switched off.
@@ -138,7 +139,12 @@ impl<S: System> Nemesis<S> {
                         self.shared.machines.borrow_mut()[index].drives = drives;
                     }
                 }
-                IncidentStep::Wipe(index) => self.shared.machines.borrow_mut()[index].be_wiped(),
+                IncidentStep::Wipe(index) => {
+                    let machine = &mut self.shared.machines.borrow_mut()[index];
+                    if self.shared.excluded.borrow().contains(&machine.host) {
+                        machine.be_wiped();
+                    }
+                }
                 IncidentStep::Start(index) => self.cure(sim, Cure::Start(index)),
                 IncidentStep::HoldClients(on) => self.shared.holds_clients.set(on),
                 IncidentStep::Recover(keep) => {

@@ -2,7 +2,7 @@
 //! `docs/internals/indexes.md` has the whole picture.
 
 use crate::anchor::place;
-use crate::patch::{STRING_WORK, Unescaped, for_each_element, get};
+use crate::patch::reader::{STRING_WORK, Unescaped, for_each_element, get};
 use crate::table_events::MARKERS;
 use crate::{Budget, ContentType, Cost, KeyRange, OverBudget, PatchFault, TableId, TxClock, Value, row_hash};
 use bytes::{BufMut, Bytes};

@@ -9,6 +9,7 @@
 use super::Cohort;
 use super::writes::{check_not_forgotten, latest_possible};
 use crate::leader::sequencer::{Changed, Fired, Indexed, Latest, Observed, depends_on_rows};
+use crate::replica::shared::Leadership;
 use crate::rules::error::RequestError;
 use skein_model::planted::{self, Bug};
 use skein_model::table_events::MARKERS;
@@ -34,8 +35,15 @@ const ROW_WORK: usize = 512;
 pub struct LookUpPool {
     /// One permit per KiB.
     memory: Arc<Semaphore>,
-    /// What attempts of transactions over several cohorts have cost on this peer.
-    attempts: Mutex<BTreeMap<(TxId, u32), AttemptCosts>>,
+    attempts: Mutex<RecentAttempts>,
+}
+
+/// What attempts of transactions over several cohorts have cost on this peer.
+#[derive(Debug, Default)]
+struct RecentAttempts {
+    costs: BTreeMap<(TxId, u32), AttemptCosts>,
+    /// Expired attempts are removed when there are more than this many in all.
+    sweep_above: usize,
 }
 
 #[derive(Debug)]
@@ -70,8 +78,15 @@ impl LookUpPool {
     /// Records what an attempt has cost in one cohort, and returns its cost in the others.
     fn record(&self, attempt: (TxId, u32), group: GroupId, cost: Cost, deadline: Instant) -> Cost {
         let (mut attempts, now) = (locked(&self.attempts), Instant::now());
-        attempts.retain(|_, costs| now < costs.deadline);
-        let costs = attempts.entry(attempt).or_insert(AttemptCosts { deadline, by_cohort: BTreeMap::new() });
+        if attempts.sweep_above < attempts.costs.len() {
+            attempts.costs.retain(|_, costs| now < costs.deadline);
+            attempts.sweep_above = 2 * attempts.costs.len();
+        }
+        let costs =
+            attempts.costs.entry(attempt).or_insert(AttemptCosts { deadline, by_cohort: BTreeMap::new() });
+        if costs.deadline <= now {
+            *costs = AttemptCosts { deadline, by_cohort: BTreeMap::new() };
+        }
         costs.by_cohort.remove(&group);
         let others = costs.by_cohort.values().copied().fold(Cost::default(), Cost::plus);
         costs.by_cohort.insert(group, cost);
@@ -106,11 +121,31 @@ pub(super) struct LookUpRequest<'a> {
 }
 
 impl Cohort {
-    /// Completes `observed` on this thread, if that is quick. Otherwise returns false, and the
-    /// caller continues with [`Cohort::look_up_slowly`].
-    ///
-    /// An error is valid only if this replica still leads afterwards.
-    pub(super) fn look_up_inline(
+    /// Completes `observed`. Returns false if it had to wait for memory instead. The caller then
+    /// starts again with the same allowance, because `observed` may be too old by now.
+    pub(super) async fn look_up(
+        &self,
+        leadership: &Leadership,
+        request: LookUpRequest<'_>,
+        allowance: &mut Allowance,
+        observed: &mut Observed,
+        deadline: Instant,
+    ) -> Result<bool, RequestError> {
+        let mut looked_up = self.look_up_inline(request, allowance, observed);
+        if let Ok(false) = looked_up {
+            looked_up = Box::pin(self.look_up_slowly(request, allowance, observed, deadline)).await;
+        }
+        match looked_up {
+            // A rejection is valid only if this replica still leads afterwards.
+            Err(error) if !error.is_fatal() => {
+                Box::pin(self.confirm(leadership, deadline)).await.and(Err(error))
+            }
+            looked_up => looked_up,
+        }
+    }
+
+    /// Completes `observed` on this thread if that is quick, and returns whether it was.
+    fn look_up_inline(
         &self,
         request: LookUpRequest<'_>,
         allowance: &mut Allowance,
@@ -125,9 +160,8 @@ impl Cohort {
         Ok(allowance.tier == 0)
     }
 
-    /// Completes `observed` on a blocking thread. Returns false if it had to wait for memory
-    /// instead. The caller then starts again, because `observed` may be too old by now.
-    pub(super) async fn look_up_slowly(
+    /// Completes `observed` on a blocking thread, or waits for memory and returns false.
+    async fn look_up_slowly(
         &self,
         request: LookUpRequest<'_>,
         allowance: &mut Allowance,

@@ -84,16 +84,8 @@ impl Cohort {
                 Recorded::GivenUp(given_up) => given_up,
             };
             let request = LookUpRequest { rows: &rows, tx: &begin.tx, attempt: Some(begin.attempt) };
-            let mut looked_up = self.look_up_inline(request, &mut allowance, &mut observed);
-            if let Ok(false) = looked_up {
-                looked_up =
-                    Box::pin(self.look_up_slowly(request, &mut allowance, &mut observed, deadline)).await;
-            }
-            match looked_up {
-                Ok(true) => {}
-                Ok(false) => continue,
-                Err(error) if error.is_fatal() => return Err(error),
-                Err(error) => return self.confirm(&leadership, deadline).await.and(Err(error)),
+            if !self.look_up(&leadership, request, &mut allowance, &mut observed, deadline).await? {
+                continue;
             }
             let command = Command::Begin { begin: begin.clone(), given_up, observed };
             match self.put(&leadership, command, until, deadline, id).await? {

@@ -8,7 +8,7 @@ use crate::cell::Cell;
 use crate::peer::recovery::{PeerSurvey, RecoveryStep, SurveyedReplica};
 use crate::rules::recovery::{
     ExpectedGroup, GroupRecovery, RecoveryAction, RecoveryPlan, ReplicaCondition, ReplicaReports,
-    kept_catalog, plan,
+    conflicting_with, kept_catalog, plan,
 };
 use crate::rules::wire::{self, service};
 use bytes::Bytes;
@@ -78,21 +78,7 @@ impl CellSurvey {
             return Err(RecoveryError::CannotKeep(*host));
         }
         let state = self.kept(keep);
-        // The catalog's group has the lowest ID, so it comes first, and records the recovery.
-        let mut groups: BTreeMap<GroupId, BTreeSet<HostId>> = state.begun_groups().into_iter().collect();
-        // A group accepts writes before the catalog records that it has begun.
-        let has_entries = |group: &GroupId| {
-            let summaries = self.reports.values().filter_map(|it| it.get(group)?.summary.as_ref());
-            summaries.map(|it| it.last.1).any(|entries| 0 < entries)
-        };
-        groups
-            .extend(state.known_groups().filter(|it| has_entries(&it.group)).map(|it| (it.group, it.hosts)));
-        let stored = self.reports.values().flat_map(BTreeMap::keys).copied();
-        let is_former =
-            |group: &GroupId| *group != GroupId::CATALOG && state.known_groups().all(|it| it.group != *group);
-        groups.extend(stored.filter(is_former).map(|group| (group, BTreeSet::new())));
-        let expected = |(group, hosts)| ExpectedGroup { group, name: state.group_name(group), hosts };
-        let expected: Vec<_> = groups.into_iter().map(expected).collect();
+        let expected = expected_groups(state, &self.reports);
         Ok(plan(&expected, &self.members(), &self.reports, keep))
     }
 
@@ -105,6 +91,24 @@ impl CellSurvey {
         let states = conflicting.map(|(_, state)| state).chain([&self.newest]);
         states.flat_map(|state| state.members.keys().copied()).collect()
     }
+}
+
+/// The groups that may have acknowledged writes, according to the catalog and to the replicas.
+fn expected_groups(state: &CatalogState, reports: &ReplicaReports) -> Vec<ExpectedGroup> {
+    // The catalog's group has the lowest ID, so it comes first, and records the recovery.
+    let mut groups: BTreeMap<GroupId, BTreeSet<HostId>> = state.begun_groups().into_iter().collect();
+    // A group accepts writes before the catalog records that it has begun.
+    let has_entries = |group: &GroupId| {
+        let summaries = reports.values().filter_map(|it| it.get(group)?.summary.as_ref());
+        summaries.map(|it| it.last.1).any(|entries| 0 < entries)
+    };
+    groups.extend(state.known_groups().filter(|it| has_entries(&it.group)).map(|it| (it.group, it.hosts)));
+    let stored = reports.values().flat_map(BTreeMap::keys).copied();
+    let is_former =
+        |group: &GroupId| *group != GroupId::CATALOG && state.known_groups().all(|it| it.group != *group);
+    groups.extend(stored.filter(is_former).map(|group| (group, BTreeSet::new())));
+    let expected = |(group, hosts)| ExpectedGroup { group, name: state.group_name(group), hosts };
+    groups.into_iter().map(expected).collect()
 }
 
 impl Cell {
@@ -212,18 +216,11 @@ impl Cell {
             }
         };
         for (group, source) in sources {
-            let committed = |host| Some(&survey.reports.get(host)?.get(&group)?.summary.as_ref()?.committed);
-            let Some(kept) = committed(&source) else { continue };
-            for (host, report) in survey.reports.iter().filter_map(|(host, it)| Some((host, it.get(&group)?)))
-            {
-                if report.condition != ReplicaCondition::Discarded
-                    && committed(host).is_some_and(|it| it.conflicts_with(kept))
-                    && let Some(surveyed) = SurveyedReplica::of(report)
-                {
-                    let done =
-                        self.send_step(*host, &RecoveryStep::Discard { group, surveyed }, STEP_WITHIN).await;
-                    done.map_err(|error| format!("group {group} on {host}: {}", error.why))?;
-                }
+            for (host, report) in conflicting_with(source, group, &survey.reports) {
+                let Some(surveyed) = SurveyedReplica::of(report) else { continue };
+                let done =
+                    self.send_step(host, &RecoveryStep::Discard { group, surveyed }, STEP_WITHIN).await;
+                done.map_err(|error| format!("group {group} on {host}: {}", error.why))?;
             }
         }
         Ok(())
@@ -344,4 +341,27 @@ struct StepError {
     /// Whether there was a connection to the peer.
     is_running: bool,
     why: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::CohortFacts;
+    use crate::rules::recovery::tests::{COHORT, OLD, reports};
+    use skein_model::Atlas;
+
+    #[test]
+    fn a_cohort_with_entries_is_recovered_although_the_catalog_has_not_recorded_its_start() {
+        let (founders, lingering_voters) = Default::default();
+        let cohorts =
+            vec![CohortFacts { group: COHORT, since: 1, founders, opened: false, lingering_voters }];
+        let targets = Atlas::parse_targets(br#"[{"hosts":["0x1","0x2","0x3"]}]"#).unwrap();
+        let atlas = Arc::new(Atlas { version: 1, cohorts: targets });
+        let state = CatalogState { atlas, cohorts, ..CatalogState::default() };
+        let hosts = |log| -> Vec<usize> {
+            let expected = expected_groups(&state, &reports(COHORT, &[(1, ReplicaCondition::Sound, log)]));
+            expected.iter().map(|it| it.hosts.len()).collect()
+        };
+        assert_eq!((hosts(&[]), hosts(OLD)), (vec![], vec![3]));
+    }
 }

@@ -26,7 +26,7 @@ const WAIT_MAX: Duration = Duration::from_micros(3 * FUTURE_MAX_MICROS);
 const SHORT_WAIT: Duration = Duration::from_millis(5);
 /// The time limit for one poll of the leaders.
 const POLL_WITHIN: Duration = Duration::from_secs(1);
-/// The pause after a poll that some leader did not answer.
+/// The pause after a poll that some leader did not respond to.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// What this peer has learned about the clocks of leaders.
@@ -35,7 +35,7 @@ pub(crate) struct IssuedTimestamps {
     latest: AtomicU64,
     /// The number of polls that have started.
     polls: AtomicU64,
-    /// The number of the last poll that all leaders answered. Locked during a poll.
+    /// The number of the last poll that all leaders responded to. Locked during a poll.
     complete_poll: Mutex<u64>,
 }
 
@@ -85,7 +85,7 @@ impl PeerState {
                 (Duration::ZERO, _) => return Ok(()),
                 (ahead, _) if ahead <= FUTURE_MAX => sleep_until(until).await,
                 (_, Ok(())) => return Err(future()),
-                // A leader that has not answered may have issued the timestamp.
+                // A leader that has not responded may have issued the timestamp.
                 (_, Err(RequestError::Moved { .. })) if deadline <= Instant::now() => return Err(timed_out()),
                 (_, Err(error)) if deadline <= Instant::now() => return Err(error),
                 (_, Err(_)) => sleep(RETRY_AFTER).await,

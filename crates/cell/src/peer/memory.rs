@@ -1,7 +1,7 @@
 //! A memory budget for requests. Bytes are reserved before they are read. The server reserves for
 //! its clients' requests, and the cell for requests that other peers forward.
 //!
-//! Answers may use at most half of the budget, so that slow readers and watchers cannot prevent
+//! Responses may use at most half of the budget, so that slow readers and watchers cannot prevent
 //! writes.
 //!
 //! Each user reserves through a share of the budget. Shares have dynamic thresholds (Choudhury and

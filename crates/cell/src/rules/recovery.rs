@@ -196,6 +196,23 @@ impl RecoveryPlan {
     }
 }
 
+/// The replicas of a group that are not discarded, although their committed entries conflict with
+/// those on `source`.
+pub(crate) fn conflicting_with(
+    source: HostId,
+    group: GroupId,
+    reports: &ReplicaReports,
+) -> Vec<(HostId, &ReplicaReport)> {
+    let committed = |host: &HostId| Some(&reports.get(host)?.get(&group)?.summary.as_ref()?.committed);
+    let Some(kept) = committed(&source) else { return Vec::new() };
+    let replicas = reports.iter().filter_map(|(host, it)| Some((*host, it.get(&group)?)));
+    let conflicts = |(host, report): &(HostId, &ReplicaReport)| {
+        report.condition != ReplicaCondition::Discarded
+            && committed(host).is_some_and(|it| it.conflicts_with(kept))
+    };
+    replicas.filter(conflicts).collect()
+}
+
 /// Decides what to do with each group; the catalog's comes first. Where replicas conflict, those
 /// stay that agree with the first host in `keep` that has one. `members` are all hosts of the cell.
 pub(crate) fn plan(
@@ -380,4 +397,4 @@ fn decide(
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -105,6 +105,25 @@ fn a_replica_that_has_something_else_where_all_is_committed_stops() {
     assert!(matches!(core.next_effect(), Some(Effect::Diverged(_))));
 }
 
+#[test]
+fn an_idle_leader_tells_its_last_commit_with_a_blank_entry_only_while_a_voter_is_silent() {
+    let mut cluster = etcd::led(3);
+    let appended = |cluster: &mut Cluster| {
+        let end = cluster.core(1).ids().end();
+        cluster.update(1, |core, now| core.write_if_degraded(now));
+        cluster.core(1).ids().end() - end
+    };
+    assert_eq!(appended(&mut cluster), 0);
+    cluster.kill(3);
+    cluster.run(4000);
+    assert_eq!(appended(&mut cluster), 1);
+    assert_eq!(appended(&mut cluster), 0, "the first one is not committed yet");
+    cluster.start(3);
+    cluster.run(4000);
+    assert!(cluster.leads(1));
+    assert_eq!(appended(&mut cluster), 0);
+}
+
 /// A follower that has committed ten entries of term 1 and five of term 2, and has purged them all.
 fn purged_follower(now: Instant) -> Core {
     let rules = Rules { me: member(1), timing: Timing::default(), heartbeats_from: now, seed: 1 };

@@ -239,6 +239,12 @@ fn a_single_server_reports_a_lost_table_or_data_directory_and_recovers_it_from_a
     assert_eq!(run(&["doctor", a.to_str().unwrap()]).status.code(), Some(5));
     std::fs::remove_file(a.join("has-drives")).unwrap();
     assert!(said(&run(&["doctor", a.to_str().unwrap()])).contains("a drive that is gone"));
+    // A copy that cannot be read may be the newest one, so it does not count as missing.
+    let [copy, moved] = [b.join("recovery"), ground.path("copy")];
+    std::fs::rename(&copy, &moved).unwrap();
+    std::os::unix::fs::symlink(&copy, &copy).unwrap();
+    assert!(said(&recover(&a)).contains("symbolic links"), "{}", said(&recover(&a)));
+    std::fs::rename(&moved, &copy).unwrap();
     assert!(recover(&a).status.success());
     has_all(&a);
 

@@ -192,6 +192,33 @@ fn after_rows_were_deleted_the_user_says_whether_to_write_them_again() {
 }
 
 #[test]
+fn an_import_asks_also_when_retention_has_removed_the_deletions() {
+    let place = Place::new();
+    let server = place.start();
+    let table = http(&server.admin, "PUT", "/admin/tables/people", &[], r#"{"id":"0x1","retain":"1s"}"#);
+    assert_eq!(table.status, 201, "{table:?}");
+    place.import_some(50);
+    let keys: Vec<String> = rows(&place.addr, "0x1").into_keys().collect();
+    let ops: Vec<_> =
+        keys.iter().map(|key| serde_json::json!({"table": "0x1", "key": key, "op": "delete"})).collect();
+    assert_eq!(
+        http(&place.addr, "POST", "/batch-write", &[], &serde_json::json!(ops).to_string()).status,
+        200
+    );
+    within(|| {
+        // The horizon advances with writes.
+        put(&place.addr, "/table/0x2?key=clock", "1");
+        let version = |key| ask(&place.addr, "GET", &format!("/table/0x1?key={key}"), &[], b"");
+        keys.iter().all(|key| version(key).header("value-txclock") == Some("0")).then_some(())
+    });
+
+    let asked = place.import().output().unwrap();
+    assert_eq!((code(&asked), place.rows()), (1, 0), "{}", said(&asked));
+    assert!(said(&asked).contains("has since been deleted"), "{}", said(&asked));
+    server.stop();
+}
+
+#[test]
 fn an_import_asks_also_when_others_loaded_some_of_the_deleted_rows_again() {
     let place = Place::new();
     let server = place.start();

@@ -66,7 +66,7 @@ impl DriveTable {
         match read(disk, TABLE_FILE, TABLE)? {
             None => match disk.open(WITNESS_FILE) {
                 Ok(_) => {
-                    let detail = "it is missing, and this server has further drives".to_owned();
+                    let detail = "it is missing, and this server has additional drives".to_owned();
                     Err(FileError::Damaged { file: disk.describe(TABLE_FILE), detail })
                 }
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

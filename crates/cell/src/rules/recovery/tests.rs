@@ -4,9 +4,9 @@ use super::*;
 use skein_model::ReplicaId;
 use skein_raft::Lineage;
 
-const COHORT: GroupId = GroupId::FIRST;
+pub(crate) const COHORT: GroupId = GroupId::FIRST;
 /// Logs, as the number of entries in each term. `ORIGINAL` and `FORK` both continue `OLD`.
-const OLD: &[(u64, u64)] = &[(1, 10)];
+pub(crate) const OLD: &[(u64, u64)] = &[(1, 10)];
 const ORIGINAL: &[(u64, u64)] = &[(1, 20)];
 const FORK: &[(u64, u64)] = &[(1, 10), (2, 30)];
 
@@ -19,7 +19,7 @@ fn planned(group: GroupId, replicas: &[Replica], keep: Option<u64>) -> RecoveryP
     plan(&expected, &hosts, &reports(group, replicas), keep.map(HostId).as_slice())
 }
 
-fn reports(group: GroupId, replicas: &[Replica]) -> ReplicaReports {
+pub(crate) fn reports(group: GroupId, replicas: &[Replica]) -> ReplicaReports {
     let hosts: BTreeSet<HostId> = [1, 2, 3].map(HostId).into();
     let report = |(host, condition, log): &Replica| {
         let committed = Lineage::of_terms(log);
@@ -136,4 +136,13 @@ fn a_diverged_replica_of_a_replaced_cohort_is_discarded_only_with_consent() {
         assert!(planned(Diverged, keep).obstacle().unwrap().contains("resharding"));
     }
     assert_eq!(decisions(&planned(Diverged, &[HostId(2)])), (Discard, vec![1], vec![]));
+}
+
+#[test]
+fn a_replica_that_the_discarded_side_has_refilled_conflicts_with_the_kept_one() {
+    for (third, conflicts) in [(FORK, true), (OLD, false), (&[], false)] {
+        let reports = reports(COHORT, &[(1, Sound, ORIGINAL), (2, Discarded, FORK), (3, Sound, third)]);
+        let hosts: Vec<_> = conflicting_with(HostId(1), COHORT, &reports).iter().map(|it| it.0.0).collect();
+        assert_eq!(hosts, if conflicts { vec![3] } else { vec![] });
+    }
 }

@@ -30,6 +30,7 @@ pub use indexes::{IndexQuery, IndexScan};
 pub use large::{Download, Upload, UploadError, keys_of_parts};
 pub use recovery::RecoveryError;
 pub use scans::Scan;
+pub use scans::meter::MemoryMeter;
 pub use tables::{TableError, TablePut, TableWish};
 pub use watch::{Watch, WatchEvent, WatchRequest};
 

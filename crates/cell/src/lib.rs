@@ -53,9 +53,10 @@ pub mod geo {
 pub use catalog::backups::BackupSchedule;
 pub use catalog::supervisor;
 pub use cell::{
-    AccessChanged, BackupStatus, Cell, Displaced, Download, IndexQuery, IndexScan, LedSlice, PutAtlasError,
-    PutSchemaError, RecoveryError, RestoreError, RestoreOptions, Scan, TableError, TablePut, TableWish,
-    Upload, UploadError, Watch, WatchEvent, WatchRequest, compare_restored, keys_of_parts, restore,
+    AccessChanged, BackupStatus, Cell, Displaced, Download, IndexQuery, IndexScan, LedSlice, MemoryMeter,
+    PutAtlasError, PutSchemaError, RecoveryError, RestoreError, RestoreOptions, Scan, TableError, TablePut,
+    TableWish, Upload, UploadError, Watch, WatchEvent, WatchRequest, compare_restored, keys_of_parts,
+    restore,
 };
 pub use peer::drives::DirectoryRecovery;
 pub use peer::memory::{MemoryBudget, Permit, ShareKind};

@@ -3,7 +3,7 @@
 pub(super) mod build;
 mod claims;
 
-use crate::cell::{Cell, Scan, soon};
+use crate::cell::{Cell, MemoryMeter, Scan, soon};
 use crate::rules::api::{ScanRequest, ScanWindow};
 use crate::rules::indexes::{IndexState, TableIndexes};
 use crate::rules::wire;
@@ -122,6 +122,11 @@ impl IndexScan {
         self.scan.until()
     }
 
+    /// See [`Scan::meter`].
+    pub fn meter(&self) -> &MemoryMeter {
+        self.scan.meter()
+    }
+
     /// The next rows, at most `rows_max` of them and about `bytes_max` bytes of values. Each comes
     /// with the key of its index row. Empty only at the end.
     pub async fn next(
@@ -142,7 +147,12 @@ impl IndexScan {
             }
             let (cell, query, at) = (&self.cell, &self.query, self.until());
             let keys = self.unread.iter().take(wanted.min(self.width));
-            let rows = try_join_all(keys.map(|key| cell.indexed_row(query, key, at))).await?;
+            let meter = self.scan.meter();
+            let read = |key| async move {
+                let mut row = cell.indexed_row(query, key, at).await?;
+                meter.count_rows(row.as_mut_slice(), READ_BYTES_AT_ONCE).map(|()| row)
+            };
+            let rows = try_join_all(keys.map(read)).await?;
             let size =
                 |row: &ScanRow| row.key.len() + row.value.as_ref().map_or(0, |value| value.bytes.len());
             let largest = rows.iter().flatten().map(size).fold(1, usize::max);

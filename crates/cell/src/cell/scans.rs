@@ -3,9 +3,12 @@
 
 pub(crate) mod cohort_rows;
 pub(crate) mod merge;
+pub(crate) mod meter;
+
 use crate::cell::Cell;
 use crate::cell::scans::cohort_rows::CohortRows;
 use crate::cell::scans::merge::{Merge, RowSource};
+use crate::cell::scans::meter::MemoryMeter;
 use crate::peer::follower_reads::FollowerReadDemand;
 use crate::peer::routing::router::{Backoff, Router, unexpected};
 use crate::peer::routing::routes::Place;
@@ -87,7 +90,8 @@ impl Cell {
         let (table, keys_only) = (request.table, request.keys_only);
         let rest = |places, until| {
             let spec = ScanSpec { table, window: window.until(until), slice, order, end, keys_only };
-            Box::new(Rest { router: router.clone(), read_demand, places, spec, start: from })
+            let meter = MemoryMeter::default();
+            Box::new(Rest { router: router.clone(), read_demand, places, spec, start: from, meter })
         };
         if let Some(cohort) = alone {
             let began = Instant::now();
@@ -235,6 +239,7 @@ struct Rest {
     places: Vec<Place>,
     spec: ScanSpec,
     start: ScanPosition,
+    meter: MemoryMeter,
 }
 
 impl Rest {
@@ -246,7 +251,7 @@ impl Rest {
                 (self.router.clone(), self.read_demand.clone(), self.spec.clone());
             Box::new(CohortRows::new(router, read_demand, place.clone(), spec, *closed)) as Box<dyn RowSource>
         };
-        Merge::new(self.places.iter().zip(closed).map(source).collect(), self.spec.order, from)
+        Merge::new(self.places.iter().zip(closed).map(source).collect(), self.spec.order, from, &self.meter)
     }
 }
 
@@ -281,8 +286,14 @@ impl Scan {
         cohort_rows::count(&self.rest.router, self.rest.spec, self.rest.start).await
     }
 
+    /// The meter that counts the scan's large values. If it has a permit and they do not fit,
+    /// [`Scan::next`] returns [`RequestError::Overloaded`], and can be retried.
+    pub fn meter(&self) -> &MemoryMeter {
+        &self.rest.meter
+    }
+
     /// The approximate largest size of the rows that the scan keeps in memory, without those that
-    /// it returns. 0 at the end.
+    /// it returns and the values on its meter. 0 at the end.
     pub fn held_bytes_max(&self) -> usize {
         match &self.rows {
             ScanRows::Here(..) => 0,
@@ -302,18 +313,26 @@ impl Scan {
             self.rows = ScanRows::Merged(rest.from(from, &vec![true; rest.places.len()]));
         }
         match &mut self.rows {
-            ScanRows::Here(scan, cohort) => match scan.next(budget).await {
-                Ok(rows) => Ok(rows),
-                Err(error) => {
-                    let moved = cohort.is_relocating()
-                        || rest.places.iter().any(|at| rest.router.place_again(at).is_err());
-                    let Some(from) = scan.position().filter(|_| moved) else { return Err(error) };
+            ScanRows::Here(scan, cohort) => {
+                let Some(from) = scan.position().cloned() else { return Ok(Vec::new()) };
+                let from_leaders = || ScanRows::Merged(rest.from(&from, &vec![true; rest.places.len()]));
+                match scan.next(budget).await {
+                    Ok(mut rows) => {
+                        // The local scan cannot return these rows again.
+                        let counted = rest.meter.count_rows(&mut rows, bytes_max);
+                        counted.map(|()| rows).inspect_err(|_| self.rows = from_leaders())
+                    }
                     // The local store may have been deleted after its rows moved to another cohort.
-                    let merge = rest.from(from, &vec![true; rest.places.len()]);
-                    self.rows = ScanRows::Merged(merge);
-                    Box::pin(self.next(rows_max, bytes_max)).await
+                    Err(_)
+                        if cohort.is_relocating()
+                            || rest.places.iter().any(|at| rest.router.place_again(at).is_err()) =>
+                    {
+                        self.rows = from_leaders();
+                        Box::pin(self.next(rows_max, bytes_max)).await
+                    }
+                    Err(error) => Err(error),
                 }
-            },
+            }
             ScanRows::Merged(merge) => merge.next(budget).await,
         }
     }

@@ -17,8 +17,8 @@
 
 use crate::cell::Cell;
 use crate::cell::scans::cohort_rows::CohortRows;
+use crate::cell::scans::meter::MemoryMeter;
 use crate::peer::follower_reads::FollowerReadDemand;
-use crate::peer::memory::Permit;
 use crate::peer::routing::router::{Router, unexpected};
 use crate::peer::routing::routes::Place;
 use crate::rules::wire::{RowRequest, RowResponse};
@@ -26,7 +26,6 @@ use bytes::Bytes;
 use catch_up::CatchUp;
 use futures_util::future::join_all;
 use live::{Live, Moved, Pull};
-use meter::WatchMeter;
 use skein_cohort::{Changes, ChangesAt, RequestError, Watched};
 use skein_model::probe::{self, Probe};
 use skein_model::{Order, Pick, Slice, TableId, TxClock, Window};
@@ -36,7 +35,6 @@ use tokio::time::Instant;
 
 mod catch_up;
 mod live;
-mod meter;
 
 /// The memory for the chunks of all cohorts while a watcher follows new writes.
 pub(crate) const HELD_BYTES: usize = 128 << 10;
@@ -102,7 +100,7 @@ pub(crate) struct WatchSource {
     /// The cohorts, each with its watched rows.
     at: Vec<Place>,
     watched: Watched,
-    meter: WatchMeter,
+    meter: MemoryMeter,
 }
 
 impl WatchSource {
@@ -224,7 +222,7 @@ impl Cell {
             read_demand: self.peer.read_demand.clone(),
             at,
             watched,
-            meter: WatchMeter::default(),
+            meter: MemoryMeter::default(),
         };
         let (since, stage, closed) = match since {
             None => {
@@ -275,15 +273,10 @@ impl WatchSource {
 }
 
 impl Watch {
-    /// Counts the large rows that the watch holds against this permit, in addition to its present
-    /// size. If they do not fit, [`Watch::next`] returns [`RequestError::Overloaded`].
-    pub fn count_memory_in(&self, permit: Permit) {
-        self.source.meter.set_permit(permit);
-    }
-
-    /// Changes the bytes that the permit covers for the caller. Returns whether they fit.
-    pub fn try_cover(&self, bytes: usize) -> bool {
-        self.source.meter.try_cover_consumer(bytes)
+    /// The meter that counts the watch's large values. If it has a permit and they do not fit,
+    /// [`Watch::next`] returns [`RequestError::Overloaded`].
+    pub fn meter(&self) -> &MemoryMeter {
+        &self.source.meter
     }
 
     /// Waits for the next event. Returns at most `rows_max` versions, and about `bytes_max` bytes.

@@ -14,12 +14,11 @@ use futures_util::stream::{Stream, try_unfold};
 use http::Response;
 use http::header::{CONTENT_TYPE, HeaderValue, LINK, VARY};
 use http_body::Frame;
-use skein_cell::{IndexScan, Permit, RequestError, Scan, ScanRequest, ScanRow, ScanWindow};
+use skein_cell::{IndexScan, MemoryMeter, RequestError, Scan, ScanRequest, ScanRow, ScanWindow};
 use skein_model::limits::KEY_BYTES_MAX;
 use skein_model::{KeyRange, Order, Pick, Slice, TableId, TxClock};
 use std::fmt::Write as _;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -27,6 +26,10 @@ use std::time::Duration;
 const CHUNK_ROWS_MAX: usize = 2048;
 /// Approximate bytes of values in one chunk from the cell.
 const CHUNK_BYTES: usize = 64 << 10;
+/// The part of a scan's reservation that is for one chunk as text.
+const TEXT_RESERVED_BYTES: usize = 2 * CHUNK_BYTES;
+/// Why a stream ends early.
+const NO_MEMORY: &str = "there is no request memory for the next rows; retry later";
 /// What a scan counts for in the memory budget: one chunk as rows and one as text, with a margin.
 const SCAN_RESERVED_BYTES: usize = 4 * CHUNK_BYTES;
 /// A page ends after the row with which it reaches this many bytes, whatever its limit.
@@ -192,20 +195,27 @@ impl Rows {
         }
     }
 
-    /// The memory that the scan needs for the rows that it has not returned yet.
-    fn held_bytes_max(&self) -> usize {
+    fn meter(&self) -> &MemoryMeter {
         match self {
+            Rows::Table(scan) => scan.meter(),
+            Rows::Index(scan) => scan.meter(),
+        }
+    }
+
+    /// Reserves memory for the rows that the scan may read next, and for `text_bytes` of response.
+    fn try_reserve(&self, text_bytes: usize) -> bool {
+        let held_bytes = match self {
             Rows::Table(scan) => scan.held_bytes_max(),
             Rows::Index(_) => 0,
-        }
+        };
+        self.meter().try_reserve(SCAN_RESERVED_BYTES + held_bytes + text_bytes)
     }
 }
 
-/// The bytes by which the values of a chunk exceed what every scan and watch reserves for them. A
-/// chunk has at least one row, however large.
-pub(crate) fn excess_bytes(rows: &[ScanRow]) -> usize {
-    let values = rows.iter().filter_map(|row| row.value.as_ref());
-    values.map(|value| value.bytes.len()).sum::<usize>().saturating_sub(2 * CHUNK_BYTES)
+/// Counts a chunk of a streamed response until it has been sent, if it is larger than what every
+/// scan and watch reserves for one. `None` if it does not fit.
+pub(crate) fn counted_text(meter: &MemoryMeter, text: Bytes) -> Option<Bytes> {
+    if text.len() <= TEXT_RESERVED_BYTES { Some(text) } else { meter.count(text) }
 }
 
 /// What an answer shows of its rows.
@@ -251,6 +261,7 @@ pub(crate) async fn respond(
         .memory
         .try_reserve_for_answer(SCAN_RESERVED_BYTES)
         .ok_or_else(Problem::no_memory_for_answer)?;
+    rows.meter().set_permit(permit);
     let until = match &rows {
         Rows::Table(scan) => scan.until(),
         Rows::Index(scan) => scan.until(),
@@ -260,8 +271,8 @@ pub(crate) async fn respond(
     let mut response = match (rows, shape.limit) {
         (Rows::Table(scan), _) if shape.counts => counted(scan.count().await?),
         (Rows::Index(scan), _) if shape.counts => counted(Box::pin(scan.count()).await?),
-        (rows, Some(limit)) => page(rows, writer, limit, link, permit).await?,
-        (rows, None) => stream(rows, view.long_read(table, keys.start, keys.end), writer, permit).await?,
+        (rows, Some(limit)) => page(rows, writer, limit, link).await?,
+        (rows, None) => stream(rows, view.long_read(table, keys.start, keys.end), writer).await?,
     };
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(format.media_type()));
@@ -272,17 +283,11 @@ pub(crate) async fn respond(
 }
 
 /// Sends one page as a whole, so that its headers can link to the next one.
-async fn page(
-    mut scan: Rows,
-    mut writer: Writer,
-    limit: i32,
-    link: NextLink<'_>,
-    mut permit: Permit,
-) -> Answer {
+async fn page(mut scan: Rows, mut writer: Writer, limit: i32, link: NextLink<'_>) -> Answer {
     let limit = usize::try_from(limit).unwrap_or(0);
     let no_memory = || {
         Problem::overloaded(
-            "Requests under way hold all the memory that they may. Try again later, or with a smaller limit.",
+            "There is no request memory for this page. Retry later, or with a smaller limit.",
             Duration::from_secs(1),
         )
     };
@@ -294,13 +299,7 @@ async fn page(
         if chunk.is_empty() {
             break None;
         }
-        let excess = excess_bytes(&chunk);
-        if 0 < excess {
-            if !permit.try_cover(SCAN_RESERVED_BYTES + writer.out.len() + excess) {
-                return Err(no_memory());
-            }
-            tokio::task::yield_now().await;
-        }
+        let written = writer.out.len();
         for (at, row) in chunk.into_iter().enumerate() {
             if rows == limit || PAGE_BYTES_MAX <= writer.out.len() {
                 break 'page Some(link(&positions.get(at).cloned().unwrap_or_default(), &row));
@@ -308,16 +307,20 @@ async fn page(
             writer.push(&row);
             rows += 1;
         }
-        if !permit.try_cover(SCAN_RESERVED_BYTES + writer.out.len()) {
+        if !scan.try_reserve(writer.out.len()) {
             return Err(no_memory());
         }
+        if TEXT_RESERVED_BYTES < writer.out.len() - written {
+            tokio::task::yield_now().await;
+        }
     };
+    let meter = scan.meter().clone();
     drop(scan);
     writer.finish();
-    if !permit.try_cover(writer.out.len()) {
+    if !meter.try_reserve(writer.out.len()) {
         return Err(no_memory());
     }
-    let mut response = whole(writer.format.media_type(), permit.hold(writer.out.freeze()));
+    let mut response = whole(writer.format.media_type(), meter.hold(writer.out.freeze()));
     if let Some(link) = next {
         let value = HeaderValue::from_bytes(link.as_bytes())
             .map_err(|_| Problem::bad_request("The path of the request does not fit into a link."))?;
@@ -328,20 +331,20 @@ async fn page(
 
 /// Streams all rows. The first chunk is read before the answer begins, so that an early error still
 /// has a status.
-async fn stream(mut scan: Rows, right: LongRead, mut writer: Writer, permit: Permit) -> Answer {
+async fn stream(mut scan: Rows, right: LongRead, mut writer: Writer) -> Answer {
     let (_, rows) = scan.next(CHUNK_ROWS_MAX).await?;
     if rows.is_empty() {
         writer.finish();
         return Ok(Response::new(Body::full(writer.out.freeze())));
     }
-    let mut memory = StreamMemory { permit, previous: 0 };
-    if !memory.try_cover(&scan, &rows) {
+    if !scan.try_reserve(0) {
         return Err(Problem::no_memory_for_answer());
     }
-    rows.iter().for_each(|row| writer.push(row));
-    let chunk = Some(writer.take());
-    let chunks = chunks(scan, right, memory);
-    let body = ScanBody { chunk, chunks, fetched: None, done: false, writer };
+    rows.into_iter().for_each(|row| writer.push(&row));
+    let meter = scan.meter().clone();
+    let chunk = Some(counted_text(&meter, writer.take()).ok_or_else(Problem::no_memory_for_answer)?);
+    let chunks = Box::pin(try_unfold((scan, right), |(scan, right)| next_chunk(scan, right)));
+    let body = ScanBody { chunk, chunks, fetched: None, done: false, writer, meter };
     Ok(Response::new(Body::stream(body)))
 }
 
@@ -385,46 +388,25 @@ impl Writer {
     fn take(&mut self) -> Bytes {
         let chunk = std::mem::take(&mut self.out);
         // The next chunk will have about the same length.
-        self.out = BytesMut::with_capacity(chunk.len() + chunk.len() / 8);
+        self.out = BytesMut::with_capacity(TEXT_RESERVED_BYTES.min(chunk.len() + chunk.len() / 8));
         chunk.freeze()
     }
 }
 
+/// The rows of a scan in chunks, none of them empty.
 type Chunks = Pin<Box<dyn Stream<Item = Result<Vec<ScanRow>, BrokenOff>> + Send>>;
-
-/// The share of the memory budget that a streamed scan has.
-struct StreamMemory {
-    permit: Permit,
-    /// The [`excess_bytes`] of the previous chunk, which may still wait for the client.
-    previous: usize,
-}
-
-impl StreamMemory {
-    fn try_cover(&mut self, scan: &Rows, chunk: &[ScanRow]) -> bool {
-        let excess = excess_bytes(chunk);
-        let waiting = excess.max(std::mem::replace(&mut self.previous, excess));
-        self.permit.try_cover(SCAN_RESERVED_BYTES + scan.held_bytes_max() + waiting)
-    }
-}
-
-/// The rows of a scan in chunks, none of them empty. The stream keeps `memory` until it is dropped.
-fn chunks(scan: Rows, right: LongRead, memory: StreamMemory) -> Chunks {
-    let memory = Arc::new(Mutex::new(memory));
-    Box::pin(try_unfold((scan, right), move |(scan, right)| next_chunk(scan, right, memory.clone())))
-}
 
 async fn next_chunk(
     mut scan: Rows,
     mut right: LongRead,
-    memory: Arc<Mutex<StreamMemory>>,
 ) -> Result<Option<(Vec<ScanRow>, (Rows, LongRead))>, BrokenOff> {
     let rows = scan.next(CHUNK_ROWS_MAX).await;
     let (_, rows) = rows.map_err(|error| BrokenOff(error.to_string()))?;
     if !right.is_allowed() {
         return Err(BrokenOff("the user has lost the right to these rows".to_owned()));
     }
-    if !memory.lock().unwrap_or_else(PoisonError::into_inner).try_cover(&scan, &rows) {
-        return Err(BrokenOff("there is no request memory for the next rows; retry later".to_owned()));
+    if !scan.try_reserve(0) {
+        return Err(BrokenOff(NO_MEMORY.to_owned()));
     }
     Ok((!rows.is_empty()).then_some((rows, (scan, right))))
 }
@@ -440,6 +422,7 @@ pub(crate) struct ScanBody {
     /// The scan has ended or failed.
     done: bool,
     writer: Writer,
+    meter: MemoryMeter,
 }
 
 impl ScanBody {
@@ -458,8 +441,11 @@ impl ScanBody {
                 Some(Some(Ok(rows))) => {
                     // The store reads the next chunk while this one becomes text.
                     self.fetch_ahead(cx);
-                    rows.iter().for_each(|row| self.writer.push(row));
-                    self.chunk = Some(self.writer.take());
+                    rows.into_iter().for_each(|row| self.writer.push(&row));
+                    self.chunk = counted_text(&self.meter, self.writer.take());
+                    if self.chunk.is_none() {
+                        self.fetched = Some(Some(Err(BrokenOff(NO_MEMORY.to_owned()))));
+                    }
                 }
                 Some(Some(Err(error))) => {
                     self.done = true;
@@ -607,6 +593,7 @@ mod tests {
                 fetched: None,
                 done: false,
                 writer: Writer::new(format, Authors::default(), false),
+                meter: MemoryMeter::default(),
             };
             std::future::ready(Ok::<_, std::convert::Infallible>(Response::new(Body::stream(body))))
         });

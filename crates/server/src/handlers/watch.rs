@@ -1,6 +1,6 @@
 //! Watches: the versions of a table as they are written, as NDJSON or as events for browsers.
 
-use crate::handlers::scan::excess_bytes;
+use crate::handlers::scan::counted_text;
 use crate::http::body::{Body, BrokenOff};
 use crate::http::headers::{RequestHeaders, X_ACCEL_BUFFERING};
 use crate::http::json::{Format, push_row, push_string};
@@ -63,15 +63,11 @@ pub(crate) async fn watch(
     let clip = raw.clip_bytes()?;
     let keys = KeyRange { start: request.key.clone(), end: request.end.clone() };
     let more = view.prepare_range(table, keys, headers).await?;
-    let permit = view.config().memory.try_reserve_for_answer(WATCH_RESERVED_BYTES).ok_or_else(|| {
-        Problem::overloaded(
-            "Requests under way hold all the memory that they may. Try again later.",
-            Duration::from_secs(1),
-        )
-    })?;
+    let permit = view.config().memory.try_reserve_for_answer(WATCH_RESERVED_BYTES);
+    let permit = permit.ok_or_else(Problem::no_memory_for_answer)?;
     let right = view.long_read(table, request.key.clone(), request.end.clone());
     let watch = view.watch(request).await.map_err(way_out)?;
-    watch.count_memory_in(permit);
+    watch.meter().set_permit(permit);
     let events = Events {
         watch,
         right,
@@ -163,16 +159,17 @@ impl Events {
             let detail = "The user has lost the right to these rows.";
             return Some((cut_text(self.style, Cut::Access, detail), self));
         }
-        let excess = if let Some(Ok(WatchEvent::Rows(rows))) = &event { excess_bytes(rows) } else { 0 };
-        if !self.watch.try_cover(WATCH_RESERVED_BYTES + excess) {
-            self.over = true;
-            let detail = "Requests under way hold all the memory that they may. Try again later.";
-            return Some((cut_text(self.style, Cut::Behind, detail), self));
-        }
         let text = match event {
             Some(Ok(WatchEvent::Rows(rows))) => {
-                self.rows.increment(rows.len() as u64);
-                rows_text(self.style, &rows, &self.authors, self.clip)
+                let (count, text) = (rows.len(), rows_text(self.style, &rows, &self.authors, self.clip));
+                drop(rows);
+                let Some(text) = counted_text(self.watch.meter(), text) else {
+                    self.over = true;
+                    let detail = "There is no request memory for the next rows. Retry later.";
+                    return Some((cut_text(self.style, Cut::Behind, detail), self));
+                };
+                self.rows.increment(count as u64);
+                text
             }
             Some(Ok(WatchEvent::Closed(time))) => closed_text(self.style, time),
             cut => {

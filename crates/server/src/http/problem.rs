@@ -369,7 +369,7 @@ impl Problem {
     /// The memory budget has no room for an answer.
     pub(crate) fn no_memory_for_answer() -> Box<Problem> {
         Problem::overloaded(
-            "Answers under way hold all the memory that they may. Try again later.",
+            "Responses in progress use all the memory that is available for them. Retry later.",
             Duration::from_secs(1),
         )
     }

@@ -5,9 +5,10 @@
 //! row. Each key belongs to one cohort, which also determines the order of its versions.
 //!
 //! Memory: each cohort has one chunk ready and one that is being read, with [`HELD_BYTES`]
-//! together. Only a chunk with a single large row may exceed that. Nothing is read ahead if the
-//! client does not read.
+//! together. A value that is larger than a chunk counts on a [`MemoryMeter`] instead. Nothing is
+//! read ahead of such a value, or if the client does not read.
 
+use super::meter::MemoryMeter;
 use futures_util::future::BoxFuture;
 use skein_cohort::RequestError;
 use skein_model::Order;
@@ -68,8 +69,7 @@ impl Rank {
 struct Stream {
     source: Box<dyn RowSource>,
     rows: VecDeque<ScanRow>,
-    /// The size of the last row of the latest chunk, which alone can exceed the chunk's budget.
-    last_row_bytes: usize,
+    meter: MemoryMeter,
     next: NextChunk,
 }
 
@@ -94,13 +94,18 @@ impl Drop for Reading {
 
 impl Merge {
     /// Starts at the same position in all sources.
-    pub(crate) fn new(sources: Vec<Box<dyn RowSource>>, order: Order, from: &ScanPosition) -> Merge {
+    pub(crate) fn new(
+        sources: Vec<Box<dyn RowSource>>,
+        order: Order,
+        from: &ScanPosition,
+        meter: &MemoryMeter,
+    ) -> Merge {
         let share = HELD_BYTES / (2 * sources.len().max(1));
         let bytes = share.clamp(*CHUNK_BYTES.start(), *CHUNK_BYTES.end());
         let stream = |source| Stream {
             source,
             rows: VecDeque::new(),
-            last_row_bytes: 0,
+            meter: meter.clone(),
             next: NextChunk::From(from.clone()),
         };
         Merge {
@@ -113,15 +118,11 @@ impl Merge {
         }
     }
 
-    /// The approximate largest size of the rows in memory if the scan continues. 0 at the end.
+    /// The approximate largest size of the rows in memory if the scan continues, without the values
+    /// on the meter. 0 at the end.
     pub(crate) fn held_bytes_max(&self) -> usize {
-        match self.heads.is_empty() && self.empty.is_empty() {
-            true => 0,
-            false => {
-                let is_open = |it: &&Stream| !it.rows.is_empty() || !matches!(it.next, NextChunk::End);
-                self.streams.iter().filter(is_open).map(|it| 2 * self.budget.bytes + it.last_row_bytes).sum()
-            }
-        }
+        let is_open = |it: &&Stream| !it.rows.is_empty() || !matches!(it.next, NextChunk::End);
+        self.streams.iter().filter(is_open).count() * 2 * self.budget.bytes
     }
 
     /// The first key of which not all rows were returned, as far as known. `None` at the end.
@@ -184,7 +185,7 @@ impl Merge {
                 self.heads.push((Rank::of(self.order, row), at));
                 self.empty.pop();
                 // The next chunk is read while the client processes this one.
-                if self.goes_on {
+                if self.goes_on && stream.rows.back().is_some_and(|row| row_bytes(row) <= self.budget.bytes) {
                     stream.read(self.budget);
                 }
             } else if matches!(stream.next, NextChunk::End) {
@@ -201,7 +202,12 @@ impl Stream {
     /// Requests the next chunk, unless there is none or it is being read.
     fn read(&mut self, budget: ChunkBudget) {
         if let NextChunk::From(from) = &self.next {
-            let reading = Reading(tokio::spawn(self.source.chunk(from.clone(), budget)));
+            let (chunk, meter) = (self.source.chunk(from.clone(), budget), self.meter.clone());
+            let reading = Reading(tokio::spawn(async move {
+                let (mut rows, next) = chunk.await?;
+                meter.count_rows(&mut rows, budget.bytes)?;
+                Ok((rows, next))
+            }));
             self.next = NextChunk::Coming { from: from.clone(), reading };
         }
     }
@@ -215,7 +221,6 @@ impl Stream {
         let chunk =
             chunk.map_err(|error| RequestError::Unreachable { detail: format!("read a chunk: {error}") })?;
         let (rows, next) = chunk?;
-        self.last_row_bytes = rows.last().map_or(0, row_bytes);
         self.rows = rows.into();
         self.next = next.map_or(NextChunk::End, NextChunk::From);
         Ok(())

@@ -14,7 +14,6 @@
 //! last one has arrived. If they exceed [`ROW_BYTES`], only the oldest are kept. The others are
 //! read again later.
 
-use super::meter::MeteredRows;
 use super::{LOOK_AGAIN, SETTLE_WITHIN, WatchSource};
 use crate::cell::scans::merge::{Merge, RowSource};
 use crate::peer::routing::routes::Place;
@@ -394,9 +393,8 @@ fn merge(
     all: bool,
 ) -> Result<Merge, RequestError> {
     let rows = source.history(end, since, until, all)?;
-    let metered = |rows| MeteredRows { source: rows, meter: source.meter.clone() };
-    let rows = rows.into_iter().map(|rows| Box::new(metered(rows)) as Box<dyn RowSource>).collect();
-    Ok(Merge::new(rows, Order::Ascending, &ScanPosition { key, time: TxClock::MAX }))
+    let rows = rows.into_iter().map(|rows| Box::new(rows) as Box<dyn RowSource>).collect();
+    Ok(Merge::new(rows, Order::Ascending, &ScanPosition { key, time: TxClock::MAX }, &source.meter))
 }
 
 /// Takes rows from the front, within the budget.

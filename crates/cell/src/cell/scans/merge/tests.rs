@@ -1,7 +1,8 @@
 use super::*;
+use crate::MemoryBudget;
 use bytes::Bytes;
 use proptest::prelude::*;
-use skein_model::TxClock;
+use skein_model::{ContentType, TxClock, Value};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -57,8 +58,12 @@ impl RowSource for Fixed {
 }
 
 fn merge(cohorts: Vec<Fixed>) -> Merge {
+    metered(cohorts, &MemoryMeter::default())
+}
+
+fn metered(cohorts: Vec<Fixed>, meter: &MemoryMeter) -> Merge {
     let sources = cohorts.into_iter().map(|it| Box::new(it) as Box<dyn RowSource>).collect();
-    Merge::new(sources, Order::Ascending, &ScanPosition::START)
+    Merge::new(sources, Order::Ascending, &ScanPosition::START, meter)
 }
 
 async fn all(merge: &mut Merge, rows: usize) -> Vec<ScanRow> {
@@ -107,6 +112,34 @@ async fn the_budget_of_bytes_ends_a_batch_of_rows() {
         merge(vec![Fixed { step: 100, ..Fixed::of((0..100).map(|n| row(&format!("{n:02}"), 1)).collect()) }]);
     let rows = merge.next(ChunkBudget { rows: 100, bytes: 5 * (2 + ScanRow::OVERHEAD_BYTES) }).await.unwrap();
     assert_eq!(rows.len(), 5);
+}
+
+#[tokio::test]
+async fn large_values_count_from_when_they_are_read_until_they_are_dropped() {
+    const MIB: usize = 1 << 20;
+    let value = Value { content_type: ContentType::Json, bytes: vec![b'1'; MIB].into() };
+    let large = |key: String| ScanRow { value: Some(value.clone()), ..row(&key, 1) };
+    let cohort = |at| Fixed { step: 1, ..Fixed::of((0..3).map(|n| large(format!("{n}{at}"))).collect()) };
+    let (budget, meter) = (MemoryBudget::new(64 * MIB), MemoryMeter::default());
+    meter.set_permit(budget.try_reserve(0).unwrap());
+    let mut merge = metered((0..4).map(cohort).collect(), &meter);
+    let one = ChunkBudget { rows: 1, bytes: 64 << 10 };
+
+    let first = merge.next(one).await.unwrap();
+    assert_eq!(budget.used(), 4 * MIB, "one row of each cohort");
+    drop(first);
+    assert_eq!(budget.used(), 3 * MIB);
+    let others = budget.try_reserve(61 * MIB).unwrap();
+    assert!(matches!(merge.next(one).await, Err(RequestError::Overloaded { .. })));
+    drop(others);
+    let second = merge.next(one).await.unwrap();
+    for _ in 0..100 {
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(budget.used(), 4 * MIB, "no large row is read ahead");
+    drop(second);
+    assert_eq!(all(&mut merge, 1).await.len(), 10);
+    assert_eq!(budget.used(), 0);
 }
 
 proptest! {

@@ -12,6 +12,7 @@ use crate::report::{Report, Results};
 use crate::tally::Tally;
 use crate::workload::{Values, Workload};
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use std::io::Write;
 use std::path::Path;
 
@@ -20,7 +21,11 @@ use std::path::Path;
 ///
 /// Failed requests are part of the results, not errors. An error means that a run has no result.
 /// Rows printed before remain valid, but no JSON is written.
-pub async fn run(args: BenchArgs) -> Result<(), BenchError> {
+pub fn run(args: BenchArgs) -> LocalBoxFuture<'static, Result<(), BenchError>> {
+    Box::pin(run_all(args))
+}
+
+async fn run_all(args: BenchArgs) -> Result<(), BenchError> {
     args.load.check()?;
     // Resolve the URLs even if only limits are measured, so that an unusable URL is reported.
     let mut servers = HttpTarget::resolve(&args.urls, &args.table).await?;

@@ -16,7 +16,7 @@ mod tools;
 
 pub use apps::{AppArgs, AppFileArgs, AppVerb, DeadArgs, ReplayArgs};
 pub use atlas::{AtlasArgs, AtlasVerb, BalanceArgs, Wanted};
-pub use bulk::{ExportArgs, Format, ImportArgs};
+pub use bulk::{ExportArgs, ImportArgs};
 pub use group_checks::{CompareArgs, StraysArgs};
 pub use groups::{GroupArgs, GroupFileArgs, GroupVerb, TakeOverArgs};
 pub use peers::{DrainArgs, ForgetArgs, RecoverArgs, RejoinArgs};

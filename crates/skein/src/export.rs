@@ -5,13 +5,10 @@ use crate::args::ExportArgs;
 use crate::client::{Answer, Call, Connection, Target, path_segment};
 use crate::output;
 use crate::trouble::{Exit, Trouble};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use http::{Method, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use serde::Deserialize;
-use serde_json::value::RawValue;
+use skein_bulk::export::{JsonLines, LinesError};
 use skein_files::Draft;
 use skein_model::TxClock;
 use std::fs::{self, OpenOptions};
@@ -32,12 +29,9 @@ enum ExportError {
     /// The server sent nothing for too long: the server or the network is down.
     #[error("the server sent nothing for {} s after {rows} rows", SILENCE_MAX.as_secs())]
     Silent { rows: u64 },
-    /// The stream ended inside a row, or contains something that is not a row.
-    #[error("the response is invalid at row {row}: {detail}")]
-    Malformed { row: u64, detail: String },
-    /// A row has a large value.
-    #[error("row {row} has a large value, which does not fit into a line")]
-    Large { row: u64 },
+    /// The response cannot be converted to lines.
+    #[error(transparent)]
+    Lines(#[from] LinesError),
     /// The output could not be written.
     #[error("cannot write {to}")]
     Write { to: String, source: io::Error },
@@ -80,7 +74,9 @@ pub async fn run(args: ExportArgs) -> Result<Exit, Trouble> {
         }
         Err(error) => Err(failed().because_of(&error).next(match error {
             ExportError::Write { .. } => "free some space there, then run the command again",
-            ExportError::Large { .. } => "copy this table with skein backup, or single values with skein get",
+            ExportError::Lines(LinesError::Large { .. }) => {
+                "copy this table with skein backup, or single values with skein get"
+            }
             _ => "the output is incomplete; run the command again",
         })),
     }
@@ -125,220 +121,21 @@ async fn copy(
     to: &str,
     values_only: bool,
 ) -> Result<u64, ExportError> {
-    let mut rows = Rows::default();
+    let mut rows = JsonLines::new(values_only);
+    let mut lines = Vec::new();
     let failed = |source| ExportError::Write { to: to.to_owned(), source };
     loop {
-        let silent = |_| ExportError::Silent { rows: rows.count };
+        let silent = |_| ExportError::Silent { rows: rows.rows() };
         let Some(frame) = timeout(SILENCE_MAX, body.frame()).await.map_err(silent)? else { break };
-        let frame = frame.map_err(|source| ExportError::Broken { rows: rows.count, source })?;
+        let frame = frame.map_err(|source| ExportError::Broken { rows: rows.rows(), source })?;
         if let Ok(data) = frame.into_data() {
-            rows.take(&data, |row| {
-                if values_only { row.write_value(out) } else { row.write(out) }.map_err(failed)
-            })?;
+            lines.clear();
+            let converted = rows.write(&data, &mut lines);
+            out.write_all(&lines).map_err(failed)?;
+            converted?;
         }
     }
     let rows = rows.finish()?;
     out.flush().map_err(failed)?;
     Ok(rows)
-}
-
-/// Parser state within the response to a scan, which is a JSON array of rows.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Place {
-    #[default]
-    Start,
-    Between,
-    /// Within a row, at this depth of braces and brackets.
-    Row(usize),
-    Text(usize),
-    /// After a backslash.
-    Escape(usize),
-    End,
-}
-
-/// Splits the stream into rows, and checks that the array is complete.
-#[derive(Default)]
-struct Rows {
-    place: Place,
-    /// The beginning of an incomplete row.
-    rest: Vec<u8>,
-    count: u64,
-}
-
-impl Rows {
-    fn take(
-        &mut self,
-        data: &[u8],
-        mut write: impl FnMut(&ExportedRow<'_>) -> Result<(), ExportError>,
-    ) -> Result<(), ExportError> {
-        let mut begin = 0;
-        for (at, byte) in data.iter().enumerate() {
-            self.place = match (self.place, byte) {
-                (Place::Escape(depth), _) => Place::Text(depth),
-                (Place::Text(depth), b'\\') => Place::Escape(depth),
-                (Place::Text(depth), b'"') => Place::Row(depth),
-                (Place::Row(depth), b'"') => Place::Text(depth),
-                (Place::Row(depth), b'{' | b'[') => Place::Row(depth + 1),
-                (Place::Row(1), b'}' | b']') => {
-                    self.rest.extend_from_slice(&data[begin..=at]);
-                    write(&self.parse()?)?;
-                    self.rest.clear();
-                    self.count += 1;
-                    Place::Between
-                }
-                (Place::Row(depth), b'}' | b']') => Place::Row(depth - 1),
-                (Place::Row(_) | Place::Text(_), _) => continue,
-                (Place::Start, b'[') => Place::Between,
-                (Place::Between, b'{') => {
-                    begin = at;
-                    Place::Row(1)
-                }
-                (Place::Between, b']') => Place::End,
-                (Place::Between, b',' | b'\n') | (Place::End, b'\n') => continue,
-                _ => return Err(self.malformed(format!("unexpected byte {byte}"))),
-            };
-        }
-        if matches!(self.place, Place::Row(_) | Place::Text(_) | Place::Escape(_)) {
-            self.rest.extend_from_slice(&data[begin..]);
-        }
-        Ok(())
-    }
-
-    fn malformed(&self, detail: String) -> ExportError {
-        ExportError::Malformed { row: self.count + 1, detail }
-    }
-
-    fn parse(&self) -> Result<ExportedRow<'_>, ExportError> {
-        let text = std::str::from_utf8(&self.rest).map_err(|e| self.malformed(e.to_string()))?;
-        let row: ScanRow<'_> = serde_json::from_str(text).map_err(|e| self.malformed(e.to_string()))?;
-        let value = row.value.get();
-        if row.large {
-            return Err(ExportError::Large { row: self.count + 1 });
-        } else if row.encoded {
-            return Ok(ExportedRow { text, value, exact: value });
-        }
-        // Everything between the colon and the closing brace. The JSON parser drops the white space
-        // around the value.
-        let before = &text[..value.as_ptr().addr() - text.as_ptr().addr()];
-        let from = before.trim_ascii_end().len();
-        Ok(ExportedRow { text, value, exact: &text[from..text.len() - 1] })
-    }
-
-    fn finish(self) -> Result<u64, ExportError> {
-        match self.place {
-            Place::End => Ok(self.count),
-            _ => Err(self.malformed("the response ends before the end of the table".to_owned())),
-        }
-    }
-}
-
-/// A row in the response to a scan.
-#[derive(Deserialize)]
-struct ScanRow<'a> {
-    #[serde(borrow)]
-    value: &'a RawValue,
-    #[serde(default)]
-    encoded: bool,
-    #[serde(default)]
-    large: bool,
-}
-
-struct ExportedRow<'a> {
-    text: &'a str,
-    value: &'a str,
-    /// The value as stored, including the white space around it.
-    exact: &'a str,
-}
-
-impl ExportedRow<'_> {
-    /// Writes one line. If the line cannot contain the value byte for byte, `valueBase64` has the
-    /// exact bytes.
-    fn write(&self, out: &mut impl Write) -> io::Result<()> {
-        if self.exact.len() == self.value.len() && !self.value.contains(['\n', '\r']) {
-            out.write_all(self.text.as_bytes())?;
-            return out.write_all(b"\n");
-        }
-        write_on_one_line(&self.text[..self.text.len() - 1], out)?;
-        writeln!(out, ",\"valueBase64\":\"{}\"}}", STANDARD.encode(self.exact))
-    }
-
-    fn write_value(&self, out: &mut impl Write) -> io::Result<()> {
-        write_on_one_line(self.value, out)?;
-        out.write_all(b"\n")
-    }
-}
-
-/// Writes JSON with a blank for each line break. In valid JSON, line breaks only occur between
-/// tokens.
-fn write_on_one_line(json: &str, out: &mut impl Write) -> io::Result<()> {
-    for (number, piece) in json.split(['\n', '\r']).enumerate() {
-        if number != 0 {
-            out.write_all(b" ")?;
-        }
-        out.write_all(piece.as_bytes())?;
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn cut(chunks: &[&[u8]], values_only: bool) -> Result<(String, u64), ExportError> {
-        let mut rows = Rows::default();
-        let mut out = Vec::new();
-        for chunk in chunks {
-            rows.take(chunk, |row| {
-                if values_only { row.write_value(&mut out) } else { row.write(&mut out) }.unwrap();
-                Ok(())
-            })?;
-        }
-        let count = rows.finish()?;
-        Ok((String::from_utf8(out).unwrap(), count))
-    }
-
-    #[test]
-    fn rows_come_out_as_they_came_in_wherever_the_stream_is_cut() {
-        let rows = [
-            "{\"key\":\"a]\\\"\",\"time\":1,\"value\":{\"x\": [1]}}",
-            "{\"key\":\"b\",\"time\":2,\"value\":\"é}\"}",
-        ];
-        let text = format!("[{}]", rows.join(",\n"));
-        let lines = format!("{}\n{}\n", rows[0], rows[1]);
-        for at in 0..=text.len() {
-            let (head, tail) = text.as_bytes().split_at(at);
-            assert_eq!(cut(&[head, tail], false).unwrap(), (lines.clone(), 2));
-            assert_eq!(cut(&[head, tail], true).unwrap().0, "{\"x\": [1]}\n\"é}\"\n");
-        }
-    }
-
-    #[test]
-    fn white_space_that_a_line_cannot_hold_is_kept_beside_the_value() {
-        let text = b"[{\"key\":\"a\",\"time\":1,\"value\": {\n\"x\":1}\n}]";
-        let (line, _) = cut(&[text], false).unwrap();
-        let exact = STANDARD.encode(" {\n\"x\":1}\n");
-        assert_eq!(
-            line,
-            format!("{{\"key\":\"a\",\"time\":1,\"value\": {{ \"x\":1}} ,\"valueBase64\":\"{exact}\"}}\n")
-        );
-        assert_eq!(cut(&[text], true).unwrap().0, "{ \"x\":1}\n");
-    }
-
-    #[test]
-    fn a_stream_that_ends_within_a_row_is_not_a_table() {
-        let refused = cut(&[b"[{\"key\":\"a\",\"time\":1,\"value\":1},\n{\"key\":"], false).unwrap_err();
-        assert!(refused.to_string().contains("row 2"), "{refused}");
-        assert!(cut(&[b"[{\"key\":\"a\",\"time\":1,\"value\":1}"], false).is_err());
-        assert!(cut(&[], false).is_err());
-    }
-
-    #[test]
-    fn something_else_than_rows_is_noticed() {
-        assert!(cut(&[b"<html>\n"], false).is_err());
-    }
-
-    #[test]
-    fn an_empty_table_is_an_empty_file() {
-        assert_eq!(cut(&[b"[]"], false).unwrap(), (String::new(), 0));
-    }
 }

@@ -1,22 +1,11 @@
 //! `skein import`: loads a file into a table, in parallel. Each row is written once, rows with the
 //! same key are written in order, and an interrupted import resumes where it stopped.
 //!
-//! Read [`source`] (bytes to rows), [`plan`] (rows to batches), [`progress`] (which batches are
-//! written), [`resume`] (whether they are still there), then [`send`] (batches to the cell,
-//! through `skein-client`). [`once`] loads a file for `skein serve --import`.
+//! The data path is in [`skein_bulk`]. [`once`] loads a file for `skein serve --import`.
 
-mod complaints;
-mod meter;
 pub mod once;
-pub mod plan;
-pub mod progress;
-mod quotes;
-mod resume;
-mod seen;
-pub mod send;
-pub mod source;
 
-use crate::args::{Format, ImportArgs};
+use crate::args::ImportArgs;
 use crate::client::{Call, Connection, Target};
 use crate::output;
 use crate::signals::Stops;
@@ -24,17 +13,17 @@ use crate::tables;
 use crate::trouble::{Exit, Trouble};
 use http::Method;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use meter::{Counted, Meter, Summary};
 use once::Claim;
-use plan::{Deal, RunId};
-use progress::{FileFacts, Job, Progress, ProgressError};
-use resume::Verdict;
-use send::{LaneError, Run};
+use skein_bulk::meter::{Meter, Summary};
+use skein_bulk::plan::{Deal, RunId};
+use skein_bulk::progress::{FileFacts, Job, Progress, ProgressError};
+use skein_bulk::resume::{self, Verdict};
+use skein_bulk::send::{self, LaneError, Run};
+use skein_bulk::source::{self, Ahead, Format, Source as _};
 use skein_client::{Client, Config, Table};
 use skein_model::{TableId, TxClock};
-use source::{Ahead, Source as _};
 use std::fs::File;
-use std::io::{self, BufReader, IsTerminal as _, Read};
+use std::io::{self, IsTerminal as _, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -233,7 +222,7 @@ impl Import {
             file_bytes: file.bytes,
         };
         let ended = {
-            let sending = send::send_all(run, Box::new(source), meter.clone(), stop);
+            let sending = send::send_all(run, source, meter.clone(), stop);
             let watching = self.watch(&meter, &progress, notes, &read);
             tokio::select! {
                 ended = sending => ended,
@@ -287,8 +276,7 @@ impl Import {
         let is_file = facts != FileFacts::default();
         let (format, key, numbers) = (self.format, self.key.clone(), self.numbers);
         let looking = tokio::task::spawn_blocking(move || {
-            let input = BufReader::with_capacity(1 << 16, Counted { inner: input, bytes: read });
-            source::look_ahead(source::open(input, format, key.as_deref(), numbers)?, is_file)
+            source::look_ahead(source::open(input, read, format, key.as_deref(), numbers)?, is_file)
         });
         let looked = tokio::select! {
             looked = looking => looked.map_err(io::Error::from).and_then(|looked| looked),

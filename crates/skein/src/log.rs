@@ -6,6 +6,7 @@ use crate::trouble::{Exit, Trouble};
 use skein_server::RecentLog;
 use std::io;
 use std::sync::LazyLock;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
@@ -23,17 +24,46 @@ impl<S: tracing::Subscriber> Layer<S> for KeepRecent {
 /// Sends log lines to standard error, and to [`RECENT`].
 pub fn start(config: &CheckedConfig) -> Result<(), Trouble> {
     let level = &config.log_level;
-    let filter = tracing_subscriber::EnvFilter::try_new(level).map_err(|e| {
+    let filter = parse_filter(level).map_err(|e| {
         Trouble::new(Exit::Config, format!("cannot use the log level {level:?}"))
             .because(e)
             .next("use error, warn, info, debug or trace, or directives such as info,skein_server=debug")
     })?;
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr);
-    match config.log_format {
-        LogFormat::Text => {
-            log.with_ansi(io::IsTerminal::is_terminal(&io::stderr())).finish().with(KeepRecent).init()
-        }
-        LogFormat::Json => log.json().finish().with(KeepRecent).init(),
-    }
+    let lines = tracing_subscriber::fmt::layer().with_writer(io::stderr);
+    let lines = match config.log_format {
+        LogFormat::Text => lines.with_ansi(io::IsTerminal::is_terminal(&io::stderr())).boxed(),
+        LogFormat::Json => lines.json().boxed(),
+    };
+    tracing_subscriber::registry().with(lines).with(KeepRecent).with(filter).init();
     Ok(())
+}
+
+/// Parses a list of `LEVEL` and `TARGET=LEVEL`. The parser of [`Targets`] would take a misspelt
+/// level for a target, and then log nothing.
+fn parse_filter(text: &str) -> Result<Targets, String> {
+    text.split(',').map(str::trim).try_fold(Targets::new(), |filter, directive| {
+        let (target, level) =
+            directive.split_once('=').map_or((None, directive), |(it, level)| (Some(it), level));
+        match (target, level.parse::<LevelFilter>().ok().filter(|_| !level.is_empty())) {
+            (None, Some(level)) => Ok(filter.with_default(level)),
+            (Some(target), Some(level)) if !target.is_empty() => Ok(filter.with_target(target, level)),
+            _ => Err(format!("{directive:?} is neither a level nor TARGET=LEVEL")),
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tracing::Level;
+
+    #[test]
+    fn a_filter_has_levels_per_target_and_rejects_a_misspelt_level() {
+        let filter = parse_filter("warn, skein_server=debug").unwrap();
+        assert!(filter.would_enable("skein_server::http", &Level::DEBUG));
+        assert!(filter.would_enable("audit", &Level::WARN) && !filter.would_enable("audit", &Level::INFO));
+        for wrong in ["inof", "", "info,", "=info", "audit=", "audit=loud"] {
+            assert!(parse_filter(wrong).is_err(), "{wrong}");
+        }
+    }
 }

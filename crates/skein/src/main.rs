@@ -6,11 +6,8 @@
 //! [`export`] for bulk loading and dumps, [`status`], [`atlas`] and [`peers`] for the
 //! administration of a cell, [`rows`] for single rows, [`demo`] for a cell to play with,
 //! [`flock_lab`] for the gossip simulation, and [`trouble`] for error messages.
-//!
-//! The allocator is mimalloc: a request costs about an eighth less CPU time than with the system's
-//! allocator (`docs/BENCHMARKS.md`). jemalloc saves a little more, but needs make to build.
+#![forbid(unsafe_code)]
 
-mod allocator;
 mod apps;
 mod args;
 mod atlas;

@@ -17,6 +17,8 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
 
 /// A campaign with this many seeds of a whole cell reaches every rare code path.
 const CAMPAIGN: u64 = 20_000;
@@ -79,9 +81,11 @@ fn main() -> ExitCode {
     let args = Args::parse();
     let print = Print { trace: args.trace, bytes: args.bytes };
     if args.apart {
-        if args.trace && std::env::var_os("RUST_LOG").is_some() {
-            let filter = tracing_subscriber::EnvFilter::from_default_env();
-            tracing_subscriber::fmt().with_env_filter(filter).without_time().with_ansi(false).init();
+        if args.trace
+            && let Some(filter) = std::env::var("RUST_LOG").ok().and_then(|it| it.parse::<Targets>().ok())
+        {
+            let lines = tracing_subscriber::fmt::layer().without_time().with_ansi(false);
+            tracing_subscriber::registry().with(lines).with(filter).init();
         }
         be_the_one(args.what, args.first, print);
         return ExitCode::SUCCESS;

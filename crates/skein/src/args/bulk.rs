@@ -2,7 +2,8 @@
 
 use super::parse_time;
 use crate::units::Span;
-use clap::{Args, ValueEnum};
+use clap::Args;
+use skein_bulk::source::Format;
 use skein_model::{TableId, TxClock};
 use std::path::PathBuf;
 
@@ -69,17 +70,6 @@ pub struct ImportArgs {
     pub resume_late: bool,
     /// File to load, or - for standard input
     pub file: PathBuf,
-}
-
-/// Format of a file to import.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, serde::Serialize, serde::Deserialize)]
-pub enum Format {
-    /// One JSON object per line; the line is stored as it is, byte for byte
-    Jsonl,
-    /// Comma-separated values with a header; each row becomes a JSON object of strings
-    Csv,
-    /// Lines written by `skein export`, each with key and value
-    Rows,
 }
 
 /// Arguments of `skein export`.

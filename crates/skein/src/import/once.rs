@@ -5,7 +5,6 @@
 //! the key loads the file and updates the key regularly. If the key is not updated for a while,
 //! another peer takes over.
 
-use super::progress::{Progress, ProgressError};
 use super::{Import, Notes, format_of, report};
 use crate::args::Load;
 use crate::client::{Call, Connection, Target};
@@ -13,6 +12,7 @@ use crate::output;
 use crate::trouble::{Exit, Trouble};
 use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
+use skein_bulk::progress::{Progress, ProgressError};
 use skein_model::HostId;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;

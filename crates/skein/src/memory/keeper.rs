@@ -8,7 +8,6 @@
 
 use super::Split;
 use super::machine::{self, Left};
-use crate::allocator;
 use skein_cell::Cell;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -117,7 +116,7 @@ pub async fn keep(split: Split, log_cache: u64, cell: Cell) {
     loop {
         if 0 < seen.over_and_under(split.budget).0 && (let_go || give_back_from <= Instant::now()) {
             // A panic needs no handling: the next measurement shows the result.
-            let _ = tokio::task::spawn_blocking(allocator::give_back).await;
+            let _ = tokio::task::spawn_blocking(skein_allocator::give_back).await;
             let before = seen.own;
             seen = Seen::look(root).unwrap_or(seen);
             if before < seen.own + WORTH_IT {

@@ -2,7 +2,9 @@ use super::*;
 use std::io::Cursor;
 
 fn read(format: Format, numbers: bool, text: &[u8]) -> Vec<Result<(String, String), (u64, String)>> {
-    let mut source = open(Cursor::new(text.to_vec()), Some(format), Some("id"), numbers).unwrap();
+    let mut source =
+        open(Box::new(Cursor::new(text.to_vec())), Arc::default(), Some(format), Some("id"), numbers)
+            .unwrap();
     let mut all = Vec::new();
     while let Some(next) = source.next().unwrap() {
         all.push(match next {
@@ -109,8 +111,15 @@ fn numbers_in_csv_become_numbers_only_when_json_writes_them_so() {
 
 #[test]
 fn a_csv_without_the_key_column_is_refused_with_the_columns_it_has() {
-    let refused =
-        open(Cursor::new(b"a,b\n1,2\n".to_vec()), Some(Format::Csv), Some("id"), false).err().unwrap();
+    let refused = open(
+        Box::new(Cursor::new(b"a,b\n1,2\n".to_vec())),
+        Arc::default(),
+        Some(Format::Csv),
+        Some("id"),
+        false,
+    )
+    .err()
+    .unwrap();
     assert!(refused.to_string().contains("no column \"id\"; it has a, b"), "{refused}");
 }
 
@@ -129,7 +138,8 @@ fn exported_lines_come_back_as_the_rows_they_were() {
         "\n",
         r#"{"keyBase64":"/w=","time":5,"value":1}"#,
     );
-    let mut source = open(Cursor::new(text), Some(Format::Rows), None, false).unwrap();
+    let mut source =
+        open(Box::new(Cursor::new(text)), Arc::default(), Some(Format::Rows), None, false).unwrap();
     let mut next = || source.next().unwrap().unwrap();
     let json = Value { content_type: ContentType::Json, bytes: Bytes::from_static(b"{\"x\": 1}") };
     assert_eq!(next(), Ok(Row { line: 1, key: Bytes::from_static(b"a"), value: json }));
@@ -152,7 +162,7 @@ fn empty_keys_are_bad_lines() {
 }
 
 fn opened(text: &str, key: Option<&str>) -> io::Result<Result<Ahead, Complaints>> {
-    look_ahead(open(Cursor::new(text.to_owned()), None, key, false)?, true)
+    look_ahead(open(Box::new(Cursor::new(text.to_owned())), Arc::default(), None, key, false)?, true)
 }
 
 #[test]

@@ -1,9 +1,9 @@
 //! The progress of an import, saved in a small file beside its input, so that an interrupted import
 //! can resume.
 
-use super::complaints::Complaints;
-use super::plan::{Deal, RunId};
-use crate::args::Format;
+use crate::complaints::Complaints;
+use crate::plan::{Deal, RunId};
+use crate::source::Format;
 use serde::{Deserialize, Serialize};
 use skein_files::{FileError, Kind};
 use skein_model::TxClock;
@@ -230,7 +230,7 @@ fn now() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::import::source::BadLine;
+    use crate::source::BadLine;
 
     fn job() -> Job {
         let file = FileFacts { bytes: 10, checksum: 7, modified: 9 };

@@ -8,8 +8,8 @@
 //! one over several. So each lane fills a separate batch for each of its cohorts. If the number of
 //! cohorts changes during the import, the batches remain correct but cost more.
 
-use super::seen::SeenKeys;
-use super::source::Row;
+use crate::seen::SeenKeys;
+use crate::source::Row;
 use bytes::Bytes;
 use skein_model::{TableId, TxId, row_hash};
 use std::collections::HashMap;

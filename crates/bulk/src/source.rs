@@ -1,8 +1,8 @@
 //! Parses a file into rows: JSON Lines, CSV, and the output of `skein export`.
 
-use super::complaints::Complaints;
-use super::quotes::Quotes;
-use crate::args::Format;
+use crate::complaints::Complaints;
+use crate::meter::Counted;
+use crate::quotes::Quotes;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -14,7 +14,20 @@ use skein_model::{ContentType, Value};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::io::{self, BufRead};
+use std::io::{self, BufRead, BufReader, Read};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+/// Format of a file to import.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Serialize, Deserialize)]
+pub enum Format {
+    /// One JSON object per line; the line is stored as it is, byte for byte
+    Jsonl,
+    /// Comma-separated values with a header; each row becomes a JSON object of strings
+    Csv,
+    /// Lines written by `skein export`, each with key and value
+    Rows,
+}
 
 /// Longest line that is read, in bytes: the largest value, and as much again for key and escapes.
 const LINE_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
@@ -56,14 +69,16 @@ pub trait Source: Send {
     fn format(&self) -> Format;
 }
 
-/// Reads rows from `input`, with `field` as the key. Without a format, the first line shows whether
-/// `skein export` wrote the file.
-pub fn open<R: BufRead + Send + 'static>(
-    input: R,
+/// Reads rows from `input`, with `field` as the key, and adds the bytes that it reads to
+/// `read_bytes`. Without a format, the first line shows whether `skein export` wrote the file.
+pub fn open(
+    input: Box<dyn Read + Send>,
+    read_bytes: Arc<AtomicU64>,
     format: Option<Format>,
     field: Option<&str>,
     numbers: bool,
 ) -> io::Result<Box<dyn Source>> {
+    let input = BufReader::with_capacity(1 << 16, Counted { inner: input, bytes: read_bytes });
     let field = field.map(str::to_owned);
     Ok(match format {
         Some(Format::Csv) => Box::new(Csv::open(input, field.as_deref(), numbers)?),

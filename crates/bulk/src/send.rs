@@ -4,12 +4,13 @@
 //! The client finds the leader of the rows and retries after failures. A lane gives each batch a
 //! transaction ID that a resumed run repeats, so that no batch is applied twice.
 
-use super::meter::{BatchEnd, Meter, repeats};
-use super::plan::{Batch, Deal, Dealt, Planner, RunId};
-use super::progress::Witness;
-use super::resume::{self, Found};
-use super::seen::SeenKeys;
-use super::source::{BadLine, Row, Source};
+use crate::meter::{BatchEnd, Meter, repeats};
+use crate::plan::{Batch, Deal, Dealt, Planner, RunId};
+use crate::progress::Witness;
+use crate::resume::{self, Found};
+use crate::seen::SeenKeys;
+use crate::source::{Ahead, BadLine, Row, Source};
+use futures_util::future::BoxFuture;
 use skein_client::{Client, Error, Table};
 use skein_model::TxClock;
 use std::io;
@@ -93,7 +94,16 @@ pub enum LaneError {
 }
 
 /// Sends all rows of `source`. Stops early when `stop` becomes true or its sender is dropped.
-pub async fn send_all(
+pub fn send_all(
+    run: Run,
+    source: Ahead,
+    meter: Arc<Meter>,
+    stop: watch::Receiver<bool>,
+) -> BoxFuture<'static, Result<(), LaneError>> {
+    Box::pin(send_rows(run, Box::new(source), meter, stop))
+}
+
+async fn send_rows(
     run: Run,
     source: Box<dyn Source>,
     meter: Arc<Meter>,

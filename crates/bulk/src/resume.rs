@@ -7,7 +7,7 @@
 //! have been deleted, too, even if it was written again later: another import may have loaded some
 //! of them. Then the user must decide.
 
-use super::progress::{Progress, Witness};
+use crate::progress::{Progress, Witness};
 use bytes::Bytes;
 use skein_client::{Client, Error, ScanOptions, Table};
 use skein_model::{Pick, TxClock};

@@ -1,7 +1,7 @@
 //! Collects faulty lines of a file by reason, so that a thousand lines with the same fault take one
 //! line of the report.
 
-use super::source::BadLine;
+use crate::source::BadLine;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 

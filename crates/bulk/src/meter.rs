@@ -1,10 +1,10 @@
 //! State shared by the lanes, the reader and the display of an import: the progress and the faulty
 //! lines.
 
-use super::complaints::Complaints;
-use super::plan::Batch;
-use super::progress::{Reached, Witness};
-use super::source::{BadLine, clip};
+use crate::complaints::Complaints;
+use crate::plan::Batch;
+use crate::progress::{Reached, Witness};
+use crate::source::{BadLine, clip};
 use skein_model::locked;
 use std::io::{self, Read};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -115,7 +115,7 @@ impl Meter {
 }
 
 /// Counts the bytes read from the input, for the progress bar.
-pub struct Counted<R> {
+pub(crate) struct Counted<R> {
     /// The input.
     pub inner: R,
     /// Number of bytes read.

@@ -1,0 +1,235 @@
+//! An incremental parser that turns the response to a scan, a JSON array, into JSON Lines.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+/// Why a response cannot be converted.
+#[derive(Debug, thiserror::Error)]
+pub enum LinesError {
+    /// The stream ended inside a row, or contains something that is not a row.
+    #[error("the response is invalid at row {row}: {detail}")]
+    Malformed {
+        /// The number of the row, from 1.
+        row: u64,
+        /// What is wrong.
+        detail: String,
+    },
+    /// A row has a large value.
+    #[error("row {row} has a large value, which does not fit into a line")]
+    Large {
+        /// The number of the row, from 1.
+        row: u64,
+    },
+}
+
+/// Parser state within the response to a scan, which is a JSON array of rows.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Place {
+    #[default]
+    Start,
+    Between,
+    /// Within a row, at this depth of braces and brackets.
+    Row(usize),
+    Text(usize),
+    /// After a backslash.
+    Escape(usize),
+    End,
+}
+
+/// Converts the response to a scan, which may arrive in arbitrary pieces, and checks that it is
+/// complete.
+#[derive(Default)]
+pub struct JsonLines {
+    values_only: bool,
+    place: Place,
+    /// The beginning of an incomplete row.
+    rest: Vec<u8>,
+    count: u64,
+}
+
+impl JsonLines {
+    /// With `values_only`, a line has only the value of its row.
+    pub fn new(values_only: bool) -> JsonLines {
+        JsonLines { values_only, ..JsonLines::default() }
+    }
+
+    /// The number of rows written so far.
+    pub fn rows(&self) -> u64 {
+        self.count
+    }
+
+    /// Appends one line for each row that ends in `data`.
+    pub fn write(&mut self, data: &[u8], out: &mut Vec<u8>) -> Result<(), LinesError> {
+        let mut begin = 0;
+        for (at, byte) in data.iter().enumerate() {
+            self.place = match (self.place, byte) {
+                (Place::Escape(depth), _) => Place::Text(depth),
+                (Place::Text(depth), b'\\') => Place::Escape(depth),
+                (Place::Text(depth), b'"') => Place::Row(depth),
+                (Place::Row(depth), b'"') => Place::Text(depth),
+                (Place::Row(depth), b'{' | b'[') => Place::Row(depth + 1),
+                (Place::Row(1), b'}' | b']') => {
+                    self.rest.extend_from_slice(&data[begin..=at]);
+                    let row = self.parse()?;
+                    if self.values_only {
+                        row.write_value(out)
+                    } else {
+                        row.write(out)
+                    }
+                    self.rest.clear();
+                    self.count += 1;
+                    Place::Between
+                }
+                (Place::Row(depth), b'}' | b']') => Place::Row(depth - 1),
+                (Place::Row(_) | Place::Text(_), _) => continue,
+                (Place::Start, b'[') => Place::Between,
+                (Place::Between, b'{') => {
+                    begin = at;
+                    Place::Row(1)
+                }
+                (Place::Between, b']') => Place::End,
+                (Place::Between, b',' | b'\n') | (Place::End, b'\n') => continue,
+                _ => return Err(self.malformed(format!("unexpected byte {byte}"))),
+            };
+        }
+        if matches!(self.place, Place::Row(_) | Place::Text(_) | Place::Escape(_)) {
+            self.rest.extend_from_slice(&data[begin..]);
+        }
+        Ok(())
+    }
+
+    fn malformed(&self, detail: String) -> LinesError {
+        LinesError::Malformed { row: self.count + 1, detail }
+    }
+
+    fn parse(&self) -> Result<ExportedRow<'_>, LinesError> {
+        let text = std::str::from_utf8(&self.rest).map_err(|e| self.malformed(e.to_string()))?;
+        let row: ScanRow<'_> = serde_json::from_str(text).map_err(|e| self.malformed(e.to_string()))?;
+        let value = row.value.get();
+        if row.large {
+            return Err(LinesError::Large { row: self.count + 1 });
+        } else if row.encoded {
+            return Ok(ExportedRow { text, value, exact: value });
+        }
+        // Everything between the colon and the closing brace. The JSON parser drops the white space
+        // around the value.
+        let before = &text[..value.as_ptr().addr() - text.as_ptr().addr()];
+        let from = before.trim_ascii_end().len();
+        Ok(ExportedRow { text, value, exact: &text[from..text.len() - 1] })
+    }
+
+    /// Returns the number of rows, or an error if the response is incomplete.
+    pub fn finish(self) -> Result<u64, LinesError> {
+        match self.place {
+            Place::End => Ok(self.count),
+            _ => Err(self.malformed("the response ends before the end of the table".to_owned())),
+        }
+    }
+}
+
+/// A row in the response to a scan.
+#[derive(Deserialize)]
+struct ScanRow<'a> {
+    #[serde(borrow)]
+    value: &'a RawValue,
+    #[serde(default)]
+    encoded: bool,
+    #[serde(default)]
+    large: bool,
+}
+
+struct ExportedRow<'a> {
+    text: &'a str,
+    value: &'a str,
+    /// The value as stored, including the white space around it.
+    exact: &'a str,
+}
+
+impl ExportedRow<'_> {
+    /// Writes one line. If the line cannot contain the value byte for byte, `valueBase64` has the
+    /// exact bytes.
+    fn write(&self, out: &mut Vec<u8>) {
+        if self.exact.len() == self.value.len() && !self.value.contains(['\n', '\r']) {
+            out.extend_from_slice(self.text.as_bytes());
+        } else {
+            write_on_one_line(&self.text[..self.text.len() - 1], out);
+            out.extend_from_slice(
+                format!(",\"valueBase64\":\"{}\"}}", STANDARD.encode(self.exact)).as_bytes(),
+            );
+        }
+        out.push(b'\n');
+    }
+
+    fn write_value(&self, out: &mut Vec<u8>) {
+        write_on_one_line(self.value, out);
+        out.push(b'\n');
+    }
+}
+
+/// Writes JSON with a blank for each line break. In valid JSON, line breaks only occur between
+/// tokens.
+fn write_on_one_line(json: &str, out: &mut Vec<u8>) {
+    out.extend(json.bytes().map(|byte| if matches!(byte, b'\n' | b'\r') { b' ' } else { byte }));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cut(chunks: &[&[u8]], values_only: bool) -> Result<(String, u64), LinesError> {
+        let mut rows = JsonLines::new(values_only);
+        let mut out = Vec::new();
+        for chunk in chunks {
+            rows.write(chunk, &mut out)?;
+        }
+        let count = rows.finish()?;
+        Ok((String::from_utf8(out).unwrap(), count))
+    }
+
+    #[test]
+    fn rows_come_out_as_they_came_in_wherever_the_stream_is_cut() {
+        let rows = [
+            "{\"key\":\"a]\\\"\",\"time\":1,\"value\":{\"x\": [1]}}",
+            "{\"key\":\"b\",\"time\":2,\"value\":\"é}\"}",
+        ];
+        let text = format!("[{}]", rows.join(",\n"));
+        let lines = format!("{}\n{}\n", rows[0], rows[1]);
+        for at in 0..=text.len() {
+            let (head, tail) = text.as_bytes().split_at(at);
+            assert_eq!(cut(&[head, tail], false).unwrap(), (lines.clone(), 2));
+            assert_eq!(cut(&[head, tail], true).unwrap().0, "{\"x\": [1]}\n\"é}\"\n");
+        }
+    }
+
+    #[test]
+    fn white_space_that_a_line_cannot_hold_is_kept_beside_the_value() {
+        let text = b"[{\"key\":\"a\",\"time\":1,\"value\": {\n\"x\":1}\n}]";
+        let (line, _) = cut(&[text], false).unwrap();
+        let exact = STANDARD.encode(" {\n\"x\":1}\n");
+        assert_eq!(
+            line,
+            format!("{{\"key\":\"a\",\"time\":1,\"value\": {{ \"x\":1}} ,\"valueBase64\":\"{exact}\"}}\n")
+        );
+        assert_eq!(cut(&[text], true).unwrap().0, "{ \"x\":1}\n");
+    }
+
+    #[test]
+    fn a_stream_that_ends_within_a_row_is_not_a_table() {
+        let refused = cut(&[b"[{\"key\":\"a\",\"time\":1,\"value\":1},\n{\"key\":"], false).unwrap_err();
+        assert!(refused.to_string().contains("row 2"), "{refused}");
+        assert!(cut(&[b"[{\"key\":\"a\",\"time\":1,\"value\":1}"], false).is_err());
+        assert!(cut(&[], false).is_err());
+    }
+
+    #[test]
+    fn something_else_than_rows_is_noticed() {
+        assert!(cut(&[b"<html>\n"], false).is_err());
+    }
+
+    #[test]
+    fn an_empty_table_is_an_empty_file() {
+        assert_eq!(cut(&[b"[]"], false).unwrap(), (String::new(), 0));
+    }
+}

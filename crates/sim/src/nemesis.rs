@@ -133,7 +133,8 @@ impl<S: System> Nemesis<S> {
     /// Submits the first atlas, sometimes while another peer submits a different one.
     pub fn begin(&mut self) {
         self.order(0, Order::Atlas(self.shared.goal()));
-        if self.rng.one_in(4) {
+        // A rollback leaves an intact copy of every write only if each cohort is on all peers.
+        if self.rng.one_in(4) && self.shared.plan.rollback.is_none() {
             let peers = self.peers();
             // The number of cohorts stays the same, because not every system can change it.
             let others = self.aim.iter().map(|_| hosts_of(&Plan::hosts(&mut self.rng, peers))).collect();

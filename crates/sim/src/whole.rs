@@ -390,10 +390,13 @@ impl Peer for WholePeer {
         if let Err(error) = self.log.health() {
             return Some(error.to_string());
         }
-        // A replica that lacks data is rebuilt from the others.
+        // A replica that lacks data is rebuilt from the others, or waits for `skein recover`.
         let is_rebuilt = |cohort: &skein_cohort::Cohort, error: &RequestError| {
-            // If the log is lost, the members are unknown as well.
-            matches!(error, RequestError::Damaged { .. }) && cohort.status().members.len() != 1
+            // If the log is lost, the members are unknown as well. Those of an older copy may be
+            // outdated.
+            let status = cohort.status();
+            let is_older_copy = matches!(status.failure, Some(skein_raft::Failure::Forgot(_)));
+            matches!(error, RequestError::Damaged { .. }) && (status.members.len() != 1 || is_older_copy)
         };
         self.cell.replicas().into_iter().find_map(|(group, cohort)| {
             let error =

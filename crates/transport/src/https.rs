@@ -3,7 +3,7 @@
 use crate::tls::{TlsError, certificates, private_key, roots};
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use skein_model::{read_locked, write_locked};
 use std::fmt;
 use std::io;
@@ -85,6 +85,12 @@ impl Https {
             .with_client_cert_verifier(clients)
             .with_single_cert(chain, private_key(key)?)
             .map_err(unusable)?;
+        if client_ca.is_some() {
+            // A resumed session would skip the check of the client's certificate, even after it has
+            // expired.
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            config.send_tls13_tickets = 0;
+        }
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         let clients = Clients { pem: client_ca.map(Arc::from), replaced: Arc::default() };
         let acceptor = TlsAcceptor::from(Arc::new(config));
@@ -200,6 +206,35 @@ mod tests {
         let clone = https.clone();
         https.replace(make(&ca, "db1.example db2.example"), "db1.example", now).unwrap();
         assert!(clone.names("db2.example"), "clones share the certificate");
+    }
+
+    #[tokio::test]
+    async fn a_server_that_checks_client_certificates_resumes_no_session() {
+        use rustls::HandshakeKind::{Full, Resumed};
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+        let ca = make_ca().unwrap();
+        let pem = make_peer(&ca, HostId(1), &["db1.example".to_owned()]).unwrap();
+        for (client_ca, second) in [(None, Resumed), (Some(ca.certificate.as_str()), Full)] {
+            let https = Https::from_pem(&pem.certificate, &pem.key, client_ca).unwrap();
+            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let config = rustls::ClientConfig::builder_with_provider(provider)
+                .with_safe_default_protocol_versions()
+                .unwrap()
+                .with_root_certificates(roots(&ca.certificate).unwrap())
+                .with_no_client_auth();
+            let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+            for expected in [Full, second] {
+                let (near, far) = tokio::io::duplex(1 << 16);
+                let connecting = connector.connect("db1.example".try_into().unwrap(), near);
+                let (client, server) = tokio::join!(connecting, https.accept(far));
+                let (mut client, (mut server, _)) = (client.unwrap(), server.unwrap());
+                // Session tickets arrive before this byte.
+                server.write_u8(1).await.unwrap();
+                server.flush().await.unwrap();
+                client.read_u8().await.unwrap();
+                assert_eq!(client.get_ref().1.handshake_kind(), Some(expected));
+            }
+        }
     }
 
     #[test]

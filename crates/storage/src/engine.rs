@@ -19,6 +19,15 @@ use std::ops::Bound;
 use std::pin::Pin;
 use std::sync::Arc;
 
+/// Keys and values that an engine returns share the memory of their block. A value of this size
+/// ends its block, but a shorter one may be followed by one of 16 MiB, and would keep it in memory.
+pub(crate) const BLOCK_BYTES_MAX: usize = 16 << 10;
+
+/// Returns the same value, which keeps at most [`BLOCK_BYTES_MAX`] other bytes in memory.
+pub(crate) fn detached(value: Bytes) -> Bytes {
+    if value.len() < BLOCK_BYTES_MAX { Bytes::copy_from_slice(&value) } else { value }
+}
+
 /// One of the four ordered maps of an engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Keyspace {

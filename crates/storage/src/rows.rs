@@ -554,7 +554,9 @@ fn past_at(view: &dyn View, prefix: &[u8], at: TxClock) -> Result<Option<Version
     if entry.stamp <= at {
         return Ok(None);
     }
-    Ok(Some(entry.into_version(time, &value)))
+    let mut version = entry.into_version(time, &value);
+    version.value = version.value.map(|it| Value { bytes: crate::engine::detached(it.bytes), ..it });
+    Ok(Some(version))
 }
 
 #[cfg(test)]

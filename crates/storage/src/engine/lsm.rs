@@ -312,7 +312,7 @@ impl std::ops::Drop for LsmShared {
 fn block_bytes(keyspace: Keyspace) -> u32 {
     match keyspace {
         Keyspace::Head | Keyspace::Tx | Keyspace::Meta => 4 << 10,
-        Keyspace::Past => 16 << 10,
+        Keyspace::Past => super::BLOCK_BYTES_MAX as u32,
     }
 }
 

@@ -10,8 +10,8 @@ use super::retention::is_forgotten_tombstone;
 use super::{
     OUTCOMES, Rows, RowsError, TxRecord, Version, decode_head, decode_past, head_at, past_at, version_at,
 };
-use crate::engine::{Keyspace, Range, View};
-use bytes::Bytes;
+use crate::engine::{BLOCK_BYTES_MAX, Keyspace, Range, View};
+use bytes::{Bytes, BytesMut};
 use skein_model::{
     ContentType, Order, Pick, Slice, TableId, TableState, TxClock, TxId, Value, VersionInfo, Window,
 };
@@ -109,8 +109,8 @@ impl Rows {
     /// Scans from a position until the budget is used up. Calls `out` for every selected version in
     /// order, and returns where to continue, or `None` at the end.
     ///
-    /// Keys are in the given order, and the versions of a key newest first. Keys and values share
-    /// the engine's memory. The last row may exceed the byte limit. A chunk may yield nothing
+    /// Keys are in the given order, and the versions of a key newest first. Only large values
+    /// share the engine's memory. The last row may exceed the byte limit. A chunk may yield nothing
     /// although more chunks follow. After an error, discard what this call passed to `out`. Fails
     /// with [`RowsError::Gone`] if retention no longer covers `until`.
     pub fn scan_chunk(
@@ -179,6 +179,7 @@ impl Rows {
             examined: 0,
             examined_max,
             prefix: Vec::new(),
+            copies: BytesMut::new(),
         };
         let next = match spec.window.pick {
             _ if spec.table == OUTCOMES => chunk.outcomes(from),
@@ -189,6 +190,7 @@ impl Rows {
         }?;
         // Checked again: if the horizon rose meanwhile, the scan may have missed dropped versions.
         self.check_horizon(spec.table, if spec.table == ORIGINS { since } else { spec.window.until })?;
+        let next = next.map(|next| ScanPosition { key: Bytes::copy_from_slice(&next.key), ..next });
         Ok((chunk.rows as u64, next))
     }
 }
@@ -206,6 +208,8 @@ struct ScanChunk<'a> {
     examined: usize,
     examined_max: usize,
     prefix: Vec<u8>,
+    /// Room for copies of keys and small values; see [`BLOCK_BYTES_MAX`].
+    copies: BytesMut,
 }
 
 impl<'a> ScanChunk<'a> {
@@ -455,7 +459,17 @@ impl<'a> ScanChunk<'a> {
         self.bytes +=
             key.len() + value.as_ref().map_or(0, |value| value.bytes.len()) + ScanRow::OVERHEAD_BYTES;
         if let Some(out) = &mut self.out {
-            out(ScanRow { key, time, value, info });
+            let mut copy = |bytes: &[u8]| {
+                if self.copies.capacity() < bytes.len() {
+                    self.copies = BytesMut::with_capacity(self.bytes.min(BLOCK_BYTES_MAX).max(bytes.len()));
+                }
+                self.copies.extend_from_slice(bytes);
+                self.copies.split().freeze()
+            };
+            if let Some(value) = value.as_mut().filter(|value| value.bytes.len() < BLOCK_BYTES_MAX) {
+                value.bytes = copy(&value.bytes);
+            }
+            out(ScanRow { key: copy(&key), time, value, info });
         }
     }
 

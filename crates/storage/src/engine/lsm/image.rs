@@ -58,7 +58,9 @@ impl Tables {
     /// The newest value of a key.
     pub(super) fn get(&self, key: &[u8]) -> lsm_tree::Result<Option<Bytes>> {
         let found = (self.look_up)(key)?;
-        Ok(found.filter(|entry| !entry.is_tombstone()).map(|entry| Bytes::from(entry.value)))
+        Ok(found
+            .filter(|entry| !entry.is_tombstone())
+            .map(|entry| crate::engine::detached(entry.value.into())))
     }
 
     /// Like [`Tables::range`], with deletions, in the tables that have an entry from `first` on.

@@ -9,12 +9,16 @@
 //! only while it leaves a quarter of its own size free. A single user can therefore use most of the
 //! budget, and the next user still finds room.
 //!
-//! A valid response can be larger than a small budget allows. One such response at a time may
-//! overdraw the budget, so that a retry always has a chance.
+//! A valid response can be larger than a small budget allows. A few such responses at a time may
+//! overdraw the budget, so that a retry always has a chance. Each share can have only one of them,
+//! so a slow reader blocks neither the next user nor an administrator.
 
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+/// How many responses may overdraw the budget at the same time: of administrators, and of others.
+const OVERDRAFTS_MAX: [usize; 2] = [1, 2];
 
 /// A shared budget of bytes. Clones share it.
 #[derive(Debug, Clone)]
@@ -40,6 +44,7 @@ struct ShareState {
     kind: ShareKind,
     used: AtomicUsize,
     answers: AtomicUsize,
+    is_overdrawn: AtomicBool,
 }
 
 impl ShareState {
@@ -61,24 +66,25 @@ struct BudgetState {
     /// The part that is reserved for answers.
     answers: AtomicUsize,
     limit: AtomicUsize,
-    /// Whether a permit has the overdraft.
+    /// Whether a permit without a share has an overdraft.
     is_overdrawn: AtomicBool,
+    /// The permits that have an overdraft; see [`OVERDRAFTS_MAX`].
+    overdrafts: [AtomicUsize; 2],
 }
 
 impl MemoryBudget {
     /// Creates a budget of `limit` bytes.
     pub fn new(limit: usize) -> Self {
         let (used, answers, limit) = (AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(limit));
-        Self {
-            shared: Arc::new(BudgetState { used, answers, limit, is_overdrawn: AtomicBool::new(false) }),
-            share: None,
-        }
+        let (is_overdrawn, overdrafts) = Default::default();
+        Self { shared: Arc::new(BudgetState { used, answers, limit, is_overdrawn, overdrafts }), share: None }
     }
 
     /// Creates an empty share of the same budget. What is reserved through the result or its clones
     /// counts against both the share and the budget.
     pub fn share(&self, kind: ShareKind) -> Self {
-        let share = ShareState { kind, used: AtomicUsize::new(0), answers: AtomicUsize::new(0) };
+        let (used, answers, is_overdrawn) = Default::default();
+        let share = ShareState { kind, used, answers, is_overdrawn };
         Self { shared: self.shared.clone(), share: Some(Arc::new(share)) }
     }
 
@@ -95,6 +101,27 @@ impl MemoryBudget {
     fn reserve(&self, bytes: usize, answer: bool) -> Option<Permit> {
         let mut permit = Permit { budget: self.clone(), bytes: 0, answer, has_overdraft: false };
         permit.try_grow(bytes).then_some(permit)
+    }
+
+    fn is_administrator(&self) -> bool {
+        self.share.as_ref().is_some_and(|share| share.kind == ShareKind::Administrator)
+    }
+
+    /// Whether this share has an overdraft, and how many its kind of user has and may have.
+    fn overdrafts(&self) -> (&AtomicBool, &AtomicUsize, usize) {
+        let own = self.share.as_ref().map_or(&self.shared.is_overdrawn, |share| &share.is_overdrawn);
+        let kind = usize::from(!self.is_administrator());
+        (own, &self.shared.overdrafts[kind], OVERDRAFTS_MAX[kind])
+    }
+
+    fn try_overdraw(&self) -> bool {
+        let (own, count, max) = self.overdrafts();
+        if own.swap(true, Ordering::Relaxed) {
+            return false;
+        }
+        let is_granted = add_within(count, 1, max);
+        own.store(is_granted, Ordering::Relaxed);
+        is_granted
     }
 
     /// The number of reserved bytes. For a share, only its own.
@@ -155,15 +182,14 @@ impl Permit {
     }
 
     /// Makes the permit of a response cover `bytes` in total, more or less than before. Returns
-    /// `false`, and changes nothing, if they do not fit. A response that takes a quarter of the
-    /// budget or more gets the overdraft instead, unless another one has it.
+    /// `false`, and changes nothing, if they do not fit. A response for an administrator, or one
+    /// that takes a quarter of the budget or more, gets an overdraft instead if one is free.
     pub fn try_cover(&mut self, bytes: usize) -> bool {
         if bytes <= self.bytes {
             self.release(self.bytes - bytes);
         } else if !self.try_grow(bytes - self.bytes) {
-            let is_overdrawn = &self.budget.shared.is_overdrawn;
-            self.has_overdraft = self.has_overdraft
-                || self.budget.limit() / 4 <= bytes && !is_overdrawn.swap(true, Ordering::Relaxed);
+            let is_eligible = self.budget.limit() / 4 <= bytes || self.budget.is_administrator();
+            self.has_overdraft = self.has_overdraft || is_eligible && self.budget.try_overdraw();
             return self.has_overdraft;
         }
         self.end_overdraft();
@@ -172,7 +198,9 @@ impl Permit {
 
     fn end_overdraft(&mut self) {
         if std::mem::take(&mut self.has_overdraft) {
-            self.budget.shared.is_overdrawn.store(false, Ordering::Relaxed);
+            let (own, count, _) = self.budget.overdrafts();
+            count.fetch_sub(1, Ordering::Relaxed);
+            own.store(false, Ordering::Relaxed);
         }
     }
 
@@ -252,6 +280,24 @@ mod tests {
         drop(second);
         assert!(first.try_cover(90));
         assert_eq!(budget.used(), 5);
+    }
+
+    #[test]
+    fn the_overdraft_of_one_user_blocks_neither_the_next_user_nor_an_administrator() {
+        let budget = MemoryBudget::new(100);
+        let [eve, bob, third] = [(); 3].map(|()| budget.share(ShareKind::User));
+        let overdraw = |share: &MemoryBudget, bytes| {
+            let mut permit = share.try_reserve_for_answer(0)?;
+            permit.try_cover(bytes).then_some(permit)
+        };
+        let slow = overdraw(&eve, 90).unwrap();
+        assert!(overdraw(&eve, 90).is_none());
+        let _second = overdraw(&bob, 90).unwrap();
+        assert!(overdraw(&third, 90).is_none());
+        let full = fill(&budget, ShareKind::User, true);
+        assert!(overdraw(&budget.share(ShareKind::Administrator), 24).is_some());
+        drop((slow, full));
+        assert!(overdraw(&third, 90).is_some());
     }
 
     #[test]

@@ -56,7 +56,7 @@ isolated() {
 runnable=()
 formats=(--format archive)
 for check in "${checks[@]}"; do
-  if ! can_run "$check"; then echo "NOT TESTED: $check, because a tool or a right is missing"; continue; fi
+  if ! can_run "$check"; then echo "SKIPPED dist-$check: a tool or a permission is missing"; continue; fi
   runnable+=("$check")
   case $check in
     wheel | npm | rpm | deb) formats+=(--format "$check") ;;

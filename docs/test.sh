@@ -8,7 +8,7 @@ tools=$target/tools-book
 
 if [ ! -d "$tools" ] && ! micromamba create -y -q -p "$tools" -c conda-forge \
   mdbook=0.5.2 lychee=0.23.0 prometheus=2.34.0 python=3.12 pandas=2.3 > /dev/null; then
-  echo "NOT TESTED: the book, because its tools cannot be installed from conda-forge"
+  echo "SKIPPED book-tools: they cannot be installed from conda-forge"
   exit
 fi
 
@@ -18,4 +18,4 @@ docs/book/build.py "$target/book"
 lychee --offline --no-progress --include-fragments --root-dir "$target/book" \
   --exclude-path 404.html "$target/book/**/*.html" "$target/book/llms.txt"
 
-TUTORIAL_TOOLS=1 cargo test --workspace --locked --test readme_tour -- tutorial::notebook tutorial::alerts
+TUTORIAL_TOOLS=1 cargo test --workspace --locked --test e2e -- tutorial::notebook tutorial::alerts

@@ -1,4 +1,4 @@
-// Test 35 on JetStream. Arguments: address, clients, seconds. Prints finished messages per second.
+// The queue on JetStream. Arguments: address, clients, seconds. Prints finished messages per second.
 import { connect } from "@nats-io/transport-node"
 import { jetstream, jetstreamManager } from "@nats-io/jetstream"
 

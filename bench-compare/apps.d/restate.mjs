@@ -1,4 +1,4 @@
-// Tests 35 and 37 on Restate. Arguments: the ports of the service and of its count of jobs.
+// Queue and workflows on Restate. Arguments: the ports of the service and of its count of jobs.
 import http from "node:http"
 import http2 from "node:http2"
 import * as restate from "@restatedev/restate-sdk"

@@ -1,4 +1,4 @@
--- PostgreSQL's side of tests 32, 34, 35 and 37.
+-- PostgreSQL's side of calls, queue and workflows.
 CREATE TABLE stock (sku int PRIMARY KEY, remaining bigint NOT NULL);
 CREATE TABLE orders (id bigserial PRIMARY KEY, sku int, n int);
 CREATE TABLE jobs (id bigserial PRIMARY KEY, due timestamptz NOT NULL DEFAULT now(), data text);

@@ -1,4 +1,4 @@
-// Skein's side of tests 32 to 35, 37 and 38.
+// Skein's side of all parts except the trigger.
 export const table = "stock"
 
 export function order(want, db) {

@@ -1,4 +1,4 @@
-"""Test 37 on DBOS. Arguments: URL of the database, clients, seconds.
+"""Workflows on DBOS. Arguments: URL of the database, clients, seconds.
 
 Prints workflows per second, and their p50 in microseconds. The clients are threads in one process
 for each core, because of Python's interpreter lock.

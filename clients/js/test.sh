@@ -8,7 +8,7 @@ cd "$here"
 unset SKEIN_TOKEN SKEIN_CA
 
 if ! node -e 'process.getBuiltinModule("node:fs")' 2>/dev/null; then
-    echo "NOT TESTED: the JavaScript client needs Node 20.16 or later"
+    echo "SKIPPED node: the JavaScript client needs Node 20.16 or later"
     exit 0
 fi
 npm ci --silent --prefer-offline --ignore-scripts
@@ -18,7 +18,7 @@ if [ -z "${CHROMIUM:-$(browser)}" ] && [ -n "${CI:-}" ]; then
     { apt-get update && apt-get install -y --no-install-recommends chromium; } >/dev/null || true
 fi
 CHROMIUM=${CHROMIUM:-$(browser)}
-[ -n "$CHROMIUM" ] || echo "NOT TESTED: the JavaScript client in a browser, because Chromium is missing"
+[ -n "$CHROMIUM" ] || echo "SKIPPED browser: the JavaScript client in Chromium"
 
 [ $# -gt 0 ] || set -- test/*.test.js
 export SKEIN CHROMIUM

@@ -16,10 +16,10 @@ export SKEIN
 mode=
 case "${1:-}" in --heavy | --versions | --measure) mode=$1 && shift ;; esac
 
-not_tested() { echo "NOT TESTED: $1" && exit 0; }
+skip() { echo "SKIPPED python-tools: $1" && exit 0; }
 # The pinned tools need 3.11. The package itself does not.
 python3 -c 'import sys, venv; sys.exit(sys.version_info < (3, 11))' ||
-    not_tested "the tests of the Python client need Python 3.11 or later"
+    skip "the tests of the Python client need Python 3.11 or later"
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -27,15 +27,15 @@ export PYTHONPYCACHEPREFIX=$work/bytecode UV_NATIVE_TLS=1 UV_LINK_MODE=symlink
 unset PYTHONDONTWRITEBYTECODE
 cd "$here"
 python3 -m pip install -q --root-user-action ignore --target "$work/uv" uv==0.13.15 ||
-    not_tested "pip cannot install the tools for the Python client"
+    skip "pip cannot install the tools for the Python client"
 uv() { "$work/uv/bin/uv" -q "$@"; }
 uv build --wheel --python python3 --out-dir "$work/dist"
 # The name proves that the wheel is pure.
 wheel=$(echo "$work"/dist/skeindb-*-py3-none-any.whl)
-options=(-q -p no:cacheprovider --basetemp "$work/tmp")
+options=(-q -rfEs -p no:cacheprovider --basetemp "$work/tmp")
 
 if [ "$mode" = --versions ]; then
-    command -v micromamba > /dev/null || not_tested "micromamba is missing"
+    command -v micromamba > /dev/null || skip "micromamba is missing"
     for version in ${SKEIN_PYTHONS:-3.10 3.11 3.12 3.13 3.14}; do
         echo "Python $version"
         micromamba create -q -y -p "$work/$version" -c conda-forge "python=$version" pip
@@ -52,7 +52,7 @@ export VIRTUAL_ENV=$work/venv PATH=$work/venv/bin:$PATH
 uv pip install -r tests/requirements.txt "$wheel"
 case $mode in
 --heavy)
-    command -v java > /dev/null || not_tested "Spark needs Java"
+    command -v java > /dev/null || skip "Spark needs Java"
     uv pip install pyspark==4.3.0 celery==5.7.0
     pytest "${options[@]}" tests/test_heavy.py "$@"
     ;;

@@ -10,7 +10,7 @@ cd "$here"
 unset SKEIN_TOKEN SKEIN_URL SKEIN_ADMIN_URL
 
 if ! command -v npm >/dev/null; then
-    echo "NOT TESTED: the console, because Node and npm are missing"
+    echo "SKIPPED npm: the tests of the console"
     exit 0
 fi
 if [ $# -eq 0 ]; then
@@ -27,7 +27,7 @@ if [ -z "${CHROMIUM:-$(browser)}" ] && [ -n "${CI:-}" ]; then
 fi
 CHROMIUM=${CHROMIUM:-$(browser)}
 if [ -z "$CHROMIUM" ]; then
-    echo "NOT TESTED: the console's pages, because Chromium is missing"
+    echo "SKIPPED browser: the pages of the console need Chromium"
     exit 0
 fi
 export SKEIN CHROMIUM

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Checks with Prometheus's own tool that each alert fires once, and that the board's queries parse.
-# crates/skein/tests/cell/dashboards.rs compares their metrics with those of a live cell.
+# crates/skein/tests/e2e/cell/dashboards.rs compares their metrics with those of a live cell.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -17,7 +17,7 @@ if [ -z "$promtool" ] && command -v apt-get >/dev/null; then
   [ ! -x "$tools/usr/bin/promtool" ] || promtool=$tools/usr/bin/promtool
 fi
 if [ -z "$promtool" ] || ! command -v python3 >/dev/null; then
-  echo "NOT TESTED: the alert rules and the board, because promtool or python3 is missing"
+  echo "SKIPPED promtool: the alert rules and the board need promtool and python3"
   exit 0
 fi
 

@@ -1,7 +1,7 @@
 //! Compares the ways to maintain broadcast trees, on a random regular graph without membership:
 //! `cargo run -p skein-flock --example trees -- [peers] [seed] [variant]`.
 
-#[path = "../tests/overlay/mod.rs"]
+#[path = "../tests/gossip/overlay/mod.rs"]
 mod overlay;
 
 use overlay::{Latency, World};

@@ -198,8 +198,11 @@ fn an_exported_value_comes_back_with_its_white_space() {
 fn without_a_key_the_message_names_what_could_be_one() {
     for (text, format) in [("{\"iata\":1,\"name\":2}", None), ("iata,name\n1,2\n", Some(Format::Csv))] {
         let input = Cursor::new(text);
-        let error =
-            open(input, format, None, false).and_then(|it| look_ahead(it, true)).err().unwrap().to_string();
+        let error = open(Box::new(input), Arc::default(), format, None, false)
+            .and_then(|it| look_ahead(it, true))
+            .err()
+            .unwrap()
+            .to_string();
         assert!(error.contains("--key") && error.contains("iata, name"), "{error}");
     }
     assert!(opened("", None).unwrap().is_ok(), "an empty table was exported");

@@ -6,7 +6,7 @@
 //! of entries rise over all leaderships of a process run, so a look-up from one leadership is never
 //! mistaken for one from another.
 //!
-//! Invariants, tested in `tests/replicas` and beside the code of each file:
+//! Invariants, tested in `tests/cohort/replicas` and beside the code of each file:
 //! * A leadership begins when everything of earlier terms is applied here. Its clock starts above
 //!   the ceiling found then. Every time that was ever promised, or issued in an entry that counts,
 //!   lies at or below that ceiling.

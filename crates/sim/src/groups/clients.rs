@@ -92,7 +92,7 @@ pub async fn scan(cell: &Cell, table: TableId, pick: Pick) -> Result<(TxClock, V
     Ok((scan.until(), rows))
 }
 
-/// Records whether the write with this number gets its copies (tests 25 and 26).
+/// Records whether the write with this number gets its copies.
 async fn await_copies(stage: Rc<Stage>, cell: Cell, plan: CopiesPlan, number: usize, time: TxClock) {
     let report = cell.await_copies(&plan, time, deadline()).await;
     let written = report.cells.values().filter(|it| **it == CopyState::Written).count();
@@ -134,7 +134,7 @@ impl GroupClient {
         }
     }
 
-    /// Reads a row after the last write of another cell, as a client does that switches (test 29).
+    /// Reads a row after the last write of another cell, as a client does that switches.
     async fn follow(&self) {
         let is_foreign = |(number, it): (usize, &ClientWrite)| {
             let row = it.changes.keys().next().filter(|row| row.table != OFFERS && it.region != self.region);

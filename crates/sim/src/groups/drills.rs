@@ -94,7 +94,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Tests 11 and 26. The region ends in the step in which one of two clients gets its last 200.
+    /// The region ends in the step in which one of two clients gets its last 200.
     async fn loss(&self) -> Result<(), String> {
         if self.draw(3) != 0 {
             self.wan.cut(1 + self.draw(2) as usize, 0, true);
@@ -134,7 +134,7 @@ impl Stage {
         self.everywhere(&confirmed).await.map(drop)
     }
 
-    /// Test 1. An hour takes a minute to simulate, so in most runs all clocks jump instead.
+    /// An hour takes a minute to simulate, so in most runs all clocks jump instead.
     async fn long_cut(&self) -> Result<(), String> {
         self.isolate(0);
         let mut writes = Vec::new();
@@ -172,7 +172,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Test 3. A write gets the first time after its condition, if the clock has just got there.
+    /// A write gets the first time after its condition, if the clock has just got there.
     async fn tie(&self) -> Result<(), String> {
         self.isolate(0);
         let tie = async || {
@@ -191,7 +191,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Test 7. Each new leader begins at the ceiling, up to 3 s ahead. So times are within a
+    /// Each new leader begins at the ceiling, up to 3 s ahead. So times are within a
     /// second of the true one only before the hand-over, and from 8 s after it.
     async fn peer_ahead(&self) -> Result<(), String> {
         let led_by = async |machine: usize| {
@@ -236,7 +236,7 @@ impl Stage {
         self.everywhere(&writes.take()).await.map(drop)
     }
 
-    /// Test 25.
+    /// A write waits for its copies while one cell is cut off.
     async fn quorum(&self) -> Result<(), String> {
         let away = 1 + self.draw(2) as usize;
         self.isolate(away);

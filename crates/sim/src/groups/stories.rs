@@ -184,7 +184,7 @@ impl Stage {
         }
     }
 
-    /// Tests 2, 4, 5, 8 to 10, 12, 22, 24 and 36.
+    /// Faults inside the cells, and cut links between them.
     async fn faults_and_cuts(&self) {
         if let Some(region) = self.plan.cells.iter().position(|(peers, _)| *peers == 3) {
             let machine = self.machine_of(region);
@@ -223,7 +223,7 @@ impl Stage {
         Err("no cell is the writer".into())
     }
 
-    /// Test 30.
+    /// Planned changes of the writer (switchovers).
     async fn hand_overs(&self) -> Result<(), String> {
         let hand_overs = async {
             for _ in 0..3 {
@@ -252,7 +252,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Tests 31 and 32.
+    /// A failover while the old writer still runs.
     async fn take_over_from_the_living(&self) -> Result<(), String> {
         self.facts.borrow_mut().away_from = Some(self.micros());
         if self.draw(4) != 0 {
@@ -299,7 +299,7 @@ impl Stage {
         join(changes, self.faults(6_000)).await;
     }
 
-    /// Test 14.
+    /// A cell is away for longer than the history is kept.
     async fn lapse(&self) {
         self.pause(2_000).await;
         self.facts.borrow_mut().away_from = Some(self.micros());
@@ -327,7 +327,7 @@ impl Stage {
         self.regions[region].machines.clone().for_each(|machine| self.act_in(0, Act::Stop(machine)));
     }
 
-    /// Tests 11 and 26, under load and with faults.
+    /// A region is destroyed under load and with faults.
     async fn destruction(&self) -> Result<(), String> {
         self.pause(1_000).await;
         self.wan.cut(1 + self.draw(2) as usize, 0, true);
@@ -338,7 +338,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Test 15. The restored cell replaces the first one, which may still be the writer.
+    /// The restored cell replaces the first one, which may still be the writer.
     async fn restore(&self) -> Result<(), String> {
         self.pause(1_000).await;
         self.facts.borrow_mut().away_from = Some(self.micros());
@@ -368,7 +368,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Test 6.
+    /// The clocks of a cell jump ahead.
     async fn clock_ahead(&self) -> Result<(), String> {
         let jump = |region: usize| {
             self.regions[region].machines.clone().for_each(|it| self.act_in(0, Act::Jump(it, HOUR_MICROS)));

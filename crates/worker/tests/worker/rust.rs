@@ -1,5 +1,6 @@
 //! The example of `skein-app`, compiled to WebAssembly.
 
+use skein_testkit::skip;
 use std::path::Path;
 use std::process::Command;
 
@@ -30,7 +31,9 @@ fn build() -> Option<Vec<u8>> {
 
 #[test]
 fn handlers_in_rust_run_in_a_worker() {
-    let Some(code) = build() else { return println!("NOT TESTED: rustc has no target {TARGET}") };
+    let Some(code) = build() else {
+        return skip("wasm-target", format_args!("rustc has no target {TARGET}"));
+    };
     // Neither the module nor its compiler in the worker is optimised.
     let (mut worker, manifest) = Worker::load_within(code, 30_000);
     let on = json!({"order": [], "picture": [], "count": ["every 1h"]});

@@ -8,6 +8,7 @@ use super::disk::Disk;
 use super::seeds;
 use crate::types::{LogEntry, Vote};
 use skein_model::planted::{self, Bug};
+use skein_testkit::skip;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Formatter};
 use std::fs;
@@ -169,9 +170,7 @@ const FORBIDDEN: [(&str, Change); 5] = [
 /// TLC is not installed.
 fn tlc(module: &str, configuration: &str, mistake: &str, runs: &[&[Step]]) -> Option<String> {
     let Ok(class_path) = std::env::var("SKEIN_TLC") else {
-        eprintln!(
-            "NOT TESTED: the specification of Raft in TLA+, because SKEIN_TLC does not say where TLC is"
-        );
+        skip("tlc", "SKEIN_TLC does not name tla2tools.jar");
         return None;
     };
     let directory = tempfile::tempdir().unwrap();

@@ -1,0 +1,7 @@
+//! Tests of the client against scripted servers.
+#![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
+
+mod cells;
+mod peers;
+mod stage;
+mod vectors;

@@ -1,0 +1,130 @@
+//! Writers that wait for rows locked by a transaction over several cohorts, or for their turn
+//! behind a slow disk.
+
+use crate::faults::machine::{HeldSyncs, Machine, TABLE, after_millis, json, on_runtime, op, put, soon, tx};
+use futures_util::future::join_all;
+use skein_cohort::two_phase::{Begin, TxQuery, TxRequest, TxState};
+use skein_cohort::{Cohort, Outcome, RequestError};
+use skein_model::{TxId, WriteOp, row_hash};
+use std::time::{Duration, Instant};
+
+/// Locks row "a" for transaction 1, whose anchor is another cohort.
+async fn lock(cohort: &Cohort) -> TxId {
+    let tx = tx(1, vec![op("a", WriteOp::Update(json("locked")))]);
+    let id = tx.id.clone();
+    let begin = Begin { tx, fingerprint: 0, attempt: 1, division: 0, stage: None };
+    let held = cohort.begin(begin, Duration::ZERO, soon()).await.unwrap();
+    assert!(matches!(held, TxState::Prepared { .. }), "{held:?}");
+    id
+}
+
+async fn unlock(cohort: &Cohort, id: TxId) {
+    let a = op("a", WriteOp::Delete);
+    let question = TxRequest::Settle { attempt: 1, commit: None };
+    let about = row_hash(a.table, &a.key);
+    let asked = TxQuery { id, fingerprint: 0, question, outcome: Outcome::Aborted, about };
+    assert_eq!(cohort.ask(asked, soon()).await, Ok(TxState::GivenUp(1)));
+}
+
+#[test]
+fn all_who_waited_for_one_row_have_their_turn_when_it_is_unlocked() {
+    on_runtime(async {
+        let cohort = Machine::new().start().await;
+        let id = lock(&cohort).await;
+        let writes = (2..12).map(|number| {
+            let tx = tx(number, vec![op("a", WriteOp::Update(json("x")))]);
+            cohort.write(tx, false, soon())
+        });
+        let unlocked = async {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            unlock(&cohort, id).await;
+        };
+        let all = futures_util::future::join(join_all(writes), unlocked);
+        let (outcomes, ()) =
+            tokio::time::timeout_at(after_millis(20_000), all).await.expect("somebody still waits");
+        for outcome in outcomes {
+            assert!(matches!(outcome, Ok(Outcome::Committed(_))), "{outcome:?}");
+        }
+    });
+}
+
+#[test]
+fn copies_of_a_request_that_waited_together_are_carried_out_once() {
+    on_runtime(async {
+        let cohort = Machine::new().start().await;
+        let id = lock(&cohort).await;
+        let create = || cohort.write(tx(2, vec![op("a", WriteOp::Create(json("once")))]), true, soon());
+        let unlocked = async {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            unlock(&cohort, id).await;
+        };
+        let copies = join_all((0..4).map(|_| create()));
+        let (outcomes, ()) = futures_util::future::join(copies, unlocked).await;
+        assert!(matches!(outcomes[0], Ok(Outcome::Committed(_))), "{outcomes:?}");
+        assert!(outcomes.iter().all(|outcome| *outcome == outcomes[0]), "{outcomes:?}");
+        assert_eq!(create().await, outcomes[0]);
+    });
+}
+
+/// Lets two entries wait for a disk that hangs, which is the limit for entries in flight.
+async fn fill_the_flight(
+    machine: &Machine,
+    cohort: &Cohort,
+) -> (HeldSyncs, [tokio::task::JoinHandle<()>; 2]) {
+    let held = machine.hold_syncs();
+    let write = |number| {
+        let cohort = cohort.clone();
+        tokio::spawn(async move {
+            let outcome = cohort.write(put(number, "first", "x"), false, soon()).await;
+            assert!(matches!(outcome, Ok(Outcome::Committed(_))), "{outcome:?}");
+        })
+    };
+    let one = write(1);
+    held.reached().await;
+    let other = write(2);
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    (held, [one, other])
+}
+
+#[test]
+fn who_waits_in_vain_behind_a_slow_disk_hears_that_nothing_was_written() {
+    on_runtime(async {
+        let machine = Machine::new();
+        let cohort = machine.start().await;
+        let (held, writers) = fill_the_flight(&machine, &cohort).await;
+        let outcome = cohort.write(put(3, "late", "x"), false, after_millis(50)).await;
+        assert!(matches!(outcome, Err(RequestError::Waited { locked: false, .. })), "{outcome:?}");
+        held.release();
+        for writer in writers {
+            writer.await.unwrap();
+        }
+        // The transaction is not written later either, when the disk continues.
+        assert_eq!(cohort.tx_status(put(3, "late", "x").id, soon()).await, Ok(Outcome::Aborted));
+        assert_eq!(cohort.read(TABLE, b"late", None, soon()).await.unwrap().value, None);
+    });
+}
+
+#[test]
+fn who_comes_when_the_queue_is_too_long_is_turned_away_at_once() {
+    on_runtime(async {
+        let machine = Machine { queue_max: Duration::from_millis(100), ..Machine::new() };
+        let cohort = machine.start().await;
+        let (held, writers) = fill_the_flight(&machine, &cohort).await;
+        let patient = cohort.write(put(3, "patient", "x"), false, soon());
+        let late = async {
+            tokio::time::sleep(Duration::from_millis(150)).await;
+            let came = Instant::now();
+            let outcome = cohort.write(put(4, "late", "x"), false, soon()).await;
+            assert!(matches!(outcome, Err(RequestError::Overloaded { .. })), "{outcome:?}");
+            assert!(came.elapsed() < Duration::from_secs(30), "it does not wait for its deadline");
+            held.release();
+        };
+        let (patient, ()) = futures_util::future::join(patient, late).await;
+        assert!(matches!(patient, Ok(Outcome::Committed(_))), "{patient:?}");
+        for writer in writers {
+            writer.await.unwrap();
+        }
+        let outcome = cohort.write(put(5, "late", "x"), false, soon()).await;
+        assert!(matches!(outcome, Ok(Outcome::Committed(_))), "the queue is short again: {outcome:?}");
+    });
+}

@@ -1,0 +1,24 @@
+//! Tests of cells of several real processes, from the view of administrators and applications.
+
+mod addresses;
+mod apps;
+mod backups;
+mod balance;
+mod commands;
+mod dashboards;
+mod demo;
+mod finding;
+mod groups;
+mod hails;
+mod indexes;
+mod large;
+mod monitoring;
+mod moves;
+mod operations;
+mod reshard;
+mod restores;
+mod s3;
+mod tables;
+mod tickets;
+mod tls;
+mod walkthrough;

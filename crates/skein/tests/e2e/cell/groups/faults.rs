@@ -1,0 +1,205 @@
+//! Groups whose cells are cut off, killed, restored or full.
+
+use super::commands::has;
+use super::world::{SCHEMA, Stop, World, ended, eventually};
+use crate::support::small_disk::{MIB, SmallDisk};
+use crate::support::{Server, get, http, put, run};
+use skein_testkit::or_skip;
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+fn delete(server: &Server, path: &str) -> u64 {
+    let deleted = http(&server.http, "DELETE", path, &[], "");
+    assert_eq!(deleted.status, 200);
+    deleted.header("value-txclock").unwrap().parse().unwrap()
+}
+
+fn keys(world: &World, cell: &str, table: &str) -> Vec<String> {
+    world.rows(cell, table).into_keys().collect()
+}
+
+fn waits(world: &World, cell: &str, why: &str) {
+    eventually(&format!("the link into {cell} waits with {why:?}"), || {
+        world.status(cell)["links"][0]["waits"].as_str().is_some_and(|waits| waits.contains(why))
+    });
+}
+
+#[test]
+fn cells_that_were_cut_off_become_equal_and_a_rewind_reaches_both() {
+    let world = World::start(&["ams", "osl"]);
+    world.join();
+    let (ams, osl) = (world.server("ams"), world.server("osl"));
+    put(&ams.http, "/carts/old", "1");
+    world.become_equal();
+
+    world.cut("osl");
+    let good = put(&ams.http, "/orders/a", "1");
+    put(&ams.http, "/carts/ams", "2");
+    put(&osl.http, "/carts/osl", "3");
+    delete(osl, "/carts/old");
+    waits(&world, "osl", "ams: ");
+    has(&ended(0, &world.group("osl", &["routes", "shop"])), &["ams did not answer"]);
+    assert_eq!(keys(&world, "osl", "carts"), ["osl"]);
+    world.mend("osl");
+    world.become_equal();
+    assert_eq!(keys(&world, "ams", "carts"), ["ams", "osl"]);
+    eventually("the lag is below a second", || {
+        world.status("osl")["links"][0]["lagSeconds"].as_f64().is_some_and(|lag| lag < 1.0)
+    });
+    has(&ended(0, &world.group("osl", &["conflicts", "shop"])), &["no conflicts"]);
+
+    let before = world.rows("osl", "orders");
+    put(&ams.http, "/orders/a", "666");
+    put(&ams.http, "/orders/b", "666");
+    world.become_equal();
+    let rewind =
+        |at: &Server| run(&["rewind", "--table", "orders", "--to", &good.to_string(), "--url", &at.admin]);
+    ended(0, &rewind(ams));
+    world.become_equal();
+    assert_eq!(world.rows("osl", "orders"), before);
+}
+
+#[test]
+fn a_restored_cell_gets_the_missing_writes_back_with_its_own() {
+    let mut world = World::start(&["ams", "osl"]);
+    world.join();
+    let ams = world.server("ams");
+    for path in ["/orders/kept", "/orders/changed", "/orders/deleted", "/carts/changed"] {
+        put(&ams.http, path, "1");
+    }
+    world.become_equal();
+    let backups = world.dir("backups").display().to_string();
+    ended(0, &run(&["backup", "create", &backups, "--admin-url", &ams.admin]));
+    put(&ams.http, "/orders/changed", "2");
+    put(&ams.http, "/orders/new", "2");
+    delete(ams, "/orders/deleted");
+    put(&world.server("osl").http, "/carts/changed", "3");
+    world.become_equal();
+    let rows = |world: &World| ["orders", "carts"].map(|table| world.rows("ams", table));
+    let (before, old) = (rows(&world), world.document());
+
+    world.kill("ams");
+    std::fs::remove_dir_all(world.dir("ams")).unwrap();
+    ended(0, &run(&["restore", &backups, &world.dir("ams").display().to_string()]));
+    world.restart("ams");
+    assert_eq!(keys(&world, "ams", "orders"), ["changed", "deleted", "kept"]);
+    let refuses = |world: &World, path, says| {
+        let answer = http(&world.server("ams").http, "PUT", path, &[], "0");
+        assert_eq!(answer.status, 503, "{}", answer.body);
+        has(&answer.body, &["filling", says]);
+    };
+    refuses(&world, "/orders/changed", "skein group remove shop");
+    waits(&world, "osl", "its address leads to the cell");
+    has(&ended(1, &world.apply(&old)), &["the document does not name the cell"]);
+    // No link runs until both cells have the new document.
+    let document = world.document().to_string();
+    assert!(http(&world.server("ams").admin, "PUT", "/admin/groups/shop", &[], &document).status < 300);
+    for path in ["/orders/changed", "/carts/changed"] {
+        refuses(&world, path, "skein group status shop");
+    }
+    world.join();
+    world.become_equal();
+    assert_eq!(rows(&world), before);
+    put(&world.server("ams").http, "/orders/later", "4");
+    eventually("the restored cell is the writer", || world.rows("osl", "orders").contains_key("later"));
+    put(&world.server("ams").http, "/carts/later", "4");
+
+    ended(0, &run(&["restore", &backups, &world.dir("alone").display().to_string()]));
+    let alone = Server::solo(&world.dir("alone"));
+    ended(0, &run(&["group", "remove", "shop", "--yes", "--admin-url", &alone.admin]));
+    put(&alone.http, "/orders/changed", "5");
+}
+
+#[test]
+fn hand_overs_under_load_lose_no_write_and_let_one_cell_write_at_a_time() {
+    let world = World::start(&["ams", "osl"]);
+    world.join();
+    let (names, stop, written) = (["ams", "osl"], AtomicBool::new(false), [0, 0].map(AtomicUsize::new));
+    // Both clients increment one counter. Two writers at once would repeat a number.
+    let increment = |cell: usize| {
+        let mut numbers = Vec::new();
+        while !stop.load(Ordering::Relaxed) {
+            let answer = http(&world.server(names[cell]).http, "PATCH", "/orders/n?add=1", &[], "");
+            if answer.status == 200 {
+                numbers.push(answer.body.trim().parse::<usize>().unwrap());
+                written[cell].fetch_add(1, Ordering::Relaxed);
+            } else {
+                assert!(matches!(answer.status, 409 | 503), "{answer:?}");
+            }
+            std::thread::sleep(std::time::Duration::from_millis(5));
+        }
+        numbers
+    };
+    let mut numbers: Vec<usize> = std::thread::scope(|scope| {
+        let (clients, stop) = ([0, 1].map(|cell| scope.spawn(move || increment(cell))), Stop(&stop));
+        for (from, to) in (0..10).map(|round| (round % 2, 1 - round % 2)) {
+            let before = written[to].load(Ordering::Relaxed);
+            let said = ended(0, &world.group(names[from], &["hand-over", "shop", "--to", names[to]]));
+            assert_eq!(said, format!("{} accepts writes of orders. No write was lost.\n", names[to]));
+            eventually("the new writer accepts writes", || before < written[to].load(Ordering::Relaxed));
+        }
+        drop(stop);
+        clients.into_iter().flat_map(|client| client.join().unwrap()).collect()
+    });
+    numbers.sort_unstable();
+    assert_eq!(numbers, Vec::from_iter(1..=numbers.len()));
+    world.become_equal();
+    assert_eq!(world.rows("osl", "orders"), BTreeMap::from([("n".to_owned(), numbers.len().to_string())]));
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_cell_short_of_space_drops_the_history_for_others_and_a_link_into_a_full_one_waits() {
+    let Some(disk) = or_skip("mount", SmallDisk::mount()) else { return };
+    let root = tempfile::tempdir().unwrap();
+    std::fs::create_dir(disk.path("osl")).unwrap();
+    std::os::unix::fs::symlink(disk.path("osl"), root.path().join("osl")).unwrap();
+    let flags = ["--log-segment", "256KiB", "--checkpoint-every", "1MiB", "--disk-reserve", "6MiB"];
+    let world = World::start_in(root, &["ams", "osl"], &flags);
+    let (ams, osl) = (world.server("ams"), world.server("osl"));
+    let forgetful = SCHEMA.replace("id: 2;", "id: 2; retain: 1s;");
+    assert_eq!(http(&osl.admin, "PUT", "/admin/schema", &[], &forgetful).status, 200);
+    world.join();
+    put(&osl.http, "/carts/deleted", "1");
+    world.become_equal();
+
+    world.cut("ams");
+    // Only the history that ams has not received is kept for it.
+    let unseen = (delete(osl, "/carts/deleted") - 1).to_string();
+    // Space is short when less than a quarter of the stores is free beyond the reserve.
+    for key in 0..60 {
+        let noise = |at| format!("{:x}", BuildHasherDefault::<DefaultHasher>::new().hash_one((key, at)));
+        put(
+            &osl.http,
+            &format!("/notes/{key}"),
+            &format!("\"{}\"", (0..8_000).map(noise).collect::<String>()),
+        );
+    }
+    let past = || http(&osl.http, "GET", "/carts/deleted", &[("Read-TxClock", &unseen)], "").status;
+    let warns = || get(&osl.admin, "/admin/status").body.contains("no longer kept for other cells");
+    assert_eq!((past(), warns()), (200, false));
+    eventually("osl warns, and drops the history that it kept for ams", || {
+        disk.leave(7 * MIB);
+        warns() && past() == 410
+    });
+    put(&osl.http, "/carts/before", "1");
+
+    eventually("osl is full", || {
+        disk.leave(3 * MIB);
+        http(&osl.http, "PUT", "/notes/probe", &[], "1").status == 507
+    });
+    world.mend("ams");
+    for key in 0..20 {
+        put(&ams.http, &format!("/orders/{key}"), "1");
+    }
+    eventually("the full cell still sends", || keys(&world, "ams", "carts") == ["before"]);
+    waits(&world, "osl", "cannot write");
+    assert!(world.rows("osl", "orders").is_empty());
+    disk.free();
+    world.become_equal();
+    assert_eq!(
+        (keys(&world, "osl", "orders").len(), keys(&world, "osl", "carts")),
+        (20, vec!["before".into()])
+    );
+}

@@ -1,0 +1,78 @@
+//! Indexes in cells of several peers and cohorts.
+
+use crate::cell::backups::{back_up, path, restored};
+use crate::cell::tables::{reshard, take_leader, three_peers};
+use crate::support::peers::{Ground, Peer};
+use crate::support::within;
+use serde_json::json;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// The addresses of the users, once the peer can answer.
+fn addresses(peer: &Peer, query: &str) -> Vec<String> {
+    let reply =
+        within(|| Some(peer.get(&format!("/users{query}"))).filter(|it| it.status == 200 && it.whole));
+    let rows = reply.json();
+    rows.as_array().unwrap().iter().map(|row| row["value"]["mail"].as_str().unwrap().to_owned()).collect()
+}
+
+#[test]
+fn sixty_four_clients_with_thirty_two_addresses_create_thirty_two_users() {
+    let ground = Ground::new();
+    let mut peers = three_peers(&ground);
+    reshard(&peers, 4);
+    peers[0].command(&["table", "create", "users", "--unique", "mail"]);
+    let (leader, created) = (take_leader(&mut peers), AtomicUsize::new(0));
+    let create = |peer: &Peer, user: usize, id: &str| {
+        let value = json!({"mail": format!("{:02}@example.org", user % 32)}).to_string();
+        peer.ask("POST", &format!("/users/{user}"), &[("Transaction-ID", id)], &value)
+    };
+    std::thread::scope(|scope| {
+        for user in 0..64 {
+            let (peer, created) = (&peers[user % 2], &created);
+            scope.spawn(move || {
+                // An aborted transaction needs a new ID.
+                let mut replies = (1..100).map(|round| {
+                    let id = format!("{round}{user:02}");
+                    within(|| Some(create(peer, user, &id)).filter(|reply| reply.status < 500))
+                });
+                let reply = replies.find(|reply| !reply.text().contains("transaction-aborted")).unwrap();
+                assert!(reply.status == 200 || reply.text().contains("duplicate"), "{reply:?}");
+                created.fetch_add(usize::from(reply.status == 200), Ordering::Relaxed);
+            });
+        }
+        within(|| (5 < created.load(Ordering::Relaxed)).then_some(()));
+        leader.server.kill();
+    });
+    let all = Vec::from_iter((0..32).map(|n| format!("{n:02}@example.org")));
+    assert_eq!((created.into_inner(), addresses(&peers[0], "").len()), (32, 32));
+    assert_eq!(addresses(&peers[1], "?by=mail"), all);
+
+    let target = path(&ground, "backups");
+    let new = restored(&ground, &target, back_up(&peers[0], &[&target]).1, &["--cohorts", "2"]);
+    // Its first write already has to be refused.
+    assert_eq!(within(|| Some(create(&new, 64, "abc").status).filter(|status| *status < 500)), 409);
+    assert_eq!(addresses(&new, "?by=mail"), all);
+}
+
+#[test]
+fn of_batches_that_want_the_same_unique_values_one_wins_and_none_is_aborted() {
+    let ground = Ground::new();
+    let peer = Peer { host: "0x1", server: crate::support::Server::solo(&ground.path("solo")) };
+    peer.command(&["table", "create", "users", "--unique", "mail"]);
+    for round in 0..4 {
+        let write = |client: usize| {
+            let op = |n| json!({"op": "update", "table": "users", "key": format!("{round} {client} {n}"), "value": {"mail": 100 * round + n}});
+            peer.ask("POST", "/batch-write", &[], &serde_json::Value::from_iter((0..30).map(op)).to_string())
+        };
+        let replies = std::thread::scope(|scope| {
+            std::array::from_fn::<_, 6, _>(|client| scope.spawn(move || write(client)))
+                .map(|it| it.join().unwrap())
+        });
+        let refused = replies.iter().filter(|reply| reply.text().contains("duplicate")).count();
+        assert_eq!(
+            (replies.iter().filter(|reply| reply.status == 200).count(), refused),
+            (1, 5),
+            "{replies:?}"
+        );
+    }
+}

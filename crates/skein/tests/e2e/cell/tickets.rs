@@ -1,0 +1,177 @@
+//! A cell that joins with tickets: mutual TLS between peers, HTTPS for clients, and an
+//! administrator.
+
+use crate::cell::backups::{back_up, ends, path, solo};
+use crate::support::peers::Ground;
+use crate::support::start::{own_loopback, try_start};
+use crate::support::{Server, run, said, skein, within};
+use skein_client::{Client, Config, Connector, Table, json};
+use std::path::{Path, PathBuf};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+/// Sends a request over TLS and returns the whole answer. The server closes the connection.
+async fn https(ca: &Path, addr: &str, head: &str) -> std::io::Result<String> {
+    let mut stream = Connector::new(true, Some(ca))?.connect(addr).await?;
+    let request = format!("{head} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).await?;
+    stream.flush().await?;
+    let mut answer = Vec::new();
+    stream.read_to_end(&mut answer).await?;
+    Ok(String::from_utf8_lossy(&answer).into_owned())
+}
+
+/// Joins with a ticket, on the address that it names.
+fn join(ticket: &Path, ip: &str, dir: &Path) -> Server {
+    try_start(&join_flags(ticket, ip).iter().map(String::as_str).collect::<Vec<_>>(), dir)
+        .unwrap_or_else(|refused| panic!("{refused:?}"))
+}
+
+fn join_flags(ticket: &Path, ip: &str) -> [String; 8] {
+    [
+        "--join".to_owned(),
+        ticket.display().to_string(),
+        "--peer-addr".to_owned(),
+        format!("{ip}:6278"),
+        "--http-addr".to_owned(),
+        format!("{ip}:7070"),
+        "--admin-addr".to_owned(),
+        format!("{ip}:9990"),
+    ]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_with_a_ticket_makes_a_locked_cell_with_tls() {
+    let (ground, ip) = (Ground::new(), own_loopback());
+    let [target, acme, dir] = ["backups", "acme", "new"].map(|name| path(&ground, name));
+    let old = solo(&path(&ground, "old"), &[]);
+    old.put("/table/0x2?key=a", "7");
+    back_up(&old, &[&target]);
+    ends(0, &["tickets", &acme, &ip]);
+    let ticket = format!("{acme}/{ip}.ticket");
+    assert!(ends(0, &["restore", &target, &dir, "--join", &ticket]).contains("skein serve --join"));
+    let server = join(Path::new(&ticket), &ip, Path::new(&dir));
+    assert!(server.wait_for_line("  admin").contains("https://"));
+    let hint = std::iter::repeat_with(|| server.wait_for_line("")).find(|line| !line.starts_with(' '));
+    assert!(!hint.unwrap().contains("http://"));
+
+    let stranger = https(&Path::new(&acme).join("ca.pem"), &format!("{ip}:7070"), "GET /table/2?key=a").await;
+    assert!(stranger.unwrap().starts_with("HTTP/1.1 401 "));
+    let env = std::fs::read_to_string(format!("{acme}/admin.env")).unwrap();
+    let variables = env.lines().filter_map(|line| line.strip_prefix("export ")?.split_once('='));
+    let mut export = skein();
+    export
+        .envs(variables.map(|(name, value)| (name, value.trim_matches('\''))))
+        .args(["export", "--table", "0x2"]);
+    let exported = within(|| Some(export.output().unwrap()).filter(|output| output.status.success()));
+    assert!(said(&exported).contains("\"value\":7"), "{}", said(&exported));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_commands_make_a_locked_cell_with_tls() {
+    let scratch = tempfile::tempdir().unwrap();
+    let acme = scratch.path().join("acme");
+    let ips = [own_loopback(), own_loopback(), own_loopback()];
+    let [a, b, c] = &ips;
+    let made = run(&["tickets", acme.to_str().unwrap(), a, b, c]);
+    assert_eq!(made.status.code(), Some(0), "{}", said(&made));
+    // A ticket that is made again is as good as the first one.
+    std::fs::remove_file(acme.join(format!("{a}.ticket"))).unwrap();
+    assert!(run(&["tickets", acme.to_str().unwrap(), a]).status.success());
+    let again = run(&["tickets", acme.to_str().unwrap(), a]);
+    assert!(said(&again).contains("already exists"), "{}", said(&again));
+
+    let ticket = |ip: &str| acme.join(format!("{ip}.ticket"));
+    let dir = |name: &str| scratch.path().join(name);
+    // A start that was interrupted may have left a part.
+    std::fs::create_dir_all(dir(b).join("tls")).unwrap();
+    std::fs::write(dir(b).join("tls/host.pem"), "half").unwrap();
+    let servers = [a, b, c].map(|ip| join(&ticket(ip), ip, &dir(ip)));
+    let env = std::fs::read_to_string(acme.join("admin.env")).unwrap();
+    let admin = |args: &[&str]| {
+        let mut command = skein();
+        for line in env.lines().filter_map(|line| line.strip_prefix("export ")) {
+            let (name, value) = line.split_once('=').unwrap();
+            command.env(name, value.trim_matches('\''));
+        }
+        let output = command.args(args).output().unwrap();
+        (output.status.success(), said(&output))
+    };
+    // Until there is an atlas, the administrator's token is known from the tickets.
+    within(|| {
+        let status = admin(&["status", "--json"]).1;
+        let status: serde_json::Value = serde_json::from_str(status.lines().next()?).ok()?;
+        (status["peers"].as_array()?.len() == 3).then_some(())
+    });
+    let applied = admin(&["atlas", "apply", "--spread", "all"]);
+    assert!(applied.0, "{}", applied.1);
+    let rows = concat!(env!("CARGO_MANIFEST_DIR"), "/../../data/airports.jsonl");
+    let (done, told) = admin(&["import", "--create-table", "--table", "airports", "--key", "iata", rows]);
+    assert!(done, "{told}");
+    let (done, token) = admin(&["user", "add", "web", "--may", "read *; write *"]);
+    assert!(done, "{token}");
+    let token = token.lines().find(|line| line.starts_with("skein_")).unwrap().to_owned();
+
+    let ca: PathBuf = acme.join("ca.pem");
+    let stranger = https(&ca, &format!("{a}:7070"), "GET /table/1?key=a").await.unwrap();
+    assert!(stranger.starts_with("HTTP/1.1 401 "), "{stranger}");
+    // The client learns the other addresses from the cell, and uses TLS with all peers.
+    let config = Config {
+        ca: Some(ca.clone()),
+        token: Some(token.as_str().into()),
+        ..Config::new([format!("https://{a}:7070")])
+    };
+    let client = Client::connect(config.clone()).await.unwrap();
+    let table = Table::id(1);
+    for key in 0..20 {
+        client.put(&table, key.to_string(), json(&key).unwrap()).await.unwrap();
+    }
+    assert_eq!(client.topology().peers.len(), 3);
+    // An answer of several TLS records over a shared connection.
+    let large = json(&"x".repeat(1 << 20)).unwrap();
+    client.put(&table, "large", large.clone()).await.unwrap();
+    let read = client.get(&table, "large").await.unwrap();
+    assert_eq!(read.value, Some(large));
+    let wrong = Config { ca: None, ..config };
+    assert!(Client::connect(Config { deadline: std::time::Duration::from_secs(1), ..wrong }).await.is_err());
+
+    // The administrator of the tickets is a user like others now.
+    assert!(admin(&["user", "list"]).1.contains("admin: 1 token"));
+    // A ticket works once.
+    let [first, _second, third] = servers;
+    first.stop();
+    let second =
+        try_start(&join_flags(&ticket(a), a).iter().map(String::as_str).collect::<Vec<_>>(), &dir("stolen"));
+    let told = |server: &Server| server.complaints().contains("its directory holds store").then_some(());
+    if let Ok(second) = &second {
+        within(|| told(second));
+    }
+    drop(second);
+    // Its own directory needs no ticket any more, and still knows the others.
+    std::fs::remove_file(ticket(a)).unwrap();
+    let back = join(&ticket(a), a, &dir(a));
+    assert_eq!(back.http, format!("{a}:7070"));
+    within(|| (client.topology().peers.len() == 3).then_some(()));
+    let alive = https(&ca, &back.http, "GET /health/live").await.unwrap();
+    assert!(alive.starts_with("HTTP/1.1 200 "), "{alive}");
+
+    // The disk of a forgotten host may be in other hands, so its certificate no longer serves.
+    drop(third);
+    let id = std::fs::read_to_string(ticket(c)).unwrap();
+    let id: serde_json::Value = serde_json::from_str(&id).unwrap();
+    within(|| admin(&["forget", id["host"].as_str().unwrap(), "--yes"]).0.then_some(()));
+    let old =
+        try_start(&join_flags(&ticket(c), c).iter().map(String::as_str).collect::<Vec<_>>(), &dir("old"));
+    if let Ok(old) = &old {
+        within(|| old.complaints().contains("is barred").then_some(()));
+    }
+    drop(old);
+    std::fs::remove_file(ticket(c)).unwrap();
+    assert!(run(&["tickets", acme.to_str().unwrap(), c]).status.success());
+    let _new = join(&ticket(c), c, &dir("new"));
+    within(|| {
+        let status: serde_json::Value =
+            serde_json::from_str(admin(&["status", "--json"]).1.lines().next()?).ok()?;
+        let up = status["peers"].as_array()?.iter().filter(|peer| peer["connected"] == true).count();
+        (up == 3).then_some(())
+    });
+}

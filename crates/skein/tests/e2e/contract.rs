@@ -1,0 +1,33 @@
+//! Tests of the HTTP contract in `docs/HTTP.md`, with the real binary over real sockets. Each
+//! module covers one part.
+//!
+//! Most tests share a solo server (`support::shared`) and use a table of their own. Tests of
+//! schema, atlas, retention and limits start their own server.
+
+mod access;
+mod atlas;
+mod batch;
+mod changes;
+mod clocks;
+mod compression;
+mod conditions;
+mod console;
+mod costs;
+mod expiry;
+mod frames;
+mod history;
+mod indexes;
+mod logins;
+mod monitoring;
+mod parts;
+mod rights;
+mod rows;
+mod scans;
+mod schema;
+mod surface;
+mod tables;
+mod tls;
+mod transactions;
+mod values;
+mod watch;
+mod windows;

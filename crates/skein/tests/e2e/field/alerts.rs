@@ -1,0 +1,364 @@
+//! Tests of alerts for dead peers, lost majorities and unreachable addresses.
+
+use crate::support::peers::{CELL, FIRST, Ground, Peer, SECOND, THIRD, settled, wait_for_atlas};
+use crate::support::start::Process;
+use crate::support::wire::ask;
+use crate::support::{Server, run, said, skein, within};
+use skein_testkit::skip;
+use std::process::{Command, Stdio};
+
+/// Starts three peers with a common cohort. The first one gets additional flags.
+fn three(ground: &Ground, more: &[&str]) -> [Peer; 3] {
+    let first = ground.start_with(FIRST, None, more);
+    let [second, third] = [SECOND, THIRD].map(|host| ground.start(host, Some(&first)));
+    within(|| (first.status()["peers"].as_array().unwrap().len() == 3).then_some(()));
+    first.command(&["atlas", "apply", "--hosts", &[FIRST, SECOND, THIRD].join(","), "--yes"]);
+    let all = [first, second, third];
+    wait_for_atlas(&[&all[0], &all[1], &all[2]], &settled(&[&[FIRST, SECOND, THIRD]]));
+    all
+}
+
+/// The value of a peer's metric. `name` includes the labels as written.
+fn metric(peer: &Peer, name: &str) -> f64 {
+    let reply = ask(&peer.server.admin, "GET", "/metrics", &[], b"");
+    let line = reply.text().lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    line.unwrap_or_else(|| panic!("no metric {name}")).parse().unwrap()
+}
+
+/// Status and text of the readiness check.
+fn ready(server: &Server) -> (u16, String) {
+    let reply = ask(&server.admin, "GET", "/health/ready", &[], b"");
+    (reply.status, reply.text().to_owned())
+}
+
+/// Exit code and output of `skein status --check`.
+fn checked(server: &Server) -> (i32, String) {
+    let output = run(&["status", "--check", "--admin-url", &server.admin_url()]);
+    (output.status.code().unwrap(), said(&output))
+}
+
+fn signal(peer: &Peer, signal: rustix::process::Signal) {
+    let pid = rustix::process::Pid::from_raw(peer.server.pid() as i32).unwrap();
+    rustix::process::kill_process(pid, signal).unwrap();
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_dead_peer_and_a_lost_majority_are_reported_until_they_are_back() {
+    let ground = Ground::new();
+    let [first, second, third] = three(&ground, &[]);
+    first.put("/table/0x1?key=a", "1");
+    within(|| (checked(&first.server).0 == 0).then_some(()));
+    assert!(checked(&first.server).1.starts_with("All is well. One more peer may fail.\n"));
+    assert_eq!(metric(&first, "skein_peers_unhealthy"), 0.0);
+
+    third.server.kill();
+    within(|| (metric(&first, "skein_peers_unhealthy") == 1.0).then_some(()));
+    assert_eq!(metric(&first, "skein_alerts{name=\"peer-down\"}"), 1.0);
+    let (code, text) = checked(&first.server);
+    assert!(code == 1 && text.starts_with("DEGRADED: 1 peer down. No further peer may fail.\n"), "{text}");
+    let row = |line: &str| line.starts_with(THIRD) && line.contains(" down ");
+    assert!(text.lines().any(row), "{text}");
+    // Two of three peers serve all rows.
+    assert_eq!(ready(&first.server).0, 200);
+    assert_eq!(metric(&first, "skein_replicas_leaderless"), 0.0);
+
+    second.server.kill();
+    let (_, why) = within(|| Some(ready(&first.server)).filter(|(status, _)| *status == 503));
+    assert!(why.contains("leader of no cohort"), "{why}");
+    within(|| (metric(&first, "skein_alerts{name=\"no-majority\"}") == 2.0).then_some(()));
+    assert_eq!(metric(&first, "skein_replicas_leaderless"), 1.0);
+    assert_eq!(metric(&first, "skein_replicas_led"), 0.0);
+    assert!(first.status()["cohorts"][0]["leader"].is_null(), "{}", first.status());
+    let (_, text) = checked(&first.server);
+    assert!(text.starts_with("DEGRADED: 2 peers down, cohort 0 unavailable"), "{text}");
+    for target in ["/table/0x1?key=a", "/table/0x1?scan", "/table/0x1?limit=1", "/table/0x1?watch"] {
+        let reply = first.get(target);
+        assert!(matches!(reply.status, 503 | 504), "{target}: {reply:?}");
+    }
+
+    // The catalog on disk lists the missing peers, even after a restart.
+    first.server.kill();
+    let first = ground.start(FIRST, None);
+    assert_eq!(ready(&first.server).0, 503);
+    within(|| (metric(&first, "skein_peers_unhealthy") == 2.0).then_some(()));
+
+    let _second = ground.start(SECOND, Some(&first));
+    within(|| (ready(&first.server).0 == 200).then_some(()));
+    within(|| (metric(&first, "skein_peers_unhealthy") == 1.0).then_some(()));
+    // After `skein forget`, the host counts as given up, and its place in the cohort is empty.
+    within(|| {
+        run(&["forget", THIRD, "--yes", "--admin-url", &first.server.admin_url()])
+            .status
+            .success()
+            .then_some(())
+    });
+    within(|| (metric(&first, "skein_peers_unhealthy") == 0.0).then_some(()));
+    within(|| (metric(&first, "skein_alerts{name=\"host-missing\"}") == 1.0).then_some(()));
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_peer_that_is_cut_off_is_not_ready_and_the_others_are() {
+    let ground = Ground::new();
+    let peers = three(&ground, &[]);
+    peers[0].put("/table/0x1?key=a", "1");
+    // A stopped process sends nothing, like a peer behind a cut link.
+    peers[1..].iter().for_each(|peer| signal(peer, rustix::process::Signal::STOP));
+    within(|| (ready(&peers[0].server).0 == 503).then_some(()));
+    peers[1..].iter().for_each(|peer| signal(peer, rustix::process::Signal::CONT));
+    for peer in &peers {
+        within(|| (ready(&peer.server).0 == 200).then_some(()));
+    }
+    signal(&peers[0], rustix::process::Signal::STOP);
+    let (one, other) = (ready(&peers[1].server), ready(&peers[2].server));
+    assert_eq!((one.0, other.0), (200, 200), "{one:?} {other:?}");
+    within(|| (metric(&peers[1], "skein_peers_unhealthy") == 1.0).then_some(()));
+    signal(&peers[0], rustix::process::Signal::CONT);
+    within(|| (metric(&peers[1], "skein_peers_unhealthy") == 0.0).then_some(()));
+}
+
+#[test]
+fn a_peer_that_holds_no_rows_is_ready_while_it_reaches_a_leader() {
+    let ground = Ground::new();
+    let first = ground.start(FIRST, None);
+    let second = ground.start(SECOND, Some(&first));
+    within(|| (first.status()["peers"].as_array().unwrap().len() == 2).then_some(()));
+    first.command(&["atlas", "apply", "--hosts", FIRST, "--yes"]);
+    within(|| (ready(&second.server).0 == 200).then_some(()));
+    first.server.kill();
+    within(|| (ready(&second.server).0 == 503).then_some(()));
+}
+
+#[test]
+fn an_address_that_does_not_answer_is_reported_everywhere() {
+    let ground = Ground::new();
+    let hail = format!("{SECOND}=127.0.0.1:1,{THIRD}=no-such-host.invalid:6278");
+    let peer = ground.start_with(FIRST, None, &["--open", "--hail", &hail]);
+    let line = peer.server.wait_for_line("listening, but not serving rows yet");
+    assert!(line.contains("skein atlas apply --hosts"), "{line}");
+    for (host, addr) in [(SECOND, "127.0.0.1:1"), (THIRD, "no-such-host.invalid:6278")] {
+        let named = |text: &str| text.lines().any(|line| line.contains(host) && line.contains(addr));
+        let warned = |line: &str| line.contains("WARN") && line.contains(host) && line.contains(addr);
+        within(|| peer.server.complaints().lines().any(warned).then_some(()));
+        within(|| {
+            let (status, text) = ready(&peer.server);
+            (status == 503 && named(&text)).then_some(())
+        });
+        within(|| {
+            let (code, text) = checked(&peer.server);
+            (code == 1 && text.starts_with("DEGRADED: ") && named(&text)).then_some(())
+        });
+    }
+    assert!(ready(&peer.server).1.contains("refused"), "{}", ready(&peer.server).1);
+}
+
+#[test]
+fn a_server_whose_own_name_is_unknown_starts_and_says_so() {
+    let ground = Ground::new();
+    let peer = ground.start_with(FIRST, None, &["--share-peer-addr", "db-0.no-such-host.invalid:6278"]);
+    assert!(
+        peer.server.complaints().contains("db-0.no-such-host.invalid:6278"),
+        "{}",
+        peer.server.complaints()
+    );
+    assert_eq!(peer.status()["alerts"][0]["name"], "address-unresolved");
+    // The peer works normally otherwise.
+    within(|| {
+        run(&["atlas", "apply", "--hosts", FIRST, "--yes", "--admin-url", &peer.server.admin_url()])
+            .status
+            .success()
+            .then_some(())
+    });
+    peer.put("/table/0x1?key=a", "1");
+}
+
+#[test]
+fn an_unknown_host_cannot_be_forgotten_and_nothing_is_claimed_before_it_is_done() {
+    let ground = Ground::new();
+    let first = ground.start(FIRST, None);
+    let second = ground.start(SECOND, Some(&first));
+    first.command(&["atlas", "apply", "--hosts", FIRST, "--yes"]);
+    within(|| {
+        let status = first.status();
+        let peers = status["peers"].as_array()?;
+        peers.iter().any(|peer| peer["host"] == SECOND && peer["store"].is_string()).then_some(())
+    });
+    let url = first.server.admin_url();
+    let unknown = run(&["forget", "0xBAD", "--yes", "--admin-url", &url]);
+    assert_eq!(unknown.status.code(), Some(1), "{}", said(&unknown));
+    assert!(said(&unknown).contains("does not know this host"), "{}", said(&unknown));
+    second.server.kill();
+    within(|| (metric(&first, "skein_peers_connected") == 0.0).then_some(()));
+    // Without a terminal the command cannot ask for confirmation, so it changes nothing.
+    let asked = run(&["forget", SECOND, "--admin-url", &url]);
+    assert!(
+        asked.status.code() == Some(3) && said(&asked).contains("will permanently give up"),
+        "{}",
+        said(&asked)
+    );
+    let status = first.status();
+    let peers = status["peers"].as_array().unwrap();
+    assert!(peers.iter().any(|peer| peer["host"] == SECOND && peer["store"].is_string()), "{status}");
+}
+
+#[test]
+fn the_version_names_the_commit_wherever_it_is_shown() {
+    let version = said(&skein().arg("--version").output().unwrap());
+    let version = version.trim().strip_prefix("skein ").unwrap();
+    let ground = Ground::new();
+    let peer = ground.start(FIRST, None);
+    assert_eq!(peer.status()["peers"][0]["build"], version);
+    assert_eq!(metric(&peer, &format!("skein_build_info{{version=\"{version}\"}}")), 1.0);
+    let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+    if std::path::Path::new(root).join(".git").exists() {
+        assert!(version.contains(" (") && version.ends_with(')'), "{version}");
+    }
+}
+
+#[test]
+fn a_slow_request_is_logged_with_its_table_cohort_and_leader() {
+    let ground = Ground::new();
+    let flags = ["--solo", "--init", "--host", FIRST, "--cell", CELL, "--slow-request", "1us"];
+    let server = Server::start(&flags, &ground.dir(FIRST));
+    assert_eq!(ask(&server.http, "PUT", "/table/0x1?key=a", &[], b"1").status, 200);
+    let line = within(|| {
+        let said = server.complaints();
+        said.lines().find(|line| line.contains("a slow request") && line.contains("PUT")).map(str::to_owned)
+    });
+    for part in ["INFO", "table=\"0x0000000000000001\"", "cohort=0", &format!("leader=\"{FIRST}\"")] {
+        assert!(line.contains(part), "{part} is not in {line}");
+    }
+}
+
+/// The alert rules that Skein ships, as name and expression.
+fn rules() -> Vec<(String, String)> {
+    let text = include_str!("../../../../../docs/monitoring/alerts.yml");
+    let of = |key: &str| -> Vec<String> {
+        text.lines().filter_map(|line| line.trim().strip_prefix(key)).map(|it| it.trim().to_owned()).collect()
+    };
+    let (names, expressions) = (of("- alert:"), of("expr:"));
+    assert_eq!(names.len(), expressions.len());
+    names.into_iter().zip(expressions).collect()
+}
+
+/// Evaluates an expression of the form `metric{label="value"} > 1` for a peer's metrics. This
+/// replaces Prometheus on machines that do not have it.
+fn holds(expression: &str, metrics: &str) -> bool {
+    let (selector, bound) =
+        expression.split_once(" > ").unwrap_or_else(|| panic!("{expression} is too hard"));
+    let (name, matcher) = selector.split_once('{').unwrap_or((selector, "}"));
+    let bound: f64 = bound.parse().unwrap();
+    let matches = |labels: &str| match matcher.trim_end_matches('}').split_once("!~") {
+        Some((label, values)) => {
+            let values = values.trim_matches('"').split('|');
+            labels.contains(label)
+                && !values.into_iter().any(|it| labels.contains(&format!("{label}=\"{it}\"")))
+        }
+        None => labels.contains(matcher.trim_end_matches('}')),
+    };
+    metrics.lines().filter(|line| !line.starts_with('#')).any(|line| {
+        let Some((series, value)) = line.rsplit_once(' ') else { return false };
+        let (found, labels) = series.split_once('{').unwrap_or((series, ""));
+        found == name && matches(labels) && bound < value.parse().unwrap()
+    })
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn the_rules_about_backups_have_metrics_that_follow_the_target() {
+    let ground = Ground::new();
+    let target = ground.path("backups");
+    let flags = ["--solo", "--backup-to", target.to_str().unwrap()];
+    let peer = ground.start_with(FIRST, None, &flags);
+    let metrics = || ask(&peer.server.admin, "GET", "/metrics", &[], b"").text().to_owned();
+    let rule = |name: &str| rules().into_iter().find(|(it, _)| it == name).unwrap().1;
+    let (late, verified) = (rule("SkeinBackupLate"), "skein_backup_last_verified_seconds");
+    assert!(rule("SkeinBackupUnverified").contains(verified));
+    within(|| holds(&format!("{verified} > 0"), &metrics()).then_some(()));
+    assert!(!holds(&late, &metrics()));
+    std::fs::rename(&target, ground.path("gone")).unwrap();
+    peer.put("/table/0x1?key=a", "1");
+    // The test does not wait for the whole minute.
+    within(|| holds(&late.replace("> 60", "> 12"), &metrics()).then_some(()));
+}
+
+#[test]
+fn the_rules_about_peers_fire_when_peers_are_killed() {
+    let ground = Ground::new();
+    let nobody = "0xBAD=127.0.0.1:1";
+    let [first, second, third] = three(&ground, &["--hail", nobody]);
+    let prometheus = Prometheus::start(&ground, &[&first, &second, &third]);
+    let metrics = || ask(&first.server.admin, "GET", "/metrics", &[], b"").text().to_owned();
+    let mut rules = rules();
+    rules.retain(|(name, _)| !name.starts_with("SkeinBackup"));
+    assert!(5 < rules.len(), "{rules:?}");
+    let fires = |name: &str, expression: &str| match &prometheus {
+        Some(prometheus) => prometheus.fires(name),
+        None => name == "SkeinDown" || holds(expression, &metrics()),
+    };
+    let is_for_later = |name: &str| ["SkeinFault", "SkeinDown"].contains(&name);
+    for (name, expression) in rules.iter().filter(|(name, _)| !is_for_later(name)) {
+        assert!(!holds(expression, &metrics()), "{name} fires while all is well");
+    }
+    third.server.kill();
+    for row in 0..1100 {
+        first.put(&format!("/table/0x1?key={row}"), "1");
+    }
+    // Only the leader knows the lag.
+    let leader = within(|| first.status()["cohorts"][0]["leader"].as_str().map(str::to_owned));
+    let lag = if leader == FIRST { &first } else { &second };
+    within(|| (1000.0 < metric(lag, "skein_replica_lag_entries")).then_some(()));
+    if prometheus.is_some() || leader == FIRST {
+        within(|| rules.iter().any(|(name, it)| name == "SkeinLag" && fires(name, it)).then_some(()));
+    }
+    second.server.kill();
+    for (name, expression) in rules.iter().filter(|(name, _)| name != "SkeinLag") {
+        within(|| fires(name, expression).then_some(()));
+    }
+}
+
+/// A Prometheus server that monitors a cell with the shipped rules.
+struct Prometheus {
+    _process: Process,
+    addr: String,
+}
+
+impl Prometheus {
+    /// Starts the program in `SKEIN_PROMETHEUS` or on the path. `None` if there is none.
+    fn start(ground: &Ground, peers: &[&Peer]) -> Option<Prometheus> {
+        let program = std::env::var_os("SKEIN_PROMETHEUS").unwrap_or_else(|| "prometheus".into());
+        let rules = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/monitoring/alerts.yml");
+        let targets: Vec<String> = peers.iter().map(|peer| format!("'{}'", peer.server.admin)).collect();
+        let config = format!(
+            "global: {{ scrape_interval: 1s, evaluation_interval: 1s }}\nrule_files: ['{rules}']\nscrape_configs:\n  \
+             - job_name: skein\n    static_configs: [{{ targets: [{}] }}]\n",
+            targets.join(", ")
+        );
+        let file = ground.path("prometheus.yml");
+        std::fs::write(&file, config).unwrap();
+        let addr = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+        let child = Command::new(program)
+            .arg(format!("--config.file={}", file.display()))
+            .arg(format!("--storage.tsdb.path={}", ground.path("prometheus").display()))
+            .arg(format!("--web.listen-address={addr}"))
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn();
+        let Ok(child) = child else {
+            skip("prometheus", "it is not installed; only the expressions of the rules are checked");
+            return None;
+        };
+        let prometheus = Prometheus { _process: Process(child), addr };
+        within(|| std::net::TcpStream::connect(&prometheus.addr).ok());
+        Some(prometheus)
+    }
+
+    /// Whether an alert is pending or firing.
+    fn fires(&self, rule: &str) -> bool {
+        let alerts = ask(&self.addr, "GET", "/api/v1/alerts", &[], b"");
+        let alerts = alerts.json();
+        let all = alerts["data"]["alerts"].as_array().cloned().unwrap_or_default();
+        all.iter().any(|alert| alert["labels"]["alertname"] == rule)
+    }
+}

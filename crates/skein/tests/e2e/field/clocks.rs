@@ -1,0 +1,173 @@
+//! Tests that a wrong wall clock destroys no data.
+//!
+//! The tests use libfaketime, which changes the wall clock but not the monotonic clock. Without it,
+//! they are skipped.
+
+use crate::support::clock::Clock;
+use crate::support::wire::{Reply, ask, head};
+use crate::support::{Server, run, said, within};
+use skein_testkit::assert_latency;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+const DAY: u64 = 86_400_000_000;
+const ROW: &str = "/table/0x1?key=a";
+
+fn put(server: &Server, value: &str) -> Reply {
+    within(|| {
+        let reply = ask(&server.http, "PUT", ROW, &[], value.as_bytes());
+        assert!(matches!(reply.status, 200 | 503 | 504), "{reply:?}");
+        (reply.status == 200).then_some(reply)
+    })
+}
+
+fn read_at(server: &Server, time: u64) -> Reply {
+    ask(&server.http, "GET", ROW, &[("Read-TxClock", &time.to_string())], b"")
+}
+
+/// The true time, in microseconds since 1970.
+fn now() -> u64 {
+    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
+    u64::try_from(since.as_micros()).unwrap()
+}
+
+fn metric(server: &Server, name: &str) -> f64 {
+    let text = ask(&server.admin, "GET", "/metrics", &[], b"").text().to_owned();
+    let line = text.lines().find(|line| line.starts_with(name)).unwrap_or_else(|| panic!("{name}: {text}"));
+    line.rsplit(' ').next().unwrap().parse().unwrap()
+}
+
+/// A watcher that reads line by line.
+struct Watcher(BufReader<TcpStream>);
+
+impl Watcher {
+    fn begin(server: &Server) -> Watcher {
+        let mut stream = TcpStream::connect(&server.http).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        stream
+            .write_all(&head("GET", "/table/0x1?watch", &[("Accept", "application/x-ndjson")], b""))
+            .unwrap();
+        let mut watcher = Watcher(BufReader::new(stream));
+        assert!(watcher.line().starts_with("HTTP/1.1 200"), "the watch does not begin");
+        watcher
+    }
+
+    fn line(&mut self) -> String {
+        let mut line = String::new();
+        assert_ne!(self.0.read_line(&mut line).expect("nothing is told"), 0, "the watch ended");
+        line
+    }
+
+    /// Returns the next closed time.
+    fn closed(&mut self) -> u64 {
+        loop {
+            let line = self.line();
+            if let Some((_, time)) = line.split_once("\"closed\":") {
+                return time.trim_end_matches(|c: char| !c.is_ascii_digit()).parse().unwrap();
+            }
+        }
+    }
+}
+
+#[test]
+fn a_start_with_the_clock_two_days_ahead_costs_neither_history_nor_watches() {
+    let Some(clock) = Clock::new("+0") else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let flags = ["--solo", "--init"];
+    let server = clock.start(&flags, dir.path());
+    let first = put(&server, "\"v1\"").number("value-txclock");
+    put(&server, "\"v2\"");
+    server.stop();
+    clock.set("+2d");
+    let server = clock.start(&flags, dir.path());
+    // A read is enough to advance the clock of the cohort.
+    let ahead = ask(&server.http, "GET", ROW, &[], b"").number("read-txclock");
+    assert!(now() + DAY < ahead);
+    server.stop();
+
+    clock.set("+0");
+    let server = clock.start(&flags, dir.path());
+    let began = Instant::now();
+    let mut watcher = Watcher::begin(&server);
+    assert_latency(began.elapsed(), Duration::from_secs(5));
+    let closed = watcher.closed();
+    assert!(closed < watcher.closed(), "closed times go on rising");
+    let old = read_at(&server, first);
+    assert_eq!((old.status, old.text()), (200, "\"v1\""));
+    within(|| server.complaints().contains("ahead of the clock").then_some(()));
+    assert_eq!(metric(&server, "skein_alerts{name=\"times-ahead\"}"), 1.0);
+}
+
+#[test]
+fn a_watch_goes_on_while_the_clock_is_set_forward_and_back() {
+    let Some(clock) = Clock::new("+0") else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let server = clock.start(&["--solo", "--init"], dir.path());
+    put(&server, "1");
+    let mut watcher = Watcher::begin(&server);
+    watcher.closed();
+    clock.set("+2h");
+    let ahead = put(&server, "2").number("value-txclock");
+    while watcher.closed() < ahead {}
+    clock.set("+0");
+    let mut last = watcher.closed();
+    for _ in 0..5 {
+        let next = watcher.closed();
+        assert!(last < next);
+        last = next;
+    }
+    assert!(ahead < put(&server, "3").number("value-txclock"));
+}
+
+#[test]
+fn a_peer_whose_clock_is_a_year_ahead_leads_nothing_and_gives_no_wrong_times() {
+    let (Some(right), Some(wrong)) = (Clock::new("+0"), Clock::new("+365d")) else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let hosts = ["0x1", "0x2", "0x3"];
+    let mut peers: Vec<Server> = Vec::new();
+    for host in hosts {
+        let clock = if host == "0x3" { &wrong } else { &right };
+        let hail = peers.first().map(|first| format!("0x1={}", first.peer));
+        let mut flags = vec!["--init", "--cell", "0xC", "--host", host];
+        if let Some(hail) = &hail {
+            flags.extend(["--hail", hail]);
+        }
+        peers.push(clock.start(&flags, &dir.path().join(host)));
+    }
+    let admin = |peer: &Server, what: &str| ask(&peer.admin, "POST", what, &[], b"").status;
+    within(|| {
+        let url = peers[0].admin_url();
+        let done =
+            run(&["atlas", "apply", "--yes", "--hosts", &hosts.join(","), "--admin-url", &url, "--detach"]);
+        done.status.success().then_some(()).or_else(|| {
+            eprintln!("{}", said(&done));
+            None
+        })
+    });
+    let is_right = |reply: &Reply| reply.number("value-txclock").abs_diff(now()) < 60_000_000;
+    assert!(is_right(&put(&peers[0], "1")));
+    // The peer reports its wrong clock, and so do the others.
+    within(|| peers[2].complaints().contains("days ahead of the").then_some(()));
+    let offset = metric(&peers[2], "skein_clock_offset_seconds");
+    assert!((offset - 365.0 * 86_400.0).abs() < 60.0, "{offset}");
+    for peer in &peers {
+        within(|| (metric(peer, "skein_alerts{name=\"clock-off\"}") == 1.0).then_some(()));
+    }
+    // Drain the other peers, so that only the one with the wrong clock is willing to lead.
+    for peer in &peers[..2] {
+        assert!(admin(peer, "/admin/drain") < 300);
+    }
+    let until = Instant::now() + Duration::from_secs(4);
+    while Instant::now() < until {
+        assert!(is_right(&put(&peers[0], "2")));
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    // Even if it must lead, because another peer is lost, it uses the time of the others.
+    peers.remove(0).kill();
+    for _ in 0..3 {
+        assert!(is_right(&put(&peers[0], "3")));
+    }
+    wrong.set("+0");
+    within(|| (metric(&peers[1], "skein_alerts{name=\"clock-off\"}") == 0.0).then_some(()));
+}

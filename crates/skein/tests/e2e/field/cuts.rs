@@ -1,0 +1,87 @@
+//! Tests of links that fail while others work.
+
+use crate::support::nets::Nets;
+use crate::support::start::{Refused, Starting};
+use crate::support::wire::{Connection, ask, head};
+use crate::support::{Server, within, without_settings};
+use serde_json::{Value, json};
+use skein_testkit::or_skip;
+use std::time::{Duration, Instant};
+
+const PEERS: usize = 5;
+/// An election takes up to 4 s, because two leases must expire first. The rest is a margin for a
+/// busy machine.
+const SOON: Duration = Duration::from_secs(20);
+
+fn host(peer: usize) -> String {
+    format!("0x{:016X}", 0xB0 + peer)
+}
+
+/// Starts a peer in its own network namespace. It hails the first one.
+fn start(nets: &Nets, peer: usize, root: &tempfile::TempDir) -> Server {
+    let address = |peer: usize, port: u16| format!("{}:{port}", nets.address(peer));
+    let (own, peer_address) = (host(peer), address(peer, 6278));
+    let (http, admin) = (address(peer, 7070), address(peer, 9990));
+    let hailed = format!("{}={}", host(0), address(0, 6278));
+    let mut flags =
+        vec!["--open", "--init", "--cell", "0xCE11", "--host", &own, "--peer-addr", &peer_address];
+    flags.extend(["--http-addr", &http, "--admin-addr", &admin]);
+    if peer != 0 {
+        flags.extend(["--hail", &hailed]);
+    }
+    let mut command = nets.within(peer);
+    command.arg(env!("CARGO_BIN_EXE_skein"));
+    let started = Starting::spawn_as(without_settings(command), &flags, &root.path().join(&own)).ready();
+    started.unwrap_or_else(|Refused { status, said }| panic!("{status}: {said}"))
+}
+
+/// Whether a write is acknowledged within a few seconds.
+fn acknowledges(server: &Server, key: &str) -> bool {
+    let Ok(mut connection) = Connection::try_open(&server.http, Duration::from_secs(3)) else { return false };
+    let request = head("PUT", &format!("/table/1?key={key}"), &[], b"1");
+    let sent = connection.send(&request).and_then(|()| connection.send(b"1"));
+    sent.is_ok() && connection.reply_to("PUT").is_some_and(|reply| reply.status == 200)
+}
+
+/// The leader of the cohort, as seen by a peer.
+fn leader(server: &Server) -> Value {
+    ask(&server.admin, "GET", "/admin/status", &[], b"").json()["cohorts"][0]["leader"].clone()
+}
+
+#[test]
+fn a_connected_majority_goes_on_though_the_old_leader_reaches_one_of_it() {
+    let Some(nets) = or_skip("namespaces", Nets::new(PEERS)) else { return };
+    let root = tempfile::tempdir().unwrap();
+    let mut peers: Vec<Option<Server>> = (0..PEERS).map(|peer| Some(start(&nets, peer, &root))).collect();
+    let first = peers[0].as_ref().unwrap();
+    let atlas = json!([{ "hosts": (0..PEERS).map(host).collect::<Vec<_>>() }]).to_string();
+    within(|| (ask(&first.http, "PUT", "/atlas", &[], atlas.as_bytes()).status == 200).then_some(()));
+    for server in peers.iter().flatten() {
+        within(|| acknowledges(server, "before").then_some(()));
+    }
+    let old = within(|| (0..PEERS).find(|peer| leader(first) == json!(host(*peer))));
+    let others: Vec<usize> = (0..PEERS).filter(|peer| *peer != old).collect();
+    let [bridge, a, b, dead] = others[..] else { panic!("{others:?}") };
+    // Of five voters, one is dead. The leader reaches one of the other three, which all reach each
+    // other.
+    peers[dead].take().unwrap().kill();
+    let set_cut = |cut: bool| {
+        for peer in [a, b] {
+            nets.lose(old, peer, cut);
+            nets.lose(peer, old, cut);
+        }
+    };
+    set_cut(true);
+    let began = Instant::now();
+    for peer in [bridge, a, b] {
+        let server = peers[peer].as_ref().unwrap();
+        while !acknowledges(server, &format!("cut{peer}")) {
+            assert!(began.elapsed() < SOON, "no write through {}: {}", host(peer), leader(server));
+        }
+    }
+    println!("writes went on after {:?}", began.elapsed());
+    set_cut(false);
+    // The old leader is now a follower, and has the writes that it missed.
+    let old = peers[old].as_ref().unwrap();
+    within(|| (ask(&old.http, "GET", &format!("/table/1?key=cut{a}"), &[], b"").status == 200).then_some(()));
+}

@@ -1,0 +1,343 @@
+//! Tests that a data directory has a single owner.
+
+use crate::support::start::{Starting, try_start};
+use crate::support::wire::{Connection, head};
+use crate::support::{Server, get, put, run, said, skein, within, without_settings};
+use skein_testkit::assert_latency;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// The limit for "within seconds" on a busy machine.
+const SOON: Duration = Duration::from_secs(20);
+
+const IN_USE: i32 = 4;
+const DAMAGED: i32 = 5;
+const NOT_OURS: i32 = 7;
+
+fn doctor(dir: &Path) -> Output {
+    run(&["doctor", dir.to_str().unwrap()])
+}
+
+fn assert_healthy(dir: &Path) {
+    let doctor = doctor(dir);
+    assert_eq!(doctor.status.code(), Some(0), "{}", said(&doctor));
+}
+
+/// Copies a directory in its current state.
+fn copy(from: &Path, to: &Path) {
+    let copied = Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap();
+    assert!(copied.success());
+}
+
+/// Whether a write is acknowledged. An unacknowledged write may have happened, too.
+fn try_put(server: &str, key: &str) -> bool {
+    let Ok(mut connection) = Connection::try_open(server, Duration::from_secs(5)) else { return false };
+    let request = head("PUT", &format!("/table/1?key={key}"), &[], b"1");
+    let _ = connection.send(&request).and_then(|()| connection.send(b"1"));
+    connection.reply_to("PUT").is_some_and(|reply| reply.status == 200)
+}
+
+fn row(server: &Server, key: &str) -> u16 {
+    get(&server.http, &format!("/table/1?key={key}")).status
+}
+
+/// Waits until a server has exited, and checks that it reports the loss of its directory.
+fn ends(mut server: Server, what: &str) -> String {
+    let began = Instant::now();
+    let status = server.wait();
+    let took = began.elapsed();
+    let said = server.complaints();
+    assert_eq!(status.code(), Some(NOT_OURS), "{what}: {said}");
+    assert_latency(took, SOON);
+    assert!(said.contains("no longer this server's"), "{what}: {said}");
+    said
+}
+
+#[test]
+fn removing_the_lock_file_lets_no_second_server_in() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path().join("db");
+    let server = Server::solo(&dir);
+    put(&server.http, "/table/1?key=precious", "1");
+    for missing in [&["LOCK"][..], &["LOCK"], &[]] {
+        missing.iter().for_each(|name| _ = fs::remove_file(dir.join(name)));
+        let second = try_start(&["--solo"], &dir).err().unwrap();
+        assert_eq!(second.status.code(), Some(IN_USE), "{second:?}");
+        let doctor = doctor(&dir);
+        assert_eq!(doctor.status.code(), Some(IN_USE), "{}", said(&doctor));
+    }
+    // Wait for longer than the interval between two checks: a missing LOCK is no reason to stop.
+    std::thread::sleep(Duration::from_millis(2500));
+    put(&server.http, "/table/1?key=later", "2");
+    server.stop();
+    assert_healthy(&dir);
+    let again = Server::start(&["--solo"], &dir);
+    assert_eq!((row(&again, "precious"), row(&again, "later")), (200, 200));
+}
+
+#[test]
+fn a_new_directory_in_the_place_of_a_removed_one_is_not_touched_by_the_old_server() {
+    for old_ends_first in [true, false] {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("db");
+        let old = Server::solo(&dir);
+        put(&old.http, "/table/1?key=old", "1");
+        fs::remove_dir_all(&dir).unwrap();
+        let new = Server::solo(&dir);
+        put(&new.http, "/table/1?key=new1", "1");
+        if old_ends_first {
+            old.terminate();
+        }
+        ends(old, "replaced");
+        put(&new.http, "/table/1?key=new2", "1");
+        new.stop();
+        assert_healthy(&dir);
+        let again = Server::start(&["--solo"], &dir);
+        assert_eq!([row(&again, "new1"), row(&again, "new2"), row(&again, "old")], [200, 200, 404]);
+    }
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_server_stops_when_its_directory_is_not_its_own_any_more() {
+    type Act = fn(&Path);
+    let acts: [(&str, Act); 10] = [
+        ("removed", |dir| fs::remove_dir_all(dir).unwrap()),
+        ("moved away", |dir| fs::rename(dir, dir.with_extension("old")).unwrap()),
+        ("replaced by an empty directory", |dir| {
+            fs::rename(dir, dir.with_extension("old")).unwrap();
+            fs::create_dir(dir).unwrap();
+        }),
+        ("the directory above it moved", |dir| {
+            let above = dir.parent().unwrap();
+            fs::rename(above, above.with_extension("old")).unwrap();
+        }),
+        ("emptied", |dir| {
+            for entry in fs::read_dir(dir).unwrap() {
+                let path = entry.unwrap().path();
+                if path.is_dir() { fs::remove_dir_all(path).unwrap() } else { fs::remove_file(path).unwrap() }
+            }
+        }),
+        ("skein.id of another directory", |dir| {
+            let other = dir.with_extension("other");
+            assert!(run(&["init", other.to_str().unwrap()]).status.success());
+            fs::copy(other.join("skein.id"), dir.join("skein.id")).unwrap();
+        }),
+        ("log segments removed", |dir| {
+            for entry in fs::read_dir(dir.join("log")).unwrap() {
+                let path = entry.unwrap().path();
+                if path.extension().is_some_and(|it| it == "segment") {
+                    fs::remove_file(path).unwrap();
+                }
+            }
+        }),
+        ("the rows removed", |dir| fs::remove_dir_all(dir.join("cohorts")).unwrap()),
+        ("the log's control file removed", |dir| fs::remove_file(dir.join("log/log.control")).unwrap()),
+        ("an older copy put over it", |dir| {
+            let backup = dir.with_extension("backup");
+            copy(&backup.join("."), dir);
+        }),
+    ];
+    for (what, act) in acts {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("above/db");
+        Server::solo(&dir).stop();
+        copy(&dir, &dir.with_extension("backup"));
+        let server = Server::start(&["--solo"], &dir);
+        put(&server.http, "/table/1?key=a", "1");
+        act(&dir);
+        // The server notices it even without any writes.
+        ends(server, what);
+    }
+}
+
+#[test]
+fn a_copy_put_over_a_busy_server_stops_it_before_it_acknowledges_another_write() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path().join("db");
+    let server = Server::solo(&dir);
+    put(&server.http, "/table/1?key=old", "1");
+    let backup = dir.with_extension("backup");
+    copy(&dir, &backup);
+    for key in 0..50 {
+        put(&server.http, &format!("/table/1?key=new{key}"), "1");
+    }
+    copy(&backup.join("."), &dir);
+    let acknowledged: Vec<usize> =
+        (0..50).filter(|key| try_put(&server.http, &format!("late{key}"))).collect();
+    assert!(acknowledged.is_empty(), "{acknowledged:?}");
+    ends(server, "a copy of an hour ago");
+    let again = Server::start(&["--solo"], &dir);
+    assert_eq!((row(&again, "old"), row(&again, "new1")), (200, 404));
+}
+
+#[test]
+fn a_copy_made_of_hard_links_and_its_original_can_both_be_used() {
+    let root = tempfile::tempdir().unwrap();
+    let original = stopped(root.path(), "db");
+    let linked = root.path().join("linked");
+    assert!(Command::new("cp").arg("-al").arg(&original).arg(&linked).status().unwrap().success());
+    for (dir, key) in [(&linked, "a"), (&original, "b"), (&linked, "c"), (&original, "d")] {
+        let server = Server::start(&["--solo"], dir);
+        assert_eq!(row(&server, "db"), 200);
+        put(&server.http, &format!("/table/1?key={key}"), "1");
+        server.stop();
+        assert_healthy(dir);
+    }
+    let server = Server::start(&["--solo"], &original);
+    assert_eq!(["a", "b", "c", "d"].map(|key| row(&server, key)), [404, 200, 404, 200]);
+}
+
+#[test]
+fn a_link_that_is_pointed_elsewhere_counts_as_a_replaced_directory() {
+    let root = tempfile::tempdir().unwrap();
+    let [link, one, two] = ["db", "one", "two"].map(|name| root.path().join(name));
+    fs::create_dir(&one).unwrap();
+    fs::create_dir(&two).unwrap();
+    std::os::unix::fs::symlink(&one, &link).unwrap();
+    let server = Server::solo(&link);
+    put(&server.http, "/table/1?key=a", "1");
+    fs::remove_file(&link).unwrap();
+    std::os::unix::fs::symlink(&two, &link).unwrap();
+    assert!(!try_put(&server.http, "b"), "acknowledged into a directory that no next start will find");
+    ends(server, "another link");
+    assert_eq!(fs::read_dir(&two).unwrap().count(), 0);
+    let again = Server::start(&["--solo"], &one);
+    assert_eq!(row(&again, "a"), 200);
+}
+
+#[test]
+fn whatever_is_acknowledged_while_a_copy_takes_the_directorys_place_is_in_the_copy() {
+    for _ in 0..4 {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("db");
+        let server = Server::start(&["--solo", "--init", "--log-segment", "64KiB"], &dir);
+        put(&server.http, "/table/1?key=first", "1");
+        let (next, over) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
+        let writers: Vec<_> = (0..4)
+            .map(|_| {
+                let (http, next, over) = (server.http.clone(), next.clone(), over.clone());
+                std::thread::spawn(move || {
+                    let mut acknowledged = Vec::new();
+                    while !over.load(Ordering::Relaxed) {
+                        let key = next.fetch_add(1, Ordering::Relaxed).to_string();
+                        if try_put(&http, &key) {
+                            acknowledged.push(key);
+                        }
+                    }
+                    acknowledged
+                })
+            })
+            .collect();
+        within(|| (100 < next.load(Ordering::Relaxed)).then_some(()));
+        let old = dir.with_extension("old");
+        fs::rename(&dir, &old).unwrap();
+        copy(&old, &dir);
+        ends(server, "replaced by a copy");
+        over.store(true, Ordering::Relaxed);
+        let acknowledged: Vec<String> = writers.into_iter().flat_map(|it| it.join().unwrap()).collect();
+        assert!(50 < acknowledged.len(), "{}", acknowledged.len());
+
+        assert_healthy(&dir);
+        let again = Server::start(&["--solo"], &dir);
+        for key in acknowledged {
+            assert_eq!(row(&again, &key), 200, "row {key} was acknowledged and is gone");
+        }
+    }
+}
+
+/// Runs the binary as the first process of its own PID namespace, as in a container. `None` if that
+/// is not permitted.
+fn in_a_container() -> Option<Command> {
+    let container = |program: &str| {
+        let mut command = Command::new("unshare");
+        command.args([
+            "--user",
+            "--map-root-user",
+            "--pid",
+            "--fork",
+            "--kill-child",
+            "--mount-proc",
+            program,
+        ]);
+        command
+    };
+    let works = container("true").output().is_ok_and(|it| it.status.success());
+    works.then(|| without_settings(container(skein().get_program().to_str().unwrap())))
+}
+
+#[test]
+fn two_containers_on_one_volume_cannot_both_serve_and_neither_is_told_to_kill_itself() {
+    let (Some(first), Some(second)) = (in_a_container(), in_a_container()) else {
+        return eprintln!("skipped: this machine makes no containers without rights");
+    };
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path().join("db");
+    let server = Starting::spawn_as(first, &["--solo", "--init"], &dir).ready().unwrap();
+    let refused = Starting::spawn_as(second, &["--solo"], &dir).ready().err().unwrap();
+    assert_eq!(refused.status.code(), Some(IN_USE), "{refused:?}");
+    assert!(refused.said.contains("another container"), "{refused:?}");
+    assert!(!refused.said.contains("kill"), "{refused:?}");
+    assert!(try_put(&server.http, "a"));
+}
+
+/// Creates the directory of a stopped server with one row.
+fn stopped(root: &Path, name: &str) -> PathBuf {
+    let dir = root.join(name);
+    let server = Server::solo(&dir);
+    put(&server.http, &format!("/table/1?key={name}"), "1");
+    server.stop();
+    dir
+}
+
+#[test]
+fn the_doctor_tells_when_files_of_two_directories_are_mixed_and_no_server_starts_from_them() {
+    let root = tempfile::tempdir().unwrap();
+    let (ours, theirs) = (stopped(root.path(), "ours"), stopped(root.path(), "theirs"));
+    for part in ["skein.id", "catalog", "log", "cohorts"] {
+        let mixed = root.path().join(format!("mixed-{part}"));
+        copy(&ours, &mixed);
+        let of_theirs = mixed.join(part);
+        if of_theirs.is_dir() {
+            fs::remove_dir_all(&of_theirs).unwrap()
+        } else {
+            fs::remove_file(&of_theirs).unwrap()
+        }
+        copy(&theirs.join(part), &of_theirs);
+        let doctor = doctor(&mixed);
+        assert_eq!(doctor.status.code(), Some(DAMAGED), "{part}: {}", said(&doctor));
+        let refused = try_start(&["--solo"], &mixed).err().unwrap_or_else(|| panic!("{part}: it serves"));
+        assert_eq!(refused.status.code(), Some(DAMAGED), "{part}: {refused:?}");
+    }
+}
+
+#[test]
+fn a_flipped_bit_in_a_format_number_is_told_as_damage() {
+    let root = tempfile::tempdir().unwrap();
+    let original = stopped(root.path(), "db");
+    // The position of the format version in each file.
+    let files = [
+        ("skein.id", "skein-directory ".len()),
+        ("catalog", "skein-catalog ".len()),
+        ("log/log.control", 8),
+        ("log/log-0000000000000001.segment", 8),
+        ("cohorts/0000000000000001/1/STORE", "skein-store ".len()),
+    ];
+    for (file, at) in files {
+        let dir = root.path().join("flipped");
+        copy(&original, &dir);
+        let mut bytes = fs::read(dir.join(file)).unwrap();
+        bytes[at] ^= 8;
+        fs::write(dir.join(file), &bytes).unwrap();
+        let doctor = doctor(&dir);
+        let text = said(&doctor);
+        assert!(!text.contains("release"), "{file}: {text}");
+        // The log's control file has two copies, and one of them is enough.
+        assert!(text.contains("damaged"), "{file}: {text}");
+        fs::remove_dir_all(&dir).unwrap();
+    }
+}

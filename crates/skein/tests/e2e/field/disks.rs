@@ -1,0 +1,401 @@
+//! Tests that a hanging, slow, failing or full disk on one machine interrupts the cell for a few
+//! seconds at most, and is reported. A machine that was paused must not return stale data.
+
+use crate::support::peers::{FIRST, Ground, Peer, SECOND, THIRD};
+use crate::support::wire::{Connection, ask, head};
+use crate::support::{run, said, skein, within};
+use serde_json::{Value, json};
+use skein_testkit::{assert_latency, skip};
+use std::fs::OpenOptions;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// Enough rows to have some in each cohort.
+const ROWS: usize = 24;
+/// Longer than any test, in milliseconds.
+const FOR_EVER: i64 = 3_600_000;
+
+/// The library that injects faults. Compiled once.
+fn faults() -> &'static PathBuf {
+    static BUILT: OnceLock<PathBuf> = OnceLock::new();
+    BUILT.get_or_init(|| {
+        let library = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("faults.so");
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/field/faults.c");
+        // The Rust compiler uses `cc` for linking, so it exists.
+        let mut cc = Command::new("cc");
+        let built = cc.args(["-O1", "-shared", "-fPIC", "-o"]).arg(&library).args([source, "-ldl"]).output();
+        let built = built.unwrap();
+        assert!(built.status.success(), "{}", said(&built));
+        library
+    })
+}
+
+/// Three peers whose disks and clocks can be manipulated.
+pub struct Cell {
+    pub ground: Ground,
+    pub peers: Vec<Peer>,
+}
+
+impl Cell {
+    /// Starts a cell with this number of cohorts, and waits until each has its preferred leader.
+    pub fn start(cohorts: usize) -> Cell {
+        Cell::start_with(cohorts, &[])
+    }
+
+    fn start_with(cohorts: usize, more: &[&str]) -> Cell {
+        Cell::start_in(Ground::new(), cohorts, more)
+    }
+
+    fn start_in(ground: Ground, cohorts: usize, more: &[&str]) -> Cell {
+        let mut peers: Vec<Peer> = Vec::new();
+        for host in [FIRST, SECOND, THIRD] {
+            let (disk, clock) =
+                (ground.path(host).with_extension("disk"), ground.path(host).with_extension("clock"));
+            std::fs::write(&clock, 0u64.to_ne_bytes()).unwrap();
+            let mut binary = skein();
+            binary.env("LD_PRELOAD", faults()).env("FAULT_DISK", disk).env("FAULT_CLOCK", clock);
+            let flags = [&["--request-timeout", "2s"], more].concat();
+            let peer = ground.start_as(binary, host, peers.first(), &flags);
+            peers.push(peer);
+        }
+        within(|| (peers[0].status()["peers"].as_array()?.len() == 3).then_some(()));
+        peers[0].put_atlas(&vec![&[FIRST, SECOND, THIRD][..]; cohorts]);
+        within(|| {
+            let status = peers[0].status();
+            let members = status["catalog"]["members"].as_array()?;
+            let is_led =
+                |cohort: &Value| cohort["leader"].is_string() && cohort["leader"] == cohort["preferred"];
+            let settled = status["cohorts"].as_array()?.iter().all(is_led);
+            (settled && members.iter().filter(|it| it["votes"] == true).count() == 3).then_some(())
+        });
+        Cell { ground, peers }
+    }
+
+    /// Makes each sync of a peer's disk take this number of milliseconds or, if negative, fail with
+    /// this error number.
+    fn spoil(&self, peer: &Peer, fault: i64) {
+        self.spoil_below(peer, fault, Path::new("/"));
+    }
+
+    /// Like [`Cell::spoil`], for the files in one directory.
+    pub fn spoil_below(&self, peer: &Peer, fault: i64, dir: &Path) {
+        let new = self.ground.path("new");
+        std::fs::write(&new, format!("{fault} {}", dir.display())).unwrap();
+        std::fs::rename(new, self.ground.path(peer.host).with_extension("disk")).unwrap();
+    }
+
+    /// Sets the clock of a peer's machine back, as if it had been paused for this time.
+    fn hold_clocks_back(&self, peer: &Peer, by: Duration) {
+        // Write in place, because the process has mapped the file.
+        let clock = OpenOptions::new().write(true).open(self.ground.path(peer.host).with_extension("clock"));
+        clock.unwrap().write_all(&(by.as_nanos() as u64).to_ne_bytes()).unwrap();
+    }
+
+    fn mend(&self, peer: &Peer) {
+        std::fs::remove_file(self.ground.path(peer.host).with_extension("disk")).unwrap();
+    }
+
+    /// Returns the leader of the only cohort or, with several, of the catalog; and another peer.
+    fn leader(&self) -> (&Peer, &Peer) {
+        let status = self.peers[0].status();
+        let one = status["cohorts"].as_array().unwrap().len() == 1;
+        let leader = if one { &status["cohorts"][0]["leader"] } else { &status["catalog"]["leader"] };
+        let (mut leading, mut others) = self.peers.iter().partition::<Vec<_>, _>(|peer| *leader == peer.host);
+        (leading.pop().unwrap(), others.pop().unwrap())
+    }
+}
+
+/// The number of groups that a host leads, including the catalog, as seen by another peer.
+fn led(host: &str, asked: &Peer) -> usize {
+    let status = asked.status();
+    let cohorts = status["cohorts"].as_array().unwrap().iter().chain([&status["catalog"]]);
+    cohorts.filter(|group| group["leader"] == host).count()
+}
+
+struct End<'a>(&'a AtomicBool);
+
+impl Drop for End<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Writes through a peer while `meanwhile` runs, with one writer per row, so that every cohort gets
+/// writes. Returns the longest time that a write took, including retries.
+pub fn while_writing(peer: &Peer, meanwhile: impl FnOnce()) -> Duration {
+    let done = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let writers: Vec<_> = (0..ROWS)
+            .map(|row| {
+                let done = &done;
+                scope.spawn(move || {
+                    let mut longest = Duration::ZERO;
+                    while !done.load(Ordering::Relaxed) {
+                        let began = Instant::now();
+                        let target = format!("/table/0x1?key={row}");
+                        within(|| (peer.ask("PUT", &target, &[], "1").status == 200).then_some(()));
+                        longest = longest.max(began.elapsed());
+                        thread::sleep(Duration::from_millis(50));
+                    }
+                    longest
+                })
+            })
+            .collect();
+        {
+            // This also ends the writers after a panic. Otherwise the scope would wait for them
+            // forever.
+            let _end = End(&done);
+            meanwhile();
+        }
+        writers.into_iter().map(|writer| writer.join().unwrap()).max().unwrap()
+    })
+}
+
+/// Waits until a host leads nothing, and returns how long that took.
+fn steps_aside(host: &str, asked: &Peer) -> Duration {
+    let began = Instant::now();
+    within(|| (led(host, asked) == 0).then_some(began.elapsed()))
+}
+
+pub fn metric(peer: &Peer, name: &str) -> f64 {
+    let reply = ask(&peer.server.admin, "GET", "/metrics", &[], b"");
+    let line = reply.text().lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    // A counter that was never incremented does not exist.
+    line.map_or(0.0, |value| value.parse().unwrap())
+}
+
+pub fn ready(peer: &Peer) -> (u16, String) {
+    let reply = ask(&peer.server.admin, "GET", "/health/ready", &[], b"");
+    (reply.status, reply.text().to_owned())
+}
+
+fn hands_over_when_its_disk_hangs(cohorts: usize) {
+    let cell = Cell::start(cohorts);
+    let (leader, other) = cell.leader();
+    let longest = while_writing(other, || {
+        cell.spoil(leader, FOR_EVER);
+        let took = steps_aside(leader.host, other);
+        assert_latency(took, Duration::from_secs(3));
+    });
+    assert_latency(longest, Duration::from_secs(5));
+
+    // The peer reports the cause, and still serves requests by forwarding them. It may have handed
+    // over for another reason just before.
+    let why = within(|| Some(ready(leader)).filter(|(status, _)| *status == 503)).1;
+    assert!(why.contains("has been running"), "{why}");
+    assert_eq!(metric(leader, "skein_alerts{name=\"disk-slow\"}"), 1.0);
+    assert!(1.2 <= metric(leader, "skein_log_waiting_seconds"));
+    let output = said(&run(&["status", "--check", "--admin-url", &other.server.admin]));
+    assert!(output.starts_with("DEGRADED: ") && output.contains("disk-slow"), "{output}");
+    leader.put("/table/0x1?key=0", "2");
+    assert_eq!(other.get("/table/0x1?key=0").text(), "2");
+    let op = |row: usize| json!({"table": "0x1", "key": row.to_string(), "op": "update", "value": 3});
+    let batch = json!((0..ROWS).map(op).collect::<Vec<_>>()).to_string();
+    assert_eq!(other.ask("POST", "/batch-write", &[], &batch).status, 200);
+    let scan = other.get("/table/0x1?scan");
+    assert!(scan.status == 200 && scan.whole, "{scan:?}");
+
+    cell.mend(leader);
+    within(|| (ready(leader).0 == 200).then_some(()));
+}
+
+#[test]
+fn a_leader_whose_disk_hangs_hands_over_and_says_why() {
+    hands_over_when_its_disk_hangs(1);
+}
+
+#[test]
+fn a_leader_of_several_cohorts_whose_disk_hangs_hands_over_all_of_them() {
+    hands_over_when_its_disk_hangs(8);
+}
+
+/// Shuts a peer down while its disk hangs: the leader or a follower, with or without concurrent
+/// writes.
+fn stops_though_its_disk_hangs(leads: bool, is_written: bool) {
+    let mut cell = Cell::start(1);
+    let at = cell.peers.iter().position(|peer| (peer.host == cell.leader().0.host) == leads).unwrap();
+    let mut peer = cell.peers.remove(at);
+    let mut stop = || {
+        cell.spoil(&peer, FOR_EVER);
+        let began = Instant::now();
+        peer.server.terminate();
+        let status = peer.server.wait();
+        assert_latency(began.elapsed(), Duration::from_secs(12));
+        let why = peer.server.complaints();
+        assert!(status.code() == Some(1) && why.contains("the disk does not respond"), "{status:?}: {why}");
+    };
+    match is_written {
+        true => drop(while_writing(&cell.peers[0], stop)),
+        false => stop(),
+    }
+}
+
+#[test]
+fn an_idle_peer_whose_disk_hangs_ends_when_it_is_told_to() {
+    stops_though_its_disk_hangs(false, false);
+}
+
+#[test]
+fn a_leader_whose_disk_hangs_ends_when_it_is_told_to() {
+    stops_though_its_disk_hangs(true, true);
+}
+
+#[test]
+fn a_slow_disk_costs_its_peer_the_leadership_and_not_the_cell_its_speed() {
+    let cell = Cell::start(4);
+    let (leader, other) = cell.leader();
+    while_writing(other, || {
+        cell.spoil(leader, 1000);
+        let took = steps_aside(leader.host, other);
+        assert_latency(took, Duration::from_secs(5));
+    });
+    assert_eq!(ready(leader).0, 200);
+    assert_eq!(metric(leader, "skein_alerts{name=\"disk-slow\"}"), 1.0);
+    // The peer does not regain leadership, and no write waits for its disk.
+    let longest = while_writing(other, || thread::sleep(Duration::from_secs(1)));
+    assert_latency(longest, Duration::from_millis(900));
+    assert_eq!(led(leader.host, other), 0);
+}
+
+#[test]
+fn all_leaders_stay_when_all_disks_are_slow() {
+    let cell = Cell::start(4);
+    let before = cell.peers.iter().map(|peer| metric(peer, "skein_handovers_total")).sum::<f64>();
+    while_writing(&cell.peers[0], || {
+        cell.peers.iter().for_each(|peer| cell.spoil(peer, 200));
+        thread::sleep(Duration::from_secs(4));
+    });
+    let after = cell.peers.iter().map(|peer| metric(peer, "skein_handovers_total")).sum::<f64>();
+    assert_eq!(before, after);
+}
+
+#[test]
+fn a_disk_that_fails_costs_its_peer_the_leadership_of_all_cohorts() {
+    let cell = Cell::start(4);
+    let (leader, other) = cell.leader();
+    let longest = while_writing(other, || {
+        // Fail like a file system that the kernel has remounted read-only.
+        cell.spoil(leader, -i64::from(rustix::io::Errno::ROFS.raw_os_error()));
+        let took = steps_aside(leader.host, other);
+        assert_latency(took, Duration::from_secs(3));
+    });
+    assert_latency(longest, Duration::from_secs(5));
+    assert_eq!(ready(leader).0, 503);
+}
+
+/// A small file system in memory, mounted on a new directory. Unmounted when dropped.
+struct SmallDrive(PathBuf);
+
+impl SmallDrive {
+    /// Mounts the file system. The error says why this process cannot.
+    fn mount(at: PathBuf) -> Result<SmallDrive, String> {
+        std::fs::create_dir(&at).unwrap();
+        let mut mount = Command::new("mount");
+        let mounted = mount.args(["-t", "tmpfs", "-o", "size=32m", "skein-field"]).arg(&at).output();
+        let mounted = mounted.map_err(|error| error.to_string())?;
+        if mounted.status.success() { Ok(SmallDrive(at)) } else { Err(said(&mounted)) }
+    }
+}
+
+impl Drop for SmallDrive {
+    fn drop(&mut self) {
+        // Use a lazy unmount, because a server may still use the file system.
+        let unmounted = Command::new("umount").arg("-l").arg(&self.0).status();
+        if !unmounted.is_ok_and(|status| status.success()) {
+            eprintln!("{} stays mounted", self.0.display());
+        }
+    }
+}
+
+#[test]
+fn a_full_drive_costs_its_peer_the_leadership_of_all_cohorts() {
+    let ground = Ground::new();
+    let drives = [FIRST, SECOND, THIRD].map(|host| SmallDrive::mount(ground.dir(host)));
+    if let Some(why) = drives.iter().find_map(|drive| drive.as_ref().err()) {
+        skip("mount", why);
+        return;
+    }
+    let cell = Cell::start_in(ground, 4, &["--log-segment", "1MiB", "--checkpoint-every", "2MiB"]);
+    let (leader, other) = cell.leader();
+    let longest = while_writing(other, || {
+        let filler = std::fs::File::create(cell.ground.dir(leader.host).join("filler")).unwrap();
+        // This ends when the disk is full.
+        let _ = std::io::copy(&mut std::io::repeat(7), &mut &filler);
+        let took = steps_aside(leader.host, other);
+        assert_latency(took, Duration::from_secs(3));
+    });
+    assert_latency(longest, Duration::from_secs(5));
+    within(|| (metric(leader, "skein_alerts{name=\"disk-full\"}") == 1.0).then_some(()));
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_peer_without_room_for_the_rows_that_it_is_to_get_says_so() {
+    let ground = Ground::new();
+    let drive = SmallDrive::mount(ground.dir(SECOND));
+    if let Err(why) = &drive {
+        skip("mount", why);
+        return;
+    }
+    let flags = ["--log-segment", "1MiB", "--checkpoint-every", "2MiB", "--disk-reserve", "0"];
+    let first = ground.start_with(FIRST, None, &flags);
+    let _second = ground.start_with(SECOND, Some(&first), &flags);
+    within(|| (first.status()["peers"].as_array()?.len() == 2).then_some(()));
+    first.put_atlas(&[&[FIRST]]);
+    // Incompressible data of 1.5 times the size of the drive.
+    for row in 0..80u64 {
+        let number = |n: u64| (row << 32 | n).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_string();
+        let value: String = (0..30_000).map(number).collect();
+        first.put(&format!("/table/0x1?key={row}"), &json!(value).to_string());
+    }
+    first.put_atlas(&[&[SECOND]]);
+    let alerts = within(|| {
+        let alerts = first.status()["alerts"].to_string();
+        alerts.contains("replica-rebuilding").then_some(alerts)
+    });
+    assert!(
+        alerts.contains("attempts to copy the rows have failed") && alerts.contains("no room"),
+        "{alerts}"
+    );
+    assert!(!alerts.contains("no-majority"), "{alerts}");
+}
+
+fn signal(peer: &Peer, signal: rustix::process::Signal) {
+    let pid = rustix::process::Pid::from_raw(peer.server.pid() as i32).unwrap();
+    rustix::process::kill_process(pid, signal).unwrap();
+}
+
+#[test]
+fn a_machine_that_was_paused_without_noticing_answers_no_read_with_what_was_true_before() {
+    let cell = Cell::start_with(1, &["--confirm-reads"]);
+    let (leader, other) = cell.leader();
+    leader.put("/table/0x1?key=a", "1");
+    let mut reads: Vec<Connection> = (0..60).map(|_| Connection::open(&leader.server.http)).collect();
+    for read in &mut reads {
+        assert_eq!(read.ask("GET", "/table/0x1?key=a", &[], b"").text(), "1");
+    }
+    let paused = Instant::now();
+    signal(leader, rustix::process::Signal::STOP);
+    other.put("/table/0x1?key=a", "2");
+    // The network card of a paused machine would hold these requests until it resumes.
+    for read in &mut reads {
+        read.send(&head("GET", "/table/0x1?key=a", &[], b"")).unwrap();
+    }
+    cell.hold_clocks_back(leader, paused.elapsed());
+    signal(leader, rustix::process::Signal::CONT);
+    for read in &mut reads {
+        let reply = read.reply_to("GET").unwrap();
+        assert!(reply.text() == "2" || reply.status == 503 || reply.status == 504, "{reply:?}");
+    }
+    // Rejecting every read would be safe, too, but the peer has to serve again.
+    for read in &mut reads {
+        let reply =
+            within(|| Some(read.ask("GET", "/table/0x1?key=a", &[], b"")).filter(|it| it.status == 200));
+        assert_eq!(reply.text(), "2");
+    }
+}

@@ -1,0 +1,173 @@
+//! Tests that deleted rows free their disk space.
+
+use crate::support::wire::{Reply, ask};
+use crate::support::{Server, run, said, until_history_is_gone};
+use serde_json::{Value, json};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// Time limit for freeing the space, counted from the end of the retention.
+const FREED_WITHIN: Duration = Duration::from_secs(120);
+
+fn put_schema(server: &Server, text: &str) {
+    let reply = ask(&server.admin, "PUT", "/admin/schema", &[], text.as_bytes());
+    assert_eq!(reply.status, 200, "{reply:?}");
+}
+
+/// Text that does not compress well.
+fn noise(seed: u64, bytes: usize) -> String {
+    let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
+    let mut digit = || {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        char::from(b'!' + (state >> 32) as u8 % 90).to_string().replace(['"', '\\'], "_")
+    };
+    (0..bytes).map(|_| digit()).collect()
+}
+
+fn batch(server: &Server, rows: std::ops::Range<usize>, op: &str) {
+    let op = |row: usize| match op {
+        "delete" => json!({"table": "t", "key": format!("{row}"), "op": op}),
+        _ => json!({"table": "t", "key": format!("{row}"), "op": op, "value": noise(row as u64, 1000)}),
+    };
+    let ops = json!(rows.map(op).collect::<Vec<Value>>()).to_string();
+    let reply = ask(&server.http, "POST", "/batch-write", &[], ops.as_bytes());
+    assert_eq!(reply.status, 200, "{reply:?}");
+}
+
+fn put(server: &Server, path: &str) {
+    let reply = ask(&server.http, "PUT", path, &[], b"1");
+    assert_eq!(reply.status, 200, "{reply:?}");
+}
+
+/// The size of all files below a directory, in bytes.
+fn disk_use(dir: &Path) -> u64 {
+    let Ok(entries) = std::fs::read_dir(dir) else { return 0 };
+    let size = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(it) if it.is_dir() => disk_use(&entry.path()),
+        // Table files may disappear at any moment.
+        found => found.map_or(0, |it| it.len()),
+    };
+    entries.map_while(Result::ok).map(size).sum()
+}
+
+fn wait_until_below(dir: &Path, bytes: u64) {
+    let deadline = Instant::now() + FREED_WITHIN;
+    while bytes <= disk_use(dir) {
+        assert!(Instant::now() < deadline, "{} bytes are still taken", disk_use(dir));
+        std::thread::sleep(Duration::from_millis(200));
+    }
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn the_space_of_deleted_rows_is_freed_though_something_else_was_reclaimed_meanwhile() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::solo(dir.path());
+    put_schema(&server, "table t { id: 3; retain: 10s; };");
+    // A row that changed a little earlier: its history expires while the large deletion is still
+    // readable.
+    (0..20).for_each(|_| put(&server, "/t/counter"));
+    std::thread::sleep(Duration::from_secs(5));
+    for first in (0..20_000).step_by(500) {
+        batch(&server, first..first + 500, "update");
+    }
+    for first in (0..20_000).step_by(500) {
+        batch(&server, first..first + 500, "delete");
+    }
+    until_history_is_gone(&server.http, "/t/counter");
+    wait_until_below(&dir.path().join("cohorts"), 1 << 20);
+    assert_eq!(ask(&server.http, "GET", "/t/counter", &[], b"").text(), "1");
+    server.stop();
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_small_deletion_does_not_keep_its_space_for_ever_either() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::solo(dir.path());
+    put_schema(&server, "table t { id: 3; retain: 1s; };\ntable kept { id: 4; retain: forever; };");
+    put(&server, "/kept/row");
+    batch(&server, 0..500, "update");
+    batch(&server, 0..500, "delete");
+    until_history_is_gone(&server.http, "/t/0");
+    let deadline = Instant::now() + FREED_WITHIN;
+    loop {
+        let left = ask(&server.admin, "GET", "/admin/tables/t/reclaim", &[], b"").json();
+        if (&left["leftBytes"], &left["readableBytes"]) == (&0.into(), &0.into()) {
+            break;
+        }
+        assert!(Instant::now() < deadline, "{left}");
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    wait_until_below(&dir.path().join("cohorts"), 100 << 10);
+    server.stop();
+}
+
+fn reclaim(server: &Server, method: &str) -> Reply {
+    ask(&server.admin, method, "/admin/tables/t/reclaim", &[], b"")
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn an_administrator_frees_the_space_at_once_on_all_peers_and_hears_what_stays() {
+    let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let mut peers: Vec<Server> = Vec::new();
+    for (n, dir) in dirs.iter().enumerate() {
+        let host = format!("0x{}", n + 1);
+        let hail = peers.first().map(|first| format!("0x1={}", first.peer));
+        let mut flags = vec!["--init", "--cell", "0xC", "--host", &host];
+        hail.iter().for_each(|hail| flags.extend(["--hail", hail]));
+        peers.push(Server::start(&flags, dir.path()));
+    }
+    let admin = ["--admin-url", &peers[0].admin_url()];
+    // A peer that has just started may not have joined yet.
+    let deadline = Instant::now() + Duration::from_secs(60);
+    loop {
+        let applied = run(&[&["atlas", "apply", "--yes", "--hosts", "0x1,0x2,0x3"], &admin[..]].concat());
+        if applied.status.success() {
+            break;
+        }
+        assert!(Instant::now() < deadline, "{}", said(&applied));
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    put_schema(&peers[0], "table t { id: 3; };");
+    (0..6).for_each(|n| batch(&peers[0], n * 1000..(n + 1) * 1000, "update"));
+    (0..6).for_each(|n| batch(&peers[0], n * 1000..(n + 1) * 1000, "delete"));
+    // By default, the history since yesterday stays readable. So the command frees nothing and says
+    // why.
+    let output = run(&[&["table", "reclaim", "t"], &admin[..]].concat());
+    assert_eq!(output.status.code(), Some(0), "{}", said(&output));
+    assert!(
+        said(&output).contains("can still be read; all of it can be freed after 20"),
+        "{}",
+        said(&output)
+    );
+    let output = reclaim(&peers[1], "GET").json();
+    assert!(5_000_000 < output["readableBytes"].as_u64().unwrap(), "{output}");
+    // With a shorter retention, the space is freed at once on all peers, whichever peer gets the
+    // request.
+    put_schema(&peers[0], "table t { id: 3; retain: 1s; };");
+    let deadline = Instant::now() + FREED_WITHIN;
+    loop {
+        let output = run(&["table", "reclaim", "t", "--json", "--admin-url", &peers[2].admin_url()]);
+        assert_eq!(output.status.code(), Some(0), "{}", said(&output));
+        let output: Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert_eq!(output["peers"].as_array().unwrap().len(), 3, "{output}");
+        assert_eq!(output["running"], false, "{output}");
+        // A new leader does not raise the horizon for a minute, to protect scans that it does not
+        // know. And a peer may learn the new horizon just after it was asked.
+        if output["readableBytes"] == 0 && output["leftBytes"] == 0 {
+            break;
+        }
+        assert!(Instant::now() < deadline, "{output}");
+        std::thread::sleep(Duration::from_secs(1));
+    }
+    for dir in &dirs {
+        assert!(disk_use(&dir.path().join("cohorts")) < 1 << 20);
+    }
+    let unknown = run(&["table", "reclaim", "nope", "--admin-url", &peers[2].admin_url()]);
+    assert!(!unknown.status.success() && said(&unknown).contains("nope"), "{}", said(&unknown));
+    peers.into_iter().for_each(Server::stop);
+}

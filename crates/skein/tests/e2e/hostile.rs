@@ -1,0 +1,28 @@
+//! Tests with hostile and broken clients against the real binary. Each of them gets a clear
+//! response or is disconnected, nothing that they smuggle in is written, memory stays bounded, and
+//! other clients are still served.
+
+mod crowds;
+mod framing;
+mod mutants;
+mod nonsense;
+mod quotas;
+
+use crate::support::Server;
+use crate::support::shared::Table;
+use crate::support::wire::ask;
+
+/// Checks that nothing was written to the row `smuggled`, and that other requests still work.
+fn unharmed(table: &Table) {
+    assert_eq!(table.get("smuggled").number("value-txclock"), 0, "something was smuggled in");
+    let time = table.put("honest", "1");
+    assert_eq!(table.get("honest").number("value-txclock"), time);
+    sound(&table.solo.server);
+}
+
+/// Checks that the server is ready and has not panicked.
+fn sound(server: &Server) {
+    assert_eq!(ask(&server.admin, "GET", "/health/ready", &[], b"").status, 200);
+    let complaints = server.complaints();
+    assert!(!complaints.contains("panicked"), "{complaints}");
+}

@@ -1,0 +1,15 @@
+//! End-to-end tests of the binary. `docs/TESTING.md` says what each module covers.
+#![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
+
+mod cell;
+mod cli;
+mod client;
+mod contract;
+mod field;
+mod flock_lab;
+mod hostile;
+mod import;
+mod readme_tour;
+mod support;
+mod tidy;
+mod torture;

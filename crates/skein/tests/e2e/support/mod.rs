@@ -1,0 +1,222 @@
+//! Test helpers: the binary under test, servers that end with the test, and a small HTTP client.
+
+pub mod clock;
+pub mod locked;
+pub mod nets;
+pub mod peers;
+pub mod shared;
+pub mod small_disk;
+pub mod start;
+pub mod wire;
+
+use rand::{Rng as _, SeedableRng as _};
+use start::{Process, try_start};
+use std::io::Write as _;
+use std::path::Path;
+use std::process::{Command, ExitStatus, Output, Stdio};
+use std::sync::mpsc::Receiver;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+/// Timeout that only a hang exceeds.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Returns the binary under test, without settings from the environment.
+pub fn skein() -> Command {
+    without_settings(Command::new(env!("CARGO_BIN_EXE_skein")))
+}
+
+/// Removes all `SKEIN_*` variables from the environment of the command.
+pub fn without_settings(mut command: Command) -> Command {
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("SKEIN_") {
+            command.env_remove(name);
+        }
+    }
+    command.stdin(Stdio::null());
+    command
+}
+
+/// Runs the binary to its end.
+pub fn run(args: &[&str]) -> Output {
+    skein().args(args).output().unwrap()
+}
+
+/// Runs the binary to its end with this standard input.
+pub fn run_with_input(args: &[&str], input: &[u8]) -> Output {
+    let mut child = skein()
+        .args(args)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    child.stdin.take().unwrap().write_all(input).unwrap();
+    child.wait_with_output().unwrap()
+}
+
+/// Returns the standard output and standard error of a process.
+pub fn said(output: &Output) -> String {
+    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
+}
+
+/// A `skein serve` process on free loopback ports. Killed when dropped.
+pub struct Server {
+    process: Process,
+    /// The directory of the ready file. The server still syncs it after the file has appeared.
+    _scratch: tempfile::TempDir,
+    lines: Mutex<Receiver<String>>,
+    complaints: Arc<Mutex<String>>,
+    /// Address of the data port.
+    pub http: String,
+    /// Address of the admin port.
+    pub admin: String,
+    /// Address for connections of peers. Empty if there is none.
+    pub peer: String,
+}
+
+impl Server {
+    /// Starts `skein serve` with these flags and this directory, and waits until it is ready.
+    pub fn start(flags: &[&str], dir: &Path) -> Server {
+        try_start(flags, dir).unwrap_or_else(|refused| panic!("the server did not become ready: {refused:?}"))
+    }
+
+    /// Starts a solo server in a new directory.
+    pub fn solo(dir: &Path) -> Server {
+        Server::start(&["--solo", "--init"], dir)
+    }
+
+    /// URL of the data port.
+    pub fn url(&self) -> String {
+        format!("http://{}", self.http)
+    }
+
+    /// URL of the admin port.
+    pub fn admin_url(&self) -> String {
+        format!("http://{}", self.admin)
+    }
+
+    /// Returns the output on standard error so far.
+    pub fn complaints(&self) -> String {
+        self.complaints.lock().unwrap().clone()
+    }
+
+    /// Process ID.
+    pub fn pid(&self) -> u32 {
+        self.process.0.id()
+    }
+
+    /// The resident memory, in bytes.
+    pub fn resident_bytes(&self) -> u64 {
+        self.memory("VmRSS:")
+    }
+
+    /// The most resident memory so far, in bytes.
+    pub fn peak_bytes(&self) -> u64 {
+        self.memory("VmHWM:")
+    }
+
+    fn memory(&self, name: &str) -> u64 {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+        line.trim().strip_suffix(" kB").unwrap().trim().parse::<u64>().unwrap() << 10
+    }
+
+    /// Waits for a line on standard output with this prefix.
+    pub fn wait_for_line(&self, start: &str) -> String {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            match self.lines.lock().unwrap().recv_timeout(left) {
+                Ok(line) if line.starts_with(start) => return line,
+                Ok(_) => {}
+                Err(e) => panic!("no line that begins with {start:?}: {e}"),
+            }
+        }
+    }
+
+    /// Sends SIGTERM.
+    pub fn terminate(&self) {
+        let pid = rustix::process::Pid::from_child(&self.process.0);
+        rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+    }
+
+    /// Waits for the process to exit.
+    pub fn wait(&mut self) -> ExitStatus {
+        within(|| self.process.0.try_wait().unwrap())
+    }
+
+    /// Kills the process, which simulates a crash.
+    pub fn kill(mut self) {
+        self.process.0.kill().unwrap();
+        self.process.0.wait().unwrap();
+    }
+
+    /// Shuts the server down and checks that it exits with 0.
+    pub fn stop(mut self) {
+        self.terminate();
+        assert_eq!(self.wait().code(), Some(0));
+    }
+}
+
+/// Calls `ask` repeatedly until it returns a value. Panics after [`PATIENCE`].
+pub fn within<T>(mut ask: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        if let Some(answer) = ask() {
+            return answer;
+        }
+        assert!(Instant::now() < deadline, "nothing happened within {PATIENCE:?}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// Waits until retention has discarded the present state of a row, and all that came before it.
+pub fn until_history_is_gone(addr: &str, row: &str) {
+    let present = get(addr, row).header("read-txclock").unwrap();
+    within(|| (http(addr, "GET", row, &[("Read-TxClock", &present)], "").status == 410).then_some(()));
+}
+
+/// Bytes that do not compress, the same for each seed.
+pub fn noise(seed: u64, size: usize) -> Vec<u8> {
+    let mut bytes = vec![0; size];
+    rand::rngs::Xoshiro256PlusPlus::seed_from_u64(seed).fill_bytes(&mut bytes);
+    bytes
+}
+
+/// A response to [`http`].
+#[derive(Debug)]
+pub struct Answer {
+    /// The HTTP status.
+    pub status: u16,
+    headers: Vec<(String, String)>,
+    /// The body.
+    pub body: String,
+}
+
+impl Answer {
+    /// Returns the value of a header. `name` must be lower-case.
+    pub fn header(&self, name: &str) -> Option<String> {
+        self.headers.iter().find(|(found, _)| found == name).map(|(_, value)| value.clone())
+    }
+}
+
+/// Sends one request on a new connection. The response must be text.
+pub fn http(addr: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+    let reply = wire::ask(addr, method, path, headers, body.as_bytes());
+    assert!(reply.whole, "{reply:?}");
+    let body = reply.text().to_owned();
+    Answer { status: reply.status, headers: reply.headers, body }
+}
+
+/// Reads a row.
+pub fn get(addr: &str, path: &str) -> Answer {
+    http(addr, "GET", path, &[], "")
+}
+
+/// Writes a row and returns its time.
+pub fn put(addr: &str, path: &str, value: &str) -> u64 {
+    let answer = http(addr, "PUT", path, &[], value);
+    assert_eq!(answer.status, 200, "{answer:?}");
+    answer.header("value-txclock").unwrap().parse().unwrap()
+}

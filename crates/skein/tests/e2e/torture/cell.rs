@@ -1,0 +1,272 @@
+//! Torture test of a cell of three peers. They are killed, paused, partitioned and upgraded while
+//! clients work. No acknowledged write may be lost.
+
+use crate::support::nets::Nets;
+use crate::support::start::{Refused, Starting, own_loopback};
+use crate::support::wire::ask;
+use crate::support::{Server, within, without_settings};
+use crate::torture::kill::settle;
+use crate::torture::ledger::Ledger;
+use crate::torture::load::{Client, Load, SCHEMA, assert_healthy};
+use crate::torture::rng::{Rng, number_from_environment};
+use rustix::process::{Pid, Signal, kill_process};
+use skein_testkit::{or_skip, skip};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+const UNDER_TEST: &str = env!("CARGO_BIN_EXE_skein");
+const PEERS: usize = 3;
+const CLIENTS: u64 = 8;
+/// Small limits, so that segments and checkpoints change all the time.
+const SMALL: [&str; 4] = ["--log-segment", "64KiB", "--checkpoint-every", "96KiB"];
+
+/// A cell and its environment.
+struct Cell {
+    root: tempfile::TempDir,
+    nets: Option<Nets>,
+    /// The common address of all peers, if network namespaces are not available.
+    loopback: String,
+    /// Ports of each peer: for other peers and, on the common address, also for clients.
+    ports: Vec<[u16; 3]>,
+    /// The binary that each peer runs from its next start on.
+    binaries: Vec<PathBuf>,
+    peers: Vec<Option<Server>>,
+}
+
+/// A temporary fault of one peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    Kill,
+    Restart,
+    Pause,
+    /// All messages to and from the peer are lost.
+    CutOff,
+    /// All messages from the peer to this other peer are lost.
+    Deaf(usize),
+    /// The peer is shut down in order, and restarts with the binary under test.
+    Upgrade,
+}
+
+impl Cell {
+    /// Starts peers with this binary, and an atlas with this number of cohorts, each on all peers.
+    fn start(cohorts: usize, binary: &Path) -> Cell {
+        let nets = or_skip("namespaces", Nets::new(PEERS).map_err(|why| format!("no link is cut: {why}")));
+        let loopback = own_loopback();
+        let free = || TcpListener::bind((loopback.as_str(), 0)).unwrap();
+        let ports = (0..PEERS)
+            .map(|_| {
+                let found = [free(), free(), free()];
+                found.map(|listener| listener.local_addr().unwrap().port())
+            })
+            .collect();
+        let peers = (0..PEERS).map(|_| None).collect();
+        let (root, binaries) = (tempfile::tempdir().unwrap(), vec![binary.to_owned(); PEERS]);
+        let mut cell = Cell { root, nets, loopback, ports, binaries, peers };
+        for peer in 0..PEERS {
+            cell.boot(peer);
+        }
+        let hosts: Vec<String> = (0..PEERS).map(|peer| format!("\"{}\"", host(peer))).collect();
+        let cohort = format!("{{\"hosts\":[{}]}}", hosts.join(","));
+        let atlas = format!("[{}]", vec![cohort; cohorts].join(","));
+        let first = cell.server(0);
+        within(|| {
+            let reply = ask(&first.http, "PUT", "/atlas", &[], atlas.as_bytes());
+            (reply.status == 200).then_some(())
+        });
+        within(|| {
+            let reply = ask(&first.admin, "PUT", "/admin/schema", &[], SCHEMA.as_bytes());
+            (reply.status == 200).then_some(())
+        });
+        for peer in 0..PEERS {
+            cell.wait_for_service(peer);
+        }
+        cell
+    }
+
+    fn ip(&self, peer: usize) -> String {
+        self.nets.as_ref().map_or_else(|| self.loopback.clone(), |nets| nets.address(peer))
+    }
+
+    fn dir(&self, peer: usize) -> PathBuf {
+        self.root.path().join(format!("peer{peer}"))
+    }
+
+    fn server(&self, peer: usize) -> &Server {
+        self.peers[peer].as_ref().unwrap()
+    }
+
+    fn boot(&mut self, peer: usize) {
+        let addr = |peer: usize, port: usize| format!("{}:{}", self.ip(peer), self.ports[peer][port]);
+        let others = (0..PEERS).filter(|other| *other != peer);
+        let hail: Vec<String> = others.map(|other| format!("{}={}", host(other), addr(other, 0))).collect();
+        let mut flags: Vec<String> = SMALL.iter().map(|flag| (*flag).to_owned()).collect();
+        for (name, value) in [
+            ("--host", host(peer)),
+            ("--cell", "0xCE11".to_owned()),
+            ("--peer-addr", addr(peer, 0)),
+            ("--http-addr", addr(peer, 1)),
+            ("--admin-addr", addr(peer, 2)),
+            ("--hail", hail.join(",")),
+        ] {
+            flags.extend([name.to_owned(), value]);
+        }
+        flags.extend(["--init", "--open"].map(str::to_owned));
+        let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+        let mut command = match &self.nets {
+            Some(nets) => nets.within(peer),
+            None => Command::new("env"),
+        };
+        command.arg(&self.binaries[peer]);
+        let server = Starting::spawn_as(without_settings(command), &flags, &self.dir(peer)).ready();
+        let server = server.unwrap_or_else(|Refused { status, said }| panic!("{status}: {said}"));
+        self.peers[peer] = Some(server);
+    }
+
+    /// Waits until this peer serves rows.
+    fn wait_for_service(&self, peer: usize) {
+        let door = &self.server(peer).http;
+        within(|| (ask(door, "GET", "/table/0x2?key=none", &[], b"").status == 404).then_some(()));
+    }
+
+    fn signal(&self, peer: usize, signal: Signal) {
+        let pid = Pid::from_raw(self.server(peer).pid() as i32).unwrap();
+        kill_process(pid, signal).unwrap();
+    }
+
+    fn begin(&mut self, peer: usize, fault: Fault) {
+        match fault {
+            Fault::Kill => self.peers[peer].take().unwrap().kill(),
+            Fault::Restart | Fault::Upgrade => self.peers[peer].take().unwrap().stop(),
+            Fault::Pause => self.signal(peer, Signal::STOP),
+            Fault::CutOff => self.nets.as_ref().unwrap().cut(peer, true),
+            Fault::Deaf(other) => self.nets.as_ref().unwrap().lose(peer, other, true),
+        }
+    }
+
+    fn end(&mut self, peer: usize, fault: Fault) {
+        match fault {
+            Fault::Kill | Fault::Restart => self.boot(peer),
+            Fault::Upgrade => {
+                self.binaries[peer] = UNDER_TEST.into();
+                self.boot(peer);
+            }
+            Fault::Pause => self.signal(peer, Signal::CONT),
+            Fault::CutOff => self.nets.as_ref().unwrap().cut(peer, false),
+            Fault::Deaf(other) => self.nets.as_ref().unwrap().lose(peer, other, false),
+        }
+    }
+
+    fn draw(&self, peer: usize, rng: &mut Rng) -> Fault {
+        let kinds = if self.nets.is_some() { 5 } else { 3 };
+        match rng.below(kinds) {
+            0 => Fault::Kill,
+            1 => Fault::Restart,
+            2 => Fault::Pause,
+            3 => Fault::CutOff,
+            _ => Fault::Deaf((peer + 1 + rng.below(PEERS as u64 - 1) as usize) % PEERS),
+        }
+    }
+}
+
+fn host(peer: usize) -> String {
+    format!("0x{:016X}", 0xA0 + peer)
+}
+
+/// Exposes a cell to a number of faults. With `from`, starts the cell with that binary and upgrades
+/// one peer after the other.
+fn torture(cohorts: usize, default_seed: u64, from: Option<&Path>) {
+    let faults = match from {
+        Some(_) => PEERS as u64,
+        None => number_from_environment("SKEIN_FAULTS").unwrap_or(3),
+    };
+    let mut rng = Rng::of_run(default_seed);
+    let mut cell = Cell::start(cohorts, from.unwrap_or(Path::new(UNDER_TEST)));
+    let doors: Vec<String> = (0..PEERS).map(|peer| cell.server(peer).http.clone()).collect();
+    let load =
+        Load { value_bytes_max: 2000, of_a_cell: true, several_cohorts: 1 < cohorts, ..Load::default() };
+    load.may_remove.store(true, Ordering::SeqCst);
+    let mut ledger = Ledger { times_may_meet: 1 < cohorts, ..Ledger::default() };
+    for round in 0..faults {
+        let (peer, fault) = match from {
+            Some(_) => (round as usize, Fault::Upgrade),
+            None => {
+                let peer = rng.below(PEERS as u64) as usize;
+                (peer, cell.draw(peer, &mut rng))
+            }
+        };
+        load.stop.store(false, Ordering::SeqCst);
+        let acknowledged = || load.acknowledged.load(Ordering::Relaxed);
+        let more = |count: u64| {
+            let before = acknowledged();
+            within(|| (before + count <= acknowledged()).then_some(()));
+        };
+        let during = std::thread::scope(|scope| {
+            let clients: Vec<_> = (0..CLIENTS)
+                .map(|name| Client::of_a_cell(&load, rng.split(), name, doors.clone()))
+                .collect::<Vec<_>>()
+                .into_iter()
+                .map(|client| scope.spawn(move || client.run()))
+                .collect();
+            more(30 + rng.below(300));
+            cell.begin(peer, fault);
+            let before = acknowledged();
+            // Two of three peers are a majority, so writes continue without the third.
+            more(50);
+            std::thread::sleep(Duration::from_millis(rng.below(4000)));
+            let during = acknowledged() - before;
+            cell.end(peer, fault);
+            more(50);
+            load.stop.store(true, Ordering::SeqCst);
+            for client in clients {
+                let Ledger { attempts, seen, .. } = client.join().unwrap();
+                ledger.attempts.extend(attempts);
+                ledger.seen.extend(seen);
+            }
+            during
+        });
+        let asked = rng.below(PEERS as u64) as usize;
+        cell.wait_for_service(asked);
+        settle(cell.server(asked), &mut ledger, &mut rng);
+        let (committed, dead, _) = ledger.counts();
+        eprintln!(
+            "round {}: {fault:?} of peer {peer}, {during} acknowledged meanwhile; {committed} transactions written, {dead} not",
+            round + 1
+        );
+    }
+    for peer in 0..PEERS {
+        let server = cell.peers[peer].take().unwrap();
+        let complaints = server.complaints();
+        assert!(!complaints.contains("panicked"), "{complaints}");
+        server.stop();
+        assert_healthy(&cell.dir(peer));
+    }
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_cell_of_three_goes_on_and_loses_nothing_whichever_peer_falls_out() {
+    torture(1, 20_261_123, None);
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn four_cohorts_on_three_peers_lose_nothing_whichever_peer_falls_out() {
+    torture(4, 20_261_124, None);
+}
+
+#[test]
+fn peers_upgraded_one_after_the_other_lose_nothing() {
+    let Some(from) = std::env::var_os("SKEIN_UPGRADE_FROM") else {
+        skip("earlier-release", "SKEIN_UPGRADE_FROM names no binary to upgrade from");
+        return;
+    };
+    let bytes = |binary: &Path| std::fs::read(binary).unwrap();
+    let same = bytes(Path::new(&from)) == bytes(Path::new(env!("CARGO_BIN_EXE_skein")));
+    assert!(!same, "SKEIN_UPGRADE_FROM names the binary that is to be upgraded to");
+    for (cohorts, seed) in [(1, 20_261_221), (4, 20_261_222)] {
+        torture(cohorts, seed, Some(Path::new(&from)));
+    }
+}

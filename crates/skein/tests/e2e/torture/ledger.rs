@@ -1,0 +1,281 @@
+//! Records all requests and responses, and compares them with the contents of the server.
+
+use crate::torture::history::{History, Row, Versions, newest, version_at};
+use crate::torture::rng::Rng;
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// A write of a transaction.
+#[derive(Clone)]
+pub struct Change {
+    /// The row.
+    pub row: Row,
+    /// The new value, which contains the number of the attempt. `None` deletes the row.
+    pub value: Option<String>,
+}
+
+impl fmt::Debug for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{} := {}", self.row.0, self.row.1, brief(self.value.as_deref()))
+    }
+}
+
+/// The start of a value, for messages.
+pub fn brief(value: Option<&str>) -> String {
+    let Some(value) = value else { return "nothing".to_owned() };
+    format!("{}… ({} bytes)", value.chars().take(40).collect::<String>(), value.len())
+}
+
+/// The known outcome of an attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WriteCertainty {
+    /// The server was gone before it responded, or reported that the outcome is unknown.
+    Unknown,
+    /// Written at this time.
+    Committed(u64),
+    /// Not written. The decision is final.
+    Dead,
+    /// Not written, because the disk was full or the server was about to stop. The same ID may be
+    /// tried again.
+    Undecided,
+}
+
+/// A transaction that was sent.
+#[derive(Debug, Clone)]
+pub struct Attempt {
+    /// Part of each value that the attempt writes.
+    pub number: u64,
+    /// The transaction ID, if the client chose one.
+    pub id: Option<String>,
+    /// `PUT`, `POST` or `DELETE` for a single row, or `BATCH`.
+    pub method: &'static str,
+    /// The condition time.
+    pub condition: Option<u64>,
+    /// The writes.
+    pub changes: Vec<Change>,
+    /// The outcome.
+    pub fate: WriteCertainty,
+}
+
+/// A successful read: the newest version of a row at a given time.
+#[derive(Debug, Clone)]
+pub struct Seen {
+    /// The row.
+    pub row: Row,
+    /// The read time.
+    pub at: u64,
+    /// The time of the version. 0 if there was none.
+    pub time: u64,
+}
+
+/// All attempts and reads so far.
+#[derive(Clone, Default)]
+pub struct Ledger {
+    /// The attempts by number.
+    pub attempts: BTreeMap<u64, Attempt>,
+    /// The reads, unordered.
+    pub seen: Vec<Seen>,
+    /// Whether transactions may have equal times, because several cohorts issue them independently.
+    pub times_may_meet: bool,
+}
+
+/// The number of the attempt that wrote this value.
+fn number_of(value: &str) -> u64 {
+    let number = value.strip_prefix("{\"n\":").and_then(|rest| rest.split(',').next());
+    number.and_then(|n| n.parse().ok()).unwrap_or_else(|| panic!("nobody wrote the value {value:?}"))
+}
+
+/// Finds a row that differs, and describes its state in both histories.
+pub fn first_difference(found: &History, wanted: &History) -> Option<(Row, String, String)> {
+    let row = found.keys().chain(wanted.keys()).find(|row| found.get(*row) != wanted.get(*row))?;
+    let tell = |versions: Option<&Versions>| match versions {
+        None => "not there".to_owned(),
+        Some(versions) => {
+            let versions =
+                versions.iter().map(|(time, value)| format!("{time}: {}", brief(value.as_deref())));
+            versions.collect::<Vec<_>>().join(", ")
+        }
+    };
+    Some((row.clone(), tell(found.get(row)), tell(wanted.get(row))))
+}
+
+/// A value of about this size that contains its row and the number of its attempt.
+pub fn value_of(number: u64, row: &Row, bytes: usize) -> String {
+    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    // Use random letters. Tables are compressed, so other text would hardly fill a disk.
+    let mut rng = Rng::of(number);
+    let mut pad = String::with_capacity(bytes + 8);
+    while pad.len() < bytes {
+        let letters = rng.next().to_le_bytes();
+        pad.extend(letters.map(|letter| char::from(LETTERS[usize::from(letter) % 64])));
+    }
+    format!("{{\"n\":{number},\"row\":\"{}/{}\",\"pad\":\"{pad}\"}}", row.0, row.1)
+}
+
+impl Ledger {
+    /// Compares the complete contents of a server with all responses so far.
+    ///
+    /// Attempts with an unknown outcome whose values exist count as committed from now on. Those
+    /// without a transaction ID whose values are missing count as dead: their values must never
+    /// appear later.
+    pub fn check(&mut self, history: &History) {
+        let mut found: BTreeMap<u64, u64> = BTreeMap::new();
+        for (row, versions) in history {
+            for (time, value) in versions.iter().filter_map(|(time, v)| Some((time, v.as_ref()?))) {
+                let number = number_of(value);
+                let attempt = self.attempts.get(&number).unwrap_or_else(|| panic!("no attempt {number}"));
+                let written =
+                    attempt.changes.iter().any(|c| c.row == *row && c.value.as_ref() == Some(value));
+                assert!(written, "{row:?} has at {time} a value that is not what was written: {attempt:?}");
+                let before = found.insert(number, *time);
+                assert!(before.is_none_or(|b| b == *time), "one transaction at two times: {attempt:?}");
+            }
+        }
+        for attempt in self.attempts.values_mut() {
+            let time = found.get(&attempt.number).copied();
+            match (attempt.fate, time) {
+                (WriteCertainty::Dead | WriteCertainty::Undecided, None) => {}
+                (WriteCertainty::Dead | WriteCertainty::Undecided, Some(time)) => {
+                    panic!("at {time} stands what was not written: {attempt:?}")
+                }
+                (WriteCertainty::Unknown, Some(time)) => attempt.fate = WriteCertainty::Committed(time),
+                (WriteCertainty::Unknown, None) if attempt.id.is_none() => {
+                    attempt.fate = WriteCertainty::Dead
+                }
+                (WriteCertainty::Unknown, None) => {}
+                (WriteCertainty::Committed(said), _) => {
+                    assert!(time.is_none_or(|t| t == said), "found at {time:?}: {attempt:?}");
+                }
+            }
+            if let WriteCertainty::Committed(time) = attempt.fate {
+                for change in &attempt.changes {
+                    let there = history.get(&change.row).and_then(|versions| versions.get(&time));
+                    assert!(there == Some(&change.value), "{change:?} is not in {attempt:?}");
+                }
+            }
+        }
+        for seen in &self.seen {
+            let (time, _) = version_at(history, &seen.row, seen.at);
+            assert_eq!(time, seen.time, "a read promised otherwise: {seen:?}");
+        }
+    }
+
+    /// Checks that require all outcomes to be known: each deletion was requested, and no two
+    /// transactions have the same time.
+    pub fn check_settled(&self, history: &History) {
+        let mut times: BTreeMap<u64, Vec<&Attempt>> = BTreeMap::new();
+        for attempt in self.attempts.values() {
+            match attempt.fate {
+                WriteCertainty::Committed(time) => {
+                    let others = times.entry(time).or_default();
+                    let alone = others.is_empty() || self.times_may_meet;
+                    assert!(alone, "transactions at one time: {attempt:?} and {others:?}");
+                    others.push(attempt);
+                }
+                WriteCertainty::Dead | WriteCertainty::Undecided => {}
+                WriteCertainty::Unknown => panic!("unsettled: {attempt:?}"),
+            }
+        }
+        for (row, versions) in history {
+            for time in versions.iter().filter(|(_, value)| value.is_none()).map(|(time, _)| time) {
+                let wanted = times.get(time).is_some_and(|attempts| {
+                    let mut changes = attempts.iter().flat_map(|attempt| &attempt.changes);
+                    changes.any(|change| change.row == *row && change.value.is_none())
+                });
+                assert!(wanted, "nobody deleted {row:?} at {time}");
+            }
+        }
+    }
+
+    /// Compares a scan of the newest versions with a scan of all versions.
+    pub fn check_latest(history: &History, latest: &History) {
+        let expected = newest(history);
+        if let Some((row, found, wanted)) = first_difference(latest, &expected) {
+            panic!("the newest of {row:?} is {found}, and should be {wanted}");
+        }
+    }
+
+    /// The numbers of committed, dead and unknown attempts.
+    pub fn counts(&self) -> (usize, usize, usize) {
+        let count =
+            |wanted: fn(&WriteCertainty) -> bool| self.attempts.values().filter(|a| wanted(&a.fate)).count();
+        (
+            count(|fate| matches!(fate, WriteCertainty::Committed(_))),
+            count(|fate| matches!(fate, WriteCertainty::Dead | WriteCertainty::Undecided)),
+            count(|fate| matches!(fate, WriteCertainty::Unknown)),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ledger(fate: WriteCertainty) -> (Ledger, History) {
+        let rows: [Row; 2] = [("0x1", "a".into()), ("0x2", "b".into())];
+        let value = value_of(1, &rows[0], 3);
+        let changes = vec![
+            Change { row: rows[0].clone(), value: Some(value.clone()) },
+            Change { row: rows[1].clone(), value: None },
+        ];
+        let attempt = Attempt { number: 1, id: None, method: "BATCH", condition: None, changes, fate };
+        let history = History::from([
+            (rows[0].clone(), Versions::from([(7, Some(value))])),
+            (rows[1].clone(), Versions::from([(7, None)])),
+        ]);
+        let ledger =
+            Ledger { attempts: BTreeMap::from([(1, attempt)]), seen: Vec::new(), times_may_meet: false };
+        (ledger, history)
+    }
+
+    fn refuses(fate: WriteCertainty, spoil: impl FnOnce(&mut Ledger, &mut History)) {
+        let (mut ledger, mut history) = ledger(fate);
+        spoil(&mut ledger, &mut history);
+        let check = std::panic::AssertUnwindSafe(|| {
+            ledger.check(&history);
+            ledger.check_settled(&history);
+        });
+        assert!(std::panic::catch_unwind(check).is_err());
+    }
+
+    #[test]
+    fn the_ledger_takes_what_is_right() {
+        let (mut ledger, history) = ledger(WriteCertainty::Committed(7));
+        ledger.seen.push(Seen { row: ("0x1", "a".into()), at: 6, time: 0 });
+        ledger.check(&history);
+        ledger.check_settled(&history);
+        let (mut unknown, history) = self::ledger(WriteCertainty::Unknown);
+        unknown.check(&history);
+        assert_eq!(unknown.counts(), (1, 0, 0));
+    }
+
+    #[test]
+    fn the_ledger_notices_what_is_wrong() {
+        refuses(WriteCertainty::Committed(8), |_, _| {});
+        refuses(WriteCertainty::Dead, |_, _| {});
+        // Half of a batch is missing, whether it was acknowledged or not.
+        refuses(WriteCertainty::Committed(7), |_, history| drop(history.pop_last()));
+        refuses(WriteCertainty::Unknown, |_, history| drop(history.pop_last()));
+        refuses(WriteCertainty::Committed(7), |_, history| history.clear());
+        // A deletion that was never requested, with a time of its own or the time of another write.
+        refuses(WriteCertainty::Committed(7), |_, h| {
+            drop(h.insert(("0x2", "c".into()), Versions::from([(9, None)])))
+        });
+        refuses(WriteCertainty::Committed(7), |_, h| {
+            drop(h.insert(("0x2", "c".into()), Versions::from([(7, None)])))
+        });
+        // A read that found no row, although it was written at that time.
+        let read = Seen { row: ("0x1", "a".into()), at: 7, time: 0 };
+        refuses(WriteCertainty::Committed(7), |ledger, _| ledger.seen.push(read));
+        // A second transaction with the same time.
+        refuses(WriteCertainty::Committed(7), |ledger, history| {
+            let row: Row = ("0x1", "z".into());
+            let value = value_of(2, &row, 1);
+            let mut other = ledger.attempts[&1].clone();
+            other.number = 2;
+            other.changes = vec![Change { row: row.clone(), value: Some(value.clone()) }];
+            ledger.attempts.insert(2, other);
+            history.insert(row, Versions::from([(7, Some(value))]));
+        });
+    }
+}

@@ -1,0 +1,47 @@
+//! How tests report what the standard harness cannot: skips, and missed latency limits.
+//! `.ci/report.py` reads both from the output.
+#![forbid(unsafe_code)]
+
+use std::fmt::Display;
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// If this environment variable is set, [`assert_latency`] fails tests. `.ci/run` sets it.
+const ENFORCE_LATENCY: &str = "SKEIN_TEST_LATENCY";
+
+/// Reports that the current test, or a part of it, does not run. `prerequisite` is one word for
+/// what is missing. CI fails unless `.ci/allowed-skips` lists it.
+pub fn skip(prerequisite: &str, why: impl Display) {
+    let (thread, why) = (std::thread::current(), why.to_string().replace('\n', " "));
+    let line = format!("SKIPPED {prerequisite}: {}: {}\n", thread.name().unwrap_or("a test"), why.trim());
+    // The harness would capture `eprintln!`, and hide it if the test passes.
+    let _ = std::io::stderr().write_all(line.as_bytes());
+}
+
+/// Returns the value, or reports a skip with the error as its reason.
+pub fn or_skip<T>(prerequisite: &str, result: Result<T, impl Display>) -> Option<T> {
+    result.map_err(|why| skip(prerequisite, why)).ok()
+}
+
+/// Whether all these programs can be started. Reports a skip for the first one that cannot.
+pub fn has_programs(programs: &[&str]) -> bool {
+    programs.iter().all(|program| {
+        let started = Command::new(program).arg("--version").stdin(Stdio::null()).output();
+        or_skip(program, started.map_err(|error| format!("cannot start it: {error}"))).is_some()
+    })
+}
+
+/// Checks an upper limit on real time, which a busy machine can exceed without any fault.
+///
+/// With `SKEIN_TEST_LATENCY` set, a miss fails the test as a timeout. That is the only failure that
+/// CI retries, so never use this for a result, or for a condition that has to become true. Without
+/// the variable, a miss is reported as a skip and the test continues.
+#[track_caller]
+pub fn assert_latency(took: Duration, limit: Duration) {
+    if limit <= took {
+        let miss = format!("took {took:.2?}, and the limit is {limit:?}");
+        assert!(std::env::var_os(ENFORCE_LATENCY).is_none(), "TIMEOUT: {miss}");
+        skip("idle-machine", format_args!("{} {miss}", std::panic::Location::caller()));
+    }
+}

@@ -1,0 +1,10 @@
+//! Tests of connections between peers.
+#![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
+
+mod calls;
+mod handshake;
+mod one_way_messages;
+mod ordered_messages;
+mod streams;
+mod support;
+mod tls;

@@ -12,6 +12,7 @@ use super::state::{BootstrapId, CatalogState};
 use super::supervisor::{Observed, Report};
 use super::{bootstrap, driver};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 use skein_cohort::{RequestError, record_replica, remove_replica};
@@ -158,50 +159,52 @@ impl Catalog {
     ///
     /// a bootstrap that a crash interrupted is finished in the background. Wait for it with
     /// [`Catalog::state`].
-    pub async fn open(options: CatalogOptions) -> Result<Catalog, OpenCatalogError> {
-        let files = options.files.clone();
-        let read = move || -> Result<_, file::FileError> {
-            let saved = file::read(&*files, REPLICA)?.unwrap_or_default();
-            let intent = file::read_intent(&*files)?;
-            Ok((saved, intent, Known::open(files)?))
-        };
-        let read = skein_storage::blocking(read).await.map_err(|unfinished| file::FileError::Io {
-            verb: "read",
-            file: options.files.describe(REPLICA),
-            source: unfinished.into(),
-        })?;
-        let (saved, intent, known) = read?;
-        let me = options.group.me;
-        known.learn(saved.content.state.clone()).await?;
-        let machine = Arc::new(CatalogMachine::new(options.files.clone(), saved));
-        let (log, options_of_group) = (options.log, options.group);
-        let opened = Group::open(log.clone(), machine.clone(), options_of_group.clone()).await;
-        let group = match opened {
-            // Other hosts have the catalog, too. So this peer starts, and renews its replica.
-            Err(GroupError::Stopped(failure @ Failure::Damaged(_)))
-                if known.state().catalog_hosts().iter().any(|host| *host != me.host) =>
-            {
-                Group::stopped(log.clone(), machine.clone(), options_of_group.clone(), failure)
-            }
-            opened => opened?,
-        };
-        let inner = Arc::new(Inner {
-            me,
-            files: options.files,
-            link: options.link,
-            random: options.random,
-            known,
-            machine,
-            replica: RwLock::new(group),
-            options: options_of_group,
-            log,
-            bootstrap: bootstrap::BootstrapState::new(intent),
-            observed: Mutex::default(),
-            news: Notify::new(),
-            leader: Mutex::new(None),
-        });
-        let tasks = driver::start(&inner);
-        Ok(Catalog { inner, tasks: Arc::new(Tasks(Mutex::new(tasks))) })
+    pub fn open(options: CatalogOptions) -> BoxFuture<'static, Result<Catalog, OpenCatalogError>> {
+        Box::pin(async move {
+            let files = options.files.clone();
+            let read = move || -> Result<_, file::FileError> {
+                let saved = file::read(&*files, REPLICA)?.unwrap_or_default();
+                let intent = file::read_intent(&*files)?;
+                Ok((saved, intent, Known::open(files)?))
+            };
+            let read = skein_storage::blocking(read).await.map_err(|unfinished| file::FileError::Io {
+                verb: "read",
+                file: options.files.describe(REPLICA),
+                source: unfinished.into(),
+            })?;
+            let (saved, intent, known) = read?;
+            let me = options.group.me;
+            known.learn(saved.content.state.clone()).await?;
+            let machine = Arc::new(CatalogMachine::new(options.files.clone(), saved));
+            let (log, options_of_group) = (options.log, options.group);
+            let opened = Group::open(log.clone(), machine.clone(), options_of_group.clone()).await;
+            let group = match opened {
+                // Other hosts have the catalog, too. So this peer starts, and renews its replica.
+                Err(GroupError::Stopped(failure @ Failure::Damaged(_)))
+                    if known.state().catalog_hosts().iter().any(|host| *host != me.host) =>
+                {
+                    Group::stopped(log.clone(), machine.clone(), options_of_group.clone(), failure)
+                }
+                opened => opened?,
+            };
+            let inner = Arc::new(Inner {
+                me,
+                files: options.files,
+                link: options.link,
+                random: options.random,
+                known,
+                machine,
+                replica: RwLock::new(group),
+                options: options_of_group,
+                log,
+                bootstrap: bootstrap::BootstrapState::new(intent),
+                observed: Mutex::default(),
+                news: Notify::new(),
+                leader: Mutex::new(None),
+            });
+            let tasks = driver::start(&inner);
+            Ok(Catalog { inner, tasks: Arc::new(Tasks(Mutex::new(tasks))) })
+        })
     }
 
     /// The newest known state. The receiver can wait for changes.
@@ -276,8 +279,12 @@ impl Catalog {
     ///
     /// Errors: after [`CatalogError::Unknown`] the change may have taken effect. After any other
     /// error it has not, and will not.
-    pub async fn change(&self, command: Command, deadline: Instant) -> Result<Outcome, CatalogError> {
-        self.change_for(None, command, deadline).await
+    pub fn change(
+        &self,
+        command: Command,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Outcome, CatalogError>> {
+        Box::pin(async move { self.change_for(None, command, deadline).await })
     }
 
     /// Like [`Catalog::change`], for a user. [`Catalog::audit`] shows the change.
@@ -295,14 +302,14 @@ impl Catalog {
     ///
     /// The first host of cohort 0 bootstraps the cell. All hosts that it can reach become members.
     /// Errors: those of [`Catalog::change`], and those of a bootstrap.
-    pub async fn put_atlas(
+    pub fn put_atlas(
         &self,
         by: Option<Requester>,
         targets: Vec<skein_model::Cohort>,
         if_version: Option<u64>,
         deadline: Instant,
-    ) -> Result<Outcome, CatalogError> {
-        self.inner.put_atlas(by, targets, if_version, deadline).await
+    ) -> BoxFuture<'_, Result<Outcome, CatalogError>> {
+        Box::pin(async move { self.inner.put_atlas(by, targets, if_version, deadline).await })
     }
 
     /// Returns a state that includes every change acknowledged before this call.
@@ -329,13 +336,13 @@ impl Catalog {
 
     /// Reports the state of a cohort's group to the catalog's leader. To be repeated about once a
     /// second until the catalog shows it.
-    pub async fn report(&self, report: Report, deadline: Instant) -> Result<(), CatalogError> {
-        self.inner.report(report, deadline).await
+    pub fn report(&self, report: Report, deadline: Instant) -> BoxFuture<'_, Result<(), CatalogError>> {
+        Box::pin(async move { self.inner.report(report, deadline).await })
     }
 
     /// Answers a request that another host's catalog sent with [`CatalogLink::ask`].
-    pub async fn answer(&self, from: HostId, body: Bytes, deadline: Instant) -> Bytes {
-        self.inner.answer(from, body, deadline).await
+    pub fn answer(&self, from: HostId, body: Bytes, deadline: Instant) -> BoxFuture<'_, Bytes> {
+        Box::pin(async move { self.inner.answer(from, body, deadline).await })
     }
 
     /// Handles a request of another replica of the catalog's group.
@@ -427,15 +434,21 @@ impl Catalog {
     /// Replaces this peer's replica by an empty one with a new ID.
     ///
     /// Errors: what failed. Call it again then.
-    pub async fn renew(&self, drives: Arc<dyn Drives>, drawn: ReplicaId) -> Result<(), RequestError> {
-        let inner = &self.inner;
-        self.tasks.stop();
-        inner.group().close().await;
-        remove_replica(drives.clone(), GroupId::CATALOG, &inner.log).await?;
-        inner.machine.clear().await.map_err(Failure::from)?;
-        record_replica(drives, GroupId::CATALOG, drawn).await?;
-        self.resume(inner.open_replica(drawn).await?);
-        Ok(())
+    pub fn renew(
+        &self,
+        drives: Arc<dyn Drives>,
+        drawn: ReplicaId,
+    ) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move {
+            let inner = &self.inner;
+            self.tasks.stop();
+            inner.group().close().await;
+            remove_replica(drives.clone(), GroupId::CATALOG, &inner.log).await?;
+            inner.machine.clear().await.map_err(Failure::from)?;
+            record_replica(drives, GroupId::CATALOG, drawn).await?;
+            self.resume(inner.open_replica(drawn).await?);
+            Ok(())
+        })
     }
 
     /// Makes this peer's replica the only member of the catalog's group, and records the recovery.
@@ -472,16 +485,18 @@ impl Catalog {
 
     /// Stops the background tasks and this peer's replica. The log stays open. A second call does
     /// nothing.
-    pub async fn close(&self) {
-        self.tasks.stop();
-        // With an old file the next start only takes longer, because the log has everything.
-        if let Err(error) = self.inner.group().checkpoint().await {
-            tracing::debug!(%error, "cannot write the catalog's file during shutdown");
-        }
-        if let Err(error) = self.inner.known.keep().await {
-            tracing::warn!(%error, "cannot save the catalog for the next start");
-        }
-        self.inner.group().close().await;
+    pub fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.tasks.stop();
+            // With an old file the next start only takes longer, because the log has everything.
+            if let Err(error) = self.inner.group().checkpoint().await {
+                tracing::debug!(%error, "cannot write the catalog's file during shutdown");
+            }
+            if let Err(error) = self.inner.known.keep().await {
+                tracing::warn!(%error, "cannot save the catalog for the next start");
+            }
+            self.inner.group().close().await;
+        })
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::catalog::{AccessChange, CatalogError, Command};
 use crate::cell::Cell;
+use futures_util::future::BoxFuture;
 use skein_model::HostId;
 use skein_model::access::AccessState;
 use std::collections::BTreeSet;
@@ -32,24 +33,26 @@ impl Cell {
     ///
     /// Errors: those of the catalog. Nothing has changed, except perhaps after
     /// [`CatalogError::Unknown`].
-    pub async fn change_access(
+    pub fn change_access(
         &self,
         change: AccessChange,
         deadline: Instant,
-    ) -> Result<AccessChanged, CatalogError> {
-        let ends_rights = !matches!(change, AccessChange::NumberUser { .. });
-        let command = Command::ChangeAccess { change, now: self.now() };
-        let outcome = self.peer.catalog.change_for(self.requester(), command, deadline).await?;
-        self.catch_up(outcome, deadline).await;
-        loop {
-            let waits_for = match outcome.changed && ends_rights {
-                true => self.peer.behind(outcome.index),
-                false => BTreeSet::new(),
-            };
-            if waits_for.is_empty() || deadline <= Instant::now() + LOOK_AGAIN {
-                return Ok(AccessChanged { version: outcome.version, waits_for });
+    ) -> BoxFuture<'_, Result<AccessChanged, CatalogError>> {
+        Box::pin(async move {
+            let ends_rights = !matches!(change, AccessChange::NumberUser { .. });
+            let command = Command::ChangeAccess { change, now: self.now() };
+            let outcome = self.peer.catalog.change_for(self.requester(), command, deadline).await?;
+            self.catch_up(outcome, deadline).await;
+            loop {
+                let waits_for = match outcome.changed && ends_rights {
+                    true => self.peer.behind(outcome.index),
+                    false => BTreeSet::new(),
+                };
+                if waits_for.is_empty() || deadline <= Instant::now() + LOOK_AGAIN {
+                    return Ok(AccessChanged { version: outcome.version, waits_for });
+                }
+                tokio::time::sleep(LOOK_AGAIN).await;
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
-        }
+        })
     }
 }

@@ -4,6 +4,7 @@
 use crate::catalog::{CatalogError, Command, Outcome, Refusal};
 use crate::cell::Cell;
 use crate::rules::api::HostWeight;
+use futures_util::future::BoxFuture;
 use skein_model::{AtlasError, Cohort, HostId, Schema, SchemaError, Slice};
 use tokio::time::Instant;
 
@@ -13,18 +14,20 @@ impl Cell {
     ///
     /// Errors: those of the text and of the catalog. Nothing has changed, except perhaps after
     /// [`CatalogError::Unknown`].
-    pub async fn put_schema(
-        &self,
-        text: &str,
+    pub fn put_schema<'a>(
+        &'a self,
+        text: &'a str,
         if_version: Option<u64>,
         deadline: Instant,
-    ) -> Result<u64, PutSchemaError> {
-        Schema::parse(text)?;
-        let command = Command::PutSchema { text: text.to_owned(), if_version };
-        let outcome = self.peer.catalog.change_for(self.requester(), command, deadline).await?;
-        let version = outcome.version;
-        self.catch_up(outcome, deadline).await;
-        Ok(version)
+    ) -> BoxFuture<'a, Result<u64, PutSchemaError>> {
+        Box::pin(async move {
+            Schema::parse(text)?;
+            let command = Command::PutSchema { text: text.to_owned(), if_version };
+            let outcome = self.peer.catalog.change_for(self.requester(), command, deadline).await?;
+            let version = outcome.version;
+            self.catch_up(outcome, deadline).await;
+            Ok(version)
+        })
     }
 
     /// Sets target cohorts. Returns the atlas's new version once the change is durable, and in
@@ -32,14 +35,15 @@ impl Cell {
     ///
     /// Errors: those of the targets and of the catalog. Nothing has changed, except perhaps after
     /// [`CatalogError::Unknown`].
-    pub async fn put_atlas(
+    pub fn put_atlas(
         &self,
         targets: Vec<Cohort>,
         if_version: Option<u64>,
         deadline: Instant,
-    ) -> Result<u64, PutAtlasError> {
-        let changed = self.peer.catalog.put_atlas(self.requester(), targets, if_version, deadline).await;
-        let outcome = changed.map_err(|error| match error {
+    ) -> BoxFuture<'_, Result<u64, PutAtlasError>> {
+        Box::pin(async move {
+            let changed = self.peer.catalog.put_atlas(self.requester(), targets, if_version, deadline).await;
+            let outcome = changed.map_err(|error| match error {
             CatalogError::NoFounder { .. } => PutAtlasError::Unsupported {
                 detail: format!(
                     "{error}; start it with --hail and the address of this peer, or begin with this host alone: PUT \
@@ -49,9 +53,10 @@ impl Cell {
             },
             other => other.into(),
         })?;
-        let version = outcome.version;
-        self.catch_up(outcome, deadline).await;
-        Ok(version)
+            let version = outcome.version;
+            self.catch_up(outcome, deadline).await;
+            Ok(version)
+        })
     }
 
     /// Waits until this peer uses a catalog that includes a change, so that the client finds the
@@ -82,12 +87,14 @@ impl Cell {
     ///
     /// Errors: [`CatalogError::StillNeeded`], and those of the catalog. Nothing has changed, except
     /// perhaps after [`CatalogError::Unknown`].
-    pub async fn forget(&self, host: HostId, deadline: Instant) -> Result<bool, CatalogError> {
-        self.peer.check_not_needed(host, deadline).await?;
-        let command = Command::Forget { host };
-        let outcome = self.peer.catalog.change_for(self.requester(), command, deadline).await?;
-        self.catch_up(outcome, deadline).await;
-        Ok(outcome.changed)
+    pub fn forget(&self, host: HostId, deadline: Instant) -> BoxFuture<'_, Result<bool, CatalogError>> {
+        Box::pin(async move {
+            self.peer.check_not_needed(host, deadline).await?;
+            let command = Command::Forget { host };
+            let outcome = self.peer.catalog.change_for(self.requester(), command, deadline).await?;
+            self.catch_up(outcome, deadline).await;
+            Ok(outcome.changed)
+        })
     }
 
     /// Starts or ends draining: a draining peer leads nothing. Remembered across restarts.

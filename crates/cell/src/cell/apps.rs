@@ -45,9 +45,11 @@ impl Cell {
     }
 
     /// The slices of all cohorts.
-    pub async fn slices(&self, deadline: Instant) -> Result<Vec<Slice>, RequestError> {
-        let routes = self.peer.router.routes(deadline).await?;
-        (0..routes.len()).map(|part| Ok(routes.place(part)?.slice)).collect()
+    pub fn slices(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Slice>, RequestError>> {
+        Box::pin(async move {
+            let routes = self.peer.router.routes(deadline).await?;
+            (0..routes.len()).map(|part| Ok(routes.place(part)?.slice)).collect()
+        })
     }
 
     /// The slices that this peer leads.

@@ -61,12 +61,12 @@ impl Source for Cell {
 
 impl Cell {
     /// Replaces the schedule of backups.
-    pub async fn put_backup_schedule(
+    pub fn put_backup_schedule(
         &self,
         schedule: BackupSchedule,
         deadline: Instant,
-    ) -> Result<(), CatalogError> {
-        self.change_backups(BackupChange::Schedule(schedule), deadline).await
+    ) -> BoxFuture<'_, Result<(), CatalogError>> {
+        Box::pin(async move { self.change_backups(BackupChange::Schedule(schedule), deadline).await })
     }
 
     async fn change_backups(&self, change: BackupChange, deadline: Instant) -> Result<(), CatalogError> {

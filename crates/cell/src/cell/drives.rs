@@ -7,6 +7,7 @@ use crate::rules::alerts::AlertKind;
 use crate::rules::drives::{
     DriveChange, DriveChangeError, DriveEntry, DriveState, DriveStatus, Geometry, PRIMARY,
 };
+use futures_util::future::BoxFuture;
 use skein_storage::blocking;
 use skein_storage::drives::absolute;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,38 +32,45 @@ struct DrivePlan {
 
 impl Cell {
     /// The drives of this peer: the data directory, and then the others by path.
-    pub async fn drives(&self) -> Vec<DriveStatus> {
-        let set = &self.peer.drive_set;
-        let mut entries = set.table().drives.clone();
-        // A detached drive is listed until its files are closed and deleted.
-        for drive in set.working() {
-            let leaving = DriveEntry { path: drive.path.clone(), draining: true, ..DriveEntry::default() };
-            entries.entry(drive.id).or_insert(leaving);
-        }
-        let drives = entries.iter().map(|(id, entry)| self.peer.drive_status(*id, entry));
-        let mut drives = futures_util::future::join_all(drives).await;
-        drives.sort_by_key(|drive| (!drive.primary, drive.path.clone()));
-        drives
+    pub fn drives(&self) -> BoxFuture<'_, Vec<DriveStatus>> {
+        Box::pin(async move {
+            let set = &self.peer.drive_set;
+            let mut entries = set.table().drives.clone();
+            // A detached drive is listed until its files are closed and deleted.
+            for drive in set.working() {
+                let leaving =
+                    DriveEntry { path: drive.path.clone(), draining: true, ..DriveEntry::default() };
+                entries.entry(drive.id).or_insert(leaving);
+            }
+            let drives = entries.iter().map(|(id, entry)| self.peer.drive_status(*id, entry));
+            let mut drives = futures_util::future::join_all(drives).await;
+            drives.sort_by_key(|drive| (!drive.primary, drive.path.clone()));
+            drives
+        })
     }
 
     /// The errors for which [`Cell::change_drives`] would call a change invalid.
-    pub async fn check_drive_change(&self, change: DriveChange) -> Vec<String> {
-        let peer = self.peer.clone();
-        blocking(move || peer.plan_drives(&change).err()).await.ok().flatten().unwrap_or_default()
+    pub fn check_drive_change(&self, change: DriveChange) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(async move {
+            let peer = self.peer.clone();
+            blocking(move || peer.plan_drives(&change).err()).await.ok().flatten().unwrap_or_default()
+        })
     }
 
     /// Changes the drives durably. Attached drives are usable on return. Replicas move in the
     /// background, also after a restart.
-    pub async fn change_drives(&self, change: DriveChange) -> Result<(), DriveChangeError> {
-        let peer = self.peer.clone();
-        // A task of its own keeps the lock if the caller gives up.
-        let changed = tokio::spawn(async move {
-            let set = peer.drive_set.clone();
-            let _alone = set.drive_changes.lock().await;
-            blocking(move || peer.change_drives(&change)).await
-        });
-        let changed = changed.await.map_err(|error| DriveChangeError::Disk(error.to_string()))?;
-        changed.map_err(|error| DriveChangeError::Disk(error.to_string()))?
+    pub fn change_drives(&self, change: DriveChange) -> BoxFuture<'_, Result<(), DriveChangeError>> {
+        Box::pin(async move {
+            let peer = self.peer.clone();
+            // A task of its own keeps the lock if the caller gives up.
+            let changed = tokio::spawn(async move {
+                let set = peer.drive_set.clone();
+                let _alone = set.drive_changes.lock().await;
+                blocking(move || peer.change_drives(&change)).await
+            });
+            let changed = changed.await.map_err(|error| DriveChangeError::Disk(error.to_string()))?;
+            changed.map_err(|error| DriveChangeError::Disk(error.to_string()))?
+        })
     }
 }
 

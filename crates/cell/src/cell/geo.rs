@@ -99,35 +99,40 @@ impl Cell {
 
     /// Adds this cell to a group, or replaces the group's document. Returns when all cohorts obey
     /// it. With `if_number`, only while the group has had that many documents.
-    pub async fn put_group(
-        &self,
-        name: &str,
+    pub fn put_group<'a>(
+        &'a self,
+        name: &'a str,
         document: GroupDocument,
         if_number: Option<u64>,
         deadline: Instant,
-    ) -> Result<Arc<GeoGroup>, GeoError> {
-        self.check_addresses(&document)?;
-        self.change_group(name, GeoChange::Put { document, cell: self.cell(), if_number }, deadline).await?;
-        self.settled_group(name, deadline).await
+    ) -> BoxFuture<'a, Result<Arc<GeoGroup>, GeoError>> {
+        Box::pin(async move {
+            self.check_addresses(&document)?;
+            self.change_group(name, GeoChange::Put { document, cell: self.cell(), if_number }, deadline)
+                .await?;
+            self.settled_group(name, deadline).await
+        })
     }
 
     /// Takes this cell out of a group. Its rows stay, and it accepts writes of all of them.
     /// Returns the group; `None` if only the cell of the restored backup was in it.
-    pub async fn remove_group(
-        &self,
-        name: &str,
+    pub fn remove_group<'a>(
+        &'a self,
+        name: &'a str,
         deadline: Instant,
-    ) -> Result<Option<Arc<GeoGroup>>, GeoError> {
-        self.refresh(deadline).await?;
-        if self.peer.catalog_state().geo.former.contains_key(name) {
-            return self.change_group(name, GeoChange::Remove, deadline).await.map(|()| None);
-        }
-        let group = self.group(name)?;
-        self.change_group(name, GeoChange::Remove, deadline).await?;
-        if let Err(error) = self.forget_progress(&group).await {
-            tracing::warn!(group = name, %error, "a few rows with the progress of a removed group remain");
-        }
-        Ok(Some(group))
+    ) -> BoxFuture<'a, Result<Option<Arc<GeoGroup>>, GeoError>> {
+        Box::pin(async move {
+            self.refresh(deadline).await?;
+            if self.peer.catalog_state().geo.former.contains_key(name) {
+                return self.change_group(name, GeoChange::Remove, deadline).await.map(|()| None);
+            }
+            let group = self.group(name)?;
+            self.change_group(name, GeoChange::Remove, deadline).await?;
+            if let Err(error) = self.forget_progress(&group).await {
+                tracing::warn!(group = name, %error, "a few rows with the progress of a removed group remain");
+            }
+            Ok(Some(group))
+        })
     }
 
     pub(super) async fn change_group(

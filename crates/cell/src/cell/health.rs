@@ -5,6 +5,7 @@ use crate::cell::Cell;
 use crate::rules::alerts::{Alert, AlertKind};
 use crate::rules::api::{Readiness, TableInfo};
 use crate::rules::status::CopyStatus;
+use futures_util::future::BoxFuture;
 use skein_cohort::{Cohort, RequestError};
 use skein_model::{HostId, TxClock};
 use skein_storage::blocking;
@@ -27,33 +28,35 @@ pub enum Displaced {
 
 impl Cell {
     /// The tables that hold rows on this host.
-    pub async fn tables(&self) -> Result<Vec<TableInfo>, RequestError> {
-        let schema = self.schema();
-        let mut found = BTreeMap::new();
-        for (_, cohort) in self.peer.groups.all() {
-            let rows = cohort.rows();
-            let tables = blocking(move || rows.tables())
-                .await
-                .map_err(|e| RequestError::DiskFailed { detail: e.to_string() })?
-                .map_err(RequestError::from)?;
-            for TableFacts { id, horizon, disk_bytes } in tables {
-                let name = schema.name_of(id).map(str::to_owned);
-                let was_purged =
-                    cohort.rows().table_state(id).is_some_and(|state| state.purged() != TxClock::ZERO);
-                let info = found.entry(id).or_insert(TableInfo {
-                    id,
-                    name,
-                    oldest: horizon,
-                    disk_bytes: 0,
-                    history_bytes: 0,
-                    was_purged,
-                });
-                info.oldest = info.oldest.max(horizon);
-                info.disk_bytes += disk_bytes;
-                info.history_bytes += cohort.rows().history(id).kept;
+    pub fn tables(&self) -> BoxFuture<'_, Result<Vec<TableInfo>, RequestError>> {
+        Box::pin(async move {
+            let schema = self.schema();
+            let mut found = BTreeMap::new();
+            for (_, cohort) in self.peer.groups.all() {
+                let rows = cohort.rows();
+                let tables = blocking(move || rows.tables())
+                    .await
+                    .map_err(|e| RequestError::DiskFailed { detail: e.to_string() })?
+                    .map_err(RequestError::from)?;
+                for TableFacts { id, horizon, disk_bytes } in tables {
+                    let name = schema.name_of(id).map(str::to_owned);
+                    let was_purged =
+                        cohort.rows().table_state(id).is_some_and(|state| state.purged() != TxClock::ZERO);
+                    let info = found.entry(id).or_insert(TableInfo {
+                        id,
+                        name,
+                        oldest: horizon,
+                        disk_bytes: 0,
+                        history_bytes: 0,
+                        was_purged,
+                    });
+                    info.oldest = info.oldest.max(horizon);
+                    info.disk_bytes += disk_bytes;
+                    info.history_bytes += cohort.rows().history(id).kept;
+                }
             }
-        }
-        Ok(found.into_values().collect())
+            Ok(found.into_values().collect())
+        })
     }
 
     /// Whether this peer can serve rows, itself or through other peers.

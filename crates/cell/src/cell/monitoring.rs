@@ -37,13 +37,15 @@ impl Cell {
 
     /// Asks all peers about their facts. Members of the cell that do not answer count as missing.
     /// `None` if this peer has too many open queries, or stops.
-    pub async fn query(&self, question: Question) -> Option<Answer> {
-        if self.peer.client.transport().is_none() {
-            return Some(self.answer_alone(question));
-        }
-        let members = self.peer.catalog_state().members.keys().copied().collect();
-        let patience = question.within * 2;
-        tokio::time::timeout(patience, self.peer.gossip.query(question, members)).await.ok().flatten()
+    pub fn query(&self, question: Question) -> BoxFuture<'_, Option<Answer>> {
+        Box::pin(async move {
+            if self.peer.client.transport().is_none() {
+                return Some(self.answer_alone(question));
+            }
+            let members = self.peer.catalog_state().members.keys().copied().collect();
+            let patience = question.within * 2;
+            tokio::time::timeout(patience, self.peer.gossip.query(question, members)).await.ok().flatten()
+        })
     }
 
     /// The answer of a peer that has no connections, and so does not gossip.
@@ -82,7 +84,12 @@ impl Cell {
     }
 
     /// Sends a request to the HTTP server of another peer. The servers define its form.
-    pub async fn ask_server(&self, host: HostId, body: Bytes, deadline: Instant) -> Result<Bytes, CallError> {
-        self.peer.client.request(host, service::SERVER, body, deadline).await
+    pub fn ask_server(
+        &self,
+        host: HostId,
+        body: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Bytes, CallError>> {
+        Box::pin(async move { self.peer.client.request(host, service::SERVER, body, deadline).await })
     }
 }

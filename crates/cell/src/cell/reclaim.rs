@@ -4,7 +4,7 @@ use crate::cell::Cell;
 use crate::peer::state::PeerState;
 use crate::rules::status::PeerReclaim;
 use crate::rules::wire::{self, AskReclaim, service};
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use skein_model::{HostId, TableId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -43,17 +43,19 @@ impl Cell {
     /// Frees the disk space of a table's deleted data on all peers, as far as its retention allows.
     /// Waits for the end until the deadline. The work continues afterwards; see
     /// [`Cell::reclaim_progress`].
-    pub async fn reclaim(&self, table: TableId, deadline: Instant) -> BTreeMap<HostId, PeerReclaim> {
-        let mut peers = self.peer.reclaim_everywhere(AskReclaim { table, begin: true }).await;
-        while peers.values().any(|peer| peer.running) && Instant::now() + ASK_EVERY < deadline {
-            tokio::time::sleep(ASK_EVERY).await;
-            peers = self.reclaim_progress(table).await;
-        }
-        peers
+    pub fn reclaim(&self, table: TableId, deadline: Instant) -> BoxFuture<'_, BTreeMap<HostId, PeerReclaim>> {
+        Box::pin(async move {
+            let mut peers = self.peer.reclaim_everywhere(AskReclaim { table, begin: true }).await;
+            while peers.values().any(|peer| peer.running) && Instant::now() + ASK_EVERY < deadline {
+                tokio::time::sleep(ASK_EVERY).await;
+                peers = self.reclaim_progress(table).await;
+            }
+            peers
+        })
     }
 
     /// The progress of all peers with a table's deleted data.
-    pub async fn reclaim_progress(&self, table: TableId) -> BTreeMap<HostId, PeerReclaim> {
-        self.peer.reclaim_everywhere(AskReclaim { table, begin: false }).await
+    pub fn reclaim_progress(&self, table: TableId) -> BoxFuture<'_, BTreeMap<HostId, PeerReclaim>> {
+        Box::pin(async move { self.peer.reclaim_everywhere(AskReclaim { table, begin: false }).await })
     }
 }

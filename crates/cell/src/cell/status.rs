@@ -8,6 +8,7 @@ use crate::rules::status::{
     CatalogMember, CatalogStatus, CellStatus, CohortStatus, Health, PeerStatus, ReportedAlert, ReshardStatus,
 };
 use crate::rules::wire::LedStatus;
+use futures_util::future::BoxFuture;
 use skein_model::{Cohort, GroupId, HostId, TableId, row_hash};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,104 +17,107 @@ use tokio::time::Instant;
 impl Cell {
     /// The status of the cell as this peer knows it. Asks other leaders for their reports until the
     /// deadline.
-    pub async fn status(&self, deadline: Instant) -> CellStatus {
-        self.status_lately(deadline, Duration::ZERO).await
+    pub fn status(&self, deadline: Instant) -> BoxFuture<'_, CellStatus> {
+        Box::pin(async move { self.status_lately(deadline, Duration::ZERO).await })
     }
 
     /// As [`Cell::status`], but the reports may be up to `age` old. So leaders are asked at most
     /// that often, however many clients ask this peer.
-    pub async fn status_lately(&self, deadline: Instant, age: Duration) -> CellStatus {
-        let peer = &self.peer;
-        let reports = peer.reports_lately(deadline, age).await;
-        let led = &reports.led;
-        let state = peer.catalog_state();
-        let preferred = peer.preferred();
-        let atlas = self.atlas();
-        let down = peer.check_results.unreachable();
-        let parts = state.parts();
-        let groups: Vec<GroupId> = match parts.is_empty() {
-            true => state.cohorts.iter().map(|facts| facts.group).collect(),
-            false => parts.iter().map(|part| if part.opened { part.to } else { part.from }).collect(),
-        };
-        // The parts of a cohort are assumed to have the same size.
-        let share = |index: usize| match parts.get(index) {
-            Some(part) if part.opened => parts.iter().filter(|it| it.opened && it.to == part.to).count(),
-            Some(part) => parts.iter().filter(|it| it.from == part.from).count(),
-            None => 1,
-        } as u64;
-        let preferred_of = |group| preferred.get(state.position(group)?).copied().flatten();
-        let moving = |index: usize, cohort: &Cohort, reported: Option<&LedStatus>| match parts.get(index) {
-            Some(part) if !part.opened => {
-                let importer = led.get(&part.to).map(|(_, led)| led);
-                Some(of_import(cohort, (part.slice, share(index) as usize), reported, importer))
-            }
-            Some(_) => None,
-            None => of_move(cohort, reported),
-        };
-        let cohorts: Vec<CohortStatus> = atlas
-            .cohorts
-            .iter()
-            .zip(groups)
-            .enumerate()
-            .map(|(index, (cohort, group))| {
-                let reported = led.get(&group);
-                let local = peer.groups.get(group);
-                let role = local.as_ref().map(|cohort| *cohort.leader().borrow());
-                // Without a majority there is no leader, whichever was known last.
-                let known = match &local {
-                    Some(cohort) => {
-                        role.and_then(|it| it.leader).filter(|_| cohort.is_led()).map(|it| it.host)
-                    }
-                    None => peer.router.leaders().known(group).filter(|host| !down.contains(host)),
-                };
-                CohortStatus {
-                    index,
-                    group,
-                    state: cohort.into(),
-                    origin: cohort.origin().clone(),
-                    target: cohort.target().clone(),
-                    leader: reported.map(|(host, _)| *host).or(known),
-                    preferred: preferred_of(group),
-                    term: reported.map_or(role.map_or(0, |role| role.term), |(_, led)| led.term),
-                    committed: reported.map_or(0, |(_, led)| led.committed),
-                    replicas: reported.map(|(_, led)| led.replicas.clone()).unwrap_or_default(),
-                    bytes: reported.map(|(_, led)| led.bytes / share(index)),
-                    rows: reported.map(|(_, led)| led.rows / share(index)),
-                    moving: moving(index, cohort, reported.map(|(_, led)| led)),
-                    failure: peer.groups.failure(group),
+    pub fn status_lately(&self, deadline: Instant, age: Duration) -> BoxFuture<'_, CellStatus> {
+        Box::pin(async move {
+            let peer = &self.peer;
+            let reports = peer.reports_lately(deadline, age).await;
+            let led = &reports.led;
+            let state = peer.catalog_state();
+            let preferred = peer.preferred();
+            let atlas = self.atlas();
+            let down = peer.check_results.unreachable();
+            let parts = state.parts();
+            let groups: Vec<GroupId> = match parts.is_empty() {
+                true => state.cohorts.iter().map(|facts| facts.group).collect(),
+                false => parts.iter().map(|part| if part.opened { part.to } else { part.from }).collect(),
+            };
+            // The parts of a cohort are assumed to have the same size.
+            let share = |index: usize| match parts.get(index) {
+                Some(part) if part.opened => parts.iter().filter(|it| it.opened && it.to == part.to).count(),
+                Some(part) => parts.iter().filter(|it| it.from == part.from).count(),
+                None => 1,
+            } as u64;
+            let preferred_of = |group| preferred.get(state.position(group)?).copied().flatten();
+            let moving = |index: usize, cohort: &Cohort, reported: Option<&LedStatus>| match parts.get(index)
+            {
+                Some(part) if !part.opened => {
+                    let importer = led.get(&part.to).map(|(_, led)| led);
+                    Some(of_import(cohort, (part.slice, share(index) as usize), reported, importer))
                 }
-            })
-            .collect();
-        let mut peers = self.peers();
-        for peer in &mut peers {
-            let led = cohorts.iter().filter(|cohort| cohort.leader == Some(peer.host));
-            let leads = led.map(|cohort| cohort.group).collect::<BTreeSet<_>>().len();
-            peer.leads = u32::try_from(leads).unwrap_or(u32::MAX);
-        }
-        CellStatus {
-            cell: peer.options.cell,
-            host: peer.options.host,
-            alerts: reports
-                .alerts
+                Some(_) => None,
+                None => of_move(cohort, reported),
+            };
+            let cohorts: Vec<CohortStatus> = atlas
+                .cohorts
                 .iter()
-                .map(|((kind, subject), (host, detail))| ReportedAlert {
-                    alert: Alert { kind: *kind, subject: subject.clone(), detail: detail.clone() },
-                    reported_by: *host,
+                .zip(groups)
+                .enumerate()
+                .map(|(index, (cohort, group))| {
+                    let reported = led.get(&group);
+                    let local = peer.groups.get(group);
+                    let role = local.as_ref().map(|cohort| *cohort.leader().borrow());
+                    // Without a majority there is no leader, whichever was known last.
+                    let known = match &local {
+                        Some(cohort) => {
+                            role.and_then(|it| it.leader).filter(|_| cohort.is_led()).map(|it| it.host)
+                        }
+                        None => peer.router.leaders().known(group).filter(|host| !down.contains(host)),
+                    };
+                    CohortStatus {
+                        index,
+                        group,
+                        state: cohort.into(),
+                        origin: cohort.origin().clone(),
+                        target: cohort.target().clone(),
+                        leader: reported.map(|(host, _)| *host).or(known),
+                        preferred: preferred_of(group),
+                        term: reported.map_or(role.map_or(0, |role| role.term), |(_, led)| led.term),
+                        committed: reported.map_or(0, |(_, led)| led.committed),
+                        replicas: reported.map(|(_, led)| led.replicas.clone()).unwrap_or_default(),
+                        bytes: reported.map(|(_, led)| led.bytes / share(index)),
+                        rows: reported.map(|(_, led)| led.rows / share(index)),
+                        moving: moving(index, cohort, reported.map(|(_, led)| led)),
+                        failure: peer.groups.failure(group),
+                    }
                 })
-                .collect(),
-            atlas_version: state.atlas.version,
-            peers,
-            cohorts,
-            resharding: state.resharding.as_ref().map(|change| ReshardStatus {
-                from: state.atlas.cohorts.iter().map(|cohort| cohort.origin().clone()).collect(),
-                to: change.cohorts.iter().map(|cohort| cohort.hosts.clone()).collect(),
-                slices: parts.len() as u32,
-                moved: change.opened.len() as u32,
-                cancelled: change.phase == ReshardPhase::Cancelled,
-            }),
-            cohorts_next: state.then.as_ref().map(|next| next.len() as u32),
-            catalog: self.catalog_status(led.get(&GroupId::CATALOG)),
-        }
+                .collect();
+            let mut peers = self.peers();
+            for peer in &mut peers {
+                let led = cohorts.iter().filter(|cohort| cohort.leader == Some(peer.host));
+                let leads = led.map(|cohort| cohort.group).collect::<BTreeSet<_>>().len();
+                peer.leads = u32::try_from(leads).unwrap_or(u32::MAX);
+            }
+            CellStatus {
+                cell: peer.options.cell,
+                host: peer.options.host,
+                alerts: reports
+                    .alerts
+                    .iter()
+                    .map(|((kind, subject), (host, detail))| ReportedAlert {
+                        alert: Alert { kind: *kind, subject: subject.clone(), detail: detail.clone() },
+                        reported_by: *host,
+                    })
+                    .collect(),
+                atlas_version: state.atlas.version,
+                peers,
+                cohorts,
+                resharding: state.resharding.as_ref().map(|change| ReshardStatus {
+                    from: state.atlas.cohorts.iter().map(|cohort| cohort.origin().clone()).collect(),
+                    to: change.cohorts.iter().map(|cohort| cohort.hosts.clone()).collect(),
+                    slices: parts.len() as u32,
+                    moved: change.opened.len() as u32,
+                    cancelled: change.phase == ReshardPhase::Cancelled,
+                }),
+                cohorts_next: state.then.as_ref().map(|next| next.len() as u32),
+                catalog: self.catalog_status(led.get(&GroupId::CATALOG)),
+            }
+        })
     }
 
     /// The position of the cohort, or part, that has a row, and its leader if known.

@@ -9,7 +9,7 @@ use crate::cell::tables::TableError;
 use crate::rules::api::{ScanRequest, TxOutcome};
 use crate::rules::table_events::DroppedTable;
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{BoxFuture, try_join_all};
 use skein_cohort::RequestError;
 use skein_model::table_events::DROPPED;
 use skein_model::{RowOp, Slice, TableEvent, TableId, Transaction, TxClock, TxId, WriteOp, is_table_name};
@@ -18,51 +18,65 @@ use tokio::time::Instant;
 impl Cell {
     /// Deletes all rows of a table at one time, and returns that time. With `purge`, their history
     /// goes, too, and their disk space is free within seconds.
-    pub async fn empty_table(
+    pub fn empty_table(
         &self,
         table: TableId,
         purge: bool,
         deadline: Instant,
-    ) -> Result<TxClock, TableError> {
-        let event = if purge { TableEvent::Purged } else { TableEvent::Emptied };
-        let emptied = self.commit_event(&self.in_use(table), event, deadline).await?;
-        emptied.ok_or(RequestError::TableDropped { table }.into())
+    ) -> BoxFuture<'_, Result<TxClock, TableError>> {
+        Box::pin(async move {
+            let event = if purge { TableEvent::Purged } else { TableEvent::Emptied };
+            let emptied = self.commit_event(&self.in_use(table), event, deadline).await?;
+            emptied.ok_or(RequestError::TableDropped { table }.into())
+        })
     }
 
     /// Closes a table for reads and writes, and removes its name from the schema.
-    pub async fn drop_table(&self, table: TableId, deadline: Instant) -> Result<DroppedTable, TableError> {
-        // The name and the settings to keep must be the newest ones.
-        self.refresh(deadline).await?;
-        let kept = self.in_use(table);
-        let dropped = match self.commit_event(&kept, TableEvent::Dropped, deadline).await? {
-            Some(time) => DroppedTable { time, ..kept },
-            None => self.dropped_table(table, deadline).await?.ok_or(TableError::Overtaken { id: table })?,
-        };
-        loop {
-            // A restore that commits after this check changes the schema's version afterwards.
-            let state = self.peer.catalog.read_linearizable(deadline).await?;
-            let is_dropped = self.dropped_table(table, deadline).await?.is_some();
-            let Some(name) = state.schema.name_of(table).filter(|_| is_dropped) else { return Ok(dropped) };
-            let without = state.schema.without_table(name).map_err(PutSchemaError::from)?;
-            if self.replace_schema(&without, state.schema_version, deadline).await? {
-                return Ok(dropped);
+    pub fn drop_table(
+        &self,
+        table: TableId,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<DroppedTable, TableError>> {
+        Box::pin(async move {
+            // The name and the settings to keep must be the newest ones.
+            self.refresh(deadline).await?;
+            let kept = self.in_use(table);
+            let dropped = match self.commit_event(&kept, TableEvent::Dropped, deadline).await? {
+                Some(time) => DroppedTable { time, ..kept },
+                None => {
+                    self.dropped_table(table, deadline).await?.ok_or(TableError::Overtaken { id: table })?
+                }
+            };
+            loop {
+                // A restore that commits after this check changes the schema's version afterwards.
+                let state = self.peer.catalog.read_linearizable(deadline).await?;
+                let is_dropped = self.dropped_table(table, deadline).await?.is_some();
+                let Some(name) = state.schema.name_of(table).filter(|_| is_dropped) else {
+                    return Ok(dropped);
+                };
+                let without = state.schema.without_table(name).map_err(PutSchemaError::from)?;
+                if self.replace_schema(&without, state.schema_version, deadline).await? {
+                    return Ok(dropped);
+                }
             }
-        }
+        })
     }
 
     /// Returns a dropped table to use, under its old name unless there is a `name`.
-    pub async fn restore_table(
-        &self,
-        table: &DroppedTable,
-        name: Option<&str>,
+    pub fn restore_table<'a>(
+        &'a self,
+        table: &'a DroppedTable,
+        name: Option<&'a str>,
         deadline: Instant,
-    ) -> Result<TxClock, TableError> {
-        let name = name.or(table.name.as_deref());
-        self.return_name(table, name, deadline).await?;
-        let time = self.commit_event(table, TableEvent::Restored, deadline).await?;
-        let time = time.ok_or(TableError::Overtaken { id: table.id })?;
-        // The drop may still be running, and about to remove the name.
-        self.return_name(table, name, deadline).await.map(|()| time)
+    ) -> BoxFuture<'a, Result<TxClock, TableError>> {
+        Box::pin(async move {
+            let name = name.or(table.name.as_deref());
+            self.return_name(table, name, deadline).await?;
+            let time = self.commit_event(table, TableEvent::Restored, deadline).await?;
+            let time = time.ok_or(TableError::Overtaken { id: table.id })?;
+            // The drop may still be running, and about to remove the name.
+            self.return_name(table, name, deadline).await.map(|()| time)
+        })
     }
 
     /// Puts a dropped table into the schema, unless it is there. Always makes a new version of it.
@@ -96,35 +110,53 @@ impl Cell {
     }
 
     /// Refuses a dropped table. Cohorts still serve its past, because a running backup needs it.
-    pub async fn check_not_dropped(&self, table: TableId, deadline: Instant) -> Result<(), RequestError> {
-        let state = self.peer.catalog_state();
-        let has_lost_its_name = !state.schema.has(table) && state.table_ids.has(table);
-        if has_lost_its_name && Box::pin(self.dropped_table(table, deadline)).await?.is_some() {
-            return Err(RequestError::TableDropped { table });
-        }
-        Ok(())
+    pub fn check_not_dropped(
+        &self,
+        table: TableId,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move {
+            let state = self.peer.catalog_state();
+            let has_lost_its_name = !state.schema.has(table) && state.table_ids.has(table);
+            if has_lost_its_name && Box::pin(self.dropped_table(table, deadline)).await?.is_some() {
+                return Err(RequestError::TableDropped { table });
+            }
+            Ok(())
+        })
     }
 
     /// Deletes the rows of a dropped table for good.
-    pub async fn purge_table(&self, table: &DroppedTable, deadline: Instant) -> Result<TxClock, TableError> {
-        self.commit_event(table, TableEvent::Purged, deadline)
-            .await?
-            .ok_or(TableError::Overtaken { id: table.id })
+    pub fn purge_table<'a>(
+        &'a self,
+        table: &'a DroppedTable,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<TxClock, TableError>> {
+        Box::pin(async move {
+            self.commit_event(table, TableEvent::Purged, deadline)
+                .await?
+                .ok_or(TableError::Overtaken { id: table.id })
+        })
     }
 
     /// The tables that can be restored, in the order in which they were dropped.
-    pub async fn dropped_tables(&self, deadline: Instant) -> Result<Vec<DroppedTable>, RequestError> {
-        let slices = self.peer.router.routes(deadline).await?.len() as i64;
-        // Each cohort is read by itself, because a common time needs room on the disk.
-        let read = |slice| async move {
-            let request =
-                ScanRequest { slice, keys_only: false, ..ScanRequest::keys(DROPPED, Bytes::new(), None) };
-            self.scan(request, deadline).await?.collect().await
-        };
-        let mut rows =
-            try_join_all((0..).map_while(|slice| Slice::new(slice, slices).ok()).map(read)).await?.concat();
-        rows.sort_by_key(|row| row.time);
-        rows.iter().filter_map(|row| Some(DroppedTable::decode(row.time, row.value.as_ref()?))).collect()
+    pub fn dropped_tables(
+        &self,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Vec<DroppedTable>, RequestError>> {
+        Box::pin(async move {
+            let slices = self.peer.router.routes(deadline).await?.len() as i64;
+            // Each cohort is read by itself, because a common time needs room on the disk.
+            let read = |slice| async move {
+                let request =
+                    ScanRequest { slice, keys_only: false, ..ScanRequest::keys(DROPPED, Bytes::new(), None) };
+                self.scan(request, deadline).await?.collect().await
+            };
+            let mut rows = try_join_all((0..).map_while(|slice| Slice::new(slice, slices).ok()).map(read))
+                .await?
+                .concat();
+            rows.sort_by_key(|row| row.time);
+            rows.iter().filter_map(|row| Some(DroppedTable::decode(row.time, row.value.as_ref()?))).collect()
+        })
     }
 
     /// The transaction for an event that fits the table's present state, for callers that have to

@@ -6,6 +6,7 @@ use crate::cell::Cell;
 use crate::cell::administration::PutSchemaError;
 use crate::rules::api::{ScanRequest, ScanWindow};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use skein_cohort::RequestError;
 use skein_model::{Order, Pick, Schema, Slice, TableId, TableSettings, TxClock, is_table_name};
 use tokio::time::Instant;
@@ -38,64 +39,66 @@ impl Cell {
     /// stays.
     ///
     /// Errors: nothing has changed, except perhaps after [`CatalogError::Unknown`].
-    pub async fn put_table(
-        &self,
-        name: &str,
-        wish: &TableWish,
+    pub fn put_table<'a>(
+        &'a self,
+        name: &'a str,
+        wish: &'a TableWish,
         deadline: Instant,
-    ) -> Result<TablePut, TableError> {
-        if let Some(name) =
-            [Some(name), wish.name.as_deref()].into_iter().flatten().find(|it| !is_table_name(it))
-        {
-            return Err(TableError::Name { name: name.to_owned() });
-        }
-        loop {
-            let state = self.peer.catalog.read_linearizable(deadline).await?;
-            let (schema, known) = (&state.schema, state.schema.table(name));
-            let (id, changed) = match (known, wish.exists) {
-                (Some(table), Some(false)) => {
-                    return Err(TableError::Exists { name: name.to_owned(), id: table.id });
-                }
-                (None, exists) if exists == Some(true) || wish.name.is_some() => {
-                    return Err(TableError::Missing { name: name.to_owned() });
-                }
-                (Some(table), _) => {
-                    if wish.id.is_some_and(|id| id != table.id) {
+    ) -> BoxFuture<'a, Result<TablePut, TableError>> {
+        Box::pin(async move {
+            if let Some(name) =
+                [Some(name), wish.name.as_deref()].into_iter().flatten().find(|it| !is_table_name(it))
+            {
+                return Err(TableError::Name { name: name.to_owned() });
+            }
+            loop {
+                let state = self.peer.catalog.read_linearizable(deadline).await?;
+                let (schema, known) = (&state.schema, state.schema.table(name));
+                let (id, changed) = match (known, wish.exists) {
+                    (Some(table), Some(false)) => {
                         return Err(TableError::Exists { name: name.to_owned(), id: table.id });
                     }
-                    (table.id, schema.with_settings(name, &wish.settings))
-                }
-                (None, _) => {
-                    let id = match wish.id {
-                        Some(id) => id,
-                        None => self.unused_table_id(&state.table_ids, deadline).await?,
-                    };
-                    if let Some(other) = schema.name_of(id) {
-                        return Err(TableError::IdTaken { id, name: other.to_owned() });
+                    (None, exists) if exists == Some(true) || wish.name.is_some() => {
+                        return Err(TableError::Missing { name: name.to_owned() });
                     }
-                    (id, schema.with_table(name, id, &wish.settings))
+                    (Some(table), _) => {
+                        if wish.id.is_some_and(|id| id != table.id) {
+                            return Err(TableError::Exists { name: name.to_owned(), id: table.id });
+                        }
+                        (table.id, schema.with_settings(name, &wish.settings))
+                    }
+                    (None, _) => {
+                        let id = match wish.id {
+                            Some(id) => id,
+                            None => self.unused_table_id(&state.table_ids, deadline).await?,
+                        };
+                        if let Some(other) = schema.name_of(id) {
+                            return Err(TableError::IdTaken { id, name: other.to_owned() });
+                        }
+                        (id, schema.with_table(name, id, &wish.settings))
+                    }
+                };
+                let changed = changed.map_err(PutSchemaError::from)?;
+                if known.is_none() && wish.id.is_some() {
+                    self.check_id(id, changed.memory(id).is_some(), deadline).await?;
                 }
-            };
-            let changed = changed.map_err(PutSchemaError::from)?;
-            if known.is_none() && wish.id.is_some() {
-                self.check_id(id, changed.memory(id).is_some(), deadline).await?;
+                let changed = match &wish.name {
+                    Some(new) if new != name => match schema.table(new) {
+                        Some(other) => return Err(TableError::Exists { name: new.clone(), id: other.id }),
+                        None => changed.with_renamed(name, new).map_err(PutSchemaError::from)?,
+                    },
+                    _ => changed,
+                };
+                if changed.text() == schema.text() {
+                    // Requests through this peer should find the table at once.
+                    let known = Outcome { version: state.version, changed: true, index: state.version };
+                    self.catch_up(known, deadline).await;
+                } else if !self.replace_schema(&changed, state.schema_version, deadline).await? {
+                    continue;
+                }
+                return Ok(TablePut { id, created: known.is_none() });
             }
-            let changed = match &wish.name {
-                Some(new) if new != name => match schema.table(new) {
-                    Some(other) => return Err(TableError::Exists { name: new.clone(), id: other.id }),
-                    None => changed.with_renamed(name, new).map_err(PutSchemaError::from)?,
-                },
-                _ => changed,
-            };
-            if changed.text() == schema.text() {
-                // Requests through this peer should find the table at once.
-                let known = Outcome { version: state.version, changed: true, index: state.version };
-                self.catch_up(known, deadline).await;
-            } else if !self.replace_schema(&changed, state.schema_version, deadline).await? {
-                continue;
-            }
-            return Ok(TablePut { id, created: known.is_none() });
-        }
+        })
     }
 
     /// Refuses an ID whose rows a new table would hide, or could not use.

@@ -24,7 +24,7 @@ use crate::peer::routing::routes::Place;
 use crate::rules::wire::{RowRequest, RowResponse};
 use bytes::Bytes;
 use catch_up::CatchUp;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use live::{Live, Moved, Pull};
 use skein_cohort::{Changes, ChangesAt, RequestError, Watched};
 use skein_model::probe::{self, Probe};
@@ -209,38 +209,45 @@ impl Cell {
     ///
     /// Errors: [`RequestError::Gone`] if versions after `since` may be gone already, unless `since`
     /// is zero. Others if the cohorts' leaders cannot be asked.
-    pub async fn watch(&self, request: WatchRequest, deadline: Instant) -> Result<Watch, RequestError> {
-        let WatchRequest { table, since, key, end, slice } = request;
-        let deadline = self.await_timestamp(since.unwrap_or_default(), deadline).await?;
-        let router = self.peer.router.clone();
-        let routes = router.routes(deadline).await?;
-        routes.check_on_disk(table)?;
-        let at = router.places_of_parts(&routes, slice)?;
-        let watched = Watched { table, key, end, slice };
-        let source = WatchSource {
-            router,
-            read_demand: self.peer.read_demand.clone(),
-            at,
-            watched,
-            meter: MemoryMeter::default(),
-        };
-        let (since, stage, closed) = match since {
-            None => {
-                let now = source.settle(deadline).await?;
-                source.reach(now, deadline).await?;
-                (now, Stage::Following(source.follow(now)), None)
+    pub fn watch(
+        &self,
+        request: WatchRequest,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Watch, RequestError>> {
+        Box::pin(async move {
+            let WatchRequest { table, since, key, end, slice } = request;
+            let deadline = self.await_timestamp(since.unwrap_or_default(), deadline).await?;
+            let router = self.peer.router.clone();
+            let routes = router.routes(deadline).await?;
+            routes.check_on_disk(table)?;
+            let at = router.places_of_parts(&routes, slice)?;
+            let watched = Watched { table, key, end, slice };
+            let source = WatchSource {
+                router,
+                read_demand: self.peer.read_demand.clone(),
+                at,
+                watched,
+                meter: MemoryMeter::default(),
+            };
+            let (since, stage, closed) = match since {
+                None => {
+                    let now = source.settle(deadline).await?;
+                    source.reach(now, deadline).await?;
+                    (now, Stage::Following(source.follow(now)), None)
+                }
+                Some(since) => (since, source.first(since, deadline).await?, Some(since)),
+            };
+            let said = Instant::now();
+            let _count = Counted::new();
+            let mut watch =
+                Watch { source, closed, said, rows_since: false, stage, pass_again: false, _count };
+            if watch.closed.is_none() {
+                // Returned at once, so that the client knows from which time on it receives everything.
+                watch.closed = Some(since.prev());
+                watch.rows_since = true;
             }
-            Some(since) => (since, source.first(since, deadline).await?, Some(since)),
-        };
-        let said = Instant::now();
-        let _count = Counted::new();
-        let mut watch = Watch { source, closed, said, rows_since: false, stage, pass_again: false, _count };
-        if watch.closed.is_none() {
-            // Returned at once, so that the client knows from which time on it receives everything.
-            watch.closed = Some(since.prev());
-            watch.rows_since = true;
-        }
-        Ok(watch)
+            Ok(watch)
+        })
     }
 }
 

@@ -12,6 +12,7 @@ use crate::rules::api::ScanRequest;
 use crate::rules::wire;
 use bytes::Bytes;
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use metrics::{counter, gauge};
 use serde::{Deserialize, Serialize};
 use skein_backup::source::{Request, Source};
@@ -95,14 +96,16 @@ impl Cell {
     }
 
     /// The last report about each target that the cell ever had.
-    pub async fn backup_status(&self, deadline: Instant) -> Result<Vec<BackupStatus>, RequestError> {
-        let KeyRange { start, end } = KeyRange::of_prefix(LEASES.as_bytes());
-        let rows = self
-            .scan(ScanRequest { keys_only: false, ..ScanRequest::keys(BACKUPS, start, end) }, deadline)
-            .await?
-            .collect()
-            .await?;
-        Ok(rows.into_iter().filter_map(|row| status_in(row.value)).collect())
+    pub fn backup_status(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<BackupStatus>, RequestError>> {
+        Box::pin(async move {
+            let KeyRange { start, end } = KeyRange::of_prefix(LEASES.as_bytes());
+            let rows = self
+                .scan(ScanRequest { keys_only: false, ..ScanRequest::keys(BACKUPS, start, end) }, deadline)
+                .await?
+                .collect()
+                .await?;
+            Ok(rows.into_iter().filter_map(|row| status_in(row.value)).collect())
+        })
     }
 }
 

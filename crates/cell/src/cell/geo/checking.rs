@@ -15,7 +15,7 @@ use crate::rules::geo::group::GeoGroup;
 use crate::rules::geo::intervals::BYTES_MAX;
 use crate::rules::geo::messages::{Copied, LinkAnswer, Question};
 use bytes::Bytes;
-use futures_util::future::{OptionFuture, join, try_join_all};
+use futures_util::future::{BoxFuture, OptionFuture, join, try_join_all};
 use skein_cohort::RequestError;
 use skein_model::{Expect, KeyRange, Precedes, RowOp, TxClock};
 use std::collections::BTreeMap;
@@ -66,14 +66,22 @@ struct Comparison<'a> {
 impl Cell {
     /// Compares the next rows with those of another cell, for a few seconds. Changes no row of the
     /// group. The last step records the result for the status.
-    pub async fn check_group(&self, name: &str, request: CheckRequest) -> Result<CheckStep, GeoError> {
-        self.step_of_check(name, request, false).await
+    pub fn check_group<'a>(
+        &'a self,
+        name: &'a str,
+        request: CheckRequest,
+    ) -> BoxFuture<'a, Result<CheckStep, GeoError>> {
+        Box::pin(async move { self.step_of_check(name, request, false).await })
     }
 
     /// Like [`Cell::check_group`], but also fetches the rows that this cell lacks or has older. A
     /// first step takes up an interrupted repair.
-    pub async fn repair_group(&self, name: &str, request: CheckRequest) -> Result<CheckStep, GeoError> {
-        self.step_of_check(name, request, true).await
+    pub fn repair_group<'a>(
+        &'a self,
+        name: &'a str,
+        request: CheckRequest,
+    ) -> BoxFuture<'a, Result<CheckStep, GeoError>> {
+        Box::pin(async move { self.step_of_check(name, request, true).await })
     }
 
     async fn step_of_check(

@@ -12,7 +12,7 @@ use crate::rules::geo::group::{GeoGroup, GroupRange};
 use crate::rules::geo::messages::{LinkAnswer, Question};
 use crate::rules::geo::status::LinkStatus;
 use bytes::Bytes;
-use futures_util::future::select_all;
+use futures_util::future::{BoxFuture, select_all};
 use skein_model::{KeyRange, Origin, RowOp, SiteId, TableId, TxClock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -74,31 +74,39 @@ impl Cell {
 
     /// Waits until the planned cells have committed the transaction that got this time here, until
     /// it turns out to be a stray, or until the deadline.
-    pub async fn await_copies(&self, plan: &CopiesPlan, time: TxClock, deadline: Instant) -> CopiesReport {
-        let write = Origin { time, site: self.home().at(time) };
-        let (mut group, mut is_refreshed) = (plan.group.clone(), false);
-        let mut report = loop {
-            let present = self.group(&group.name).ok().filter(|it| it.id == group.id);
-            let Some((present, positions)) = present.and_then(|it| plan.positions(&it).map(|at| (it, at)))
-            else {
-                break plan.wanted.report(unconfirmed(&group, CopyState::Written));
-            };
-            group = present;
-            if positions.iter().any(|position| group.has_left_out(&group.ranges[*position], write)) {
-                // After a repeat, this peer may not know yet that its cell writes again.
-                if !std::mem::replace(&mut is_refreshed, true) && self.refresh(deadline).await.is_ok() {
-                    continue;
+    pub fn await_copies<'a>(
+        &'a self,
+        plan: &'a CopiesPlan,
+        time: TxClock,
+        deadline: Instant,
+    ) -> BoxFuture<'a, CopiesReport> {
+        Box::pin(async move {
+            let write = Origin { time, site: self.home().at(time) };
+            let (mut group, mut is_refreshed) = (plan.group.clone(), false);
+            let mut report = loop {
+                let present = self.group(&group.name).ok().filter(|it| it.id == group.id);
+                let Some((present, positions)) =
+                    present.and_then(|it| plan.positions(&it).map(|at| (it, at)))
+                else {
+                    break plan.wanted.report(unconfirmed(&group, CopyState::Written));
+                };
+                group = present;
+                if positions.iter().any(|position| group.has_left_out(&group.ranges[*position], write)) {
+                    // After a repeat, this peer may not know yet that its cell writes again.
+                    if !std::mem::replace(&mut is_refreshed, true) && self.refresh(deadline).await.is_ok() {
+                        continue;
+                    }
+                    break plan.wanted.report(unconfirmed(&group, CopyState::Stray));
                 }
-                break plan.wanted.report(unconfirmed(&group, CopyState::Stray));
+                if let Some(report) = self.gather_receipts(&group, &positions, plan, write, deadline).await {
+                    break report;
+                }
+            };
+            if report.cells.values().any(|state| *state == CopyState::Unreachable) {
+                self.mark_lapsed(&group, &mut report).await;
             }
-            if let Some(report) = self.gather_receipts(&group, &positions, plan, write, deadline).await {
-                break report;
-            }
-        };
-        if report.cells.values().any(|state| *state == CopyState::Unreachable) {
-            self.mark_lapsed(&group, &mut report).await;
-        }
-        report
+            report
+        })
     }
 
     /// `None` if the group changes meanwhile.
@@ -210,52 +218,62 @@ impl Cell {
 
     /// Waits until this cell has a write in all ranges of groups that have some of these keys. A
     /// later read of the present shows that write or a newer one.
-    pub async fn await_write(
-        &self,
-        keys: &[(TableId, KeyRange)],
+    pub fn await_write<'a>(
+        &'a self,
+        keys: &'a [(TableId, KeyRange)],
         write: Origin,
         deadline: Instant,
-    ) -> Result<Arrival, GeoError> {
-        let began = Instant::now();
-        loop {
-            let mut arrivals = Vec::new();
-            for group in self.groups() {
-                arrivals.push(self.arrival(&group, keys, write, deadline).await?);
+    ) -> BoxFuture<'a, Result<Arrival, GeoError>> {
+        Box::pin(async move {
+            let began = Instant::now();
+            loop {
+                let mut arrivals = Vec::new();
+                for group in self.groups() {
+                    arrivals.push(self.arrival(&group, keys, write, deadline).await?);
+                }
+                let arrival = Arrival::of_all(arrivals);
+                if arrival != Arrival::Behind || !pause(began, deadline).await {
+                    return Ok(arrival);
+                }
             }
-            let arrival = Arrival::of_all(arrivals);
-            if arrival != Arrival::Behind || !pause(began, deadline).await {
-                return Ok(arrival);
-            }
-        }
+        })
     }
 
     /// The origin of the version that a read has found in a group; `None` if there is none.
-    pub async fn origin_of(
-        &self,
+    pub fn origin_of<'a>(
+        &'a self,
         table: TableId,
-        key: &Bytes,
-        read: &ReadReply,
-    ) -> Result<Option<Origin>, GeoError> {
-        if read.time == TxClock::ZERO {
-            return Ok(None);
-        }
-        if read.value.is_none() && read.info.origin.is_none() {
-            // A value that has expired reads as a deletion at its end, and keeps its own origin.
-            return Ok(self.copied_row(table, key, read.read_time).await?.map(|row| row.origin));
-        }
-        Ok(Some(self.home().origin(read.info.origin, read.time)))
+        key: &'a Bytes,
+        read: &'a ReadReply,
+    ) -> BoxFuture<'a, Result<Option<Origin>, GeoError>> {
+        Box::pin(async move {
+            if read.time == TxClock::ZERO {
+                return Ok(None);
+            }
+            if read.value.is_none() && read.info.origin.is_none() {
+                // A value that has expired reads as a deletion at its end, and keeps its own origin.
+                return Ok(self.copied_row(table, key, read.read_time).await?.map(|row| row.origin));
+            }
+            Ok(Some(self.home().origin(read.info.origin, read.time)))
+        })
     }
 
     /// The age from which on this cell has all writes of a row's writers. `None` if the row is in
     /// no group, or if nothing of some writer has arrived yet.
-    pub async fn lag_of(&self, table: TableId, key: &[u8]) -> Result<Option<Duration>, GeoError> {
-        let state = self.peer.catalog_state();
-        let Some((group, range)) = state.geo.range_of(table, key) else { return Ok(None) };
-        let marks = self.progress(group, None).await?.marks(range.id);
-        let writers = group.others().filter(|cell| range.writer().is_none_or(|writer| writer == *cell));
-        let complete = writers.map(|cell| group.reached(&marks, cell)).min().unwrap_or(TxClock::MAX);
-        Ok((complete != TxClock::ZERO)
-            .then(|| Duration::from_micros(self.now().0.saturating_sub(complete.0))))
+    pub fn lag_of<'a>(
+        &'a self,
+        table: TableId,
+        key: &'a [u8],
+    ) -> BoxFuture<'a, Result<Option<Duration>, GeoError>> {
+        Box::pin(async move {
+            let state = self.peer.catalog_state();
+            let Some((group, range)) = state.geo.range_of(table, key) else { return Ok(None) };
+            let marks = self.progress(group, None).await?.marks(range.id);
+            let writers = group.others().filter(|cell| range.writer().is_none_or(|writer| writer == *cell));
+            let complete = writers.map(|cell| group.reached(&marks, cell)).min().unwrap_or(TxClock::MAX);
+            Ok((complete != TxClock::ZERO)
+                .then(|| Duration::from_micros(self.now().0.saturating_sub(complete.0))))
+        })
     }
 
     async fn arrival(

@@ -7,6 +7,7 @@ use crate::cell::Cell;
 use crate::rules::geo::compare::RowHashing;
 use crate::rules::geo::document::Share;
 use crate::rules::geo::findings::{PeerSums, ReplicaSum};
+use futures_util::future::BoxFuture;
 use skein_cohort::Cohort;
 use skein_model::{GroupId, Order, Pick, Slice, TxClock, Window};
 use skein_storage::rows::{ChunkBudget, ScanPosition, ScanSpec};
@@ -20,32 +21,38 @@ const LOOK: Duration = Duration::from_millis(20);
 impl Cell {
     /// Reads all rows of a group in this peer's replicas, as they were at a time. Without a time,
     /// it reads none, and only tells the present time and the cohorts.
-    pub async fn sum_replicas(&self, name: &str, at: Option<TxClock>) -> Result<PeerSums, GeoError> {
-        self.refresh(soon()).await?;
-        let (group, state) = (self.group(name)?, self.peer.catalog_state());
-        let routes = self.peer.router.routes(soon()).await?;
-        if state.resharding.is_some() {
-            return Err(GeoError::Refused("The cell is being resharded. Try again afterwards".into()));
-        }
-        let time = match at {
-            Some(at) => self.await_timestamp(at, soon()).await.map(|_| at)?,
-            None => self.present_cut().await?,
-        };
-        let (cell, host) = (self.cell(), self.peer.me().host);
-        let mut sums = PeerSums { cell, host, at: time.0, cohorts: Vec::new(), replicas: Vec::new() };
-        for part in 0..routes.len() {
-            let slice = Slice::new(part as i64, routes.len() as i64).ok();
-            let (id, slice) = routes.group(part).zip(slice).ok_or(GeoError::Changed)?;
-            sums.cohorts.push((id, state.wanted_replicas(part).iter().map(|it| it.host).collect()));
-            let Some(replica) = routes.local(part).filter(|_| at.is_some()) else { continue };
-            self.await_closed(id, replica, time).await?;
-            let mut ranges = BTreeMap::new();
-            for share in group.ranges.iter().map(|range| &range.share) {
-                ranges.insert(share.to_string(), self.sum_share(replica, slice, share, time).await?);
+    pub fn sum_replicas<'a>(
+        &'a self,
+        name: &'a str,
+        at: Option<TxClock>,
+    ) -> BoxFuture<'a, Result<PeerSums, GeoError>> {
+        Box::pin(async move {
+            self.refresh(soon()).await?;
+            let (group, state) = (self.group(name)?, self.peer.catalog_state());
+            let routes = self.peer.router.routes(soon()).await?;
+            if state.resharding.is_some() {
+                return Err(GeoError::Refused("The cell is being resharded. Try again afterwards".into()));
             }
-            sums.replicas.push((id, ranges));
-        }
-        Ok(sums)
+            let time = match at {
+                Some(at) => self.await_timestamp(at, soon()).await.map(|_| at)?,
+                None => self.present_cut().await?,
+            };
+            let (cell, host) = (self.cell(), self.peer.me().host);
+            let mut sums = PeerSums { cell, host, at: time.0, cohorts: Vec::new(), replicas: Vec::new() };
+            for part in 0..routes.len() {
+                let slice = Slice::new(part as i64, routes.len() as i64).ok();
+                let (id, slice) = routes.group(part).zip(slice).ok_or(GeoError::Changed)?;
+                sums.cohorts.push((id, state.wanted_replicas(part).iter().map(|it| it.host).collect()));
+                let Some(replica) = routes.local(part).filter(|_| at.is_some()) else { continue };
+                self.await_closed(id, replica, time).await?;
+                let mut ranges = BTreeMap::new();
+                for share in group.ranges.iter().map(|range| &range.share) {
+                    ranges.insert(share.to_string(), self.sum_share(replica, slice, share, time).await?);
+                }
+                sums.replicas.push((id, ranges));
+            }
+            Ok(sums)
+        })
     }
 
     async fn await_closed(&self, id: GroupId, replica: &Cohort, at: TxClock) -> Result<(), GeoError> {

@@ -36,95 +36,102 @@ type SilentCells = BTreeMap<String, String>;
 
 impl Cell {
     /// A page of the conflicts in all cells, oldest first.
-    pub async fn group_conflicts(
-        &self,
-        name: &str,
-        from: Option<&str>,
-    ) -> Result<GroupListing<ListedConflict>, GeoError> {
-        self.refresh(soon()).await?;
-        let (group, from) = (self.group(name)?, unescape(from.unwrap_or_default()));
-        let own = self.own_conflicts(&group, &from).await?;
-        let page = |answer| if let CheckAnswer::Conflicts(page) = answer { Some(page) } else { None };
-        let (mut pages, missing) = self.ask_others(&group, CheckQuestion::Conflicts(from), page).await;
-        pages.push(own);
-        let ListPage { entries, next } = ListPage::join(pages);
-        let entries = entries.iter().map(|(_, conflict)| group.listed_conflict(conflict)).collect();
-        Ok(GroupListing { entries, next: next.as_deref().map(escape), missing })
+    pub fn group_conflicts<'a>(
+        &'a self,
+        name: &'a str,
+        from: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<GroupListing<ListedConflict>, GeoError>> {
+        Box::pin(async move {
+            self.refresh(soon()).await?;
+            let (group, from) = (self.group(name)?, unescape(from.unwrap_or_default()));
+            let own = self.own_conflicts(&group, &from).await?;
+            let page = |answer| if let CheckAnswer::Conflicts(page) = answer { Some(page) } else { None };
+            let (mut pages, missing) = self.ask_others(&group, CheckQuestion::Conflicts(from), page).await;
+            pages.push(own);
+            let ListPage { entries, next } = ListPage::join(pages);
+            let entries = entries.iter().map(|(_, conflict)| group.listed_conflict(conflict)).collect();
+            Ok(GroupListing { entries, next: next.as_deref().map(escape), missing })
+        })
     }
 
     /// A page of the open stray writes in all cells. Those of one row are on one page.
-    pub async fn group_strays(
-        &self,
-        name: &str,
-        from: Option<&str>,
-    ) -> Result<GroupListing<ListedStray>, GeoError> {
-        self.refresh(soon()).await?;
-        let (group, keys) =
-            (self.group(name)?, KeyRange { start: unescape(from.unwrap_or_default()), end: None });
-        let (ListPage { entries, next }, missing) = self.all_strays(&group, keys, true).await?;
-        let entries = open_strays(entries).iter().flatten().map(|entry| group.listed_stray(entry)).collect();
-        Ok(GroupListing { entries, next: next.as_deref().map(escape), missing })
+    pub fn group_strays<'a>(
+        &'a self,
+        name: &'a str,
+        from: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<GroupListing<ListedStray>, GeoError>> {
+        Box::pin(async move {
+            self.refresh(soon()).await?;
+            let (group, keys) =
+                (self.group(name)?, KeyRange { start: unescape(from.unwrap_or_default()), end: None });
+            let (ListPage { entries, next }, missing) = self.all_strays(&group, keys, true).await?;
+            let entries =
+                open_strays(entries).iter().flatten().map(|entry| group.listed_stray(entry)).collect();
+            Ok(GroupListing { entries, next: next.as_deref().map(escape), missing })
+        })
     }
 
     /// Takes or drops a page of the open stray writes. Taking writes the latest stray of each row
     /// as an ordinary write, together with the note that closes it. So it happens once.
-    pub async fn decide_strays(
-        &self,
-        name: &str,
+    pub fn decide_strays<'a>(
+        &'a self,
+        name: &'a str,
         decision: StrayDecision,
-    ) -> Result<GroupListing<DecidedStray>, GeoError> {
-        // If this cell writes now, the notes of all earlier writers are complete.
-        self.refresh(soon()).await?;
-        let group = self.group(name)?;
-        let only = decision.row.as_ref().map(|row| {
-            let (position, key) = group.named_row(row).ok_or_else(|| {
-                GeoError::Refused(format!(
-                    "group {name} has no row {row}; name it as TABLE/KEY, as the list does"
-                ))
-            })?;
-            Ok::<_, GeoError>((group.ranges[position].share.table, key))
-        });
-        let only = only.transpose()?;
-        let keys = match &only {
-            Some((table, key)) => KeyRange::of_prefix(&StrayRecord::row_prefix(*table, key)),
-            None => KeyRange { start: unescape(decision.from.as_deref().unwrap_or_default()), end: None },
-        };
-        let (ListPage { entries, next }, missing) = self.all_strays(&group, keys, decision.take).await?;
-        if let Some((cell, why)) = missing.first_key_value().filter(|_| decision.take) {
-            return Err(GeoError::Refused(format!(
-                "{cell} does not answer ({why}), and may have later strays or have taken these; wait for it, or \
+    ) -> BoxFuture<'a, Result<GroupListing<DecidedStray>, GeoError>> {
+        Box::pin(async move {
+            // If this cell writes now, the notes of all earlier writers are complete.
+            self.refresh(soon()).await?;
+            let group = self.group(name)?;
+            let only = decision.row.as_ref().map(|row| {
+                let (position, key) = group.named_row(row).ok_or_else(|| {
+                    GeoError::Refused(format!(
+                        "group {name} has no row {row}; name it as TABLE/KEY, as the list does"
+                    ))
+                })?;
+                Ok::<_, GeoError>((group.ranges[position].share.table, key))
+            });
+            let only = only.transpose()?;
+            let keys = match &only {
+                Some((table, key)) => KeyRange::of_prefix(&StrayRecord::row_prefix(*table, key)),
+                None => KeyRange { start: unescape(decision.from.as_deref().unwrap_or_default()), end: None },
+            };
+            let (ListPage { entries, next }, missing) = self.all_strays(&group, keys, decision.take).await?;
+            if let Some((cell, why)) = missing.first_key_value().filter(|_| decision.take) {
+                return Err(GeoError::Refused(format!(
+                    "{cell} does not answer ({why}), and may have later strays or have taken these; wait for it, or \
                  remove it from the group"
-            )));
-        }
-        let (mut decided, mut pending, mut bytes) = (Vec::new(), Vec::new(), 0);
-        for StrayEntry { record, value, .. } in
-            open_strays(entries).into_iter().filter_map(|mut row| row.pop())
-        {
-            if only.as_ref().is_some_and(|(_, key)| *key != record.key) {
-                continue;
+                )));
             }
-            let refused = self.refusal_to_take(&group, &record).filter(|_| decision.take);
-            if refused.is_none() {
-                let key = [&record.row_key(name)[..], &[StrayRecord::NOTE]].concat();
-                let note = RowOp::new(STRAYS, key.into(), WriteOp::Create(to_value(&record)));
-                pending.push((decided.len(), RowOp { lifetime: Some(NOTES_KEPT), ..note }));
-                bytes += 2 * record.key.len() + value.as_ref().map_or(0, |value| value.bytes.len());
-                let lifetime = record.lifetime.filter(|_| value.is_some());
-                let write = RowOp::new(
-                    record.table,
-                    record.key.clone(),
-                    value.map_or(WriteOp::Delete, WriteOp::Update),
-                );
-                pending.extend(decision.take.then_some((decided.len(), RowOp { lifetime, ..write })));
+            let (mut decided, mut pending, mut bytes) = (Vec::new(), Vec::new(), 0);
+            for StrayEntry { record, value, .. } in
+                open_strays(entries).into_iter().filter_map(|mut row| row.pop())
+            {
+                if only.as_ref().is_some_and(|(_, key)| *key != record.key) {
+                    continue;
+                }
+                let refused = self.refusal_to_take(&group, &record).filter(|_| decision.take);
+                if refused.is_none() {
+                    let key = [&record.row_key(name)[..], &[StrayRecord::NOTE]].concat();
+                    let note = RowOp::new(STRAYS, key.into(), WriteOp::Create(to_value(&record)));
+                    pending.push((decided.len(), RowOp { lifetime: Some(NOTES_KEPT), ..note }));
+                    bytes += 2 * record.key.len() + value.as_ref().map_or(0, |value| value.bytes.len());
+                    let lifetime = record.lifetime.filter(|_| value.is_some());
+                    let write = RowOp::new(
+                        record.table,
+                        record.key.clone(),
+                        value.map_or(WriteOp::Delete, WriteOp::Update),
+                    );
+                    pending.extend(decision.take.then_some((decided.len(), RowOp { lifetime, ..write })));
+                }
+                decided.push(DecidedStray { row: group.row_name(record.table, &record.key), refused });
+                if BYTES_MAX <= bytes || 2 * PAGE_ROWS <= pending.len() {
+                    bytes = 0;
+                    self.commit_strays(&group, std::mem::take(&mut pending), &mut decided).await?;
+                }
             }
-            decided.push(DecidedStray { row: group.row_name(record.table, &record.key), refused });
-            if BYTES_MAX <= bytes || 2 * PAGE_ROWS <= pending.len() {
-                bytes = 0;
-                self.commit_strays(&group, std::mem::take(&mut pending), &mut decided).await?;
-            }
-        }
-        self.commit_strays(&group, pending, &mut decided).await?;
-        Ok(GroupListing { entries: decided, next: next.as_deref().map(escape), missing })
+            self.commit_strays(&group, pending, &mut decided).await?;
+            Ok(GroupListing { entries: decided, next: next.as_deref().map(escape), missing })
+        })
     }
 
     /// Writes stray values. Each cell that has replaced a large one keeps its parts.

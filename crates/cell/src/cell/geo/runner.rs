@@ -16,7 +16,7 @@ use crate::rules::geo::messages::SourceState;
 use crate::rules::geo::state::GeoChange;
 use crate::rules::geo::status::{GroupStatus, LinkStatus, MergeStatus, RangeStatus};
 use crate::rules::geo::watermarks::{Home, Watermarks};
-use futures_util::future::{join, join_all, join3};
+use futures_util::future::{BoxFuture, join, join_all, join3};
 use metrics::gauge;
 use skein_model::table_events::MARKERS;
 use skein_model::{Marker, RowOp, SiteId, Slice, TableEvent, TxClock, WriteOp, locked};
@@ -385,46 +385,54 @@ impl Drop for GroupRun {
 
 impl Cell {
     /// The state of a group. That of its links is up to a second old.
-    pub async fn group_status(&self, name: &str, deadline: Instant) -> Result<GroupStatus, GeoError> {
-        self.refresh(deadline).await?;
-        let group = self.group(name)?;
-        let noted: Noted<(u64, Vec<LinkStatus>)> = self.noted(&group, ProgressKey::Report, None).await?;
-        let findings = self.findings(&group).await?;
-        let (reported, links) = noted.value.unwrap_or_default();
-        let age = Duration::from_micros(self.peer.wall().saturating_sub(reported));
-        let link = |from: &String| match links.iter().find(|link| link.from == *from) {
-            Some(link) if age < REPORT_LASTS => link.clone(),
-            Some(link) => LinkStatus {
-                lag_seconds: link.lag_seconds.map(|lag| lag + age.as_secs_f64()),
-                rows_per_second: 0.0,
-                waits: Some("this cell cannot write, or no peer runs the link; see skein status".to_owned()),
-                waits_since: Some(reported),
-                ..link.clone()
-            },
-            None => LinkStatus {
-                from: from.clone(),
-                waits: Some("the link is starting".into()),
-                ..Default::default()
-            },
-        };
-        let text = |key: &bytes::Bytes| String::from_utf8_lossy(key).into_owned();
-        let range = |it: &GroupRange| RangeStatus {
-            table: it.share.name.clone(),
-            key: text(&it.share.keys.start),
-            end: it.share.keys.end.as_ref().map(text),
-            writer: it.writer().unwrap_or(ALL_CELLS).to_owned(),
-            epoch: it.epochs.as_ref().map_or(0, |epochs| epochs.present().number),
-            changing: it.pending.is_some() || it.epochs.as_ref().is_some_and(|epochs| !epochs.is_open()),
-            filling: !it.filled,
-            cleaning: it.cleaning.is_some(),
-        };
-        Ok(GroupStatus {
-            name: group.name.clone(),
-            cell: group.me.clone(),
-            version: group.number,
-            ranges: group.ranges.iter().map(range).collect(),
-            links: group.others().map(link).collect(),
-            findings,
+    pub fn group_status<'a>(
+        &'a self,
+        name: &'a str,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<GroupStatus, GeoError>> {
+        Box::pin(async move {
+            self.refresh(deadline).await?;
+            let group = self.group(name)?;
+            let noted: Noted<(u64, Vec<LinkStatus>)> = self.noted(&group, ProgressKey::Report, None).await?;
+            let findings = self.findings(&group).await?;
+            let (reported, links) = noted.value.unwrap_or_default();
+            let age = Duration::from_micros(self.peer.wall().saturating_sub(reported));
+            let link = |from: &String| match links.iter().find(|link| link.from == *from) {
+                Some(link) if age < REPORT_LASTS => link.clone(),
+                Some(link) => LinkStatus {
+                    lag_seconds: link.lag_seconds.map(|lag| lag + age.as_secs_f64()),
+                    rows_per_second: 0.0,
+                    waits: Some(
+                        "this cell cannot write, or no peer runs the link; see skein status".to_owned(),
+                    ),
+                    waits_since: Some(reported),
+                    ..link.clone()
+                },
+                None => LinkStatus {
+                    from: from.clone(),
+                    waits: Some("the link is starting".into()),
+                    ..Default::default()
+                },
+            };
+            let text = |key: &bytes::Bytes| String::from_utf8_lossy(key).into_owned();
+            let range = |it: &GroupRange| RangeStatus {
+                table: it.share.name.clone(),
+                key: text(&it.share.keys.start),
+                end: it.share.keys.end.as_ref().map(text),
+                writer: it.writer().unwrap_or(ALL_CELLS).to_owned(),
+                epoch: it.epochs.as_ref().map_or(0, |epochs| epochs.present().number),
+                changing: it.pending.is_some() || it.epochs.as_ref().is_some_and(|epochs| !epochs.is_open()),
+                filling: !it.filled,
+                cleaning: it.cleaning.is_some(),
+            };
+            Ok(GroupStatus {
+                name: group.name.clone(),
+                cell: group.me.clone(),
+                version: group.number,
+                ranges: group.ranges.iter().map(range).collect(),
+                links: group.others().map(link).collect(),
+                findings,
+            })
         })
     }
 }

@@ -13,7 +13,7 @@ use crate::rules::geo::messages::{
 use crate::rules::geo::watermarks::Watermarks;
 use crate::rules::uploads::LargeRow;
 use bytes::Bytes;
-use futures_util::future::{select_all, try_join_all};
+use futures_util::future::{BoxFuture, select_all, try_join_all};
 use skein_cohort::RequestError;
 use skein_model::planted::{self, Bug};
 use skein_model::{KeyRange, Pick, Slice, TableId, TxClock, row_hash};
@@ -46,13 +46,15 @@ impl Cell {
     /// Answers a request that another cell has sent through its [`Links`](crate::geo::Links). The
     /// caller has checked that its sender may copy the group. Accepts any bytes; a refusal is part
     /// of the answer. Takes up to a second if the sender waits for changes.
-    pub async fn answer_link(&self, group: &str, request: Bytes) -> Bytes {
-        let reply = match unpack(&request, QUESTION_BYTES_MAX) {
-            Ok(request) => self.reply(group, request).await.map_err(|error| error.to_string()),
-            Err(why) => Err(why),
-        };
-        let packed = blocking(move || pack(&reply)).await;
-        packed.unwrap_or_else(|error| pack(&Err::<LinkReply, String>(error.to_string())))
+    pub fn answer_link<'a>(&'a self, group: &'a str, request: Bytes) -> BoxFuture<'a, Bytes> {
+        Box::pin(async move {
+            let reply = match unpack(&request, QUESTION_BYTES_MAX) {
+                Ok(request) => self.reply(group, request).await.map_err(|error| error.to_string()),
+                Err(why) => Err(why),
+            };
+            let packed = blocking(move || pack(&reply)).await;
+            packed.unwrap_or_else(|error| pack(&Err::<LinkReply, String>(error.to_string())))
+        })
     }
 
     /// Finds a cut, and then the group: its lineage has to explain every version up to the cut.

@@ -12,7 +12,7 @@ use crate::rules::geo::messages::{
 };
 use crate::rules::geo::state::GeoChange;
 use crate::rules::geo::survey::{CellRoutes, CohortRoute, GroupPlan, MemberPlan, RangePlan};
-use futures_util::future::{join, join_all};
+use futures_util::future::{BoxFuture, join, join_all};
 use skein_cohort::RequestError;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -41,48 +41,50 @@ impl Cell {
 
     /// Tells what [`Cell::put_group`] would do, and fails where that would. Counts rows until the
     /// deadline.
-    pub async fn plan_group(
-        &self,
-        name: &str,
+    pub fn plan_group<'a>(
+        &'a self,
+        name: &'a str,
         document: GroupDocument,
         deadline: Instant,
-    ) -> Result<GroupPlan, GeoError> {
-        self.check_addresses(&document)?;
-        self.refresh(deadline).await?;
-        let state = self.peer.catalog_state();
-        let (mut geo, before) = (state.geo.clone(), state.geo.groups.get(name));
-        let put = GeoChange::Put { document, cell: self.cell(), if_number: None };
-        geo.change(name, &put, state.home(), &state.schema).map_err(invalid)?;
-        let group = geo.groups.get(name).ok_or_else(|| GeoError::NoGroup(name.to_owned()))?;
-        let ranges = async {
-            let mut ranges = Vec::new();
-            for range in &group.ranges {
-                let size = timeout_at(deadline, self.measure(&range.share, deadline)).await;
-                let (rows, bytes) = size.ok().and_then(Result::ok).unzip();
-                ranges.push(RangePlan {
-                    range: range.share.to_string(),
-                    table: range.share.name.clone(),
-                    id: range.share.table,
-                    is_new: before.is_none_or(|it| it.ranges.iter().all(|old| old.id != range.id)),
-                    rows,
-                    bytes,
-                });
-            }
-            ranges
-        };
-        let others = group.document.cells.iter().filter(|(cell, _)| **cell != group.me);
-        let others = others.map(|(cell, member)| async move {
-            let probed = self.probe_member(group, cell, member).await;
-            let is_new = before.is_none_or(|it| it.document.name_of(member.cell).is_err());
-            (cell.clone(), MemberPlan { is_new, agrees: probed == Ok(true), trouble: probed.err() })
-        });
-        let (ranges, others) = join(ranges, join_all(others)).await;
-        Ok(GroupPlan {
-            cell: group.me.clone(),
-            version: before.map_or(0, |it| it.number),
-            changes: before != Some(group),
-            ranges,
-            others: others.into_iter().collect(),
+    ) -> BoxFuture<'a, Result<GroupPlan, GeoError>> {
+        Box::pin(async move {
+            self.check_addresses(&document)?;
+            self.refresh(deadline).await?;
+            let state = self.peer.catalog_state();
+            let (mut geo, before) = (state.geo.clone(), state.geo.groups.get(name));
+            let put = GeoChange::Put { document, cell: self.cell(), if_number: None };
+            geo.change(name, &put, state.home(), &state.schema).map_err(invalid)?;
+            let group = geo.groups.get(name).ok_or_else(|| GeoError::NoGroup(name.to_owned()))?;
+            let ranges = async {
+                let mut ranges = Vec::new();
+                for range in &group.ranges {
+                    let size = timeout_at(deadline, self.measure(&range.share, deadline)).await;
+                    let (rows, bytes) = size.ok().and_then(Result::ok).unzip();
+                    ranges.push(RangePlan {
+                        range: range.share.to_string(),
+                        table: range.share.name.clone(),
+                        id: range.share.table,
+                        is_new: before.is_none_or(|it| it.ranges.iter().all(|old| old.id != range.id)),
+                        rows,
+                        bytes,
+                    });
+                }
+                ranges
+            };
+            let others = group.document.cells.iter().filter(|(cell, _)| **cell != group.me);
+            let others = others.map(|(cell, member)| async move {
+                let probed = self.probe_member(group, cell, member).await;
+                let is_new = before.is_none_or(|it| it.document.name_of(member.cell).is_err());
+                (cell.clone(), MemberPlan { is_new, agrees: probed == Ok(true), trouble: probed.err() })
+            });
+            let (ranges, others) = join(ranges, join_all(others)).await;
+            Ok(GroupPlan {
+                cell: group.me.clone(),
+                version: before.map_or(0, |it| it.number),
+                changes: before != Some(group),
+                ranges,
+                others: others.into_iter().collect(),
+            })
         })
     }
 
@@ -121,23 +123,29 @@ impl Cell {
     }
 
     /// The routes of all cells of a group. A cell that does not answer has only its trouble.
-    pub async fn group_routes(&self, name: &str, deadline: Instant) -> Result<Vec<CellRoutes>, GeoError> {
-        self.refresh(deadline).await?;
-        let group = self.group(name)?;
-        let cells = group.document.cells.iter().map(|(cell, member)| async move {
-            let routes = self.routes_of(name, cell, deadline.min(Instant::now() + ANSWER_WITHIN)).await;
-            routes.unwrap_or_else(|error| CellRoutes {
-                name: cell.clone(),
-                cell: member.cell,
-                cohorts: Vec::new(),
-                lag_millis: Default::default(),
-                trouble: Some(match error {
-                    GeoError::Link { why, .. } => why,
-                    error => error.to_string(),
-                }),
-            })
-        });
-        Ok(join_all(cells).await)
+    pub fn group_routes<'a>(
+        &'a self,
+        name: &'a str,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Vec<CellRoutes>, GeoError>> {
+        Box::pin(async move {
+            self.refresh(deadline).await?;
+            let group = self.group(name)?;
+            let cells = group.document.cells.iter().map(|(cell, member)| async move {
+                let routes = self.routes_of(name, cell, deadline.min(Instant::now() + ANSWER_WITHIN)).await;
+                routes.unwrap_or_else(|error| CellRoutes {
+                    name: cell.clone(),
+                    cell: member.cell,
+                    cohorts: Vec::new(),
+                    lag_millis: Default::default(),
+                    trouble: Some(match error {
+                        GeoError::Link { why, .. } => why,
+                        error => error.to_string(),
+                    }),
+                })
+            });
+            Ok(join_all(cells).await)
+        })
     }
 
     async fn routes_of(&self, name: &str, cell: &str, deadline: Instant) -> Result<CellRoutes, GeoError> {

@@ -9,6 +9,7 @@ use crate::rules::geo::merge::RangeMerge;
 use crate::rules::geo::messages::Question;
 use crate::rules::geo::state::GeoChange;
 use crate::rules::geo::watermarks::Watermarks;
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use skein_model::{Expect, RowOp, TableId, WriteOp};
 use skein_storage::rows::ScanRow;
@@ -39,82 +40,94 @@ pub struct NewWriter {
 impl Cell {
     /// Makes another cell the writer of the ranges that this one writes, or of those of one table.
     /// No write is lost. Returns when that cell accepts writes.
-    pub async fn hand_over(
-        &self,
-        name: &str,
-        to: &str,
+    pub fn hand_over<'a>(
+        &'a self,
+        name: &'a str,
+        to: &'a str,
         table: Option<TableId>,
         deadline: Instant,
-    ) -> Result<Vec<NewWriter>, GeoError> {
-        // No cell accepts writes until the new writer has caught up, so it has to be close.
-        let (group, marks) = self.marks_of(name, to, deadline).await?;
-        let change = WriterChange::HandOver { to: to.to_owned() };
-        let ranges = concerned(&group, table, &change, "run this in the cell that writes")?;
-        let now = self.now();
-        for (range, marks) in group.ranges.iter().zip(&marks).filter(|(range, _)| ranges.contains(&range.id))
-        {
-            if LAG_MAX < Duration::from_micros(now.0.saturating_sub(group.reached(marks, &group.me).0)) {
-                let why = format!("{to} is far behind with {}; wait until it has caught up", range.share);
-                return Err(GeoError::Refused(why));
+    ) -> BoxFuture<'a, Result<Vec<NewWriter>, GeoError>> {
+        Box::pin(async move {
+            // No cell accepts writes until the new writer has caught up, so it has to be close.
+            let (group, marks) = self.marks_of(name, to, deadline).await?;
+            let change = WriterChange::HandOver { to: to.to_owned() };
+            let ranges = concerned(&group, table, &change, "run this in the cell that writes")?;
+            let now = self.now();
+            for (range, marks) in
+                group.ranges.iter().zip(&marks).filter(|(range, _)| ranges.contains(&range.id))
+            {
+                if LAG_MAX < Duration::from_micros(now.0.saturating_sub(group.reached(marks, &group.me).0)) {
+                    let why = format!("{to} is far behind with {}; wait until it has caught up", range.share);
+                    return Err(GeoError::Refused(why));
+                }
             }
-        }
-        self.change_writer(name, change, table, &ranges, to, deadline).await
+            self.change_writer(name, change, table, &ranges, to, deadline).await
+        })
     }
 
     /// Makes this cell the writer of the ranges that the lost cells write, or of those of one
     /// table. First it fetches what the other cells have of the lost ones, so all of these have to
     /// answer. Later writes of the lost cells become strays.
-    pub async fn take_over(
-        &self,
-        name: &str,
+    pub fn take_over<'a>(
+        &'a self,
+        name: &'a str,
         lost: BTreeSet<String>,
         table: Option<TableId>,
         deadline: Instant,
-    ) -> Result<Vec<NewWriter>, GeoError> {
-        self.refresh(deadline).await?;
-        let mut group = self.group(name)?;
-        let survivors: Vec<String> = group.others().filter(|cell| !lost.contains(*cell)).cloned().collect();
-        let mut wanted = Vec::new();
-        for cell in &survivors {
-            let (newer, marks) = self.marks_of(name, cell, deadline).await.map_err(|error| match error {
+    ) -> BoxFuture<'a, Result<Vec<NewWriter>, GeoError>> {
+        Box::pin(async move {
+            self.refresh(deadline).await?;
+            let mut group = self.group(name)?;
+            let survivors: Vec<String> =
+                group.others().filter(|cell| !lost.contains(*cell)).cloned().collect();
+            let mut wanted = Vec::new();
+            for cell in &survivors {
+                let (newer, marks) = self.marks_of(name, cell, deadline).await.map_err(|error| match error {
                 GeoError::Link { .. } => GeoError::Refused(format!(
                     "{error}. That cell may have writes that this one lacks; if it is lost, too, name it with --lost"
                 )),
                 error => error,
             })?;
-            group = newer;
-            wanted.extend(group.ranges.iter().map(|range| range.id).zip(marks));
-        }
-        let change = WriterChange::TakeOver { lost: lost.clone() };
-        let ranges = concerned(&group, table, &change, "name the cell that writes as lost")?;
-        loop {
-            let (merges, progress) = (self.merges(&group, None).await?, self.progress(&group, None).await?);
-            let mut is_merging = false;
-            for (range, merge) in group.ranges.iter().zip(merges).filter(|(it, _)| ranges.contains(&it.id)) {
-                is_merging |= merge.is_some_and(|it| !lost.contains(&it.source));
-                if !progress.marks(range.id).has_any() {
+                group = newer;
+                wanted.extend(group.ranges.iter().map(|range| range.id).zip(marks));
+            }
+            let change = WriterChange::TakeOver { lost: lost.clone() };
+            let ranges = concerned(&group, table, &change, "name the cell that writes as lost")?;
+            loop {
+                let (merges, progress) =
+                    (self.merges(&group, None).await?, self.progress(&group, None).await?);
+                let mut is_merging = false;
+                for (range, merge) in
+                    group.ranges.iter().zip(merges).filter(|(it, _)| ranges.contains(&it.id))
+                {
+                    is_merging |= merge.is_some_and(|it| !lost.contains(&it.source));
+                    if !progress.marks(range.id).has_any() {
+                        let why = format!(
+                            "this cell has no complete copy of {}; take over in another cell",
+                            range.share
+                        );
+                        return Err(GeoError::Refused(why));
+                    }
+                }
+                let lacks =
+                    wanted.iter().filter(|(range, _)| ranges.contains(range)).any(|(range, theirs)| {
+                        lost.iter().any(|cell| {
+                            group.reached(&progress.marks(*range), cell) < group.reached(theirs, cell)
+                        })
+                    });
+                if !lacks && !is_merging {
+                    break;
+                }
+                if deadline <= Instant::now() + ANSWER_WITHIN {
                     let why = format!(
-                        "this cell has no complete copy of {}; take over in another cell",
-                        range.share
+                        "this cell is still catching up; see skein group status {name}, and try again"
                     );
                     return Err(GeoError::Refused(why));
                 }
+                sleep(LOOK).await;
             }
-            let lacks = wanted.iter().filter(|(range, _)| ranges.contains(range)).any(|(range, theirs)| {
-                lost.iter()
-                    .any(|cell| group.reached(&progress.marks(*range), cell) < group.reached(theirs, cell))
-            });
-            if !lacks && !is_merging {
-                break;
-            }
-            if deadline <= Instant::now() + ANSWER_WITHIN {
-                let why =
-                    format!("this cell is still catching up; see skein group status {name}, and try again");
-                return Err(GeoError::Refused(why));
-            }
-            sleep(LOOK).await;
-        }
-        self.change_writer(name, change, table, &ranges, &group.me, deadline).await
+            self.change_writer(name, change, table, &ranges, &group.me, deadline).await
+        })
     }
 
     /// The group, and the watermarks that another cell has now.
@@ -217,15 +230,22 @@ impl Cell {
     }
 
     /// Allows the merges that wait for consent to delete their rows. Returns the number of these.
-    pub async fn allow_deletions(&self, name: &str, deadline: Instant) -> Result<u64, GeoError> {
-        self.refresh(deadline).await?;
-        let group = self.group(name)?;
-        let merges = group.ranges.iter().zip(self.merges(&group, None).await?);
-        let waiting = merges
-            .filter_map(|(range, merge)| Some((range.id, merge.filter(|it| it.needs_consent())?.deletions)));
-        let (ranges, rows): (Vec<u64>, Vec<u64>) = waiting.unzip();
-        self.change_group(name, GeoChange::AllowDeletions(ranges), deadline).await?;
-        Ok(rows.iter().sum())
+    pub fn allow_deletions<'a>(
+        &'a self,
+        name: &'a str,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<u64, GeoError>> {
+        Box::pin(async move {
+            self.refresh(deadline).await?;
+            let group = self.group(name)?;
+            let merges = group.ranges.iter().zip(self.merges(&group, None).await?);
+            let waiting = merges.filter_map(|(range, merge)| {
+                Some((range.id, merge.filter(|it| it.needs_consent())?.deletions))
+            });
+            let (ranges, rows): (Vec<u64>, Vec<u64>) = waiting.unzip();
+            self.change_group(name, GeoChange::AllowDeletions(ranges), deadline).await?;
+            Ok(rows.iter().sum())
+        })
     }
 }
 

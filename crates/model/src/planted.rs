@@ -133,6 +133,15 @@ impl Bug {
 
 /// The environment variable that names the bug to plant in a process.
 pub const VARIABLE: &str = "SKEIN_PLANTED";
+/// The environment variable that names the bug for which a simulation is narrowed; see [`guide`].
+pub const GUIDE_VARIABLE: &str = "SKEIN_GUIDE";
+
+/// The bug that this process should provoke with suitable faults and requests, whether or not it is
+/// planted. The simulator asks only this, and never [`is`], so a search without a guide is blind.
+pub fn guide() -> Option<Bug> {
+    static GUIDE: std::sync::OnceLock<Option<Bug>> = std::sync::OnceLock::new();
+    *GUIDE.get_or_init(|| Bug::by_name(&std::env::var(GUIDE_VARIABLE).ok()?))
+}
 
 #[cfg(feature = "planted")]
 thread_local! {

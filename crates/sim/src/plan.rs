@@ -72,7 +72,7 @@ skein_model::named! {
     }
 }
 
-/// The faults without which a planted bug does no harm. A search for it has only these, because it
+/// The faults without which a planted bug does no harm. A guided search has only these, because it
 /// tests the checkers, and must not depend on lucky seeds.
 fn exposing(bug: Bug) -> Option<&'static [Fault]> {
     match bug {
@@ -126,8 +126,7 @@ impl Plan {
         let cohorts = 1usize << rng.below(4);
         let mut atlas: Vec<_> = (0..cohorts).map(|_| Plan::hosts(&mut rng, peers)).collect();
         let mut faults: Vec<Fault> = Fault::ALL.iter().copied().filter(|_| !rng.one_in(3)).collect();
-        if let Some(needed) = Bug::ALL.iter().filter(|bug| planted::is(**bug)).find_map(|bug| exposing(*bug))
-        {
+        if let Some(needed) = planted::guide().and_then(exposing) {
             faults = needed.to_vec();
         }
         if faults.is_empty() {
@@ -165,7 +164,7 @@ impl Plan {
     /// Whether replicas keep moving between the drives of their peers.
     pub fn has_several_drives(&self) -> bool {
         // Moves restart leaders so often that other planted bugs take longer to show.
-        let seeks_another = Bug::ALL.iter().any(|bug| *bug != Bug::LostLogTail && planted::is(*bug));
+        let seeks_another = planted::guide().is_some_and(|bug| bug != Bug::LostLogTail);
         self.seed % 4 == 3 && !seeks_another && self.rollback.is_none()
     }
 

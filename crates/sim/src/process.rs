@@ -104,13 +104,13 @@ impl Report {
 }
 
 /// Runs a seed in a separate process, which executes the current program with these arguments. The
-/// program must then call [`be_the_one`]. `planted` is a bug to plant in it.
-pub fn run_apart(arguments: &[String], print: Print, planted: Option<Bug>) -> Report {
+/// program must then call [`be_the_one`]. `planted` is a bug to plant in it, and `guide` is the
+/// bug for which its faults and requests are chosen.
+pub fn run_apart(arguments: &[String], print: Print, planted: Option<Bug>, guide: Option<Bug>) -> Report {
     let run = || -> std::io::Result<Report> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.env_remove(planted::VARIABLE);
-        if let Some(bug) = planted {
-            command.env(planted::VARIABLE, bug.name());
+        for (variable, bug) in [(planted::VARIABLE, planted), (planted::GUIDE_VARIABLE, guide)] {
+            command.env(variable, bug.map_or("", Bug::name));
         }
         let mut child = command.args(arguments).stdout(Stdio::piped()).spawn()?;
         let mut report = None;

@@ -104,8 +104,8 @@ impl<P: Peer> Client<P> {
         const COUNT: u64 = 95;
         const LEASE: u64 = 97;
         const TABLES: u64 = 103;
-        // The search for a planted bug prefers the requests that can show it.
-        let preferred: &[u64] = match Bug::ALL.iter().find(|bug| planted::is(**bug)) {
+        // A guided search for a planted bug prefers the requests that can show it.
+        let preferred: &[u64] = match planted::guide() {
             Some(Bug::SkippedCut) => &[PUT, PUT, SCAN],
             Some(Bug::HastyAbort) => &[BATCH, ASK],
             Some(Bug::LostChange) => &[COUNT],

@@ -54,9 +54,12 @@ struct Args {
     #[arg(long, value_enum, default_value_t = What::Cell)]
     what: What,
     /// Plant a bug that must be found: the command stops at the first seed that fails, and fails if
-    /// there is none.
+    /// there is none. The search is blind: the seed must pass without the bug.
     #[arg(long, value_parser = bug)]
     planted: Option<Bug>,
+    /// Choose faults and requests that provoke the planted bug. This tests only the checkers.
+    #[arg(long, requires = "planted")]
+    guided: bool,
     /// Run the first seed in this process.
     #[arg(long, hide = true)]
     apart: bool,
@@ -71,6 +74,8 @@ fn bug(name: &str) -> Result<Bug, String> {
 #[derive(Default)]
 struct Sum {
     failed: Vec<u64>,
+    /// Whether a seed has failed without the planted bug, too.
+    has_real_failure: bool,
     ran: u64,
     tally: BTreeMap<String, u64>,
     simulated: Duration,
@@ -117,6 +122,10 @@ fn main() -> ExitCode {
     });
     let sum = sum.into_inner().unwrap_or_else(PoisonError::into_inner);
     match args.planted {
+        Some(bug) if sum.has_real_failure => {
+            say!("a seed fails without {}, too: {:?}", bug.name(), sum.failed);
+            ExitCode::FAILURE
+        }
         Some(bug) if sum.failed.is_empty() => {
             say!("{} was not caught by {} seeds", bug.name(), sum.ran);
             ExitCode::FAILURE
@@ -135,9 +144,10 @@ fn one(args: &Args, seed: u64, print: Print, sum: &Mutex<Sum>) {
         vec!["--apart".into(), format!("--first={seed}"), format!("--what={}", args.what.name())];
     arguments.extend(print.trace.then(|| "--trace".into()));
     arguments.extend(print.bytes.then(|| "--bytes".into()));
-    let mut report = run_apart(&arguments, print, args.planted);
+    let guide = args.planted.filter(|_| args.guided);
+    let mut report = run_apart(&arguments, print, args.planted, guide);
     if args.twice {
-        let again = run_apart(&arguments, print, args.planted);
+        let again = run_apart(&arguments, print, args.planted, guide);
         if (report.trace, report.simulated_millis) != (again.trace, again.simulated_millis) {
             report.why.get_or_insert(format!(
                 "it does not repeat itself: trace {:016x}, then {:016x}",
@@ -145,7 +155,10 @@ fn one(args: &Args, seed: u64, print: Print, sum: &Mutex<Sum>) {
             ));
         }
     }
+    let needs_control = args.planted.is_some() && !args.guided && report.why.is_some();
+    let fails_anyway = needs_control && run_apart(&arguments, print, None, None).why.is_some();
     let mut sum = locked(sum);
+    sum.has_real_failure |= fails_anyway;
     say!("seed {seed}: {} {}", if report.why.is_none() { "ok" } else { "FAILED" }, line(&report));
     if let Some(why) = &report.why {
         say!("  because: {why}");

@@ -107,8 +107,8 @@ impl GroupPlan {
         let stories = [Faults, HandOvers, TakeOver, Lapse, Destruction, Restore, ClockAhead, Growth, Quarrel];
         let story = stories[seed as usize % stories.len()];
         let count = if matches!(story, Destruction | ClockAhead | Growth) { 3 } else { rng.between(2, 3) };
-        // The search for a planted bug must not depend on lucky seeds.
-        let bug = Bug::ALL.iter().find(|bug| planted::is(**bug));
+        // A guided search for a planted bug must not depend on lucky seeds.
+        let bug = planted::guide();
         let (story, count) = match bug {
             None => (story, count),
             Some(Bug::EarlyTombstone) => (Lapse, 2),

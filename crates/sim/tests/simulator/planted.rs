@@ -1,4 +1,5 @@
-//! The checkers find every planted bug of a server.
+//! Searches for the planted bugs of a server. A guided search tests the checkers, and a blind one
+//! tests the general workload and mix of faults.
 
 use skein_model::planted::Bug;
 use std::process::Command;
@@ -19,30 +20,40 @@ fn likely_seed(bug: Bug) -> u64 {
     }
 }
 
+/// Runs up to 200 seeds of the simulation that has the bug's feature. Prints the result, and
+/// returns whether the bug was caught.
+fn search(bug: Bug, flags: &[&str]) -> bool {
+    let what = match bug {
+        _ if bug.is_in_groups() => "groups",
+        _ if bug.is_in_apps() => "apps",
+        _ if bug.is_in_data() => "data",
+        _ if bug.is_in_rollbacks() => "rollbacks",
+        _ => "cell",
+    };
+    let ran = Command::new(env!("CARGO_BIN_EXE_skein-sim"))
+        .args(["--seeds", "200", "--planted", bug.name(), "--jobs", "1", "--what", what])
+        .args(flags)
+        .env("RUST_BACKTRACE", "0")
+        .output()
+        .unwrap();
+    let output = String::from_utf8(ran.stdout).unwrap();
+    println!("{}", output.lines().last().unwrap_or_default());
+    ran.status.success() && output.lines().any(|line| line.starts_with("seed ") && line.contains(": FAILED "))
+}
+
+fn assert_all_caught(is_caught: impl Fn(Bug) -> bool) {
+    let missed: Vec<&Bug> = Bug::ALL.iter().filter(|bug| !bug.is_in_raft() && !is_caught(**bug)).collect();
+    assert!(missed.is_empty(), "not caught: {missed:?}");
+}
+
 #[test]
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
-fn every_bug_planted_in_the_server_is_caught_within_200_seeds() {
-    for bug in Bug::ALL.iter().filter(|bug| !bug.is_in_raft()) {
-        let what = match bug {
-            _ if bug.is_in_groups() => "groups",
-            _ if bug.is_in_apps() => "apps",
-            _ if bug.is_in_data() => "data",
-            _ if bug.is_in_rollbacks() => "rollbacks",
-            _ => "cell",
-        };
-        let ran = Command::new(env!("CARGO_BIN_EXE_skein-sim"))
-            .args(["--seeds", "200", "--planted", bug.name(), "--jobs", "1"])
-            .args(["--what", what, "--first", &likely_seed(*bug).to_string()])
-            .env("RUST_BACKTRACE", "0")
-            .output()
-            .unwrap();
-        let output = String::from_utf8(ran.stdout).unwrap();
-        let verdict = output.lines().last().unwrap_or_default();
-        assert!(ran.status.success(), "{verdict}");
-        println!("{verdict}");
-        assert!(
-            output.lines().any(|line| line.starts_with("seed ") && line.contains(": FAILED ")),
-            "{output}"
-        );
-    }
+fn the_checkers_notice_every_planted_bug_in_a_guided_search() {
+    assert_all_caught(|bug| search(bug, &["--guided", "--first", &likely_seed(bug).to_string()]));
+}
+
+#[test]
+#[ignore = "takes an hour or more; .ci/long includes it"]
+fn a_blind_search_finds_every_planted_bug_within_200_seeds() {
+    assert_all_caught(|bug| search(bug, &[]));
 }

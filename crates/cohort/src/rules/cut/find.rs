@@ -70,8 +70,10 @@ where
         let present = try_join_all(presents).await?.into_iter().max().unwrap_or(TxClock::ZERO);
         let round = asked.elapsed();
         if planted::is(Bug::SkippedCut) {
-            // As on a slow peer. It shows only if two writes come before the scan.
-            tokio::time::sleep(Duration::from_millis(500)).await;
+            if planted::guide().is_some() {
+                // As on a slow peer. It shows only if two writes come before the scan.
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
             return Ok(present);
         }
         let margin = round.clamp(MARGIN_MIN, MARGIN_MAX).as_micros() as u64;

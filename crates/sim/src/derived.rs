@@ -6,7 +6,7 @@ use super::workload::{Client, author_of};
 use bytes::Bytes;
 use skein_check::{Answer, Row, When};
 use skein_model::{ContentType, Lifetime, Patch, RowOp, TableId, Transaction, TxClock, TxId, Value, WriteOp};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
 /// The table of counters.
@@ -21,10 +21,15 @@ pub struct Counters {
     committed: BTreeMap<Bytes, i64>,
     /// Transactions whose outcome is not known yet. A client may end before it learns it.
     open: Vec<(TxId, Vec<(Bytes, i64)>)>,
+    /// The transactions in `committed`. Both a client and the final check may learn of a commit.
+    counted: BTreeSet<TxId>,
 }
 
 impl Counters {
-    fn add(&mut self, added: &[(Bytes, i64)]) {
+    fn add(&mut self, id: &TxId, added: &[(Bytes, i64)]) {
+        if !self.counted.insert(id.clone()) {
+            return;
+        }
         for (key, by) in added {
             *self.committed.entry(key.clone()).or_default() += by;
         }
@@ -60,7 +65,7 @@ impl<P: Peer> Client<P> {
                 Ok(Answer::Committed(_)) => {
                     let mut counters = self.shared.counters.borrow_mut();
                     counters.open.retain(|(open, _)| *open != id);
-                    counters.add(&added);
+                    counters.add(&id, &added);
                     drop(counters);
                     return self.shared.count("additions to counters");
                 }
@@ -116,12 +121,12 @@ pub async fn check_counters<P: Peer>(
     loop {
         let last = shared.counters.borrow().open.last().cloned();
         let Some((id, added)) = last else { break };
-        let answer = peer.status(id, deadline()).await?;
+        let answer = peer.status(id.clone(), deadline()).await?;
         let mut counters = shared.counters.borrow_mut();
         if let Answer::Committed(_) = answer {
-            counters.add(&added);
+            counters.add(&id, &added);
         }
-        counters.open.pop();
+        counters.open.retain(|(open, _)| *open != id);
     }
     let committed = shared.counters.borrow().committed.clone();
     for (key, sum) in committed {

@@ -89,3 +89,14 @@ def test_the_examples_of_the_readme_run(solo):
     assert 5 <= len(blocks)
     code = "\n".join(blocks).replace("localhost:7070", solo.http)
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+
+
+def test_the_example_of_the_main_readme_prints_what_it_says(solo):
+    solo.create_table("airports")
+    with skeindb.connect(solo.http) as db:
+        db.table("airports").put("OSL", {"name": "Oslo Gardermoen Airport"})
+    readme = (Path(__file__).parents[3] / "README.md").read_text()
+    [example] = re.findall(r"```python\n(.*?)```", readme, re.S)
+    code = example.replace("localhost:7070", solo.http)
+    printed = subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60)
+    assert printed.splitlines() == re.findall(r"^print.*# (.*)$", example, re.M) != []

@@ -1,4 +1,4 @@
-//! Runs the tour of the README and the tutorials of the book against the real binary, and compares
+//! Runs the commands of the README and the tutorials of the book against the real binary, and compares
 //! the output. `docs/TESTING.md` tells how to write such a page.
 
 #[allow(dead_code, reason = "its `main` is for those who start it by hand")]
@@ -103,7 +103,7 @@ fn the_wildcard_stands_for_anything_and_nothing_else_does() {
 }
 
 #[test]
-fn every_block_of_the_tour_does_what_the_readme_says() {
+fn the_commands_of_the_readme_do_what_it_says() {
     if !has_programs(&["bash", "curl"]) {
         return;
     }
@@ -124,13 +124,9 @@ fn every_block_of_the_tour_does_what_the_readme_says() {
     server.wait_for_line("imported 7884 rows");
 
     let mut steps = steps(&readme);
-    assert!(10 < steps.len(), "the tour has shrunk to {} steps", steps.len());
+    assert!(!steps.is_empty());
     for step in &mut steps {
-        step.command = step
-            .command
-            .replace("localhost:7070", &server.http)
-            .replace("localhost:9990", &server.admin)
-            .replace("$PWD/target/release", &binaries().display().to_string());
+        step.command = step.command.replace("localhost:7070", &server.http);
     }
     let mut shell = without_settings(Command::new("bash"));
     shell.current_dir(&root).env("SKEIN_URL", server.url()).env("SKEIN_ADMIN_URL", server.admin_url());
@@ -178,7 +174,7 @@ macro_rules! tutorials {
     };
 }
 
-tutorials!(first_row undo two_rows watch notebook grow replace upgrade alerts regions);
+tutorials!(tour first_row undo two_rows watch notebook grow replace upgrade alerts regions);
 
 #[test]
 fn every_shell_block_of_every_tutorial_is_run() {

@@ -51,7 +51,7 @@ check_archive() {
 
 check_tutorials() {
   with_only_glibc
-  SKEIN=$PWD/skein bash -c 'cd "$0" && cargo test --offline --workspace --test readme_tour tutorial::' "$CHECKOUT"
+  SKEIN=$PWD/skein bash -c 'cd "$0" && cargo test --offline --workspace --test e2e tutorial::' "$CHECKOUT"
 }
 
 check_wheel() {

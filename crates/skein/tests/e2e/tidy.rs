@@ -161,3 +161,11 @@ fn the_dist_profile_optimises_every_crate() {
         assert!(settings["opt-level"] == 3 || in_dist["opt-level"] == 3, "{name}");
     }
 }
+
+#[test]
+fn the_simulator_does_not_ask_which_bug_is_planted() {
+    for file in files(&repository().join("crates/sim/src"), "rs") {
+        let text = std::fs::read_to_string(&file).unwrap();
+        assert!(!text.contains("planted::is"), "{}: a blind search must not know", file.display());
+    }
+}

@@ -242,7 +242,8 @@ impl Cell {
             let mut watch =
                 Watch { source, closed, said, rows_since: false, stage, pass_again: false, _count };
             if watch.closed.is_none() {
-                // Returned at once, so that the client knows from which time on it receives everything.
+                // Returned at once, so that the client knows from which time on it receives
+                // everything.
                 watch.closed = Some(since.prev());
                 watch.rows_since = true;
             }

@@ -1,5 +1,5 @@
-//! Runs the commands of the README and the tutorials of the book against the real binary, and compares
-//! the output. `docs/TESTING.md` tells how to write such a page.
+//! Runs the commands of the README and the tutorials of the book against the real binary, and
+//! compares the output. `docs/TESTING.md` tells how to write such a page.
 
 #[allow(dead_code, reason = "its `main` is for those who start it by hand")]
 #[path = "../../../client/examples/stock.rs"]

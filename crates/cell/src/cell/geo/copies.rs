@@ -251,7 +251,8 @@ impl Cell {
                 return Ok(None);
             }
             if read.value.is_none() && read.info.origin.is_none() {
-                // A value that has expired reads as a deletion at its end, and keeps its own origin.
+                // A value that has expired reads as a deletion at its end, and keeps its own
+                // origin.
                 return Ok(self.copied_row(table, key, read.read_time).await?.map(|row| row.origin));
             }
             Ok(Some(self.home().origin(read.info.origin, read.time)))

@@ -193,6 +193,8 @@ fn random_uploads_appends_overwrites_and_restarts_leave_whole_values_and_no_wast
 fn a_download_keeps_its_version_while_the_row_is_replaced() {
     let ground = Ground::new();
     let peer = with_films(&path(&ground, "data"), &["--retain", "1s"]);
+    peer.command(&["table", "create", "witness"]);
+    let before = written(&peer.ask("PUT", "/witness/a", &[], "1")).to_string();
     let film = noise(5, 30 * MIB);
     let old = send(&peer, "PUT", ROW, &[FILM], &film);
     let mut download = Connection::open(&peer.server.http);
@@ -200,10 +202,10 @@ fn a_download_keeps_its_version_while_the_row_is_replaced() {
     download.wait_for_bytes();
     peer.put(ROW, "\"new\"");
     within(|| (deleted_parts(&peer) == 30).then_some(()));
-    // Without the download, retention would discard the parts together with this table's history.
-    peer.command(&["table", "create", "witness", "--retain", "1s"]);
-    peer.put("/witness/a", "1");
-    crate::support::until_history_is_gone(&peer.server.http, "/witness/a");
+    // The parts outlive their retention. Then the witness shows that retention has been applied.
+    std::thread::sleep(Duration::from_secs(2));
+    peer.command(&["table", "set", "witness", "--retain", "1s"]);
+    within(|| (peer.ask("GET", "/witness/a", &[("Read-TxClock", &before)], "").status == 410).then_some(()));
     peer.command(&["table", "reclaim", "films"]);
     let reply = download.reply_to("GET").unwrap();
     assert!(reply.whole && reply.body == film, "{reply:?}");

@@ -155,7 +155,8 @@ fn a_cell_short_of_space_drops_the_history_for_others_and_a_link_into_a_full_one
     let root = tempfile::tempdir().unwrap();
     std::fs::create_dir(disk.path("osl")).unwrap();
     std::os::unix::fs::symlink(disk.path("osl"), root.path().join("osl")).unwrap();
-    let flags = ["--log-segment", "256KiB", "--checkpoint-every", "1MiB", "--disk-reserve", "6MiB"];
+    // The reserve is so large that no compaction frees enough space to end the shortage.
+    let flags = ["--log-segment", "256KiB", "--checkpoint-every", "1MiB", "--disk-reserve", "15MiB"];
     let world = World::start_in(root, &["ams", "osl"], &flags);
     let (ams, osl) = (world.server("ams"), world.server("osl"));
     let forgetful = SCHEMA.replace("id: 2;", "id: 2; retain: 1s;");
@@ -180,7 +181,7 @@ fn a_cell_short_of_space_drops_the_history_for_others_and_a_link_into_a_full_one
     let warns = || get(&osl.admin, "/admin/status").body.contains("no longer kept for other cells");
     assert_eq!((past(), warns()), (200, false));
     eventually("osl warns, and drops the history that it kept for ams", || {
-        disk.leave(7 * MIB);
+        disk.leave(16 * MIB);
         warns() && past() == 410
     });
     put(&osl.http, "/carts/before", "1");

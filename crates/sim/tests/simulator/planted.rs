@@ -47,7 +47,7 @@ fn assert_all_caught(is_caught: impl Fn(Bug) -> bool) {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "takes ten minutes; .ci/long includes it"]
 fn the_checkers_notice_every_planted_bug_in_a_guided_search() {
     assert_all_caught(|bug| search(bug, &["--guided", "--first", &likely_seed(bug).to_string()]));
 }

@@ -182,18 +182,28 @@ impl Permit {
     }
 
     /// Makes the permit of a response cover `bytes` in total, more or less than before. Returns
-    /// `false`, and changes nothing, if they do not fit. A response for an administrator, or one
-    /// that takes a quarter of the budget or more, gets an overdraft instead if one is free.
+    /// `false`, and changes nothing, if they do not fit. A response that could not succeed
+    /// otherwise gets an overdraft instead, if one is free.
     pub fn try_cover(&mut self, bytes: usize) -> bool {
         if bytes <= self.bytes {
             self.release(self.bytes - bytes);
         } else if !self.try_grow(bytes - self.bytes) {
-            let is_eligible = self.budget.limit() / 4 <= bytes || self.budget.is_administrator();
-            self.has_overdraft = self.has_overdraft || is_eligible && self.budget.try_overdraw();
+            self.has_overdraft = self.has_overdraft || self.may_overdraw(bytes) && self.budget.try_overdraw();
             return self.has_overdraft;
         }
         self.end_overdraft();
         true
+    }
+
+    /// Whether a response of `bytes` is for an administrator, takes a quarter of the budget, or is
+    /// large and lacks room only because of other users.
+    fn may_overdraw(&self, bytes: usize) -> bool {
+        let limit = self.budget.limit();
+        let is_crowded_out = self.budget.share.as_ref().is_some_and(|share| {
+            let held = share.used.load(Ordering::Relaxed).saturating_add(bytes - self.bytes);
+            share.kind == ShareKind::User && limit / 16 <= bytes && held <= limit / 4
+        });
+        self.budget.is_administrator() || limit / 4 <= bytes || is_crowded_out
     }
 
     fn end_overdraft(&mut self) {
@@ -298,6 +308,14 @@ mod tests {
         assert!(overdraw(&budget.share(ShareKind::Administrator), 24).is_some());
         drop((slow, full));
         assert!(overdraw(&third, 90).is_some());
+    }
+
+    #[test]
+    fn a_response_grows_to_any_size_although_another_user_has_filled_its_share() {
+        let budget = MemoryBudget::new(1600);
+        let _first = fill(&budget, ShareKind::User, true);
+        let mut second = budget.share(ShareKind::User).try_reserve_for_answer(0).unwrap();
+        assert_eq!((0..2000).find(|bytes| !second.try_cover(*bytes)), None);
     }
 
     #[test]

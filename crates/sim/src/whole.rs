@@ -241,8 +241,7 @@ impl Peer for WholePeer {
         deadline: Instant,
     ) -> Result<Box<dyn Changes>, Trouble> {
         let request = WatchRequest { table, since, key: Bytes::new(), end: None, slice: Slice::ALL };
-        let watch =
-            Box::pin(self.cell.watch(request, deadline)).await.map_err(|error| self.trouble(error))?;
+        let watch = self.cell.watch(request, deadline).await.map_err(|error| self.trouble(error))?;
         Ok(Box::new(Watched(watch, self.forgets)))
     }
 
@@ -276,7 +275,7 @@ impl Peer for WholePeer {
     async fn put_atlas(&self, cohorts: &[BTreeSet<HostId>]) -> Result<(), Trouble> {
         let targets: Vec<Cohort> =
             cohorts.iter().map(|hosts| Cohort::Settled { hosts: hosts.clone() }).collect();
-        match Box::pin(self.cell.put_atlas(targets, None, Instant::now() + CHANGE_WITHIN)).await {
+        match self.cell.put_atlas(targets, None, Instant::now() + CHANGE_WITHIN).await {
             Ok(_) => Ok(()),
             Err(PutAtlasError::Catalog(error)) => Err(catalog_trouble(error)),
             Err(error) => Err(Trouble::Nothing(error.to_string())),
@@ -284,7 +283,7 @@ impl Peer for WholePeer {
     }
 
     async fn put_schema(&self, text: &str) -> Result<(), Trouble> {
-        match Box::pin(self.cell.put_schema(text, None, Instant::now() + CHANGE_WITHIN)).await {
+        match self.cell.put_schema(text, None, Instant::now() + CHANGE_WITHIN).await {
             Ok(_) => Ok(()),
             Err(PutSchemaError::Catalog(error)) => Err(catalog_trouble(error)),
             Err(error) => Err(Trouble::Broken(error.to_string())),
@@ -298,7 +297,7 @@ impl Peer for WholePeer {
 
     async fn forget(&self, host: HostId) -> Result<(), Trouble> {
         let deadline = Instant::now() + Duration::from_secs(5);
-        Box::pin(self.cell.forget(host, deadline)).await.map(|_| ()).map_err(catalog_trouble)
+        self.cell.forget(host, deadline).await.map(|_| ()).map_err(catalog_trouble)
     }
 
     async fn recover(

@@ -537,7 +537,11 @@ fn version_at(
     }
     let mut prefix = Vec::new();
     codec::past_prefix(table, key, &mut prefix);
-    past_at(view, &prefix, at)
+    let mut version = past_at(view, &prefix, at)?;
+    if let Some(value) = version.as_mut().and_then(|version| version.value.as_mut()) {
+        value.bytes = crate::engine::detached(std::mem::take(&mut value.bytes));
+    }
+    Ok(version)
 }
 
 /// The newest superseded version at or before `at`. `None` if its successor was written at or
@@ -554,9 +558,7 @@ fn past_at(view: &dyn View, prefix: &[u8], at: TxClock) -> Result<Option<Version
     if entry.stamp <= at {
         return Ok(None);
     }
-    let mut version = entry.into_version(time, &value);
-    version.value = version.value.map(|it| Value { bytes: crate::engine::detached(it.bytes), ..it });
-    Ok(Some(version))
+    Ok(Some(entry.into_version(time, &value)))
 }
 
 #[cfg(test)]

@@ -110,19 +110,13 @@ impl Cell {
     }
 
     /// Refuses a dropped table. Cohorts still serve its past, because a running backup needs it.
-    pub fn check_not_dropped(
-        &self,
-        table: TableId,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RequestError>> {
-        Box::pin(async move {
-            let state = self.peer.catalog_state();
-            let has_lost_its_name = !state.schema.has(table) && state.table_ids.has(table);
-            if has_lost_its_name && Box::pin(self.dropped_table(table, deadline)).await?.is_some() {
-                return Err(RequestError::TableDropped { table });
-            }
-            Ok(())
-        })
+    pub async fn check_not_dropped(&self, table: TableId, deadline: Instant) -> Result<(), RequestError> {
+        let state = self.peer.catalog_state();
+        let has_lost_its_name = !state.schema.has(table) && state.table_ids.has(table);
+        if has_lost_its_name && Box::pin(self.dropped_table(table, deadline)).await?.is_some() {
+            return Err(RequestError::TableDropped { table });
+        }
+        Ok(())
     }
 
     /// Deletes the rows of a dropped table for good.

@@ -310,7 +310,7 @@ impl View<'_> {
             return Ok(user);
         }
         let change = AccessChange::NumberUser { name: user.name().to_owned() };
-        Box::pin(self.state.cell.change_access(change, self.deadline())).await?;
+        self.state.cell.change_access(change, self.deadline()).await?;
         self.state.present(self.user)
     }
 

@@ -144,7 +144,7 @@ impl GroupClient {
         let is_member = self.stage.regions[self.region].shared_tables.get() != 0;
         let Some((number, row, origin)) = last.filter(|_| is_member) else { return };
         let (keys, within) = ([(row.table, KeyRange::ALL)], Instant::now() + Duration::from_millis(400));
-        if let Ok(Arrival::Here) = Box::pin(self.cell.await_write(&keys, origin, within)).await
+        if let Ok(Arrival::Here) = self.cell.await_write(&keys, origin, within).await
             && let Ok(read) = Box::pin(self.cell.read(row.table, row.key, None, deadline())).await
         {
             self.stage.writes.borrow_mut()[number].promised.push((self.region, read.read_time));

@@ -240,23 +240,20 @@ impl Cell {
     }
 
     /// The origin of the version that a read has found in a group; `None` if there is none.
-    pub fn origin_of<'a>(
-        &'a self,
+    pub async fn origin_of(
+        &self,
         table: TableId,
-        key: &'a Bytes,
-        read: &'a ReadReply,
-    ) -> BoxFuture<'a, Result<Option<Origin>, GeoError>> {
-        Box::pin(async move {
-            if read.time == TxClock::ZERO {
-                return Ok(None);
-            }
-            if read.value.is_none() && read.info.origin.is_none() {
-                // A value that has expired reads as a deletion at its end, and keeps its own
-                // origin.
-                return Ok(self.copied_row(table, key, read.read_time).await?.map(|row| row.origin));
-            }
-            Ok(Some(self.home().origin(read.info.origin, read.time)))
-        })
+        key: &Bytes,
+        read: &ReadReply,
+    ) -> Result<Option<Origin>, GeoError> {
+        if read.time == TxClock::ZERO {
+            return Ok(None);
+        }
+        if read.value.is_none() && read.info.origin.is_none() {
+            // A value that has expired reads as a deletion at its end, and keeps its own origin.
+            return Ok(self.copied_row(table, key, read.read_time).await?.map(|row| row.origin));
+        }
+        Ok(Some(self.home().origin(read.info.origin, read.time)))
     }
 
     /// The age from which on this cell has all writes of a row's writers. `None` if the row is in

@@ -230,7 +230,7 @@ impl Permit {
 
     /// Returns the same bytes, which hold the permit until all references to them are dropped.
     pub fn hold(self, bytes: Bytes) -> Bytes {
-        Bytes::from_owner(Held { bytes, _permit: self })
+        holding(bytes, self)
     }
 
     /// The number of bytes that this permit holds.
@@ -252,13 +252,17 @@ fn add_within(count: &AtomicUsize, more: usize, limit: usize) -> bool {
     count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, sum).is_ok()
 }
 
-/// Bytes with the permit for their memory.
-struct Held {
-    bytes: Bytes,
-    _permit: Permit,
+/// Returns the same bytes, which keep `guard` until all references to them are dropped.
+pub(crate) fn holding(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
+    Bytes::from_owner(Held { bytes, _guard: guard })
 }
 
-impl AsRef<[u8]> for Held {
+struct Held<G> {
+    bytes: Bytes,
+    _guard: G,
+}
+
+impl<G> AsRef<[u8]> for Held<G> {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }

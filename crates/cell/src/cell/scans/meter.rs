@@ -1,7 +1,7 @@
 //! Memory accounting for scans and watches. A merge holds rows of every cohort before it returns
 //! one, so large values count from the moment they are read until their last reference is dropped.
 
-use crate::peer::memory::Permit;
+use crate::peer::memory::{Permit, holding};
 use bytes::Bytes;
 use skein_cohort::RequestError;
 use skein_model::locked;
@@ -54,7 +54,7 @@ impl MemoryMeter {
 
     /// Returns the same bytes, which keep the reservation until they are dropped.
     pub fn hold(self, bytes: Bytes) -> Bytes {
-        Bytes::from_owner(ReservedBytes { bytes, _meter: self })
+        holding(bytes, self)
     }
 
     /// Counts the values that have more than `reserved_bytes`, the size of a chunk for which the
@@ -87,16 +87,5 @@ impl Drop for CountedBytes {
         let state = &mut *locked(&self.meter.0);
         state.counted_bytes -= self.bytes.len();
         state.try_cover(state.counted_bytes, state.reserved_bytes);
-    }
-}
-
-struct ReservedBytes {
-    bytes: Bytes,
-    _meter: MemoryMeter,
-}
-
-impl AsRef<[u8]> for ReservedBytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
     }
 }

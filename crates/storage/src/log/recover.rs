@@ -419,6 +419,11 @@ impl LogWalk<'_> {
         let sequences = self.expected..self.expected + 1 + bytes / RECORD_HEADER as u64;
         let mut at = from;
         while at + RECORD_HEADER as u64 <= segment.bytes {
+            // Most of a new segment is zeros, and the first word of a record has its length.
+            if at.is_multiple_of(ZEROS.len() as u64) && window.bytes(at, ZEROS.len())? == ZEROS {
+                at += ZEROS.len() as u64;
+                continue;
+            }
             let head = window.bytes(at, RECORD_HEADER)?;
             if head.len() == RECORD_HEADER
                 && may_begin(head, &sequences)
@@ -464,6 +469,7 @@ struct Window<'a> {
 }
 
 const WINDOW_BYTES: usize = 256 << 10;
+const ZEROS: &[u8] = &[0; 4096];
 
 impl<'a> Window<'a> {
     fn new(segment: &'a Segment, path: String) -> Window<'a> {
@@ -478,8 +484,9 @@ impl<'a> Window<'a> {
             let want = len.max(WINDOW_BYTES);
             let rest = self.segment.bytes.saturating_sub(at);
             let want = want.min(usize::try_from(rest).unwrap_or(usize::MAX));
-            self.buffer.clear();
-            self.buffer.resize(want, 0);
+            if self.buffer.len() != want {
+                self.buffer = vec![0; want];
+            }
             let read = self.segment.file.read_at(&mut self.buffer, at);
             let read = read.map_err(LogError::io("read", self.path.clone()))?;
             self.buffer.truncate(read);

@@ -10,9 +10,10 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use skein_model::{HostId, locked};
 use std::fs::{self, File};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use tokio::net::TcpSocket;
 use tokio::sync::watch;
 
 /// The most peers of a demo.
@@ -91,7 +92,18 @@ pub(super) struct Processes {
     /// Whether peers take the default ports and those after them, as far as these are free.
     usual_ports: bool,
     peers: Mutex<Vec<DemoPeer>>,
+    /// The results of [`reserve`] for all their ports.
+    reserved: Mutex<Vec<TcpSocket>>,
     serving: Mutex<Option<HostId>>,
+}
+
+/// Binds a port on loopback without listening. A peer can still listen on it, but the system does
+/// not hand it to another process before the peer has started, or while the peer is down.
+fn reserve(port: u16) -> io::Result<(SocketAddr, TcpSocket)> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind((Ipv4Addr::LOCALHOST, port).into())?;
+    Ok((socket.local_addr()?, socket))
 }
 
 impl Processes {
@@ -99,7 +111,8 @@ impl Processes {
     pub(super) fn new(dir: DemoDir, peers: u8, usual_ports: bool) -> Processes {
         let kept = (1..=PEERS_MAX).rfind(|number| dir.path.join(format!("peer{number}")).exists());
         let first = peers.max(kept.unwrap_or_default());
-        Processes { dir, first, usual_ports, peers: Mutex::default(), serving: Mutex::default() }
+        let (peers, reserved, serving) = Default::default();
+        Processes { dir, first, usual_ports, peers, reserved, serving }
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -138,29 +151,21 @@ impl Processes {
         if u16::from(PEERS_MAX) < before + u16::from(count) {
             return Err(format!("a demo has at most {PEERS_MAX} peers"));
         }
-        // The ports are held until all are chosen, so that they differ.
-        let mut held = Vec::new();
-        let taken: Vec<SocketAddr> =
-            peers.iter().flat_map(|peer| [peer.addrs.rows, peer.addrs.admin, peer.addrs.peers]).collect();
+        let mut reserved = locked(&self.reserved);
         let mut free = |usual: u16| -> Result<SocketAddr, String> {
-            let bind = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
-            let mut port = if self.usual_ports { usual } else { 0 };
-            loop {
-                let listener = bind(std::mem::take(&mut port)).or_else(|_| bind(0));
-                let found = listener.and_then(|listener| Ok((listener.local_addr()?, listener)));
-                let (addr, listener) = found.map_err(|e| format!("cannot find a free port: {e}"))?;
-                held.push(listener);
-                // The ports of a killed peer are free, but it needs them again.
-                if !taken.contains(&addr) {
-                    return Ok(addr);
-                }
-            }
+            let port = if self.usual_ports { usual } else { 0 };
+            let (addr, socket) =
+                reserve(port).or_else(|_| reserve(0)).map_err(|e| format!("cannot find a free port: {e}"))?;
+            reserved.push(socket);
+            Ok(addr)
         };
         for index in before..before + u16::from(count) {
             let addrs = PeerAddrs { rows: free(7070 + index)?, admin: free(9990 + index)?, peers: free(0)? };
             let state = watch::Sender::new(ProcessState::Killed);
             peers.push(DemoPeer { host: HostId(u64::from(index) + 1), addrs, pid: None, state });
         }
+        // Other systems would keep the peers from their ports, too.
+        reserved.retain(|_| cfg!(target_os = "linux"));
         Ok(peers[before.into()..].iter().map(|peer| peer.host).collect())
     }
 

@@ -7,3 +7,4 @@ pub(crate) mod queue;
 pub(crate) mod rows;
 pub(crate) mod schedule;
 pub(crate) mod status;
+pub(crate) mod stranded;

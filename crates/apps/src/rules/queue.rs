@@ -30,8 +30,8 @@ pub(crate) struct Queue {
     events: BTreeSet<(u32, EventKey)>,
     /// The first event of each lane that neither runs nor waits.
     ready: BTreeSet<EventKey>,
-    /// The lanes that run or wait, and whether they run.
-    busy: BTreeMap<u32, bool>,
+    /// The lanes that run or wait, with the timer of those that wait.
+    busy: BTreeMap<u32, Option<TxClock>>,
     timers: BTreeSet<(TxClock, u32)>,
     /// The number of lists that were handed out and are not finished.
     running: usize,
@@ -94,22 +94,28 @@ impl Queue {
     fn insert(&mut self, key: EventKey) {
         let first = self.lane(key.hash).next();
         self.events.insert((key.hash, key));
-        if !self.busy.contains_key(&key.hash) && first.is_none_or(|first| key < first) {
+        // A lane waits only for its first event.
+        if !self.runs(key.hash) && first.is_none_or(|first| key < first) {
             first.map(|first| self.ready.remove(&first));
-            self.ready.insert(key);
+            self.release(key.hash);
         }
     }
 
+    fn runs(&self, hash: u32) -> bool {
+        self.busy.get(&hash) == Some(&None)
+    }
+
     fn release(&mut self, hash: u32) {
-        self.busy.remove(&hash);
+        if let Some(Some(time)) = self.busy.remove(&hash) {
+            self.timers.remove(&(time, hash));
+        }
         let first = self.lane(hash).next();
         self.ready.extend(first);
     }
 
     /// Hands out up to `size` events in their order, unless `at_once` lists are running.
     pub(crate) fn start(&mut self, now: TxClock, size: usize, at_once: usize) -> Option<Vec<EventKey>> {
-        while let Some((time, hash)) = self.timers.first().copied().filter(|(time, _)| *time <= now) {
-            self.timers.remove(&(time, hash));
+        while let Some((_, hash)) = self.timers.first().copied().filter(|(time, _)| *time <= now) {
             self.release(hash);
         }
         let mut keys = Vec::new();
@@ -117,7 +123,7 @@ impl Queue {
             && keys.len() < size
             && let Some(first) = self.ready.pop_first()
         {
-            self.busy.insert(first.hash, true);
+            self.busy.insert(first.hash, None);
             keys.extend(self.lane(first.hash).take(size - keys.len()));
         }
         keys.sort();
@@ -131,14 +137,15 @@ impl Queue {
         for (key, handled) in events {
             match handled {
                 Handled::Gone => _ = self.events.remove(&(key.hash, *key)),
-                Handled::Later(time) if self.busy.insert(key.hash, false) == Some(true) => {
+                Handled::Later(time) if self.lane(key.hash).next() == Some(*key) => {
+                    self.busy.insert(key.hash, Some(*time));
                     self.timers.insert((*time, key.hash));
                 }
                 Handled::Later(_) => {}
             }
         }
         for (key, _) in events {
-            if self.busy.get(&key.hash) == Some(&true) {
+            if self.runs(key.hash) {
                 self.release(key.hash);
             }
         }
@@ -184,6 +191,22 @@ mod tests {
         );
         assert_eq!(queue.start(TxClock(20), 9, 99), Some(vec![key(1, 7), key(2, 7)]));
         assert_eq!((queue.wants(TxClock(49)), queue.wants(TxClock(50))), (None, Some(key(50, 9))));
+    }
+
+    /// Events are in memory before they are due if the cohort's clock is ahead of the wall clock.
+    #[test]
+    fn an_event_does_not_wait_behind_one_that_is_due_later() {
+        for arrives_during_the_attempt in [false, true] {
+            let (mut queue, wall, cohort) = (Queue::default(), TxClock(10), TxClock(1000));
+            queue.arrived(key(500, 7), cohort);
+            assert_eq!(queue.start(wall, 1, 9), Some(vec![key(500, 7)]));
+            if arrives_during_the_attempt {
+                queue.arrived(key(10, 7), cohort);
+            }
+            queue.finished(&[(key(500, 7), Handled::Later(TxClock(500)))]);
+            queue.arrived(key(10, 7), cohort);
+            assert_eq!((queue.start(wall, 1, 9), queue.wakes_at()), (Some(vec![key(10, 7)]), None));
+        }
     }
 
     #[test]

@@ -32,6 +32,25 @@ pub(crate) fn later(time: TxClock, by: Duration) -> TxClock {
     TxClock(time.0.saturating_add(by.as_micros() as u64))
 }
 
+/// When an event is to run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Due {
+    /// At this time of the cell's wall clock.
+    At(TxClock),
+    /// After this delay.
+    After(Duration),
+}
+
+impl Due {
+    /// The time at which it is due if it is sent `now`. That is not before `now`.
+    pub(crate) fn time(self, now: TxClock) -> TxClock {
+        match self {
+            Due::At(time) => time.max(now),
+            Due::After(delay) => later(now, delay),
+        }
+    }
+}
+
 /// The SHA-256 of some texts, each of which counts by itself.
 pub(crate) fn digest(parts: &[&[u8]]) -> [u8; 32] {
     let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
@@ -70,6 +89,7 @@ pub(crate) struct Event {
     pub(crate) depth: u8,
     /// The number of failed attempts since its last progress.
     pub(crate) attempts: u8,
+    /// The due time of its key if it has a delay, or the end of the pause after a failed attempt.
     pub(crate) not_before: TxClock,
     /// Why the last attempt has failed.
     pub(crate) error: String,

@@ -9,7 +9,7 @@ use crate::rules::protocol::{
     Call, DATA_BYTES_MAX, FlowQuestion, Item, Object, Report, Request, ScanQuestion, ToWorker, array,
     clipped, parse_delay,
 };
-use crate::rules::rows::{later, number_of};
+use crate::rules::rows::{Due, number_of};
 use crate::workers::{Habit, Lease, WorkerError};
 use base64::Engine as _;
 use bytes::Bytes;
@@ -367,7 +367,7 @@ impl<'a> Attempt<'a> {
         for mut item in report.emit {
             let (key, data) = (item.key()?, item.data()?);
             let delay = item.delay.as_deref().map(parse_delay).transpose().map_err(failed)?;
-            let due = item.at.map(TxClock).or(delay.map(|delay| later(self.apps.now(), delay)));
+            let due = item.at.map(|time| Due::At(TxClock(time))).or(delay.map(Due::After));
             for to in self.scope.recipients(&item.name)? {
                 self.draft.bytes += data.bytes.len() + key.as_ref().map_or(0, Bytes::len);
                 self.draft.emits.push(Emitted { to, key: key.clone(), due, data: data.clone() });

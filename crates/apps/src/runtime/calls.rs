@@ -9,7 +9,7 @@ use super::draft::{Draft, Emitted};
 use crate::rules::error::AppError;
 use crate::rules::manifest::{Listener, addressed, check_callable};
 use crate::rules::protocol::{Call, check_data};
-use crate::rules::rows::{Ending, RunHead, RunId, RunPlace, later, number_of};
+use crate::rules::rows::{Due, Ending, RunHead, RunId, RunPlace, later, number_of};
 use crate::workers::Waiter;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -44,8 +44,8 @@ pub enum CallMode {
     Now,
     /// As an event.
     Queued {
-        /// Not before this time.
-        due: Option<TxClock>,
+        /// `None` to run it as soon as possible.
+        due: Option<Due>,
         /// Whether the replies are kept.
         has_record: bool,
     },
@@ -256,7 +256,7 @@ impl Apps {
         &self,
         app: &Arc<App>,
         call: &RoutedCall,
-        due: Option<TxClock>,
+        due: Option<Due>,
         has_record: bool,
         deadline: Instant,
     ) -> Result<Called, AppError> {
@@ -276,7 +276,7 @@ impl Apps {
         let full = listeners.iter().find(is_full).map(|it| it.app.version.manifest.limits.waiting_events);
         if full.is_none() {
             let now = self.now();
-            let ends = later(due.map_or(now, |due| due.max(now)), RunPlace::KEPT);
+            let ends = later(due.map_or(now, |due| due.time(now)), RunPlace::KEPT);
             let root = Some(RunPlace::root(run, ends, app.version.manifest.limits.run_events))
                 .filter(|_| has_record);
             let head = root.as_ref().map(|root| root.begin(call.head(listeners.len()), now));

@@ -133,8 +133,8 @@ impl Apps {
             let (rows, due) = self.scan(request, PAGE, soon()).await?;
             let next = rows.last().map(|row| [&row.key[..], &[0]].concat().into());
             let event = |ScanRow { key, time, value, .. }| {
-                let first =
-                    EventKey { queue, due, id: self.0.cell.random_u64(), hash: row_hash(table, &key) };
+                let (id, hash) = (self.0.cell.random_u64(), row_hash(table, &key));
+                let first = EventKey { queue, due, id, hash, since: due };
                 let value =
                     value.filter(|it: &skein_model::Value| it.bytes.len() <= RowChange::COPIED_BYTES_MAX);
                 let change =

@@ -6,8 +6,10 @@
 use super::stats::Depth;
 use super::{Apps, soon, with_prefix};
 use crate::rules::queue::{Handled, Queue};
+use crate::rules::rows::later;
+use crate::rules::stranded::{Step, Stranded, TOLERANCE};
 use futures_util::future::{BoxFuture, join3};
-use skein_cell::{EventArrivals, LedSlice, RequestError, ScanRequest};
+use skein_cell::{EventArrivals, LedSlice, RequestError, ScanRequest, ScanRow};
 use skein_model::apps::{EVENTS, EventKey, QueueId};
 use skein_model::{Slice, TxClock};
 use std::collections::BTreeMap;
@@ -29,6 +31,10 @@ const LISTS_AT_ONCE: usize = 2;
 enum Done {
     Handled(QueueId, Vec<(EventKey, Handled)>),
     Counted(QueueId, u64),
+    /// The results of a [`Step`].
+    Searched(Vec<EventKey>),
+    Released(EventKey),
+    StepFailed,
 }
 
 struct Dispatcher {
@@ -40,6 +46,9 @@ struct Dispatcher {
     written: TxClock,
     /// When it last looked for the oldest events.
     surveyed: Option<Instant>,
+    stranded: Stranded,
+    /// Whether a step for the stranded events is running.
+    is_in_step: bool,
 }
 
 impl Drop for Dispatcher {
@@ -71,14 +80,15 @@ impl Apps {
                 if running.iter().all(|(slice, _)| slice.slice != led.slice)
                     && let Some(arrivals) = self.0.cell.event_arrivals(led)
                 {
-                    let (queues, own_tasks, written, surveyed) = Default::default();
                     let dispatcher = Dispatcher {
                         apps: self.clone(),
                         slice: led.slice,
-                        queues,
-                        tasks: own_tasks,
-                        written,
-                        surveyed,
+                        queues: BTreeMap::new(),
+                        tasks: JoinSet::new(),
+                        written: TxClock::ZERO,
+                        surveyed: None,
+                        stranded: Stranded::default(),
+                        is_in_step: false,
                     };
                     running.push((led, tasks.spawn(dispatcher.run(arrivals))));
                 }
@@ -88,12 +98,18 @@ impl Apps {
     }
 }
 
+fn event_keys(rows: &[ScanRow]) -> Vec<EventKey> {
+    rows.iter().filter_map(|row| EventKey::of_row(EVENTS, &row.key)).collect()
+}
+
 impl Dispatcher {
-    /// Runs until it may have missed an event.
+    /// Runs until it may have missed an event, or the wall clock is set back. Its successor then
+    /// has no timers of the old clock, and searches for stranded events.
     async fn run(mut self, mut arrivals: EventArrivals) -> Result<(), RequestError> {
-        let mut from = EventKey::default();
+        let (mut from, mut latest) = (EventKey::default(), self.apps.now());
         while let Some(first) = self.keys(from, None, 1).await?.pop() {
             self.queues.insert(first.queue, Queue::starting_at(first));
+            self.stranded.search_from(first);
             let (apps, request) = (self.apps.clone(), self.request(first, Some(first.queue)));
             self.spawn(Box::pin(async move {
                 Done::Counted(first.queue, apps.count(request, soon()).await.unwrap_or(0))
@@ -101,6 +117,10 @@ impl Dispatcher {
             from = EventKey::first_of(QueueId(first.queue.0 + 1));
         }
         loop {
+            latest = latest.max(self.apps.now());
+            if later(self.apps.now(), TOLERANCE) < latest {
+                return Ok(());
+            }
             self.load().await;
             loop {
                 match arrivals.try_recv() {
@@ -113,6 +133,7 @@ impl Dispatcher {
                 let Ok(done) = done else { return Ok(()) };
                 self.done(done);
             }
+            self.start_step();
             let pause = self.start();
             tokio::select! {
                 biased;
@@ -147,7 +168,7 @@ impl Dispatcher {
     ) -> Result<Vec<EventKey>, RequestError> {
         let (rows, time) = self.apps.scan(self.request(from, queue), (most, 0), soon()).await?;
         self.written = self.written.max(time);
-        Ok(rows.iter().filter_map(|row| EventKey::of_row(EVENTS, &row.key)).collect())
+        Ok(event_keys(&rows))
     }
 
     /// Reads further events for the queues that need them.
@@ -171,13 +192,47 @@ impl Dispatcher {
         self.written = self.written.max(time);
         let now = self.now();
         self.queues.entry(key.queue).or_default().arrived(key, now);
+        self.stranded.see(key, self.apps.now(), Instant::now());
     }
 
     fn done(&mut self, done: Done) {
+        self.is_in_step &= matches!(done, Done::Handled(..) | Done::Counted(..));
         match done {
             Done::Handled(queue, events) => self.queues.entry(queue).or_default().finished(&events),
             Done::Counted(queue, events) => self.queues.entry(queue).or_default().counted(events),
+            Done::Searched(keys) => self.stranded.searched(&keys, self.apps.now(), Instant::now()),
+            Done::Released(key) => self.stranded.released(key, Instant::now()),
+            Done::StepFailed => {}
         }
+    }
+
+    /// Starts the next step for the stranded events, if there is one.
+    fn start_step(&mut self) {
+        if self.is_in_step {
+            return;
+        }
+        let Some(step) = self.stranded.step(self.written, Instant::now()) else { return };
+        let (Step::Search(key) | Step::Release(key)) = step;
+        let (apps, request, written) = (self.apps.clone(), self.request(key, None), self.written);
+        self.is_in_step = true;
+        self.spawn(Box::pin(async move {
+            let done = match step {
+                Step::Search(_) => {
+                    let page = apps.scan(request, (KEYS_AT_ONCE, 0), soon()).await;
+                    page.map(|(rows, _)| Some(Done::Searched(event_keys(&rows)))).map_err(Into::into)
+                }
+                Step::Release(key) => {
+                    apps.release(key, written).await.map(|is_done| is_done.then_some(Done::Released(key)))
+                }
+            };
+            match done {
+                Ok(Some(done)) => return done,
+                Ok(None) => {}
+                Err(error) => tracing::debug!(%error, "cannot release events of a wrong clock; retrying"),
+            }
+            sleep(LOOK).await;
+            Done::StepFailed
+        }));
     }
 
     /// Starts all events that can run, and publishes the lengths of the queues. Returns how long

@@ -6,7 +6,7 @@
 use super::Apps;
 use crate::rules::error::AppError;
 use crate::rules::manifest::Listener;
-use crate::rules::rows::{Event, Input, RunPlace};
+use crate::rules::rows::{Due, Event, Input, RunPlace};
 use bytes::Bytes;
 use futures_util::future::{TryFutureExt as _, try_join_all};
 use skein_cell::catalog::CatalogState;
@@ -27,7 +27,7 @@ pub(super) struct Emitted {
     pub(super) to: Listener,
     pub(super) key: Option<Bytes>,
     /// `None` stands for the time of the commit.
-    pub(super) due: Option<TxClock>,
+    pub(super) due: Option<Due>,
     pub(super) data: Value,
 }
 
@@ -166,8 +166,10 @@ impl Apps {
         let (now, first_id) = (self.now(), self.0.cell.random_u64() >> 1);
         let op = |(number, Emitted { to, key, due, data }): (u32, Emitted)| {
             let hash = key.as_ref().map_or_else(|| self.beside(home), |key| self.hash_of(&to.app, key));
-            let (not_before, due) = (due.unwrap_or_default(), due.map_or(now, |due| due.max(now)));
-            let first = EventKey { queue: to.queue, due, id: first_id + u64::from(number), hash };
+            let since = if matches!(due, Some(Due::At(time)) if now < time) { TxClock::ZERO } else { now };
+            let due = due.map_or(now, |due| due.time(now));
+            let not_before = if now < due { due } else { TxClock::ZERO };
+            let first = EventKey { queue: to.queue, due, id: first_id + u64::from(number), hash, since };
             let place = parent.map(|(place, earlier)| place.child(earlier + number));
             Event { place, depth, not_before, ..Event::new(first, Input::Data(data), key) }.op(first)
         };

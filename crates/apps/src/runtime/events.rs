@@ -10,6 +10,7 @@ use crate::rules::protocol::{Call, Object, array, clipped, json};
 use crate::rules::queue::Handled;
 use crate::rules::rows::{Ending, Event, Input, RunHead, RunId, RunPlace, encode, later};
 use crate::rules::schedule::Schedule;
+use crate::rules::stranded::TOLERANCE;
 use crate::workers::{Lease, Pool, Waiter};
 use bytes::Bytes;
 use skein_cell::RequestError;
@@ -64,8 +65,8 @@ fn deletion(key: EventKey) -> RowOp {
 pub(super) enum Fate {
     /// It is stored again.
     Stays,
-    /// It is stored again, with a later time. That frees its lane.
-    Sleeps(TxClock),
+    /// It is stored again, to run after this delay. That frees its lane.
+    Sleeps(Duration),
     /// It is over.
     Ends(Ending),
     /// It has failed for good.
@@ -155,6 +156,27 @@ impl Apps {
         }
     }
 
+    /// Another key in the same lane, which is due after a delay.
+    fn new_key(&self, old: EventKey, now: TxClock, delay: Duration) -> EventKey {
+        EventKey { due: later(now, delay), id: self.0.cell.random_u64(), since: now, ..old }
+    }
+
+    /// Makes a [stranded](crate::rules::stranded) event due now, or replaces a tick with the next
+    /// one by the present clock. Returns false if that has to be tried again.
+    pub(super) async fn release(&self, key: EventKey, written: TxClock) -> Result<bool, AppError> {
+        let Some(stored) = self.read_event(key, written).await? else { return Ok(true) };
+        let (now, owner) = (self.now(), self.owner(key.queue).await?);
+        let replacement = match (&stored.event.input, owner) {
+            (Input::Tick(Some(version)), Some(Owner { app, name })) => {
+                self.next_tick(&app, &name, *version, now)
+            }
+            _ => None,
+        };
+        let event = Event { not_before: TxClock::ZERO, ..stored.event.clone() };
+        let replacement = replacement.unwrap_or_else(|| event.op(self.new_key(key, now, Duration::ZERO)));
+        Ok(self.commit(vec![stored.deletion(), replacement], None, soon()).await?.is_ok())
+    }
+
     /// The handler that has a queue. `None` if its app was removed.
     pub(super) async fn owner(&self, queue: QueueId) -> Result<Option<Owner>, RequestError> {
         let known = || {
@@ -193,8 +215,11 @@ impl Apps {
             return Ok(Handled::Gone);
         };
         let Some(mut stored) = self.read_event(key, written).await? else { return Ok(Handled::Gone) };
-        if self.now() < stored.event.not_before {
-            return Ok(Handled::Later(stored.event.not_before));
+        let (now, not_before) = (self.now(), std::mem::take(&mut stored.event.not_before));
+        // No pause after a failure is that long, so the clock has been set back since.
+        let is_stale_pause = not_before != key.due && later(now, RETRY.end + TOLERANCE) < not_before;
+        if now < not_before && !is_stale_pause {
+            return Ok(Handled::Later(not_before));
         }
         if self.is_obsolete(&owner, &mut stored.event).await? {
             self.commit(vec![stored.deletion()], None, soon()).await?.map_err(|_| Stop::Again)?;
@@ -472,14 +497,14 @@ impl Apps {
         }
         let ending = match &fate {
             Fate::Stays => None,
-            Fate::Sleeps(due) => {
-                event.not_before = *due;
-                ops.push(event.op(EventKey { due: *due, id: self.0.cell.random_u64(), ..stored.key }));
+            Fate::Sleeps(delay) => {
+                event.not_before = later(now, *delay);
+                ops.push(event.op(self.new_key(stored.key, now, *delay)));
                 None
             }
             Fate::Ends(ending) => Some(ending.clone()),
             Fate::Dies(error) => {
-                let key = EventKey { due: now, id: self.0.cell.random_u64(), ..stored.key }.in_table(DEAD);
+                let key = self.new_key(stored.key, now, Duration::ZERO).in_table(DEAD);
                 ops.push(RowOp {
                     lifetime: Some(DEAD_KEPT),
                     ..RowOp::new(DEAD, key, WriteOp::Update(encode(&event)))
@@ -562,7 +587,7 @@ impl Apps {
         has_caller: bool,
     ) -> (RunId, Vec<RowOp>) {
         let (run, now) = (RunId::at(self.random_u128(), hash), self.now());
-        let last = emits.iter().filter_map(|it| it.due).fold(now, TxClock::max);
+        let last = emits.iter().filter_map(|it| Some(it.due?.time(now))).fold(now, TxClock::max);
         let root = RunPlace::root(run, later(last, RunPlace::KEPT), app.version.manifest.limits.run_events);
         let root = RunPlace { has_caller, ..root };
         let head = RunHead { events: emits.len() as u64, app: app.name.clone(), ..RunHead::default() };
@@ -577,7 +602,7 @@ impl Apps {
             .ok()?
             .next(after)?;
         let (id, hash) = (self.0.cell.random_u64(), self.0.cell.random_u64() as u32);
-        let key = EventKey { queue: *app.queues.get(handler)?, due, id, hash };
+        let key = EventKey { queue: *app.queues.get(handler)?, due, id, hash, since: self.now() };
         Some(Event { not_before: due, ..Event::new(key, Input::Tick(Some(since)), None) }.op(key))
     }
 }

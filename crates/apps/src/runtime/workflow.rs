@@ -8,7 +8,7 @@ use super::events::{Fate, Owner, StoredEvent, time_allowed};
 use crate::rules::error::AppError;
 use crate::rules::protocol::{Call, Fetch, FlowQuestion, Item, Object, array, parse_delay};
 use crate::rules::queue::Handled;
-use crate::rules::rows::{Event, encode, later, number_of};
+use crate::rules::rows::{Event, encode, number_of};
 use crate::workers::Lease;
 use bytes::Bytes;
 use skein_model::limits::VALUE_BYTES_MAX;
@@ -144,7 +144,7 @@ impl Apps {
                     .push((name, Object::new().with("done", &true).value(item.value()?.as_ref()).end()));
             }
             FlowQuestion::Sleep(delay) => {
-                fate = Fate::Sleeps(later(self.now(), parse_delay(&delay).map_err(failed)?));
+                fate = Fate::Sleeps(parse_delay(&delay).map_err(failed)?);
                 event.flow.steps.push((name, NOTHING));
             }
             FlowQuestion::Call(mut item) => {
@@ -240,9 +240,9 @@ impl Apps {
         let waited = Duration::from_micros(self.now().0.saturating_sub(since.0));
         let Some(ending) = self.await_run(run, Instant::now() + LOOK.start.saturating_sub(waited)).await?
         else {
-            let due = later(self.now(), (waited / 4).clamp(LOOK.start / 4, LOOK.end));
+            let delay = (waited / 4).clamp(LOOK.start / 4, LOOK.end);
             return self
-                .commit_event(owner, &mut stored, None, Fate::Sleeps(due))
+                .commit_event(owner, &mut stored, None, Fate::Sleeps(delay))
                 .await
                 .map(|()| Handled::Gone);
         };

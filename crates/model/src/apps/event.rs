@@ -17,6 +17,10 @@ pub struct EventKey {
     pub id: u64,
     /// The [`row_hash`] of the event, which equals that of the row that it is about.
     pub hash: u32,
+    /// The wall clock time from which `due` was computed, or zero if it was given as a time. It
+    /// shows which events were written before the clock was set back.
+    #[serde(skip)]
+    pub since: TxClock,
 }
 
 impl EventKey {
@@ -34,16 +38,22 @@ impl EventKey {
         key
     }
 
-    /// `| queue u32 be | due u64 be | id u64 be | placement |`
+    /// `| queue u32 be | due u64 be | id u64 be | since u64 be, unless it is zero | placement |`
     pub fn in_table(&self, table: TableId) -> Bytes {
-        place(table, self.prefix(), self.hash)
+        let mut key = self.prefix();
+        if self.since != TxClock::ZERO {
+            key.put_u64(self.since.0);
+        }
+        place(table, key, self.hash)
     }
 
     /// The inverse of [`EventKey::in_table`].
     pub fn of_row(table: TableId, key: &[u8]) -> Option<EventKey> {
         let mut rest = key;
         let (queue, due) = (QueueId(rest.try_get_u32().ok()?), TxClock(rest.try_get_u64().ok()?));
-        Some(EventKey { queue, due, id: rest.try_get_u64().ok()?, hash: row_hash(table, key) })
+        // The placement has four bytes.
+        let (id, since) = (rest.try_get_u64().ok()?, TxClock(rest.try_get_u64().unwrap_or(0)));
+        Some(EventKey { queue, due, id, hash: row_hash(table, key), since })
     }
 }
 
@@ -80,7 +90,8 @@ impl RowChange {
     /// The key and the value of the event in [`EVENTS`]. `position` is that of the write in its
     /// transaction. `time` is after all earlier writes of the row, and not after this one.
     pub fn event(&self, queue: QueueId, time: TxClock, position: usize) -> (Bytes, Value) {
-        let key = EventKey { queue, due: time, id: position as u64, hash: row_hash(self.table, &self.key) };
+        let hash = row_hash(self.table, &self.key);
+        let key = EventKey { queue, due: time, id: position as u64, hash, since: TxClock::ZERO };
         // Writing to memory does not fail.
         let bytes = postcard::to_extend(self, vec![RowChange::TAG]).unwrap_or_default().into();
         (key.in_table(EVENTS), Value { content_type: ContentType::binary(), bytes })
@@ -101,8 +112,10 @@ mod tests {
         let change = RowChange { table: TableId(7), key: "apples".into(), value: ChangedValue::Expired };
         let (key, value) = change.event(QueueId(3), TxClock(99), 2);
         let hash = row_hash(TableId(7), b"apples");
-        let expected = EventKey { queue: QueueId(3), due: TxClock(99), id: 2, hash };
+        let expected = EventKey { queue: QueueId(3), due: TxClock(99), id: 2, hash, since: TxClock::ZERO };
         assert_eq!(EventKey::of_row(EVENTS, &key), Some(expected));
         assert_eq!(RowChange::of_event(&value.bytes), Some(change));
+        let delayed = EventKey { since: TxClock(90), ..expected };
+        assert_eq!(EventKey::of_row(EVENTS, &delayed.in_table(EVENTS)), Some(delayed));
     }
 }

@@ -1,10 +1,11 @@
 //! Clients that call handlers, send events, and write the table with the triggers.
 
 use super::{APP, Asked, Json, Ledger, NOTES, PAIR, STOCKS, Site, pause, soon, value_of};
+use crate::machine::EPOCH_MICROS;
 use crate::rng::Rng;
 use crate::shared::Phase;
 use serde_json::json;
-use skein_apps::{CallMode, CallRequest, Called};
+use skein_apps::{CallMode, CallRequest, Called, Due};
 use skein_cell::TxOutcome;
 use skein_model::apps::RowChange;
 use skein_model::{RowOp, Transaction, TxClock, TxId, WriteOp};
@@ -47,7 +48,11 @@ impl Site {
 
     /// Enters a new request into the ledger, and returns its position.
     fn draw_request(&self, rng: &mut Rng) -> usize {
-        let due = rng.one_in(4).then(|| TxClock(self.cell.now().0 + rng.below(2_000_000)));
+        let due = rng.one_in(4).then(|| match (rng.one_in(2), rng.below(2_000_000)) {
+            (true, micros) => Due::After(Duration::from_micros(micros)),
+            // A client has a correct clock of its own.
+            (false, micros) => Due::At(TxClock(EPOCH_MICROS + self.shared.millis() * 1000 + micros)),
+        });
         let queued = CallMode::Queued { due, has_record: rng.one_in(2) };
         let (either, lane) = (rng.below(2) as usize, format!("lane-{}", rng.below(32)));
         let (name, key, mode, data) = match rng.below(20) {

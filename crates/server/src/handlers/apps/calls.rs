@@ -13,10 +13,10 @@ use base64::Engine as _;
 use bytes::Bytes;
 use http::header::{CACHE_CONTROL, LOCATION};
 use http::{HeaderValue, StatusCode};
-use skein_apps::{CallMode, CallRequest, Called, RunId, parse_delay};
+use skein_apps::{CallMode, CallRequest, Called, Due, RunId, parse_delay};
 use skein_model::access::Action;
 use skein_model::limits::VALUE_BYTES_MAX;
-use skein_model::{ContentType, TxClock, Value};
+use skein_model::{ContentType, Value};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -46,11 +46,9 @@ pub(super) async fn call(
         .map(|key| key_bytes("the path", key, Place::Path))
         .transpose()?;
     let (mode, data, id) = match verb {
-        Verb::Post => (
-            mode_of(view, app, query, headers)?,
-            data_of(view, headers, body).await?,
-            headers.transaction_id()?,
-        ),
+        Verb::Post => {
+            (mode_of(query, headers)?, data_of(view, headers, body).await?, headers.transaction_id()?)
+        }
         _ => (CallMode::Read(headers.read_clock()?), parameters_as_data(query)?, None),
     };
     let (name, user, deadline) =
@@ -86,19 +84,13 @@ pub(super) async fn call(
     Err(problem.header(LOCATION, location(app, run)))
 }
 
-fn mode_of(
-    view: &View<'_>,
-    app: &str,
-    query: Option<&str>,
-    headers: &RequestHeaders<'_>,
-) -> Answer<CallMode> {
+fn mode_of(query: Option<&str>, headers: &RequestHeaders<'_>) -> Answer<CallMode> {
     let due = match parameters(query, ["in", "at"])? {
         [None, None] => None,
         [Some(delay), None] => {
-            let delay = parse_delay(&text("in", delay)?).map_err(Problem::bad_request)?;
-            Some(TxClock(view.apps(&Action::Call(app))?.now().0.saturating_add(delay.as_micros() as u64)))
+            Some(Due::After(parse_delay(&text("in", delay)?).map_err(Problem::bad_request)?))
         }
-        [None, Some(at)] => Some(time("at", at)?),
+        [None, Some(at)] => Some(Due::At(time("at", at)?)),
         _ => return Err(Problem::bad_request("Give one of the parameters in and at. Nothing changed.")),
     };
     Ok(match due.is_some() || headers.prefers("respond-async") {

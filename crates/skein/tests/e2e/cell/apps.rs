@@ -49,6 +49,7 @@ fn post(peer: &Peer, target: &str, data: Value) -> Reply {
 }
 
 /// Waits until a row has a value.
+#[track_caller]
 fn becomes(peer: &Peer, row: &str, value: Value) {
     within(|| Some(peer.get(row)).filter(|reply| reply.status == 200 && reply.json() == value));
 }

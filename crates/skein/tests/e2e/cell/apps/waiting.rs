@@ -7,7 +7,7 @@ use crate::support::clock::Clock;
 use crate::support::small_disk::{MIB, SmallDisk};
 use skein_testkit::{assert_latency, or_skip};
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// A number that the environment may raise, for a long run.
 fn setting(name: &str, default: u64) -> u64 {
@@ -148,6 +148,42 @@ fn a_sleep_ends_by_the_wall_clock_after_a_restart_and_one_tick_makes_up_for_a_ga
     becomes(&peer, "/t/nap", json!("awake"));
     // Each of the three gaps adds one tick, and perhaps a part of a second.
     assert!(count(&peer, "ticks") <= began.elapsed().as_secs() + 7);
+}
+
+#[test]
+fn delays_retries_and_schedules_continue_after_the_clock_is_set_back() {
+    let Some(clock) = Clock::new("+5d") else { return };
+    let ground = Ground::new();
+    let peer = Peer { host: "0x1", server: clock.start(&["--solo", "--init"], &ground.path("solo")) };
+    create(&peer, &["t", "ticks"]);
+    let code = "export const on = { tick: 'every 1s' }
+        export function tick({ time }, db) { db.put('ticks', time, 1) }
+        export function note(key, db) { db.put('t', key, 1) }
+        export function picky(_, db) { db.put('t', 'retry', db.get('t', 'open').length) }
+        export async function nap(_, flow) {
+            await flow.transaction(db => db.put('t', 'nap', 0))
+            await flow.sleep('3s')
+            await flow.transaction(db => db.put('t', 'nap', 1))
+        }";
+    upload(&peer, "a", code);
+    let began = Instant::now();
+    let in_a_week = SystemTime::now() + Duration::from_secs(7 * 86_400);
+    let at = format!("note?at={}", in_a_week.duration_since(UNIX_EPOCH).unwrap().as_micros());
+    for (handler, data) in
+        [("nap", ""), ("picky", ""), ("note?in=3s", "soon"), ("note?in=1h", "late"), (&at, "late")]
+    {
+        assert_eq!(peer.ask("POST", &format!("/a@{handler}"), ASYNC, &json!(data).to_string()).status, 202);
+    }
+    within(|| (peer.get("/t/nap").status == 200).then_some(()));
+    clock.set("+0");
+    peer.put("/t/open", "[0]");
+    becomes(&peer, "/t/soon", json!(1));
+    assert!(Duration::from_secs(3) <= began.elapsed());
+    becomes(&peer, "/t/nap", json!(1));
+    becomes(&peer, "/t/retry", json!(1));
+    let ticks = count(&peer, "ticks");
+    within(|| (ticks + 2 <= count(&peer, "ticks")).then_some(()));
+    assert_eq!(peer.get("/t/late").status, 404);
 }
 
 /// `SKEIN_TEST_SECONDS` sets its duration.

@@ -1,0 +1,137 @@
+//! Events that were written before the wall clock was set back.
+//!
+//! A delay that begins while the clock is five days ahead ends five days late. The key of such a
+//! *stranded* event shows that its delay began in the future. From the moment at which the event is
+//! found, the whole delay is measured again on the monotonic clock, and then the event is released.
+//! So it never runs early, even if the earlier time was the correct one.
+
+use super::rows::later;
+use skein_model::TxClock;
+use skein_model::apps::EventKey;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The clocks of healthy peers differ by less than this.
+pub(crate) const TOLERANCE: Duration = Duration::from_secs(5);
+/// The most events in memory. The others are found again later.
+const FOUND_MAX: usize = 100_000;
+
+/// The next step for the stranded events of a slice.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Read the keys from this one on, and pass them to [`Stranded::searched`].
+    Search(EventKey),
+    /// Release this event, and call [`Stranded::released`].
+    Release(EventKey),
+}
+
+/// The stranded events of one slice. One step runs at a time, so events keep their order. A step
+/// that fails is repeated.
+#[derive(Debug, Default)]
+pub(crate) struct Stranded {
+    /// The events, by the end of their delays.
+    found: BTreeSet<(Instant, EventKey)>,
+    /// The key at which the search continues.
+    unsearched: Option<EventKey>,
+    /// Whether an event did not fit into `found`.
+    has_overflowed: bool,
+}
+
+impl Stranded {
+    /// Has the keys searched from this one on, unless a search is under way.
+    pub(crate) fn search_from(&mut self, key: EventKey) {
+        self.unsearched.get_or_insert(key);
+    }
+
+    /// Takes note of an event that exists at the wall clock time `wall`.
+    pub(crate) fn see(&mut self, key: EventKey, wall: TxClock, now: Instant) {
+        let delay = Duration::from_micros(key.due.0.saturating_sub(key.since.0));
+        if later(wall, TOLERANCE) < key.since
+            && let Some(end) = now.checked_add(delay)
+        {
+            self.found.insert((end, key));
+            if FOUND_MAX < self.found.len() {
+                self.found.pop_last();
+                self.has_overflowed = true;
+            }
+        }
+    }
+
+    /// Takes the next keys of the table. There are no further ones if `keys` is empty.
+    pub(crate) fn searched(&mut self, keys: &[EventKey], wall: TxClock, now: Instant) {
+        keys.iter().for_each(|key| self.see(*key, wall, now));
+        self.unsearched = keys.last().map(|last| {
+            let next = EventKey { id: last.id.saturating_add(1), ..*last };
+            // Events that are due by now are not stranded.
+            next.max(EventKey { due: wall, ..EventKey::first_of(last.queue) })
+        });
+    }
+
+    /// Forgets the event of a [`Step::Release`].
+    pub(crate) fn released(&mut self, key: EventKey, now: Instant) {
+        let entry = self.found.iter().take_while(|(end, _)| *end <= now).find(|(_, it)| *it == key).copied();
+        entry.map(|entry| self.found.remove(&entry));
+    }
+
+    /// The step that is due. `written` is the cohort's time: events without a delay run up to it.
+    pub(crate) fn step(&mut self, written: TxClock, now: Instant) -> Option<Step> {
+        if self.found.is_empty() && std::mem::take(&mut self.has_overflowed) {
+            self.search_from(EventKey::default());
+        }
+        if let Some(from) = self.unsearched {
+            return Some(Step::Search(from));
+        }
+        while let Some((_, key)) = self.found.first().copied().filter(|(end, _)| *end <= now) {
+            if key.since != key.due || written < key.due {
+                return Some(Step::Release(key));
+            }
+            self.found.pop_first();
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: u64 = 1_000_000;
+    const WALL: TxClock = TxClock(1000 * SECOND);
+
+    fn key(since: u64, due: u64) -> EventKey {
+        EventKey { since: TxClock(since * SECOND), due: TxClock(due * SECOND), ..EventKey::default() }
+    }
+
+    #[test]
+    fn only_a_delay_that_began_in_the_future_is_measured_again() {
+        let (mut stranded, start) = (Stranded::default(), Instant::now());
+        let after = |seconds| start + Duration::from_secs(seconds);
+        let (undelayed, delayed) = (key(9000, 9000), key(9000, 9060));
+        stranded.search_from(EventKey::default());
+        assert_eq!(stranded.step(WALL, start), Some(Step::Search(EventKey::default())));
+        stranded.searched(&[key(1, 2)], WALL, start);
+        assert_eq!(stranded.step(WALL, start), Some(Step::Search(key(0, 1000))));
+        stranded.searched(&[key(1004, 2000), key(0, 8000), undelayed, delayed], WALL, start);
+        stranded.searched(&[], WALL, start);
+
+        assert_eq!(stranded.step(WALL, start), Some(Step::Release(undelayed)));
+        stranded.released(undelayed, start);
+        assert_eq!(stranded.step(WALL, after(59)), None);
+        assert_eq!(stranded.step(WALL, after(60)), Some(Step::Release(delayed)));
+        assert_eq!(stranded.step(WALL, after(61)), Some(Step::Release(delayed)), "it has failed");
+        stranded.released(delayed, after(61));
+        assert_eq!(stranded.step(WALL, after(100_000)), None);
+    }
+
+    #[test]
+    fn events_that_do_not_fit_into_memory_are_searched_for_again() {
+        let (mut stranded, now) = (Stranded::default(), Instant::now());
+        (0..FOUND_MAX as u64 + 1).for_each(|id| stranded.see(EventKey { id, ..key(9000, 9000) }, WALL, now));
+        for _ in 0..FOUND_MAX {
+            let Some(Step::Release(key)) = stranded.step(WALL, now) else { panic!("an event is missing") };
+            stranded.released(key, now);
+        }
+        assert_eq!(stranded.step(WALL, now), Some(Step::Search(EventKey::default())));
+    }
+}

@@ -269,7 +269,8 @@ fn a_request_whose_body_arrives_after_the_right_has_ended_changes_nothing() {
     let mut poll = Connection::open(&cell.server.http);
     let headers = [("Authorization", &*bearer(&late))];
     poll.send(&head("GET", "/catalog/k?watch=0&timeout=20s", &headers, b"")).unwrap();
-    std::thread::sleep(Duration::from_millis(300));
+    // The request for the metrics counts, too.
+    within(|| (cell.metric("skein_http_inflight") == requests.len() as f64 + 2.0).then_some(()));
     assert!(cell.command(&["revoke", "late"]).0);
     for (mut connection, method, rest) in requests {
         connection.send(rest.as_bytes()).unwrap();

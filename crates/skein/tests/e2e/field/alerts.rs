@@ -18,13 +18,6 @@ fn three(ground: &Ground, more: &[&str]) -> [Peer; 3] {
     all
 }
 
-/// The value of a peer's metric. `name` includes the labels as written.
-fn metric(peer: &Peer, name: &str) -> f64 {
-    let reply = ask(&peer.server.admin, "GET", "/metrics", &[], b"");
-    let line = reply.text().lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    line.unwrap_or_else(|| panic!("no metric {name}")).parse().unwrap()
-}
-
 /// Status and text of the readiness check.
 fn ready(server: &Server) -> (u16, String) {
     let reply = ask(&server.admin, "GET", "/health/ready", &[], b"");
@@ -50,25 +43,25 @@ fn a_dead_peer_and_a_lost_majority_are_reported_until_they_are_back() {
     first.put("/table/0x1?key=a", "1");
     within(|| (checked(&first.server).0 == 0).then_some(()));
     assert!(checked(&first.server).1.starts_with("All is well. One more peer may fail.\n"));
-    assert_eq!(metric(&first, "skein_peers_unhealthy"), 0.0);
+    assert_eq!(first.server.metric("skein_peers_unhealthy"), 0.0);
 
     third.server.kill();
-    within(|| (metric(&first, "skein_peers_unhealthy") == 1.0).then_some(()));
-    assert_eq!(metric(&first, "skein_alerts{name=\"peer-down\"}"), 1.0);
+    within(|| (first.server.metric("skein_peers_unhealthy") == 1.0).then_some(()));
+    assert_eq!(first.server.metric("skein_alerts{name=\"peer-down\"}"), 1.0);
     let (code, text) = checked(&first.server);
     assert!(code == 1 && text.starts_with("DEGRADED: 1 peer down. No further peer may fail.\n"), "{text}");
     let row = |line: &str| line.starts_with(THIRD) && line.contains(" down ");
     assert!(text.lines().any(row), "{text}");
     // Two of three peers serve all rows.
     assert_eq!(ready(&first.server).0, 200);
-    assert_eq!(metric(&first, "skein_replicas_leaderless"), 0.0);
+    assert_eq!(first.server.metric("skein_replicas_leaderless"), 0.0);
 
     second.server.kill();
     let (_, why) = within(|| Some(ready(&first.server)).filter(|(status, _)| *status == 503));
     assert!(why.contains("leader of no cohort"), "{why}");
-    within(|| (metric(&first, "skein_alerts{name=\"no-majority\"}") == 2.0).then_some(()));
-    assert_eq!(metric(&first, "skein_replicas_leaderless"), 1.0);
-    assert_eq!(metric(&first, "skein_replicas_led"), 0.0);
+    within(|| (first.server.metric("skein_alerts{name=\"no-majority\"}") == 2.0).then_some(()));
+    assert_eq!(first.server.metric("skein_replicas_leaderless"), 1.0);
+    assert_eq!(first.server.metric("skein_replicas_led"), 0.0);
     assert!(first.status()["cohorts"][0]["leader"].is_null(), "{}", first.status());
     let (_, text) = checked(&first.server);
     assert!(text.starts_with("DEGRADED: 2 peers down, cohort 0 unavailable"), "{text}");
@@ -81,11 +74,11 @@ fn a_dead_peer_and_a_lost_majority_are_reported_until_they_are_back() {
     first.server.kill();
     let first = ground.start(FIRST, None);
     assert_eq!(ready(&first.server).0, 503);
-    within(|| (metric(&first, "skein_peers_unhealthy") == 2.0).then_some(()));
+    within(|| (first.server.metric("skein_peers_unhealthy") == 2.0).then_some(()));
 
     let _second = ground.start(SECOND, Some(&first));
     within(|| (ready(&first.server).0 == 200).then_some(()));
-    within(|| (metric(&first, "skein_peers_unhealthy") == 1.0).then_some(()));
+    within(|| (first.server.metric("skein_peers_unhealthy") == 1.0).then_some(()));
     // After `skein forget`, the host counts as given up, and its place in the cohort is empty.
     within(|| {
         run(&["forget", THIRD, "--yes", "--admin-url", &first.server.admin_url()])
@@ -93,8 +86,8 @@ fn a_dead_peer_and_a_lost_majority_are_reported_until_they_are_back() {
             .success()
             .then_some(())
     });
-    within(|| (metric(&first, "skein_peers_unhealthy") == 0.0).then_some(()));
-    within(|| (metric(&first, "skein_alerts{name=\"host-missing\"}") == 1.0).then_some(()));
+    within(|| (first.server.metric("skein_peers_unhealthy") == 0.0).then_some(()));
+    within(|| (first.server.metric("skein_alerts{name=\"host-missing\"}") == 1.0).then_some(()));
 }
 
 #[test]
@@ -113,9 +106,9 @@ fn a_peer_that_is_cut_off_is_not_ready_and_the_others_are() {
     signal(&peers[0], rustix::process::Signal::STOP);
     let (one, other) = (ready(&peers[1].server), ready(&peers[2].server));
     assert_eq!((one.0, other.0), (200, 200), "{one:?} {other:?}");
-    within(|| (metric(&peers[1], "skein_peers_unhealthy") == 1.0).then_some(()));
+    within(|| (peers[1].server.metric("skein_peers_unhealthy") == 1.0).then_some(()));
     signal(&peers[0], rustix::process::Signal::CONT);
-    within(|| (metric(&peers[1], "skein_peers_unhealthy") == 0.0).then_some(()));
+    within(|| (peers[1].server.metric("skein_peers_unhealthy") == 0.0).then_some(()));
 }
 
 #[test]
@@ -189,7 +182,7 @@ fn an_unknown_host_cannot_be_forgotten_and_nothing_is_claimed_before_it_is_done(
     assert_eq!(unknown.status.code(), Some(1), "{}", said(&unknown));
     assert!(said(&unknown).contains("does not know this host"), "{}", said(&unknown));
     second.server.kill();
-    within(|| (metric(&first, "skein_peers_connected") == 0.0).then_some(()));
+    within(|| (first.server.metric("skein_peers_connected") == 0.0).then_some(()));
     // Without a terminal the command cannot ask for confirmation, so it changes nothing.
     let asked = run(&["forget", SECOND, "--admin-url", &url]);
     assert!(
@@ -209,7 +202,7 @@ fn the_version_names_the_commit_wherever_it_is_shown() {
     let ground = Ground::new();
     let peer = ground.start(FIRST, None);
     assert_eq!(peer.status()["peers"][0]["build"], version);
-    assert_eq!(metric(&peer, &format!("skein_build_info{{version=\"{version}\"}}")), 1.0);
+    assert_eq!(peer.server.metric(&format!("skein_build_info{{version=\"{version}\"}}")), 1.0);
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
     if std::path::Path::new(root).join(".git").exists() {
         assert!(version.contains(" (") && version.ends_with(')'), "{version}");
@@ -308,7 +301,7 @@ fn the_rules_about_peers_fire_when_peers_are_killed() {
     // Only the leader knows the lag.
     let leader = within(|| first.status()["cohorts"][0]["leader"].as_str().map(str::to_owned));
     let lag = if leader == FIRST { &first } else { &second };
-    within(|| (1000.0 < metric(lag, "skein_replica_lag_entries")).then_some(()));
+    within(|| (1000.0 < lag.server.metric("skein_replica_lag_entries")).then_some(()));
     if prometheus.is_some() || leader == FIRST {
         within(|| rules.iter().any(|(name, it)| name == "SkeinLag" && fires(name, it)).then_some(()));
     }
@@ -337,7 +330,7 @@ impl Prometheus {
         );
         let file = ground.path("prometheus.yml");
         std::fs::write(&file, config).unwrap();
-        let addr = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+        let addr = crate::support::start::free_addr().to_string();
         let child = Command::new(program)
             .arg(format!("--config.file={}", file.display()))
             .arg(format!("--storage.tsdb.path={}", ground.path("prometheus").display()))

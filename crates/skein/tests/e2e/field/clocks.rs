@@ -32,12 +32,6 @@ fn now() -> u64 {
     u64::try_from(since.as_micros()).unwrap()
 }
 
-fn metric(server: &Server, name: &str) -> f64 {
-    let text = ask(&server.admin, "GET", "/metrics", &[], b"").text().to_owned();
-    let line = text.lines().find(|line| line.starts_with(name)).unwrap_or_else(|| panic!("{name}: {text}"));
-    line.rsplit(' ').next().unwrap().parse().unwrap()
-}
-
 /// A watcher that reads line by line.
 struct Watcher(BufReader<TcpStream>);
 
@@ -96,7 +90,7 @@ fn a_start_with_the_clock_two_days_ahead_costs_neither_history_nor_watches() {
     let old = read_at(&server, first);
     assert_eq!((old.status, old.text()), (200, "\"v1\""));
     within(|| server.complaints().contains("ahead of the clock").then_some(()));
-    assert_eq!(metric(&server, "skein_alerts{name=\"times-ahead\"}"), 1.0);
+    assert_eq!(server.metric("skein_alerts{name=\"times-ahead\"}"), 1.0);
 }
 
 #[test]
@@ -149,10 +143,10 @@ fn a_peer_whose_clock_is_a_year_ahead_leads_nothing_and_gives_no_wrong_times() {
     assert!(is_right(&put(&peers[0], "1")));
     // The peer reports its wrong clock, and so do the others.
     within(|| peers[2].complaints().contains("days ahead of the").then_some(()));
-    let offset = metric(&peers[2], "skein_clock_offset_seconds");
+    let offset = peers[2].metric("skein_clock_offset_seconds");
     assert!((offset - 365.0 * 86_400.0).abs() < 60.0, "{offset}");
     for peer in &peers {
-        within(|| (metric(peer, "skein_alerts{name=\"clock-off\"}") == 1.0).then_some(()));
+        within(|| (peer.metric("skein_alerts{name=\"clock-off\"}") == 1.0).then_some(()));
     }
     // Drain the other peers, so that only the one with the wrong clock is willing to lead.
     for peer in &peers[..2] {
@@ -169,5 +163,5 @@ fn a_peer_whose_clock_is_a_year_ahead_leads_nothing_and_gives_no_wrong_times() {
         assert!(is_right(&put(&peers[0], "3")));
     }
     wrong.set("+0");
-    within(|| (metric(&peers[1], "skein_alerts{name=\"clock-off\"}") == 0.0).then_some(()));
+    within(|| (peers[1].metric("skein_alerts{name=\"clock-off\"}") == 0.0).then_some(()));
 }

@@ -162,13 +162,6 @@ fn steps_aside(host: &str, asked: &Peer) -> Duration {
     within(|| (led(host, asked) == 0).then_some(began.elapsed()))
 }
 
-pub fn metric(peer: &Peer, name: &str) -> f64 {
-    let reply = ask(&peer.server.admin, "GET", "/metrics", &[], b"");
-    let line = reply.text().lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    // A counter that was never incremented does not exist.
-    line.map_or(0.0, |value| value.parse().unwrap())
-}
-
 pub fn ready(peer: &Peer) -> (u16, String) {
     let reply = ask(&peer.server.admin, "GET", "/health/ready", &[], b"");
     (reply.status, reply.text().to_owned())
@@ -188,8 +181,8 @@ fn hands_over_when_its_disk_hangs(cohorts: usize) {
     // over for another reason just before.
     let why = within(|| Some(ready(leader)).filter(|(status, _)| *status == 503)).1;
     assert!(why.contains("has been running"), "{why}");
-    assert_eq!(metric(leader, "skein_alerts{name=\"disk-slow\"}"), 1.0);
-    assert!(1.2 <= metric(leader, "skein_log_waiting_seconds"));
+    assert_eq!(leader.server.metric("skein_alerts{name=\"disk-slow\"}"), 1.0);
+    assert!(1.2 <= leader.server.metric("skein_log_waiting_seconds"));
     let output = said(&run(&["status", "--check", "--admin-url", &other.server.admin]));
     assert!(output.starts_with("DEGRADED: ") && output.contains("disk-slow"), "{output}");
     leader.put("/table/0x1?key=0", "2");
@@ -255,7 +248,7 @@ fn a_slow_disk_costs_its_peer_the_leadership_and_not_the_cell_its_speed() {
         assert_latency(took, Duration::from_secs(5));
     });
     assert_eq!(ready(leader).0, 200);
-    assert_eq!(metric(leader, "skein_alerts{name=\"disk-slow\"}"), 1.0);
+    assert_eq!(leader.server.metric("skein_alerts{name=\"disk-slow\"}"), 1.0);
     // The peer does not regain leadership, and no write waits for its disk.
     let longest = while_writing(other, || thread::sleep(Duration::from_secs(1)));
     assert_latency(longest, Duration::from_millis(900));
@@ -265,12 +258,12 @@ fn a_slow_disk_costs_its_peer_the_leadership_and_not_the_cell_its_speed() {
 #[test]
 fn all_leaders_stay_when_all_disks_are_slow() {
     let cell = Cell::start(4);
-    let before = cell.peers.iter().map(|peer| metric(peer, "skein_handovers_total")).sum::<f64>();
+    let before = cell.peers.iter().map(|peer| peer.server.metric("skein_handovers_total")).sum::<f64>();
     while_writing(&cell.peers[0], || {
         cell.peers.iter().for_each(|peer| cell.spoil(peer, 200));
         thread::sleep(Duration::from_secs(4));
     });
-    let after = cell.peers.iter().map(|peer| metric(peer, "skein_handovers_total")).sum::<f64>();
+    let after = cell.peers.iter().map(|peer| peer.server.metric("skein_handovers_total")).sum::<f64>();
     assert_eq!(before, after);
 }
 
@@ -330,7 +323,7 @@ fn a_full_drive_costs_its_peer_the_leadership_of_all_cohorts() {
         assert_latency(took, Duration::from_secs(3));
     });
     assert_latency(longest, Duration::from_secs(5));
-    within(|| (metric(leader, "skein_alerts{name=\"disk-full\"}") == 1.0).then_some(()));
+    within(|| (leader.server.metric("skein_alerts{name=\"disk-full\"}") == 1.0).then_some(()));
 }
 
 #[test]

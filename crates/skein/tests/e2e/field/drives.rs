@@ -1,7 +1,7 @@
 //! Several drives in one server: the commands of "Replace a disk" in `docs/OPERATIONS.md`, disks
 //! that fail, and the answers of `/admin/drives`.
 
-use crate::field::disks::{Cell, metric, ready, while_writing};
+use crate::field::disks::{Cell, ready, while_writing};
 use crate::support::peers::{FIRST, Ground, Peer};
 use crate::support::start::try_start;
 use crate::support::wire::ask;
@@ -52,7 +52,7 @@ fn a_single_server_replaces_a_disk_and_no_request_fails() {
     });
     assert_latency(longest, Duration::from_secs(3));
     assert_eq!(b.read_dir().unwrap().count(), 0);
-    assert_eq!(metric(&peer, "skein_drive_moves_total"), 2.0);
+    assert_eq!(peer.server.metric("skein_drive_moves_total"), 2.0);
     peer.server.kill();
 
     // The data directory moves to another disk. Then the server starts from any of its paths.
@@ -84,9 +84,9 @@ fn a_dead_disk_costs_only_its_own_replicas_and_the_other_peers_refill_them() {
         cell.spoil_below(peer, 3_600_000, &cell.ground.path("b"));
         within(|| ready(peer).1.contains("/b/log/ has been running").then_some(()));
         cell.spoil_below(peer, READ_ONLY, &cell.ground.path("b"));
-        within(|| (metric(peer, "skein_replicas") == 2.0).then_some(()));
-        within(|| (metric(peer, "skein_alerts{name=\"drive-failed\"}") == 1.0).then_some(()));
-        assert_eq!((metric(peer, "skein_drives_failed"), ready(peer).0), (1.0, 503));
+        within(|| (peer.server.metric("skein_replicas") == 2.0).then_some(()));
+        within(|| (peer.server.metric("skein_alerts{name=\"drive-failed\"}") == 1.0).then_some(()));
+        assert_eq!((peer.server.metric("skein_drives_failed"), ready(peer).0), (1.0, 503));
         follow_the_guide("### Replace a disk\n", peer, &cell.ground);
         within(|| {
             run(&["status", "--check", "--admin-url", &peer.server.admin]).status.success().then_some(())
@@ -208,7 +208,7 @@ fn a_peer_whose_data_directory_has_died_keeps_the_replicas_on_its_other_drives()
     assert!(said(&output).contains("other peers will refill cohort"), "{}", said(&output));
     let peer = ground.start(FIRST, peers.first());
     within(|| run(&["status", "--check", "--admin-url", &peer.server.admin]).status.success().then_some(()));
-    within(|| (metric(&peer, "skein_replicas") == 2.0).then_some(()));
+    within(|| (peer.server.metric("skein_replicas") == 2.0).then_some(()));
     assert!(ids(&ground.path("b")).contains(&kept[0]));
     assert_eq!(peer.get("/table/0x2").json().as_array().unwrap().len(), 100);
 }

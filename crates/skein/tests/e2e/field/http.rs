@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use skein_testkit::{assert_latency, skip};
 use std::io::{BufRead, BufReader, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -262,7 +262,7 @@ pub fn nginx(dir: &std::path::Path, behind: &str) -> Option<(Process, String)> {
 
 /// Starts nginx with these directives in its `http` block and in its `server` block.
 fn nginx_with(dir: &std::path::Path, http: &str, server: &str) -> Option<(Process, String)> {
-    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let free = crate::support::start::free_addr();
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|name| format!("{name}_temp_path {}/{name};", dir.display()))
         .join(" ");

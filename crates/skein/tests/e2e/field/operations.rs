@@ -152,7 +152,9 @@ fn peers_that_are_stopped_one_after_the_other_end_soon() {
                 }
             });
         }
-        std::thread::sleep(Duration::from_millis(300));
+        within(|| {
+            (50.0 < peers.iter().map(|peer| peer.server.metric("skein_entries_total")).sum()).then_some(())
+        });
         let took = peers.map(|mut peer| {
             let began = Instant::now();
             peer.server.terminate();

@@ -34,11 +34,6 @@ fn assert_served(cell: &Locked, token: &str, size: usize) {
     within(|| (cell.data(token, "GET", "/airports?prefix=b&limit=1", "").status == 200).then_some(()));
 }
 
-fn metric(cell: &Locked, name: &str) -> f64 {
-    let metrics = cell.admin(&cell.root, "GET", "/metrics", "");
-    metrics.text().lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
-}
-
 #[test]
 fn unauthenticated_clients_take_no_memory_from_users_and_do_not_block_tls() {
     allow_open_files(8192);
@@ -72,12 +67,12 @@ fn unauthenticated_clients_take_no_memory_from_users_and_do_not_block_tls() {
             });
             assert_eq!(&status, b"HTTP/1.1 200");
         }
-        let reserved = metric(&cell, "skein_request_memory_bytes ");
+        let reserved = cell.metric("skein_request_memory_bytes ");
         assert!(reserved < f64::from(4 << 20), "{count} connections hold {reserved} bytes");
         assert_served(&cell, &user, 300_000);
     }
-    within(|| (metric(&cell, "skein_http_connections{port=\"data\"}") == 0.0).then_some(()));
-    assert!(0.0 < metric(&cell, "skein_http_connections_evicted_total "));
+    within(|| (cell.metric("skein_http_connections{port=\"data\"}") == 0.0).then_some(()));
+    assert!(0.0 < cell.metric("skein_http_connections_evicted_total "));
 }
 
 #[test]

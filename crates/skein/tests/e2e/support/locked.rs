@@ -16,6 +16,12 @@ pub struct Locked {
 }
 
 impl Locked {
+    /// The value of a metric, as the first user sees it.
+    pub fn metric(&self, name: &str) -> f64 {
+        let metrics = self.admin(&self.root, "GET", "/metrics", "");
+        metrics.text().lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
+    }
+
     /// Starts a server with the tables `orders` and `airports`, and the user `root`.
     pub fn new() -> Locked {
         Locked::with(&[])

@@ -96,6 +96,17 @@ impl Server {
         format!("http://{}", self.admin)
     }
 
+    /// The value of a metric, which `name` gives with its labels. A counter does not exist until it
+    /// is incremented.
+    pub fn metric(&self, name: &str) -> f64 {
+        let metrics = get(&self.admin, "/metrics").body;
+        match metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')) {
+            Some(value) => value.parse().unwrap(),
+            None if name.ends_with("_total") => 0.0,
+            None => panic!("no metric {name} in {metrics}"),
+        }
+    }
+
     /// Returns the output on standard error so far.
     pub fn complaints(&self) -> String {
         self.complaints.lock().unwrap().clone()
@@ -160,6 +171,7 @@ impl Server {
 }
 
 /// Calls `ask` repeatedly until it returns a value. Panics after [`PATIENCE`].
+#[track_caller]
 pub fn within<T>(mut ask: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + PATIENCE;
     loop {

@@ -2,6 +2,7 @@
 
 use super::{Server, skein, within};
 use std::io::{BufRead, BufReader};
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -25,6 +26,11 @@ pub fn own_loopback() -> String {
     // Avoid 127.0.x.y, which other programs use.
     let next = NEXT.fetch_add(1, Ordering::Relaxed);
     format!("127.{}.{}.{}", 100 + b % 100, a.wrapping_add((next / 250) as u8), 2 + next % 250)
+}
+
+/// A free address for a program that cannot report the port that the system has given it.
+pub fn free_addr() -> SocketAddr {
+    TcpListener::bind((own_loopback(), 0)).unwrap().local_addr().unwrap()
 }
 
 /// A process that ends with the test.
@@ -68,7 +74,8 @@ impl Starting {
     pub fn spawn_as(mut binary: Command, flags: &[&str], dir: &Path) -> Starting {
         let scratch = tempfile::tempdir().unwrap();
         if !flags.contains(&"--solo") {
-            binary.env("SKEIN_PEER_ADDR", "127.0.0.1:0");
+            // Peers keep dialling one that was killed. They must not reach a peer of another test.
+            binary.env("SKEIN_PEER_ADDR", format!("{}:0", own_loopback()));
         }
         let mut child = binary
             .arg("serve")

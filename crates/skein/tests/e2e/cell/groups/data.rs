@@ -1,9 +1,10 @@
 //! Large values and indexes in groups.
 
 use super::world::{World, ended, eventually};
+use crate::cell::large::deleted_parts;
 use crate::support::shared::written;
 use crate::support::wire::ask;
-use crate::support::{Server, get, http, noise, put, said};
+use crate::support::{get, http, noise, put, said};
 
 #[test]
 fn a_copy_gets_the_parts_of_films_and_keeps_its_own_indexes() {
@@ -58,11 +59,6 @@ fn a_stray_append_keeps_the_parts_that_it_shares_with_a_value_that_is_gone() {
     arrives(&ams.http, &film);
     put(&osl.http, "/orders/k", "1");
     arrives(&ams.http, b"1");
-    let deleted_parts = |server: &Server| -> usize {
-        let metrics = get(&server.http, "/metrics").body;
-        let line = metrics.lines().find_map(|line| line.strip_prefix("skein_parts_deleted_total "));
-        line.map_or(0, |count| count.parse().unwrap())
-    };
     eventually("the writer deletes the parts", || deleted_parts(osl) == 17);
     // A sweep visits the orders before the notes. So once the 18 parts of a note are gone, the
     // stray's parts have survived a sweep.

@@ -47,9 +47,21 @@ const PAIR: [&str; 2] = ["left", "right"];
 /// The number of workers on a peer that has any.
 const WORKERS: u64 = 8;
 
-/// The plan of a seed. It is shorter than that of a plain cell, and has fewer kinds of faults.
+/// The plan of a seed. In every tenth one, the time of the whole cell is wrong for a while.
 pub fn plan(seed: u64) -> Plan {
+    let mut plan = short_plan(seed);
+    if seed % 10 == 5 {
+        plan.faults.retain(|it| *it != Fault::ClockOff);
+        plan.faults[0] = Fault::ClockOff;
+        plan.has_common_clock_errors = true;
+    }
+    plan
+}
+
+/// A plan that is shorter than that of a plain cell, and has fewer kinds of faults.
+pub(super) fn short_plan(seed: u64) -> Plan {
     let (mut plan, mut rng) = (Plan::draw(seed), Rng::new(seed).fork("apps", 0));
+    plan.faults = Fault::ALL.to_vec();
     plan.faults.retain(|it| !matches!(it, Fault::Schema | Fault::Torn | Fault::OlderCopy | Fault::Move));
     plan.faults = rng.sample(&plan.faults, 5);
     if seed.is_multiple_of(2) {
@@ -57,6 +69,7 @@ pub fn plan(seed: u64) -> Plan {
     }
     plan.peers = rng.between(3, 5) as usize;
     plan.atlas = (0..1 << rng.below(3)).map(|_| Plan::hosts(&mut rng, plan.peers)).collect();
+    plan.favoured.clear();
     Plan { clients: 2, chaos_millis: 12_000, pause_millis: rng.between(500, 1000), ..plan }
 }
 

@@ -29,7 +29,7 @@ const FILES: TableId = TableId(31);
 
 /// The plan of a seed. It has the faults of a cell with an app.
 pub fn plan(seed: u64) -> Plan {
-    super::apps::plan(seed)
+    super::apps::short_plan(seed)
 }
 
 /// Runs a seed.
@@ -117,7 +117,7 @@ impl DataSite {
             sleep(Duration::from_millis(rng.between(1500, if has_tags { 8000 } else { 2500 }))).await;
             if rng.one_in(4) {
                 let table = if rng.one_in(2) { DOCUMENTS } else { FILES };
-                let emptied = Box::pin(self.cell.empty_table(table, rng.one_in(2), soon())).await;
+                let emptied = self.cell.empty_table(table, rng.one_in(2), soon()).await;
                 self.shared.trace.say(|| format!("operator: emptied {table}: {emptied:?}"));
             } else {
                 has_tags = !has_tags;
@@ -145,8 +145,7 @@ impl DataSite {
              table files {{ id: {}; retain: 1s; compress: zstd; }};",
             DOCUMENTS.0, FILES.0
         );
-        self.insist("the schema", &mut async || Box::pin(self.cell.put_schema(&schema, None, soon())).await)
-            .await;
+        self.insist("the schema", &mut async || self.cell.put_schema(&schema, None, soon()).await).await;
         // The cell builds the new index by itself.
         if !has_tags {
             self.insist("the indexes", &mut async || self.cell.settle_indexes(soon()).await).await;

@@ -238,6 +238,7 @@ impl<S: System> Nemesis<S> {
     /// Ends all faults and starts all machines.
     pub fn heal(&mut self, sim: &mut turmoil::Sim<'_>) {
         self.say("all heals");
+        self.shared.has_healed.set(true);
         failpoint::set(None);
         self.then = None;
         let cures: Vec<Cure> = std::mem::take(&mut self.cures).into_values().collect();
@@ -440,10 +441,16 @@ impl<S: System> Nemesis<S> {
             }
             Fault::ClockOff => {
                 const HOUR: u64 = 3_600_000_000;
-                let micros = HOUR * (1 << self.rng.below(14));
+                // A common error of more than a week would end rows with a TTL, as is documented.
+                let doublings = if self.shared.plan.has_common_clock_errors { 7 } else { 14 };
+                let micros = HOUR * (1 << self.rng.below(doublings));
                 let micros = if self.rng.one_in(4) { -(micros as i64) } else { micros as i64 };
-                self.shared.machines.borrow()[victim].clock.jump(micros);
-                self.later(lasting, Cure::Clock(victim, -micros));
+                // The peers may have one source of time, which a minority does not follow.
+                let count = if self.shared.plan.has_common_clock_errors { self.peers() / 2 + 1 } else { 1 };
+                for victim in (victim..victim + count).map(|it| it % self.peers()).collect::<Vec<_>>() {
+                    self.shared.machines.borrow()[victim].clock.jump(micros);
+                    self.later(lasting, Cure::Clock(victim, -micros));
+                }
             }
             Fault::ClockDrift => {
                 let parts = self.rng.between(0, 100_000) as i64 - 50_000;

@@ -72,6 +72,82 @@ skein_model::named! {
     }
 }
 
+skein_model::named! {
+    /// The kinds of requests of the general workload.
+    Request {
+        /// A read of the present.
+        Read = "read",
+        /// A read with a maximum age.
+        ReadRecent = "recent read",
+        /// A read at a timestamp.
+        ReadPast = "historical read",
+        /// An unconditional write of one row.
+        Put = "put",
+        /// A transaction between accounts.
+        Transfer = "transfer",
+        /// A write of one row that requires a version.
+        PutIf = "conditional put",
+        /// A write of a row that must not exist.
+        Create = "create",
+        /// A deletion of one row.
+        Delete = "delete",
+        /// A write of several rows.
+        Batch = "batch",
+        /// A scan of the present.
+        Scan = "scan",
+        /// A scan with a maximum age.
+        ScanRecent = "recent scan",
+        /// A scan of one slice at a timestamp.
+        ScanSlice = "scan of a slice",
+        /// A query for the outcome of a transaction.
+        Status = "status",
+        /// A transaction that is sent again.
+        Repeat = "repeat",
+        /// An addition to counters.
+        Count = "count",
+        /// A write or read of a row with a TTL.
+        Lease = "lease",
+        /// A write or read of a key in the catalog.
+        CatalogKey = "catalog key",
+        /// A backup.
+        Backup = "backup",
+        /// A request to a table that is emptied, dropped and restored.
+        Tables = "tables",
+    }
+}
+
+impl Request {
+    /// How often it occurs in the usual mix. The weights add up to 118.
+    pub fn usual_weight(self) -> u64 {
+        use Request::*;
+        match self {
+            Read => 25,
+            Tables => 15,
+            Put => 13,
+            PutIf => 12,
+            Transfer | Create => 7,
+            Delete => 6,
+            ReadPast => 5,
+            ReadRecent | Batch => 4,
+            Scan | ScanSlice | Status | Backup => 3,
+            Repeat | Count | CatalogKey => 2,
+            ScanRecent | Lease => 1,
+        }
+    }
+}
+
+/// The requests that a guided search prefers, because they can show a planted bug.
+fn provoking(bug: Bug) -> &'static [Request] {
+    match bug {
+        Bug::SkippedCut => &[Request::Put, Request::Scan],
+        Bug::HastyAbort => &[Request::Batch, Request::Status],
+        Bug::LostChange => &[Request::Count],
+        Bug::ExpiredShown => &[Request::Lease],
+        Bug::LostTableEvent => &[Request::Tables],
+        _ => &[],
+    }
+}
+
 /// The faults without which a planted bug does no harm. A guided search has only these, because it
 /// tests the checkers, and must not depend on lucky seeds.
 fn exposing(bug: Bug) -> Option<&'static [Fault]> {
@@ -86,8 +162,9 @@ fn exposing(bug: Bug) -> Option<&'static [Fault]> {
     }
 }
 
-/// A run, as generated from its seed. Each run leaves out some kinds of faults, so that the others
-/// reach states that the missing ones would prevent (Groce et al., "Swarm Testing", 2012).
+/// A run, as generated from its seed. Each run leaves out some kinds of faults and favours some
+/// kinds of requests, so that it reaches states that an even mix would prevent or make unlikely
+/// (Groce et al., "Swarm Testing", 2012).
 #[derive(Debug, Clone)]
 pub struct Plan {
     /// The seed.
@@ -110,6 +187,12 @@ pub struct Plan {
     pub pause_millis: u64,
     /// The kinds of faults in this run.
     pub faults: Vec<Fault>,
+    /// The kinds of requests that make up most of the load until the faults end.
+    pub favoured: Vec<Request>,
+    /// The most by which the wall clocks differ at the start, in ms.
+    pub skew_millis: u64,
+    /// Whether a [`Fault::ClockOff`] hits most peers at once, and thus the cell's time.
+    pub has_common_clock_errors: bool,
     /// Simulated time between two steps of the network, in ms.
     pub tick_millis: u64,
     /// Longest time that healing may take, in ms.
@@ -125,9 +208,13 @@ impl Plan {
         let peers = rng.between(3, 7) as usize;
         let cohorts = 1usize << rng.below(4);
         let mut atlas: Vec<_> = (0..cohorts).map(|_| Plan::hosts(&mut rng, peers)).collect();
-        let mut faults: Vec<Fault> = Fault::ALL.iter().copied().filter(|_| !rng.one_in(3)).collect();
-        if let Some(needed) = planted::guide().and_then(exposing) {
-            faults = needed.to_vec();
+        let sixths = rng.pick(&[1, 1, 2, 4]).copied().unwrap_or_default();
+        let mut faults: Vec<Fault> = Fault::ALL.iter().copied().filter(|_| rng.below(6) < sixths).collect();
+        let count = rng.below(5) as usize;
+        let mut favoured = rng.sample(Request::ALL, count);
+        if let Some(bug) = planted::guide() {
+            faults = exposing(bug).map_or(faults, <[Fault]>::to_vec);
+            favoured = provoking(bug).to_vec();
         }
         if faults.is_empty() {
             faults.push(Fault::LeaderLoss);
@@ -139,7 +226,7 @@ impl Plan {
         }
         let mut chaos_millis = rng.between(20, 40) * 1000;
         // This gives each kind a turn, and some kinds several.
-        let pause_max = chaos_millis / (2 * faults.len() as u64 + 2);
+        let pause_max = chaos_millis / (2 * faults.len() as u64 + 2).max(12);
         // While a machine loses data, no other faults happen, so extend the run.
         let forgets = |fault: &&Fault| matches!(fault, Fault::Torn | Fault::OlderCopy);
         let kinds = faults.iter().filter(forgets).count();
@@ -155,6 +242,9 @@ impl Plan {
             latency_millis: rng.between(1, 12),
             pause_millis: rng.between(pause_max / 3, pause_max),
             faults,
+            favoured,
+            skew_millis: rng.pick(&[0, 30, 900]).copied().unwrap_or_default(),
+            has_common_clock_errors: false,
             tick_millis: rng.between(2, 4),
             heal_millis: 180_000,
             rollback: None,
@@ -186,13 +276,15 @@ impl Plan {
         let faults = self.faults.iter().map(|fault| fault.name());
         let faults: Vec<&str> = faults.chain(self.rollback.map(Rollback::name)).collect();
         format!(
-            "{} peers, cohorts of {}, {} clients each, {} rows, {} s; {}",
+            "{} peers, cohorts of {}, {} clients each, {} rows, {} s, clocks {} ms apart; {}; favours {:?}",
             self.peers,
             sizes.join("+"),
             self.clients,
             self.keys,
             self.chaos_millis / 1000,
-            faults.join(", ")
+            self.skew_millis,
+            faults.join(", "),
+            self.favoured
         )
     }
 

@@ -41,6 +41,7 @@ pub fn plan(seed: u64) -> Plan {
         think_millis: rng.between(150, 300),
         chaos_millis: 0,
         faults: vec![Fault::OlderCopy],
+        favoured: Vec::new(),
         tick_millis: rng.between(8, 12),
         rollback: Some(rollback),
         ..Plan::draw(seed)

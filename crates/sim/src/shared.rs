@@ -82,6 +82,8 @@ pub struct Shared {
     pub now: Arc<AtomicU64>,
     /// The current phase.
     pub phase: Cell<Phase>,
+    /// Whether the faults have ended. Clients continue for a while.
+    pub has_healed: Cell<bool>,
     /// The calls and answers of all clients.
     pub history: RefCell<History>,
     /// The calls to the catalog's keys.
@@ -149,14 +151,17 @@ impl Shared {
     pub fn new(plan: Plan, trace: Trace) -> Rc<Shared> {
         let now = Arc::new(AtomicU64::new(0));
         let drives_change_until = if plan.has_several_drives() { plan.chaos_millis * 1000 } else { 0 };
+        let mut skews = Rng::new(plan.seed).fork("skew", 0);
         let machines = (0..plan.peers)
             .map(|index| Machine { drives_change_until, ..Machine::new(index, now.clone()) })
+            .inspect(|machine| machine.clock.jump(skews.between(0, plan.skew_millis * 1000) as i64))
             .collect();
         Rc::new(Shared {
             rng: Rng::new(plan.seed),
             trace,
             now,
             phase: Cell::new(Phase::Beginning),
+            has_healed: Cell::new(false),
             history: RefCell::default(),
             keys: RefCell::default(),
             counters: RefCell::default(),

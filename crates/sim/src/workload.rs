@@ -1,6 +1,7 @@
 //! Clients: each sends a request, waits for the answer, pauses, and sends the next one.
 
 use super::machine::EPOCH_MICROS;
+use super::plan::Request;
 use super::rng::Rng;
 use super::shared::{Phase, Sent, Shared};
 use super::system::{KeyAnswer, Peer, Trouble};
@@ -10,7 +11,6 @@ use skein_check::accounts::{self, Balance};
 use skein_check::linear::{self, Action, Version};
 use skein_check::{Answer, Asked, Change, Demand, Row, When};
 use skein_model::access::UserNumber;
-use skein_model::planted::{self, Bug};
 use skein_model::{
     ContentType, Expect, RowOp, Slice, TableId, Transaction, TxClock, TxId, Value, VersionInfo, WriteOp,
     row_hash,
@@ -36,6 +36,9 @@ pub fn has_its_author(value: &Value, info: &VersionInfo) -> bool {
     let id = text.trim_start_matches('"').split('.').next().unwrap_or_default();
     info.author == Some(author_of(id))
 }
+
+/// The additional weight of a favoured kind of request.
+const FAVOUR: u64 = 120;
 
 /// The shortest retention that a run sets.
 const RETAINED: Duration = Duration::from_secs(2);
@@ -97,53 +100,50 @@ impl<P: Peer> Client<P> {
     }
 
     async fn step(&mut self) {
-        const PUT: u64 = 34;
-        const BATCH: u64 = 79;
-        const SCAN: u64 = 83;
-        const ASK: u64 = 90;
-        const COUNT: u64 = 95;
-        const LEASE: u64 = 97;
-        const TABLES: u64 = 103;
-        // A guided search for a planted bug prefers the requests that can show it.
-        let preferred: &[u64] = match planted::guide() {
-            Some(Bug::SkippedCut) => &[PUT, PUT, SCAN],
-            Some(Bug::HastyAbort) => &[BATCH, ASK],
-            Some(Bug::LostChange) => &[COUNT],
-            Some(Bug::ExpiredShown) => &[LEASE],
-            Some(Bug::LostTableEvent) => &[TABLES],
-            _ => &[],
-        };
-        let choice = self.rng.below(if P::OVER_COHORTS { 118 } else { 100 });
-        match preferred.get(choice as usize % (preferred.len() + 1)).copied().unwrap_or(choice) {
-            0..=24 => self.read(When::Present).await,
-            25..=28 => {
+        match self.draw_request() {
+            Request::Read => self.read(When::Present).await,
+            Request::ReadRecent => {
                 let at = self.lately();
                 self.read(at).await;
             }
-            29..=33 => {
+            Request::ReadPast => {
                 let at = self.back_in_time();
                 self.read(at).await;
             }
-            PUT..=46 => self.write(Kind::Put).await,
-            47..=53 => self.transfer().await,
-            54..=65 => self.write(Kind::PutIf).await,
-            66..=72 => self.write(Kind::Create).await,
-            73..=78 => self.write(Kind::Delete).await,
-            BATCH..=82 => self.write(Kind::Batch).await,
-            SCAN..=85 => self.scan(When::Present, Slice::ALL).await,
-            86 => {
+            Request::Put => self.write(Kind::Put).await,
+            Request::Transfer => self.transfer().await,
+            Request::PutIf => self.write(Kind::PutIf).await,
+            Request::Create => self.write(Kind::Create).await,
+            Request::Delete => self.write(Kind::Delete).await,
+            Request::Batch => self.write(Kind::Batch).await,
+            Request::Scan => self.scan(When::Present, Slice::ALL).await,
+            Request::ScanRecent => {
                 let at = self.lately();
                 self.scan(at, Slice::ALL).await;
             }
-            87..=89 => self.slice().await,
-            ASK..=92 => self.ask().await,
-            93 | 94 => self.repeat().await,
-            COUNT | 96 => self.count().await,
-            LEASE => self.lease().await,
-            98 | 99 => self.key().await,
-            100..=102 => self.back_up().await,
-            _ => self.use_tables().await,
+            Request::ScanSlice => self.slice().await,
+            Request::Status => self.ask().await,
+            Request::Repeat => self.repeat().await,
+            Request::Count => self.count().await,
+            Request::Lease => self.lease().await,
+            Request::CatalogKey => self.key().await,
+            Request::Backup => self.back_up().await,
+            Request::Tables => self.use_tables().await,
         }
+    }
+
+    /// Once the faults have ended the mix is the usual one, so that every run has all kinds.
+    fn draw_request(&mut self) -> Request {
+        let favoured = if self.shared.has_healed.get() { &[][..] } else { &self.shared.plan.favoured };
+        let weight = |request: &Request| match request {
+            Request::Backup | Request::Tables if !P::OVER_COHORTS => 0,
+            _ if favoured.contains(request) => request.usual_weight() + FAVOUR,
+            _ => request.usual_weight(),
+        };
+        let mut rest = self.rng.below(Request::ALL.iter().map(weight).sum());
+        let is_drawn =
+            |request: &&Request| rest.checked_sub(weight(request)).map(|left| rest = left).is_none();
+        Request::ALL.iter().find(is_drawn).copied().unwrap_or(Request::Read)
     }
 
     /// The deadline of the next call, which is sometimes short.

@@ -120,7 +120,8 @@ impl LogOptions {
         (self.segment_bytes / 4).min(8 << 20)
     }
 
-    fn groups_max(&self) -> usize {
+    /// The most Raft groups that the log can hold.
+    pub fn groups_max(&self) -> usize {
         (self.state_bytes_max() / Summary::bytes_max(1)) as usize
     }
 

@@ -6,6 +6,7 @@ use crate::cell::Cell;
 use crate::rules::api::HostWeight;
 use futures_util::future::BoxFuture;
 use skein_model::{AtlasError, Cohort, HostId, Schema, SchemaError, Slice};
+use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 impl Cell {
@@ -42,6 +43,7 @@ impl Cell {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<u64, PutAtlasError>> {
         Box::pin(async move {
+            self.check_replicas_fit(&targets)?;
             let changed = self.peer.catalog.put_atlas(self.requester(), targets, if_version, deadline).await;
             let outcome = changed.map_err(|error| match error {
             CatalogError::NoFounder { .. } => PutAtlasError::Unsupported {
@@ -57,6 +59,28 @@ impl Cell {
             self.catch_up(outcome, deadline).await;
             Ok(version)
         })
+    }
+
+    /// Refuses an atlas that gives a host more replicas than its log can hold, because that would
+    /// stop the host. Assumes that all peers have segments of the same size.
+    fn check_replicas_fit(&self, targets: &[Cohort]) -> Result<(), PutAtlasError> {
+        let (atlas, max) = (self.atlas(), self.peer.options.log_options().groups_max());
+        let mut replicas = BTreeMap::<HostId, usize>::new();
+        // The old cohorts of a resharding stay until it ends.
+        let old = atlas.cohorts.iter().filter(|_| atlas.cohorts.len() != targets.len());
+        for host in old.chain(targets).flat_map(Cohort::hosts) {
+            // The first replica is that of the catalog.
+            *replicas.entry(host).or_insert(1) += 1;
+        }
+        match replicas.into_iter().find(|(_, count)| max < *count) {
+            None => Ok(()),
+            Some((host, count)) => Err(PutAtlasError::Unsupported {
+                detail: format!(
+                    "host {host} would hold {count} replicas during this change, and a log has space for {max}; use \
+                     fewer cohorts or more peers, or raise --log-segment on all peers if it is below 32MiB."
+                ),
+            }),
+        }
     }
 
     /// Waits until this peer uses a catalog that includes a change, so that the client finds the
@@ -148,7 +172,7 @@ pub enum PutAtlasError {
         /// The expected version.
         expected: u64,
     },
-    /// The cell cannot be founded with this atlas. Nothing changed.
+    /// The peers cannot serve this atlas. Nothing changed.
     #[error("{detail}")]
     Unsupported {
         /// The reason, and what to do.

@@ -185,7 +185,7 @@ impl Kind {
             Kind::InvalidSchema => (S::BAD_REQUEST, "invalid-schema", "The schema is not valid"),
             Kind::InvalidAtlas => (S::BAD_REQUEST, "invalid-atlas", "The atlas is not valid"),
             Kind::AtlasUnsupported => {
-                (S::BAD_REQUEST, "atlas-unsupported", "The atlas names peers that the cell does not know")
+                (S::BAD_REQUEST, "atlas-unsupported", "The peers of the cell cannot serve this atlas")
             }
             Kind::CrossSite => (S::FORBIDDEN, "cross-site", "A page of another site asked for it"),
             Kind::Unauthenticated => (S::UNAUTHORIZED, "unauthenticated", "The request names no user"),

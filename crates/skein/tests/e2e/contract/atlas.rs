@@ -144,6 +144,18 @@ fn an_atlas_has_a_version_that_makes_puts_conditional() {
 }
 
 #[test]
+fn an_atlas_with_more_replicas_than_a_log_holds_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::start(&["--solo", "--init", "--log-segment", "128KiB"], dir.path());
+    let atlas = || ask(&server.http, "GET", "/atlas", &[], b"").json();
+    let before = atlas();
+    let many = serde_json::Value::from(vec![before[0].clone(); 32]).to_string();
+    let refused = ask(&server.http, "PUT", "/atlas", &[], many.as_bytes());
+    problem_saying(&refused, 400, "atlas-unsupported", "would hold 34 replicas");
+    assert_eq!(atlas(), before);
+}
+
+#[test]
 fn an_atlas_with_a_mistake_is_refused_and_nothing_changes() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::solo(dir.path());

@@ -64,11 +64,13 @@ impl Apps {
         retries: bool,
     ) -> BoxFuture<'a, Result<usize, AppError>> {
         Box::pin(async move {
-            let (mut cleared, began) = (0, self.0.cell.now());
+            let (mut cleared, mut began) = (0, None);
             for queue in app.queues.values() {
                 let mut request = with_prefix(DEAD, &queue.0.to_be_bytes());
                 loop {
-                    let (rows, _) = self.scan(request.clone(), PAGE, soon()).await?;
+                    let (rows, time) = self.scan(request.clone(), PAGE, soon()).await?;
+                    // This peer's clock may be behind the timestamps of the rows.
+                    let began = *began.get_or_insert(time);
                     let Some(last) = rows.last() else { break };
                     request.key = [&last.key[..], &[0]].concat().into();
                     let mut ops = Vec::new();

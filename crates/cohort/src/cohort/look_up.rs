@@ -316,9 +316,11 @@ impl<'a> LookUp<'a> {
             observed.rows.reserve_exact(tx.ops.len());
             for (position, op) in tx.ops.iter().enumerate() {
                 self.position = position;
-                observed
-                    .rows
-                    .push(changed_rows.get(&position).map_or_else(|| self.latest(op), |it| Ok(*it))?);
+                let latest = changed_rows.get(&position).map_or_else(|| self.latest(op), |it| Ok(*it))?;
+                observed.rows.push(latest);
+                if self.is_repeated_copy(op, latest)? {
+                    observed.repeated.insert(position);
+                }
             }
         }
         Ok(())
@@ -362,6 +364,17 @@ impl<'a> LookUp<'a> {
             return Ok(Latest::default());
         }
         Ok(Latest { time, live: latest.live, ends: latest.ends, origin: latest.origin })
+    }
+
+    /// Whether an operation is a copy that loses, and that its row has had before. A merge and the
+    /// link from another cell may both bring it.
+    fn is_repeated_copy(&mut self, op: &RowOp, latest: Latest) -> Result<bool, LookUpError> {
+        let ([Expect::Precedes(rules)], Some(origin)) = (&op.expect[..], op.origin) else { return Ok(false) };
+        if !rules.lists_conflict || Origin::of(latest.origin, latest.time, |_| rules.home) < origin {
+            return Ok(false);
+        }
+        self.charge_row(0)?;
+        Ok(self.request.rows.has_had(op.table, &op.key, origin).map_err(|e| self.cohort.rows_error(e))?)
     }
 
     fn charge_row(&mut self, bytes: usize) -> Result<(), OverBudget> {

@@ -57,6 +57,8 @@ pub struct Observed {
     pub fired: Vec<Fired>,
     /// Its operations on tables with indexes.
     pub indexed: Vec<Indexed>,
+    /// The positions of copies that their rows have had before. Losing is no conflict for them.
+    pub repeated: BTreeSet<usize>,
 }
 
 impl Observed {
@@ -561,7 +563,9 @@ impl Sequencer {
             let (collides, is_stale) = stored.refuses(op, tx.condition, at);
             if op.or_skip && (collides || is_stale) {
                 judged.skipped.insert(position);
-                judged.conflicts.extend(stored.conflict(op));
+                judged
+                    .conflicts
+                    .extend(stored.conflict(op).filter(|_| !observed.repeated.contains(&position)));
                 continue;
             }
             if collides {

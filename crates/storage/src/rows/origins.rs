@@ -7,9 +7,12 @@
 //! | 03 | site u64 be | origin's time u64 be | version's time u64 be | table u64 be | key | -> | 00 |
 //! ```
 
+use super::{Rows, RowsError};
+use crate::engine::Keyspace;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use skein_model::table_events::MARKERS;
 use skein_model::{Origin, SiteId, TableId, TxClock};
+use std::ops::Bound;
 
 /// The table. A row's key is an [`IndexEntry`], and the rest is the version that the entry names.
 /// If retention has dropped that version, the row's time is zero.
@@ -34,6 +37,25 @@ pub struct IndexEntry<'a> {
     pub table: TableId,
     /// Its row's key.
     pub key: &'a [u8],
+}
+
+impl Rows {
+    /// Whether a row has had a version with this origin, as far as the index reaches back.
+    pub fn has_had(&self, table: TableId, key: &[u8], origin: Origin) -> Result<bool, RowsError> {
+        let (view, mut out) = (self.engine().view()?, BytesMut::new());
+        let mut stored = |time, table, key| IndexEntry { origin, time, table, key }.put(&mut out);
+        let (mut time, end) = (TxClock::ZERO, stored(TxClock::MAX, table, key));
+        // The rows of one origin may have arrived at several times.
+        loop {
+            let wanted = stored(time, table, key);
+            let mut entries = view.range(Keyspace::Tx, Bound::Included(&wanted), Bound::Excluded(&end));
+            let Some((found, _)) = entries.next().transpose()? else { return Ok(false) };
+            if found == wanted {
+                return Ok(true);
+            }
+            time = IndexEntry::of_stored(&found).map_or(TxClock::MAX, |it| it.time.max(time.next()));
+        }
+    }
 }
 
 impl<'a> IndexEntry<'a> {

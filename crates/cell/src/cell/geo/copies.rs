@@ -227,7 +227,10 @@ impl Cell {
         Box::pin(async move {
             let began = Instant::now();
             loop {
-                let mut arrivals = Vec::new();
+                // This peer may not have heard of the group yet.
+                let is_known = write.site == self.home().site
+                    || self.groups().iter().flat_map(|it| &it.ranges).any(|it| is_read(it, keys));
+                let mut arrivals = Vec::from_iter((!is_known).then_some(Arrival::Behind));
                 for group in self.groups() {
                     arrivals.push(self.arrival(&group, keys, write, deadline).await?);
                 }
@@ -281,9 +284,7 @@ impl Cell {
         write: Origin,
         deadline: Instant,
     ) -> Result<Arrival, GeoError> {
-        let is_read = |range: &&GroupRange| {
-            keys.iter().any(|(table, keys)| range.share.table == *table && range.share.keys.overlaps(keys))
-        };
+        let is_read = |range: &&GroupRange| is_read(range, keys);
         let ranges = || group.ranges.iter().filter(is_read);
         if ranges().next().is_none() {
             return Ok(Arrival::Here);
@@ -318,6 +319,10 @@ impl GroupCut {
         let ranges = self.group.ranges.iter().zip(&self.state.marks);
         ranges.map(|(range, marks)| Receipt::of(&self.group, range, marks, site)).collect()
     }
+}
+
+fn is_read(range: &GroupRange, keys: &[(TableId, KeyRange)]) -> bool {
+    keys.iter().any(|(table, keys)| range.share.table == *table && range.share.keys.overlaps(keys))
 }
 
 /// The states of all cells while no other one has confirmed a write.

@@ -73,7 +73,8 @@ impl GeoLink<'_> {
         let mut merge = match noted.value.take().filter(|it| it.cleans == range.cleaning) {
             Some(merge) if merge.site == state.site => merge,
             other
-                if other.as_ref().is_some_and(|it| !self.run.is_silent(it.site))
+                // A cleaning from a former writer would never continue.
+                if other.as_ref().is_some_and(|it| !is_cleaner && !self.run.is_silent(it.site))
                     || !(is_needed || is_review_due) =>
             {
                 self.run.end_merge(self.source, position);

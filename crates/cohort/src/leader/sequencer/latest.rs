@@ -56,7 +56,7 @@ impl Latest {
 
     /// The row to write about a copy that has lost to this version, if that is a conflict.
     ///
-    /// The copy arrives only now, so a client of this cell cannot have seen it. The copy is the
+    /// If the copy arrives only now, a client of this cell cannot have seen it. The copy is the
     /// earlier write, so its client cannot have seen this version either.
     pub(super) fn conflict(self, op: &RowOp) -> Option<Write> {
         let [Expect::Precedes(rules @ Precedes { lists_conflict: true, .. })] = &op.expect[..] else {

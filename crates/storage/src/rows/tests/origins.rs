@@ -47,6 +47,10 @@ fn the_index_has_the_versions_of_a_site_by_origin_and_tells_what_it_has_lost() {
     rows.apply(changes).unwrap();
     let row = |key: &str, time| (key.as_bytes().to_vec(), time);
     assert_eq!(indexed(&rows, 0).unwrap(), [row("b", 20), row("a", 10), row("a", 50)]);
+    let has_had =
+        |key: &str, time| rows.has_had(TABLES[1], key.as_bytes(), from(time, SITE).unwrap()).unwrap();
+    assert_eq!([has_had("b", 5), has_had("a", 10), has_had("a", 50)], [true; 3]);
+    assert_eq!([has_had("a", 5), has_had("c", 5), has_had("c", 15), has_had("b", 20)], [false; 4]);
 
     let raise = |position, table, to| {
         let horizons = vec![(table, TxClock(to))];

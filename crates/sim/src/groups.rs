@@ -118,6 +118,7 @@ async fn peer(stage: Rc<Stage>, index: usize) -> turmoil::Result {
             network: SimNetwork { peer: index as u64, trace: stage.trace.clone() },
             seed: stage.draw(u64::MAX),
             forgets: stage.plan.forgets,
+            cohorts_max: stage.plan.cells.get(number).map_or(0, |(_, cohorts)| *cohorts),
         };
         let (options, _) = super::whole::options(&place, region.id).map_err(|error| error.why)?;
         let links = Arc::new(wan::WanLinks { wan: stage.wan.clone(), region: number });

@@ -27,6 +27,8 @@ pub struct Place {
     pub seed: u64,
     /// Whether history may be discarded during the run.
     pub forgets: bool,
+    /// The most cohorts that the cell may get.
+    pub cohorts_max: usize,
 }
 
 /// Why a peer did not start.

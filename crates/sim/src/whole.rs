@@ -90,7 +90,8 @@ impl System for Whole {
 /// Opens the log of a peer, and returns it with the options of that peer.
 pub(super) fn options(place: &Place, cell: CellId) -> Result<(CellOptions, Log), NoStart> {
     let machine = &place.machine;
-    let segment_bytes = SEGMENT_BYTES >> ((place.seed >> 17) & 1);
+    // Half the size has space for 20 replicas, which a resharding to 16 cohorts exceeds.
+    let segment_bytes = SEGMENT_BYTES >> ((place.seed >> 17) & u64::from(place.cohorts_max <= 8));
     let options = LogOptions {
         segment_bytes,
         cache_bytes: 1 << 20,

@@ -116,7 +116,14 @@ fn carry_out<S: System>(system: &Rc<S>, shared: &Rc<Shared>) -> Result<(), Strin
     shared.trace.say(|| "chaos begins".into());
     shared.phase.set(Phase::Chaos);
     let end = shared.millis() + plan.chaos_millis;
-    until(&mut sim, shared, u64::MAX, |shared| end <= shared.millis(), |sim| nemesis.act(sim))?;
+    // By chance, a few kinds of faults may have had all the turns.
+    let is_over = |shared: &Shared| {
+        end <= shared.millis()
+            && (plan.rollback.is_some()
+                || has_enough_faults(shared)
+                || end + CATCH_UP_MILLIS <= shared.millis())
+    };
+    until(&mut sim, shared, u64::MAX, is_over, |sim| nemesis.act(sim))?;
     let is_done = std::cell::Cell::new(nemesis.is_done());
     if !is_done.get() {
         let stage = |sim: &mut _| {
@@ -193,6 +200,7 @@ async fn peer<S: System>(
         network: SimNetwork { peer: index as u64, trace: shared.trace.clone() },
         seed: shared.rng.fork("process", index as u64 | starts << 8).draw(),
         forgets: shared.plan.forgets(),
+        cohorts_max: S::COHORTS_MAX,
         peers,
         machine,
     };
@@ -404,6 +412,12 @@ fn without(goal: &[BTreeSet<HostId>], gone: HostId, hosts: &BTreeSet<HostId>) ->
     goal.iter().map(one).collect()
 }
 
+/// Whether half of the planned kinds of faults have happened.
+fn has_enough_faults(shared: &Shared) -> bool {
+    let (faults, tally) = (&shared.plan.faults, shared.tally.borrow());
+    faults.len() <= 2 * faults.iter().filter(|fault| 0 < tally.get(fault.name())).count()
+}
+
 /// Compares what clients saw with the final data, and checks that enough happened.
 fn judge<S: System>(shared: &Shared) -> Result<(), String> {
     let mut ending = shared.ending.borrow_mut();
@@ -416,16 +430,15 @@ fn judge<S: System>(shared: &Shared) -> Result<(), String> {
     skein_check::watches::check(&shared.watched.borrow(), &ending.truth)
         .map_err(|violation| violation.to_string())?;
     check_keys(&shared.keys.borrow())?;
+    if !has_enough_faults(shared) {
+        return Err(format!("too little happened: fewer than half of {:?}", shared.plan.faults));
+    }
     let mut tally = shared.tally.borrow_mut();
     tally.add("versions at the end", ending.truth.versions().count() as u64);
     tally.require(S::ENOUGH.iter().copied())?;
     let forgot = [Fault::Torn, Fault::OlderCopy, Fault::Rot].iter().any(|fault| 0 < tally.get(fault.name()));
     if !forgot && probe::counts().any(|(probe, count)| probe == Probe::ReplicaRebuilt && 0 < count) {
         return Err("a replica was rebuilt, and had lost nothing".into());
-    }
-    let kinds = shared.plan.faults.iter().filter(|fault| 0 < tally.get(fault.name())).count();
-    if kinds * 2 < shared.plan.faults.len() {
-        return Err(format!("too little happened: {kinds} kinds of faults of {:?}", shared.plan.faults));
     }
     // Atlases that were submitted to a peer may have been lost when it crashed.
     if 0 < tally.get("other atlases taken") {

@@ -8,7 +8,7 @@ use crate::shared::Phase;
 use serde_json::json;
 use skein_apps::{AppError, CallMode, Called, Upload};
 use skein_cell::{RequestError, ScanRequest, ScanRow};
-use skein_model::apps::EVENTS;
+use skein_model::apps::{EVENTS, EventKey};
 use skein_model::{Pick, TableId};
 use std::fmt::Display;
 
@@ -100,7 +100,10 @@ impl Site {
             let events: Vec<_> = events.into_iter().map(|row| (row.key, row.time)).collect();
             let Some(first) = events.first() else { return };
             self.wait_for(format!("{} events, such as {first:x?}", events.len())).await;
-            idle = if events == before { idle + 1 } else { 0 };
+            // A delay that began while the clocks were ahead is measured on the monotonic clock.
+            let mut keys = events.iter().filter_map(|(key, _)| EventKey::of_row(EVENTS, key));
+            let has_stranded = keys.any(|key| self.apps.now().0 + 10_000_000 < key.since.0);
+            idle = if events == before && !has_stranded { idle + 1 } else { 0 };
             if idle == IDLE_LOOKS {
                 self.shared.count("pauses of events skipped");
                 self.shared.machines.borrow().iter().for_each(|machine| machine.clock.jump(SKIPPED_MICROS));

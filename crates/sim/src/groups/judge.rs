@@ -190,12 +190,15 @@ impl Judge<'_> {
                     continue;
                 }
                 let is_promised = (write.of.region == 0 && write.origin.time <= facts.has_until)
-                    || facts.taken_over_at.is_none_or(|at| write.of.copied_at.is_some_and(|it| it < at));
+                    || facts.taken_over_at.is_none_or(|at| {
+                        !facts.has_given_up_two && write.of.copied_at.is_some_and(|it| it < at)
+                    });
                 ensure!(!is_promised, "a write of {row:?} has become a stray: {write:?}");
                 let is_gone =
                     |it: &RowWrite<'_>| self.stage.plan.forgets && it.is_stray && it.value.is_none();
                 ensure!(
                     !self.stage.regions[write.of.region].exists.get()
+                        || self.is_overwritten_at_home(row, write)
                         || writes[at..]
                             .iter()
                             .any(|it| listed(it).is_some() || is_gone(it) || it.of.is_adopted),
@@ -204,6 +207,16 @@ impl Judge<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Whether a client of the write's own cell has replaced it. A cell that takes over accepts
+    /// writes before it has adopted its strays.
+    fn is_overwritten_at_home(&self, row: &Row, write: &RowWrite<'_>) -> bool {
+        let home = self.cells.iter().find(|it| it.region == write.of.region);
+        let versions = home.and_then(|it| it.versions.as_ref()?.get(row)).map_or(&[][..], Vec::as_slice);
+        versions.windows(2).any(|pair| {
+            pair[0].origin == write.origin && pair[1].origin == Origin { time: pair[1].time, ..write.origin }
+        })
     }
 
     /// Each version is a client's write. It comes once, after its origin and after lesser ones.

@@ -177,6 +177,8 @@ pub struct Facts {
     pub away_from: Option<u64>,
     /// When the first take-over began.
     pub taken_over_at: Option<u64>,
+    /// Whether a take-over has given up two cells, and thus perhaps both copies of a write.
+    pub has_given_up_two: bool,
     /// The only take-over has reported to have the first writer's writes up to this time.
     pub has_until: TxClock,
     /// A region, and the time in which it could pull from no other.

@@ -1,4 +1,4 @@
-//! What operators and faults do to a group. Numbers name the acceptance tests of its design.
+//! What operators and faults do to a group.
 
 use super::stage::{Act, GROUP, Stage, Story, TABLES, soon};
 use super::{ending, judge};
@@ -159,7 +159,7 @@ impl Stage {
         }
     }
 
-    /// Causes random faults for a time. Each of them ends by itself (7, 10, 12).
+    /// Causes random faults for a time. Each of them ends by itself.
     async fn faults(&self, millis: u64) {
         let end = self.micros() + millis * 1000;
         while self.micros() < end {
@@ -204,13 +204,21 @@ impl Stage {
         self.facts.borrow_mut().isolations.push((region, from..self.micros()));
     }
 
+    /// Repeats a hand-over until it succeeds. Only the first attempt has a fault of its own.
+    async fn insist_on_hand_over(&self) -> Result<(), String> {
+        let is_first = std::cell::Cell::new(true);
+        self.until("a hand-over", async || self.hand_over(is_first.replace(false)).await).await
+    }
+
     /// Has the region that takes itself for the writer hand the orders to another one.
-    async fn hand_over(&self) -> Result<(), String> {
+    async fn hand_over(&self, parts_a_peer: bool) -> Result<(), String> {
         for region in self.living() {
             if self.status(region).await?.ranges[0].writer == self.regions[region].name {
                 let to = self.regions[self.pick(&self.others(region))].name;
                 // The writes of this peer are allowed by an old catalog, and arrive late.
-                self.part_a_peer(region, 700);
+                if parts_a_peer {
+                    self.part_a_peer(region, 700);
+                }
                 self.rush.set(Some(region));
                 self.pause(200).await;
                 self.rush.set(None);
@@ -227,7 +235,7 @@ impl Stage {
     async fn hand_overs(&self) -> Result<(), String> {
         let hand_overs = async {
             for _ in 0..3 {
-                self.until("a hand-over", async || self.hand_over().await).await?;
+                self.insist_on_hand_over().await?;
                 self.pause(self.draw(800)).await;
             }
             Ok(())
@@ -238,6 +246,7 @@ impl Stage {
     pub async fn take_over(&self, region: usize, lost: &[usize]) -> Result<Vec<NewWriter>, String> {
         self.trace.say(|| format!("{} takes over from {lost:?}", self.regions[region].name));
         self.facts.borrow_mut().taken_over_at.get_or_insert(self.micros());
+        self.facts.borrow_mut().has_given_up_two |= 2 <= lost.len();
         let lost: BTreeSet<String> = lost.iter().map(|it| self.regions[*it].name.to_owned()).collect();
         let taken = self.on(region, async |cell| cell.take_over(GROUP, lost, None, soon()).await).await?;
         self.count("take-overs");
@@ -275,7 +284,7 @@ impl Stage {
         for region in self.living() {
             self.until("the end of the strays", async || self.linked(region).await).await?;
         }
-        self.until("a hand-over", async || self.hand_over().await).await
+        self.insist_on_hand_over().await
     }
 
     /// Changes of the writer at random, under faults. Most of them are refused.
@@ -289,7 +298,7 @@ impl Stage {
                     vec![self.pick(&self.others(region))]
                 };
                 let changed = match self.draw(3) {
-                    0 => self.hand_over().await,
+                    0 => self.hand_over(true).await,
                     _ => self.take_over(region, &lost).await.map(drop),
                 };
                 self.trace.say(|| format!("the change ends with {changed:?}"));

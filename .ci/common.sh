@@ -4,8 +4,6 @@
 export CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-never}
 # Incremental compilation makes a first build slower.
 [ -d "${CARGO_TARGET_DIR:-target}/debug" ] || export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
-# Tests enforce their limits on latency; see crates/testkit.
-export SKEIN_TEST_LATENCY=1
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 logs=$(mktemp -d)
@@ -65,5 +63,5 @@ finish() {
 # Prints all skips and retries. Fails for a skip that is not allowed.
 report() {
   step "skips and retries"
-  .ci/report.py summary .ci/allowed-skips "$logs/output"
+  .ci/report.py .ci/allowed-skips "$logs/output"
 }

@@ -1,14 +1,11 @@
 //! How tests report what the standard harness cannot: skips, and missed latency limits.
-//! `.ci/report.py` reads both from the output.
+//! `.ci/run` reads both from the output.
 #![forbid(unsafe_code)]
 
 use std::fmt::Display;
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 use std::time::Duration;
-
-/// If this environment variable is set, [`assert_latency`] fails tests. `.ci/run` sets it.
-const ENFORCE_LATENCY: &str = "SKEIN_TEST_LATENCY";
 
 /// Reports that the current test, or a part of it, does not run. `prerequisite` is one word for
 /// what is missing. CI fails unless `.ci/allowed-skips` lists it.
@@ -34,14 +31,13 @@ pub fn has_programs(programs: &[&str]) -> bool {
 
 /// Checks an upper limit on real time, which a busy machine can exceed without any fault.
 ///
-/// With `SKEIN_TEST_LATENCY` set, a miss fails the test as a timeout. That is the only failure that
-/// CI retries, so never use this for a result, or for a condition that has to become true. Without
-/// the variable, a miss is reported as a skip and the test continues.
+/// A miss is reported as a skip, and the test continues, so that its other checks still decide its
+/// result. CI runs a test that has passed in this way once more, and fails if it is late again.
+/// Never use this for a result, or for a condition that has to become true.
 #[track_caller]
 pub fn assert_latency(took: Duration, limit: Duration) {
     if limit <= took {
-        let miss = format!("took {took:.2?}, and the limit is {limit:?}");
-        assert!(std::env::var_os(ENFORCE_LATENCY).is_none(), "TIMEOUT: {miss}");
-        skip("idle-machine", format_args!("{} {miss}", std::panic::Location::caller()));
+        let place = std::panic::Location::caller();
+        skip("idle-machine", format_args!("{place} took {took:.2?}, and the limit is {limit:?}"));
     }
 }

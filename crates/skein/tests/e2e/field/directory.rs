@@ -273,7 +273,7 @@ fn in_a_container() -> Option<Command> {
 #[test]
 fn two_containers_on_one_volume_cannot_both_serve_and_neither_is_told_to_kill_itself() {
     let (Some(first), Some(second)) = (in_a_container(), in_a_container()) else {
-        return eprintln!("skipped: this machine makes no containers without rights");
+        return skein_testkit::skip("namespaces", "this machine cannot create containers");
     };
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("db");

@@ -22,6 +22,8 @@ pub(crate) enum Handled {
     Gone,
     /// Its lane waits until this time of the wall clock.
     Later(TxClock),
+    /// It is due by the cohort's clock, but not by the wall clock. Its lane continues without it.
+    NotDue,
 }
 
 /// The waiting events of one handler in one slice.
@@ -30,9 +32,11 @@ pub(crate) struct Queue {
     events: BTreeSet<(u32, EventKey)>,
     /// The first event of each lane that neither runs nor waits.
     ready: BTreeSet<EventKey>,
-    /// The lanes that run or wait, with the timer of those that wait.
-    busy: BTreeMap<u32, Option<TxClock>>,
+    /// The lanes that run or wait, and whether they run.
+    busy: BTreeMap<u32, bool>,
     timers: BTreeSet<(TxClock, u32)>,
+    /// The events that were [`Handled::NotDue`].
+    early: BTreeSet<EventKey>,
     /// The number of lists that were handed out and are not finished.
     running: usize,
     unread: Option<EventKey>,
@@ -48,10 +52,10 @@ impl Queue {
 
     /// Takes note of an event that was written.
     pub(crate) fn arrived(&mut self, key: EventKey, now: TxClock) {
-        if self.events.contains(&(key.hash, key)) {
+        if self.events.contains(&(key.hash, key)) || self.early.contains(&key) {
             return;
         }
-        let has_room = self.ready.len() < READY_MAX && self.events.len() < EVENTS_MAX;
+        let has_room = self.ready.len() < READY_MAX && self.in_memory() < EVENTS_MAX;
         if self.unread.is_none_or(|unread| key < unread) && key.due <= now && has_room {
             return self.insert(key);
         }
@@ -64,8 +68,19 @@ impl Queue {
         self.unread.filter(|unread| unread.due <= now && self.has_room())
     }
 
+    /// Takes note that an event which was not due has been moved to another key.
+    pub(crate) fn moved(&mut self, key: EventKey) {
+        if !self.early.remove(&key) && self.unread.is_some_and(|unread| unread <= key) {
+            self.unread_count = self.unread_count.saturating_sub(1);
+        }
+    }
+
+    fn in_memory(&self) -> usize {
+        self.events.len() + self.early.len()
+    }
+
     fn has_room(&self) -> bool {
-        self.ready.len() < READY_MIN && self.events.len() < EVENTS_MAX
+        self.ready.len() < READY_MIN && self.in_memory() < EVENTS_MAX
     }
 
     /// Takes the next keys of the table, in their order. Events that arrived during the read have
@@ -83,7 +98,7 @@ impl Queue {
     /// Takes the result of a count of all events in the table.
     pub(crate) fn counted(&mut self, events: u64) {
         if self.unread.is_some() {
-            self.unread_count = events.saturating_sub(self.events.len() as u64);
+            self.unread_count = events.saturating_sub(self.in_memory() as u64);
         }
     }
 
@@ -94,36 +109,34 @@ impl Queue {
     fn insert(&mut self, key: EventKey) {
         let first = self.lane(key.hash).next();
         self.events.insert((key.hash, key));
-        // A lane waits only for its first event.
-        if !self.runs(key.hash) && first.is_none_or(|first| key < first) {
+        if !self.busy.contains_key(&key.hash) && first.is_none_or(|first| key < first) {
             first.map(|first| self.ready.remove(&first));
-            self.release(key.hash);
+            self.ready.insert(key);
         }
-    }
-
-    fn runs(&self, hash: u32) -> bool {
-        self.busy.get(&hash) == Some(&None)
     }
 
     fn release(&mut self, hash: u32) {
-        if let Some(Some(time)) = self.busy.remove(&hash) {
-            self.timers.remove(&(time, hash));
-        }
+        self.busy.remove(&hash);
         let first = self.lane(hash).next();
         self.ready.extend(first);
     }
 
     /// Hands out up to `size` events in their order, unless `at_once` lists are running.
     pub(crate) fn start(&mut self, now: TxClock, size: usize, at_once: usize) -> Option<Vec<EventKey>> {
-        while let Some((_, hash)) = self.timers.first().copied().filter(|(time, _)| *time <= now) {
+        while let Some((time, hash)) = self.timers.first().copied().filter(|(time, _)| *time <= now) {
+            self.timers.remove(&(time, hash));
             self.release(hash);
+        }
+        while let Some(key) = self.early.first().copied().filter(|key| key.due <= now) {
+            self.early.remove(&key);
+            self.insert(key);
         }
         let mut keys = Vec::new();
         while self.running < at_once
             && keys.len() < size
             && let Some(first) = self.ready.pop_first()
         {
-            self.busy.insert(first.hash, None);
+            self.busy.insert(first.hash, true);
             keys.extend(self.lane(first.hash).take(size - keys.len()));
         }
         keys.sort();
@@ -137,15 +150,18 @@ impl Queue {
         for (key, handled) in events {
             match handled {
                 Handled::Gone => _ = self.events.remove(&(key.hash, *key)),
-                Handled::Later(time) if self.lane(key.hash).next() == Some(*key) => {
-                    self.busy.insert(key.hash, Some(*time));
+                Handled::Later(time) if self.busy.insert(key.hash, false) == Some(true) => {
                     self.timers.insert((*time, key.hash));
                 }
                 Handled::Later(_) => {}
+                Handled::NotDue => {
+                    self.events.remove(&(key.hash, *key));
+                    self.early.insert(*key);
+                }
             }
         }
         for (key, _) in events {
-            if self.runs(key.hash) {
+            if self.busy.get(&key.hash) == Some(&true) {
                 self.release(key.hash);
             }
         }
@@ -154,12 +170,13 @@ impl Queue {
     /// When there is something to do although nothing has happened.
     pub(crate) fn wakes_at(&self) -> Option<TxClock> {
         let unread = self.unread.filter(|_| self.has_room()).map(|key| key.due);
-        unread.into_iter().chain(self.timers.first().map(|(time, _)| *time)).min()
+        let early = self.early.first().map(|key| key.due);
+        unread.into_iter().chain(early).chain(self.timers.first().map(|(time, _)| *time)).min()
     }
 
     /// The approximate number of all events, also of those that run or are due later.
     pub(crate) fn waiting(&self) -> u64 {
-        self.events.len() as u64 + self.unread_count
+        self.in_memory() as u64 + self.unread_count
     }
 
     /// The earliest time at which an event is or was due. Looks at all events in memory.
@@ -193,20 +210,20 @@ mod tests {
         assert_eq!((queue.wants(TxClock(49)), queue.wants(TxClock(50))), (None, Some(key(50, 9))));
     }
 
-    /// Events are in memory before they are due if the cohort's clock is ahead of the wall clock.
     #[test]
-    fn an_event_does_not_wait_behind_one_that_is_due_later() {
-        for arrives_during_the_attempt in [false, true] {
-            let (mut queue, wall, cohort) = (Queue::default(), TxClock(10), TxClock(1000));
-            queue.arrived(key(500, 7), cohort);
-            assert_eq!(queue.start(wall, 1, 9), Some(vec![key(500, 7)]));
-            if arrives_during_the_attempt {
-                queue.arrived(key(10, 7), cohort);
-            }
-            queue.finished(&[(key(500, 7), Handled::Later(TxClock(500)))]);
-            queue.arrived(key(10, 7), cohort);
-            assert_eq!((queue.start(wall, 1, 9), queue.wakes_at()), (Some(vec![key(10, 7)]), None));
-        }
+    fn no_event_waits_behind_one_that_is_due_only_by_the_cohorts_clock() {
+        let (mut queue, wall, cohort) = (Queue::default(), TxClock(10), TxClock(1000));
+        let (sleeper, trigger) = (key(500, 7), key(1000, 7));
+        [sleeper, trigger].into_iter().for_each(|key| queue.arrived(key, cohort));
+        assert_eq!(queue.start(wall, 1, 9), Some(vec![sleeper]));
+        queue.finished(&[(sleeper, Handled::NotDue)]);
+        assert_eq!(queue.start(wall, 1, 9), Some(vec![trigger]));
+        queue.finished(&[(trigger, Handled::Gone)]);
+        assert_eq!(
+            (queue.start(wall, 1, 9), queue.wakes_at(), queue.waiting()),
+            (None, Some(sleeper.due), 1)
+        );
+        assert_eq!(queue.start(sleeper.due, 1, 9), Some(vec![sleeper]));
     }
 
     #[test]

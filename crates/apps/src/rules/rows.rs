@@ -32,6 +32,11 @@ pub(crate) fn later(time: TxClock, by: Duration) -> TxClock {
     TxClock(time.0.saturating_add(by.as_micros() as u64))
 }
 
+/// The time from `start` to `end`, or zero if `end` is earlier.
+pub(crate) fn between(start: TxClock, end: TxClock) -> Duration {
+    Duration::from_micros(end.0.saturating_sub(start.0))
+}
+
 /// When an event is to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Due {
@@ -174,6 +179,13 @@ impl RunId {
         place(RUNS, self.0.to_be_bytes().into_iter().chain(path).collect(), self.hash())
     }
 
+    /// Has the remaining events dropped. The head then stays, because they may be due in years.
+    pub(crate) fn stop(self, why: &str) -> RowOp {
+        let patch = Patch::Merge(serde_json::json!({ "stopped": why }).to_string().into());
+        let lifetime = Some(Lifetime { seconds: Lifetime::SECONDS_MAX, idle: false });
+        RowOp { lifetime, ..RowOp::new(RUNS, self.key(&[]), WriteOp::Change(patch)) }
+    }
+
     /// Reads the text of an ID.
     pub fn parse(text: &str) -> Option<RunId> {
         u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32).map(RunId)
@@ -193,8 +205,12 @@ pub(crate) type Ending = Result<Vec<Value>, AppError>;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RunPlace {
     pub(crate) run: RunId,
-    /// When the rows of the run expire.
+    /// When the rows of the run expire, by the clock of the peer that began it. Also tells it from a
+    /// later run with the same ID.
     pub(crate) ends: TxClock,
+    /// The TTL for its rows. After a place has been read, [`RunPlace::resumed`] sets it.
+    #[serde(skip)]
+    ttl: Duration,
     /// The most events of the run.
     pub(crate) limit: u32,
     /// Its position among its siblings, from 1, after those of its ancestors.
@@ -230,8 +246,18 @@ impl RunPlace {
     pub(crate) const KEPT: Duration = Duration::from_secs(9 * 86_400);
 
     /// The place above the first events of a run.
-    pub(crate) fn root(run: RunId, ends: TxClock, limit: u32) -> RunPlace {
-        RunPlace { run, ends, limit, path: Vec::new(), has_caller: true }
+    pub(crate) fn root(run: RunId, now: TxClock, ends: TxClock, limit: u32) -> RunPlace {
+        RunPlace { run, ends, ttl: between(now, ends), limit, path: Vec::new(), has_caller: true }
+    }
+
+    /// This place in a run whose head has `ttl` left, or `None` if the head belongs to another run.
+    ///
+    /// The wall clock, `now`, only keeps rounding errors from adding up. If it is wrong, or was wrong
+    /// when the run began, the TTL of the head counts.
+    pub(crate) fn resumed(self, head: &RunHead, ttl: Duration, now: TxClock) -> Option<RunPlace> {
+        let by_clock = between(now, self.ends);
+        let ttl = if by_clock.abs_diff(ttl) < Duration::from_secs(60) { by_clock } else { ttl };
+        Some(RunPlace { ttl, ..self }).filter(|place| place.ends.0 == head.ends)
     }
 
     /// The place of the event that is emitted after `earlier` others.
@@ -239,11 +265,10 @@ impl RunPlace {
         RunPlace { path: [&self.path[..], &[earlier + 1]].concat(), ..*self }
     }
 
-    fn op(&self, path: &[u32], op: WriteOp, now: TxClock) -> RowOp {
+    fn op(&self, path: &[u32], op: WriteOp) -> RowOp {
         // The head goes first, so that no reader finds it without some of the replies.
         let spare = if path.is_empty() { 1 } else { 600 };
-        let seconds =
-            (self.ends.0.saturating_sub(now.0) / 1_000_000 + spare).min(Lifetime::SECONDS_MAX.into());
+        let seconds = (self.ttl.as_secs() + spare).min(Lifetime::SECONDS_MAX.into());
         RowOp {
             lifetime: Some(Lifetime { seconds: seconds as u32, idle: false }),
             ..RowOp::new(RUNS, self.run.key(path), op)
@@ -251,28 +276,21 @@ impl RunPlace {
     }
 
     /// Writes the head.
-    pub(crate) fn begin(&self, head: RunHead, now: TxClock) -> RowOp {
+    pub(crate) fn begin(&self, head: RunHead) -> RowOp {
         let head = serde_json::to_vec(&RunHead { ends: self.ends.0, ..head }).unwrap_or_default();
-        self.op(&[], WriteOp::Update(json(head.into())), now)
+        self.op(&[], WriteOp::Update(json(head.into())))
     }
 
     /// Counts more events. It is refused beyond the limit.
-    pub(crate) fn grow(&self, events: usize, now: TxClock) -> RowOp {
+    pub(crate) fn grow(&self, events: usize) -> RowOp {
         let add =
             Patch::Add { by: events as i64, min: None, max: Some(self.limit.into()), at: "/events".into() };
-        self.op(&[], WriteOp::Change(add), now)
-    }
-
-    /// Has the remaining events dropped. The head then stays, because they may be due in years.
-    pub(crate) fn stop(&self, why: &str, now: TxClock) -> RowOp {
-        let patch = serde_json::json!({ "stopped": why }).to_string();
-        let lifetime = Some(Lifetime { seconds: Lifetime::SECONDS_MAX, idle: false });
-        RowOp { lifetime, ..self.op(&[], WriteOp::Change(Patch::Merge(patch.into())), now) }
+        self.op(&[], WriteOp::Change(add))
     }
 
     /// Writes what the event at this place has come to.
-    pub(crate) fn end(&self, ending: &Ending, now: TxClock) -> RowOp {
-        self.op(&self.path, WriteOp::Update(encode(ending)), now)
+    pub(crate) fn end(&self, ending: &Ending) -> RowOp {
+        self.op(&self.path, WriteOp::Update(encode(ending)))
     }
 }
 
@@ -280,6 +298,19 @@ impl RunPlace {
 mod tests {
     use super::*;
     use skein_model::row_hash;
+
+    #[test]
+    fn a_wrong_clock_neither_detaches_an_event_from_its_run_nor_changes_the_ttl() {
+        let day = |n: u64| TxClock(n * 86_400_000_000);
+        let place = RunPlace::root(RunId::at(1, 1), day(100), day(109), 10);
+        let place: RunPlace = decode(&encode(&place).bytes).unwrap();
+        let (head, left) = (RunHead { ends: day(109).0, ..RunHead::default() }, between(day(101), day(109)));
+        for now in [day(1), day(101), day(300)] {
+            let lifetime = place.clone().resumed(&head, left, now).unwrap().grow(1).lifetime;
+            assert_eq!(lifetime.unwrap().seconds, 8 * 86_400 + 1);
+        }
+        assert_eq!(place.resumed(&RunHead { ends: day(120).0, ..head }, left, day(111)), None);
+    }
 
     #[test]
     fn the_rows_of_a_run_lie_together_in_the_order_of_its_tree() {

@@ -5,7 +5,7 @@
 //! found, the whole delay is measured again on the monotonic clock, and then the event is released.
 //! So it never runs early, even if the earlier time was the correct one.
 
-use super::rows::later;
+use super::rows::{between, later};
 use skein_model::TxClock;
 use skein_model::apps::EventKey;
 use std::collections::BTreeSet;
@@ -46,7 +46,7 @@ impl Stranded {
 
     /// Takes note of an event that exists at the wall clock time `wall`.
     pub(crate) fn see(&mut self, key: EventKey, wall: TxClock, now: Instant) {
-        let delay = Duration::from_micros(key.due.0.saturating_sub(key.since.0));
+        let delay = between(key.since, key.due);
         if later(wall, TOLERANCE) < key.since
             && let Some(end) = now.checked_add(delay)
         {

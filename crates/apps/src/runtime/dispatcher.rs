@@ -6,7 +6,7 @@
 use super::stats::Depth;
 use super::{Apps, soon, with_prefix};
 use crate::rules::queue::{Handled, Queue};
-use crate::rules::rows::later;
+use crate::rules::rows::{between, later};
 use crate::rules::stranded::{Step, Stranded, TOLERANCE};
 use futures_util::future::{BoxFuture, join3};
 use skein_cell::{EventArrivals, LedSlice, RequestError, ScanRequest, ScanRow};
@@ -201,7 +201,10 @@ impl Dispatcher {
             Done::Handled(queue, events) => self.queues.entry(queue).or_default().finished(&events),
             Done::Counted(queue, events) => self.queues.entry(queue).or_default().counted(events),
             Done::Searched(keys) => self.stranded.searched(&keys, self.apps.now(), Instant::now()),
-            Done::Released(key) => self.stranded.released(key, Instant::now()),
+            Done::Released(key) => {
+                self.stranded.released(key, Instant::now());
+                self.queues.entry(key.queue).or_default().moved(key);
+            }
             Done::StepFailed => {}
         }
     }
@@ -267,6 +270,6 @@ impl Dispatcher {
         if self.queues.values().any(|queue| queue.wants(self.now()).is_some()) {
             return Duration::ZERO;
         }
-        wakes_at.map_or(SLEEP_MAX, |time| SLEEP_MAX.min(Duration::from_micros(time.0.saturating_sub(now.0))))
+        wakes_at.map_or(SLEEP_MAX, |time| SLEEP_MAX.min(between(now, time)))
     }
 }

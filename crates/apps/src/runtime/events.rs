@@ -37,6 +37,11 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 const COMMIT_TIME_PER_ROW: Duration = Duration::from_millis(3);
 const DEAD_KEPT: Lifetime = Lifetime { seconds: 14 * 86_400, idle: false };
 
+/// The pause after this many failed attempts.
+fn pause_after(attempts: u8) -> Duration {
+    RETRY.end.min(RETRY.start * 4u32.pow(u32::from(attempts.clamp(1, ATTEMPTS_MAX)) - 1))
+}
+
 /// An event as it was read.
 #[derive(Debug, Clone)]
 pub(super) struct StoredEvent {
@@ -113,7 +118,7 @@ impl Apps {
                 Some(handled) => *handled,
                 None => self.handle_one(key, written).await,
             };
-            waiting.extend((handled != Handled::Gone).then_some((key.hash, handled)));
+            waiting.extend(matches!(handled, Handled::Later(_)).then_some((key.hash, handled)));
             results.push((key, handled));
         }
         results
@@ -216,9 +221,11 @@ impl Apps {
         };
         let Some(mut stored) = self.read_event(key, written).await? else { return Ok(Handled::Gone) };
         let (now, not_before) = (self.now(), std::mem::take(&mut stored.event.not_before));
-        // No pause after a failure is that long, so the clock has been set back since.
-        let is_stale_pause = not_before != key.due && later(now, RETRY.end + TOLERANCE) < not_before;
-        if now < not_before && !is_stale_pause {
+        if now < not_before && not_before == key.due {
+            return Ok(Handled::NotDue);
+        }
+        // If more than the whole pause is left, the clock has been set back since the failure.
+        if now < not_before && not_before <= later(now, pause_after(stored.event.attempts) + TOLERANCE) {
             return Ok(Handled::Later(not_before));
         }
         if self.is_obsolete(&owner, &mut stored.event).await? {
@@ -332,10 +339,8 @@ impl Apps {
         }
         let Some(place) = &event.place else { return Ok(false) };
         let head = self.head(place.run).await?;
-        if head.is_none() || place.ends <= self.now() {
-            event.place = None;
-        }
-        Ok(head.is_some_and(|head| head.stopped.is_some()))
+        event.place = head.as_ref().and_then(|(head, ttl)| place.clone().resumed(head, *ttl, self.now()));
+        Ok(head.is_some_and(|(head, _)| head.stopped.is_some()))
     }
 
     async fn fail_event(
@@ -346,8 +351,7 @@ impl Apps {
     ) -> Result<Handled, Stop> {
         let event = &mut stored.event;
         (event.attempts, event.error) = (event.attempts + 1, clipped(error.to_string()));
-        let pause = RETRY.end.min(RETRY.start * 4u32.pow(u32::from(event.attempts) - 1));
-        event.not_before = later(self.now(), pause);
+        event.not_before = later(self.now(), pause_after(event.attempts));
         let (not_before, name) = (event.not_before, format!("{}@{}", owner.app.name, owner.name));
         let place = event.place.as_ref().filter(|place| place.has_caller);
         let is_first = place.map(|place| place.path.len() == 1 && !event.flow.has_effects);
@@ -516,7 +520,7 @@ impl Apps {
             }
         };
         let ended = ending.zip(event.place.as_ref());
-        ops.extend(ended.as_ref().map(|(ending, place)| place.end(ending, now)));
+        ops.extend(ended.as_ref().map(|(ending, place)| place.end(ending)));
         // With the event's row first, its cohort is the anchor, and no client seems to wait.
         ops.insert(
             0,
@@ -532,7 +536,7 @@ impl Apps {
             }
             (Err(Some(Refusal::Change { .. })), Some(place)) => {
                 self.stop_run(
-                    place,
+                    place.run,
                     &format!("the run has more than {} events, which is its limit", place.limit),
                 )
                 .await?;
@@ -561,7 +565,7 @@ impl Apps {
             if place.has_caller { self.detach_delayed(&owner.app, &mut emits, parent) } else { Vec::new() };
         let (count, earlier) = (emits.len(), event.flow.emitted);
         ops.extend(self.event_ops(emits, Some((place, earlier)), event.depth + 1, place.run.hash()));
-        ops.push(place.grow(count, self.now()));
+        ops.push(place.grow(count));
         event.flow.emitted += count as u32;
         ops
     }
@@ -588,11 +592,12 @@ impl Apps {
     ) -> (RunId, Vec<RowOp>) {
         let (run, now) = (RunId::at(self.random_u128(), hash), self.now());
         let last = emits.iter().filter_map(|it| Some(it.due?.time(now))).fold(now, TxClock::max);
-        let root = RunPlace::root(run, later(last, RunPlace::KEPT), app.version.manifest.limits.run_events);
-        let root = RunPlace { has_caller, ..root };
+        let mut root =
+            RunPlace::root(run, now, later(last, RunPlace::KEPT), app.version.manifest.limits.run_events);
+        root.has_caller = has_caller;
         let head = RunHead { events: emits.len() as u64, app: app.name.clone(), ..RunHead::default() };
         let mut ops = self.event_ops(emits, Some((&root, 0)), depth + 1, run.hash());
-        ops.push(root.begin(head, now));
+        ops.push(root.begin(head));
         (run, ops)
     }
 
@@ -602,7 +607,7 @@ impl Apps {
             .ok()?
             .next(after)?;
         let (id, hash) = (self.0.cell.random_u64(), self.0.cell.random_u64() as u32);
-        let key = EventKey { queue: *app.queues.get(handler)?, due, id, hash, since: self.now() };
+        let key = EventKey { queue: *app.queues.get(handler)?, due, id, hash, since: after };
         Some(Event { not_before: due, ..Event::new(key, Input::Tick(Some(since)), None) }.op(key))
     }
 }

@@ -2,12 +2,12 @@
 
 use super::{Apps, value_bytes, with_prefix};
 use crate::rules::error::AppError;
-use crate::rules::rows::{Ending, RunHead, RunId, RunPlace, decode};
+use crate::rules::rows::{Ending, RunHead, RunId, RunPlace, between, decode};
 use futures_util::future::BoxFuture;
 use skein_cell::ScanRequest;
 use skein_model::apps::RUNS;
 use skein_model::limits::BATCH_BYTES_MAX;
-use skein_model::{Expect, RowOp, Slice, TxClock, Value, locked};
+use skein_model::{Expect, RowOp, Slice, Value, locked};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -48,7 +48,7 @@ impl Apps {
         until: Instant,
     ) -> BoxFuture<'a, Result<Option<Vec<Value>>, AppError>> {
         Box::pin(async move {
-            self.head_of(app, run, user).await?;
+            self.check_owner(app, run, user).await?;
             self.await_run(run, until).await?.transpose()
         })
     }
@@ -61,37 +61,36 @@ impl Apps {
         user: Option<&'a str>,
     ) -> BoxFuture<'a, Result<bool, AppError>> {
         Box::pin(async move {
-            let head = self.head_of(app, run, user).await?;
+            self.check_owner(app, run, user).await?;
             if self.ending_of(run).await?.is_some() {
                 return Ok(false);
             }
-            self.stop_run(&RunPlace::root(run, TxClock(head.ends), 0), "the run was cancelled")
-                .await
-                .map(|()| true)
+            self.stop_run(run, "the run was cancelled").await.map(|()| true)
         })
     }
 
-    pub(super) async fn stop_run(&self, place: &RunPlace, why: &str) -> Result<(), AppError> {
-        let stop = RowOp { expect: vec![Expect::Live], or_skip: true, ..place.stop(why, self.now()) };
+    pub(super) async fn stop_run(&self, run: RunId, why: &str) -> Result<(), AppError> {
+        let stop = RowOp { expect: vec![Expect::Live], or_skip: true, ..run.stop(why) };
         let stopped = self.commit(vec![stop], None, super::soon()).await?;
-        self.0.watchers.notify(place.run);
+        self.0.watchers.notify(run);
         stopped
             .map(drop)
             .map_err(|_| AppError::TimedOut("the run could not be stopped; try again".to_owned()))
     }
 
-    pub(super) async fn head(&self, run: RunId) -> Result<Option<RunHead>, AppError> {
-        self.read(RUNS, run.key(&[]), None, super::soon())
-            .await?
-            .value
-            .as_ref()
-            .map(RunHead::decode)
-            .transpose()
+    /// The head of a run, and what is left of its TTL.
+    pub(super) async fn head(&self, run: RunId) -> Result<Option<(RunHead, Duration)>, AppError> {
+        let read = self.read(RUNS, run.key(&[]), None, super::soon()).await?;
+        let ttl = read.info.ends(read.time).map_or(RunPlace::KEPT, |ends| between(read.read_time, ends));
+        read.value.as_ref().map(|value| Ok((RunHead::decode(value)?, ttl))).transpose()
     }
 
-    async fn head_of(&self, app: &str, run: RunId, user: Option<&str>) -> Result<RunHead, AppError> {
-        let is_it = |head: &RunHead| head.app == app && user.is_none_or(|user| head.user == user);
-        self.head(run).await?.filter(is_it).ok_or_else(|| unknown(run))
+    /// Fails unless the run exists, and belongs to the app and the user.
+    async fn check_owner(&self, app: &str, run: RunId, user: Option<&str>) -> Result<(), AppError> {
+        match self.head(run).await? {
+            Some((head, _)) if head.app == app && user.is_none_or(|user| head.user == user) => Ok(()),
+            _ => Err(unknown(run)),
+        }
     }
 
     /// What a run has come to; `None` if it is not over by `until`.
@@ -118,7 +117,7 @@ impl Apps {
 
     async fn ending_of(&self, run: RunId) -> Result<Option<Ending>, AppError> {
         const SLICES: u32 = 1 << 31;
-        let Some(head) = self.head(run).await? else { return Ok(Some(Err(unknown(run)))) };
+        let Some((head, _)) = self.head(run).await? else { return Ok(Some(Err(unknown(run)))) };
         if let Some(why) = head.stopped {
             return Ok(Some(Err(AppError::RunFailed(why))));
         }

@@ -8,7 +8,7 @@ use super::events::{Fate, Owner, StoredEvent, time_allowed};
 use crate::rules::error::AppError;
 use crate::rules::protocol::{Call, Fetch, FlowQuestion, Item, Object, array, parse_delay};
 use crate::rules::queue::Handled;
-use crate::rules::rows::{Event, encode, number_of};
+use crate::rules::rows::{Event, between, encode, number_of};
 use crate::workers::Lease;
 use bytes::Bytes;
 use skein_model::limits::VALUE_BYTES_MAX;
@@ -158,7 +158,7 @@ impl Apps {
             }
             FlowQuestion::Finish => {
                 let replies = std::mem::take(&mut event.flow.replies);
-                ops.extend(event.place.take().map(|place| place.end(&Ok(replies), self.now())));
+                ops.extend(event.place.take().map(|place| place.end(&Ok(replies))));
                 event.flow.steps.push((name, NOTHING));
             }
         }
@@ -167,7 +167,7 @@ impl Apps {
         event.flow.has_effects |= has_fetched || event.flow.awaits.is_some() || attempt.draft.has_effects();
         check_size(event)?;
         if let Some(place) = &stored.event.place
-            && self.head(place.run).await?.is_some_and(|head| head.stopped.is_some())
+            && self.head(place.run).await?.is_some_and(|(head, _)| head.stopped.is_some())
         {
             return Err(Stop::Again);
         }
@@ -237,7 +237,7 @@ impl Apps {
     /// longer, the workflow sleeps for a quarter of the time that it has waited.
     pub(super) async fn await_callee(&self, owner: &Owner, mut stored: StoredEvent) -> Result<Handled, Stop> {
         let Some((run, name, since)) = stored.event.flow.awaits.clone() else { return Err(Stop::Again) };
-        let waited = Duration::from_micros(self.now().0.saturating_sub(since.0));
+        let waited = between(since, self.now());
         let Some(ending) = self.await_run(run, Instant::now() + LOOK.start.saturating_sub(waited)).await?
         else {
             let delay = (waited / 4).clamp(LOOK.start / 4, LOOK.end);

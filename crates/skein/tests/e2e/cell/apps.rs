@@ -1,4 +1,4 @@
-//! Apps on real servers with real workers. Numbers name the acceptance tests of their design.
+//! Apps on real servers with real workers.
 
 mod examples;
 mod faults;

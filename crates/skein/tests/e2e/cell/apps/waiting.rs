@@ -186,6 +186,26 @@ fn delays_retries_and_schedules_continue_after_the_clock_is_set_back() {
     assert_eq!(peer.get("/t/late").status, 404);
 }
 
+#[test]
+fn a_tick_that_runs_while_the_clock_is_set_back_has_successors() {
+    let Some(clock) = Clock::new("+5d") else { return };
+    let ground = Ground::new();
+    let peer = Peer { host: "0x1", server: clock.start(&["--solo", "--init"], &ground.path("solo")) };
+    create(&peer, &["t", "ticks"]);
+    // Each tick fails until the row exists, so one of them spans the change.
+    let code = "export const on = { tick: 'every 1s' }
+        export function tick({ time }, db) { db.put('ticks', time, db.get('t', 'open').length) }";
+    upload(&peer, "a", code);
+    within(|| (0.0 < peer.get("/a@").json()["handlers"]["tick"]["failedPerSecond"].as_f64()?).then_some(()));
+    clock.set("+0");
+    peer.put("/t/open", "[0]");
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros() as u64;
+    within(|| {
+        let first = peer.get("/ticks").json()[0]["key"].as_str()?.parse::<u64>().ok()?;
+        (first < now + 3_600_000_000).then_some(())
+    });
+}
+
 /// `SKEIN_TEST_SECONDS` sets its duration.
 #[test]
 #[ignore = "takes ten seconds or more; .ci/run includes it"]

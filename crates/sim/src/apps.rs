@@ -10,7 +10,7 @@ mod judge;
 mod operator;
 
 use super::machine::Machine;
-use super::plan::{Fault, Plan};
+use super::plan::{ClockErrors, Fault, Plan};
 use super::rng::Rng;
 use super::shared::{Phase, Shared};
 use super::system::{NoStart, Place, System};
@@ -50,10 +50,11 @@ const WORKERS: u64 = 8;
 /// The plan of a seed. In every tenth one, the time of the whole cell is wrong for a while.
 pub fn plan(seed: u64) -> Plan {
     let mut plan = short_plan(seed);
+    plan.clock_errors = ClockErrors::LargeOnOnePeer;
     if seed % 10 == 5 {
         plan.faults.retain(|it| *it != Fault::ClockOff);
         plan.faults[0] = Fault::ClockOff;
-        plan.has_common_clock_errors = true;
+        plan.clock_errors = ClockErrors::Common;
     }
     plan
 }

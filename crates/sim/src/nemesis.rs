@@ -7,7 +7,7 @@ mod losses;
 mod rollback;
 
 use super::machine::Machine;
-use super::plan::{Fault, Plan};
+use super::plan::{ClockErrors, Fault, Plan};
 use super::rng::Rng;
 use super::shared::{Order, Shared, hosts_of};
 use super::system::System;
@@ -441,12 +441,13 @@ impl<S: System> Nemesis<S> {
             }
             Fault::ClockOff => {
                 const HOUR: u64 = 3_600_000_000;
-                // A common error of more than a week would end rows with a TTL, as is documented.
-                let doublings = if self.shared.plan.has_common_clock_errors { 7 } else { 14 };
+                let (doublings, count) = match (self.shared.plan.clock_errors, victim) {
+                    (ClockErrors::Large, _) | (ClockErrors::LargeOnOnePeer, 1) => (14, 1),
+                    (ClockErrors::LargeOnOnePeer, _) => (7, 1),
+                    (ClockErrors::Common, _) => (7, self.peers() / 2 + 1),
+                };
                 let micros = HOUR * (1 << self.rng.below(doublings));
                 let micros = if self.rng.one_in(4) { -(micros as i64) } else { micros as i64 };
-                // The peers may have one source of time, which a minority does not follow.
-                let count = if self.shared.plan.has_common_clock_errors { self.peers() / 2 + 1 } else { 1 };
                 for victim in (victim..victim + count).map(|it| it % self.peers()).collect::<Vec<_>>() {
                     self.shared.machines.borrow()[victim].clock.jump(micros);
                     self.later(lasting, Cure::Clock(victim, -micros));

@@ -162,6 +162,18 @@ fn exposing(bug: Bug) -> Option<&'static [Fault]> {
     }
 }
 
+/// The reach of [`Fault::ClockOff`]. Rows with a TTL, such as the records of runs, expire if most
+/// clocks are ahead by more than the TTL, so a workload that relies on them limits the errors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClockErrors {
+    /// One peer at a time, by up to a year.
+    Large,
+    /// The same, but all peers except one err by three days at most.
+    LargeOnOnePeer,
+    /// Most peers at once, by up to three days, as if their source of time were wrong.
+    Common,
+}
+
 /// A run, as generated from its seed. Each run leaves out some kinds of faults and favours some
 /// kinds of requests, so that it reaches states that an even mix would prevent or make unlikely
 /// (Groce et al., "Swarm Testing", 2012).
@@ -191,8 +203,8 @@ pub struct Plan {
     pub favoured: Vec<Request>,
     /// The most by which the wall clocks differ at the start, in ms.
     pub skew_millis: u64,
-    /// Whether a [`Fault::ClockOff`] hits most peers at once, and thus the cell's time.
-    pub has_common_clock_errors: bool,
+    /// Which clocks a [`Fault::ClockOff`] sets, and how far.
+    pub clock_errors: ClockErrors,
     /// Simulated time between two steps of the network, in ms.
     pub tick_millis: u64,
     /// Longest time that healing may take, in ms.
@@ -244,7 +256,7 @@ impl Plan {
             faults,
             favoured,
             skew_millis: rng.pick(&[0, 30, 900]).copied().unwrap_or_default(),
-            has_common_clock_errors: false,
+            clock_errors: ClockErrors::Large,
             tick_millis: rng.between(2, 4),
             heal_millis: 180_000,
             rollback: None,

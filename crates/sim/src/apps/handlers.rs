@@ -1,6 +1,7 @@
 //! The workers of the app, and its handlers. `docs/WORKERS.md` defines what they send.
 
 use super::{APP, Json, PAIR, STOCKS, Site, number, parsed, pause, text};
+use crate::plan::Fault;
 use crate::rng::Rng;
 use crate::shared::Phase;
 use serde_json::json;
@@ -140,7 +141,10 @@ impl Conversation<'_> {
             "hear" | "hear-lists" => return self.hear(&call.handler, data).await,
             "tick" => {
                 self.site.shared.count("ticks run");
-                self.effect(&format!("tick {}", data["time"]), Json::Null);
+                // If the cell's clock is set back, another event may have the same time.
+                let is_set = |it: &Fault| matches!(it, Fault::ClockJump | Fault::ClockOff);
+                let event = if self.site.shared.plan.faults.iter().any(is_set) { call.seed } else { 0 };
+                self.effect(&format!("tick {} {event:x}", data["time"]), Json::Null);
                 return Some(json!({}));
             }
             "poison" => return Some(json!({ "error": "this event always fails" })),

@@ -98,11 +98,14 @@ impl Site {
         loop {
             let events = self.insist("the events", async || self.scan(EVENTS, Pick::Latest).await).await;
             let events: Vec<_> = events.into_iter().map(|row| (row.key, row.time)).collect();
-            let Some(first) = events.first() else { return };
-            self.wait_for(format!("{} events, such as {first:x?}", events.len())).await;
+            if events.is_empty() {
+                return;
+            }
+            let keys: Vec<_> = events.iter().filter_map(|(key, _)| EventKey::of_row(EVENTS, key)).collect();
+            let (now, first) = (self.apps.now(), &keys[..keys.len().min(10)]);
+            self.wait_for(format!("{} events at {now:?}: {first:?}", events.len())).await;
             // A delay that began while the clocks were ahead is measured on the monotonic clock.
-            let mut keys = events.iter().filter_map(|(key, _)| EventKey::of_row(EVENTS, key));
-            let has_stranded = keys.any(|key| self.apps.now().0 + 10_000_000 < key.since.0);
+            let has_stranded = keys.iter().any(|key| (now.0 + 10_000_000..key.due.0).contains(&key.since.0));
             idle = if events == before && !has_stranded { idle + 1 } else { 0 };
             if idle == IDLE_LOOKS {
                 self.shared.count("pauses of events skipped");

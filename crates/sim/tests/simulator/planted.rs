@@ -4,22 +4,6 @@
 use skein_model::planted::Bug;
 use std::process::Command;
 
-/// The seed that caught a bug when this was last looked at. It only shortens the search.
-fn likely_seed(bug: Bug) -> u64 {
-    match bug {
-        Bug::ForgottenPromise | Bug::ForgottenOutcome | Bug::IgnoredHold | Bug::LostIndexRow => 3,
-        Bug::ReadPastUndecided | Bug::IntervalWithoutCut => 3,
-        Bug::LostHold => 1,
-        Bug::TimedTrust => 6,
-        Bug::EventTwice | Bug::DivergedRebuilt => 7,
-        Bug::StaleShown => 4,
-        Bug::LostDirectory => 5,
-        Bug::LostLogTail => 11,
-        Bug::LostCeiling => 13,
-        _ => 2,
-    }
-}
-
 /// Runs up to 200 seeds of the simulation that has the bug's feature. Prints the result, and
 /// returns whether the bug was caught.
 fn search(bug: Bug, flags: &[&str]) -> bool {
@@ -47,13 +31,13 @@ fn assert_all_caught(is_caught: impl Fn(Bug) -> bool) {
 }
 
 #[test]
-#[ignore = "takes ten minutes; .ci/long includes it"]
+#[ignore = "takes ten minutes with the profile sim; .ci/long includes it"]
 fn the_checkers_notice_every_planted_bug_in_a_guided_search() {
-    assert_all_caught(|bug| search(bug, &["--guided", "--first", &likely_seed(bug).to_string()]));
+    assert_all_caught(|bug| search(bug, &["--guided"]));
 }
 
 #[test]
-#[ignore = "takes an hour or more; .ci/long includes it"]
+#[ignore = "takes half an hour with the profile sim; .ci/long includes it"]
 fn a_blind_search_finds_every_planted_bug_within_200_seeds() {
     assert_all_caught(|bug| search(bug, &[]));
 }

@@ -205,8 +205,8 @@ pub(crate) type Ending = Result<Vec<Value>, AppError>;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RunPlace {
     pub(crate) run: RunId,
-    /// When the rows of the run expire, by the clock of the peer that began it. Also tells it from a
-    /// later run with the same ID.
+    /// When the rows of the run expire, by the clock of the peer that began it. Also tells it from
+    /// a later run with the same ID.
     pub(crate) ends: TxClock,
     /// The TTL for its rows. After a place has been read, [`RunPlace::resumed`] sets it.
     #[serde(skip)]
@@ -252,8 +252,8 @@ impl RunPlace {
 
     /// This place in a run whose head has `ttl` left, or `None` if the head belongs to another run.
     ///
-    /// The wall clock, `now`, only keeps rounding errors from adding up. If it is wrong, or was wrong
-    /// when the run began, the TTL of the head counts.
+    /// The wall clock, `now`, only keeps rounding errors from adding up. If it is wrong, or was
+    /// wrong when the run began, the TTL of the head counts.
     pub(crate) fn resumed(self, head: &RunHead, ttl: Duration, now: TxClock) -> Option<RunPlace> {
         let by_clock = between(now, self.ends);
         let ttl = if by_clock.abs_diff(ttl) < Duration::from_secs(60) { by_clock } else { ttl };

@@ -27,10 +27,12 @@ fn assert_healthy(dir: &Path) {
     assert_eq!(doctor.status.code(), Some(0), "{}", said(&doctor));
 }
 
-/// Copies a directory in its current state.
+/// Copies a directory in its current state. A running server may remove files meanwhile.
 fn copy(from: &Path, to: &Path) {
-    let copied = Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap();
-    assert!(copied.success());
+    let copied = Command::new("cp").env("LC_ALL", "C").arg("-a").arg(from).arg(to).output().unwrap();
+    let errors = String::from_utf8_lossy(&copied.stderr);
+    assert!(errors.lines().all(|line| line.ends_with("No such file or directory")), "{errors}");
+    assert!(to.exists(), "{errors}");
 }
 
 /// Whether a write is acknowledged. An unacknowledged write may have happened, too.

@@ -31,13 +31,13 @@ fn assert_all_caught(is_caught: impl Fn(Bug) -> bool) {
 }
 
 #[test]
-#[ignore = "takes ten minutes with the profile sim; .ci/long includes it"]
+#[ignore = "takes five minutes with the profile sim; .ci/long includes it"]
 fn the_checkers_notice_every_planted_bug_in_a_guided_search() {
     assert_all_caught(|bug| search(bug, &["--guided"]));
 }
 
 #[test]
-#[ignore = "takes half an hour with the profile sim; .ci/long includes it"]
+#[ignore = "takes twelve minutes with the profile sim; .ci/long includes it"]
 fn a_blind_search_finds_every_planted_bug_within_200_seeds() {
     assert_all_caught(|bug| search(bug, &[]));
 }

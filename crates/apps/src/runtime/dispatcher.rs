@@ -112,7 +112,13 @@ impl Dispatcher {
             self.stranded.search_from(first);
             let (apps, request) = (self.apps.clone(), self.request(first, Some(first.queue)));
             self.spawn(Box::pin(async move {
-                Done::Counted(first.queue, apps.count(request, soon()).await.unwrap_or(0))
+                loop {
+                    match apps.count(request.clone(), soon()).await {
+                        Ok(events) => return Done::Counted(first.queue, events),
+                        Err(error) => tracing::debug!(%error, "cannot count waiting events; retrying"),
+                    }
+                    sleep(SLEEP_MAX).await;
+                }
             }));
             from = EventKey::first_of(QueueId(first.queue.0 + 1));
         }

@@ -75,7 +75,9 @@ fn events_for_tomorrow_delay_neither_a_new_leader_nor_a_start() {
         }
     }
     assert_latency(delay, Duration::from_secs(2));
-    within(|| (events <= peers[0].get("/q@").json()["handlers"]["job"]["waiting"].as_u64()?).then_some(()));
+    // The number is approximate: an event that runs while a new leader counts may be subtracted.
+    let waiting = || peers[0].get("/q@").json()["handlers"]["job"]["waiting"].as_u64();
+    within(|| (waiting()?.abs_diff(events) <= 10).then_some(()));
 }
 
 #[test]

@@ -2,8 +2,8 @@
 # shellcheck shell=bash
 
 export CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-never}
-# Incremental compilation makes a first build slower.
-[ -d "${CARGO_TARGET_DIR:-target}/debug" ] || export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
+# Incremental compilation makes a first build slower, and changing the setting rebuilds every crate.
+compgen -G "${CARGO_TARGET_DIR:-target}/debug/incremental/*" >/dev/null || export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 logs=$(mktemp -d)

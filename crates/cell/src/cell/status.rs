@@ -80,6 +80,7 @@ impl Cell {
                         term: reported.map_or(role.map_or(0, |role| role.term), |(_, led)| led.term),
                         committed: reported.map_or(0, |(_, led)| led.committed),
                         replicas: reported.map(|(_, led)| led.replicas.clone()).unwrap_or_default(),
+                        voters_changing: reported.is_some_and(|(_, led)| led.changing),
                         bytes: reported.map(|(_, led)| led.bytes / share(index)),
                         rows: reported.map(|(_, led)| led.rows / share(index)),
                         moving: moving(index, cohort, reported.map(|(_, led)| led)),
@@ -235,6 +236,7 @@ impl Cell {
             commit_index: committed.checked_sub(1),
             leader: reported.map(|(host, _)| *host).or(info.leader.filter(is_there)),
             members: info.members.iter().copied().map(member).collect(),
+            voters_changing: reported.map_or(own.changing, |(_, led)| led.changing),
         }
     }
 }

@@ -198,6 +198,9 @@ pub struct CohortStatus {
     pub committed: u64,
     /// Its replicas, by ascending host.
     pub replicas: Vec<ReplicaStatus>,
+    /// Whether its voters are changing. Until that is committed, the former voters are needed, too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub voters_changing: bool,
     /// The size of the rows on the leader's disk, including history.
     pub bytes: Option<u64>,
     /// The approximate number of rows, including deleted ones that are not reclaimed yet.
@@ -278,6 +281,9 @@ pub struct CatalogStatus {
     pub leader: Option<HostId>,
     /// Its members, by ascending host.
     pub members: Vec<CatalogMember>,
+    /// Whether its voters are changing. Until that is committed, the former voters are needed, too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub voters_changing: bool,
 }
 
 /// One member of the catalog's group.

@@ -143,6 +143,7 @@ mod tests {
             cell: CellId(12),
             atlas_version: 3,
             catalog: CatalogStatus {
+                voters_changing: false,
                 version: 9,
                 schema_version: 1,
                 term: 2,

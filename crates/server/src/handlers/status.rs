@@ -52,6 +52,7 @@ mod tests {
                 lag: None,
                 copy: None,
             }],
+            voters_changing: true,
             bytes: Some(10),
             rows: Some(2),
             moving: Some(MoveStatus { bytes: 1, bytes_total: Some(2), ..MoveStatus::default() }),

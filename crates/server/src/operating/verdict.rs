@@ -42,6 +42,7 @@ pub fn diagnose(status: &CellStatus) -> Diagnosis {
     let is_unavailable = alerts.iter().any(|it| it.alert.kind == AlertKind::NoMajority);
     let margin = match may_fail.filter(|_| !is_unavailable) {
         None => String::new(),
+        Some(0) if are_voters_changing(status) => " Voters are changing; no peer may fail yet.".to_owned(),
         Some(0) if faults.is_empty() => " No peer may fail: that takes three replicas.".to_owned(),
         Some(0) => " No further peer may fail.".to_owned(),
         Some(1) => " One more peer may fail.".to_owned(),
@@ -89,12 +90,17 @@ fn lacks_catalog(status: &CellStatus) -> bool {
     status.catalog.version != 0 && status.catalog.leader.is_none()
 }
 
+/// Whether a group also needs a majority of its former voters, which may be a single peer.
+fn are_voters_changing(status: &CellStatus) -> bool {
+    status.catalog.voters_changing || status.cohorts.iter().any(|cohort| cohort.voters_changing)
+}
+
 /// The least number of working voters beyond a majority. In doubt, a voter does not count.
 fn may_fail(status: &CellStatus, alerts: &[ReportedAlert]) -> Option<usize> {
     if status.cohorts.is_empty() {
         return None;
     }
-    if lacks_catalog(status) || !leaderless(status).is_empty() {
+    if lacks_catalog(status) || !leaderless(status).is_empty() || are_voters_changing(status) {
         return Some(0);
     }
     let is_about = |host: HostId, it: &ReportedAlert| match it.alert.kind {
@@ -287,6 +293,14 @@ mod tests {
             "catalog": {"version": 9, "schemaVersion": 1, "term": 1, "leader": "1", "members": peers}
         }))
         .unwrap()
+    }
+
+    #[test]
+    fn no_peer_may_fail_until_a_change_of_voters_is_committed() {
+        let (mut cohort, mut catalog) = (status(&[&[1, 2, 3]]), status(&[&[1, 2, 3]]));
+        (cohort.cohorts[0].voters_changing, catalog.catalog.voters_changing) = (true, true);
+        assert_eq!([&cohort, &catalog].map(|it| diagnose(it).may_fail), [Some(0); 2]);
+        assert_eq!(diagnose(&cohort).summary, "All is well. Voters are changing; no peer may fail yet.");
     }
 
     #[test]

@@ -62,6 +62,28 @@ impl Verifier<Vec<u8>> for RingVerifier {
     }
 }
 
+/// Why a signed token does not identify a user.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Rejection {
+    /// The token is not valid, for this reason.
+    Invalid(String),
+    /// The server has just started, or the access list has just named a new file of keys, and that
+    /// file has not been read yet. The token may be valid.
+    KeysPending,
+}
+
+impl Rejection {
+    fn invalid(why: impl ToString) -> Rejection {
+        Rejection::Invalid(why.to_string())
+    }
+}
+
+impl From<&str> for Rejection {
+    fn from(why: &str) -> Rejection {
+        Rejection::invalid(why)
+    }
+}
+
 /// The public keys of issuers, as their files have them. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct Issuers(Arc<RwLock<KnownKeys>>);
@@ -159,29 +181,29 @@ impl Issuers {
         access: &AccessState,
         user: &Principal,
         now: TxClock,
-    ) -> Result<Principal, String> {
+    ) -> Result<Principal, Rejection> {
         let renewed = match user.login() {
             Some(login) => access.log_in(self.renew(access, login)?, now),
             None => access.renew(user, now),
         };
-        renewed.map_err(|why| why.to_string())
+        renewed.map_err(Rejection::invalid)
     }
 
     /// What a token says, by the present keys and rules of its issuer.
-    fn renew(&self, access: &AccessState, login: &Arc<Login>) -> Result<Arc<Login>, String> {
+    fn renew(&self, access: &AccessState, login: &Arc<Login>) -> Result<Arc<Login>, Rejection> {
         let is_current = login.keys_version == read_locked(&self.0).version && access.has_rules_of(login);
         if is_current { Ok(login.clone()) } else { self.check(access, &login.token).map(Arc::new) }
     }
 
-    /// Checks the signature and the claims of a token. The error says what is wrong.
-    pub(crate) fn check(&self, access: &AccessState, token: &[u8]) -> Result<Login, String> {
-        let malformed = |_: Error| "it is neither a token of this cell nor a valid JWT".to_owned();
+    /// Checks the signature and the claims of a token.
+    pub(crate) fn check(&self, access: &AccessState, token: &[u8]) -> Result<Login, Rejection> {
+        let malformed = |_: Error| "it is neither a token of this cell nor a valid JWT";
         let url = insecure_decode_claims::<Unverified>(token).map_err(malformed)?.iss;
         let (issuer, rules) =
             access.issuer(&url).ok_or("the access list does not name the issuer of this token")?;
         let (keys, keys_version) = {
             let known = read_locked(&self.0);
-            (known.files.get(&rules.keys).and_then(|file| file.keys.clone()), known.version)
+            (known.files.get(&rules.keys).ok_or(Rejection::KeysPending)?.keys.clone(), known.version)
         };
         let keys = keys.ok_or("this server cannot read the keys of the issuer; its log says why")?;
         let key = match decode_header(token).map_err(malformed)?.kid {
@@ -191,11 +213,13 @@ impl Issuers {
         let key = key.ok_or("the issuer has no such key")?;
         let algorithm = algorithm(key).ok_or("the issuer's key is neither RSA, P-256 nor Ed25519")?;
         let refused = |error: Error| match error.kind() {
-            ErrorKind::ExpiredSignature => "it has expired".to_owned(),
-            ErrorKind::InvalidAudience => "it is for another audience".to_owned(),
-            ErrorKind::ImmatureSignature => "it is not valid yet".to_owned(),
-            ErrorKind::MissingRequiredClaim(claim) => format!("its claim {claim} is missing"),
-            _ => "its signature or a claim is not valid".to_owned(),
+            ErrorKind::ExpiredSignature => "it has expired".into(),
+            ErrorKind::InvalidAudience => "it is for another audience".into(),
+            ErrorKind::ImmatureSignature => "it is not valid yet".into(),
+            ErrorKind::MissingRequiredClaim(claim) => {
+                Rejection::Invalid(format!("its claim {claim} is missing"))
+            }
+            _ => "its signature or a claim is not valid".into(),
         };
         // The key chooses the algorithm, not the token.
         let mut validation = Validation::new(algorithm);
@@ -208,7 +232,7 @@ impl Issuers {
         let is_name = sub.trim() == sub && !sub.is_empty() && !sub.chars().any(char::is_control);
         if !is_name || SUBJECT_BYTES_MAX < sub.len() {
             let why = "its claim sub is empty, too long, or has blanks at its ends or control characters";
-            return Err(why.to_owned());
+            return Err(why.into());
         }
         let text = |value: &serde_json::Value| value.as_str().map(str::to_owned);
         let roles = match others.get(&rules.roles) {
@@ -286,7 +310,7 @@ mod tests {
             format!("{message}.{}", BASE64.encode(signature))
         }
 
-        fn check(&self, claims: &Value) -> Result<Login, String> {
+        fn check(&self, claims: &Value) -> Result<Login, Rejection> {
             self.issuers.check(&self.access, self.sign(&json!({"alg": "ES256"}), claims).as_bytes())
         }
     }
@@ -331,6 +355,16 @@ mod tests {
             claims.as_object_mut().unwrap().remove(missing);
             assert!(bench.check(&claims).is_err(), "without {missing}");
         }
+    }
+
+    #[test]
+    fn a_token_is_not_called_invalid_before_the_keys_have_been_read() {
+        let mut bench = Bench::new();
+        bench.issuers = Issuers::new();
+        assert_eq!(bench.check(&claims()).unwrap_err(), Rejection::KeysPending);
+        std::fs::write(bench.file.path(), "no keys").unwrap();
+        bench.issuers.read(&bench.access);
+        assert!(matches!(bench.check(&claims()), Err(Rejection::Invalid(_))));
     }
 
     #[test]

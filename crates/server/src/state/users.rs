@@ -5,7 +5,7 @@ use crate::connection::limits::Connection;
 use crate::http::headers::{RequestHeaders, clip};
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::state::State;
-use crate::state::logins::Issuers;
+use crate::state::logins::{Issuers, Rejection};
 use http::header::{HeaderValue, WWW_AUTHENTICATE};
 use skein_cell::catalog::CatalogState;
 use skein_model::access::{AccessState, AccessToken, Action, Principal, SecretHash, TableRef};
@@ -34,7 +34,8 @@ impl State {
 
     /// The user of a request, with its present rights. In a cell without users, anybody.
     ///
-    /// Errors: 401 without a valid token, 403 for a token that others may have read.
+    /// Errors: 401 without a valid token, 403 for a token that others may have read, 503 for a
+    /// token that cannot be checked yet.
     pub(crate) fn user(&self, conn: &Connection, headers: &RequestHeaders<'_>) -> Answer<Principal> {
         if !self.asks_for_users() {
             return Ok(self.anybody.clone());
@@ -44,7 +45,7 @@ impl State {
             Some(user) if user.version() == access.version() && user.ends().is_none() => user,
             Some(user) => {
                 let renewed = self.issuers.renewed(&access, &user, self.cell.now());
-                let renewed = renewed.map_err(|why| refuse(conn, &why))?;
+                let renewed = renewed.map_err(|rejection| reject(rejection, |why| refuse(conn, why)))?;
                 if let Some(value) = headers.authorization
                     && (renewed.version() != user.version() || renewed.login() != user.login())
                 {
@@ -113,7 +114,8 @@ impl State {
         };
         // Only signed tokens have dots.
         if token.contains(&b'.') {
-            let login = self.issuers.check(access, token).map_err(|why| refuse(conn, &why))?;
+            let login = self.issuers.check(access, token);
+            let login = login.map_err(|rejection| reject(rejection, |why| refuse(conn, why)))?;
             let user = access.log_in(Arc::new(login), self.cell.now());
             let user = user.map_err(|why| refuse(conn, &why.to_string()))?;
             self.check_encrypted(conn, &user, "Log in again, with https://")?;
@@ -196,7 +198,7 @@ fn renew<'a>(
         true => Ok(Cow::Borrowed(user)),
         false => {
             let renewed = issuers.renewed(access, user, now());
-            renewed.map(Cow::Owned).map_err(|why| unauthenticated(&format!("The token was refused: {why}.")))
+            renewed.map(Cow::Owned).map_err(|rejection| reject(rejection, invalid_token))
         }
     }
 }
@@ -209,8 +211,25 @@ fn unauthenticated(what: &str) -> Box<Problem> {
     .header(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))
 }
 
+fn invalid_token(why: &str) -> Box<Problem> {
+    unauthenticated(&format!("The token was refused: {why}."))
+}
+
+/// The response to a rejected token. Clients do not retry a 401, so only an invalid token gets it.
+fn reject(rejection: Rejection, invalid: impl FnOnce(&str) -> Box<Problem>) -> Box<Problem> {
+    match rejection {
+        Rejection::Invalid(why) => invalid(&why),
+        Rejection::KeysPending => {
+            let detail =
+                "This server has not read the keys of the token's issuer yet. Nothing changed. Retry.";
+            Problem::new(Kind::AccessChanged, detail).retry_after(Duration::from_secs(1))
+        }
+    }
+}
+
+/// Rejects an invalid token, and counts it against the connection.
 fn refuse(conn: &Connection, why: &str) -> Box<Problem> {
-    let problem = unauthenticated(&format!("The token was refused: {why}."));
+    let problem = invalid_token(why);
     if REFUSALS_MAX <= conn.credentials.refuse() { problem.closing() } else { problem }
 }
 

@@ -148,6 +148,10 @@ fn a_token_of_an_openid_connect_server_identifies_a_user_with_its_roles() {
     let put = cell.admin(&cell.root, "PUT", "/admin/access", &list);
     assert_eq!(put.status, 200, "{put:?}");
 
+    // Until the server has read the keys, it asks for a retry. It never calls the token invalid.
+    let first = provider.token("ann", "ES256");
+    let read = within(|| Some(cell.data(&first, "GET", "/orders/1", "")).filter(|it| it.status != 503));
+    assert_eq!(read.status, 404, "{read:?}");
     for algorithm in ["RS256", "ES256", "EdDSA"] {
         let ann = provider.token("ann", algorithm);
         assert_eq!(cell.data(&ann, "PUT", "/orders/1", "1").status, 200, "{algorithm}");
@@ -166,7 +170,8 @@ fn a_token_of_an_openid_connect_server_identifies_a_user_with_its_roles() {
     };
     assert_eq!((status(&ann), status(&bob)), (200, 404));
 
-    let altered = format!("{}A{}", &ann[..ann.len() - 9], &ann[ann.len() - 8..]);
+    let (claims, signature) = (ann.rsplit_once('.').unwrap().0, bob.rsplit_once('.').unwrap().1);
+    let altered = format!("{claims}.{signature}");
     problem(&cell.data(&altered, "GET", "/orders/1", ""), 401, "unauthenticated");
     // When the issuer's keys change, the old ones end.
     std::fs::write(&keys, "{\"keys\":[]}").unwrap();

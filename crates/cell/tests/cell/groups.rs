@@ -173,6 +173,7 @@ async fn a_cell_takes_over_in_the_middle_of_a_merge_from_the_lost_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
 async fn rows_of_an_abandoned_merge_are_cleaned_when_their_writer_is_lost() {
     let world = World::open(&[1, 1, 1]).await;
     let [ams, nyc, osl] = [0, 1, 2].map(|at| &world.cells[at]);

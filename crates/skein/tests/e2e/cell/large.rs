@@ -142,6 +142,7 @@ fn an_upload_waits_out_a_full_disk() {
 
 /// `SKEIN_TEST_SECONDS=3600` makes it last for an hour.
 #[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn random_uploads_appends_overwrites_and_restarts_leave_whole_values_and_no_waste() {
     let ground = Ground::new();
     let dir = path(&ground, "data");
@@ -233,6 +234,7 @@ fn the_parts_of_expired_rows_and_of_abandoned_uploads_are_deleted() {
 }
 
 #[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn backups_have_each_part_once_and_every_way_back_brings_the_film() {
     let ground = Ground::new();
     let (peer, target) = (with_films(&path(&ground, "data"), &[]), path(&ground, "backups"));

@@ -152,6 +152,7 @@ fn the_document_lists_exactly_what_is_served() {
 }
 
 #[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn every_method_that_is_listed_is_served_and_no_other() {
     let table = Table::new();
     for (addr, served) in ports(&table.solo) {

@@ -277,6 +277,7 @@ fn the_rules_about_backups_have_metrics_that_follow_the_target() {
 }
 
 #[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn the_rules_about_peers_fire_when_peers_are_killed() {
     let ground = Ground::new();
     let nobody = "0xBAD=127.0.0.1:1";

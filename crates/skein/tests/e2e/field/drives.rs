@@ -75,6 +75,7 @@ fn a_single_server_replaces_a_disk_and_no_request_fails() {
 }
 
 #[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn a_dead_disk_costs_only_its_own_replicas_and_the_other_peers_refill_them() {
     let cell = Cell::start(4);
     let (peer, other) = (&cell.peers[0], &cell.peers[1]);

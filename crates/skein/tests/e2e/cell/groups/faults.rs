@@ -61,6 +61,7 @@ fn cells_that_were_cut_off_become_equal_and_a_rewind_reaches_both() {
 }
 
 #[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn a_restored_cell_gets_the_missing_writes_back_with_its_own() {
     let mut world = World::start(&["ams", "osl"]);
     world.join();

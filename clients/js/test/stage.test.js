@@ -54,7 +54,9 @@ test("an address that now belongs to another cell gets no rows", async (t) => {
 });
 
 test("a write that reached no peer is not done", async () => {
-  for (const sender of [undefined, fetch]) {
+  // A fetch that the timeout interrupts has an unknown outcome, so the error is replayed at once.
+  const refusal = await fetch("http://127.0.0.1:2").catch((error) => error);
+  for (const sender of [undefined, () => Promise.reject(refusal)]) {
     const db = await connect("127.0.0.1:2", { routing: false, timeout: 300, fetch: sender });
     await assert.rejects(db.table("t").put("a", 1), { name: "Unavailable" });
   }

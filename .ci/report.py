@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Prints the skips and retries in the output of tests, and fails for a skip that is not allowed.
 
-Usage: report.py ALLOWED LOG. crates/testkit writes the markers.
+Usage: report.py ALLOWED LOG. crates/testing/testkit writes the markers.
 """
 
 import re

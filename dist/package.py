@@ -128,7 +128,7 @@ def third_party_licences(binaries):
         index.append(f"{name}: {package['license']}  {', '.join(package['authors'])}".strip())
         for path in filter(is_licence, files_in(Path(package["manifest_path"]).parent)):
             users.setdefault(path.read_text(errors="replace").strip(), []).append(name)
-    for path in filter(is_licence, files_in(ROOT / "crates/console/vendor")):
+    for path in filter(is_licence, files_in(ROOT / "crates/interfaces/console/vendor")):
         users.setdefault(path.read_text().strip(), []).append("the console")
     users[(ROOT / "data/README.md").read_text().strip()] = ["the airports of skein demo"]
     texts = [f"{'=' * 80}\n" + "\n".join(names) + f"\n\n{text}\n" for text, names in users.items()]

@@ -22,7 +22,7 @@ use std::time::Instant;
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Runs the flock and iroh-gossip through the scenarios of `crates/flock-sim/scenarios`.
+/// Runs the flock and iroh-gossip through the scenarios of `crates/testing/flock-sim/scenarios`.
 #[derive(Parser)]
 struct Args {
     #[command(subcommand)]
@@ -104,7 +104,7 @@ fn scenario(name: &str, keep: bool) -> Result<Scenario, String> {
     let path = if name.contains(['/', '.']) {
         PathBuf::from(name)
     } else {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates/flock-sim/scenarios");
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates/testing/flock-sim/scenarios");
         folder.join(format!("{name}.toml"))
     };
     let told = |error: ScenarioError| format!("{error}");

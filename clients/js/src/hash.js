@@ -1,5 +1,5 @@
 // The hashes that pick the cohort of a row and of a transaction ID. Both are MurmurHash3_x86_32
-// (A. Appleby, public domain), as in crates/model.
+// (A. Appleby, public domain), as in crates/core/model.
 
 const { imul } = Math;
 const [C1, C2, ADD, F1, F2] = [0xcc9e2d51, 0x1b873593, 0xe6546b64, 0x85ebca6b, 0xc2b2ae35];

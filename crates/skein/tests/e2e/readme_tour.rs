@@ -2,7 +2,7 @@
 //! compares the output. `docs/TESTING.md` tells how to write such a page.
 
 #[allow(dead_code, reason = "its `main` is for those who start it by hand")]
-#[path = "../../../client/examples/stock.rs"]
+#[path = "../../../interfaces/client/examples/stock.rs"]
 mod stock;
 
 use crate::support::{Server, without_settings};
@@ -137,9 +137,9 @@ fn the_commands_of_the_readme_do_what_it_says() {
 
 #[test]
 fn the_client_s_example_does_what_it_says_and_is_what_its_readme_shows() {
-    let example =
-        include_str!("../../../client/examples/stock.rs").replace("[address]", "[\"localhost:7070\"]");
-    let shown = blocks(include_str!("../../../client/README.md"), "rust").concat();
+    let example = include_str!("../../../interfaces/client/examples/stock.rs")
+        .replace("[address]", "[\"localhost:7070\"]");
+    let shown = blocks(include_str!("../../../interfaces/client/README.md"), "rust").concat();
     assert!(!shown.is_empty());
     let indented: Vec<String> = shown.lines().map(|line| format!("    {line}")).collect();
     assert!(example.contains(&indented.join("\n")), "{shown}");

@@ -1,24 +1,21 @@
 //! Rules of the house that a compiler does not check: `CONTRIBUTING.md` has them in words.
 
+use skein_testkit::{crate_dirs, repository};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// The folders of a crate from the ground up. A file imports from its own floor and from lower
 /// ones. What lies beside them is on the ground.
 const FLOORS: &[(&str, &[&str])] = &[
-    ("raft", &["core", "shell", "group"]),
-    ("cohort", &["rules", "replica", "leader", "cohort"]),
-    ("cell", &["rules", "catalog", "peer", "tasks", "cell"]),
-    ("apps", &["rules", "workers", "runtime"]),
-    ("server", &["http", "connection", "state", "handlers", "dispatch", "server"]),
+    ("core/raft", &["core", "shell", "group"]),
+    ("core/cohort", &["rules", "replica", "leader", "cohort"]),
+    ("core/cell", &["rules", "catalog", "peer", "tasks", "cell"]),
+    ("features/apps", &["rules", "workers", "runtime"]),
+    ("interfaces/server", &["http", "connection", "state", "handlers", "dispatch", "server"]),
 ];
 
 /// Widest line of prose. Tables, links and diagrams may be wider.
 const COLUMNS_MAX: usize = 100;
-
-fn repository() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().unwrap()
-}
 
 /// All files below a folder with this extension, but for what was built or fetched.
 fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
@@ -141,8 +138,8 @@ fn prose_is_not_wider_than_a_page() {
 
 #[test]
 fn a_crate_has_at_most_one_integration_test_binary() {
-    for folder in std::fs::read_dir(repository().join("crates")).unwrap() {
-        let tests = folder.unwrap().path().join("tests");
+    for folder in crate_dirs() {
+        let tests = folder.join("tests");
         let entries = std::fs::read_dir(&tests).into_iter().flatten().map(|entry| entry.unwrap().path());
         let is_binary = |it: &PathBuf| it.extension() == Some("rs".as_ref()) || it.join("main.rs").exists();
         let binaries: Vec<PathBuf> = entries.filter(is_binary).collect();
@@ -164,7 +161,7 @@ fn the_dist_profile_optimises_every_crate() {
 
 #[test]
 fn the_simulator_does_not_ask_which_bug_is_planted() {
-    for file in files(&repository().join("crates/sim/src"), "rs") {
+    for file in files(&repository().join("crates/testing/sim/src"), "rs") {
         let text = std::fs::read_to_string(&file).unwrap();
         assert!(!text.contains("planted::is"), "{}: a blind search must not know", file.display());
     }

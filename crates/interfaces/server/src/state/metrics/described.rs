@@ -1,0 +1,158 @@
+//! The meaning of each metric. `/metrics` and `docs/METRICS.md` have the same texts.
+
+/// How a metric behaves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MetricKind {
+    /// A sum that only grows.
+    Counter,
+    /// A value that goes up and down.
+    Gauge,
+    /// The distribution of values over buckets.
+    Histogram,
+}
+use MetricKind::{Counter, Gauge, Histogram};
+
+/// Every metric of the server, by name.
+#[rustfmt::skip]
+pub(crate) const METRICS: &[(MetricKind, &str, &str)] = &[
+    (Gauge, "skein_alerts", "Present faults, by name. OPERATIONS.md says what to do about each."),
+    (Counter, "skein_app_attempts_total", "Calls and events that this peer ran, by app, handler and outcome: done or failed."),
+    (Counter, "skein_backup_bytes_total", "Bytes that this peer wrote to its target for backups."),
+    (Counter, "skein_backup_failures_total", "Failed steps of backups, by step."),
+    (Gauge, "skein_backup_last_success_seconds", "Time of the last increment or full backup, since 1970."),
+    (Gauge, "skein_backup_last_verified_seconds", "When the newest backups were last read back, since 1970."),
+    (Gauge, "skein_backup_restorable_lag_seconds", "Age of the latest moment that can be restored."),
+    (Gauge, "skein_backup_running", "1 while an increment or a full backup runs."),
+    (Counter, "skein_batches_over_cohorts_total", "Transactions over several cohorts."),
+    (Gauge, "skein_build_info", "Always 1. The label has the release and the commit."),
+    (Gauge, "skein_cache_bytes", "Bytes in the caches of the stores."),
+    (Gauge, "skein_cache_bytes_max", "Bytes that the caches may hold now. Lower than usual while memory is short."),
+    (Histogram, "skein_checkpoint_seconds", "Time to flush a store, after which its log can be recycled."),
+    (Counter, "skein_chunks_closed_total", "Chunks of scans that this peer read from its own replica without asking the leader."),
+    (Gauge, "skein_clock_offset_seconds", "How far this machine's clock is ahead of the median clock of the peers."),
+    (Gauge, "skein_cohorts", "Cohorts in the atlas."),
+    (Gauge, "skein_cohorts_moving", "Cohorts whose rows are moving to other peers."),
+    (Gauge, "skein_copies", "Copies of rows that this peer is sending to new replicas."),
+    (Gauge, "skein_copy_bytes_arrived", "Bytes of these copies that have arrived."),
+    (Gauge, "skein_copy_bytes_expected", "Total bytes of these copies, estimated."),
+    (Gauge, "skein_copy_bytes_per_second", "Speed of these copies over the last ten seconds."),
+    (Gauge, "skein_copy_held_back_seconds_total", "Time for which copies were delayed in favour of writes."),
+    (Gauge, "skein_copy_rate_bytes", "Bytes per second that copies may use now. 0 for no limit."),
+    (Gauge, "skein_copy_rows_arrived", "Rows of these copies that have arrived."),
+    (Gauge, "skein_copy_rows_expected", "Total rows of these copies, estimated."),
+    (Counter, "skein_copy_sent_bytes_total", "Bytes of copies sent to other peers."),
+    (Gauge, "skein_disk_free_bytes", "Free bytes on the fullest drive. Below --disk-reserve, writes are refused."),
+    (Counter, "skein_drive_moves_total", "Replicas moved between the drives of this peer."),
+    (Gauge, "skein_drives", "Drives of this peer, including the data directory."),
+    (Gauge, "skein_drives_failed", "Drives that are missing, out of date or broken."),
+    (Counter, "skein_entries_total", "Log entries proposed by the cohorts that this peer leads."),
+    (Histogram, "skein_entry_transactions", "Transactions per log entry."),
+    (Gauge, "skein_events_oldest_seconds", "For how long the oldest event of a handler has been due, in the cohorts led here."),
+    (Gauge, "skein_events_waiting", "Events of a handler in the cohorts led here, also those that are due later."),
+    (Counter, "skein_flock_dropped_total", "Gossip messages dropped because the queue was full."),
+    (Counter, "skein_follower_reads_total", "Reads of the past answered from a replica on this peer without asking the leader."),
+    (Counter, "skein_forwards_total", "Requests for rows that this peer forwarded to the leader of their cohort."),
+    (Gauge, "skein_group_checked_timestamp_seconds", "When the last check with another cell ended, by group and cell."),
+    (Gauge, "skein_group_conflicts_today", "Conflicts in all cells since midnight UTC, by group. Zero on peers that do not run its links."),
+    (Gauge, "skein_group_differing_rows", "Rows that differed in the last check, by group and other cell. Zero on peers that do not run the links."),
+    (Gauge, "skein_group_lag_seconds", "How far this cell is behind another one, by group and source. Zero on peers that do not run the link."),
+    (Gauge, "skein_group_open_strays", "Stray writes that are neither taken nor dropped, by group. Zero on peers that do not run its links."),
+    (Counter, "skein_group_rows_applied_total", "Rows that links have brought, by group and source."),
+    (Counter, "skein_group_rows_repaired_total", "Rows that repairs have fetched, by group."),
+    (Counter, "skein_group_strays_total", "Stray writes that this cell has replaced, by group."),
+    (Gauge, "skein_group_waiting", "1 while a link makes no progress, by group and source."),
+    (Counter, "skein_handovers_total", "Leaderships that this peer handed over."),
+    (Gauge, "skein_http_connections", "Open HTTP connections, by port."),
+    (Counter, "skein_http_connections_evicted_total", "HTTP connections closed to make room, because they were unauthenticated or over their user's quota."),
+    (Counter, "skein_http_connections_refused_total", "HTTP connections refused at the limit."),
+    (Gauge, "skein_http_inflight", "HTTP requests under way."),
+    (Histogram, "skein_http_request_seconds", "Time from receiving a request's headers to sending those of the answer, by route."),
+    (Counter, "skein_http_requests_total", "HTTP requests answered, by route, method and status."),
+    (Gauge, "skein_log_bytes", "Bytes of the log on disk."),
+    (Counter, "skein_log_bytes_total", "Bytes written to the log."),
+    (Histogram, "skein_log_group_appends", "Appends per sync of the log."),
+    (Histogram, "skein_log_group_bytes", "Bytes per sync of the log."),
+    (Gauge, "skein_log_live_bytes", "Bytes of the log that are still needed."),
+    (Counter, "skein_log_records_total", "Records written to the log."),
+    (Gauge, "skein_log_replay_bytes", "Bytes of the log that a restart would have to apply again."),
+    (Gauge, "skein_log_segments", "Segment files of the log."),
+    (Histogram, "skein_log_sync_seconds", "Time for the disk to make log entries durable. Every write waits for it."),
+    (Gauge, "skein_log_waiting_seconds", "Time for which the oldest pending write to the log has waited for the disk."),
+    (Gauge, "skein_memory_budget_bytes", "Memory budget of the process (--memory)."),
+    (Gauge, "skein_memory_tables_bytes", "Memory that the rows of tables in memory take on this peer."),
+    (Gauge, "skein_open", "1 if other machines may use this server without being asked who they are (--open)."),
+(Counter, "skein_parts_deleted_total", "Parts of large values deleted because no row referred to them."),
+    (Gauge, "skein_peer_connections", "Connections to other peers."),
+    (Counter, "skein_peer_received_bytes_total", "Bytes received from other peers."),
+    (Counter, "skein_peer_refused_by_total", "Connections from this peer that other peers refused, by reason."),
+    (Counter, "skein_peer_refused_total", "Connections from other peers that this peer refused, by reason."),
+    (Counter, "skein_peer_requests_served_total", "Requests of other peers answered."),
+    (Counter, "skein_peer_sent_bytes_total", "Bytes sent to other peers."),
+    (Gauge, "skein_peers_connected", "Other peers that are connected now. In large cells, idle connections are closed."),
+    (Gauge, "skein_peers_known", "Other peers that belong to the cell or are known by gossip."),
+    (Gauge, "skein_peers_unhealthy", "Members of the cell that are down, or that several peers could not reach."),
+    (Gauge, "skein_process_resident_bytes", "Resident memory of the process."),
+    (Counter, "skein_raft_refused_total", "Messages between replicas that were refused, by reason."),
+    (Gauge, "skein_replica_lag_entries", "Log entries that the slowest replica lacks, over the cohorts that this peer leads."),
+    (Gauge, "skein_replicas", "Replicas of cohorts on this peer."),
+    (Gauge, "skein_replicas_leaderless", "Replicas on this peer whose cohort has no leader with a majority."),
+    (Gauge, "skein_replicas_led", "Cohorts that this peer leads."),
+    (Counter, "skein_replicas_rebuilt_total", "Replicas that lacked data and were rebuilt from the others."),
+    (Gauge, "skein_request_memory_bytes", "Bytes held by requests and answers under way."),
+(Counter, "skein_rows_evicted_total", "Rows removed from tables in memory to make room."),
+(Counter, "skein_rows_expired_total", "Rows deleted because their values had expired."),
+    (Gauge, "skein_rows_led", "Rows in the cohorts that this peer leads, estimated."),
+    (Histogram, "skein_scan_cut_attempts", "Attempts to find one time for a scan over several cohorts."),
+    (Counter, "skein_scan_write_pauses_total", "Short write pauses in favour of a scan over several cohorts."),
+    (Gauge, "skein_store_bytes", "Bytes of stored rows on disk, by keyspace."),
+    (Gauge, "skein_store_memtable_bytes", "Bytes of rows in write buffers."),
+    (Gauge, "skein_tls_ends_seconds", "When a certificate expires, in seconds since 1970; for clients or for peers."),
+    (Counter, "skein_transactions_recovered_total", "Transactions over several cohorts that a peer other than their coordinator finished."),
+    (Counter, "skein_versions_reclaimed_total", "Old versions and deletions removed from disk."),
+    (Counter, "skein_watch_bytes_total", "Bytes sent to watchers."),
+    (Counter, "skein_watch_passes_total", "Passes over the history for watchers that had fallen behind the recent writes in memory."),
+    (Counter, "skein_watch_rows_total", "Versions sent to watchers."),
+    (Gauge, "skein_watchers", "Open watches."),
+    (Counter, "skein_watchers_cut_total", "Watches ended by the server, by reason."),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+    use std::path::Path;
+
+    /// The names of the metrics that the sources below a folder register.
+    fn registered(dir: &Path, names: &mut BTreeSet<String>) {
+        for entry in std::fs::read_dir(dir).unwrap() {
+            let path = entry.unwrap().path();
+            if path.is_dir() {
+                registered(&path, names);
+            } else if path.extension().is_some_and(|end| end == "rs") {
+                let text = std::fs::read_to_string(&path).unwrap();
+                for kind in ["counter!(", "gauge!(", "histogram!("] {
+                    for call in text.split(kind).skip(1) {
+                        let name =
+                            call.trim_start().strip_prefix('"').and_then(|rest| rest.split('"').next());
+                        names.extend(name.filter(|name| name.starts_with("skein_")).map(str::to_owned));
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn every_metric_is_described_and_documented() {
+        let mut names = BTreeSet::new();
+        for dir in skein_testkit::crate_dirs() {
+            registered(&dir.join("src"), &mut names);
+        }
+        let described: Vec<&str> = METRICS.iter().map(|(_, name, _)| *name).collect();
+        assert_eq!(described, Vec::from_iter(&names), "described (left), and registered somewhere (right)");
+        let page = include_str!("../../../../../../docs/METRICS.md");
+        let lines: Vec<String> =
+            METRICS.iter().map(|(kind, name, help)| format!("| `{name}` | {kind:?} | {help} |")).collect();
+        let found: Vec<&str> = page.lines().filter(|line| line.starts_with("| `skein_")).collect();
+        assert!(found == lines, "docs/METRICS.md should have these lines:\n{}", lines.join("\n"));
+    }
+}

@@ -1,0 +1,64 @@
+//! Support for the tests of all crates: paths in the repository, and reports of what the standard
+//! harness cannot report. `.ci/run` reads skips and missed latency limits from the output.
+#![forbid(unsafe_code)]
+
+use std::fmt::Display;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// The root of the repository.
+pub fn repository() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).expect("crates/testing/testkit").to_owned()
+}
+
+/// The directories of all crates in the workspace, sorted.
+pub fn crate_dirs() -> Vec<PathBuf> {
+    let (mut found, mut pending) = (Vec::new(), vec![repository().join("crates")]);
+    while let Some(dir) = pending.pop() {
+        if dir.join("Cargo.toml").exists() {
+            found.push(dir);
+        } else if dir.is_dir() {
+            let entries = dir.read_dir().expect("a readable directory");
+            pending.extend(entries.map(|entry| entry.expect("a readable entry").path()));
+        }
+    }
+    found.sort();
+    found
+}
+
+/// Reports that the current test, or a part of it, does not run. `prerequisite` is one word for
+/// what is missing. CI fails unless `.ci/allowed-skips` lists it.
+pub fn skip(prerequisite: &str, why: impl Display) {
+    let (thread, why) = (std::thread::current(), why.to_string().replace('\n', " "));
+    let line = format!("SKIPPED {prerequisite}: {}: {}\n", thread.name().unwrap_or("a test"), why.trim());
+    // The harness would capture `eprintln!`, and hide it if the test passes.
+    let _ = std::io::stderr().write_all(line.as_bytes());
+}
+
+/// Returns the value, or reports a skip with the error as its reason.
+pub fn or_skip<T>(prerequisite: &str, result: Result<T, impl Display>) -> Option<T> {
+    result.map_err(|why| skip(prerequisite, why)).ok()
+}
+
+/// Whether all these programs can be started. Reports a skip for the first one that cannot.
+pub fn has_programs(programs: &[&str]) -> bool {
+    programs.iter().all(|program| {
+        let started = Command::new(program).arg("--version").stdin(Stdio::null()).output();
+        or_skip(program, started.map_err(|error| format!("cannot start it: {error}"))).is_some()
+    })
+}
+
+/// Checks an upper limit on real time, which a busy machine can exceed without any fault.
+///
+/// A miss is reported as a skip, and the test continues, so that its other checks still decide its
+/// result. CI runs a test that has passed in this way once more, and fails if it is late again.
+/// Never use this for a result, or for a condition that has to become true.
+#[track_caller]
+pub fn assert_latency(took: Duration, limit: Duration) {
+    if limit <= took {
+        let place = std::panic::Location::caller();
+        skip("idle-machine", format_args!("{place} took {took:.2?}, and the limit is {limit:?}"));
+    }
+}

@@ -6,19 +6,19 @@
 //! seeds and some mutations of them, without a fuzzer.
 #![forbid(unsafe_code)]
 
-mod bytes_of;
 mod backup;
+mod bytes_of;
 mod chunks;
 mod cost;
-mod flock;
-mod flock_wire;
+mod gossip;
+mod gossip_wire;
 mod log;
 mod log_image;
 
 pub use backup::backup;
 pub use chunks::chunks;
-pub use flock::flock_handle;
-pub use flock_wire::{flock_broadcast, flock_facts, flock_health, flock_membership, flock_query};
+pub use gossip::gossip_handle;
+pub use gossip_wire::{gossip_broadcast, gossip_facts, gossip_health, gossip_membership, gossip_query};
 pub use log::log;
 
 use bytes::Bytes;
@@ -55,18 +55,18 @@ pub const TARGETS: [(&str, Target); 30] = [
     ("rows", rows),
     ("log", log),
     ("catalog", catalog),
-    ("flock_membership", flock_membership),
-    ("flock_broadcast", flock_broadcast),
-    ("flock_facts", flock_facts),
-    ("flock_health", flock_health),
-    ("flock_query", flock_query),
-    ("flock_handle", flock_handle),
+    ("gossip_membership", gossip_membership),
+    ("gossip_broadcast", gossip_broadcast),
+    ("gossip_facts", gossip_facts),
+    ("gossip_health", gossip_health),
+    ("gossip_query", gossip_query),
+    ("gossip_handle", gossip_handle),
     ("frame", frame),
     ("greeting", greeting),
     ("group", group),
     ("peer_messages", peer_messages),
     ("catalog_messages", catalog_messages),
-    ("flock_memory", flock_memory),
+    ("gossip_memory", gossip_memory),
     ("chunks", chunks),
     ("backup", backup),
     ("apps", apps),
@@ -291,6 +291,6 @@ pub fn catalog_messages(data: &[u8]) {
 }
 
 /// What a peer remembers of the others across restarts.
-pub fn flock_memory(data: &[u8]) {
+pub fn gossip_memory(data: &[u8]) {
     skein_cell::fuzzing::memory(data);
 }

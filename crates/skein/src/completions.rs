@@ -91,9 +91,9 @@ fn tables_at_admin_port() -> Vec<CompletionCandidate> {
 }
 
 fn tables_at_row_port() -> Vec<CompletionCandidate> {
-    let flock = ask(&url(&["--url"], "SKEIN_URL", "127.0.0.1:7070"), "/flock").unwrap_or_default();
-    let flock: Value = serde_json::from_slice(&flock).unwrap_or_default();
-    flock["tables"]
+    let topology = ask(&url(&["--url"], "SKEIN_URL", "127.0.0.1:7070"), "/flock").unwrap_or_default();
+    let topology: Value = serde_json::from_slice(&topology).unwrap_or_default();
+    topology["tables"]
         .as_object()
         .into_iter()
         .flatten()

@@ -1,14 +1,14 @@
 //! `skein flock-lab`: a web page that simulates gossip step by step.
 //!
 //! The page is embedded in the binary and loads nothing from elsewhere. The simulation runs in the
-//! server, in `skein_flock_sim::lab`. The page sends a seed and the list of all actions so far, and
-//! the server returns the resulting state. So the server needs no state of its own: it caches
+//! server, in `skein_gossip_sim::lab`. The page sends a seed and the list of all actions so far,
+//! and the server returns the resulting state. So the server needs no state of its own: it caches
 //! sessions only to avoid replaying all actions.
 //!
 //! | request | response |
 //! | --- | --- |
 //! | `GET /` and the page's other files | the page |
-//! | `POST /api/state` with a [`Question`] as JSON | a [`View`](skein_flock_sim::lab::View) as JSON |
+//! | `POST /api/state` with a [`Question`] as JSON | a [`View`](skein_gossip_sim::lab::View) as JSON |
 //!
 //! Errors are problem documents (RFC 9457): `bad-request` (400) for a malformed question,
 //! `impossible` (422) for an action that the current state does not allow, and `too-much` (422) for
@@ -33,7 +33,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use skein_flock_sim::lab::{LabError, Question, Sessions, TEXT_BYTES_MAX};
+use skein_gossip_sim::lab::{LabError, Question, Sessions, TEXT_BYTES_MAX};
 use skein_model::locked;
 use std::convert::Infallible;
 use std::net::SocketAddr;

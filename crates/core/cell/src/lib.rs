@@ -80,7 +80,7 @@ pub use rules::status::{
 pub use rules::table_events::DroppedTable;
 pub use rules::time_of_day::TimeOfDay;
 pub use skein_cohort::{EventArrivals, RequestError};
-pub use skein_flock::query;
+pub use skein_gossip::query;
 pub use skein_raft::CopyRate;
 pub use skein_storage::blocking_if_large;
 pub use skein_storage::rows::ScanRow;

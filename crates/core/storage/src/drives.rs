@@ -79,7 +79,7 @@ pub trait Drives: Send + Sync + 'static {
     /// The disk of the log.
     fn log_disk(&self) -> Arc<dyn Disk>;
 
-    /// The disk of small files, such as the catalog and the state of the flock. Other modules may
+    /// The disk of small files, such as the catalog and the state of gossip. Other modules may
     /// keep their files there too.
     fn small_files(&self) -> Arc<dyn Disk>;
 

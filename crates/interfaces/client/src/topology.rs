@@ -53,7 +53,7 @@ pub(crate) enum TopologyError {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct FlockBody {
+struct TopologyBody {
     cell: CellId,
     atlas_version: u64,
     cohorts: Vec<Cohort>,
@@ -73,7 +73,7 @@ struct Reach {
 impl Topology {
     /// Parses the answer to `GET /flock`. Peers with an invalid address are left out.
     pub(crate) fn parse(json: &[u8]) -> Result<Topology, TopologyError> {
-        let FlockBody { cell, atlas_version, mut cohorts, peers, tables } =
+        let TopologyBody { cell, atlas_version, mut cohorts, peers, tables } =
             serde_json::from_slice(json).map_err(|why| TopologyError::Json(why.to_string()))?;
         cohorts.iter_mut().for_each(|cohort| cohort.hosts.truncate(HOSTS_MAX));
         if cohorts.is_empty() {
@@ -157,7 +157,7 @@ impl Topology {
 mod tests {
     use super::*;
 
-    fn flock(cohorts: &str, peers: &str) -> String {
+    fn topology_json(cohorts: &str, peers: &str) -> String {
         format!(r#"{{"cell":"0xC","atlasVersion":3,"catalog":{{}},"cohorts":{cohorts},"peers":{peers}}}"#)
     }
 
@@ -167,7 +167,7 @@ mod tests {
         let peers = r#"[{"host":"0x1","httpAddr":"a:1"},{"host":"0x2","httpAddr":"b:1"},
                         {"host":"0x3","httpAddr":"c:1"},{"host":"0x4","httpAddr":"d:1"},
                         {"host":"0x5","httpAddr":"no address"}]"#;
-        Topology::parse(flock(cohorts, peers).as_bytes()).unwrap()
+        Topology::parse(topology_json(cohorts, peers).as_bytes()).unwrap()
     }
 
     #[test]
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn lies_that_cannot_be_a_topology_are_not_believed() {
-        let parse = |cohorts: &str, peers: &str| Topology::parse(flock(cohorts, peers).as_bytes());
+        let parse = |cohorts: &str, peers: &str| Topology::parse(topology_json(cohorts, peers).as_bytes());
         let led = r#"{"leader":null,"hosts":[]}"#;
         assert_eq!(
             parse("[]", "[]").unwrap().order(Some(0), 0),
@@ -215,7 +215,8 @@ mod tests {
     fn a_leader_without_an_address_is_passed_over() {
         let cohorts = r#"[{"leader":"0x9","hosts":["0x9","0x1"]}]"#;
         let topology =
-            Topology::parse(flock(cohorts, r#"[{"host":"0x1","httpAddr":"a:1"}]"#).as_bytes()).unwrap();
+            Topology::parse(topology_json(cohorts, r#"[{"host":"0x1","httpAddr":"a:1"}]"#).as_bytes())
+                .unwrap();
         assert_eq!(topology.order(Some(0), 7), ["a:1"]);
     }
 }

@@ -8,8 +8,8 @@ use crate::connection::quota::Requester;
 use crate::handlers::row::RowName;
 use crate::handlers::{
     access, admin, apps, atlas, audit, backups, batch, batch_read, catalog_keys, console, delete_range,
-    drives, flock, groups, health, large, monitor, openapi, query, rewind, row, scan, schema, slow, status,
-    table, table_names, tables, tx_status, watch, welcome,
+    drives, groups, health, large, monitor, openapi, query, rewind, row, scan, schema, slow, status, table,
+    table_names, tables, topology, tx_status, watch, welcome,
 };
 use crate::http::body::Body;
 use crate::http::conditions::latest_in_headers;
@@ -441,7 +441,7 @@ async fn other(
         (Route::App(route), _) => {
             Box::pin(apps::answer(view, (route, verb), found, query, headers, body)).await
         }
-        (Route::Flock, _) => flock::flock(view, headers).await,
+        (Route::Topology, _) => topology::topology(view, headers).await,
         (Route::CatalogKey, Verb::Put) => catalog_keys::put(view, found.key, headers, body).await,
         (Route::CatalogKey, Verb::Delete) => catalog_keys::delete(view, found.key, headers).await,
         (Route::CatalogKey, _) => catalog_keys::get(view, found.key, query, headers).await,

@@ -6,7 +6,7 @@ use crate::rules::facts::{FactError, FactValue, fact};
 use crate::rules::wire::service;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use skein_flock::query::{Answer, Coverage, Question, Tally, Value};
+use skein_gossip::query::{Answer, Coverage, Question, Tally, Value};
 use skein_model::HostId;
 use skein_transport::CallError;
 use std::collections::BTreeMap;

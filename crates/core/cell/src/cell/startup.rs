@@ -28,7 +28,7 @@ use crate::tasks::hail_file::HailFile;
 use crate::tasks::{self, advertised_addr};
 use futures_util::future::BoxFuture;
 use skein_cohort::{record_replica, remove_replica};
-use skein_flock::Peer;
+use skein_gossip::Peer;
 use skein_model::locked;
 use skein_model::{Cohort, GroupId, ReplicaId};
 use skein_raft::{CopyThrottle, GroupOptions, ReplicaAddr};

@@ -1,4 +1,4 @@
-//! Runs this peer's part of the gossip protocol (the `skein_flock` crate): one task brings it
+//! Runs this peer's part of the gossip protocol (the `skein_gossip` crate): one task brings it
 //! messages, the time and this peer's facts, and carries out its effects.
 //!
 //! The results are published as a [`View`]. The addresses of peers are passed to the transport. A
@@ -11,10 +11,10 @@ use crate::peer::stopping::stopped;
 use bytes::Bytes;
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
-use skein_flock::flock::{FlockConfig, Remembered};
-use skein_flock::health::Reach;
-use skein_flock::io::FlockEvent;
-use skein_flock::{Effect, Flock, Input, Outbox, Peer, Time, Unreachable, wire};
+use skein_gossip::health::Reach;
+use skein_gossip::io::GossipEvent;
+use skein_gossip::node::{GossipConfig, Remembered};
+use skein_gossip::{Effect, GossipNode, Input, Outbox, Peer, Time, Unreachable, wire};
 use skein_model::HostId;
 use skein_model::locked;
 use skein_storage::blocking;
@@ -40,11 +40,11 @@ pub(crate) use memory::fuzz as fuzz_memory;
 pub(crate) use view::{CATALOG_SETTING, DuplicateHost, PeerFacts, View};
 
 // Gossip messages have no version of their own. The handshake of the connection settles it.
-const FLOCK_OF_TRANSPORT: (u16, u8) = (9, 2);
+const GOSSIP_OF_TRANSPORT: (u16, u8) = (9, 2);
 const _: () = assert!(
-    VERSION_MIN == FLOCK_OF_TRANSPORT.0
-        && VERSION_MAX == FLOCK_OF_TRANSPORT.0
-        && wire::VERSION == FLOCK_OF_TRANSPORT.1,
+    VERSION_MIN == GOSSIP_OF_TRANSPORT.0
+        && VERSION_MAX == GOSSIP_OF_TRANSPORT.0
+        && wire::VERSION == GOSSIP_OF_TRANSPORT.1,
     "peers with different gossip formats must refuse each other: increase the transport's version, too",
 );
 /// The capacity of the inbox. Further messages are dropped, as they might be in the network.
@@ -94,7 +94,7 @@ enum Event {
     Moved { addr: SocketAddr },
     Resolved { host: HostId, addrs: Result<Vec<SocketAddr>, String> },
     Keep { near: BTreeSet<HostId>, done: oneshot::Sender<()> },
-    Ask(Box<(skein_flock::query::Question, queries::OpenQuery)>),
+    Ask(Box<(skein_gossip::query::Question, queries::OpenQuery)>),
 }
 
 /// What this peer publishes. The task passes it to the protocol.
@@ -201,7 +201,7 @@ impl Gossip {
             self.publish(fact::DRAIN, Some("1".into()));
         }
         let driver = Driver {
-            flock: Flock::new(Arc::new(FlockConfig::default()), setup.me, remembered),
+            node: GossipNode::new(Arc::new(GossipConfig::default()), setup.me, remembered),
             shared: self.shared.clone(),
             carrier: setup.carrier,
             hails: Hails::new(setup.hail, setup.me.id),
@@ -296,7 +296,7 @@ impl Gossip {
 
 /// The task.
 struct Driver {
-    flock: Flock,
+    node: GossipNode,
     shared: Arc<GossipState>,
     carrier: Arc<dyn Carrier>,
     hails: Hails,
@@ -328,7 +328,7 @@ impl Driver {
         self.input(Input::Start);
         self.take_requests();
         loop {
-            let dues = [self.flock_due(), self.view_due, self.remember_due, Some(self.hails.due())];
+            let dues = [self.gossip_due(), self.view_due, self.remember_due, Some(self.hails.due())];
             let due = dues.into_iter().flatten().min().unwrap_or_else(Instant::now);
             let shared = self.shared.clone();
             tokio::select! {
@@ -367,15 +367,15 @@ impl Driver {
         self.remember().await;
     }
 
-    fn flock_due(&self) -> Option<Instant> {
-        let due = self.flock.next_deadline()?;
+    fn gossip_due(&self) -> Option<Instant> {
+        let due = self.node.next_deadline()?;
         // A deadline that does not fit into an `Instant` is never reached.
         self.began.checked_add(Duration::from_micros(due.0))
     }
 
     fn look_at_clock(&mut self) {
         let now = Instant::now();
-        if self.flock_due().is_some_and(|due| due <= now) {
+        if self.gossip_due().is_some_and(|due| due <= now) {
             self.input(Input::Deadline);
         }
         if self.view_due.is_some_and(|due| due <= now) {
@@ -411,7 +411,7 @@ impl Driver {
 
     fn resolved(&mut self, host: HostId, addrs: Vec<SocketAddr>) {
         if let Some(first) = addrs.first()
-            && host != self.flock.me().id
+            && host != self.node.me().id
             && !self.view.peers.contains_key(&host)
         {
             self.carrier.learn(host, *first);
@@ -442,9 +442,9 @@ impl Driver {
 
     /// Leaves the protocol and joins it again at another address, as a restart would.
     async fn move_to(&mut self, addr: SocketAddr) {
-        let me = Peer { id: self.flock.me().id, addr: addr.into() };
-        let addrs = self.flock.remember().addrs;
-        let own = self.flock.facts().own();
+        let me = Peer { id: self.node.me().id, addr: addr.into() };
+        let addrs = self.node.remember().addrs;
+        let own = self.node.facts().own();
         let own: Vec<_> = own.map(|(key, value)| (key.to_owned(), Bytes::copy_from_slice(value))).collect();
         self.input(Input::Leave);
         self.carrier.share(addr);
@@ -452,7 +452,7 @@ impl Driver {
         self.memory.incarnation += 1;
         self.remember().await;
         let remembered = Remembered { addrs, incarnation: self.memory.incarnation };
-        self.flock = Flock::new(Arc::new(FlockConfig::default()), me, remembered);
+        self.node = GossipNode::new(Arc::new(GossipConfig::default()), me, remembered);
         self.input(Input::Start);
         for (key, value) in own {
             self.input(Input::Publish { key, value });
@@ -476,10 +476,10 @@ impl Driver {
             });
         }
         if let Some((version, summary)) = catalog
-            && self.flock.facts().settings().get(CATALOG_SETTING).is_none_or(|(known, _)| known < version)
+            && self.node.facts().settings().get(CATALOG_SETTING).is_none_or(|(known, _)| known < version)
         {
             self.input(Input::Set { key: CATALOG_SETTING.into(), version, value: Some(summary) });
-            self.view.look_at_catalog(&self.flock);
+            self.view.look_at_catalog(&self.node);
             self.view_changed();
         }
         if let Some(draining) = draining
@@ -500,9 +500,9 @@ impl Driver {
         let micros = Instant::now().saturating_duration_since(self.began).as_micros();
         let now = Time(u64::try_from(micros).unwrap_or(u64::MAX));
         let mut out = std::mem::take(&mut self.out);
-        let taken = self.flock.handle(input, now, &mut self.rng, &mut out);
+        let taken = self.node.handle(input, now, &mut self.rng, &mut out);
         if let Err(refused) = &taken {
-            tracing::trace!(%refused, "the flock dropped an input");
+            tracing::trace!(%refused, "the node dropped an input");
         }
         for effect in out.effects.drain(..) {
             match effect {
@@ -518,18 +518,18 @@ impl Driver {
         taken.is_ok()
     }
 
-    fn handle_event(&mut self, event: FlockEvent) {
+    fn handle_event(&mut self, event: GossipEvent) {
         match event {
-            FlockEvent::LinkUp(peer) => {
+            GossipEvent::LinkUp(peer) => {
                 self.carrier.learn(peer.id, peer.addr.into());
                 self.view.peers.entry(peer.id).or_insert_with(|| PeerFacts::at(peer.addr.into()));
                 self.remember_near(peer.id);
                 self.view_changed();
             }
-            FlockEvent::Facts(skein_flock::facts::FactsEvent::Changed { host, .. }) => {
+            GossipEvent::Facts(skein_gossip::facts::FactsEvent::Changed { host, .. }) => {
                 self.heard_of.remove(&host);
                 let before = self.view.peers.get(&host).map(|it| it.addr);
-                self.view.look_at(&self.flock, host);
+                self.view.look_at(&self.node, host);
                 let after = self.view.peers.get(&host).map(|it| it.addr);
                 if let Some(addr) = after.filter(|_| before != after) {
                     self.carrier.learn(host, addr);
@@ -538,18 +538,18 @@ impl Driver {
                 self.remember_near(host);
                 self.view_changed();
             }
-            FlockEvent::Facts(skein_flock::facts::FactsEvent::Gone { host }) => {
+            GossipEvent::Facts(skein_gossip::facts::FactsEvent::Gone { host }) => {
                 self.view.peers.remove(&host);
                 self.view_changed();
             }
-            FlockEvent::Facts(skein_flock::facts::FactsEvent::SettingChanged { .. }) => {
-                self.view.look_at_catalog(&self.flock);
+            GossipEvent::Facts(skein_gossip::facts::FactsEvent::SettingChanged { .. }) => {
+                self.view.look_at_catalog(&self.node);
                 self.view_changed();
             }
-            FlockEvent::Facts(skein_flock::facts::FactsEvent::Quoted { facts }) => self.quoted(&facts),
-            FlockEvent::Answered(answer) => self.answered(*answer),
-            FlockEvent::Health(_) => {
-                self.view.look_at_health(&self.flock);
+            GossipEvent::Facts(skein_gossip::facts::FactsEvent::Quoted { facts }) => self.quoted(&facts),
+            GossipEvent::Answered(answer) => self.answered(*answer),
+            GossipEvent::Health(_) => {
+                self.view.look_at_health(&self.node);
                 self.view_changed();
             }
             // Facts say which peers exist, so changes of links do not matter.
@@ -627,7 +627,7 @@ impl Driver {
         }
         self.remember_due = None;
         self.keeping.append(&mut self.asked_to_keep);
-        self.memory.addrs = self.flock.remember().addrs.into_iter().map(Into::into).collect();
+        self.memory.addrs = self.node.remember().addrs.into_iter().map(Into::into).collect();
         let (near, others): (Vec<_>, Vec<_>) =
             self.view.peers.iter().partition(|(host, _)| self.near.contains(host));
         let peers = near.into_iter().chain(others).take(BOOK_MAX);

@@ -7,7 +7,7 @@ use crate::rules::wire::{self, Envelope, fail, failure, service};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
-use skein_flock::Peer;
+use skein_gossip::Peer;
 use skein_model::{GroupId, HostId, StoreId};
 use skein_raft::ReplicaAddr;
 use skein_transport::{Chunks, ClockReading, Failure, Handler, Mark, PeerInfo, Unreachable};

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use skein_flock::query::{Number, Value};
+use skein_gossip::query::{Number, Value};
 use std::collections::BTreeMap;
 
 /// The most facts of one host.

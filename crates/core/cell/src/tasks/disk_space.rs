@@ -3,7 +3,7 @@
 use crate::peer::gossip::fact;
 use crate::peer::state::PeerState;
 use crate::peer::stopping::stopped;
-use skein_flock::query::Value;
+use skein_gossip::query::Value;
 use std::time::Duration;
 use tokio::sync::watch;
 

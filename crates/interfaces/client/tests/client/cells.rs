@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests are tests")]
 
-use crate::stage::{Peer, Reply, flock};
+use crate::stage::{Peer, Reply, topology_json};
 use skein_client::{Batch, Config, Error, GroupClient, Table, TxClock, json};
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ async fn connect(home: Reply) -> (GroupClient, Peer, Peer) {
     let accept = Reply::ok("1").header("value-txclock", 7).header("read-txclock", 9).header("cell", "0xB");
     let ams = Peer::start(move |_| home.clone()).await;
     let osl = Peer::start(move |_| accept.clone()).await;
-    ams.set_topology(&flock("0xA", &[("0x1", ams.address())], Some("0x1")));
-    osl.set_topology(&flock("0xB", &[("0x1", osl.address())], Some("0x1")));
+    ams.set_topology(&topology_json("0xA", &[("0x1", ams.address())], Some("0x1")));
+    osl.set_topology(&topology_json("0xB", &[("0x1", osl.address())], Some("0x1")));
     let mut config = Config::cells([("ams", [ams.address()]), ("osl", [osl.address()])]);
     config.switch_writes_after = Duration::from_secs(1);
     config.switch_reads_after = Duration::from_secs(1);

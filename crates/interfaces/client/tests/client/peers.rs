@@ -1,6 +1,6 @@
 //! The client against peers that fail, send wrong answers or break off. The test plays each peer.
 
-use crate::stage::{Asked, Peer, Reply, flock};
+use crate::stage::{Asked, Peer, Reply, topology_json};
 use skein_client::{
     Batch, Client, Config, Error, Pick, ScanOptions, Table, TransactionOptions, TxClock, WriteCertainty, json,
 };
@@ -32,7 +32,8 @@ fn row(asked: &Asked) -> Reply {
 async fn a_write_goes_to_the_leader_under_an_id() {
     let other = Peer::start(row).await;
     let leader = Peer::start(row).await;
-    let topology = flock("0xC", &[("0x1", &other.address()), ("0x2", &leader.address())], Some("0x2"));
+    let topology =
+        topology_json("0xC", &[("0x1", &other.address()), ("0x2", &leader.address())], Some("0x2"));
     for peer in [&other, &leader] {
         peer.set_topology(&topology);
     }
@@ -54,7 +55,8 @@ async fn a_write_goes_to_the_leader_under_an_id() {
 async fn after_a_lost_answer_a_write_is_repeated_elsewhere_under_the_same_id() {
     let leader = Peer::start(|_| Reply::cut()).await;
     let other = Peer::start(row).await;
-    let topology = flock("0xC", &[("0x1", &leader.address()), ("0x2", &other.address())], Some("0x1"));
+    let topology =
+        topology_json("0xC", &[("0x1", &leader.address()), ("0x2", &other.address())], Some("0x1"));
     for peer in [&leader, &other] {
         peer.set_topology(&topology);
     }
@@ -69,7 +71,7 @@ async fn after_a_lost_answer_a_write_is_repeated_elsewhere_under_the_same_id() {
 #[tokio::test]
 async fn an_outcome_that_stays_unknown_is_reported_with_its_id_and_a_refusal_without_sending_as_not_done() {
     let peer = Peer::start(|_| Reply::problem(504, "outcome-unknown")).await;
-    peer.set_topology(&flock("0xC", &[("0x1", &peer.address())], Some("0x1")));
+    peer.set_topology(&topology_json("0xC", &[("0x1", &peer.address())], Some("0x1")));
     let client = Client::connect(config(&[&peer])).await.unwrap().within(Duration::from_secs(2));
     let error = client.put(&Table::id(1), "a", json(&1).unwrap()).await.unwrap_err();
     let Error::Unknown { id, .. } = &error else { panic!("{error}") };
@@ -77,7 +79,7 @@ async fn an_outcome_that_stays_unknown_is_reported_with_its_id_and_a_refusal_wit
     assert!(peer.rows().iter().all(|asked| asked.header("transaction-id") == Some(id.to_string().as_str())));
 
     let busy = Peer::start(|_| Reply::problem(503, "overloaded")).await;
-    busy.set_topology(&flock("0xC", &[("0x1", &busy.address())], Some("0x1")));
+    busy.set_topology(&topology_json("0xC", &[("0x1", &busy.address())], Some("0x1")));
     let client = Client::connect(config(&[&busy])).await.unwrap().within(Duration::from_secs(2));
     let error = client.put(&Table::id(1), "a", json(&1).unwrap()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
@@ -96,7 +98,7 @@ async fn a_refusal_after_a_lost_answer_is_settled_by_asking_what_became_of_the_t
                 _ => Reply::problem(404, "table-not-found"),
             })
             .await;
-        peer.set_topology(&flock("0xC", &[("0x1", &peer.address())], Some("0x1")));
+        peer.set_topology(&topology_json("0xC", &[("0x1", &peer.address())], Some("0x1")));
         let client = Client::connect(config(&[&peer])).await.unwrap();
         let outcome = client.put(&Table::named("gone"), "a", json(&1).unwrap()).await;
         match outcome {
@@ -112,8 +114,12 @@ async fn a_peer_of_another_cell_gets_no_rows() {
     let ours = Peer::start(row).await;
     let theirs = Peer::start(row).await;
     // The topology even names it as the leader.
-    ours.set_topology(&flock("0xC", &[("0x1", &ours.address()), ("0x2", &theirs.address())], Some("0x2")));
-    theirs.set_topology(&flock("0xD", &[("0x2", &theirs.address())], Some("0x2")));
+    ours.set_topology(&topology_json(
+        "0xC",
+        &[("0x1", &ours.address()), ("0x2", &theirs.address())],
+        Some("0x2"),
+    ));
+    theirs.set_topology(&topology_json("0xD", &[("0x2", &theirs.address())], Some("0x2")));
     let client = Client::connect(config(&[&ours])).await.unwrap();
     client.put(&Table::id(1), "a", json(&1).unwrap()).await.unwrap();
     assert_eq!((ours.rows().len(), theirs.rows().len()), (1, 0));
@@ -128,14 +134,14 @@ async fn a_peer_of_another_cell_gets_no_rows() {
 async fn an_address_that_another_cell_took_over_between_two_requests_gets_no_rows() {
     let ours = Peer::start(row).await;
     let address = ours.address();
-    ours.set_topology(&flock("0xC", &[("0x1", &address)], Some("0x1")));
+    ours.set_topology(&topology_json("0xC", &[("0x1", &address)], Some("0x1")));
     let client = Client::connect(config(&[&ours])).await.unwrap().within(Duration::from_secs(2));
     client.put(&Table::id(1), "a", json(&1).unwrap()).await.unwrap();
     drop(ours);
     // Let the runtime close the sockets.
     tokio::task::yield_now().await;
     let theirs = Peer::start_at(&address, row).await;
-    theirs.set_topology(&flock("0xD", &[("0x1", &address)], Some("0x1")));
+    theirs.set_topology(&topology_json("0xD", &[("0x1", &address)], Some("0x1")));
     let refused = client.put(&Table::id(1), "a", json(&2).unwrap()).await.unwrap_err();
     assert_eq!(refused.certainty(), WriteCertainty::NotDone, "{refused}");
     assert!(theirs.rows().is_empty());
@@ -144,7 +150,7 @@ async fn an_address_that_another_cell_took_over_between_two_requests_gets_no_row
 #[tokio::test]
 async fn a_batch_under_an_id_that_was_given_may_have_been_written_before() {
     let busy = Peer::start(|_| Reply::problem(503, "overloaded")).await;
-    busy.set_topology(&flock("0xC", &[("0x1", &busy.address())], Some("0x1")));
+    busy.set_topology(&topology_json("0xC", &[("0x1", &busy.address())], Some("0x1")));
     let client = Client::connect(config(&[&busy])).await.unwrap().within(Duration::from_secs(1));
     let batch = Batch::new().put(&Table::id(1), "a", json(&1).unwrap());
     let error = client.commit(&batch).await.unwrap_err();
@@ -162,7 +168,7 @@ async fn a_write_whose_id_was_given_up_by_the_cell_goes_on_under_another_unless_
         _ => row(asked),
     })
     .await;
-    peer.set_topology(&flock("0xC", &[("0x1", &peer.address())], Some("0x1")));
+    peer.set_topology(&topology_json("0xC", &[("0x1", &peer.address())], Some("0x1")));
     let client = Client::connect(config(&[&peer])).await.unwrap();
     let batch = Batch::new().put(&Table::id(1), "a", json(&1).unwrap());
     client.commit(&batch).await.unwrap();
@@ -179,7 +185,7 @@ async fn lies_about_leaders_and_addresses_cost_time_only() {
     let dead = Peer::start(row).await;
     let nowhere = dead.address();
     drop(dead);
-    honest.set_topology(&flock(
+    honest.set_topology(&topology_json(
         "0xC",
         &[("0x1", nowhere.as_str()), ("0x2", "999.999.999.999:1")],
         Some("0x1"),
@@ -194,7 +200,8 @@ async fn a_restart_finds_the_cell_by_its_topology_file_and_ignores_a_damaged_one
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("cell");
     let (first, second) = (Peer::start(row).await, Peer::start(row).await);
-    let topology = flock("0xC", &[("0x1", &first.address()), ("0x2", &second.address())], Some("0x1"));
+    let topology =
+        topology_json("0xC", &[("0x1", &first.address()), ("0x2", &second.address())], Some("0x1"));
     first.set_topology(&topology);
     second.set_topology(&topology);
     let with_topology_file = |peers: &[&Peer]| Config { topology_file: Some(path.clone()), ..config(peers) };
@@ -232,7 +239,7 @@ async fn a_transaction_reads_at_one_time_holds_what_it_read_and_runs_again_when_
         _ => Reply::ok("").header("value-txclock", 200),
     })
     .await;
-    peer.set_topology(&flock("0xC", &[("0x1", &peer.address())], Some("0x1")));
+    peer.set_topology(&topology_json("0xC", &[("0x1", &peer.address())], Some("0x1")));
     let client = Client::connect(config(&[&peer])).await.unwrap();
     let table = Table::id(1);
     let sum = client
@@ -294,7 +301,7 @@ async fn a_transaction_that_only_reads_misses_nothing_though_a_cohort_has_a_cloc
     .await;
     // In the client's topology both rows are in one cohort with one clock. The client does not know
     // about the split yet.
-    peer.set_topology(&flock("0xC", &[("0x1", &peer.address())], Some("0x1")));
+    peer.set_topology(&topology_json("0xC", &[("0x1", &peer.address())], Some("0x1")));
     let client = Client::connect(config(&[&peer])).await.unwrap();
     let table = Table::id(1);
     let body = |tx: skein_client::Transaction| {
@@ -320,7 +327,7 @@ async fn a_transaction_that_only_reads_is_never_overtaken_however_busy_its_rows_
         Reply::ok(&at.to_string()).header("value-txclock", at).header("read-txclock", at)
     })
     .await;
-    peer.set_topology(&flock("0xC", &[("0x1", &peer.address())], Some("0x1")));
+    peer.set_topology(&topology_json("0xC", &[("0x1", &peer.address())], Some("0x1")));
     let client = Client::connect(config(&[&peer])).await.unwrap();
     let table = Table::id(1);
     for tries in [1, 16] {
@@ -370,7 +377,7 @@ async fn a_transaction_that_is_always_overtaken_ends_and_one_of_unknown_outcome_
         _ => Reply::problem(412, "stale").header("value-txclock", 100),
     })
     .await;
-    peer.set_topology(&flock("0xC", &[("0x1", &peer.address())], Some("0x1")));
+    peer.set_topology(&topology_json("0xC", &[("0x1", &peer.address())], Some("0x1")));
     let client = Client::connect(config(&[&peer])).await.unwrap();
     let table = Table::id(1);
     let run = |client: Client, tries| {
@@ -400,7 +407,7 @@ async fn a_transaction_that_is_always_overtaken_ends_and_one_of_unknown_outcome_
         _ => Reply::cut(),
     })
     .await;
-    peer.set_topology(&flock("0xC", &[("0x1", &peer.address())], Some("0x1")));
+    peer.set_topology(&topology_json("0xC", &[("0x1", &peer.address())], Some("0x1")));
     let client = Client::connect(config(&[&peer])).await.unwrap().within(Duration::from_secs(2));
     let (error, runs) = run(client, 3).await;
     assert_eq!((error.certainty(), runs), (WriteCertainty::Unknown, 1), "{error}");
@@ -422,7 +429,7 @@ async fn the_cache_serves_a_snapshot_only_from_rows_that_were_true_together() {
             .header("server-txclock", 70)
     })
     .await;
-    peer.set_topology(&flock("0xC", &[("0x1", &peer.address())], Some("0x1")));
+    peer.set_topology(&topology_json("0xC", &[("0x1", &peer.address())], Some("0x1")));
     let client = Client::connect(Config { cache_bytes_max: 1 << 20, ..config(&[&peer]) }).await.unwrap();
     let table = Table::id(1);
     assert_eq!(client.get(&table, "a").await.unwrap().read_time, TxClock(50));
@@ -476,7 +483,7 @@ async fn a_cached_row_that_has_changed_since_does_not_overtake_a_transaction_aga
             .header("server-txclock", 300)
     })
     .await;
-    peer.set_topology(&flock("0xC", &[("0x1", &peer.address())], Some("0x1")));
+    peer.set_topology(&topology_json("0xC", &[("0x1", &peer.address())], Some("0x1")));
     let client = Client::connect(Config { cache_bytes_max: 1 << 20, ..config(&[&peer]) }).await.unwrap();
     let table = Table::id(1);
     assert_eq!(client.get_at(&table, "b", TxClock(100)).await.unwrap().time, TxClock(5));
@@ -507,7 +514,7 @@ async fn operations_on_one_row_add_up() {
         },
     })
     .await;
-    peer.set_topology(&flock("0xC", &[("0x1", &peer.address())], Some("0x1")));
+    peer.set_topology(&topology_json("0xC", &[("0x1", &peer.address())], Some("0x1")));
     let client = Client::connect(config(&[&peer])).await.unwrap();
     let table = Table::id(1);
     let run = async |body: fn(&skein_client::Transaction, &Table), read: Option<&'static str>| {
@@ -571,7 +578,7 @@ async fn a_scan_goes_on_after_a_broken_connection_without_repeating_or_skipping_
         }
     })
     .await;
-    peer.set_topology(&flock("0xC", &[("0x1", &peer.address())], Some("0x1")));
+    peer.set_topology(&topology_json("0xC", &[("0x1", &peer.address())], Some("0x1")));
     let client = Client::connect(config(&[&peer])).await.unwrap();
     let options = ScanOptions { pick: Pick::Between, ..ScanOptions::default() };
     let mut scan = client.scan(&Table::id(1), options).await.unwrap();
@@ -587,7 +594,7 @@ async fn a_scan_goes_on_after_a_broken_connection_without_repeating_or_skipping_
 #[tokio::test]
 async fn arguments_that_cannot_be_are_refused_before_anything_is_sent() {
     let peer = Peer::start(row).await;
-    peer.set_topology(&flock("0xC", &[("0x1", &peer.address())], Some("0x1")));
+    peer.set_topology(&topology_json("0xC", &[("0x1", &peer.address())], Some("0x1")));
     let client = Client::connect(config(&[&peer])).await.unwrap();
     let table = Table::id(1);
     let key = vec![0; 16 * 1024 + 1];

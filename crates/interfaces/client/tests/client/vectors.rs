@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests are tests")]
 
-use crate::stage::{Asked, Peer, Reply, flock};
+use crate::stage::{Asked, Peer, Reply, topology_json};
 use serde_json::{Value as Json, json};
 use skein_client::{
     Batch, Client, Config, Error, Table, TableId, TransactionOptions, TxClock, TxId, Value, WatchOptions,
@@ -45,7 +45,7 @@ fn decoded(value: Option<Value>) -> Json {
 }
 
 async fn connect(peer: &Peer) -> Client {
-    peer.set_topology(&flock("0xC", &[("0x1", &peer.address())], Some("0x1")));
+    peer.set_topology(&topology_json("0xC", &[("0x1", &peer.address())], Some("0x1")));
     Client::connect(Config::new([peer.address()])).await.unwrap()
 }
 

@@ -334,7 +334,7 @@ fn facts(route: Route, verb: Verb) -> Facts {
             answers: vec![(200, "Keys, versions and values in key order; Link leads to the next page.")],
             ..plain("List keys of the catalog.", json, Some("Keys"))
         },
-        (Route::Flock, _) => Facts {
+        (Route::Topology, _) => Facts {
             parameters: vec!["If-None-Match"],
             answers: vec![(200, "Done."), (304, "Nothing but the commit index has changed.")],
             ..plain(

@@ -49,7 +49,7 @@ pub(crate) enum Route {
     /// All of the users' keys in the catalog.
     Catalog,
     CatalogKey,
-    Flock,
+    Topology,
     Drain,
     Rejoin,
     Forget,
@@ -103,7 +103,7 @@ impl Route {
             | Route::CatalogKey
             | Route::Peers
             | Route::Hosts
-            | Route::Flock => Needs::User,
+            | Route::Topology => Needs::User,
             Route::Atlas => {
                 if reads {
                     Needs::User
@@ -159,7 +159,7 @@ impl Route {
                     GroupRoute::List | GroupRoute::Document | GroupRoute::HandOver | GroupRoute::TakeOver
                 )
                 | Route::App(AppRoute::List | AppRoute::Document | AppRoute::Code | AppRoute::Replay)
-                | Route::Flock
+                | Route::Topology
                 | Route::Access
                 | Route::Tokens
         )
@@ -286,7 +286,7 @@ static ROUTES: [RouteSpec; 45] = [
     post(Route::BatchWrite, &["/batch-write"], BOTH),
     post(Route::BatchRead, &["/batch-read"], BOTH),
     read(Route::Catalog, &["/catalog"], BOTH),
-    read(Route::Flock, &["/flock"], BOTH),
+    read(Route::Topology, &["/flock"], BOTH),
     read(Route::TxStatus, &["/tx-status"], BOTH),
     read_put(Route::Atlas, &["/atlas"], DATA),
     read_put(Route::Atlas, &["/admin/atlas", "/admin/treode/atlas"], ADMIN),

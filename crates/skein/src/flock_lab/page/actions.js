@@ -1,5 +1,5 @@
 // The list of actions in the format that the server reads: words separated by dots, in canonical
-// form (see lab/actions.rs in crates/testing/flock-sim). Rewinding uses smaller steps than words: a wait of
+// form (see lab/actions.rs in crates/testing/gossip-sim). Rewinding uses smaller steps than words: a wait of
 // ten seconds is ten steps.
 
 /** Actions that have a number, and how much of it makes one step. */

@@ -178,17 +178,17 @@ fn the_catalog_is_one_store_whichever_peer_is_asked() {
     let listed = second.get("/catalog?prefix=app%2F").json();
     assert_eq!((listed[0]["key"].as_str(), listed[0]["value"].as_str()), (Some("app/colour"), Some("green")));
 
-    let flock = within(|| {
-        let flock = second.get("/flock");
-        let body = flock.json();
+    let topology = within(|| {
+        let topology = second.get("/flock");
+        let body = topology.json();
         let members = body["catalog"]["members"].as_array()?.clone();
         (members.iter().all(|member| member["votes"] == true)
             && body["catalog"]["leader"].is_string()
             && body["cohorts"][0]["leader"].is_string()
             && body["peers"].as_array().unwrap().len() == 3)
-            .then_some(flock)
+            .then_some(topology)
     });
-    assert_eq!(flock.json()["catalog"]["members"].as_array().unwrap().len(), 3, "{flock:?}");
+    assert_eq!(topology.json()["catalog"]["members"].as_array().unwrap().len(), 3, "{topology:?}");
     within(|| {
         let tag = second.get("/flock").said("etag").to_owned();
         (second.ask("GET", "/flock", &[("If-None-Match", &tag)], "").status == 304).then_some(())

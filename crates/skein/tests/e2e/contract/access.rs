@@ -143,8 +143,8 @@ fn a_table_without_a_right_looks_like_one_that_does_not_exist() {
         }
     }
     assert_eq!(details.len(), 1, "{details:?}");
-    let flock = cell.data(&web, "GET", "/flock", "");
-    assert!(flock.text().contains("orders") && !flock.text().contains("airports"), "{flock:?}");
+    let topology = cell.data(&web, "GET", "/flock", "");
+    assert!(topology.text().contains("orders") && !topology.text().contains("airports"), "{topology:?}");
     assert_eq!(cell.data(&cell.root, "GET", "/airports/OSL", "").text(), "1");
 }
 

@@ -39,7 +39,7 @@ impl Memory {
             }
             Err(error) => return Err(error),
         };
-        Ok(wire::decode("memory of the flock", &body).unwrap_or_else(|error| {
+        Ok(wire::decode("saved gossip state", &body).unwrap_or_else(|error| {
             tracing::warn!(%error, "the saved addresses of the other peers are unusable; --hail finds the peers again");
             Memory::default()
         }))

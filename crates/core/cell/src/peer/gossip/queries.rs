@@ -1,8 +1,8 @@
 //! Queries over the facts of all peers.
 
 use super::{Driver, Event, Gossip};
-use skein_flock::Input;
-use skein_flock::query::{Answer, Question};
+use skein_gossip::Input;
+use skein_gossip::query::{Answer, Question};
 use skein_model::HostId;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::oneshot;
@@ -47,7 +47,7 @@ impl Driver {
         let Some(OpenQuery { mut members, done }) = self.queries.open.remove(&answer.ticket) else { return };
         // Gossip drops a peer that has left or stays silent, but it remains a member of the cell.
         let coverage = &mut answer.coverage;
-        let known = self.flock.facts().hosts().chain([self.flock.me().id]);
+        let known = self.node.facts().hosts().chain([self.node.me().id]);
         for host in known.chain(coverage.missing_named.iter().copied()) {
             members.remove(&host);
         }

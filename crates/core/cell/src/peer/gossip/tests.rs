@@ -77,7 +77,7 @@ impl Node {
     async fn sees(&self, what: impl Fn(&View) -> bool) {
         let mut view = self.gossip.view();
         let seen = tokio::time::timeout(Duration::from_secs(120), view.wait_for(|view| what(view))).await;
-        seen.expect("within two minutes of the flock's time").unwrap();
+        seen.expect("within two minutes of simulated time").unwrap();
     }
 }
 

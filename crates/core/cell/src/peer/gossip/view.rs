@@ -4,8 +4,8 @@
 use crate::rules::facts::{FactValue, fact};
 use crate::rules::status::Health;
 use bytes::Bytes;
-use skein_flock::Flock;
-use skein_flock::health::State;
+use skein_gossip::GossipNode;
+use skein_gossip::health::State;
 use skein_model::HostId;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -130,8 +130,8 @@ impl View {
     }
 
     /// Updates the facts about a host.
-    pub(super) fn look_at(&mut self, flock: &Flock, host: HostId) {
-        let Some(record) = flock.facts().record(host).filter(|_| host != flock.me().id) else {
+    pub(super) fn look_at(&mut self, node: &GossipNode, host: HostId) {
+        let Some(record) = node.facts().record(host).filter(|_| host != node.me().id) else {
             self.peers.remove(&host);
             return;
         };
@@ -157,15 +157,15 @@ impl View {
     }
 
     /// Updates the summary of the catalog.
-    pub(super) fn look_at_catalog(&mut self, flock: &Flock) {
-        if let Some((version, value)) = flock.facts().settings().get(CATALOG_SETTING) {
+    pub(super) fn look_at_catalog(&mut self, node: &GossipNode) {
+        if let Some((version, value)) = node.facts().settings().get(CATALOG_SETTING) {
             self.catalog = Some((version, Bytes::copy_from_slice(value)));
         }
     }
 
     /// Updates the health of all peers.
-    pub(super) fn look_at_health(&mut self, flock: &Flock) {
-        self.unwell = flock
+    pub(super) fn look_at_health(&mut self, node: &GossipNode) {
+        self.unwell = node
             .health()
             .unwell()
             .map(|(host, state)| {

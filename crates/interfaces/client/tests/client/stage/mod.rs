@@ -114,7 +114,7 @@ impl Peer {
 }
 
 /// The answer to `GET /flock`, with one cohort.
-pub fn flock<S: AsRef<str>>(cell: &str, peers: &[(&str, S)], leader: Option<&str>) -> String {
+pub fn topology_json<S: AsRef<str>>(cell: &str, peers: &[(&str, S)], leader: Option<&str>) -> String {
     let hosts: Vec<&str> = peers.iter().map(|(host, _)| *host).collect();
     let peers: Vec<_> = peers
         .iter()

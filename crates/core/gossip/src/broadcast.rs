@@ -1,0 +1,468 @@
+//! Broadcasts: Plumtree with one tree per origin.
+//!
+//! Every peer has a place in the tree of each origin from which it recently received a broadcast: a
+//! parent link that brings the origin's messages, and child links to forward them. All other links
+//! carry short announcements, batched for some milliseconds. A peer uses them in three ways. If its
+//! parent fails to deliver, it grafts itself to an announcer. If another link is clearly quicker,
+//! it makes that one its parent. When a link comes up, the two sides exchange what each missed. A
+//! payload that arrives twice prunes the link on which it came.
+//!
+//! An origin has no tree if it is new, has restarted, or was evicted by more recent origins. Its
+//! first broadcast then does not flood the network but sends scouts ahead; see [`Start::Scout`].
+//! Trees are directed and never shared, so a slow leaf of one tree is not an inner node of all
+//! others.
+//!
+//! Sources: Leitão, Pereira, Rodrigues, "Epidemic Broadcast Trees" (SRDS 2007), sections 3.3 to
+//! 3.8, for push, lazy push, graft and prune. Additions of this implementation: a tree per origin,
+//! scouts, parents chosen by latency instead of hops, windows, spans.
+
+mod cache;
+mod config;
+mod index;
+mod mark;
+mod message;
+mod receive;
+mod seen;
+mod trees;
+mod wanted;
+
+pub use config::{BroadcastConfig, Keying, Start};
+pub use mark::Mark;
+pub use message::{BroadcastMessage, Gossip, Have, KINDS, PATH_MAX, Short, Span};
+pub use seen::{LEAP_MAX, WINDOW};
+
+use crate::io::{Cx, Outbox, Refused};
+use crate::links::{Link, LinkSet};
+use crate::time::Time;
+use crate::wire::{Frame, Reader};
+use bytes::Bytes;
+use cache::Cache;
+use seen::{Seen, Sight};
+use skein_model::HostId;
+use std::sync::Arc;
+use trees::Trees;
+use wanted::{Want, Wanted};
+
+/// The maximum payload of a broadcast, in bytes. Gossip never carries rows, and its messages should
+/// fit into a few packets.
+pub const PAYLOAD_BYTES_MAX: usize = 64 << 10;
+
+/// Added to the incarnation when broadcasts were forged under numbers that this peer has not
+/// reached, which forces a new run. Incarnations that are times, in microseconds, stay below this
+/// value until the year 2112.
+const NEXT_RUN: u64 = 1 << 52;
+
+/// When this many announcements wait, they are sent before [`BroadcastConfig::announce_after`].
+const ANNOUNCE_COUNT_MAX: usize = 256;
+
+/// The component that a broadcast is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Channel {
+    /// The owner of the node.
+    App = 0,
+    /// [`crate::facts`].
+    Facts = 1,
+    /// [`crate::query`].
+    Query = 2,
+    /// [`crate::health`].
+    Health = 3,
+}
+
+impl Channel {
+    /// The channel with this number.
+    pub fn from_u8(number: u8) -> Option<Self> {
+        Some(match number {
+            0 => Self::App,
+            1 => Self::Facts,
+            2 => Self::Query,
+            3 => Self::Health,
+            _ => return None,
+        })
+    }
+}
+
+/// The unique ID of a broadcast. A restarted origin starts a new sequence in a greater incarnation.
+/// The ID includes a hash of the content, so two broadcasts that claim the same number have
+/// different IDs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct MessageId {
+    /// The peer that sent the broadcast.
+    pub origin: HostId,
+    /// The run of the origin.
+    pub incarnation: u64,
+    /// The sequence number within the run, from 1.
+    pub seq: u32,
+    /// The hash of the content.
+    pub mark: Mark,
+}
+
+impl MessageId {
+    /// A hash of origin and incarnation that stands for both in announcements.
+    pub fn tag(self) -> u32 {
+        Self::tag_of(self.origin, self.incarnation)
+    }
+
+    /// The [tag](Self::tag) of all broadcasts of one run of an origin.
+    pub fn tag_of(origin: HostId, incarnation: u64) -> u32 {
+        let mixed = mix(origin.0 ^ mix(incarnation));
+        (mixed >> 32) as u32
+    }
+
+    /// The short form of the ID that announcements use.
+    pub fn short(self) -> Short {
+        Short { tag: self.tag(), seq: self.seq, mark: self.mark }
+    }
+}
+
+/// Mixes all bits (the finaliser of splitmix64).
+fn mix(value: u64) -> u64 {
+    let value = value.wrapping_add(0x9E37_79B9_7F4A_7C15);
+    let value = (value ^ value >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    let value = (value ^ value >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
+    value ^ value >> 31
+}
+
+/// An event for the other components of the node; see [`next_event`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BroadcastEvent {
+    /// A broadcast arrived, or this peer sent one. Reported once per broadcast.
+    Delivered {
+        /// Its ID.
+        id: MessageId,
+        /// The component it is for.
+        channel: Channel,
+        /// Its content.
+        payload: Bytes,
+        /// The number of links it passed; 0 for this peer's own.
+        hops: u8,
+        /// The link by which it came; `None` for this peer's own.
+        from: Option<Link>,
+        /// The links along which it was forwarded.
+        forwarded: LinkSet,
+    },
+    /// A neighbour that the broadcast was forwarded to had it already.
+    Declined {
+        /// The broadcast.
+        id: MessageId,
+        /// The neighbour's link.
+        link: Link,
+    },
+    /// A broadcast came again, and the sender was not sent a prune: it had been asked for the
+    /// payload, or is the parent.
+    Again {
+        /// The broadcast.
+        id: MessageId,
+        /// The sender's link.
+        link: Link,
+    },
+    /// A neighbour that the broadcast was not forwarded to has now requested it from this peer.
+    Grafted {
+        /// The broadcast.
+        id: MessageId,
+        /// The neighbour's link.
+        link: Link,
+    },
+}
+
+/// BroadcastCounters since the start. They wrap around after 2³² - 1, because four bytes each keep
+/// the few dozen counters of a peer small.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BroadcastCounters {
+    /// Messages sent, by [`BroadcastMessage::kind`].
+    pub sent: [u32; KINDS],
+    /// Valid messages received, by [`BroadcastMessage::kind`].
+    pub received: [u32; KINDS],
+    /// Payloads received again.
+    pub duplicates: u32,
+    /// Times a quicker link replaced the parent.
+    pub turned: u32,
+    /// Announced messages that never arrived.
+    pub given_up: u32,
+    /// Requests for payloads that are no longer retained.
+    pub unavailable: u32,
+    /// Refused: the message does not decode.
+    pub malformed: u32,
+    /// Refused: the message contradicts itself or what is known.
+    pub implausible: u32,
+    /// Refused: a duplicate, or too late to matter.
+    pub stale: u32,
+    /// Refused: the sender exceeds its rate limit.
+    pub flood: u32,
+}
+
+/// An announcement that waits to be batched with others.
+#[derive(Clone, Copy, Debug)]
+struct Announcement {
+    short: Short,
+    at: Time,
+    links: LinkSet,
+}
+
+/// The broadcast state of one peer. The order of the fields keeps what most messages read in
+/// adjacent cache lines.
+#[derive(Debug)]
+#[repr(C)]
+pub struct Broadcast {
+    config: Arc<BroadcastConfig>,
+    seen: Seen,
+    wanted: Wanted,
+    announcements: Vec<Announcement>,
+    cache: Cache,
+    trees: Trees,
+    counters: BroadcastCounters,
+    me: HostId,
+    incarnation: u64,
+    /// The number of this peer's latest broadcast.
+    seq: u32,
+    /// The tree of [`Start::Shared`].
+    shared: LinkSet,
+    /// Whether another peer forged broadcasts with numbers that this peer has not reached.
+    is_forged: bool,
+}
+
+/// Takes the next event; call it until it returns `None`.
+pub fn next_event(out: &mut Outbox) -> Option<BroadcastEvent> {
+    out.broadcast.pop_front()
+}
+
+impl Broadcast {
+    /// A peer that has not received anything yet.
+    /// * `incarnation`: greater than in every earlier run of this peer.
+    pub fn new(config: Arc<BroadcastConfig>, me: HostId, incarnation: u64) -> Self {
+        Self {
+            config,
+            me,
+            incarnation,
+            seq: 0,
+            shared: LinkSet::default(),
+            is_forged: false,
+            seen: Seen::default(),
+            trees: Trees::default(),
+            cache: Cache::default(),
+            wanted: Wanted::default(),
+            announcements: Vec::new(),
+            counters: BroadcastCounters::default(),
+        }
+    }
+
+    /// Sends a broadcast to all peers. The local copy is reported as [`BroadcastEvent::Delivered`]
+    /// with no hops.
+    /// * Errors: [`Refused::TooLarge`] beyond [`PAYLOAD_BYTES_MAX`], [`Refused::Flood`] when a run
+    ///   has used up all its 2³² numbers; nothing was sent.
+    pub fn publish(
+        &mut self,
+        channel: Channel,
+        payload: Bytes,
+        cx: &mut Cx<'_>,
+    ) -> Result<MessageId, Refused> {
+        if payload.len() > PAYLOAD_BYTES_MAX {
+            let (bytes, max) = (payload.len(), PAYLOAD_BYTES_MAX);
+            return Err(Refused::TooLarge { what: "a broadcast", bytes, max });
+        }
+        self.seq = self.seq.checked_add(1).ok_or(Refused::Flood)?;
+        if std::mem::take(&mut self.is_forged) {
+            // Peers that accepted the forged numbers would take this peer's next ones for
+            // duplicates. The sequence continues across runs, so no ID repeats even if the
+            // incarnation wraps around.
+            self.incarnation = self.incarnation.wrapping_add(NEXT_RUN);
+        }
+        let (origin, incarnation, seq) = (self.me, self.incarnation, self.seq);
+        let gossip =
+            Gossip::new(MessageId { origin, incarnation, seq, ..MessageId::default() }, channel, &payload);
+        let id = gossip.id;
+        self.take(gossip, None, None, false, cx);
+        Ok(id)
+    }
+
+    /// Handles a broadcast message (tags 0x20 to 0x2F) from a neighbour.
+    /// * Errors: why it was dropped; only the counters have changed then.
+    pub fn handle(&mut self, from: Link, tag: u8, reader: Reader, cx: &mut Cx<'_>) -> Result<(), Refused> {
+        let done = BroadcastMessage::decode(tag, reader).map_err(Refused::from).and_then(|message| {
+            bump(&mut self.counters.received[message.kind()]);
+            self.receive(from, message, cx)
+        });
+        match &done {
+            Err(Refused::Malformed(_)) => bump(&mut self.counters.malformed),
+            Err(Refused::Stale) => bump(&mut self.counters.stale),
+            Err(Refused::Flood) => bump(&mut self.counters.flood),
+            Err(_) => bump(&mut self.counters.implausible),
+            Ok(()) => {}
+        }
+        done
+    }
+
+    /// Handles a new link: sends the neighbour a list of the retained broadcasts, so that it can
+    /// request what it missed.
+    pub fn link_up(&mut self, link: Link, cx: &mut Cx<'_>) {
+        self.shared.insert(link);
+        if !self.cache.is_empty() {
+            self.send(link, &BroadcastMessage::Recent(self.cache.spans()), cx);
+        }
+    }
+
+    /// Handles the end of a link: requests that were sent over it move to other links.
+    pub fn link_down(&mut self, link: Link, cx: &mut Cx<'_>) {
+        self.shared.remove(link);
+        self.trees.cut(link);
+        self.cache.cut(link);
+        self.wanted.cut(link, cx.now);
+        self.announcements.iter_mut().for_each(|announcement| announcement.links.remove(link));
+    }
+
+    /// When to call [`Broadcast::deadline`]; may change with every call of another method.
+    pub fn next_deadline(&self) -> Option<Time> {
+        let announce = self.announcements.first().map(|first| first.at + self.config.announce_after);
+        let expire = self.cache.due(self.config.keep_for);
+        [announce, self.wanted.due(), expire].into_iter().flatten().min()
+    }
+
+    /// Does what is due.
+    pub fn deadline(&mut self, cx: &mut Cx<'_>) {
+        if self.announcements.first().is_some_and(|first| first.at + self.config.announce_after <= cx.now) {
+            self.announce(cx);
+        }
+        if self.wanted.due().is_some_and(|due| due <= cx.now) {
+            self.ask_again(cx);
+        }
+        if self.cache.due(self.config.keep_for).is_some_and(|due| due <= cx.now) {
+            self.cache.expire(cx.now, self.config.keep_for);
+        }
+    }
+
+    /// The links along which this peer forwards the origin's broadcasts, in the latest run that it
+    /// knows of.
+    pub fn eager(&self, origin: HostId) -> LinkSet {
+        let incarnation = if origin == self.me { Some(self.incarnation) } else { self.seen.latest(origin) };
+        let key = incarnation.map(|incarnation| MessageId::tag_of(origin, incarnation));
+        key.and_then(|key| self.trees.get(key)).map_or(LinkSet::default(), |tree| tree.children)
+    }
+
+    /// The counters.
+    pub fn counters(&self) -> &BroadcastCounters {
+        &self.counters
+    }
+
+    /// The number of origins that have a tree here.
+    pub fn trees(&self) -> usize {
+        self.trees.len()
+    }
+
+    /// Memory in use, inline and on the heap, in bytes, without the retained payloads, which
+    /// [`Broadcast::kept_bytes`] counts.
+    pub fn state_bytes(&self) -> usize {
+        size_of::<Self>()
+            + self.seen.heap_bytes()
+            + self.trees.heap_bytes()
+            + self.wanted.heap_bytes()
+            + self.announcements.capacity() * size_of::<Announcement>()
+    }
+
+    /// See [`GossipNode::touch`](crate::GossipNode::touch).
+    #[inline]
+    pub(crate) fn touch(&self) -> u64 {
+        // One word of each cache line.
+        let counters = &self.counters;
+        let counts = counters.sent[0] ^ counters.received[KINDS - 1] ^ counters.flood ^ self.seq;
+        let lengths = self.seen.len() ^ self.trees.len() ^ self.announcements.len();
+        u64::from(counts) ^ lengths as u64 ^ u64::from(self.cache.is_empty())
+    }
+
+    /// Reads what lies behind pointers; of the trees, the one of the origin with this tag.
+    #[inline]
+    pub(crate) fn touch_behind(&self, tag: Option<u32>) -> u64 {
+        let announced = self.announcements.first().map_or(0, |first| first.at.0);
+        let origin = tag.map_or(0, |tag| self.seen.touch(tag) ^ self.trees.touch(tag));
+        self.cache.touch() ^ announced ^ origin
+    }
+
+    /// Reads what lies behind the data that [`Self::touch_behind`] reads.
+    #[inline]
+    pub(crate) fn touch_farther(&self) -> u64 {
+        self.cache.touch_newest()
+    }
+
+    /// Memory of the payloads retained for grafts and of their index, in bytes.
+    pub fn kept_bytes(&self) -> usize {
+        self.cache.heap_bytes()
+    }
+
+    fn send(&mut self, link: Link, message: &BroadcastMessage, cx: &mut Cx<'_>) {
+        self.send_bytes(link, message.kind(), message.encode(), cx);
+    }
+
+    fn send_bytes(&mut self, link: Link, kind: usize, bytes: Frame, cx: &mut Cx<'_>) {
+        if let Some(neighbour) = cx.links.get(link) {
+            bump(&mut self.counters.sent[kind]);
+            cx.out.send(neighbour.peer.addr, bytes);
+        }
+    }
+
+    /// What is known of a broadcast, by its short ID. If a retained broadcast has the same number
+    /// but another hash, this one counts as new.
+    fn sight(&self, short: Short) -> Sight {
+        match self.seen.sight(short.tag, short.seq) {
+            Sight::Seen if self.cache.has_only_others(short) => Sight::New,
+            sight => sight,
+        }
+    }
+
+    /// Sends all waiting announcements, one message per link.
+    fn announce(&mut self, cx: &mut Cx<'_>) {
+        let waiting = std::mem::take(&mut self.announcements);
+        for link in cx.links.set().iter() {
+            let haves = waiting.iter().filter(|it| it.links.has(link)).map(|it| {
+                let held = cx.now.since(it.at).as_millis();
+                Have { short: it.short, held: held.min(255) as u8 }
+            });
+            if let Some(bytes) = Have::encode(haves) {
+                self.send_bytes(link, Have::KIND, bytes, cx);
+            }
+        }
+    }
+
+    /// Repeats requests for announced broadcasts that did not arrive in time.
+    fn ask_again(&mut self, cx: &mut Cx<'_>) {
+        let (config, trees, given_up) = (&self.config, &self.trees, &mut self.counters.given_up);
+        let mut asks: Vec<(Link, bool, Short)> = Vec::new();
+        self.wanted.each_due(cx.now, |want| {
+            let late = cx.now.since(want.since) > config.give_up_after;
+            let Some(link) = (!late).then(|| want.next()).flatten() else {
+                bump(given_up);
+                return false;
+            };
+            want.due = cx.now + want.patience(config.graft_again);
+            // A payload that another link can deliver is pulled, without a change of the tree, as
+            // long as the tree has a parent for the next broadcasts.
+            let parent = trees.get(want.short.tag).and_then(|tree| tree.parent);
+            asks.push((link, want.pull && parent.is_some_and(|parent| parent != link), want.short));
+            true
+        });
+        self.ask(asks, cx);
+    }
+
+    /// Sends requests: pulls if the flag is set, else grafts.
+    fn ask(&mut self, mut asks: Vec<(Link, bool, Short)>, cx: &mut Cx<'_>) {
+        asks.sort_unstable();
+        for group in asks.chunk_by(|one, next| (one.0, one.1) == (next.0, next.1)) {
+            let shorts = group.iter().map(|(_, _, short)| *short).collect();
+            let (link, pull, _) = group[0];
+            self.send(
+                link,
+                &if pull { BroadcastMessage::Pull(shorts) } else { BroadcastMessage::Graft(shorts) },
+                cx,
+            );
+        }
+    }
+}
+
+fn bump(counter: &mut u32) {
+    *counter = counter.wrapping_add(1);
+}
+
+/// Reserves room for a few more elements when the list is full. The usual doubling would leave
+/// long-lived lists half empty.
+fn grow<T>(list: &mut Vec<T>) {
+    if list.len() == list.capacity() {
+        list.reserve_exact(4 + list.len() / 64);
+    }
+}

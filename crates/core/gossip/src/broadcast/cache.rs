@@ -1,0 +1,469 @@
+//! Payloads retained for neighbours that request them, limited by size, count and age.
+//!
+//! All neighbours share the budget. When it is used up, the neighbour that accounts for most of it
+//! loses its oldest payload. So a flooding neighbour displaces only what it brought itself.
+
+use super::message::{Body, Gossip, Short, Span};
+use super::{Channel, Mark, MessageId};
+use crate::links::{LINKS_MAX, Link, LinkSet};
+use crate::time::Time;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A retained broadcast. It is small, because there may be a thousand of them.
+#[derive(Clone, Debug)]
+pub struct Kept {
+    /// The encoded message for forwarding, with this peer in the path. These are the fields of a
+    /// [`Body`], stored directly to save padding.
+    bytes: Arc<Bytes>,
+    /// The tag and number of its [`Short`] ID; the mark is in the bytes.
+    tag: u32,
+    seq: u32,
+    /// When it arrived: the lower half of the time in microseconds, which wraps around after 71
+    /// minutes.
+    came: u32,
+    /// The neighbours it was forwarded to on arrival.
+    pub pushed: LinkSet,
+    /// The neighbours it was sent to on request, once and twice.
+    pub given: [LinkSet; 2],
+    channel: Channel,
+    path: u8,
+    /// The number of links it passed to get here; 0 for this peer's own.
+    hops: u8,
+    /// The link by which it came, or [`OWN`], or [`LOST`].
+    from: u8,
+    /// Whether its origin had no tree here when it arrived.
+    pub fresh: bool,
+    path_at: u8,
+}
+
+/// The broadcast is this peer's own.
+const OWN: u8 = LINKS_MAX as u8;
+
+/// The link by which it came is down.
+const LOST: u8 = OWN + 1;
+
+impl Kept {
+    /// `onward`: the message as it is forwarded, except that `hops` are still those of its arrival.
+    pub fn new(onward: Gossip, fresh: bool, from: Option<Link>, pushed: LinkSet) -> Self {
+        Self {
+            came: 0,
+            tag: onward.id.tag(),
+            seq: onward.id.seq,
+            pushed,
+            given: Default::default(),
+            channel: onward.channel,
+            path: onward.path,
+            hops: onward.hops,
+            from: from.map_or(OWN, |link| link.index() as u8),
+            fresh,
+            path_at: onward.body.path_at,
+            bytes: onward.body.bytes,
+        }
+    }
+
+    pub fn id(&self) -> MessageId {
+        self.body().id()
+    }
+
+    fn short(&self) -> Short {
+        Short { tag: self.tag, seq: self.seq, mark: self.mark() }
+    }
+
+    /// The hash of the content; it precedes the path in the bytes.
+    fn mark(&self) -> Mark {
+        let before = self.bytes.get(..usize::from(self.path_at)).and_then(<[u8]>::last_chunk);
+        before.copied().map(Mark).unwrap_or_default()
+    }
+
+    fn has_number_of(&self, short: Short) -> bool {
+        (self.tag, self.seq) == (short.tag, short.seq)
+    }
+
+    fn body(&self) -> Body {
+        Body { bytes: Arc::clone(&self.bytes), path_at: self.path_at }
+    }
+
+    /// The link by which it came; `None` for this peer's own, or if that link is down.
+    pub fn from(&self) -> Option<Link> {
+        Link::from_index(self.from.into())
+    }
+
+    /// The message to forward.
+    pub fn onward(&self) -> Gossip {
+        let (channel, path, hops) = (self.channel, self.path, self.hops.saturating_add(1));
+        Gossip { id: self.id(), channel, hops, path, body: self.body() }
+    }
+
+    /// Counts a request of the neighbour at `link`; `false` if it has asked too often.
+    pub fn give(&mut self, link: Link) -> bool {
+        match self.given.iter_mut().find(|given| !given.has(link)) {
+            Some(given) => given.insert(link),
+            None => return false,
+        }
+        true
+    }
+}
+
+/// The number of broadcasts in one allocation.
+const BLOCK: usize = 8;
+
+/// The maximum retention time. It keeps arrival times unambiguous despite their wrap-around.
+const AGE_MAX: Duration = Duration::from_secs(3_000);
+
+type Block = Box<[Option<Kept>; BLOCK]>;
+
+/// The retained broadcasts in the order of their arrival.
+#[derive(Debug, Default)]
+pub struct Cache {
+    /// All blocks except the first and the last are full. A single growing list would move on each
+    /// growth and fragment the heap, for each of many peers in a process.
+    blocks: Vec<Block>,
+    /// The number of free places at the start of the first block.
+    gone: u32,
+    len: u32,
+    bytes: usize,
+    /// When the oldest arrived.
+    oldest: Time,
+    /// The keys of the trees by which broadcasts travel, if they differ from the origins' tags.
+    #[expect(clippy::box_collection, reason = "every peer has one, and hardly any needs it")]
+    keys: Option<Box<BTreeMap<Short, u32>>>,
+}
+
+impl Cache {
+    /// Adds a broadcast that arrived now and travels by the tree with this key; evicts others if
+    /// necessary.
+    pub fn keep(&mut self, mut kept: Kept, now: Time, key: u32, bytes_max: usize, count_max: usize) {
+        kept.came = now.0 as u32;
+        if self.len == 0 {
+            self.oldest = now;
+        }
+        if key != kept.tag {
+            self.keys.get_or_insert_default().insert(kept.short(), key);
+        }
+        self.bytes += kept.bytes.len();
+        let at = (self.gone + self.len) as usize;
+        if at / BLOCK == self.blocks.len() {
+            if self.blocks.len() == self.blocks.capacity() {
+                self.blocks.reserve_exact(4 + self.blocks.len() / 4);
+            }
+            self.blocks.push(Box::new([const { None }; BLOCK]));
+        }
+        self.blocks[at / BLOCK][at % BLOCK] = Some(kept);
+        self.len += 1;
+        while self.len > 1 && (self.bytes > bytes_max || self.len as usize > count_max) {
+            self.discard(self.least_missed(bytes_max, count_max));
+        }
+    }
+
+    /// Removes what is older than `age`, and frees the memory when nothing is left.
+    pub fn expire(&mut self, now: Time, age: Duration) {
+        let horizon = now - age.min(AGE_MAX);
+        while self.len > 0 && self.oldest < horizon {
+            self.discard(self.gone as usize);
+        }
+        if self.len == 0 {
+            (self.blocks, self.gone) = (Vec::new(), 0);
+        }
+    }
+
+    /// When the oldest expires, given the retention time. An eighth is added, so that several
+    /// expire together.
+    #[inline]
+    pub fn due(&self, age: Duration) -> Option<Time> {
+        let age = age.min(AGE_MAX);
+        (self.len > 0).then(|| self.oldest + age + age / 8)
+    }
+
+    /// The broadcast, if it is still retained. The search starts with the newest.
+    pub fn find(&mut self, short: Short) -> Option<&mut Kept> {
+        let at = self.place(short)?;
+        self.blocks[at / BLOCK][at % BLOCK].as_mut()
+    }
+
+    /// Whether other broadcasts with the same number are retained, but not this one.
+    pub fn has_only_others(&self, short: Short) -> bool {
+        self.place(short).is_none() && self.iter().any(|kept| kept.has_number_of(short))
+    }
+
+    /// When and by which link the broadcast arrived, if it is still retained and that link is up.
+    pub fn came(&self, short: Short) -> Option<(Time, Link)> {
+        let kept = self.get(self.place(short)?)?;
+        Some((self.time(kept), kept.from()?))
+    }
+
+    /// The key of the tree by which the broadcast travels.
+    pub fn key(&self, short: Short) -> u32 {
+        self.keys.as_ref().and_then(|keys| keys.get(&short).copied()).unwrap_or(short.tag)
+    }
+
+    /// All retained broadcasts, as runs of consecutive numbers.
+    pub fn spans(&self) -> Vec<Span> {
+        let mut all: Vec<Short> = self.iter().map(Kept::short).collect();
+        all.sort_unstable();
+        let mut spans: Vec<Span> = Vec::new();
+        for short in all {
+            match spans.last_mut() {
+                Some(span) if follows(span, short) => span.more.push(short.mark),
+                _ => spans.push(Span { first: short, more: Vec::new() }),
+            }
+        }
+        spans
+    }
+
+    /// Removes a link that is down from all records.
+    pub fn cut(&mut self, link: Link) {
+        for kept in self.blocks.iter_mut().flat_map(|block| block.iter_mut()).flatten() {
+            kept.pushed.remove(link);
+            kept.given.iter_mut().for_each(|given| given.remove(link));
+            if kept.from() == Some(link) {
+                kept.from = LOST;
+            }
+        }
+    }
+
+    /// Whether nothing is retained.
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// See [`GossipNode::touch`](crate::GossipNode::touch): reads the newest block.
+    #[inline]
+    pub fn touch(&self) -> u64 {
+        let newest = self.blocks.last().and_then(|block| block[0].as_ref());
+        newest.map_or(0, |kept| u64::from(kept.came))
+    }
+
+    /// Reads the newest broadcast.
+    #[inline]
+    pub fn touch_newest(&self) -> u64 {
+        let newest = (self.gone + self.len).checked_sub(1).and_then(|at| self.get(at as usize));
+        newest.map_or(0, |kept| u64::from(kept.came))
+    }
+
+    /// Memory on the heap in bytes, payloads included.
+    pub fn heap_bytes(&self) -> usize {
+        let keys = self.keys.as_ref().map_or(0, |keys| keys.len() * size_of::<(Short, u32)>());
+        self.blocks.capacity() * size_of::<Block>()
+            + self.blocks.len() * size_of::<[Option<Kept>; BLOCK]>()
+            + keys
+            + self.bytes
+    }
+
+    fn get(&self, at: usize) -> Option<&Kept> {
+        self.blocks.get(at / BLOCK)?[at % BLOCK].as_ref()
+    }
+
+    fn place(&self, short: Short) -> Option<usize> {
+        let mut places = (self.gone..self.gone + self.len).rev().map(|at| at as usize);
+        places.find(|at| {
+            self.get(*at).is_some_and(|kept| kept.has_number_of(short) && kept.mark() == short.mark)
+        })
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &Kept> {
+        self.blocks.iter().flat_map(|block| block.iter()).flatten()
+    }
+
+    /// When it arrived; never before the oldest.
+    fn time(&self, kept: &Kept) -> Time {
+        Time(self.oldest.0 + u64::from(kept.came.wrapping_sub(self.oldest.0 as u32)))
+    }
+
+    /// The place of the broadcast to evict: the oldest from the source that uses most of the
+    /// budget. The last one is exempt, because it has just been added.
+    fn least_missed(&self, bytes_max: usize, count_max: usize) -> usize {
+        let (first, last) = (self.gone as usize, (self.gone + self.len) as usize - 1);
+        let from = |at: usize| self.get(at).map(|kept| (usize::from(kept.from), kept.bytes.len()));
+        let mut costs = [0_u128; LOST as usize + 1];
+        for (from, bytes) in (first..=last).filter_map(from) {
+            // Bytes and count weigh equally: a payload with a tenth of the allowed bytes costs as
+            // much as a tenth of the allowed count.
+            costs[from] += bytes as u128 * count_max as u128 + bytes_max as u128;
+        }
+        let most = costs.iter().max();
+        let costs_most = |at: &usize| from(*at).is_some_and(|(from, _)| Some(&costs[from]) == most);
+        (first..last).find(costs_most).unwrap_or(first)
+    }
+
+    /// Removes the broadcast at this place; the ones before it move up.
+    fn discard(&mut self, place: usize) {
+        let Some(kept) = self.slot(place).and_then(Option::take) else { return };
+        self.bytes -= kept.bytes.len();
+        if let Some(keys) = &mut self.keys {
+            keys.remove(&kept.short());
+        }
+        for at in (self.gone as usize..place).rev() {
+            let moved = self.slot(at).and_then(Option::take);
+            if let Some(slot) = self.slot(at + 1) {
+                *slot = moved;
+            }
+        }
+        (self.gone, self.len) = (self.gone + 1, self.len - 1);
+        if self.gone as usize == BLOCK {
+            self.blocks.remove(0);
+            self.gone = 0;
+        }
+        if let Some(oldest) = self.get(self.gone as usize) {
+            self.oldest = self.time(oldest);
+        }
+    }
+
+    fn slot(&mut self, at: usize) -> Option<&mut Option<Kept>> {
+        Some(&mut self.blocks.get_mut(at / BLOCK)?[at % BLOCK])
+    }
+}
+
+fn follows(span: &Span, short: Short) -> bool {
+    let next = u64::from(span.first.seq) + span.more.len() as u64 + 1;
+    span.first.tag == short.tag && next == u64::from(short.seq)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skein_model::HostId;
+
+    fn kept(origin: u64, seq: u32, bytes: usize) -> Kept {
+        let id = MessageId { origin: HostId(origin), incarnation: 1, seq, ..MessageId::default() };
+        let gossip = Gossip::new(id, Channel::App, &vec![0; bytes]);
+        Kept::new(gossip, false, None, LinkSet::default())
+    }
+
+    /// Keeps a broadcast of origin 1.
+    fn keep(cache: &mut Cache, seq: u32, at: Time, bytes: usize, bytes_max: usize, count_max: usize) {
+        let kept = kept(1, seq, bytes);
+        let tag = kept.tag;
+        cache.keep(kept, at, tag, bytes_max, count_max);
+    }
+
+    fn seqs(cache: &Cache) -> Vec<u32> {
+        cache.iter().map(|kept| kept.seq).collect()
+    }
+
+    #[test]
+    fn what_is_kept_of_a_broadcast_is_its_name_and_a_share_of_its_bytes() {
+        let id = MessageId { origin: HostId(77), incarnation: 1 << 40, seq: 9, ..MessageId::default() };
+        let gossip = Gossip { hops: 3, ..Gossip::new(id, Channel::Facts, b"words") };
+        let id = gossip.id;
+        let link = Link::from_index(2);
+        let kept = Kept::new(gossip.clone(), true, link, LinkSet::default());
+        assert_eq!((kept.id(), kept.from()), (id, link));
+        assert_eq!(kept.onward(), Gossip { hops: 4, ..gossip });
+        assert_eq!(size_of::<Option<Kept>>(), 32);
+    }
+
+    #[test]
+    fn the_oldest_make_room_for_bytes_and_for_count() {
+        let mut cache = Cache::default();
+        // Sixteen bytes of header and ten of payload each.
+        (1..=5).for_each(|seq| keep(&mut cache, seq, Time(0), 10, 80, 100));
+        assert_eq!(seqs(&cache), [3, 4, 5]);
+        keep(&mut cache, 6, Time(0), 0, 70, 2);
+        assert_eq!(cache.len, 2);
+    }
+
+    #[test]
+    fn a_neighbour_that_floods_drives_out_what_it_brought_itself() {
+        let mut cache = Cache::default();
+        let mut bring = |from: u8, seq: u32, bytes: usize| {
+            let kept = Kept { from, ..kept(u64::from(from), seq, bytes) };
+            cache.keep(kept, Time(u64::from(seq)), 0, 10_000, 20);
+            let count = |from| cache.iter().filter(|kept| kept.from == from).count();
+            [1, 2, OWN].map(count)
+        };
+        for seq in 1..=4 {
+            bring(1, seq, 10);
+        }
+        for seq in 5..=8 {
+            bring(OWN, seq, 10);
+        }
+        for seq in 9..200 {
+            let [one, _, own] = bring(2, seq, 10);
+            assert_eq!((one, own), (4, 4));
+        }
+        // Large payloads do not help the flooding neighbour either.
+        for seq in 200..300 {
+            let [one, flood, own] = bring(2, seq, 3_000);
+            assert!((one, own) == (4, 4) && flood != 0, "{flood}");
+        }
+        let kept: Vec<u32> = cache.iter().map(|kept| kept.seq).collect();
+        assert!(kept.is_sorted() && kept.last() == Some(&299), "{kept:?}");
+    }
+
+    #[test]
+    fn two_broadcasts_of_one_number_are_told_apart() {
+        let mut cache = Cache::default();
+        let [one, other] = [1, 2].map(|bytes| kept(1, 1, bytes));
+        let (short, other) = (one.short(), other.short());
+        assert!(!cache.has_only_others(short));
+        cache.keep(one, Time(0), short.tag, 100, 100);
+        assert!(!cache.has_only_others(short) && cache.has_only_others(other));
+        assert!(cache.find(short).is_some() && cache.find(other).is_none());
+    }
+
+    #[test]
+    fn what_is_too_old_goes_and_its_room_with_it() {
+        let mut cache = Cache::default();
+        (1..=4).for_each(|seq| keep(&mut cache, seq, Time(u64::from(seq)), 10, 100, 100));
+        cache.expire(Time(8), Duration::from_micros(5));
+        assert_eq!(seqs(&cache), [3, 4]);
+        cache.expire(Time(14), Duration::from_micros(5));
+        assert_eq!(cache.heap_bytes(), 0);
+    }
+
+    #[test]
+    fn when_a_broadcast_came_is_told_across_the_turn_of_the_clock() {
+        let (mut cache, link) = (Cache::default(), Link::from_index(4));
+        let times = [u64::from(u32::MAX) - 9, u64::from(u32::MAX) + 5, u64::from(u32::MAX) + 2_000_000_000];
+        for (seq, at) in (1..).zip(times) {
+            let kept = Kept { from: 4, ..kept(1, seq, 1) };
+            cache.keep(kept, Time(at), 7, 100, 100);
+        }
+        let short = |seq| kept(1, seq, 1).short();
+        for (seq, at) in (1..).zip(times) {
+            assert_eq!(cache.came(short(seq)), link.map(|link| (Time(at), link)));
+            assert_eq!(cache.key(short(seq)), 7, "the tree it came by is another than its origin's");
+            cache.discard(cache.gone as usize);
+            assert_eq!((cache.came(short(seq)), cache.key(short(seq))), (None, short(seq).tag));
+        }
+    }
+
+    #[test]
+    fn a_long_list_is_found_and_dropped_in_order() {
+        let mut cache = Cache::default();
+        (1..=100).for_each(|seq| keep(&mut cache, seq, Time(u64::from(seq)), 1, 10_000, 50));
+        assert_eq!(cache.len, 50);
+        assert_eq!(seqs(&cache), (51..=100).collect::<Vec<_>>());
+        let short = |seq| kept(1, seq, 1).short();
+        assert!(cache.find(short(50)).is_none());
+        assert_eq!(
+            [51, 75, 100].map(|seq| cache.find(short(seq)).map(|kept| u64::from(kept.came))),
+            [51, 75, 100].map(Some)
+        );
+        assert_eq!(cache.spans().len(), 1);
+        assert!(cache.heap_bytes() < 50 * size_of::<Kept>() + 50 * 26 + 1_000, "{}", cache.heap_bytes());
+    }
+
+    #[test]
+    fn spans_name_runs_of_one_origin() {
+        let mut cache = Cache::default();
+        for seq in [4, 1, 2, 9, 3] {
+            keep(&mut cache, seq, Time(0), 1, 100, 100);
+        }
+        let spans = cache.spans();
+        assert_eq!(
+            spans.iter().map(|span| (span.first.seq, span.more.len())).collect::<Vec<_>>(),
+            [(1, 3), (9, 0)]
+        );
+    }
+
+    #[test]
+    fn a_neighbour_is_given_a_payload_twice_at_most() {
+        let mut kept = kept(1, 1, 1);
+        let link = Link::from_index(3).unwrap();
+        assert_eq!([(); 3].map(|()| kept.give(link)), [true, true, false]);
+    }
+}

@@ -1,0 +1,237 @@
+//! Which broadcasts have been received: a window of sequence numbers per run of an origin.
+
+use super::MessageId;
+use super::index::Index;
+use crate::time::Time;
+use skein_model::HostId;
+
+/// The number of latest broadcasts of an origin for which duplicates are detected; older ones are
+/// refused.
+pub const WINDOW: u32 = 128;
+
+/// How far ahead of an origin's known numbers a broadcast may be. A greater leap is a forgery that
+/// would make the origin's genuine broadcasts too old.
+pub const LEAP_MAX: u32 = 1 << 20;
+
+/// What is known of a broadcast.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sight {
+    /// It has not been received.
+    New,
+    /// It has been received.
+    Seen,
+    /// It is too far behind its origin's newest to tell.
+    TooOld,
+    /// It is implausibly far ahead.
+    TooFar,
+}
+
+/// The window of one run of an origin, in words of four bytes, so that rows need no padding.
+#[derive(Clone, Copy, Debug)]
+struct Row {
+    tag: u32,
+    highest: u32,
+    /// When a broadcast of it last arrived, as a [`stamp`].
+    used: u32,
+    run: Run,
+    /// Bit i: `highest - i` has been received.
+    window: [u32; 4],
+}
+
+/// Origin and incarnation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Run([u32; 4]);
+
+impl Run {
+    fn new(origin: HostId, incarnation: u64) -> Self {
+        let halves = |whole: u64| [whole as u32, (whole >> 32) as u32];
+        let ([a, b], [c, d]) = (halves(origin.0), halves(incarnation));
+        Self([a, b, c, d])
+    }
+
+    fn origin(self) -> HostId {
+        HostId(u64::from(self.0[0]) | u64::from(self.0[1]) << 32)
+    }
+
+    fn incarnation(self) -> u64 {
+        u64::from(self.0[2]) | u64::from(self.0[3]) << 32
+    }
+}
+
+/// Time in units of 65.5 ms, so that four bytes last for nine years.
+fn stamp(now: Time) -> u32 {
+    (now.0 >> 16) as u32
+}
+
+/// The windows of all known runs of origins; the least recently used one is evicted.
+#[derive(Debug, Default)]
+pub struct Seen {
+    /// By tag.
+    index: Index,
+    rows: Vec<Row>,
+}
+
+impl Seen {
+    /// What is known of the broadcast with this short ID.
+    pub fn sight(&self, tag: u32, seq: u32) -> Sight {
+        match self.by_tag(tag) {
+            Some(row) => row.sight(seq),
+            None => Sight::New,
+        }
+    }
+
+    /// What is known of the broadcast.
+    pub fn sight_of(&self, id: MessageId) -> Sight {
+        match self.find(id) {
+            Some(at) => self.rows[at].sight(id.seq),
+            None => Sight::New,
+        }
+    }
+
+    /// Records a broadcast as received; it must not be [`Sight::TooOld`]. At most `max` runs of
+    /// origins are remembered.
+    pub fn mark(&mut self, id: MessageId, now: Time, max: usize) {
+        let at = match self.find(id) {
+            Some(at) => at,
+            None => self.add(id, max),
+        };
+        let row = &mut self.rows[at];
+        row.used = stamp(now);
+        let mut window = row.window();
+        if id.seq > row.highest {
+            window = window.checked_shl(id.seq - row.highest).unwrap_or(0);
+            row.highest = id.seq;
+        }
+        window |= 1_u128.checked_shl(row.highest - id.seq).unwrap_or(0);
+        row.window = [0, 32, 64, 96].map(|from| (window >> from) as u32);
+    }
+
+    /// The origin and incarnation of this tag, if a broadcast of it was received.
+    pub fn origin(&self, tag: u32) -> Option<(HostId, u64)> {
+        self.by_tag(tag).map(|row| (row.run.origin(), row.run.incarnation()))
+    }
+
+    /// The latest run of the origin from which a broadcast was received.
+    pub fn latest(&self, origin: HostId) -> Option<u64> {
+        let runs = self.rows.iter().map(|row| row.run).filter(|run| run.origin() == origin);
+        runs.map(Run::incarnation).max()
+    }
+
+    /// The number of runs of origins that are remembered.
+    pub fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// See [`GossipNode::touch`](crate::GossipNode::touch): reads the row of the origin with this
+    /// tag, if it is among the first.
+    #[inline]
+    pub fn touch(&self, tag: u32) -> u64 {
+        let row = self.index.places(tag, self.rows.len().min(24)).next().and_then(|at| self.rows.get(at));
+        row.map_or(0, |row| u64::from(row.tag ^ row.window[3]))
+    }
+
+    /// Memory on the heap, in bytes.
+    pub fn heap_bytes(&self) -> usize {
+        self.index.heap_bytes() + self.rows.capacity() * size_of::<Row>()
+    }
+
+    fn find(&self, id: MessageId) -> Option<usize> {
+        let (tag, run) = (id.tag(), Run::new(id.origin, id.incarnation));
+        let mut places = self.index.places(tag, self.rows.len());
+        places.find(|at| self.rows[*at].tag == tag && self.rows[*at].run == run)
+    }
+
+    fn by_tag(&self, tag: u32) -> Option<&Row> {
+        self.index.places(tag, self.rows.len()).map(|at| &self.rows[at]).find(|row| row.tag == tag)
+    }
+
+    fn add(&mut self, id: MessageId, max: usize) -> usize {
+        let run = Run::new(id.origin, id.incarnation);
+        let row = Row { tag: id.tag(), highest: id.seq, used: 0, run, window: [0; 4] };
+        if self.rows.len() >= max.max(1) {
+            let oldest = (0..self.rows.len()).min_by_key(|at| self.rows[*at].used).unwrap_or(0);
+            self.index.set(oldest, row.tag);
+            self.rows[oldest] = row;
+            return oldest;
+        }
+        super::grow(&mut self.rows);
+        self.index.set(self.rows.len(), row.tag);
+        self.rows.push(row);
+        self.rows.len() - 1
+    }
+}
+
+impl Row {
+    fn window(&self) -> u128 {
+        self.window.iter().rev().fold(0, |window, part| window << 32 | u128::from(*part))
+    }
+
+    fn sight(&self, seq: u32) -> Sight {
+        match self.highest.checked_sub(seq) {
+            None if seq - self.highest > LEAP_MAX => Sight::TooFar,
+            None => Sight::New,
+            Some(behind) if behind >= WINDOW => Sight::TooOld,
+            Some(behind) if self.window[behind as usize / 32] >> (behind % 32) & 1 == 1 => Sight::Seen,
+            Some(_) => Sight::New,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::collections::BTreeSet;
+
+    fn id(origin: u64, incarnation: u64, seq: u32) -> MessageId {
+        MessageId { origin: HostId(origin), incarnation, seq, ..MessageId::default() }
+    }
+
+    proptest! {
+        #[test]
+        fn the_window_agrees_with_a_set(seqs in prop::collection::vec(1_u32..400, 1..200)) {
+            let (mut seen, mut model) = (Seen::default(), BTreeSet::new());
+            for seq in seqs {
+                let expected = match model.last() {
+                    Some(last) if *last >= seq && last - seq >= WINDOW => Sight::TooOld,
+                    _ if model.contains(&seq) => Sight::Seen,
+                    _ => Sight::New,
+                };
+                prop_assert_eq!(seen.sight_of(id(1, 1, seq)), expected);
+                prop_assert_eq!(seen.sight(id(1, 1, seq).tag(), seq), expected);
+                if expected == Sight::New {
+                    seen.mark(id(1, 1, seq), Time(0), 8);
+                    model.insert(seq);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_restarted_origin_begins_a_window_of_its_own() {
+        let mut seen = Seen::default();
+        seen.mark(id(1, 1, 90), Time(0), 8);
+        assert_eq!(seen.sight_of(id(1, 2, 1)), Sight::New);
+        seen.mark(id(1, 2, 1), Time(0), 8);
+        assert_eq!((seen.sight_of(id(1, 1, 90)), seen.sight_of(id(1, 2, 1))), (Sight::Seen, Sight::Seen));
+    }
+
+    #[test]
+    fn the_least_recently_used_origin_goes_first() {
+        let mut seen = Seen::default();
+        for (origin, second) in [(1, 1), (2, 2), (1, 3), (3, 4)] {
+            seen.mark(id(origin, 1, second), Time(u64::from(second) * 1_000_000), 2);
+        }
+        assert_eq!(seen.len(), 2);
+        assert_eq!(seen.sight_of(id(1, 1, 3)), Sight::Seen);
+        assert_eq!(seen.sight_of(id(2, 1, 2)), Sight::New);
+    }
+
+    #[test]
+    fn a_leap_is_not_believed() {
+        let mut seen = Seen::default();
+        seen.mark(id(1, 1, 1), Time(0), 2);
+        assert_eq!(seen.sight_of(id(1, 1, u32::MAX)), Sight::TooFar);
+        assert_eq!(seen.sight_of(id(1, 1, LEAP_MAX)), Sight::New);
+    }
+}

@@ -1,0 +1,96 @@
+//! Configuration and counters of the health component.
+
+use std::time::Duration;
+
+/// When peers are suspected, and for how long.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HealthConfig {
+    /// How many different peers have to accuse one; 2 to 8. With 1, any peer could have any other
+    /// one avoided. In an overlay of fewer than `quorum + 1` peers no peer is ever suspected, and
+    /// the owner has to rely on its own attempts.
+    pub quorum: usize,
+    /// How long an accusation counts; 10 s to 2 min.
+    pub window: Duration,
+    /// How long a suspected peer has to refute; several times the duration of a broadcast: 2 s to
+    /// 30 s.
+    pub suspected_for: Duration,
+    /// How long a peer is avoided the first time; 5 s to 1 min. The time doubles with each
+    /// repetition.
+    pub avoid_first: Duration,
+    /// The maximum time for which a peer is avoided; 1 min to 1 h.
+    pub avoid_max: Duration,
+    /// How long a peer stays on trial; if there are no accusations, it is healthy after that. 10 s
+    /// to 2 min.
+    pub try_for: Duration,
+    /// How long a peer has to be healthy until its past failures and refutations are forgotten; 2
+    /// min to 1 h.
+    pub forgive_after: Duration,
+    /// How often a peer can refute before further refutations are ignored, until it is forgiven; 1
+    /// to 10.
+    pub refutations_max: u8,
+    /// The minimum time between a peer's own refutations; 1 s to 1 min.
+    pub refute_every: Duration,
+    /// The minimum time between a peer's broadcasts about health; 500 ms to 10 s.
+    pub every: Duration,
+    /// The unit of the random wait before an accusation: the time in which a broadcast reaches most
+    /// peers, 100 ms to 1 s.
+    pub slot: Duration,
+    /// After this many health broadcasts within [`HealthConfig::window`], a peer delays its own
+    /// accusations; 20 to 1,000.
+    pub heard_max: u32,
+    /// The maximum number of hosts on record; 64 to 4,096, at no more than about 250 bytes each.
+    pub hosts_max: usize,
+    /// The maximum number of accusations stored per host; from [`HealthConfig::quorum`] to 16.
+    pub accusers_max: usize,
+    /// The maximum number of hosts that one peer can accuse at a time; 8 to `hosts_max / 4`.
+    pub each_max: usize,
+}
+
+impl Default for HealthConfig {
+    fn default() -> Self {
+        Self {
+            quorum: 3,
+            window: Duration::from_secs(30),
+            suspected_for: Duration::from_secs(5),
+            avoid_first: Duration::from_secs(10),
+            avoid_max: Duration::from_secs(600),
+            try_for: Duration::from_secs(30),
+            forgive_after: Duration::from_secs(600),
+            refutations_max: 3,
+            refute_every: Duration::from_secs(5),
+            every: Duration::from_secs(1),
+            slot: Duration::from_millis(400),
+            heard_max: 100,
+            hosts_max: 256,
+            accusers_max: 6,
+            each_max: 32,
+        }
+    }
+}
+
+/// HealthCounters since the start; they saturate.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HealthCounters {
+    /// Valid accusations received.
+    pub accused: u32,
+    /// Broadcasts that this peer requested.
+    pub published: u32,
+    /// Accusations that this peer skipped, because others had made them first.
+    pub spared: u32,
+    /// Refutations by this peer.
+    pub refuted: u32,
+    /// Peers that became suspected in this peer's view.
+    pub suspected: u32,
+    /// Payloads that do not decode.
+    pub malformed: u32,
+    /// Items that the sender must not send, such as a refutation for another peer.
+    pub implausible: u32,
+    /// Accusations older than the window or than the refutation.
+    pub stale: u32,
+    /// Accusations beyond the accuser's quota or the room for cases.
+    pub flooded: u32,
+}
+
+pub(super) fn bump(counter: &mut u32) {
+    *counter = counter.saturating_add(1);
+}

@@ -1,0 +1,37 @@
+//! The gossip layer: how the peers of a cell find each other and share small pieces of state,
+//! without IO.
+//!
+//! Every peer runs one [`GossipNode`]: a state machine that takes [`Input`]s and returns
+//! [`Effect`]s. It owns no clock, no socket and no random number generator: the same inputs, times
+//! and random numbers give the same bytes. Its components are small state machines of their own:
+//!
+//! * [`membership`]: HyParView. A few symmetric active [`links`], a larger passive view, an address
+//!   book.
+//! * [`broadcast`]: Plumtree over those links, with one tree per origin.
+//! * [`facts`]: small versioned facts about each peer, and settings, kept equal by anti-entropy.
+//! * [`health`]: which peers are suspected, by which others, and for how long.
+//! * [`query`]: queries whose results are aggregated up the asking peer's tree.
+//!
+//! The transport below keeps connections, frames messages and identifies the peer at the other end;
+//! see [`io`].
+#![forbid(unsafe_code)]
+
+pub mod addr;
+pub mod broadcast;
+pub mod facts;
+pub mod health;
+pub mod io;
+pub mod links;
+pub mod membership;
+pub mod node;
+pub mod query;
+mod rare;
+pub mod time;
+pub mod wire;
+
+pub use addr::{Addr, Peer};
+pub use io::{Effect, Input, Outbox, Refused, Unreachable};
+pub use links::{Link, LinkSet, Links};
+pub use node::GossipNode;
+pub use time::Time;
+pub use wire::Frame;

@@ -1,0 +1,531 @@
+//! Which peers are connected: HyParView (Leitão, Pereira, Rodrigues, DSN 2007), with newcomers
+//! inserted into existing links.
+//!
+//! As in the paper, a peer keeps a small symmetric active view, here [`Links`], and a larger
+//! passive view that shuffles mix. The differences are:
+//!
+//! * **A newcomer gets two links by entering the middle of an existing one** (Law and Siu,
+//!   "Distributed construction of random expander networks", INFOCOM 2003). A random walk that
+//!   looks for two links ends at some peer. That peer drops a random neighbour, points it at the
+//!   newcomer, and becomes a neighbour of the newcomer itself. All other peers keep their number of
+//!   links, so none has to find a substitute. The result is a random regular graph, independent of
+//!   the newcomer's contact.
+//! * **A single link** is found by a walk that stops at the first peer with too few links, or with
+//!   one too many, which hands one over. If the walk meets neither, the peer where it ends accepts
+//!   one link too many. So the number of peers with a surplus link settles where about half of such
+//!   walks succeed, and no peer stays below its target.
+//! * **A surplus of two links** is removed by introducing two neighbours to each other. A peer that
+//!   enters the middle of a link elsewhere and then sheds the surplus has moved within the overlay.
+//!   Such moves merge the halves of a healed partition, and mix peers that started at the same
+//!   moment and linked to the nearest ones.
+//! * **The passive view is the front of an address book** of some hundreds of contacts; see
+//!   [`book`].
+#![allow(clippy::module_name_repetitions)]
+
+use crate::addr::{Addr, Peer};
+use crate::io::{Down, Effect, GossipEvent, Outbox, Refused, Unreachable};
+use crate::links::{LINKS_MAX, Link, LinkSet, Links, Neighbour};
+use crate::time::Time;
+use crate::wire::{Frame, Reader};
+use book::Book;
+pub use config::MembershipConfig;
+pub use message::{ADDRS_MAX, HOPS_MAX, MembershipMessage, WalkGoal};
+use rand::{Rng, RngExt};
+use std::sync::Arc;
+
+mod book;
+mod config;
+mod liveness;
+mod message;
+mod refill;
+mod shuffle;
+mod walks;
+mod word;
+
+#[cfg(test)]
+mod tests;
+
+/// The number of recent former neighbours that are remembered.
+const PAST: usize = 6;
+
+/// MembershipCounters of the membership since the start of the process.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MembershipCounters {
+    /// Links that came up.
+    pub links_up: u32,
+    /// Links that went down, for any reason.
+    pub links_down: u32,
+    /// Neighbours declared dead because they fell silent.
+    pub silent: u32,
+    /// Neighbours whose connection broke.
+    pub lost: u32,
+    /// Contacts asked for a link.
+    pub dials: u32,
+    /// Links dropped so that another peer could enter in their middle.
+    pub entered: u32,
+    /// Pairs of neighbours introduced to each other to remove surplus links.
+    pub introduced: u32,
+    /// Messages dropped because of the rate limit.
+    pub floods: u32,
+    /// Neighbour-only messages from peers that are not neighbours.
+    pub strangers: u32,
+    /// Messages that came too late or without a request.
+    pub stale: u32,
+    /// Messages that contradict themselves.
+    pub implausible: u32,
+    /// Messages that do not decode.
+    pub malformed: u32,
+    /// Peers named by others that received an offer of a link instead of a link.
+    pub offered: u32,
+    /// Contacts ignored because their sender had used up its quota of new contacts.
+    pub names: u32,
+}
+
+/// The context of one step.
+pub(crate) struct Step<'a> {
+    pub(crate) now: Time,
+    pub(crate) rng: &'a mut dyn Rng,
+    pub(crate) me: Peer,
+    pub(crate) out: &'a mut Outbox,
+}
+
+/// A link came up or went down; the node passes these on after each step.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Change {
+    Up(Link),
+    Down(Link, Neighbour),
+}
+
+/// The active and passive views of one peer.
+///
+/// The order of the fields keeps what every message reads in adjacent cache lines: memory latency
+/// dominates the cost of simulating thousands of peers.
+#[derive(Debug)]
+#[repr(C)]
+pub struct Membership {
+    config: Arc<MembershipConfig>,
+    phase: Phase,
+    /// Neighbours that were probed and have not responded yet.
+    probed: LinkSet,
+    /// Neighbours that other peers named and that have not sent a message yet.
+    unproven: LinkSet,
+    links: Links,
+    /// No heartbeat, probe or timeout of a link is due before this.
+    beat_due: Time,
+    /// This peer.
+    pub(crate) me: Peer,
+    refill: refill::Refill,
+    shuffle: shuffle::Shuffling,
+    changes: Vec<Change>,
+    word: word::Word,
+    book: Book,
+    /// The number of links asked for that have not come up yet, and how long to wait for them.
+    expected: u8,
+    expected_until: Time,
+    /// Recent former neighbours. They may send neighbour-only messages until they learn that the
+    /// link is down. Each entry holds the low bits of the ID and its expiry in milliseconds.
+    past: [(u32, u32); PAST],
+    /// Start of the current rate-limit window of one second, in milliseconds, and the messages
+    /// served in it.
+    served_since: u32,
+    served: u32,
+    /// The counter of the majority vote for `busiest`; see `serve`.
+    surplus: u32,
+    /// The link that sent the majority of those messages, if one did; [`LINKS_MAX`] stands for all
+    /// peers that are not neighbours.
+    busiest: u8,
+    /// Contacts learnt since the owner was last asked to save them.
+    news: u16,
+    counters: MembershipCounters,
+}
+
+/// Whether messages with this tag belong to the membership.
+pub(crate) fn is_tag(tag: u8) -> bool {
+    tag < 0x20
+}
+
+/// The entry of `Membership::past` for a peer and an expiry time.
+fn past(peer: Peer, at: Time) -> (u32, u32) {
+    (peer.id.0 as u32, (at.0 / 1000) as u32)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    New,
+    /// No link yet since the start.
+    Outside,
+    /// Has links, but never had the target number.
+    Inside,
+    Settled,
+    Left,
+}
+
+impl Membership {
+    /// A peer that has not started. `remembered`: addresses from the configuration and the last
+    /// run.
+    pub fn new(config: Arc<MembershipConfig>, me: Peer, remembered: &[Addr]) -> Self {
+        let config = config.within_bounds();
+        let mut book = Book::new(me.addr.port());
+        let limits = config.limits();
+        remembered.iter().filter(|addr| **addr != me.addr).for_each(|addr| book.recall(*addr, limits));
+        Self {
+            config,
+            me,
+            links: Links::default(),
+            book,
+            changes: Vec::new(),
+            phase: Phase::New,
+            probed: LinkSet::default(),
+            unproven: LinkSet::default(),
+            beat_due: Time(u64::MAX),
+            refill: refill::Refill::default(),
+            shuffle: shuffle::Shuffling::default(),
+            expected: 0,
+            expected_until: Time::default(),
+            past: [(0, 0); PAST],
+            served: 0,
+            served_since: 0,
+            surplus: 0,
+            busiest: 0,
+            word: word::Word::default(),
+            news: 0,
+            counters: MembershipCounters::default(),
+        }
+    }
+
+    /// The active view.
+    pub fn links(&self) -> &Links {
+        &self.links
+    }
+
+    /// The passive view.
+    pub fn passive(&self) -> impl Iterator<Item = Addr> {
+        self.book.passive()
+    }
+
+    /// All contacts: first the passive view, last the doubtful ones.
+    pub fn contacts(&self) -> impl Iterator<Item = Addr> {
+        self.book.iter()
+    }
+
+    /// Addresses to start the next run with: neighbours, then contacts in the order of
+    /// [`Self::contacts`].
+    pub fn remember(&self) -> Vec<Addr> {
+        let neighbours = self.links.iter().map(|(_, neighbour)| neighbour.peer.addr);
+        let others = self.book.iter().filter(|addr| self.links.find_addr(*addr).is_none());
+        neighbours.chain(others).collect()
+    }
+
+    /// The counters.
+    pub fn counters(&self) -> &MembershipCounters {
+        &self.counters
+    }
+
+    /// Memory in use, inline and on the heap, in bytes, without the shared configuration.
+    pub fn state_bytes(&self) -> usize {
+        let inline = size_of::<Self>() - size_of::<Links>() - size_of::<Book>();
+        inline
+            + self.links.state_bytes()
+            + self.book.state_bytes()
+            + self.changes.capacity() * size_of::<Change>()
+    }
+
+    pub(crate) fn start(&mut self, step: &mut Step<'_>) {
+        self.phase = Phase::Outside;
+        self.start_shuffling(step);
+        self.tend(step);
+    }
+
+    /// Adds contacts from the owner.
+    pub(crate) fn hail(&mut self, addrs: &[Addr], step: &mut Step<'_>) {
+        for addr in addrs {
+            self.hear_of(*addr, step);
+            self.book.trust(*addr);
+        }
+        self.refill.hurry();
+        self.tend(step);
+    }
+
+    /// Leaves the overlay. Neighbours are introduced to each other in pairs, so that they need not
+    /// look for a substitute.
+    pub(crate) fn leave(&mut self, step: &mut Step<'_>) {
+        let mut link = self.links.iter().map(|(link, _)| link).collect::<Vec<_>>().into_iter();
+        while let Some(one) = link.next() {
+            let other = link.next().and_then(|other| self.take_down(other, Down::Dropped, step));
+            if let Some(one) = self.take_down(one, Down::Dropped, step) {
+                self.say_goodbye(one.peer, other.map(|it| it.peer), step);
+            }
+            if let Some(other) = other {
+                self.say_goodbye(other.peer, None, step);
+            }
+        }
+        self.phase = Phase::Left;
+    }
+
+    fn say_goodbye(&mut self, peer: Peer, instead: Option<Peer>, step: &mut Step<'_>) {
+        self.send(peer.addr, &MembershipMessage::Leave { instead }, step);
+        step.out.effects.push(Effect::Close { to: peer.addr });
+    }
+
+    /// Whether [`Self::leave`] was called.
+    pub(crate) fn has_left(&self) -> bool {
+        self.phase == Phase::Left
+    }
+
+    /// When to call [`Self::deadline`].
+    pub fn next_deadline(&self) -> Option<Time> {
+        match self.phase {
+            Phase::New | Phase::Left => None,
+            Phase::Outside | Phase::Inside | Phase::Settled => {
+                let refill = self.refill.due().unwrap_or(Time(u64::MAX));
+                Some(self.beat_due.min(refill).min(self.shuffle.due()))
+            }
+        }
+    }
+
+    /// Does what is due. The first messages it sends are already recorded in the links' clocks;
+    /// returns their number, so that the caller skips [`Self::sent`] for them.
+    pub(crate) fn deadline(&mut self, step: &mut Step<'_>) -> usize {
+        let emitted = if self.beat_due <= step.now { self.look_at_links(step) } else { 0 };
+        if self.shuffle.due() <= step.now {
+            self.shuffle_if_due(step);
+            self.mend_if_due(step);
+        }
+        self.tend(step);
+        emitted
+    }
+
+    /// Handles a message with a tag from `0x00` to `0x1F`.
+    pub(crate) fn handle(
+        &mut self,
+        from: Peer,
+        tag: u8,
+        reader: Reader,
+        step: &mut Step<'_>,
+    ) -> Result<(), Refused> {
+        let message = MembershipMessage::decode(tag, reader)?;
+        let link = self.links.find(from);
+        let result = match message {
+            MembershipMessage::Beat | MembershipMessage::Probe if link.is_none() => self.adopt(from, step),
+            MembershipMessage::Beat => Ok(()),
+            MembershipMessage::Probe => {
+                self.send(from.addr, &MembershipMessage::Beat, step);
+                Ok(())
+            }
+            MembershipMessage::Join => self.handle_join(from, step),
+            MembershipMessage::Spread { hops, joiner } => self.handle_spread(from, link, hops, joiner, step),
+            MembershipMessage::Walk { want, hops, joiner } => {
+                self.handle_walk(from, link, want, hops, joiner, step)
+            }
+            MembershipMessage::Neighbour { want } => self.handle_neighbour(from, want, step),
+            MembershipMessage::Link { known } => self.handle_link(from, link, &known, step),
+            MembershipMessage::Unlink { instead } => self.handle_unlink(from, link, instead, false, step),
+            MembershipMessage::Leave { instead } => self.handle_unlink(from, link, instead, true, step),
+            MembershipMessage::Shuffle { hops, count, origin } => {
+                self.handle_shuffle(from, link, hops, count, origin, step)
+            }
+            MembershipMessage::Offer { known } => self.handle_offer(from, &known, step),
+            MembershipMessage::Return { known } => self.handle_return(from, link, &known, step),
+        };
+        self.tend(step);
+        result
+    }
+
+    /// Counts a refused message by its reason.
+    pub(crate) fn note(&mut self, refused: &Refused) {
+        let counters = &mut self.counters;
+        match refused {
+            Refused::Malformed(_) => counters.malformed += 1,
+            Refused::Stranger(_) => counters.strangers += 1,
+            Refused::Implausible(_) => counters.implausible += 1,
+            Refused::Stale => counters.stale += 1,
+            Refused::Flood => counters.floods += 1,
+            Refused::TooLarge { .. } | Refused::TooMany { .. } => {}
+        }
+    }
+
+    /// The transport could not reach a peer, or lost its connection.
+    pub(crate) fn unreachable(&mut self, addr: Addr, why: Unreachable, step: &mut Step<'_>) {
+        match self.links.find_addr(addr) {
+            Some(link) => {
+                self.counters.lost += 1;
+                self.mourn(link, Down::Lost, step);
+            }
+            // A connection without a link is closed when its exchange is over; that is no sign of a
+            // failure.
+            None if why == Unreachable::Lost => {}
+            None => self.dial_failed(addr, why),
+        }
+        self.tend(step);
+    }
+
+    /// Handles a neighbour-only message from a peer that is not a neighbour. The reply
+    /// that there is no link keeps the sender from holding on to its end for ever.
+    pub(crate) fn disown(&mut self, from: Peer, step: &mut Step<'_>) -> Refused {
+        if self.is_past(from, step.now) {
+            return Refused::Stale;
+        }
+        if self.serve(None, step.now).is_ok() {
+            self.send(from.addr, &MembershipMessage::Unlink { instead: None }, step);
+        }
+        Refused::Stranger(from)
+    }
+
+    /// Takes the link changes that the other components have not seen yet, in order.
+    pub(crate) fn take_changes(&mut self) -> Vec<Change> {
+        std::mem::take(&mut self.changes)
+    }
+
+    /// Whether [`Self::take_changes`] would return any.
+    pub(crate) fn has_changes(&self) -> bool {
+        !self.changes.is_empty()
+    }
+
+    /// Fast path for a heartbeat, by far the most frequent message: records that the sender is
+    /// alive and changes no deadline. Returns `false` if the message needs the full path; nothing
+    /// has been done then.
+    #[inline]
+    pub(crate) fn take_beat(&mut self, from: Peer, bytes: &Frame, now: Time) -> bool {
+        // With this many links, the peer looks for none.
+        let settled = self.phase == Phase::Settled && self.links.len() >= self.config.active;
+        settled && MembershipMessage::is_beat(bytes) && self.heard(from, now).is_some()
+    }
+
+    /// See [`GossipNode::touch`](crate::GossipNode::touch): reads what a heartbeat needs.
+    #[inline]
+    pub(crate) fn touch(&self) -> u64 {
+        self.phase as u64 ^ self.links.touch()
+    }
+
+    /// Reads what other messages and deadlines need in addition.
+    #[inline]
+    pub(crate) fn touch_rest(&self) -> u64 {
+        self.beat_due.0 ^ self.me.id.0 ^ self.changes.len() as u64
+    }
+
+    /// Reads what lies behind pointers.
+    #[inline]
+    pub(crate) fn touch_behind(&self, tag: Option<u8>) -> u64 {
+        if tag.is_some_and(MembershipMessage::names_others) { self.book.touch() } else { 0 }
+    }
+
+    fn send(&mut self, to: Addr, message: &MembershipMessage, step: &mut Step<'_>) {
+        step.out.send(to, message.encode());
+    }
+
+    /// Adds a contact unless it is known or this peer itself.
+    fn hear_of(&mut self, addr: Addr, step: &mut Step<'_>) {
+        if addr != step.me.addr && !self.book.has(addr) {
+            self.take_in(addr, step);
+        }
+    }
+
+    /// Adds a contact that is not known yet.
+    fn take_in(&mut self, addr: Addr, step: &mut Step<'_>) {
+        if self.book.take_in(addr, self.config.limits(), step.rng) {
+            self.news = self.news.saturating_add(1);
+            if self.links.find_addr(addr).is_some() {
+                self.book.not_passive(addr);
+            }
+        }
+    }
+
+    /// Adds a neighbour and reports the new link.
+    fn bring_up(&mut self, peer: Peer, step: &mut Step<'_>) -> Option<Link> {
+        // A walk can name any peer at any address. A second link to a known ID or address, or one
+        // to this peer itself, is refused.
+        let same = |other: Peer| other.id == peer.id || other.addr == peer.addr;
+        if same(step.me) || self.links.iter().any(|(_, neighbour)| same(neighbour.peer)) {
+            return None;
+        }
+        let link = self.links.insert(peer, step.now)?;
+        self.probed.remove(link);
+        self.hear_of(peer.addr, step);
+        self.book.trust(peer.addr);
+        self.book.not_passive(peer.addr);
+        self.expected = self.expected.saturating_sub(1);
+        if self.phase == Phase::Outside {
+            // A contact let this peer in, even if it did not reply itself.
+            self.book.trust_all();
+            self.phase = Phase::Inside;
+        }
+        if self.phase == Phase::Inside && self.links.len() >= self.config.active {
+            self.phase = Phase::Settled;
+        }
+        self.beat_due = self.beat_due.min(step.now + self.config.beat);
+        self.counters.links_up += 1;
+        self.changes.push(Change::Up(link));
+        step.out.effects.push(Effect::Event(GossipEvent::LinkUp(peer)));
+        Some(link)
+    }
+
+    /// Removes a neighbour and reports it.
+    fn take_down(&mut self, link: Link, why: Down, step: &mut Step<'_>) -> Option<Neighbour> {
+        let neighbour = self.links.remove(link)?;
+        self.link_ended(link, why, step.now);
+        self.past.rotate_right(1);
+        self.past[0] = past(neighbour.peer, step.now + self.config.walk_wait);
+        self.counters.links_down += 1;
+        self.changes.push(Change::Down(link, neighbour));
+        step.out.effects.push(Effect::Event(GossipEvent::LinkDown { peer: neighbour.peer, why }));
+        Some(neighbour)
+    }
+
+    /// Whether the peer was a neighbour until recently and may not know that the link is down.
+    fn is_past(&self, peer: Peer, now: Time) -> bool {
+        let (peer, now) = past(peer, now);
+        // Times wrap around every 49 days, so the comparison is on the remaining wait, which is
+        // small.
+        let most = self.config.walk_wait.as_millis() as u32;
+        self.past.iter().any(|(id, until)| *id == peer && (1..=most).contains(&until.wrapping_sub(now)))
+    }
+
+    /// A random link that is not in `but`.
+    fn any_link(&self, but: LinkSet, step: &mut Step<'_>) -> Option<Link> {
+        let set = self.links.set().without(but);
+        if set.is_empty() {
+            return None;
+        }
+        set.iter().nth(step.rng.random_range(0..set.len()))
+    }
+
+    /// Allows this many more incoming links for a while.
+    fn expect(&mut self, links: u8, now: Time) {
+        if self.expected_until <= now {
+            self.expected = 0;
+        }
+        self.expected = self.expected.saturating_add(links);
+        self.expected_until = now + self.config.walk_wait * 2;
+    }
+
+    /// Applies the rate limit to a request from the neighbour at `from`, or from a peer that is not
+    /// a neighbour (`None`).
+    ///
+    /// A sender of more than half of this second's requests is refused at the limit. All others are
+    /// served up to twice the limit.
+    fn serve(&mut self, from: Option<Link>, now: Time) -> Result<(), Refused> {
+        self.count_by_the_second(now);
+        // A majority vote with a single counter (Boyer and Moore, 1981) finds a sender of more than
+        // half.
+        let from = from.map_or(LINKS_MAX, Link::index) as u8;
+        match self.surplus.checked_sub(1) {
+            _ if from == self.busiest => self.surplus = self.surplus.saturating_add(1),
+            Some(less) => self.surplus = less,
+            None => (self.busiest, self.surplus) = (from, 1),
+        }
+        let shares = if from == self.busiest { 1 } else { 2 };
+        if self.served >= self.config.flood.saturating_mul(shares) {
+            return Err(Refused::Flood);
+        }
+        self.served += 1;
+        Ok(())
+    }
+
+    /// Resets the counts at the start of each second.
+    fn count_by_the_second(&mut self, now: Time) {
+        let now = (now.0 / 1_000) as u32;
+        if now.wrapping_sub(self.served_since) >= 1_000 {
+            (self.served, self.surplus, self.served_since, self.word.addressed) = (0, 0, now, 0);
+        }
+    }
+}

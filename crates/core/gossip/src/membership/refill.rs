@@ -1,0 +1,237 @@
+//! Acquiring links when there are too few: by walks in normal operation, by dialling growing
+//! numbers of contacts after failures.
+//!
+//! A round of dials keeps a certain number of dials in flight. A refused dial is replaced at once.
+//! Silent ones are abandoned at the end of the round, and the next round has twice as many. When
+//! all contacts have been tried, they all become eligible again after a growing wait.
+
+use super::{Membership, MembershipMessage, Phase, Step, WalkGoal};
+use crate::addr::Addr;
+use crate::io::Unreachable;
+use crate::time::Time;
+use rand::RngExt;
+use std::time::Duration;
+
+/// The maximum number of refused dials that are replaced in one round.
+const MADE_UP_MAX: u16 = 64;
+
+/// The maximum number of concurrent join requests.
+const JOINS_MAX: usize = 4;
+
+/// Neighbours that die within this time of each other count as one disaster.
+const DISASTER: Duration = Duration::from_secs(2);
+
+/// The number of deaths that make a disaster.
+const DISASTER_DEATHS: u8 = 3;
+
+/// The state of the search for links.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Refill {
+    at: Option<Time>,
+    died_at: Time,
+    /// Dials in flight in this round.
+    under_way: u16,
+    /// Refused dials of this round that were replaced.
+    made_up: u16,
+    round: u8,
+    /// How many times all contacts were tried in vain.
+    sweeps: u8,
+    /// Neighbours that died shortly after each other.
+    deaths: u8,
+    /// All contacts were tried; the next round starts over.
+    exhausted: bool,
+    by: By,
+    /// Set when that has just happened: the node should supply more addresses.
+    at_a_loss: bool,
+}
+
+/// How a round looks for links.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum By {
+    #[default]
+    Walking,
+    Joining,
+    Dialling,
+}
+
+impl Refill {
+    pub(super) fn due(&self) -> Option<Time> {
+        self.at
+    }
+
+    /// Whether so many neighbours died together that it cannot be a coincidence.
+    pub(super) fn disaster(&self) -> bool {
+        self.deaths >= DISASTER_DEATHS
+    }
+
+    /// Whether a join request is in flight or its walks may be.
+    pub(super) fn joins(&self) -> bool {
+        self.by == By::Joining && self.under_way > 0
+    }
+
+    /// Resets all waits, so that the search starts at once.
+    pub(super) fn hurry(&mut self) {
+        *self = Self { died_at: self.died_at, ..Self::default() };
+    }
+
+    /// Ends the search: the peer has enough links.
+    #[inline]
+    pub(super) fn rest(&mut self) {
+        // A search in progress always has a next time.
+        if self.at.is_none() {
+            return;
+        }
+        let Self { died_at, deaths, .. } = *self;
+        *self = Self { died_at, deaths, ..Self::default() };
+    }
+
+    /// Records the death of a neighbour.
+    pub(super) fn died(&mut self, now: Time) {
+        if now.since(self.died_at) > DISASTER {
+            self.deaths = 0;
+        }
+        self.died_at = now;
+        self.deaths = self.deaths.saturating_add(1);
+    }
+}
+
+impl Membership {
+    /// Starts, continues or ends the search for links. Called after everything that may have
+    /// changed their number.
+    pub(super) fn tend(&mut self, step: &mut Step<'_>) {
+        if matches!(self.phase, Phase::New | Phase::Left) {
+            return;
+        }
+        let (links, active) = (self.links.len(), self.config.active);
+        if links >= active {
+            return self.refill.rest();
+        }
+        if self.refill.deaths > 0 && step.now.since(self.refill.died_at) > DISASTER {
+            self.refill.deaths = 0;
+        }
+        // After the loss of a single link, a substitute often comes from another peer within
+        // moments.
+        let urgent = links * 2 <= active || self.refill.deaths > 1;
+        let wait = if urgent { Duration::ZERO } else { self.config.dial_wait };
+        let at = self.refill.at.unwrap_or(step.now + wait);
+        let at = if urgent && self.refill.round == 0 && !self.refill.exhausted { step.now } else { at };
+        // After a death, a walk gets its full time only if a single link is missing. Without a
+        // death, peers are still settling after a start, and dials would disturb them.
+        let walking = self.refill.round > 0 && self.refill.by == By::Walking;
+        let overtaken = walking && self.refill.deaths > 0 && links + 1 < active;
+        let at = if overtaken && !self.refill.exhausted { step.now } else { at };
+        self.refill.at = Some(at);
+        if at <= step.now {
+            self.begin_round(step);
+        } else if self.refill.round > 0 {
+            self.dial_more(step);
+        }
+    }
+
+    /// Records a failed dial; a refused one may be replaced in the same round.
+    pub(super) fn dial_failed(&mut self, addr: Addr, why: Unreachable) {
+        self.book.doubt(addr);
+        let refill = &mut self.refill;
+        if why == Unreachable::Refused && refill.made_up < MADE_UP_MAX && refill.under_way > 0 {
+            refill.under_way -= 1;
+            refill.made_up += 1;
+        }
+    }
+
+    /// Treats the address like one that was dialled in vain: enough other peers cannot reach it.
+    pub(crate) fn avoid(&mut self, addr: Addr) {
+        if self.links.find_addr(addr).is_none() {
+            self.book.doubt(addr);
+        }
+    }
+
+    /// Whether all contacts were just tried in vain; resets the flag.
+    pub(crate) fn is_at_a_loss(&mut self) -> bool {
+        std::mem::take(&mut self.refill.at_a_loss)
+    }
+
+    /// Adds addresses from the facts; if any are new, they are tried soon.
+    pub(crate) fn take_help(&mut self, addrs: &[Addr], step: &mut Step<'_>) {
+        let trusted = self.book.trusted();
+        addrs.iter().for_each(|addr| self.hear_of(*addr, step));
+        if trusted < self.book.trusted() && self.refill.exhausted {
+            self.refill.exhausted = false;
+            self.refill.at = Some(step.now + self.config.dial_wait);
+        }
+    }
+
+    fn begin_round(&mut self, step: &mut Step<'_>) {
+        if self.refill.exhausted {
+            self.book.trust_all();
+            self.refill.exhausted = false;
+            self.refill.round = 0;
+        }
+        let refill = &mut self.refill;
+        refill.round = refill.round.saturating_add(1);
+        (refill.under_way, refill.made_up) = (0, 0);
+        refill.by = match () {
+            () if self.phase == Phase::Outside => By::Joining,
+            () if self.links.len() + 1 == self.config.active && refill.round <= 2 => By::Walking,
+            () => By::Dialling,
+        };
+        let by = refill.by;
+        let wait = if by == By::Dialling { self.config.dial_wait } else { self.config.walk_wait };
+        // Jitter keeps peers that lost each other at the same moment from retrying in step.
+        let jitter = wait.mul_f64(step.rng.random_range(0.0..0.2));
+        self.refill.at = Some(step.now + wait + jitter);
+        if by == By::Walking {
+            self.walk(WalkGoal::One, step);
+        } else {
+            self.dial_more(step);
+        }
+    }
+
+    /// Dials until as many dials are in flight as this round wants.
+    fn dial_more(&mut self, step: &mut Step<'_>) {
+        let short = self.config.active.saturating_sub(self.links.len());
+        let (wanted, most) = match self.refill.by {
+            _ if self.refill.exhausted => return,
+            By::Walking => return,
+            // This peer has a link, so the join succeeded and its walks are in flight.
+            By::Joining if self.phase != Phase::Outside => return,
+            By::Joining => (1, JOINS_MAX),
+            By::Dialling => (short.div_ceil(2), self.config.dials),
+        };
+        let doublings = u32::from(self.refill.round.max(1) - 1) + u32::from(self.refill.deaths.max(1) - 1);
+        let wanted = (wanted << doublings.min(6)).min(most);
+        while usize::from(self.refill.under_way) < wanted {
+            let Some(addr) = self.book.draw(step.rng) else { return self.exhausted(step) };
+            if self.links.find_addr(addr).is_some() {
+                // A neighbour needs no dial. `draw` has marked it as doubtful, so the loop ends.
+                continue;
+            }
+            self.refill.under_way += 1;
+            self.counters.dials += 1;
+            if self.refill.by == By::Joining {
+                self.expect(self.config.active as u8, step.now);
+                self.send(addr, &MembershipMessage::Join, step);
+            } else {
+                let (want, links) = if short > 1 { (WalkGoal::Two, 2) } else { (WalkGoal::One, 1) };
+                self.expect(links, step.now);
+                self.send(addr, &MembershipMessage::Neighbour { want }, step);
+            }
+        }
+    }
+
+    /// Handles the case that all contacts were tried: asks the neighbours for links, and schedules
+    /// a new attempt with all contacts.
+    fn exhausted(&mut self, step: &mut Step<'_>) {
+        let neighbours: Vec<Addr> = self.links.iter().map(|(_, it)| it.peer.addr).collect();
+        neighbours.into_iter().for_each(|addr| self.book.trust(addr));
+        if !self.links.is_empty() {
+            let two = self.links.len() + 1 < self.config.active;
+            self.walk(if two { WalkGoal::Two } else { WalkGoal::One }, step);
+        }
+        let wait = (self.config.retry_wait / 64) * (1 << self.refill.sweeps.min(6));
+        let wait = wait.mul_f64(step.rng.random_range(0.75..1.25));
+        self.refill.sweeps = self.refill.sweeps.saturating_add(1);
+        self.refill.exhausted = true;
+        self.refill.at_a_loss = true;
+        self.refill.at = Some(step.now + wait);
+    }
+}

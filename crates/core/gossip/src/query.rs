@@ -1,0 +1,488 @@
+//! Distributed queries over the facts of all peers, aggregated up the asker's broadcast tree.
+//!
+//! The question travels as a broadcast ([`Channel::Query`](crate::broadcast::Channel)). The
+//! neighbour that forwarded it to a peer is the peer's parent. The neighbours to which the peer
+//! forwards it are its children, except those that decline because they had it already; a neighbour
+//! that requests it later becomes a child too. A peer merges the partial answers of its children
+//! with its own and sends the result to its parent, once: when all children have answered, declined
+//! or disconnected, or when its share of the time is used up (as in TAG: Madden et al., OSDI 2002,
+//! where deeper nodes also answer earlier). In a stable tree that is one message down and one up
+//! per peer.
+//!
+//! **No peer is counted twice.** A partial answer lists the IDs of the peers that it counts, so
+//! overlaps are detected. This allows a simple recovery when the way up breaks: a peer whose parent
+//! has disconnected or has already answered sends its partial answer directly to the asker, as a
+//! *stray*. The asker sets strays aside until the tree has answered. Then it merges those that
+//! overlap with nothing counted so far, the largest first. The sets of honest peers are nested or
+//! disjoint (a peer's set contains those of its children completely), so this counts as many peers
+//! as possible. The price is about 8 bytes per peer and hop. Another benefit is that an answer can
+//! name the missing peers.
+//!
+//! **No peer is omitted silently.** A partial answer also lists the peers that were asked in vain.
+//! The asker reports as missing all of these, and all peers that it knows from facts, unless they
+//! are counted in the end; see [`Coverage`].
+//!
+//! Limits: a peer can lie about its facts and about the peers for which it claims to answer, as
+//! long as the numbers are possible ones. Peers that it claims falsely are not counted when they
+//! answer themselves.
+
+pub mod aggregate;
+pub mod answer;
+mod asking;
+mod config;
+pub mod exact;
+pub mod filter;
+pub mod labels;
+pub mod message;
+mod parse;
+pub mod peers;
+mod running;
+pub mod tally;
+#[cfg(test)]
+mod tests;
+pub mod value;
+
+pub use aggregate::{Aggregate, End};
+pub use answer::{Answer, Coverage};
+pub use config::{QueryConfig, QueryCounters};
+pub use filter::{Compare, Filter};
+pub use message::{Asked, Partial, QueryId, QueryMessage, Question};
+pub use parse::ParseError;
+pub use peers::{PEERS_MAX, PeerSet};
+pub use tally::{Found, Tally};
+pub use value::{Number, Value};
+
+use crate::addr::Peer;
+use crate::io::{Cx, Refused};
+use crate::links::{LINKS_MAX, Link, LinkSet};
+use crate::rare::Rare;
+use crate::time::Time;
+use crate::wire::Reader;
+use asking::Asking;
+use bytes::Bytes;
+use running::{Child, ChildState, Running, Up};
+use skein_model::HostId;
+use std::sync::Arc;
+
+/// The local data that a query reads.
+pub trait Local {
+    /// The value that this peer publishes under a key.
+    fn value(&self, key: &str) -> Option<Value>;
+
+    /// Calls `each` for every peer that has facts here, in any order; this peer may or may not be
+    /// included.
+    fn known(&self, each: &mut dyn FnMut(HostId));
+}
+
+/// An event for the owner of the node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// A query of this peer has its answer.
+    Answered(Box<Answer>),
+}
+
+/// All queries of one peer: those it asks and those it helps to answer.
+#[derive(Debug)]
+pub struct Queries {
+    config: Arc<QueryConfig>,
+    running: Vec<Running>,
+    asking: Vec<Asking>,
+    events: Vec<Event>,
+    counters: Rare<QueryCounters>,
+}
+
+impl Queries {
+    /// Starts without queries.
+    pub fn new(config: Arc<QueryConfig>) -> Self {
+        let counters = Rare::default();
+        Self { config, running: Vec::new(), asking: Vec::new(), events: Vec::new(), counters }
+    }
+
+    /// The counters.
+    pub fn counters(&self) -> &QueryCounters {
+        &self.counters
+    }
+
+    /// Takes the events since the last call, in order.
+    pub fn take_events(&mut self) -> Vec<Event> {
+        std::mem::take(&mut self.events)
+    }
+
+    /// Memory in use in bytes, heap included. The heap part is zero while no query runs.
+    pub fn state_bytes(&self) -> usize {
+        let running: usize = self
+            .running
+            .iter()
+            .map(|run| {
+                let sets = run.partial.peers.heap_bytes() + run.partial.lost.heap_bytes();
+                sets + run.partial.tally.heap_bytes() + run.children.capacity() * size_of::<Child>()
+            })
+            .sum();
+        size_of::<Self>()
+            + size_of::<QueryCounters>()
+            + running
+            + self.running.capacity() * size_of::<Running>()
+            + self.asking.iter().map(Asking::heap_bytes).sum::<usize>()
+            + self.asking.capacity() * size_of::<Asking>()
+    }
+
+    /// When to call [`Queries::deadline`].
+    pub fn next_deadline(&self) -> Option<Time> {
+        self.running.iter().map(Running::next).min()
+    }
+
+    /// The payload to broadcast for a question; the caller then calls [`Queries::begin`].
+    /// * Errors: [`Refused::Implausible`] for a question beyond the limits, [`Refused::Flood`] when
+    ///   this peer has too many queries open.
+    pub fn ask(&mut self, question: &Question, me: Peer) -> Result<Bytes, Refused> {
+        let fault = question.filter.fault().or_else(|| question.aggregate.fault());
+        let within = self.config.within_min..=self.config.within_max;
+        let fault =
+            fault.or((!within.contains(&question.within)).then_some("the time given is out of range"));
+        if let Some(fault) = fault {
+            self.counters.implausible += 1;
+            return Err(Refused::Implausible(fault));
+        }
+        if self.asking.len() >= self.config.asking_max {
+            self.counters.flooded += 1;
+            return Err(Refused::Flood);
+        }
+        Ok(Asked { asker: me, depth: self.config.depth, question: question.clone() }.encode())
+    }
+
+    /// Starts a query of this peer, whose question was published as broadcast `id`. The delivery of
+    /// that broadcast to this peer must follow, by [`Queries::delivered`].
+    pub fn begin(&mut self, id: QueryId, ticket: u64, question: Question, local: &dyn Local, cx: &Cx) {
+        let deadline = cx.now + question.within;
+        let asked = Arc::new(Asked { asker: cx.me, depth: self.config.depth, question });
+        self.asking.push(Asking::new(id, ticket, cx.now));
+        self.running.push(Running {
+            id,
+            partial: own(&asked.question, cx.me.id, local),
+            asked,
+            up: Up::Asker,
+            children: Vec::new(),
+            answered: false,
+            due: deadline,
+            forget: deadline,
+        });
+    }
+
+    /// Handles a question that arrived by broadcast: over the link `from` (`None` for this peer's
+    /// own), and `forwarded` over others.
+    /// * Errors: [`Refused::Malformed`]; [`Refused::Implausible`] when the asker is not the origin
+    ///   of the broadcast or the time is out of range; [`Refused::Stale`] when the query runs
+    ///   already. When too many queries run, the question is answered at once with an empty result.
+    #[expect(clippy::too_many_arguments, reason = "it is what the broadcast tells of a delivery")]
+    pub fn delivered(
+        &mut self,
+        id: QueryId,
+        payload: &Bytes,
+        hops: u8,
+        from: Option<Link>,
+        forwarded: LinkSet,
+        local: &dyn Local,
+        cx: &mut Cx,
+    ) -> Result<(), Refused> {
+        let children = forwarded.iter().filter_map(|link| {
+            let host = cx.links.get(link)?.peer.id;
+            Some(Child { host, link, standing: ChildState::Waiting })
+        });
+        let children: Vec<Child> = children.collect();
+        if let Some(at) = self.find(id) {
+            let run = &mut self.running[at];
+            if run.up != Up::Asker || from.is_some() || !run.children.is_empty() {
+                self.counters.stale += 1;
+                return Err(Refused::Stale);
+            }
+            run.children = children;
+            self.proceed(at, local, cx);
+            return Ok(());
+        }
+        let asked = Asked::decode(payload).inspect_err(|_| self.counters.malformed += 1)?;
+        let within = asked.question.within;
+        if asked.asker.id != id.origin || id.origin == cx.me.id || within > self.config.within_max {
+            self.counters.implausible += 1;
+            return Err(Refused::Implausible("a question that its asker cannot have asked"));
+        }
+        let parent = from.and_then(|link| cx.links.get(link)).map(|neighbour| neighbour.peer);
+        let up = parent.map_or(Up::Orphan, Up::Parent);
+        let mut run = Running {
+            id,
+            partial: Partial::empty(&asked.question.aggregate),
+            up,
+            children,
+            answered: false,
+            due: cx.now + asked.share(hops),
+            forget: cx.now + within,
+            asked: Arc::new(asked),
+        };
+        let of_origin = self.running.iter().filter(|other| other.id.origin == id.origin).count();
+        // A neighbour that forges questions leaves room for those that come by other links.
+        let by_parent = self.running.iter().filter(|other| other.up == up).count();
+        if self.running.len() >= self.config.running_max
+            || of_origin >= self.config.asking_max
+            || by_parent >= self.config.running_max.div_ceil(2)
+        {
+            self.counters.busy += 1;
+            run.partial.lost = run.children.iter().map(|child| child.host).chain([cx.me.id]).collect();
+            run.send_up(&mut self.counters, cx);
+            return Ok(());
+        }
+        self.counters.questions += 1;
+        run.partial = own(&run.asked.question, cx.me.id, local);
+        self.running.push(run);
+        self.proceed(self.running.len() - 1, local, cx);
+        Ok(())
+    }
+
+    /// Handles the refusal of a neighbour that the question was forwarded to: it had the question
+    /// already.
+    pub fn declined(&mut self, id: QueryId, link: Link, local: &dyn Local, cx: &mut Cx) {
+        let Some(at) = self.find(id) else { return };
+        let waits = |child: &&mut Child| child.link == link && child.standing == ChildState::Waiting;
+        if let Some(child) = self.running[at].children.iter_mut().find(waits) {
+            child.standing = ChildState::Declined;
+            self.proceed(at, local, cx);
+        }
+    }
+
+    /// Handles a duplicate of the question. The sender believes that it is the parent and would
+    /// wait for an answer; the reply informs it that this peer has another one.
+    pub fn again(&mut self, id: QueryId, link: Link, cx: &mut Cx) {
+        let (Some(at), Some(neighbour)) = (self.find(id), cx.links.get(link)) else { return };
+        if self.running[at].up != Up::Parent(neighbour.peer) {
+            let bytes = QueryMessage::Elsewhere { id }.encode();
+            self.counters.bytes_out += bytes.len() as u64;
+            cx.out.send(neighbour.peer.addr, bytes);
+        }
+    }
+
+    /// Adds a neighbour as a child, because it requested the question although it was not forwarded
+    /// there.
+    pub fn grafted(&mut self, id: QueryId, link: Link, cx: &Cx) {
+        let (Some(at), Some(neighbour)) = (self.find(id), cx.links.get(link)) else { return };
+        let (host, children) = (neighbour.peer.id, &mut self.running[at].children);
+        match children.iter().position(|child| child.host == host) {
+            Some(at) if children[at].standing == ChildState::Answered => {}
+            Some(at) => children[at] = Child { host, link, standing: ChildState::Waiting },
+            // Links can change while a query runs, but so many changes indicate an attack.
+            None if children.len() >= 4 * LINKS_MAX => {}
+            None => children.push(Child { host, link, standing: ChildState::Waiting }),
+        }
+    }
+
+    /// Handles the end of a link to a neighbour.
+    pub fn link_down(&mut self, link: Link, neighbour: Peer, local: &dyn Local, cx: &mut Cx) {
+        for at in (0..self.running.len()).rev() {
+            let run = &mut self.running[at];
+            if run.up == Up::Parent(neighbour) {
+                run.up = Up::Orphan;
+                if run.answered {
+                    // This peer cannot know whether the parent forwarded the answer. The asker
+                    // detects duplicates.
+                    run.send_up(&mut self.counters, cx);
+                    continue;
+                }
+            }
+            let waits = |child: &&mut Child| child.link == link && child.standing == ChildState::Waiting;
+            if let Some(child) = run.children.iter_mut().find(waits) {
+                child.standing = ChildState::Gone;
+                run.partial.lost.merge(&PeerSet::of(child.host));
+                self.proceed(at, local, cx);
+            }
+        }
+    }
+
+    /// Handles a query message from any peer.
+    /// * Errors: [`Refused::Malformed`]; [`Refused::Stale`] for a duplicate or a query that is
+    ///   over; [`Refused::Stranger`] when the sender is not a child; [`Refused::Implausible`];
+    ///   [`Refused::Flood`].
+    pub fn handle(
+        &mut self,
+        from: Peer,
+        tag: u8,
+        reader: Reader,
+        local: &dyn Local,
+        cx: &mut Cx,
+    ) -> Result<(), Refused> {
+        let done =
+            QueryMessage::decode(tag, reader).map_err(Refused::from).and_then(|message| match message {
+                QueryMessage::Partial { id, body } => self.handle_partial(from, id, body, local, cx),
+                QueryMessage::Stray { id, body } => self.handle_stray(from, id, body, local, cx),
+                QueryMessage::Elsewhere { id } => {
+                    let at = self.find(id).ok_or(Refused::Stale)?;
+                    let child = self.running[at].children.iter_mut().find(|child| child.host == from.id);
+                    let child = child.ok_or(Refused::Stranger(from))?;
+                    if child.standing != ChildState::Waiting {
+                        return Err(Refused::Stale);
+                    }
+                    child.standing = ChildState::Declined;
+                    self.proceed(at, local, cx);
+                    Ok(())
+                }
+            });
+        match &done {
+            Ok(()) => {}
+            Err(Refused::Malformed(_)) => self.counters.malformed += 1,
+            Err(Refused::Stranger(_)) => self.counters.strangers += 1,
+            Err(Refused::Stale) => self.counters.stale += 1,
+            Err(Refused::Flood) => self.counters.flooded += 1,
+            Err(_) => self.counters.implausible += 1,
+        }
+        done
+    }
+
+    fn handle_partial(
+        &mut self,
+        from: Peer,
+        id: QueryId,
+        body: Bytes,
+        local: &dyn Local,
+        cx: &mut Cx,
+    ) -> Result<(), Refused> {
+        let at = self.find(id).ok_or(Refused::Stale)?;
+        let run = &mut self.running[at];
+        let child = run.children.iter_mut().find(|child| child.host == from.id);
+        let child = child.ok_or(Refused::Stranger(from))?;
+        if child.standing == ChildState::Answered {
+            return Err(Refused::Stale);
+        }
+        let partial = sound(&body, &run.asked)?;
+        if !partial.peers.has(from.id) && !partial.lost.has(from.id) {
+            return Err(Refused::Implausible("a partial answer without its sender"));
+        }
+        if !partial.peers.is_disjoint(&run.partial.peers) {
+            return Err(Refused::Implausible("a partial answer that counts others again"));
+        }
+        child.standing = ChildState::Answered;
+        self.counters.partials_in += 1;
+        let full = run.partial.peers.len() + partial.peers.len() > PEERS_MAX && run.up != Up::Asker;
+        if run.answered || full {
+            // Too late or too large for this peer's answer, so it goes directly to the asker.
+            let bytes = QueryMessage::Stray { id, body }.encode();
+            let asker = run.asked.asker;
+            self.counters.sent(&bytes, true);
+            cx.out.send(asker.addr, bytes);
+        } else {
+            run.partial.merge(partial, &run.asked.question.aggregate);
+        }
+        self.proceed(at, local, cx);
+        Ok(())
+    }
+
+    fn handle_stray(
+        &mut self,
+        from: Peer,
+        id: QueryId,
+        body: Bytes,
+        local: &dyn Local,
+        cx: &mut Cx,
+    ) -> Result<(), Refused> {
+        let at = self.find(id).ok_or(Refused::Stale)?;
+        let run = &self.running[at];
+        if run.up != Up::Asker {
+            return Err(Refused::Implausible("a stray to a peer that did not ask"));
+        }
+        let partial = sound(&body, &run.asked)?;
+        let own = partial.peers.has(from.id);
+        let asking = self.asking.iter_mut().find(|asking| asking.id == id).ok_or(Refused::Stale)?;
+        asking.keep(from.id, partial, &self.config)?;
+        self.counters.strays_in += 1;
+        // A child that sends a stray has lost its link to this peer and will not answer over it.
+        // Its partial answer is set aside like any other stray, because it may also have reached
+        // another parent.
+        let run = &mut self.running[at];
+        let waits = |child: &&mut Child| child.host == from.id && child.standing == ChildState::Waiting;
+        if let Some(child) = run.children.iter_mut().find(waits).filter(|_| own) {
+            child.standing = ChildState::Gone;
+            run.partial.lost.merge(&PeerSet::of(from.id));
+        }
+        self.proceed(at, local, cx);
+        Ok(())
+    }
+
+    /// Does what is due at the time that [`Queries::next_deadline`] returned.
+    pub fn deadline(&mut self, local: &dyn Local, cx: &mut Cx) {
+        for at in (0..self.running.len()).rev() {
+            let run = &mut self.running[at];
+            if run.next() > cx.now {
+                continue;
+            }
+            let late = run.children.iter().filter(|child| child.standing == ChildState::Waiting);
+            let late: PeerSet = late.map(|child| child.host).collect();
+            if run.up == Up::Asker {
+                run.partial.lost.merge(&late);
+                self.finish(at, local, cx.now);
+            } else if run.forget <= cx.now {
+                self.running.swap_remove(at);
+            } else {
+                run.partial.lost.merge(&late);
+                self.answer(at, cx);
+            }
+        }
+    }
+
+    /// Answers if no child is awaited any more.
+    fn proceed(&mut self, at: usize, local: &dyn Local, cx: &mut Cx) {
+        let run = &self.running[at];
+        if run.is_waiting() || run.answered {
+            return;
+        }
+        if run.up != Up::Asker {
+            return self.answer(at, cx);
+        }
+        let Some(asking) = self.asking.iter_mut().find(|asking| asking.id == run.id) else { return };
+        match asking.wait(&run.partial, &self.config, local, cx.now) {
+            Some(until) if until < run.forget => self.running[at].due = until,
+            Some(_) => self.running[at].due = run.forget,
+            None => self.finish(at, local, cx.now),
+        }
+    }
+
+    fn answer(&mut self, at: usize, cx: &mut Cx) {
+        let run = &mut self.running[at];
+        run.answered = true;
+        run.send_up(&mut self.counters, cx);
+    }
+
+    /// Ends a query of this peer and reports the answer.
+    fn finish(&mut self, at: usize, local: &dyn Local, now: Time) {
+        let run = self.running.swap_remove(at);
+        let Some(place) = self.asking.iter().position(|asking| asking.id == run.id) else { return };
+        let asking = self.asking.swap_remove(place);
+        let cut_off = run.forget <= now;
+        self.counters.asked += 1;
+        let answer = asking.answer(run.partial, &run.asked.question, cut_off, local, now);
+        self.events.push(Event::Answered(Box::new(answer)));
+    }
+
+    fn find(&self, id: QueryId) -> Option<usize> {
+        self.running.iter().position(|run| run.id == id)
+    }
+}
+
+/// The partial answer of this peer alone.
+fn own(question: &Question, me: HostId, local: &dyn Local) -> Partial {
+    let matches = question.filter.holds(&|key| local.value(key));
+    let tally = if matches {
+        let value = question.aggregate.key().and_then(|key| local.value(key));
+        Tally::of(&question.aggregate, me, value)
+    } else {
+        Tally::empty(&question.aggregate)
+    };
+    Partial { peers: PeerSet::of(me), lost: PeerSet::default(), tally }
+}
+
+/// Decodes a partial answer and checks that it is possible.
+fn sound(body: &Bytes, asked: &Asked) -> Result<Partial, Refused> {
+    let aggregate = &asked.question.aggregate;
+    let partial = Partial::decode(body, aggregate)?;
+    match partial.tally.fault(&partial.peers, aggregate) {
+        Some(fault) => Err(Refused::Implausible(fault)),
+        None if partial.peers.has(asked.asker.id) => {
+            Err(Refused::Implausible("a partial answer that counts the asker"))
+        }
+        None => Ok(partial),
+    }
+}

@@ -1,0 +1,456 @@
+//! Scenario files: what happens to an overlay, what is measured, and the target values. TOML, one
+//! file per question; the folder `scenarios` contains the standard ones.
+//!
+//! ```toml
+//! about = "Half of all peers die."
+//! peers = 1_000
+//! seeds = [1, 2, 3]
+//!
+//! [network]
+//! latency = { constant = "50ms" }
+//!
+//! [[phase]]
+//! join = { over = "1s" }
+//! [[phase]]
+//! settle = "30s"
+//! [[phase]]
+//! kill = { part = 0.5, death = "reset", broadcasts = 50 }
+//!
+//! [targets]
+//! one_component = { at_most = 1.5 }
+//! delivered = { at_least = 1.0 }
+//! ```
+
+use crate::engine::Death;
+use crate::measure::Measure;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+mod network;
+mod units;
+
+pub use network::{LatencyFile, NetworkFile};
+pub use units::{Count, Share, Wait};
+
+/// One scenario file.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Scenario {
+    /// The purpose in one sentence.
+    pub about: String,
+    /// The number of peers.
+    pub peers: Count,
+    /// One run per seed.
+    pub seeds: Vec<u64>,
+    /// The network; by default 50 ms each way, without loss.
+    #[serde(default)]
+    pub network: NetworkFile,
+    /// The phases, in order.
+    pub phase: Vec<Phase>,
+    /// The target values.
+    #[serde(default)]
+    pub targets: BTreeMap<Measure, Target>,
+}
+
+/// The target of a measure.
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Target {
+    /// The maximum.
+    AtMost(f64),
+    /// The minimum.
+    AtLeast(f64),
+}
+
+impl Target {
+    /// Whether a value meets the target.
+    pub fn met(self, value: f64) -> bool {
+        match self {
+            Self::AtMost(most) => value <= most,
+            Self::AtLeast(least) => value >= least,
+        }
+    }
+}
+
+/// How peers die; see [`Death`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DeathFile {
+    /// Connections are reset and dials refused at once.
+    Refusing,
+    /// Connections are reset and dials get no response.
+    Reset,
+    /// Connections become silent and dials get no response.
+    Silent,
+}
+
+impl From<DeathFile> for Death {
+    fn from(file: DeathFile) -> Self {
+        match file {
+            DeathFile::Refusing => Self::Refusing,
+            DeathFile::Reset => Self::Reset,
+            DeathFile::Silent => Self::Silent,
+        }
+    }
+}
+
+/// A phase of a scenario: an event, and what is measured during it.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Phase {
+    /// All peers join, by default through the first. Measures `last_in`.
+    Join(Join),
+    /// Time passes.
+    Settle(Wait),
+    /// Some peers send broadcasts. Measures `rmr`, `ldt_over_bound`, `hops`, `delivered`,
+    /// `control_bytes`, `again`.
+    Broadcast(Broadcasts),
+    /// Examines the overlay. Measures `mean_path_over_random`, `degree_min`, `degree_max`,
+    /// `one_sided`, `components`, `state_bytes`.
+    Look(Look),
+    /// Time passes without activity. Measures `idle_bytes`, `idle_bytes_with_heartbeats`,
+    /// `state_growth`.
+    Idle(Wait),
+    /// Some peers die at once. Measures `one_component`, `connected`, `delivered`.
+    Kill(Kill),
+    /// Some peers die silently. Measures `noticed_p50`, `noticed_p99`, `false_alarms`.
+    Silence(Silence),
+    /// Some peers become slow. Measures `routed_around`.
+    Slow(Slow),
+    /// Peers are killed and restarted continuously. Measures `stable_reached`.
+    Churn(Churn),
+    /// More peers join one after the other. Measures `join_messages`, `join_bytes`.
+    Joins(Joins),
+    /// The network is partitioned for a while. Measures `healed`.
+    Partition(Partition),
+    /// Some peers publish facts while one is isolated. Measures `exchange_bytes`, `catch_up_ratio`,
+    /// `catch_up`.
+    Facts(Facts),
+    /// Some peers start queries. Measures `query_exact`, `query_over_bound`, `query_messages`,
+    /// `query_counted`, `query_false`.
+    Query(Query),
+}
+
+/// See [`Phase::Join`].
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Join {
+    /// The time between the first and the last join.
+    pub over: Wait,
+    /// The contacts.
+    #[serde(default)]
+    pub through: Through,
+}
+
+/// The contact of each joining peer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Through {
+    /// The first peer, for all.
+    #[default]
+    First,
+    /// A random earlier peer, which may not have joined completely itself.
+    Earlier,
+}
+
+/// See [`Phase::Look`].
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Look {
+    /// The number of random sources for the mean path length.
+    #[serde(default = "hundred")]
+    pub samples: Count,
+}
+
+/// See [`Phase::Broadcast`].
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Broadcasts {
+    /// The number of origins. They are the same in all phases, unless `fresh`.
+    pub origins: Count,
+    /// The number of broadcasts per origin.
+    pub rounds: Count,
+    /// The time between two broadcasts.
+    #[serde(default = "two_seconds")]
+    pub every: Wait,
+    /// Whether all broadcasts of a round start at the same moment.
+    #[serde(default)]
+    pub together: bool,
+    /// Whether to use origins that have not sent a broadcast before.
+    #[serde(default)]
+    pub fresh: bool,
+    /// Whether the phase is measured; otherwise it only warms up the trees.
+    #[serde(default = "yes")]
+    pub measured: bool,
+    /// The size of each payload in bytes.
+    #[serde(default = "sixty_four")]
+    pub payload: Count,
+}
+
+/// See [`Phase::Kill`].
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Kill {
+    /// The fraction of the live peers.
+    pub part: Share,
+    /// How they die.
+    pub death: DeathFile,
+    /// The number of broadcasts by survivors, starting at the moment of the kill.
+    #[serde(default)]
+    pub broadcasts: usize,
+    /// The time between these.
+    #[serde(default = "tenth")]
+    pub every: Wait,
+    /// How long the survivors are observed after the kill, and each broadcast after it was sent.
+    #[serde(default = "half_a_minute")]
+    pub within: Wait,
+}
+
+/// See [`Phase::Silence`].
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Silence {
+    /// The fraction of the live peers.
+    pub part: Share,
+    /// How long to wait for the neighbours to detect the failures.
+    #[serde(default = "half_a_minute")]
+    pub within: Wait,
+}
+
+/// See [`Phase::Slow`].
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Slow {
+    /// The number of peers that become slow.
+    pub peers: Count,
+    /// The additional latency of every message from or to them.
+    pub extra: Wait,
+    /// The number of broadcasts that one origin sends afterwards.
+    #[serde(default = "twenty")]
+    pub rounds: Count,
+    /// The time between these.
+    #[serde(default = "five_seconds")]
+    pub every: Wait,
+    /// The slow peers count as routed around when all others are reached within this multiple of
+    /// the bound.
+    pub within_bound: f64,
+}
+
+/// See [`Phase::Churn`].
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Churn {
+    /// The fraction of all peers that die and return per minute.
+    pub part_per_minute: Share,
+    /// The duration.
+    #[serde(rename = "for")]
+    pub length: Wait,
+    /// How they die.
+    pub death: DeathFile,
+    /// How long each peer is down.
+    pub gone: Wait,
+    /// The time between broadcasts, each from a random stable peer.
+    pub every: Wait,
+    /// A peer counts as stable if it is up from this long before a broadcast until `within` after
+    /// it.
+    pub margin: Wait,
+    /// The time for the delivery of each broadcast.
+    pub within: Wait,
+}
+
+/// See [`Phase::Joins`].
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Joins {
+    /// The number of joins.
+    pub count: Count,
+    /// The time over which they are evenly distributed; each peer joins through a random contact.
+    pub over: Wait,
+}
+
+/// See [`Phase::Partition`].
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Partition {
+    /// The fraction of peers on the smaller side.
+    pub part: Share,
+    /// The duration.
+    #[serde(rename = "for")]
+    pub length: Wait,
+    /// How long to wait afterwards for a single component.
+    #[serde(default = "two_minutes")]
+    pub within: Wait,
+}
+
+/// See [`Phase::Facts`].
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Facts {
+    /// The number of peers that publish a fact before one peer is isolated; the others never
+    /// publish any.
+    pub known: Count,
+    /// How many of these change their fact during the isolation.
+    pub missed: Count,
+    /// The size of each fact in bytes.
+    pub bytes: Count,
+    /// The duration of the isolation.
+    pub away: Wait,
+}
+
+/// See [`Phase::Query`].
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Query {
+    /// The number of queries, one after the other.
+    pub rounds: Count,
+    /// The number of unmeasured queries before them, by the first peer.
+    #[serde(default)]
+    pub warm: usize,
+    /// The time limit of each query.
+    pub within: Wait,
+    /// The fraction of live peers that die with each query, right after its start.
+    #[serde(default)]
+    pub killed: Option<Share>,
+    /// How they die.
+    #[serde(default = "reset")]
+    pub death: DeathFile,
+}
+
+fn reset() -> DeathFile {
+    DeathFile::Reset
+}
+fn yes() -> bool {
+    true
+}
+fn hundred() -> Count {
+    Count(100)
+}
+fn twenty() -> Count {
+    Count(20)
+}
+fn sixty_four() -> Count {
+    Count(64)
+}
+fn tenth() -> Wait {
+    Wait(Duration::from_millis(100))
+}
+fn two_seconds() -> Wait {
+    Wait(Duration::from_secs(2))
+}
+fn five_seconds() -> Wait {
+    Wait(Duration::from_secs(5))
+}
+fn half_a_minute() -> Wait {
+    Wait(Duration::from_secs(30))
+}
+fn two_minutes() -> Wait {
+    Wait(Duration::from_secs(120))
+}
+
+/// Why a scenario file cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ScenarioError {
+    /// The file cannot be read.
+    #[error("read scenario {}", path.display())]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: std::io::Error,
+    },
+    /// The file is not a valid scenario; the text names the line.
+    #[error("scenario {}: {text}", path.display())]
+    Parse {
+        /// The file.
+        path: PathBuf,
+        /// The message of the TOML parser.
+        text: String,
+    },
+}
+
+impl Scenario {
+    /// Reads a file.
+    pub fn read(path: &Path) -> Result<Self, ScenarioError> {
+        let text = std::fs::read_to_string(path)
+            .map_err(|source| ScenarioError::Read { path: path.to_owned(), source })?;
+        Self::parse(path, &text)
+    }
+
+    /// Parses the text of a file; `path` is only used in errors.
+    pub fn parse(path: &Path, text: &str) -> Result<Self, ScenarioError> {
+        let parse = |text: String| ScenarioError::Parse { path: path.to_owned(), text };
+        let scenario: Self = toml::from_str(text).map_err(|error| parse(error.to_string()))?;
+        match scenario.phase.first() {
+            _ if scenario.seeds.is_empty() => Err(parse("`seeds` is empty; give one at least".to_owned())),
+            Some(Phase::Join(_)) => Ok(scenario),
+            _ => Err(parse("the first [[phase]] has to be a join".to_owned())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::Latency;
+
+    fn error(text: &str) -> String {
+        Scenario::parse(Path::new("storm.toml"), text).map(|_| ()).unwrap_err().to_string()
+    }
+
+    const GOOD: &str = "about = 'x'\npeers = 10\nseeds = [1]\n[[phase]]\njoin = { over = '10s' }\n";
+
+    #[test]
+    fn every_scenario_of_ours_can_be_read_and_has_targets() {
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios");
+        let mut count = 0;
+        for file in std::fs::read_dir(folder).unwrap() {
+            let scenario = Scenario::read(&file.unwrap().path()).unwrap();
+            assert!(!scenario.targets.is_empty(), "{}", scenario.about);
+            count += 1;
+        }
+        assert!(count > 10);
+    }
+
+    #[test]
+    fn a_scenario_says_what_it_says() {
+        let scenario = Scenario::parse(
+            Path::new("a.toml"),
+            &(GOOD.to_owned()
+                + "[[phase]]\nkill = { part = 0.8, death = 'refusing' }\n[network]\nlatency = { constant = '1.5ms' }\n"),
+        )
+        .unwrap();
+        assert!(matches!(&scenario.phase[0], Phase::Join(join) if join.over.0 == Duration::from_secs(10)));
+        assert!(matches!(&scenario.phase[1], Phase::Kill(kill) if kill.part == Share(0.8)));
+        let Latency::Constant(latency) = scenario.network.network().latency else { panic!() };
+        assert_eq!(latency, Duration::from_micros(1_500));
+    }
+
+    #[test]
+    fn mistakes_are_named_with_their_file_and_line() {
+        for (text, says) in [
+            ("peers = 0\n", ["line 1", "1 to 10,000,000"]),
+            (
+                &format!("{GOOD}[[phase]]\nkill = {{ part = 1.5, death = 'silent' }}\n"),
+                ["line 7", "0.0 to 1.0"],
+            ),
+            (&format!("{GOOD}[[phase]]\nkil = {{ part = 0.5 }}\n"), ["line 7", "unknown variant `kil`"]),
+            (&format!("{GOOD}[[phase]]\nsettle = '3 parsecs'\n"), ["line 6", "a time such as"]),
+            (
+                &format!("{GOOD}[targets]\nspeed = {{ at_most = 3.0 }}\n"),
+                ["line 7", "unknown variant `speed`"],
+            ),
+            (&format!("{GOOD}[network]\nlos = 0.1\n"), ["line 7", "unknown field `los`"]),
+            (&GOOD.replace("[1]", "[]"), ["seeds", "empty"]),
+            (&GOOD.replace("join = { over = '10s' }", "settle = '1s'"), ["first", "join"]),
+        ] {
+            let error = error(text);
+            assert!(error.starts_with("scenario storm.toml: "), "{error}");
+            for part in says {
+                assert!(error.contains(part), "{part} is not in: {error}");
+            }
+        }
+    }
+}

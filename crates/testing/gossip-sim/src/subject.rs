@@ -1,0 +1,101 @@
+//! The interface of a gossip protocol under measurement. [`GossipPeer`](crate::GossipPeer)
+//! implements it; another protocol can be compared.
+
+use crate::engine::{Io, Node, Protocol};
+use bytes::{BufMut, Bytes, BytesMut};
+use std::time::Duration;
+
+/// The purpose of a kind of message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Class {
+    /// Heartbeats.
+    Liveness,
+    /// Joins, views, shuffles.
+    Membership,
+    /// A broadcast's payload.
+    Payload,
+    /// Other messages of broadcasts: announcements, grafts, prunes.
+    Control,
+    /// Facts and settings.
+    Facts,
+    /// Queries.
+    Query,
+    /// Anything else.
+    Other,
+}
+
+/// An event that a peer reports for measurements.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Report {
+    /// A broadcast arrived at a peer other than its origin.
+    Delivered {
+        /// Its number; see [`payload`].
+        number: u32,
+        /// The number of links it passed.
+        hops: u8,
+    },
+    /// A link came up.
+    LinkUp(Node),
+    /// A link was closed because the neighbour seems dead.
+    LinkDown(Node),
+    /// A query has its answer; reported by the asker.
+    Answer {
+        /// The number of peers counted.
+        counted: usize,
+        /// The number of peers known.
+        known: usize,
+        /// The result, if it is a number.
+        value: f64,
+    },
+}
+
+/// A peer of a protocol under measurement.
+pub trait Subject: Protocol<Report = Report> {
+    /// Creates a peer that has not started, with the contacts of earlier runs, or with a single
+    /// one.
+    /// * `run`: 0 at first, one more with each restart.
+    fn create(shared: &mut Self::Shared, me: Node, run: u32, contacts: &[Node]) -> Self;
+    /// Sends a broadcast to all peers.
+    fn broadcast(&mut self, payload: Bytes, io: &mut Io<'_, Self>);
+    /// Leaves in an orderly way; the peer is killed right after.
+    fn leave(&mut self, io: &mut Io<'_, Self>);
+    /// Appends the active view.
+    fn neighbours(&self, out: &mut Vec<Node>);
+    /// The contacts to save for a restart; at most some hundreds.
+    fn remembered(&self) -> Vec<Node>;
+    /// Starts a query for the sum of the numbers of links of all peers; the answer is a
+    /// [`Report::Answer`]. `false` if the protocol has no queries.
+    fn ask_links(&mut self, within: Duration, io: &mut Io<'_, Self>) -> bool {
+        let _ = (within, io);
+        false
+    }
+    /// Publishes a fact of `bytes` bytes about this peer under the key `fact`; the value depends on
+    /// `version`. `false` if the protocol has no facts.
+    fn say(&mut self, version: u32, bytes: usize, io: &mut Io<'_, Self>) -> bool {
+        let _ = (version, bytes, io);
+        false
+    }
+    /// A checksum of all known facts; equal at peers with equal facts.
+    fn facts_sum(&self) -> u64 {
+        0
+    }
+    /// The memory of overlay and tree state in bytes, inline and on the heap, without facts and
+    /// retained payloads.
+    fn state_bytes(&self) -> usize;
+    /// The purpose of a kind of message.
+    fn class(kind: u8) -> Class;
+}
+
+/// The payload of broadcast `number`: the number, padded with zeros to `bytes` bytes, but at least
+/// four.
+pub fn payload(number: u32, bytes: usize) -> Bytes {
+    let mut payload = BytesMut::with_capacity(bytes.max(4));
+    payload.put_u32_le(number);
+    payload.resize(bytes.max(4), 0);
+    payload.freeze()
+}
+
+/// The number in a payload from [`payload`]; `None` if it is too short.
+pub fn number(payload: &[u8]) -> Option<u32> {
+    payload.first_chunk().map(|bytes| u32::from_le_bytes(*bytes))
+}

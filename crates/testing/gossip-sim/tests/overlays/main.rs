@@ -1,0 +1,6 @@
+//! Tests of whole overlays in the simulator.
+
+mod defects_of_others;
+mod facts;
+mod overlay;
+mod scenarios;

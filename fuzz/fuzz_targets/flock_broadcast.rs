@@ -1,3 +1,0 @@
-//! See `skein_fuzz::flock_broadcast`.
-#![no_main]
-libfuzzer_sys::fuzz_target!(|data: &[u8]| skein_fuzz::flock_broadcast(data));

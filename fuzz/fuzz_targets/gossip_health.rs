@@ -1,0 +1,3 @@
+//! See `skein_fuzz::gossip_health`.
+#![no_main]
+libfuzzer_sys::fuzz_target!(|data: &[u8]| skein_fuzz::gossip_health(data));

@@ -90,10 +90,7 @@ fn row(scenario: &str, text: &str, unit: &str, target: Option<Target>, column: &
         theirs += &format!(" (short names: {short})");
     }
     let text = if unit.is_empty() { text.to_owned() } else { format!("{text}, {unit}") };
-    println!(
-        "| {scenario} | {text} | {target} | {} | {theirs} |",
-        cell(Subject::Skein).unwrap_or_default()
-    );
+    println!("| {scenario} | {text} | {target} | {} | {theirs} |", cell(Subject::Skein).unwrap_or_default());
 }
 
 fn short(value: f64) -> String {

@@ -1,4 +1,4 @@
-//! The example of `skein-app`, compiled to WebAssembly.
+//! The example of `skein-app-sdk`, compiled to WebAssembly.
 
 use skein_testkit::skip;
 use std::path::Path;
@@ -20,7 +20,7 @@ fn build() -> Option<Vec<u8>> {
     }
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("wasm");
     let output = Command::new(env!("CARGO"))
-        .args(["build", "--locked", "-p", "skein-app", "--example", "shop", "--target", TARGET])
+        .args(["build", "--locked", "-p", "skein-app-sdk", "--example", "shop", "--target", TARGET])
         .env("CARGO_TARGET_DIR", &folder)
         .env("RUSTC", rustc)
         .output()

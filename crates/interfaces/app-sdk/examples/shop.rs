@@ -1,11 +1,11 @@
 //! A shop. This builds `shop.wasm`:
 //!
 //! ```sh
-//! cargo build --release -p skein-app --example shop --target wasm32-unknown-unknown
+//! cargo build --release -p skein-app-sdk --example shop --target wasm32-unknown-unknown
 //! ```
 
 use serde::{Deserialize, Serialize};
-use skein_app::{Bytes, Db, Emit, Refused, Scan, refuse};
+use skein_app_sdk::{Bytes, Db, Emit, Refused, Scan, refuse};
 
 #[derive(Deserialize, Serialize)]
 struct Want {
@@ -40,4 +40,4 @@ fn count(_tick: Bytes, db: &mut Db) -> Result<(), Refused> {
     db.put("counts", db.time().to_string(), &rows.iter().map(|row| row.value).sum::<u64>())
 }
 
-skein_app::app! { order, picture, count; table = "stock", on = { "count": "every 1h" } }
+skein_app_sdk::app! { order, picture, count; table = "stock", on = { "count": "every 1h" } }

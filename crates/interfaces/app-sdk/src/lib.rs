@@ -1,7 +1,7 @@
 //! Handlers of a Skein app in Rust. Each handler is a transaction.
 //!
 //! ```
-//! use skein_app::{Db, Refused, refuse};
+//! use skein_app_sdk::{Db, Refused, refuse};
 //!
 //! fn take(n: u32, db: &mut Db) -> Result<u32, Refused> {
 //!     let left: u32 = db.get("stock", "apples")?.unwrap_or(0);
@@ -10,7 +10,7 @@
 //!     Ok(left)
 //! }
 //!
-//! skein_app::app! { take; table = "stock" }
+//! skein_app_sdk::app! { take; table = "stock" }
 //! ```
 //!
 //! Give your crate `crate-type = ["cdylib"]`, compile it with
@@ -67,10 +67,10 @@ impl std::error::Error for Refused {}
 /// After a semicolon follow `table`, `on`, `allow` and `limits`, each as JSON and each optional:
 ///
 /// ```
-/// # use skein_app::{Db, Refused};
+/// # use skein_app_sdk::{Db, Refused};
 /// # fn order((): (), _: &mut Db) -> Result<(), Refused> { Ok(()) }
 /// # use order as count;
-/// skein_app::app! { order, count; table = "stock", on = { "count": "every 1h" } }
+/// skein_app_sdk::app! { order, count; table = "stock", on = { "count": "every 1h" } }
 /// ```
 #[macro_export]
 macro_rules! app {

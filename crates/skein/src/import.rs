@@ -13,7 +13,7 @@ use crate::tables;
 use crate::trouble::{Exit, Trouble};
 use http::Method;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use once::Claim;
+use once::ImportLock;
 use skein_bulk::meter::{Meter, Summary};
 use skein_bulk::plan::{Deal, RunId};
 use skein_bulk::progress::{FileFacts, Job, Progress, ProgressError};
@@ -118,7 +118,7 @@ enum Notes<'a> {
     None,
     File(PathBuf),
     /// In the cell's catalog, shared by all peers.
-    Cell(&'a mut Claim),
+    Cell(&'a mut ImportLock),
 }
 
 impl Notes<'_> {
@@ -126,7 +126,7 @@ impl Notes<'_> {
         match self {
             Notes::None => Ok(None),
             Notes::File(path) => Progress::load(path),
-            Notes::Cell(claim) => Ok(claim.progress()),
+            Notes::Cell(lock) => Ok(lock.progress()),
         }
     }
 
@@ -135,7 +135,7 @@ impl Notes<'_> {
         match self {
             Notes::None => Ok(()),
             Notes::File(path) => progress.save(path),
-            Notes::Cell(claim) => claim.renew(progress).await,
+            Notes::Cell(lock) => lock.renew(progress).await,
         }
     }
 

@@ -13,7 +13,7 @@ use crate::{init, output};
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use serde_json::json;
-use skein_backup::source::SavedPart;
+use skein_backup::source::SavedChunk;
 use skein_backup::source::{self, Replacement};
 use skein_backup::{BackupError, Snapshot, block, moment};
 use skein_cell::{CellOptions, RestoreError, RestoreOptions};
@@ -24,10 +24,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 
-/// How often a part of a table is sent while the cell is unavailable.
+/// How often a batch of rows is sent while the cell is unavailable.
 const TRIES: u32 = 20;
-/// The size of such a part before compression, without its last row.
-const PART_BYTES: usize = 256 << 10;
+/// The size of such a batch before compression, without its last row.
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// Runs `skein restore`.
 pub fn run(args: &RestoreArgs) -> Result<Exit, Trouble> {
@@ -206,29 +206,29 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, Trouble> {
     // An interrupted restore may have left other rows in the new table.
     let KeyRange { mut start, end } = if args.replace { range } else { KeyRange::ALL };
     let (mut changes, rows) = (Changes::default(), counter());
-    let put = |part: &Replacement| about(Method::PUT, &into, "/rows").body(source::encode(part));
+    let put = |batch: &Replacement| about(Method::PUT, &into, "/rows").body(source::encode(batch));
     while let Some(mut found) = reader.next().await.map_err(cannot("restore"))? {
         found.iter_mut().filter(|_| !args.replace).for_each(|row| row.info.lifetime = None);
         for row in &found {
             for extent in row.value.as_ref().and_then(LargeManifest::of).unwrap_or_default().0 {
-                let (parts, keys) = skein_cell::keys_of_parts(id, row.key.clone(), &extent)
+                let (chunks, keys) = skein_cell::keys_of_chunks(id, row.key.clone(), &extent)
                     .map_err(|error| failed(error.to_string()))?;
-                let (mut reader, mut numbers) = (snapshot.read(parts, keys), extent.parts());
+                let (mut reader, mut numbers) = (snapshot.read(chunks, keys), extent.chunks());
                 while let Some(saved) = reader.next().await.map_err(cannot("restore"))? {
                     for (value, number) in saved.into_iter().filter_map(|it| it.value).zip(&mut numbers) {
-                        let part = Some(SavedPart {
+                        let chunk = Some(SavedChunk {
                             key: row.key.clone(),
                             upload: extent.upload,
                             number,
                             bytes: value.bytes,
                         });
-                        let only_part = Replacement {
+                        let only_chunk = Replacement {
                             start: Bytes::new(),
                             end: Some(Bytes::new()),
                             blocks: Vec::new(),
-                            part,
+                            chunk,
                         };
-                        changes.send(&mut admin, &args.admin, what, put(&only_part)).await?;
+                        changes.send(&mut admin, &args.admin, what, put(&only_chunk)).await?;
                     }
                 }
                 if !numbers.is_empty() {
@@ -237,28 +237,33 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, Trouble> {
             }
         }
         let mut bytes = 0;
-        let ends_part = |row: &skein_cell::ScanRow| {
+        let ends_batch = |row: &skein_cell::ScanRow| {
             bytes =
-                bytes % PART_BYTES + row.key.len() + row.value.as_ref().map_or(0, |value| value.bytes.len());
-            PART_BYTES <= bytes
+                bytes % CHUNK_BYTES + row.key.len() + row.value.as_ref().map_or(0, |value| value.bytes.len());
+            CHUNK_BYTES <= bytes
         };
-        for part in found.split_inclusive(ends_part) {
-            let end: Bytes = [&part[part.len() - 1].key[..], &[0]].concat().into();
-            let blocks = block::encode(part).map_err(|error| failed(error.to_string()))?.0;
+        for batch in found.split_inclusive(ends_batch) {
+            let end: Bytes = [&batch[batch.len() - 1].key[..], &[0]].concat().into();
+            let blocks = block::encode(batch).map_err(|error| failed(error.to_string()))?.0;
             changes
                 .send(
                     &mut admin,
                     &args.admin,
                     what,
-                    put(&Replacement { start, end: Some(end.clone()), blocks, part: None }),
+                    put(&Replacement { start, end: Some(end.clone()), blocks, chunk: None }),
                 )
                 .await?;
-            rows.inc(part.len() as u64);
+            rows.inc(batch.len() as u64);
             start = end;
         }
     }
     changes
-        .send(&mut admin, &args.admin, what, put(&Replacement { start, end, blocks: Vec::new(), part: None }))
+        .send(
+            &mut admin,
+            &args.admin,
+            what,
+            put(&Replacement { start, end, blocks: Vec::new(), chunk: None }),
+        )
         .await?;
     let Some(name) = &args.name else { return Ok(changes.report(table, snapshot.at)) };
     let rename = with_wish(Method::PATCH, &into, &Wish::from([("name".to_owned(), Some(name.clone()))]));

@@ -27,7 +27,7 @@ pub use apps::LedSlice;
 pub use backups::{BackupStatus, RestoreError, RestoreOptions, compare_restored, restore};
 pub use health::Displaced;
 pub use indexes::{IndexQuery, IndexScan};
-pub use large::{Download, Upload, UploadError, keys_of_parts};
+pub use large::{Download, Upload, UploadError, keys_of_chunks};
 pub use recovery::RecoveryError;
 pub use scans::Scan;
 pub use scans::meter::MemoryMeter;
@@ -221,9 +221,9 @@ impl Cell {
         }
         let router = &self.peer.router;
         let routes = router.routes(deadline).await?;
-        let part = routes.part_for(row_hash(table, &key));
+        let slice_index = routes.slice_for(row_hash(table, &key));
         if let Some(at) = at
-            && let Some(reply) = self.read_here(&routes, part, (table, &key), |_| Some(at))?
+            && let Some(reply) = self.read_here(&routes, slice_index, (table, &key), |_| Some(at))?
         {
             return Ok(reply);
         }
@@ -232,18 +232,20 @@ impl Cell {
             return Err(RequestError::MemoryTable { table });
         }
         // The path of every read on the leader itself: no message, no copy.
-        if let Some(cohort) = routes.local(part) {
+        if let Some(cohort) = routes.local(slice_index) {
             let read = match in_memory {
                 true => Box::pin(cohort.read_in_memory(router.memory_tables(), table, &key, deadline)).await,
                 false => cohort.read(table, &key, at, deadline).await,
             };
             match read {
                 Ok(read) => return Ok(read.into()),
-                Err(error) => self
-                    .unless_elsewhere(error, routes.is_alone(part, self.host()) && !cohort.is_relocating())?,
+                Err(error) => self.unless_elsewhere(
+                    error,
+                    routes.is_alone(slice_index, self.host()) && !cohort.is_relocating(),
+                )?,
             };
         }
-        let place = router.place(&routes, part)?;
+        let place = router.place(&routes, slice_index)?;
         let want = if in_memory {
             RowRequest::ReadInMemory { table, key }
         } else {
@@ -309,24 +311,24 @@ impl Cell {
                 }
                 _ => {}
             }
-            let Some(part) = routes.part_of(&tx) else {
+            let Some(slice_index) = routes.slice_of(&tx) else {
                 RequestPhase::Transaction.enter(Instant::now());
                 let cell = self.clone();
-                let claim = Box::new(move |tx, terms, until| cell.claim(tx, terms, until));
-                let running = transactions::run(self.peer.clone(), routes, tx, Some(claim), deadline);
+                let reserve = Box::new(move |tx, index_keys, until| cell.reserve(tx, index_keys, until));
+                let running = transactions::run(self.peer.clone(), routes, tx, Some(reserve), deadline);
                 return self.finish_write(Box::pin(running).await?);
             };
-            if let Some(cohort) = routes.local(part)
+            if let Some(cohort) = routes.local(slice_index)
                 && cohort.leader().borrow().leading
             {
                 match cohort.write(tx.clone(), ambiguous.is_some(), deadline).await {
                     Ok(outcome) => return self.finish_write(outcome.into()),
                     Err(RequestError::IdReused { id }) => return Err(RequestError::IdReused { id }),
-                    Err(RequestError::Unclaimed { terms }) => {
+                    Err(RequestError::Unreserved { index_keys }) => {
                         let id = tx.id.clone();
                         let unknown = |why| RequestError::Unknown { id, why };
-                        let claimed = self.claim(tx, terms, deadline).await;
-                        tx = claimed.map_err(|error| ambiguous.clone().map_or(error, unknown))?;
+                        let reserved = self.reserve(tx, index_keys, deadline).await;
+                        tx = reserved.map_err(|error| ambiguous.clone().map_or(error, unknown))?;
                         continue;
                     }
                     Err(RequestError::Fenced) => {
@@ -334,7 +336,7 @@ impl Cell {
                         continue;
                     }
                     Err(error) => {
-                        let alone = routes.is_alone(part, self.host())
+                        let alone = routes.is_alone(slice_index, self.host())
                             && !cohort.is_relocating()
                             && ambiguous.is_none();
                         // An error of this attempt says nothing about an earlier one.
@@ -345,7 +347,7 @@ impl Cell {
                     }
                 }
             }
-            let place = router.place(&routes, part)?;
+            let place = router.place(&routes, slice_index)?;
             let id = tx.id.clone();
             let want = RowRequest::Write(tx.clone());
             match Box::pin(router.ask(&place, want, Some(&id), deadline, ambiguous.take())).await {
@@ -356,7 +358,9 @@ impl Cell {
                 Err(RequestError::Moved { ambiguous: Some(why) }) => {
                     return Err(RequestError::Unknown { id, why });
                 }
-                Err(RequestError::Unclaimed { terms }) => tx = self.claim(tx, terms, deadline).await?,
+                Err(RequestError::Unreserved { index_keys }) => {
+                    tx = self.reserve(tx, index_keys, deadline).await?
+                }
                 Err(RequestError::Fenced) => {
                     Box::pin(self.pass_fence(&admission, &mut pause, deadline)).await?;
                     ambiguous = Some("the group of its table changed while it was sent".to_owned());
@@ -433,16 +437,18 @@ impl Cell {
         }
         let router = &self.peer.router;
         let routes = router.routes(deadline).await?;
-        let part = routes.part_for(row_hash(table, &op.key));
+        let slice_index = routes.slice_for(row_hash(table, &op.key));
         let write = MemoryWrite { op, condition, author, size };
-        if let Some(cohort) = routes.local(part) {
+        if let Some(cohort) = routes.local(slice_index) {
             match cohort.write_in_memory(router.memory_tables(), &write, deadline).await {
                 Ok((outcome, changed)) => return Ok((self.finish_write(outcome.into())?, changed)),
-                Err(error) => self
-                    .unless_elsewhere(error, routes.is_alone(part, self.host()) && !cohort.is_relocating())?,
+                Err(error) => self.unless_elsewhere(
+                    error,
+                    routes.is_alone(slice_index, self.host()) && !cohort.is_relocating(),
+                )?,
             };
         }
-        let (place, want) = (router.place(&routes, part)?, RowRequest::WriteInMemory(Box::new(write)));
+        let (place, want) = (router.place(&routes, slice_index)?, RowRequest::WriteInMemory(Box::new(write)));
         match Box::pin(router.ask(&place, want, Some(&id), deadline, None)).await? {
             RowResponse::WrittenInMemory(outcome, changed) => Ok((self.finish_write(outcome)?, changed)),
             other => Err(unexpected(&other)),

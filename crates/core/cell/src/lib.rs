@@ -55,7 +55,7 @@ pub use catalog::supervisor;
 pub use cell::{
     AccessChanged, BackupStatus, Cell, Displaced, Download, IndexQuery, IndexScan, LedSlice, MemoryMeter,
     PutAtlasError, PutSchemaError, RecoveryError, RestoreError, RestoreOptions, Scan, TableError, TablePut,
-    TableWish, Upload, UploadError, Watch, WatchEvent, WatchRequest, compare_restored, keys_of_parts,
+    TableWish, Upload, UploadError, Watch, WatchEvent, WatchRequest, compare_restored, keys_of_chunks,
     restore,
 };
 pub use peer::drives::DirectoryRecovery;

@@ -16,7 +16,7 @@ mod shutdown;
 mod startup;
 mod writes;
 
-use crate::leader::proposer::{Claim, Request, reads_alone};
+use crate::leader::proposer::{CancelState, Request, reads_alone};
 use crate::leader::sequencer::Observed;
 use crate::replica::rows_machine::RowsMachine;
 use crate::replica::shared::{Leadership, Reply, Shared};
@@ -62,7 +62,7 @@ pub(crate) struct Inner {
 pub(crate) struct Submitted {
     pub(crate) since: Instant,
     pub(crate) answer: oneshot::Receiver<Reply>,
-    claim: Arc<Claim>,
+    cancel_state: Arc<CancelState>,
 }
 
 /// The result of a read.

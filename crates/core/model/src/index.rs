@@ -1,4 +1,4 @@
-//! Secondary indexes: the terms that a value has, and the hidden rows that store them.
+//! Secondary indexes: the index keys that a value has, and the hidden rows that store them.
 //! `docs/internals/indexes.md` has the whole picture.
 
 use crate::anchor::place;
@@ -12,8 +12,8 @@ use xxhash_rust::xxh3::xxh3_128;
 
 /// The most indexes of a table.
 pub const INDEXES_MAX: usize = 16;
-/// The most distinct terms of one row in one index.
-pub const TERMS_MAX: usize = 1000;
+/// The most distinct index keys of one row in one index.
+pub const INDEX_KEYS_MAX: usize = 1000;
 /// Strings, and the digits of numbers, are ordered by this many bytes. A hash tells longer ones
 /// apart.
 pub const ORDERED_BYTES_MAX: usize = 256;
@@ -22,12 +22,12 @@ pub const KEY_OVERHEAD_MAX: usize = 2 * ORDERED_BYTES_MAX + 64;
 
 /// The table that has the state of each table's indexes.
 pub const INDEX_STATES: TableId = TableId(MARKERS.0 + 15);
-/// The table with the [claims](Claim) on terms of unique indexes.
-pub const CLAIMS: TableId = TableId(MARKERS.0 + 16);
+/// The table with the [reservations](UniqueReservation) on index keys of unique indexes.
+pub const RESERVATIONS: TableId = TableId(MARKERS.0 + 16);
 /// The first hidden table of indexes. They reach to the last reserved ID.
 const FIRST_HIDDEN: u64 = MARKERS.0 + (1 << 31);
 
-/// The first byte of a term.
+/// The first byte of an index key.
 const BOOLEAN: u8 = 1;
 const NUMBER: u8 = 2;
 const STRING: u8 = 3;
@@ -39,7 +39,7 @@ pub struct Index {
     pub rows: TableId,
     /// The JSON Pointer of the indexed member.
     pub pointer: String,
-    /// Whether no two rows may have the same term.
+    /// Whether no two rows may have the same index key.
     pub is_unique: bool,
 }
 
@@ -50,27 +50,27 @@ impl Index {
         Index { rows: TableId(FIRST_HIDDEN + number), pointer, is_unique }
     }
 
-    /// The distinct terms of a value, in ascending order. `None` if there are more than
-    /// [`TERMS_MAX`].
-    pub fn terms(&self, value: Option<&Value>) -> Option<Vec<Term>> {
-        self.terms_within(value, &mut Budget::new(Cost::UNLIMITED)).unwrap_or_default()
+    /// The distinct index keys of a value, in ascending order. `None` if there are more than
+    /// [`INDEX_KEYS_MAX`].
+    pub fn index_keys(&self, value: Option<&Value>) -> Option<Vec<IndexKey>> {
+        self.index_keys_within(value, &mut Budget::new(Cost::UNLIMITED)).unwrap_or_default()
     }
 
-    /// Like [`Index::terms`], and charges the work to a budget.
-    pub fn terms_within(
+    /// Like [`Index::index_keys`], and charges the work to a budget.
+    pub fn index_keys_within(
         &self,
         value: Option<&Value>,
         budget: &mut Budget,
-    ) -> Result<Option<Vec<Term>>, OverBudget> {
+    ) -> Result<Option<Vec<IndexKey>>, OverBudget> {
         let Some(value) = value.filter(|it| it.content_type == ContentType::Json) else {
             return Ok(Some(Vec::new()));
         };
         budget.copy(value.bytes.len())?;
-        let mut terms = BTreeSet::new();
+        let mut index_keys = BTreeSet::new();
         let mut add = |json: &str, budget: &mut Budget| {
             budget.work(2 * STRING_WORK + json.len())?;
-            terms.extend(Term::of(json));
-            if TERMS_MAX < terms.len() { Err(PatchFault::TooManyTerms) } else { Ok(()) }
+            index_keys.extend(IndexKey::of(json));
+            if INDEX_KEYS_MAX < index_keys.len() { Err(PatchFault::TooManyIndexKeys) } else { Ok(()) }
         };
         let json = str::from_utf8(&value.bytes).unwrap_or_default();
         let added = get(json, &self.pointer, budget).and_then(|found| match found.trim() {
@@ -79,62 +79,62 @@ impl Index {
         });
         match added {
             Err(PatchFault::TooMuchWork) => Err(OverBudget),
-            Err(PatchFault::TooManyTerms) => Ok(None),
-            _ => Ok(Some(Vec::from_iter(terms))),
+            Err(PatchFault::TooManyIndexKeys) => Ok(None),
+            _ => Ok(Some(Vec::from_iter(index_keys))),
         }
     }
 
-    /// The key of the hidden row that says that the row with this key and hash has a term. It has
-    /// the same hash, so both lie in one cohort.
+    /// The key of the hidden row that says that the row with this key and hash has an index key. It
+    /// has the same hash, so both lie in one cohort.
     ///
     /// `| term | key | 00, and more up to a multiple of 4 | their lengths, u16 be | placement |`
-    pub fn key(&self, term: &Term, key: &[u8], hash: u32) -> Bytes {
-        let mut out = Vec::with_capacity(term.0.len() + key.len() + 12);
-        out.put_slice(&term.0);
+    pub fn key(&self, index_key: &IndexKey, key: &[u8], hash: u32) -> Bytes {
+        let mut out = Vec::with_capacity(index_key.0.len() + key.len() + 12);
+        out.put_slice(&index_key.0);
         out.put_slice(key);
         out.resize((out.len() + 1).next_multiple_of(4), 0);
-        out.put_u16(term.0.len() as u16);
+        out.put_u16(index_key.0.len() as u16);
         out.put_u16(key.len() as u16);
         place(self.rows, out, hash)
     }
 }
 
-/// The term and the row's key in an [`Index::key`].
-pub fn split_key(key: &Bytes) -> Option<(Term, Bytes)> {
+/// The index key and the row's key in an [`Index::key`].
+pub fn split_key(key: &Bytes) -> Option<(IndexKey, Bytes)> {
     let (rest, [a, b, c, d, ..]) = key.split_last_chunk::<8>()?;
-    let term = usize::from(u16::from_be_bytes([*a, *b]));
-    let end = term + usize::from(u16::from_be_bytes([*c, *d]));
-    (end < rest.len()).then(|| (Term(key.slice(..term)), key.slice(term..end)))
+    let index_key = usize::from(u16::from_be_bytes([*a, *b]));
+    let end = index_key + usize::from(u16::from_be_bytes([*c, *d]));
+    (end < rest.len()).then(|| (IndexKey(key.slice(..index_key)), key.slice(index_key..end)))
 }
 
 /// A boolean, a number or a string, as bytes that sort in this order. Numbers sort by their exact
-/// value, and strings by their UTF-8. No term is a prefix of another one.
+/// value, and strings by their UTF-8. No index key is a prefix of another one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Term(Bytes);
+pub struct IndexKey(Bytes);
 
-impl Term {
-    /// The term of valid JSON without blanks around it. `None` for `null`, arrays and objects.
-    pub fn of(json: &str) -> Option<Term> {
+impl IndexKey {
+    /// The index key of valid JSON without blanks around it. `None` for `null`, arrays and objects.
+    pub fn of(json: &str) -> Option<IndexKey> {
         match json.as_bytes().first()? {
-            b'f' => Some(Term(Bytes::from_static(&[BOOLEAN, 0]))),
-            b't' => Some(Term(Bytes::from_static(&[BOOLEAN, 1]))),
-            b'"' => serde_json::from_str(json).ok().map(|Unescaped(text)| Term::of_text(text)),
-            b'-' | b'0'..=b'9' => Some(Term::of_number(json)),
+            b'f' => Some(IndexKey(Bytes::from_static(&[BOOLEAN, 0]))),
+            b't' => Some(IndexKey(Bytes::from_static(&[BOOLEAN, 1]))),
+            b'"' => serde_json::from_str(json).ok().map(|Unescaped(text)| IndexKey::of_text(text)),
+            b'-' | b'0'..=b'9' => Some(IndexKey::of_number(json)),
             _ => None,
         }
     }
 
-    /// The term of a string.
-    pub fn of_text(text: impl AsRef<[u8]>) -> Term {
+    /// The index key of a string.
+    pub fn of_text(text: impl AsRef<[u8]>) -> IndexKey {
         let text = text.as_ref();
         let mut out = Vec::with_capacity(text.len().min(ORDERED_BYTES_MAX) + 3);
         out.push(STRING);
         put_ordered(&mut out, text);
-        Term(out.into())
+        IndexKey(out.into())
     }
 
     /// `| 02 | sign | exponent i64 | significant digits |`, for 0.digits × 10^exponent.
-    fn of_number(json: &str) -> Term {
+    fn of_number(json: &str) -> IndexKey {
         let unsigned = json.trim_start_matches('-');
         let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
         let overflow = if exponent.starts_with('-') { i64::MIN } else { i64::MAX };
@@ -142,7 +142,7 @@ impl Term {
         let digits = [whole, fraction].concat();
         let significant = digits.trim_start_matches('0');
         if significant.is_empty() {
-            return Term(Bytes::from_static(&[NUMBER, 1]));
+            return IndexKey(Bytes::from_static(&[NUMBER, 1]));
         }
         let shift = significant.len() as i64 - fraction.len() as i64;
         let exponent = exponent.parse().unwrap_or(overflow).saturating_add(shift);
@@ -153,7 +153,7 @@ impl Term {
             out[1] = 0;
             out[2..].iter_mut().for_each(|byte| *byte = !*byte);
         }
-        Term(out.into())
+        IndexKey(out.into())
     }
 
     /// Its size in bytes.
@@ -162,23 +162,24 @@ impl Term {
         self.0.len()
     }
 
-    /// The keys of the index rows with this term.
+    /// The keys of the index rows with this index key.
     pub fn keys(&self) -> KeyRange {
         KeyRange::of_prefix(&self.0)
     }
 
-    /// The keys of the index rows with terms from `from` on and below `to`. A single bound selects
-    /// only terms of its own type.
-    pub fn keys_between(from: Option<&Term>, to: Option<&Term>) -> KeyRange {
-        let of_type = KeyRange::of_prefix(from.or(to).and_then(|term| term.0.get(..1)).unwrap_or_default());
+    /// The keys of the index rows with index keys from `from` on and below `to`. A single bound
+    /// selects only index keys of its own type.
+    pub fn keys_between(from: Option<&IndexKey>, to: Option<&IndexKey>) -> KeyRange {
+        let of_type =
+            KeyRange::of_prefix(from.or(to).and_then(|index_key| index_key.0.get(..1)).unwrap_or_default());
         KeyRange {
             start: from.map_or(of_type.start, |from| from.0.clone()),
             end: to.map(|to| to.0.clone()).or(of_type.end),
         }
     }
 
-    /// The key of its [claim](Claim) in an index. It does not show the term.
-    pub fn claim_key(&self, index: &Index) -> Bytes {
+    /// The key of its [reservation](UniqueReservation) in an index. It does not show the index key.
+    pub fn reservation_key(&self, index: &Index) -> Bytes {
         [&index.rows.0.to_be_bytes()[..], &xxh3_128(&self.0).to_be_bytes()].concat().into()
     }
 }
@@ -197,27 +198,28 @@ fn put_ordered(out: &mut Vec<u8>, bytes: &[u8]) {
     }
 }
 
-/// A term that an operation would add to a unique index, and that it has no valid [`Claim`] on.
+/// An index key that an operation would add to a unique index, and that it has no valid
+/// [`UniqueReservation`] on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Unclaimed {
+pub struct Unreserved {
     /// The row's table.
     pub table: TableId,
     /// The row's key.
     pub key: Bytes,
     /// The index.
     pub index: Index,
-    /// The term.
-    pub term: Term,
+    /// The index key.
+    pub index_key: IndexKey,
 }
 
-/// Says that no other transaction can add a term to a unique index until this one is decided.
+/// Says that no other transaction can add an index key to a unique index until this one is decided.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claim {
+pub struct UniqueReservation {
     /// The hidden table of the index.
     pub rows: TableId,
-    /// The term.
-    pub term: Term,
-    /// The time at which the index was searched for the term.
+    /// The index key.
+    pub index_key: IndexKey,
+    /// The time at which the index was searched for the index key.
     pub searched: TxClock,
     /// Whether another row has it, so that the operation has to be refused.
     pub is_taken: bool,
@@ -228,61 +230,62 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn term(json: &str) -> Term {
-        Term::of(json).unwrap()
+    fn index_key(json: &str) -> IndexKey {
+        IndexKey::of(json).unwrap()
     }
 
     #[test]
-    fn terms_sort_by_type_and_exact_value() {
+    fn index_keys_sort_by_type_and_exact_value() {
         let ascending = r#"false true -1e400 -10 -9.99 -0.5 0 1e-400 0.05 0.5 1 9007199254740992
             9007199254740993 1e400 "" "\u0000" "1" "a" "a\u0000" "ab" "é""#;
-        let terms: Vec<_> = ascending.split_whitespace().map(term).collect();
-        assert!(terms.is_sorted_by(|a, b| a < b && !b.0.starts_with(&a.0)));
+        let index_keys: Vec<_> = ascending.split_whitespace().map(index_key).collect();
+        assert!(index_keys.is_sorted_by(|a, b| a < b && !b.0.starts_with(&a.0)));
         for (a, b) in [("100", "1.00E+2"), ("-0.0", "0e9"), ("0.05", "5e-2"), (r#""\u00e9""#, r#""é""#)] {
-            assert_eq!(term(a), term(b));
+            assert_eq!(index_key(a), index_key(b));
         }
     }
 
     #[test]
     fn long_strings_stay_apart_and_above_their_beginning() {
         let start = "\0".repeat(ORDERED_BYTES_MAX);
-        let [short, a, b] = ["", "a", "b"].map(|end| Term::of_text(format!("{start}{end}")));
+        let [short, a, b] = ["", "a", "b"].map(|end| IndexKey::of_text(format!("{start}{end}")));
         assert!(a != b && short < a && short < b);
         assert!(Index::new(TableId(1), String::new(), false).key(&a, b"", 0).len() <= KEY_OVERHEAD_MAX);
     }
 
     #[test]
-    fn a_value_has_the_terms_of_its_member_or_of_the_elements() {
+    fn a_value_has_the_index_keys_of_its_member_or_of_the_elements() {
         let index = Index::new(TableId(1), "/a/b".to_owned(), false);
-        let terms =
-            |json: String| index.terms(Some(&Value { content_type: ContentType::Json, bytes: json.into() }));
-        let of = |member: &str| terms(format!(r#"{{"a": {{"b": {member} }}}}"#));
-        assert_eq!(of("7"), Some(vec![term("7")]));
-        assert_eq!(of(r#"["x", 2, null, [3], {}, 2.0]"#), Some(vec![term("2"), term("\"x\"")]));
+        let index_keys = |json: String| {
+            index.index_keys(Some(&Value { content_type: ContentType::Json, bytes: json.into() }))
+        };
+        let of = |member: &str| index_keys(format!(r#"{{"a": {{"b": {member} }}}}"#));
+        assert_eq!(of("7"), Some(vec![index_key("7")]));
+        assert_eq!(of(r#"["x", 2, null, [3], {}, 2.0]"#), Some(vec![index_key("2"), index_key("\"x\"")]));
         assert_eq!(
-            [of("null"), of("{}"), terms("5".to_owned()), index.terms(None)],
+            [of("null"), of("{}"), index_keys("5".to_owned()), index.index_keys(None)],
             [const { Some(vec![]) }; 4]
         );
-        let halves = terms(r#"{"\ud800": 1, "a": {"b": ["\ud83d", "\ud83e"]}}"#.to_owned());
+        let halves = index_keys(r#"{"\ud800": 1, "a": {"b": ["\ud83d", "\ud83e"]}}"#.to_owned());
         assert_eq!(halves.unwrap().len(), 2);
-        let numbers = |n| of(&format!("{:?}", Vec::from_iter(0..n))).map(|terms| terms.len());
-        assert_eq!([numbers(TERMS_MAX), numbers(TERMS_MAX + 1)], [Some(TERMS_MAX), None]);
+        let numbers = |n| of(&format!("{:?}", Vec::from_iter(0..n))).map(|index_keys| index_keys.len());
+        assert_eq!([numbers(INDEX_KEYS_MAX), numbers(INDEX_KEYS_MAX + 1)], [Some(INDEX_KEYS_MAX), None]);
     }
 
     proptest! {
         #[test]
         fn numbers_sort_as_numbers(a: f64, b: f64) {
-            let of = |number: f64| term(&serde_json::to_string(&number).unwrap());
+            let of = |number: f64| index_key(&serde_json::to_string(&number).unwrap());
             prop_assert_eq!(Some(of(a).cmp(&of(b))), a.partial_cmp(&b));
         }
 
         #[test]
         fn an_index_row_names_its_row_and_lies_beside_it(text: String, key: Vec<u8>, table: u64, hash: u32) {
-            let (index, term) = (Index::new(TableId(table), text.clone(), false), Term::of_text(&text));
-            let stored = index.key(&term, &key, hash);
-            prop_assert!(index.rows.is_reserved() && term.keys().contains(&stored));
+            let (index, index_key) = (Index::new(TableId(table), text.clone(), false), IndexKey::of_text(&text));
+            let stored = index.key(&index_key, &key, hash);
+            prop_assert!(index.rows.is_reserved() && index_key.keys().contains(&stored));
             prop_assert_eq!(row_hash(index.rows, &stored), hash);
-            prop_assert_eq!(split_key(&stored), Some((term, key.into())));
+            prop_assert_eq!(split_key(&stored), Some((index_key, key.into())));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Large values: a manifest in the row, and parts in a hidden table.
+//! Large values: a manifest in the row, and chunks in a hidden table.
 //! `docs/internals/large-values.md` has the whole picture.
 
 use crate::table_events::MARKERS;
@@ -8,28 +8,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The size of each part of an upload but the last one.
-pub const PART_BYTES: usize = 1 << 20;
+/// The size of each chunk of an upload but the last one.
+pub const CHUNK_BYTES: usize = 1 << 20;
 /// The size of the largest value.
 pub const LARGE_BYTES_MAX: u64 = 16 << 30;
 /// Only tables with lower IDs can have large values.
 pub const TABLE_IDS_END: u64 = 1 << 30;
-/// The hidden table with the parts of table 0. Those of the other tables follow.
-pub const FIRST_PARTS: TableId = TableId(MARKERS.0 + TABLE_IDS_END);
+/// The hidden table with the chunks of table 0. Those of the other tables follow.
+pub const FIRST_CHUNKS: TableId = TableId(MARKERS.0 + TABLE_IDS_END);
 
 impl TableId {
-    /// The hidden table with the parts of this table's large values, if it can have any.
-    pub fn parts(self) -> Option<TableId> {
-        (self.0 < TABLE_IDS_END).then(|| TableId(FIRST_PARTS.0 + self.0))
+    /// The hidden table with the chunks of this table's large values, if it can have any.
+    pub fn chunks(self) -> Option<TableId> {
+        (self.0 < TABLE_IDS_END).then(|| TableId(FIRST_CHUNKS.0 + self.0))
     }
 
-    /// The inverse of [`TableId::parts`].
-    pub fn owner_of_parts(self) -> Option<TableId> {
-        self.0.checked_sub(FIRST_PARTS.0).filter(|id| *id < TABLE_IDS_END).map(TableId)
+    /// The inverse of [`TableId::chunks`].
+    pub fn owner_of_chunks(self) -> Option<TableId> {
+        self.0.checked_sub(FIRST_CHUNKS.0).filter(|id| *id < TABLE_IDS_END).map(TableId)
     }
 }
 
-/// Names the parts that were written together. It begins with the time.
+/// Names the chunks that were written together. It begins with the time.
 pub type UploadId = u128;
 
 /// Consecutive bytes of one upload.
@@ -47,9 +47,9 @@ impl Extent {
         self.bytes.end - self.bytes.start
     }
 
-    /// The numbers of the parts with its bytes.
-    pub fn parts(&self) -> Range<u32> {
-        (self.bytes.start / PART_BYTES as u64) as u32..self.bytes.end.div_ceil(PART_BYTES as u64) as u32
+    /// The numbers of the chunks with its bytes.
+    pub fn chunks(&self) -> Range<u32> {
+        (self.bytes.start / CHUNK_BYTES as u64) as u32..self.bytes.end.div_ceil(CHUNK_BYTES as u64) as u32
     }
 }
 
@@ -103,11 +103,11 @@ impl LargeManifest {
         LargeManifest(self.0.iter().filter_map(within).collect())
     }
 
-    /// The numbers of the parts that it refers to, by upload.
-    pub fn parts(&self) -> BTreeMap<UploadId, BTreeSet<u32>> {
-        let mut parts = BTreeMap::<_, BTreeSet<_>>::new();
-        self.0.iter().for_each(|extent| parts.entry(extent.upload).or_default().extend(extent.parts()));
-        parts
+    /// The numbers of the chunks that it refers to, by upload.
+    pub fn chunks(&self) -> BTreeMap<UploadId, BTreeSet<u32>> {
+        let mut chunks = BTreeMap::<_, BTreeSet<_>>::new();
+        self.0.iter().for_each(|extent| chunks.entry(extent.upload).or_default().extend(extent.chunks()));
+        chunks
     }
 }
 
@@ -125,13 +125,13 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn only_low_ids_have_parts_and_no_two_share_them() {
+    fn only_low_ids_have_chunks_and_no_two_share_them() {
         for id in [0, 0x1000, TABLE_IDS_END - 1].map(TableId) {
-            let parts = id.parts().unwrap();
-            assert!(parts.is_reserved() && parts.owner_of_parts() == Some(id));
+            let chunks = id.chunks().unwrap();
+            assert!(chunks.is_reserved() && chunks.owner_of_chunks() == Some(id));
         }
-        assert_eq!([TableId(TABLE_IDS_END).parts(), MARKERS.owner_of_parts()], [None; 2]);
-        assert_eq!(TableId(FIRST_PARTS.0 + TABLE_IDS_END).owner_of_parts(), None);
+        assert_eq!([TableId(TABLE_IDS_END).chunks(), MARKERS.owner_of_chunks()], [None; 2]);
+        assert_eq!(TableId(FIRST_CHUNKS.0 + TABLE_IDS_END).owner_of_chunks(), None);
     }
 
     proptest! {

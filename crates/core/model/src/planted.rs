@@ -78,7 +78,7 @@ named! {
         LostIndexRow = "lost-index-row",
         /// The row of an index lies in another cohort than its row.
         MisplacedIndexRow = "misplaced-index-row",
-        /// A write adds a term to a unique index without a claim.
+        /// A write adds a key to a unique index without a reservation.
         UnclaimedTerm = "unclaimed-term",
         /// Parts are deleted although their row refers to them.
         LostPart = "lost-part",

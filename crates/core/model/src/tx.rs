@@ -1,7 +1,7 @@
 //! What a client can write: values, operations on rows, and transactions of such operations.
 
 use crate::access::UserNumber;
-use crate::index::Claim;
+use crate::index::UniqueReservation;
 use crate::limits::TX_ID_DIGITS_MAX;
 use crate::patch::{Patch, PatchFault};
 use crate::{Origin, Precedes, TableId, TxClock};
@@ -173,8 +173,9 @@ pub enum Expect {
     Expired(TxClock),
     /// The row's latest version loses to the [origin](RowOp::origin) of the operation.
     Precedes(Precedes),
-    /// Always holds. The server adds it, so that the operation may add a term to a unique index.
-    Claimed(Box<Claim>),
+    /// Always holds. The server adds it, so that the operation may add an index key to a unique
+    /// index.
+    Reserved(Box<UniqueReservation>),
     /// Always holds. On the first operation, it gives the digest of a request whose operations
     /// differ between repetitions. Transactions with the same ID are compared by it alone.
     StandsFor(u64),
@@ -195,7 +196,7 @@ impl Expect {
             Expect::VersionIn(times) => live && times.contains(&time),
             Expect::VersionNotIn(times) => !live || !times.contains(&time),
             Expect::NotAfter(limit) => time <= *limit,
-            Expect::Claimed(_) | Expect::StandsFor(_) => true,
+            Expect::Reserved(_) | Expect::StandsFor(_) => true,
             // The caller knows the end of the value, and its origin.
             Expect::Expired(_) | Expect::Precedes(_) => false,
         }

@@ -44,7 +44,7 @@ use crate::engine::{Engine, EngineError, EngineStats, Keyspace, VerifyReport, Vi
 use bytes::Bytes;
 use garbage::{Garbage, lock};
 use retention::{Retention, is_forgotten_tombstone};
-use skein_model::large::{FIRST_PARTS, TABLE_IDS_END};
+use skein_model::large::{FIRST_CHUNKS, TABLE_IDS_END};
 use skein_model::planted::{self, Bug};
 use skein_model::{Origin, TableId, TableState, TxClock, TxId, Value, VersionInfo, read_locked};
 use std::collections::{BTreeMap, BTreeSet};
@@ -176,7 +176,7 @@ pub struct TableFacts {
     pub id: TableId,
     /// Its oldest readable time.
     pub horizon: TxClock,
-    /// What its rows, indexes and parts take on disk with their history, estimated.
+    /// What its rows, indexes and chunks take on disk with their history, estimated.
     pub disk_bytes: u64,
 }
 
@@ -200,8 +200,8 @@ struct Inner {
     unwritten_states: Mutex<BTreeSet<TableId>>,
     /// The floors up to which [`Rows::delete_dead_files`] has examined tables.
     examined_floors: Mutex<BTreeMap<TableId, TxClock>>,
-    /// The hidden tables that have had parts since the store was opened.
-    parts_tables: Mutex<BTreeSet<TableId>>,
+    /// The hidden tables that have had chunks since the store was opened.
+    chunks_tables: Mutex<BTreeSet<TableId>>,
     garbage: Mutex<Garbage>,
     time_index: Mutex<time_index::TimeIndex>,
     /// Held while [`Rows::reclaim`] runs.
@@ -218,7 +218,7 @@ impl Rows {
     pub fn open(engine: Arc<dyn Engine>) -> Result<Rows, RowsError> {
         let view = engine.view()?;
         let (meta, fresh) = meta::load(&*view)?;
-        let parts_tables = table_ids(&*view, FIRST_PARTS.0..=FIRST_PARTS.0 + TABLE_IDS_END - 1)?;
+        let chunks_tables = table_ids(&*view, FIRST_CHUNKS.0..=FIRST_CHUNKS.0 + TABLE_IDS_END - 1)?;
         drop(view);
         // Having no `applied` is not enough: a crash may have cut the first checkpoint short before
         // `Meta`.
@@ -234,7 +234,7 @@ impl Rows {
             has_states: AtomicBool::new(!meta.horizons.states.is_empty()),
             unwritten_states: Mutex::default(),
             examined_floors: Mutex::default(),
-            parts_tables: Mutex::new(parts_tables.into_iter().collect()),
+            chunks_tables: Mutex::new(chunks_tables.into_iter().collect()),
             meta: RwLock::new(meta),
             retention,
             fresh: AtomicBool::new(fresh),
@@ -420,21 +420,21 @@ impl Rows {
         tables.retain(|table| !table.id.is_reserved());
         for table in &mut tables {
             let state = self.table_state(table.id).unwrap_or_default();
-            let hidden = state.config().indexes.iter().map(|index| index.rows).chain(table.id.parts());
+            let hidden = state.config().indexes.iter().map(|index| index.rows).chain(table.id.chunks());
             table.disk_bytes += hidden.filter_map(|id| bytes.get(&id)).sum::<u64>();
         }
         Ok(tables)
     }
 
-    /// The hidden tables that may have parts of large values.
-    pub fn parts_tables(&self) -> BTreeSet<TableId> {
-        lock(&self.inner.parts_tables).clone()
+    /// The hidden tables that may have chunks of large values.
+    pub fn chunks_tables(&self) -> BTreeSet<TableId> {
+        lock(&self.inner.chunks_tables).clone()
     }
 
     /// Takes note that a table gets a row.
     fn note_table(&self, table: TableId) {
-        if table.owner_of_parts().is_some() {
-            lock(&self.inner.parts_tables).insert(table);
+        if table.owner_of_chunks().is_some() {
+            lock(&self.inner.chunks_tables).insert(table);
         }
     }
 

@@ -220,7 +220,7 @@ impl Apps {
             Ok(match write(ops).await? {
                 TxOutcome::Committed(time) => Ok(time),
                 TxOutcome::Refused(Refusal::Change {
-                    why: why @ (PatchFault::Duplicate | PatchFault::TooManyTerms),
+                    why: why @ (PatchFault::Duplicate | PatchFault::TooManyIndexKeys),
                     ..
                 }) => {
                     // The handler may have computed the value from rows that have changed since.

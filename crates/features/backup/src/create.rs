@@ -3,7 +3,7 @@
 use crate::manifest::Segment;
 use crate::source::{CATALOG_KEYS, Cut, OUTCOMES, Page, Request, Response, Source, SourceError};
 use crate::target::patiently;
-use crate::{BackupError, BackupId, Coverage, Kind, Manifest, Repository, TablePart, Target, Timeline};
+use crate::{BackupError, BackupId, Coverage, Kind, Manifest, Repository, TableBackup, Target, Timeline};
 use bytes::Bytes;
 use futures_util::future::join;
 use skein_model::planted::{self, Bug};
@@ -180,8 +180,10 @@ impl Job<'_> {
         let latest = Window { pick: Pick::Latest, since: TxClock::ZERO, until };
         let (mut tables, mut without_history, mut has_gap) = (Vec::new(), 0, false);
         for table in &cut.tables {
-            // The parts of a dropped table are left out with its rows.
-            if table.owner_of_parts().is_some_and(|owner| tables.iter().all(|it: &TablePart| it.id != owner))
+            // The chunks of a dropped table are left out with its rows.
+            if table
+                .owner_of_chunks()
+                .is_some_and(|owner| tables.iter().all(|it: &TableBackup| it.id != owner))
             {
                 continue;
             }
@@ -191,30 +193,30 @@ impl Job<'_> {
                 Some(None) => Some(Pick::Through),
                 None => None,
             };
-            let mut part = match pick {
+            let mut saved = match pick {
                 Some(pick) => runs.add(*table, Window { pick, since, until }).await,
                 None => Err(SourceError::Gone.into()),
             };
             if let (Err(BackupError::Source(SourceError::Dropped(dropped))), Some(pick)) =
-                (part.clone(), pick)
+                (saved.clone(), pick)
                 && since < dropped
             {
                 // The moment before a drop is a likely one to restore.
-                part = runs.add(*table, Window { pick, since, until: dropped.prev() }).await;
-                part = part.map(|part| TablePart { dropped: Some(dropped), ..part });
+                saved = runs.add(*table, Window { pick, since, until: dropped.prev() }).await;
+                saved = saved.map(|saved| TableBackup { dropped: Some(dropped), ..saved });
             }
-            if part == Err(SourceError::Gone.into()) {
+            if saved == Err(SourceError::Gone.into()) {
                 // Deletions may be forgotten, so only the whole table is right.
-                part = runs.add(*table, latest).await.inspect(|_| without_history += 1);
+                saved = runs.add(*table, latest).await.inspect(|_| without_history += 1);
             }
-            match part {
+            match saved {
                 Err(BackupError::Source(SourceError::Dropped(dropped))) => has_gap |= since < dropped,
-                part => tables.push(part?),
+                saved => tables.push(saved?),
             }
         }
         let is_full = parent.is_none()
             || kind == Kind::Increment && without_history != 0 && without_history == tables.len();
-        let has_gone = |old: &TablePart| {
+        let has_gone = |old: &TableBackup| {
             !old.id.is_reserved()
                 && old.dropped.is_none()
                 && tables.binary_search_by_key(&old.id, |it| it.id).is_err()
@@ -287,10 +289,10 @@ struct Runs<'a> {
 
 impl Runs<'_> {
     /// Copies the versions of a table.
-    async fn add(&mut self, table: TableId, window: Window) -> Result<TablePart, BackupError> {
+    async fn add(&mut self, table: TableId, window: Window) -> Result<TableBackup, BackupError> {
         let whole = window.since == TxClock::ZERO || window.pick == Pick::Through;
-        let mut part =
-            TablePart { id: table, whole, dropped: None, digest: Default::default(), segments: Vec::new() };
+        let mut saved =
+            TableBackup { id: table, whole, dropped: None, digest: Default::default(), segments: Vec::new() };
         let (job, mut position) = (self.job, Some((Bytes::new(), TxClock::MAX)));
         while let Some(from) = position {
             // The cell reads the next page while the target takes the last one.
@@ -303,15 +305,15 @@ impl Runs<'_> {
                 let (run, start) = (self.sizes.len(), self.open.len() as u64);
                 let framing = self.repository.run(self.number, run);
                 blocks.iter().for_each(|block| framing.put(&mut self.open, block));
-                part.segments.push(Segment { run, bytes: start..self.open.len() as u64, last_key });
+                saved.segments.push(Segment { run, bytes: start..self.open.len() as u64, last_key });
             }
-            part.digest += digest;
+            saved.digest += digest;
             if !table.is_reserved() {
                 (job.progress)(digest.versions);
             }
             position = next;
         }
-        Ok(part)
+        Ok(saved)
     }
 
     /// Writes the open run if it has at least this many bytes.

@@ -109,7 +109,7 @@ pub struct Manifest {
     /// The cell at its time.
     pub cut: Cut,
     /// The tables that existed then, in ascending order.
-    pub tables: Vec<TablePart>,
+    pub tables: Vec<TableBackup>,
     /// The size of each of its runs, the files with its blocks.
     pub runs: Vec<u64>,
     /// Whether the cell has recorded that it wrote this backup. It cannot on a full disk.
@@ -118,7 +118,7 @@ pub struct Manifest {
 
 /// What one backup holds of a table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TablePart {
+pub struct TableBackup {
     /// The table.
     pub id: TableId,
     /// Whether a restore of the table needs no earlier backup.
@@ -145,7 +145,7 @@ impl Manifest {
     }
 
     /// What it holds of a table.
-    pub fn table(&self, id: TableId) -> Option<&TablePart> {
+    pub fn table(&self, id: TableId) -> Option<&TableBackup> {
         self.tables.binary_search_by_key(&id, |table| table.id).ok().map(|position| &self.tables[position])
     }
 

@@ -5,7 +5,7 @@ use crate::frame::Framing;
 use crate::manifest::Segment;
 use crate::source::{CATALOG_KEYS, Cut};
 use crate::target::patiently;
-use crate::{BackupError, BackupId, Coverage, Kind, Manifest, Repository, TablePart};
+use crate::{BackupError, BackupId, Coverage, Kind, Manifest, Repository, TableBackup};
 use bytes::Bytes;
 use skein_model::apps::APP_TABLES;
 use skein_model::{KeyRange, Schema, TableId, TxClock};
@@ -50,16 +50,16 @@ impl Snapshot {
         &self.chain[0].cut
     }
 
-    /// The tables, with those of apps and of parts, in ascending order.
+    /// The tables, with those of apps and of chunks, in ascending order.
     pub fn tables(&self) -> Vec<TableId> {
-        let exists = |table: &&TablePart| {
+        let exists = |table: &&TableBackup| {
             (!table.id.is_reserved() || APP_TABLES.contains(&table.id))
                 && table.dropped.is_none_or(|dropped| self.at < dropped)
         };
         let mut tables: Vec<_> = self.chain[0].tables.iter().filter(exists).map(|table| table.id).collect();
-        let has_owner = |id: &TableId| id.owner_of_parts().is_some_and(|owner| tables.contains(&owner));
-        let parts: Vec<_> = self.chain[0].tables.iter().map(|table| table.id).filter(has_owner).collect();
-        tables.extend(parts);
+        let has_owner = |id: &TableId| id.owner_of_chunks().is_some_and(|owner| tables.contains(&owner));
+        let chunks: Vec<_> = self.chain[0].tables.iter().map(|table| table.id).filter(has_owner).collect();
+        tables.extend(chunks);
         tables.sort();
         tables
     }
@@ -113,7 +113,7 @@ impl Snapshot {
     pub fn history_since(&self, table: Option<TableId>) -> TxClock {
         let begins = |backup: &Manifest| match backup.id.coverage {
             Coverage::End => Some(backup.id.until),
-            _ => backup.table(table?).is_none_or(|part| part.whole).then_some(backup.id.since),
+            _ => backup.table(table?).is_none_or(|saved| saved.whole).then_some(backup.id.since),
         };
         self.chain.iter().find_map(begins).unwrap_or(self.at)
     }
@@ -126,9 +126,12 @@ impl Snapshot {
         };
         let mut layers = Vec::new();
         for backup in self.chain.iter().filter(is_of_use) {
-            let Some(part) = backup.table(table) else { break };
-            layers.push((PartReader::new(&self.repository, backup.id, part, &range.start), VecDeque::new()));
-            if part.whole {
+            let Some(saved) = backup.table(table) else { break };
+            layers.push((
+                TableBackupReader::new(&self.repository, backup.id, saved, &range.start),
+                VecDeque::new(),
+            ));
+            if saved.whole {
                 break;
             }
         }
@@ -139,7 +142,7 @@ impl Snapshot {
 /// The rows of a table at one moment, in the order of their keys.
 pub struct TableReader {
     /// For each backup that has more: its reader, and its next versions up to that moment.
-    layers: Vec<(PartReader, VecDeque<ScanRow>)>,
+    layers: Vec<(TableBackupReader, VecDeque<ScanRow>)>,
     at: TxClock,
     range: KeyRange,
     /// The key and the time of the last version that was merged.
@@ -205,7 +208,7 @@ impl TableReader {
 }
 
 /// Reads what one backup holds of a table, block by block.
-pub(crate) struct PartReader {
+pub(crate) struct TableBackupReader {
     repository: Repository,
     id: BackupId,
     /// The frames that are not decoded yet.
@@ -217,12 +220,17 @@ pub(crate) struct PartReader {
     expected: Option<Digest>,
 }
 
-impl PartReader {
-    pub(crate) fn new(repository: &Repository, id: BackupId, part: &TablePart, start: &[u8]) -> PartReader {
+impl TableBackupReader {
+    pub(crate) fn new(
+        repository: &Repository,
+        id: BackupId,
+        saved: &TableBackup,
+        start: &[u8],
+    ) -> TableBackupReader {
         let segments: VecDeque<Segment> =
-            part.segments.iter().filter(|it| start <= &it.last_key[..]).cloned().collect();
-        let expected = (segments.len() == part.segments.len()).then_some(part.digest);
-        PartReader {
+            saved.segments.iter().filter(|it| start <= &it.last_key[..]).cloned().collect();
+        let expected = (segments.len() == saved.segments.len()).then_some(saved.digest);
+        TableBackupReader {
             repository: repository.clone(),
             id,
             segments,

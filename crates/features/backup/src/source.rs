@@ -110,13 +110,13 @@ pub struct Replacement {
     pub end: Option<Bytes>,
     /// The rows; see [`crate::block`].
     pub blocks: Vec<Bytes>,
-    /// A part that the large value of a later request needs.
-    pub part: Option<SavedPart>,
+    /// A chunk that the large value of a later request needs.
+    pub chunk: Option<SavedChunk>,
 }
 
-/// A part of a large value in a backup.
+/// A chunk of a large value in a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SavedPart {
+pub struct SavedChunk {
     /// The key of its row.
     pub key: Bytes,
     /// Its upload.

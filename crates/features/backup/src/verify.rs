@@ -1,7 +1,7 @@
 //! Checks backups without restoring them.
 
 use crate::block::Digest;
-use crate::snapshot::PartReader;
+use crate::snapshot::TableBackupReader;
 use crate::{BackupError, BackupId, Kind, Manifest, Progress, Repository, Snapshot, Timeline, moment};
 use skein_model::KeyRange;
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,8 +103,8 @@ impl Repository {
     }
 
     async fn read_all(&self, manifest: &Manifest, progress: Progress<'_>) -> Result<(), BackupError> {
-        for part in &manifest.tables {
-            let mut reader = PartReader::new(self, manifest.id, part, &[]);
+        for saved in &manifest.tables {
+            let mut reader = TableBackupReader::new(self, manifest.id, saved, &[]);
             while let Some(versions) = reader.next(8 << 20).await? {
                 progress(versions.len() as u64);
             }
@@ -129,15 +129,15 @@ impl Repository {
         let chain = self.sound_chain(timeline, id).await?;
         let snapshot = Snapshot { repository: self.clone(), chain, at: id.until, newest: id.until };
         let tables: BTreeSet<_> = snapshot.tables().into_iter().collect();
-        for part in full.tables.iter().filter(|part| tables.contains(&part.id)) {
-            let (mut reader, mut digest) = (snapshot.read(part.id, KeyRange::ALL), Digest::default());
+        for saved in full.tables.iter().filter(|saved| tables.contains(&saved.id)) {
+            let (mut reader, mut digest) = (snapshot.read(saved.id, KeyRange::ALL), Digest::default());
             while let Some(rows) = reader.next().await? {
                 digest += Digest::of(&rows);
             }
-            if digest != part.digest {
+            if digest != saved.digest {
                 let why = format!(
                     "its chain has other rows of table {} than the full backup of the same time",
-                    part.id
+                    saved.id
                 );
                 return Err(BackupError::damaged(&self.manifest_file(id), why));
             }

@@ -31,14 +31,14 @@ pub fn batch(body: &[u8]) {
 }
 
 /// Applies `change` to the JSON value `old` as a merge patch, as a JSON Patch and as the pointer of
-/// an `add`, and extracts index terms at that pointer. Each of them has a budget of `limit`. Every
+/// an `add`, and extracts index keys at that pointer. Each of them has a budget of `limit`. Every
 /// result is valid JSON, and its bytes are charged. Returns the number of results.
 pub fn patch(old: &[u8], change: &[u8], limit: Cost) -> usize {
     let (old, change) = (Bytes::copy_from_slice(old), Bytes::copy_from_slice(change));
     let old = check_json(&old).is_ok().then_some(Value { content_type: ContentType::Json, bytes: old });
     let pointer = String::from_utf8_lossy(&change).into_owned();
     let index = Index::new(TableId(1), pointer.clone(), false);
-    let _ = index.terms_within(old.as_ref(), &mut Budget::new(limit));
+    let _ = index.index_keys_within(old.as_ref(), &mut Budget::new(limit));
     let patches =
         [patch::merge(change.clone()), patch::json_patch(change), patch::add(1, None, None, pointer)];
     let mut results = 0;

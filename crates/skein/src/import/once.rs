@@ -36,7 +36,7 @@ struct Note {
 }
 
 /// This peer's view of the catalog key.
-pub struct Claim {
+pub struct ImportLock {
     catalog: Connection,
     path: String,
     import: String,
@@ -46,12 +46,12 @@ pub struct Claim {
     taken_over: bool,
 }
 
-impl Claim {
-    fn new(load: &Load, host: HostId, target: Target) -> Claim {
+impl ImportLock {
+    fn new(load: &Load, host: HostId, target: Target) -> ImportLock {
         let import = format!("{}:{}={}", load.table, load.key, load.file.display());
         let path = format!("/catalog/imported%2F{:08x}", crc32c::crc32c(import.as_bytes()));
         let catalog = Connection::new(target);
-        Claim { catalog, path, import, host: host.to_string(), found: None, taken_over: false }
+        ImportLock { catalog, path, import, host: host.to_string(), found: None, taken_over: false }
     }
 
     /// The progress saved by an earlier run.
@@ -125,7 +125,7 @@ pub async fn load(
     admin: Target,
     stop: watch::Receiver<bool>,
 ) -> Result<Option<String>, Trouble> {
-    let mut claim = Claim::new(load, host, target.clone());
+    let mut lock = ImportLock::new(load, host, target.clone());
     let import = Import {
         target,
         admin,
@@ -145,10 +145,10 @@ pub async fn load(
     let started = Instant::now();
     let (mut seen, mut since, mut reported) = (None, Instant::now(), false);
     loop {
-        let waits_for = match claim.look().await {
-            Ok(()) => match &claim.found {
+        let waits_for = match lock.look().await {
+            Ok(()) => match &lock.found {
                 Some((Note { progress: None, .. }, _)) => return Ok(None),
-                Some((note, version)) if note.host != claim.host => {
+                Some((note, version)) if note.host != lock.host => {
                     if seen.as_ref() != Some(version) {
                         (seen, since) = (Some(version.clone()), Instant::now());
                     }
@@ -173,13 +173,13 @@ pub async fn load(
             continue;
         }
         let began = Instant::now();
-        let outcome = import.run(&mut Notes::Cell(&mut claim), stop.clone()).await;
-        if claim.taken_over {
-            claim.taken_over = false;
+        let outcome = import.run(&mut Notes::Cell(&mut lock), stop.clone()).await;
+        if lock.taken_over {
+            lock.taken_over = false;
             continue;
         }
         let summary = outcome?;
-        claim.put(None).await.map_err(|error| {
+        lock.put(None).await.map_err(|error| {
             Trouble::new(Exit::Failed, format!("cannot record that {} was imported", load.file.display()))
                 .because_of(&error)
                 .next("all rows are written; the next start checks them and does not write them again")

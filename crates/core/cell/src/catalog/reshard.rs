@@ -1,16 +1,16 @@
 //! Resharding, which changes the number of cohorts: what the catalog records, and the rules for
 //! each step.
 //!
-//! While the number changes from n to m, the rows are divided into *parts*: numbered slices, as
-//! many as the larger of the two numbers. Each part moves by itself from an old cohort to a new
+//! While the number changes from n to m, the rows are divided into numbered *slices*, as
+//! many as the larger of the two numbers. Each slice moves by itself from an old cohort to a new
 //! one. [`skein_cohort::ownership`] explains why two cohorts never answer for the same row. The old
-//! cohorts stay in the atlas, settled, until all parts have moved. Then the new cohorts replace
+//! cohorts stay in the atlas, settled, until all slices have moved. Then the new cohorts replace
 //! them, all at once. The hosts of the new cohorts begin their groups when the resharding begins.
 //!
 //! * *issuing*: a majority of every old and new cohort learns where rows may soon be.
 //! * *moving*: rows are imported.
 //! * *cancelled*: an administrator set another target. The new cohorts import nothing more, and
-//!   the old ones answer again for what was frozen. If no new cohort has taken over a part, the
+//!   the old ones answer again for what was frozen. If no new cohort has taken over a slice, the
 //!   resharding ends without effect. Otherwise it has to be completed, because those rows have
 //!   moved. The last target is carried out afterwards.
 
@@ -29,7 +29,7 @@ pub enum ReshardPhase {
     Issuing,
     /// Rows are imported.
     Moving,
-    /// It was cancelled. The old cohorts keep the parts that have not moved.
+    /// It was cancelled. The old cohorts keep the slices that have not moved.
     Cancelled,
 }
 
@@ -71,22 +71,22 @@ pub struct Resharding {
     pub phase: ReshardPhase,
     /// The new cohorts, in the order of the new atlas.
     pub cohorts: Vec<NewCohort>,
-    /// The parts that their new cohorts have taken over.
+    /// The slices that their new cohorts have taken over.
     pub opened: BTreeSet<u32>,
     /// After a cancellation: the groups that import nothing more and have returned everything.
     pub dropped: BTreeSet<GroupId>,
 }
 
 impl Resharding {
-    /// The number of parts, while a cell in this state is resharded.
-    fn parts(&self, state: &CatalogState) -> u32 {
+    /// The number of slices, while a cell in this state is resharded.
+    fn slice_count(&self, state: &CatalogState) -> u32 {
         state.cohorts.len().max(self.cohorts.len()) as u32
     }
 }
 
-/// One part of the rows.
+/// One slice of the rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Part {
+pub struct SliceMove {
     /// Its number.
     pub number: u32,
     /// Its rows.
@@ -102,14 +102,14 @@ pub struct Part {
 }
 
 impl CatalogState {
-    /// The parts of the present resharding, in order. Empty if there is none.
-    pub fn parts(&self) -> Vec<Part> {
+    /// The slices of the present resharding, in order. Empty if there is none.
+    pub fn slice_moves(&self) -> Vec<SliceMove> {
         let Some(change) = &self.resharding else { return Vec::new() };
-        let (old, new, all) = (self.cohorts.len(), change.cohorts.len(), change.parts(self) as usize);
+        let (old, new, all) = (self.cohorts.len(), change.cohorts.len(), change.slice_count(self) as usize);
         let slice = |number: usize, count: usize| {
             Slice::new((number % count) as i64, count as i64).unwrap_or(Slice::ALL)
         };
-        let part = |number: usize| Part {
+        let slice_move = |number: usize| SliceMove {
             number: number as u32,
             slice: slice(number, all),
             of: slice(number, old),
@@ -117,7 +117,7 @@ impl CatalogState {
             to: change.cohorts[number % new].group,
             opened: change.opened.contains(&(number as u32)),
         };
-        (0..all).map(part).collect()
+        (0..all).map(slice_move).collect()
     }
 
     /// The new cohort that has this group, during a resharding.
@@ -125,15 +125,15 @@ impl CatalogState {
         self.resharding.as_ref()?.cohorts.iter().find(|it| it.group == group)
     }
 
-    /// The atlas in the form that users see. During a resharding it has one cohort for each part,
-    /// which is settled once the part has moved.
+    /// The atlas in the form that users see. During a resharding it has one cohort for each slice,
+    /// which is settled once the slice has moved.
     pub fn shown_atlas(&self) -> Arc<Atlas> {
         let Some(change) = &self.resharding else { return self.atlas.clone() };
-        let shown = |part: Part| {
-            let number = part.number as usize;
+        let shown = |slice_move: SliceMove| {
+            let number = slice_move.number as usize;
             let origin = self.atlas.cohorts[number % self.cohorts.len()].origin();
             let target = &change.cohorts[number % change.cohorts.len()].hosts;
-            if part.opened {
+            if slice_move.opened {
                 return Cohort::Settled { hosts: target.clone() };
             }
             let (origin, target) = (origin.clone(), target.clone());
@@ -143,7 +143,7 @@ impl CatalogState {
                 ReshardPhase::Cancelled => Cohort::Returning { hosts: origin, from: target },
             }
         };
-        let cohorts = self.parts().into_iter().map(shown).collect();
+        let cohorts = self.slice_moves().into_iter().map(shown).collect();
         Arc::new(Atlas { version: self.atlas.version, cohorts })
     }
 }
@@ -242,7 +242,7 @@ fn begin(before: &CatalogState, index: u64, targets: &[Cohort]) -> Result<Catalo
 /// Records that the directory of a host is lost, which is no longer a member. A new cohort may lose
 /// its majority by that. If it has no other host and no rows move yet, it gets a new group, which
 /// begins when the host joins with another directory. If the resharding was cancelled, the cohort
-/// counts as lost, and the old cohorts serve their rows again. Writes to a part that it had taken
+/// counts as lost, and the old cohorts serve their rows again. Writes to a slice that it had taken
 /// over without a report are lost with the directory; `skein forget` warns of that. Otherwise the
 /// directory is needed, and the error is the cohort's position.
 pub(super) fn loses(state: &mut CatalogState, host: HostId) -> Result<(), usize> {
@@ -291,7 +291,7 @@ pub struct ReshardStep {
     pub begun: Vec<GroupId>,
     /// Whether a majority of every cohort knows of the resharding.
     pub known: bool,
-    /// Parts that their new cohorts have taken over.
+    /// Slices that their new cohorts have taken over.
     pub opened: Vec<u32>,
     /// Groups that import nothing more.
     pub dropped: Vec<GroupId>,
@@ -308,13 +308,14 @@ pub(super) fn advance(
     for cohort in &mut next.cohorts {
         cohort.begun |= step.begun.contains(&cohort.group);
     }
-    // A part that was taken over stays so, whichever phase the step was meant for. But no part is
+    // A slice that was taken over stays so, whichever phase the step was meant for. But no slice is
     // taken over while peers are still learning of the resharding. Such a step belongs to the
     // previous one, which has just ended.
-    let parts = change.parts(before);
-    let is_new = |part: u32| !change.cohorts[part as usize % change.cohorts.len()].is_lost();
+    let slice_count = change.slice_count(before);
+    let is_new = |slice: u32| !change.cohorts[slice as usize % change.cohorts.len()].is_lost();
     if change.phase != ReshardPhase::Issuing {
-        next.opened.extend(step.opened.iter().copied().filter(|part| *part < parts && is_new(*part)));
+        next.opened
+            .extend(step.opened.iter().copied().filter(|slice| *slice < slice_count && is_new(*slice)));
     }
     if step.since == change.since {
         match change.phase {
@@ -346,7 +347,7 @@ pub(super) fn advance(
     if next.opened != change.opened {
         state.division = index;
     }
-    let done = next.opened.len() == parts as usize;
+    let done = next.opened.len() == slice_count as usize;
     let given_up = next.phase == ReshardPhase::Cancelled && next.dropped.len() == next.cohorts.len();
     if done {
         let settled = |it: &NewCohort| Cohort::Settled { hosts: it.hosts.clone() };
@@ -431,8 +432,9 @@ pub(super) fn check(state: &CatalogState, change: &Resharding) -> Result<(), Sta
     if !change.cohorts.iter().all(sound) || state.version < change.since {
         return Err(StateFault("a cohort that is to be"));
     }
-    let parts = change.parts(state);
-    if change.opened.iter().any(|part| parts <= *part) || parts as usize <= change.opened.len() {
+    let slice_count = change.slice_count(state);
+    if change.opened.iter().any(|slice| slice_count <= *slice) || slice_count as usize <= change.opened.len()
+    {
         return Err(StateFault("the parts that have arrived"));
     }
     Ok(())

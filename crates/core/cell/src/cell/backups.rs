@@ -140,7 +140,7 @@ impl Cell {
             schema: state.schema.text().to_owned(),
             tables: tables
                 .into_iter()
-                .filter(|id| is_backed_up(id.owner_of_parts().unwrap_or(*id)))
+                .filter(|id| is_backed_up(id.owner_of_chunks().unwrap_or(*id)))
                 .chain(APP_TABLES.into_iter().filter(|_| state.apps.version != 0))
                 .collect::<BTreeSet<_>>()
                 .into_iter()

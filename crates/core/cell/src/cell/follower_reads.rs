@@ -16,11 +16,13 @@ impl Cell {
     pub(crate) fn read_here(
         &self,
         routes: &Routes,
-        part: usize,
+        slice_index: usize,
         (table, key): (TableId, &[u8]),
         at: impl FnOnce(&Cohort) -> Option<TxClock>,
     ) -> Result<Option<ReadReply>, RequestError> {
-        let (Some(cohort), Some(group)) = (routes.local(part), routes.group(part)) else { return Ok(None) };
+        let (Some(cohort), Some(group)) = (routes.local(slice_index), routes.group(slice_index)) else {
+            return Ok(None);
+        };
         let read = match at(cohort).filter(|_| routes.check_on_disk(table).is_ok()) {
             Some(at) => cohort.read_closed(table, key, at),
             None => Ok(None),
@@ -40,12 +42,13 @@ impl Cell {
         }
     }
 
-    /// The latest time that is closed in this peer's replicas of all these parts, and includes all
+    /// The latest time that is closed in this peer's replicas of all these slices, and includes all
     /// writes acknowledged at least `age` ago. `None` if there is none yet.
-    pub(crate) fn recent_of_all(&self, routes: &Routes, parts: &[usize], age: Duration) -> Option<TxClock> {
-        let here: Option<Vec<&Cohort>> = parts.iter().map(|part| routes.local(*part)).collect();
+    pub(crate) fn recent_of_all(&self, routes: &Routes, slices: &[usize], age: Duration) -> Option<TxClock> {
+        let here: Option<Vec<&Cohort>> =
+            slices.iter().map(|slice_index| routes.local(*slice_index)).collect();
         let here = here?;
-        for group in parts.iter().filter_map(|part| routes.group(*part)) {
+        for group in slices.iter().filter_map(|slice_index| routes.group(*slice_index)) {
             self.peer.read_demand.note(group);
         }
         let at = here.iter().map(|cohort| cohort.closed()).min()?;
@@ -62,16 +65,16 @@ impl Cell {
         deadline: Instant,
     ) -> Result<ReadReply, RequestError> {
         let routes = self.peer.router.routes(deadline).await?;
-        let part = routes.part_for(row_hash(table, &key));
+        let slice_index = routes.slice_for(row_hash(table, &key));
         let here = |cohort: &Cohort| {
             // Also recorded if this peer leads, because it may lose its majority later and still
             // answer such reads.
-            if let Some(group) = routes.group(part) {
+            if let Some(group) = routes.group(slice_index) {
                 self.peer.read_demand.note(group);
             }
             recent(cohort, age)
         };
-        match self.read_here(&routes, part, (table, &key), here) {
+        match self.read_here(&routes, slice_index, (table, &key), here) {
             Ok(Some(reply)) => Ok(reply),
             // An error says that the table was purged after the closed time.
             Ok(None) | Err(_) => self.read(table, key, None, deadline).await,

@@ -32,7 +32,7 @@ use crate::rules::uploads::LargeRow;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_cohort::RequestError;
-use skein_model::large::{PART_BYTES, UploadId};
+use skein_model::large::{CHUNK_BYTES, UploadId};
 use skein_model::{KeyRange, Pick, Refusal, RowOp, TableId, TxClock};
 use skein_storage::blocking;
 use std::sync::Arc;
@@ -232,7 +232,7 @@ impl Cell {
         Ok(self.scan(ScanRequest::keys(progress::PROGRESS, Bytes::new(), None), soon()).await?.until())
     }
 
-    /// Like [`Cell::commit`], for versions of another cell. First fetches their parts.
+    /// Like [`Cell::commit`], for versions of another cell. First fetches their chunks.
     async fn commit_copies(
         &self,
         group: &GeoGroup,
@@ -240,14 +240,14 @@ impl Cell {
         mut ops: Vec<RowOp>,
     ) -> Result<TxClock, GeoError> {
         let fetch = |row: LargeRow, upload, number| -> BoxFuture<'_, _> {
-            Box::pin(async move { self.fetch_part(group, source, &row, upload, number).await })
+            Box::pin(async move { self.fetch_chunk(group, source, &row, upload, number).await })
         };
-        self.gather_parts(&mut ops, fetch).await?;
+        self.gather_chunks(&mut ops, fetch).await?;
         self.commit(ops).await
     }
 
-    /// Asks another cell for a part of a large value, at the group's rate.
-    async fn fetch_part(
+    /// Asks another cell for a chunk of a large value, at the group's rate.
+    async fn fetch_chunk(
         &self,
         group: &GeoGroup,
         source: &str,
@@ -256,18 +256,18 @@ impl Cell {
         number: u32,
     ) -> Result<Bytes, GeoError> {
         const WITHIN: Duration = Duration::from_secs(60);
-        let question = Question::Part { table: row.table, key: row.key.clone(), upload, number };
-        let part = match self.ask_cell(group, source, question, 0, Instant::now() + WITHIN).await?.answer {
-            LinkAnswer::Part(bytes) if bytes.len() <= PART_BYTES => bytes,
+        let question = Question::Chunk { table: row.table, key: row.key.clone(), upload, number };
+        let chunk = match self.ask_cell(group, source, question, 0, Instant::now() + WITHIN).await?.answer {
+            LinkAnswer::Chunk(bytes) if bytes.len() <= CHUNK_BYTES => bytes,
             LinkAnswer::Gone => {
                 return Err(GeoError::link(source, "it no longer has a part of a large value".to_owned()));
             }
             _ => return Err(GeoError::wrong_answer(source)),
         };
         if let Some(rate) = group.document.bytes_per_second {
-            sleep(Duration::from_secs_f64((FETCHED_AT_ONCE * part.len()) as f64 / rate.get() as f64)).await;
+            sleep(Duration::from_secs_f64((FETCHED_AT_ONCE * chunk.len()) as f64 / rate.get() as f64)).await;
         }
-        Ok(part)
+        Ok(chunk)
     }
 
     /// Runs a transaction of a link. Fails with [`GeoError::Changed`] if a condition or a fence

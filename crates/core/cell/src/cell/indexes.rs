@@ -1,7 +1,7 @@
 //! Queries by index. `docs/internals/indexes.md` tells how indexes work.
 
 pub(super) mod build;
-mod claims;
+mod reservations;
 
 use crate::cell::{Cell, MemoryMeter, Scan, soon};
 use crate::rules::api::{ScanRequest, ScanWindow};
@@ -10,7 +10,7 @@ use crate::rules::wire;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use skein_cohort::RequestError;
-use skein_model::index::{INDEX_STATES, Index, Term, split_key};
+use skein_model::index::{INDEX_STATES, Index, IndexKey, split_key};
 use skein_model::{KeyRange, Order, Pick, TableId, TxClock, Value};
 use skein_storage::blocking_if_large;
 use skein_storage::rows::ScanRow;
@@ -31,11 +31,11 @@ pub struct IndexQuery {
     pub table: TableId,
     /// Its index.
     pub index: Index,
-    /// The keys of the index's rows; see [`Term::keys`].
+    /// The keys of the index's rows; see [`IndexKey::keys`].
     pub keys: KeyRange,
-    /// Further terms that each row has to have.
-    pub also: Vec<Term>,
-    /// The order of the terms, and of the keys that share one.
+    /// Further index keys that each row has to have.
+    pub also: Vec<IndexKey>,
+    /// The order of the index keys, and of the keys that share one.
     pub order: Order,
     /// The time; `None` for the present.
     pub at: Option<TxClock>,
@@ -111,9 +111,9 @@ impl Cell {
     }
 }
 
-/// [`Index::terms`], without blocking other tasks for a large value.
-fn terms_of(index: &Index, value: Option<&Value>) -> Option<Vec<Term>> {
-    blocking_if_large(value.map_or(0, |value| value.bytes.len()), || index.terms(value))
+/// [`Index::index_keys`], without blocking other tasks for a large value.
+fn index_keys_of(index: &Index, value: Option<&Value>) -> Option<Vec<IndexKey>> {
+    blocking_if_large(value.map_or(0, |value| value.bytes.len()), || index.index_keys(value))
 }
 
 impl IndexScan {
@@ -180,21 +180,25 @@ impl IndexScan {
 }
 
 impl Cell {
-    /// The row that an index row names, if it has the term. It may have expired, and a build may
-    /// have added a term that the row had just lost.
+    /// The row that an index row names, if it has the index key. It may have expired, and a build
+    /// may have added an index key that the row had just lost.
     async fn indexed_row(
         &self,
         query: &IndexQuery,
-        index_key: &Bytes,
+        entry_key: &Bytes,
         at: TxClock,
     ) -> Result<Option<ScanRow>, RequestError> {
         let damaged = || RequestError::Damaged {
             detail: format!("an index of table {} has a malformed key", query.table),
         };
-        let (term, key) = split_key(index_key).ok_or_else(damaged)?;
+        let (index_key, key) = split_key(entry_key).ok_or_else(damaged)?;
         let read = self.boxed_read(query.table, key.clone(), Some(at), soon()).await?;
-        let terms = terms_of(&query.index, read.value.as_ref()).unwrap_or_default();
-        let has_all = query.also.iter().chain([&term]).all(|term| terms.binary_search(term).is_ok());
+        let index_keys = index_keys_of(&query.index, read.value.as_ref()).unwrap_or_default();
+        let has_all = query
+            .also
+            .iter()
+            .chain([&index_key])
+            .all(|index_key| index_keys.binary_search(index_key).is_ok());
         Ok(has_all.then_some(ScanRow { key, time: read.time, value: read.value, info: read.info }))
     }
 }

@@ -1,7 +1,7 @@
-//! Writes and reads the parts of large values. See `docs/internals/large-values.md`.
+//! Writes and reads the chunks of large values. See `docs/internals/large-values.md`.
 //!
 //! A manifest may be written only together with a condition on the version of a row that has the
-//! same parts, or with the [closing](Upload::closing) of the uploads that have them.
+//! same chunks, or with the [closing](Upload::closing) of the uploads that have them.
 
 pub(super) mod sweep;
 
@@ -12,25 +12,25 @@ use crate::rules::wire;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
-use skein_backup::source::SavedPart;
+use skein_backup::source::SavedChunk;
 use skein_cohort::RequestError;
-use skein_model::large::{Extent, LargeManifest, PART_BYTES, UploadId};
+use skein_model::large::{CHUNK_BYTES, Extent, LargeManifest, UploadId};
 use skein_model::{ContentType, Expect, KeyRange, Lifetime, Pick, RowOp, TableId, TxClock, Value, WriteOp};
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long an upload that can be resumed stays after its last part.
+/// How long an upload that can be resumed stays after its last chunk.
 const RESUMABLE_SECONDS: u32 = 86_400;
 /// The same for other uploads, in case their peer cannot cancel them.
 const PLAIN_SECONDS: u32 = 600;
-/// How long a part waits for a cohort that is too busy, and the pause between two attempts.
+/// How long a chunk waits for a cohort that is too busy, and the pause between two attempts.
 const BUSY_MAX: Duration = Duration::from_secs(60);
 const BUSY_PAUSE: Duration = Duration::from_millis(200);
-/// How many parts are fetched at the same time for a copy.
+/// How many chunks are fetched at the same time for a copy.
 pub(super) const FETCHED_AT_ONCE: usize = 4;
 
-/// An upload of parts for one row. Each change requires that no other handle has changed it.
+/// An upload of chunks for one row. Each change requires that no other handle has changed it.
 pub struct Upload {
     cell: Cell,
     row: LargeRow,
@@ -38,14 +38,14 @@ pub struct Upload {
     record: UploadRecord,
     /// The version of the record; `None` if there is none.
     version: Option<TxClock>,
-    /// Whether the parts stay for a day when this handle is dropped.
+    /// Whether the chunks stay for a day when this handle is dropped.
     is_resumable: bool,
 }
 
 /// Why an upload has not changed.
 #[derive(Debug, thiserror::Error)]
 pub enum UploadError {
-    /// Its parts are no longer as this handle knows them.
+    /// Its chunks are no longer as this handle knows them.
     #[error("the upload has expired, or another request has continued or cancelled it")]
     Overtaken,
     /// A request to its cohort has failed.
@@ -77,13 +77,13 @@ impl Cell {
     ) -> Result<Option<(Value, Option<Upload>)>, RequestError> {
         let row = LargeRow::new(table, key)?;
         loop {
-            let session = self.boxed_read(row.parts, row.session_key(name), None, deadline).await?;
+            let session = self.boxed_read(row.chunks, row.session_key(name), None, deadline).await?;
             let Some(value) = session.value else { return Ok(None) };
             let Some(id) = upload_of(&value) else { return Ok(Some((value, None))) };
             let upload = self.find_upload(row.clone(), id).await?;
             // Both change together while the upload is open.
             if upload.record.open_seconds == 0 {
-                let again = self.boxed_read(row.parts, row.session_key(name), None, deadline).await?;
+                let again = self.boxed_read(row.chunks, row.session_key(name), None, deadline).await?;
                 if again.time == session.time {
                     return Ok(Some((value, None)));
                 }
@@ -98,9 +98,9 @@ impl Cell {
         }
     }
 
-    /// A handle on an upload, which may have no parts in this cell.
+    /// A handle on an upload, which may have no chunks in this cell.
     async fn find_upload(&self, row: LargeRow, id: UploadId) -> Result<Upload, RequestError> {
-        let read = self.boxed_read(row.parts, row.record_key(id), None, soon()).await?;
+        let read = self.boxed_read(row.chunks, row.record_key(id), None, soon()).await?;
         let record =
             read.value.as_ref().map(|value| wire::from_value::<UploadRecord>("upload", value)).transpose()?;
         if record.as_ref().is_some_and(|record| record.key != row.key) {
@@ -128,33 +128,33 @@ impl Cell {
         })
     }
 
-    /// A part of a row's value, also if it is deleted and the history still has it.
-    pub(crate) async fn stored_part(
+    /// A chunk of a row's value, also if it is deleted and the history still has it.
+    pub(crate) async fn stored_chunk(
         &self,
         row: &LargeRow,
         upload: UploadId,
         number: u32,
     ) -> Result<Bytes, RequestError> {
-        let key = row.part_key(upload, number);
-        let mut read = self.boxed_read(row.parts, key.clone(), None, soon()).await?;
+        let key = row.chunk_key(upload, number);
+        let mut read = self.boxed_read(row.chunks, key.clone(), None, soon()).await?;
         if read.value.is_none() && read.time != TxClock::ZERO {
-            read = self.boxed_read(row.parts, key, Some(read.time.prev()), soon()).await?;
+            read = self.boxed_read(row.chunks, key, Some(read.time.prev()), soon()).await?;
         }
         read.value.map(|value| value.bytes).ok_or(RequestError::Gone { oldest: read.read_time })
     }
 
-    /// Makes sure that the large values that some operations write have their parts, and adds the
-    /// operations that keep them. Fails with [`RequestError::Gone`] if a part is missing even from
+    /// Makes sure that the large values that some operations write have their chunks, and adds the
+    /// operations that keep them. Fails with [`RequestError::Gone`] if a chunk is missing even from
     /// the history.
-    pub fn recover_parts<'a>(&'a self, ops: &'a mut Vec<RowOp>) -> BoxFuture<'a, Result<(), UploadError>> {
-        Box::pin(self.gather_parts(ops, move |row, upload, number| {
-            Box::pin(async move { Ok(self.stored_part(&row, upload, number).await?) })
+    pub fn recover_chunks<'a>(&'a self, ops: &'a mut Vec<RowOp>) -> BoxFuture<'a, Result<(), UploadError>> {
+        Box::pin(self.gather_chunks(ops, move |row, upload, number| {
+            Box::pin(async move { Ok(self.stored_chunk(&row, upload, number).await?) })
         }))
     }
 
-    /// Like [`Cell::recover_parts`], with another source of the missing parts. What it has written
-    /// stays for a day, so a repetition continues.
-    pub(crate) async fn gather_parts<'a, E: From<UploadError> + From<RequestError>>(
+    /// Like [`Cell::recover_chunks`], with another source of the missing chunks. What it has
+    /// written stays for a day, so a repetition continues.
+    pub(crate) async fn gather_chunks<'a, E: From<UploadError> + From<RequestError>>(
         &self,
         ops: &mut Vec<RowOp>,
         fetch: impl Fn(LargeRow, UploadId, u32) -> BoxFuture<'a, Result<Bytes, E>>,
@@ -164,17 +164,17 @@ impl Cell {
             let WriteOp::Update(value) = &op.op else { continue };
             let Some(manifest) = LargeManifest::of(value) else { continue };
             let row = LargeRow::new(op.table, op.key.clone())?;
-            for (id, numbers) in manifest.parts() {
+            for (id, numbers) in manifest.chunks() {
                 let mut upload = self.find_upload(row.clone(), id).await?;
                 let ends = manifest.0.iter().filter(|it| it.upload == id).map(|it| it.bytes.end);
                 let end = ends.max().unwrap_or_default();
                 let missing: Vec<u32> =
                     numbers.into_iter().filter(|number| !upload.record.has_up_to(*number, end)).collect();
                 let fetches: Vec<_> = missing.iter().map(|number| fetch(row.clone(), id, *number)).collect();
-                let mut parts = stream::iter(fetches).buffered(FETCHED_AT_ONCE);
+                let mut chunks = stream::iter(fetches).buffered(FETCHED_AT_ONCE);
                 for number in missing {
-                    let Some(part) = parts.next().await else { break };
-                    upload.put(Some((number, part?)), None).await?;
+                    let Some(chunk) = chunks.next().await else { break };
+                    upload.put(Some((number, chunk?)), None).await?;
                 }
                 added.push(upload.closing());
             }
@@ -183,12 +183,12 @@ impl Cell {
         Ok(())
     }
 
-    /// Stores a part from a backup, unless the cell has it. [`Cell::recover_parts`] finds it for a
-    /// day.
-    pub async fn restore_part(&self, table: TableId, part: SavedPart) -> Result<(), UploadError> {
-        let SavedPart { key, upload, number, bytes } = part;
+    /// Stores a chunk from a backup, unless the cell has it. [`Cell::recover_chunks`] finds it for
+    /// a day.
+    pub async fn restore_chunk(&self, table: TableId, chunk: SavedChunk) -> Result<(), UploadError> {
+        let SavedChunk { key, upload, number, bytes } = chunk;
         let mut upload = self.find_upload(LargeRow::new(table, key)?, upload).await?;
-        let end = u64::from(number) * PART_BYTES as u64 + bytes.len() as u64;
+        let end = u64::from(number) * CHUNK_BYTES as u64 + bytes.len() as u64;
         if upload.record.has_up_to(number, end) {
             Ok(())
         } else {
@@ -196,8 +196,8 @@ impl Cell {
         }
     }
 
-    /// Keeps the parts of a row's present value for so many seconds, whatever becomes of the row.
-    pub(crate) async fn keep_parts(
+    /// Keeps the chunks of a row's present value for so many seconds, whatever becomes of the row.
+    pub(crate) async fn keep_chunks(
         &self,
         table: TableId,
         key: &Bytes,
@@ -205,7 +205,7 @@ impl Cell {
         seconds: u32,
     ) -> Result<(), UploadError> {
         let kept_until = Lifetime { seconds, idle: false }.end(TxClock(self.peer.wall()));
-        for id in LargeManifest::of(value).unwrap_or_default().parts().into_keys() {
+        for id in LargeManifest::of(value).unwrap_or_default().chunks().into_keys() {
             let mut upload = self.find_upload(LargeRow::new(table, key.clone())?, id).await?;
             let record = UploadRecord { kept_until, ..upload.record.clone() };
             upload.commit(record, Vec::new()).await?;
@@ -220,21 +220,25 @@ impl Upload {
         self.id
     }
 
-    /// Writes a part with its number, replacing an earlier one. Also writes the value of a session
+    /// Writes a chunk with its number, replacing an earlier one. Also writes the value of a session
     /// with its name. Then pauses for as long as other writers need it.
     pub fn put(
         &mut self,
-        part: Option<(u32, Bytes)>,
+        chunk: Option<(u32, Bytes)>,
         session: Option<(&[u8], Value)>,
     ) -> BoxFuture<'_, Result<(), UploadError>> {
         let open_seconds = if self.is_resumable { RESUMABLE_SECONDS } else { PLAIN_SECONDS };
         let mut record = UploadRecord { open_seconds, ..self.record.clone() };
         let mut ops = Vec::from_iter(session.map(|(name, value)| self.session(name, Some(value))));
-        let size = part.as_ref().map_or(0, |(_, bytes)| bytes.len());
-        if let Some((number, bytes)) = part {
+        let size = chunk.as_ref().map_or(0, |(_, bytes)| bytes.len());
+        if let Some((number, bytes)) = chunk {
             record.add(number, size);
             let value = Value { content_type: ContentType::binary(), bytes };
-            ops.push(RowOp::new(self.row.parts, self.row.part_key(self.id, number), WriteOp::Update(value)));
+            ops.push(RowOp::new(
+                self.row.chunks,
+                self.row.chunk_key(self.id, number),
+                WriteOp::Update(value),
+            ));
         }
         Box::pin(async move {
             self.commit(record, ops).await?;
@@ -243,13 +247,13 @@ impl Upload {
         })
     }
 
-    /// Reads one of its parts.
-    pub async fn part(&self, number: u32) -> Result<Bytes, RequestError> {
-        self.cell.stored_part(&self.row, self.id, number).await
+    /// Reads one of its chunks.
+    pub async fn chunk(&self, number: u32) -> Result<Bytes, RequestError> {
+        self.cell.stored_chunk(&self.row, self.id, number).await
     }
 
     /// The operation that ends it, for the transaction that writes the row. Afterwards only the
-    /// parts stay that the row refers to.
+    /// chunks stay that the row refers to.
     pub fn closing(&self) -> RowOp {
         match self.record.open_seconds {
             0 if self.version.is_some() => self.guarded(WriteOp::Hold),
@@ -260,7 +264,7 @@ impl Upload {
     /// The operation that writes or deletes the session with this name.
     pub fn session(&self, name: &[u8], value: Option<Value>) -> RowOp {
         let op = RowOp::new(
-            self.row.parts,
+            self.row.chunks,
             self.row.session_key(name),
             value.map_or(WriteOp::Delete, WriteOp::Update),
         );
@@ -276,12 +280,12 @@ impl Upload {
     fn guarded(&self, op: WriteOp) -> RowOp {
         RowOp {
             expect: vec![Expect::unchanged(self.version)],
-            ..RowOp::new(self.row.parts, self.row.record_key(self.id), op)
+            ..RowOp::new(self.row.chunks, self.row.record_key(self.id), op)
         }
     }
 
     fn record_op(&self, record: &UploadRecord) -> RowOp {
-        let is_over = record.open_seconds == 0 && record.parts().next().is_none();
+        let is_over = record.open_seconds == 0 && record.chunks().next().is_none();
         self.guarded(if is_over { WriteOp::Delete } else { WriteOp::Update(wire::to_value(record)) })
     }
 
@@ -294,7 +298,7 @@ impl Upload {
         let gives_up = Instant::now() + BUSY_MAX;
         let written = loop {
             match self.cell.write_own(ops.clone(), soon()).await {
-                // Nothing was written. An error would cost the client all its earlier parts.
+                // Nothing was written. An error would cost the client all its earlier chunks.
                 Err(RequestError::Overloaded { .. } | RequestError::Waited { .. })
                     if Instant::now() < gives_up =>
                 {
@@ -327,41 +331,41 @@ impl Drop for Upload {
     }
 }
 
-/// Reads a large value part by part. Like a scan, it keeps the history that it needs.
+/// Reads a large value chunk by chunk. Like a scan, it keeps the history that it needs.
 pub struct Download {
     cell: Cell,
     row: LargeRow,
     at: TxClock,
     /// The bytes that are not read yet.
     extents: VecDeque<Extent>,
-    /// The scan of the parts of the first extent.
+    /// The scan of the chunks of the first extent.
     scan: Option<Scan>,
 }
 
 impl Download {
-    /// The next bytes, at most [`PART_BYTES`]; `None` at the end.
+    /// The next bytes, at most [`CHUNK_BYTES`]; `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Bytes>, RequestError> {
         let (row, at) = (&self.row, self.at);
         let Some(extent) = self.extents.front_mut() else { return Ok(None) };
-        let (upload, parts) = (extent.upload, extent.parts());
+        let (upload, chunks) = (extent.upload, extent.chunks());
         let scan = match &mut self.scan {
             Some(scan) => scan,
             none => {
-                let KeyRange { start, end } = row.part_keys(extent);
-                let keys = ScanRequest::keys(row.parts, start, end);
+                let KeyRange { start, end } = row.chunk_keys(extent);
+                let keys = ScanRequest::keys(row.chunks, start, end);
                 let window = ScanWindow { pick: Pick::Latest, since: TxClock::ZERO, until: Some(at) };
                 let request = ScanRequest { window, slice: row.slice(), keys_only: false, ..keys };
                 none.insert(self.cell.boxed_scan(request, soon()).await?)
             }
         };
-        let part =
-            scan.next(1, PART_BYTES).await?.pop().filter(|it| it.key == row.part_key(upload, parts.start));
-        let start = extent.bytes.start as usize % PART_BYTES;
-        let end = PART_BYTES.min(start + extent.size() as usize);
-        let Some(part) = part.and_then(|part| part.value).filter(|value| end <= value.bytes.len()) else {
+        let chunk =
+            scan.next(1, CHUNK_BYTES).await?.pop().filter(|it| it.key == row.chunk_key(upload, chunks.start));
+        let start = extent.bytes.start as usize % CHUNK_BYTES;
+        let end = CHUNK_BYTES.min(start + extent.size() as usize);
+        let Some(chunk) = chunk.and_then(|chunk| chunk.value).filter(|value| end <= value.bytes.len()) else {
             let detail = format!(
                 "part {} of upload {upload:x} in table {} is missing at {at}",
-                parts.start, row.table
+                chunks.start, row.table
             );
             return Err(RequestError::Damaged { detail });
         };
@@ -370,16 +374,16 @@ impl Download {
             self.extents.pop_front();
             self.scan = None;
         }
-        Ok(Some(part.bytes.slice(start..end)))
+        Ok(Some(chunk.bytes.slice(start..end)))
     }
 }
 
-/// The hidden table with the parts of an extent of a row's value, and their keys there.
-pub fn keys_of_parts(
+/// The hidden table with the chunks of an extent of a row's value, and their keys there.
+pub fn keys_of_chunks(
     table: TableId,
     key: Bytes,
     extent: &Extent,
 ) -> Result<(TableId, KeyRange), RequestError> {
     let row = LargeRow::new(table, key)?;
-    Ok((row.parts, row.part_keys(extent)))
+    Ok((row.chunks, row.chunk_keys(extent)))
 }

@@ -35,9 +35,12 @@ impl Cell {
     ) -> Result<Scan, RequestError> {
         if request.window.until.is_none() {
             let routes = self.peer.router.routes(deadline).await?;
-            let recent = self.recent_of_all(&routes, &routes.parts(request.slice), age);
+            let recent = self.recent_of_all(&routes, &routes.slice_indexes(request.slice), age);
             // The table may have been purged after that time.
-            let replicas = routes.parts(request.slice).into_iter().filter_map(|part| routes.local(part));
+            let replicas = routes
+                .slice_indexes(request.slice)
+                .into_iter()
+                .filter_map(|slice_index| routes.local(slice_index));
             let oldest =
                 replicas.map(|it| it.rows().horizon(request.table)).fold(request.window.since, TxClock::max);
             request.window.until = recent.filter(|recent| oldest <= *recent);
@@ -78,11 +81,13 @@ impl Cell {
                 request.end.clone(),
             ),
         };
-        let places = router.places_of_parts(&routes, request.slice)?;
-        let alone = match routes.parts(request.slice)[..] {
+        let places = router.places_of_slices(&routes, request.slice)?;
+        let alone = match routes.slice_indexes(request.slice)[..] {
             // Windows that need complete history are always checked in the merged path.
-            [part] if routes.is_alone(part, self.host()) && !window.until(TxClock::MAX).needs_all() => {
-                routes.local(part).filter(|it| order == Order::Ascending && !it.is_relocating())
+            [slice_index]
+                if routes.is_alone(slice_index, self.host()) && !window.until(TxClock::MAX).needs_all() =>
+            {
+                routes.local(slice_index).filter(|it| order == Order::Ascending && !it.is_relocating())
             }
             _ => None,
         };
@@ -159,10 +164,11 @@ impl Cell {
     ) -> Result<TxClock, RequestError> {
         let router = &self.peer.router;
         let routes = router.routes(deadline).await?;
-        let parts: BTreeSet<usize> =
-            rows.iter().map(|(table, key)| routes.part_for(row_hash(*table, key))).collect();
-        let places: Result<Vec<Place>, _> = parts.iter().map(|part| router.place(&routes, *part)).collect();
-        self.present(&places?, parts.len() < routes.len(), deadline).await
+        let slices: BTreeSet<usize> =
+            rows.iter().map(|(table, key)| routes.slice_for(row_hash(*table, key))).collect();
+        let places: Result<Vec<Place>, _> =
+            slices.iter().map(|slice_index| router.place(&routes, *slice_index)).collect();
+        self.present(&places?, slices.len() < routes.len(), deadline).await
     }
 
     /// One time for all places that includes every write acknowledged before. `beyond` says whether

@@ -203,7 +203,7 @@ impl Cell {
             spawn(Box::pin(tasks::facts::run(weak(), stopping()))),
             spawn(Box::pin(super::indexes::build::run(weak(), stopping()))),
         ];
-        if peer.options.deletes_parts {
+        if peer.options.deletes_chunks {
             started.push(spawn(Box::pin(super::large::sweep::run(weak(), stopping()))));
         }
         if peer.options.links.is_some() {

@@ -32,27 +32,32 @@ impl Cell {
             let preferred = peer.preferred();
             let atlas = self.atlas();
             let down = peer.check_results.unreachable();
-            let parts = state.parts();
-            let groups: Vec<GroupId> = match parts.is_empty() {
+            let slice_moves = state.slice_moves();
+            let groups: Vec<GroupId> = match slice_moves.is_empty() {
                 true => state.cohorts.iter().map(|facts| facts.group).collect(),
-                false => parts.iter().map(|part| if part.opened { part.to } else { part.from }).collect(),
+                false => slice_moves
+                    .iter()
+                    .map(|slice_move| if slice_move.opened { slice_move.to } else { slice_move.from })
+                    .collect(),
             };
-            // The parts of a cohort are assumed to have the same size.
-            let share = |index: usize| match parts.get(index) {
-                Some(part) if part.opened => parts.iter().filter(|it| it.opened && it.to == part.to).count(),
-                Some(part) => parts.iter().filter(|it| it.from == part.from).count(),
+            // The slices of a cohort are assumed to have the same size.
+            let share = |index: usize| match slice_moves.get(index) {
+                Some(slice_move) if slice_move.opened => {
+                    slice_moves.iter().filter(|it| it.opened && it.to == slice_move.to).count()
+                }
+                Some(slice_move) => slice_moves.iter().filter(|it| it.from == slice_move.from).count(),
                 None => 1,
             } as u64;
             let preferred_of = |group| preferred.get(state.position(group)?).copied().flatten();
-            let moving = |index: usize, cohort: &Cohort, reported: Option<&LedStatus>| match parts.get(index)
-            {
-                Some(part) if !part.opened => {
-                    let importer = led.get(&part.to).map(|(_, led)| led);
-                    Some(of_import(cohort, (part.slice, share(index) as usize), reported, importer))
-                }
-                Some(_) => None,
-                None => of_move(cohort, reported),
-            };
+            let moving =
+                |index: usize, cohort: &Cohort, reported: Option<&LedStatus>| match slice_moves.get(index) {
+                    Some(slice_move) if !slice_move.opened => {
+                        let importer = led.get(&slice_move.to).map(|(_, led)| led);
+                        Some(of_import(cohort, (slice_move.slice, share(index) as usize), reported, importer))
+                    }
+                    Some(_) => None,
+                    None => of_move(cohort, reported),
+                };
             let cohorts: Vec<CohortStatus> = atlas
                 .cohorts
                 .iter()
@@ -111,7 +116,7 @@ impl Cell {
                 resharding: state.resharding.as_ref().map(|change| ReshardStatus {
                     from: state.atlas.cohorts.iter().map(|cohort| cohort.origin().clone()).collect(),
                     to: change.cohorts.iter().map(|cohort| cohort.hosts.clone()).collect(),
-                    slices: parts.len() as u32,
+                    slices: slice_moves.len() as u32,
                     moved: change.opened.len() as u32,
                     cancelled: change.phase == ReshardPhase::Cancelled,
                 }),
@@ -121,7 +126,7 @@ impl Cell {
         })
     }
 
-    /// The position of the cohort, or part, that has a row, and its leader if known.
+    /// The position of the cohort, or slice, that has a row, and its leader if known.
     pub fn cohort_of(&self, table: TableId, key: &[u8]) -> Option<(usize, Option<HostId>)> {
         self.cohort_at(row_hash(table, key))
     }
@@ -129,11 +134,11 @@ impl Cell {
     /// Like [`Cell::cohort_of`], for the rows with this hash.
     pub fn cohort_at(&self, hash: u32) -> Option<(usize, Option<HostId>)> {
         let routes = self.peer.routes.borrow();
-        let part = routes.part_for(hash);
-        let group = routes.group(part)?;
-        let role = routes.local(part).map(|cohort| *cohort.leader().borrow());
+        let slice_index = routes.slice_for(hash);
+        let group = routes.group(slice_index)?;
+        let role = routes.local(slice_index).map(|cohort| *cohort.leader().borrow());
         let leader = role.and_then(|role| role.leader).map(|leader| leader.host);
-        Some((part, leader.or_else(|| self.peer.router.leaders().known(group))))
+        Some((slice_index, leader.or_else(|| self.peer.router.leaders().known(group))))
     }
 
     /// All known peers by ascending host, including this one.

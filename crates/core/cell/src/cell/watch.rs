@@ -220,7 +220,7 @@ impl Cell {
             let router = self.peer.router.clone();
             let routes = router.routes(deadline).await?;
             routes.check_on_disk(table)?;
-            let at = router.places_of_parts(&routes, slice)?;
+            let at = router.places_of_slices(&routes, slice)?;
             let watched = Watched { table, key, end, slice };
             let source = WatchSource {
                 router,

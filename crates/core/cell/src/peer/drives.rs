@@ -69,7 +69,7 @@ pub(crate) struct DriveSet {
     /// Held while drives are attached, set to drain, or detached.
     pub(crate) drive_changes: tokio::sync::Mutex<()>,
     /// The group of which a copy is being made or deleted. It gets no new replica meanwhile.
-    pub(crate) claimed: Mutex<Option<GroupId>>,
+    pub(crate) guarded: Mutex<Option<GroupId>>,
 }
 
 impl DriveSet {
@@ -102,7 +102,7 @@ impl DriveSet {
             further: Mutex::default(),
             replica_changes: tokio::sync::Mutex::default(),
             drive_changes: tokio::sync::Mutex::default(),
-            claimed: Mutex::default(),
+            guarded: Mutex::default(),
         });
         let Some(found) = found else { return Ok(set) };
         let opening = found.further().into_iter().map(|(id, _)| {

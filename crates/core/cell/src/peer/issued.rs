@@ -104,7 +104,7 @@ impl PeerState {
             return Ok(());
         }
         let number = issued.polls.fetch_add(1, Ordering::AcqRel) + 1;
-        let places = router.places_of_parts(&*router.routes(deadline).await?, Slice::ALL)?;
+        let places = router.places_of_slices(&*router.routes(deadline).await?, Slice::ALL)?;
         let mut responses: FuturesUnordered<_> =
             places.iter().map(|place| self.present_at(place, deadline)).collect();
         let mut result = Ok(());

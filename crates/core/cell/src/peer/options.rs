@@ -101,7 +101,7 @@ pub struct CellOptions {
     /// The shortest time for which a dropped table can be restored.
     pub dropped_kept_for: Duration,
     /// Whether the parts of large values are deleted once no row refers to them.
-    pub deletes_parts: bool,
+    pub deletes_chunks: bool,
     /// The shortest pause between two reclaims of deleted data. The pause is also at least ten
     /// times as long as the last reclaim.
     pub reclaim_pause: Duration,
@@ -194,7 +194,7 @@ impl CellOptions {
             horizon_interval: Duration::from_secs(1),
             scans_kept_for: skein_cohort::KEPT_FOR,
             dropped_kept_for: Duration::from_secs(86_400),
-            deletes_parts: true,
+            deletes_chunks: true,
             reclaim_pause: Duration::from_secs(30),
             reclaim_bytes_min: 16 << 20,
             network: Arc::new(Tcp),

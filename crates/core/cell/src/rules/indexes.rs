@@ -14,7 +14,7 @@ pub enum IndexState {
     /// Writes maintain it, and older rows are being added.
     Building(IndexBuild),
     /// A unique index has all rows, and is searched for duplicates. It has found these so far:
-    /// lists of keys whose rows share a term.
+    /// lists of keys whose rows share an index key.
     Checking(Vec<Vec<Bytes>>),
     /// It answers queries.
     Ready,
@@ -29,7 +29,7 @@ pub struct IndexBuild {
     pub(crate) rows_done: u64,
     /// The number of rows when the build began, once they are counted.
     pub(crate) rows: Option<u64>,
-    /// The key of a row that has too many terms. The build waits until it changes.
+    /// The key of a row that has too many index keys. The build waits until it changes.
     pub(crate) stuck_at: Option<Bytes>,
 }
 

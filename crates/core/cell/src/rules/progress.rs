@@ -21,34 +21,34 @@ pub(crate) fn of_move(cohort: &Cohort, led: Option<&LedStatus>) -> Option<MoveSt
         (_, None) => Some("a response of the cohort's leader".to_owned()),
     };
     let Some(led) = led else { return Some(MoveStatus { waits_for, ..MoveStatus::default() }) };
-    let parts: Vec<CopyStatus> =
-        cohort.target().difference(cohort.origin()).map(|host| part(led, *host)).collect();
-    let sum = |of: fn(&CopyStatus) -> u64| parts.iter().map(of).sum::<u64>();
-    let under_way = parts.iter().filter(|part| part.bytes < part.bytes_total);
+    let copies: Vec<CopyStatus> =
+        cohort.target().difference(cohort.origin()).map(|host| copy_status(led, *host)).collect();
+    let sum = |of: fn(&CopyStatus) -> u64| copies.iter().map(of).sum::<u64>();
+    let under_way = copies.iter().filter(|copy| copy.bytes < copy.bytes_total);
     // The slowest copy decides. If one has not begun, the remaining time is unknown.
     let left = under_way.map(seconds_left).collect::<Option<Vec<u64>>>();
     Some(MoveStatus {
-        bytes: sum(|part| part.bytes),
-        bytes_total: Some(sum(|part| part.bytes_total)),
-        rows: sum(|part| part.rows),
-        rows_total: Some(sum(|part| part.rows_total)),
-        bytes_per_second: parts.iter().filter_map(|part| part.bytes_per_second).reduce(|a, b| a + b),
+        bytes: sum(|copy| copy.bytes),
+        bytes_total: Some(sum(|copy| copy.bytes_total)),
+        rows: sum(|copy| copy.rows),
+        rows_total: Some(sum(|copy| copy.rows_total)),
+        bytes_per_second: copies.iter().filter_map(|copy| copy.bytes_per_second).reduce(|a, b| a + b),
         seconds_left: left.and_then(|left| left.into_iter().max()),
         waits_for,
     })
 }
 
-/// The progress of the import of one part. `from` is the report of the old cohort's leader, and
+/// The progress of the import of one slice. `from` is the report of the old cohort's leader, and
 /// `to` that of the new cohort's leader, if there are any.
 ///
-/// The size is an estimate: the old cohort's size divided by its `count` parts.
+/// The size is an estimate: the old cohort's size divided by its `count` slices.
 pub(crate) fn of_import(
     cohort: &Cohort,
     (slice, count): (Slice, usize),
     from: Option<&LedStatus>,
     to: Option<&LedStatus>,
 ) -> MoveStatus {
-    // A new cohort imports its parts one after the other.
+    // A new cohort imports its slices one after the other.
     let import = to.and_then(|to| to.import);
     let this = import.filter(|import| import.slice == slice);
     let waits_for = match (cohort, to) {
@@ -84,7 +84,7 @@ pub(crate) fn of_import(
 }
 
 /// The progress of one new host.
-fn part(led: &LedStatus, host: HostId) -> CopyStatus {
+fn copy_status(led: &LedStatus, host: HostId) -> CopyStatus {
     let none = CopyStatus { bytes_total: led.bytes, rows_total: led.rows, ..CopyStatus::default() };
     let Some(replica) = led.replicas.iter().find(|replica| replica.host == host) else { return none };
     match replica.copy {

@@ -46,11 +46,11 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
 }
 
 /// Keeps a group from getting a new replica on this peer, until it is dropped.
-struct GroupClaim<'a>(&'a PeerState);
+struct GroupGuard<'a>(&'a PeerState);
 
-impl Drop for GroupClaim<'_> {
+impl Drop for GroupGuard<'_> {
     fn drop(&mut self) {
-        *locked(&self.0.drive_set.claimed) = None;
+        *locked(&self.0.drive_set.guarded) = None;
     }
 }
 
@@ -114,11 +114,11 @@ impl PeerState {
         }
     }
 
-    async fn claim(&self, group: GroupId) -> Result<GroupClaim<'_>, String> {
+    async fn guard(&self, group: GroupId) -> Result<GroupGuard<'_>, String> {
         let _alone = self.drive_set.replica_changes.lock().await;
         self.drive_set.settle().await?;
-        *locked(&self.drive_set.claimed) = Some(group);
-        Ok(GroupClaim(self))
+        *locked(&self.drive_set.guarded) = Some(group);
+        Ok(GroupGuard(self))
     }
 
     /// Deletes the copies on a drive that the table does not name.
@@ -129,7 +129,7 @@ impl PeerState {
         let logged = drive.log.groups().into_iter().filter(has_state).map(GroupId);
         let is_left = |group: &GroupId| self.drive_set.table().drive_of(*group) != drive.id;
         for group in stored.into_iter().chain(logged).filter(is_left).collect::<BTreeSet<_>>() {
-            let _claim = self.claim(group).await?;
+            let _guard = self.guard(group).await?;
             if is_left(&group) {
                 drive.clear(group).await?;
             }
@@ -154,7 +154,7 @@ impl PeerState {
             (Some(to), _) if self.share_of(to.id).density(1) < self.share_of(from.id).density(0) => to,
             _ => return Ok(()),
         };
-        let _claim = self.claim(group).await?;
+        let _guard = self.guard(group).await?;
         // A replica that was removed or replaced meanwhile has stopped.
         cohort.failure().map_or(Ok(()), Err)?;
         let wanted = || is_due() && !set.table().is_draining(to.id);

@@ -1,8 +1,8 @@
 //! Imports rows into a new cohort during a resharding. This task runs on the new cohort's leader.
 //!
-//! The parts are imported one after the other. For each part, this leader first copies the stored
+//! The slices are imported one after the other. For each slice, this leader first copies the stored
 //! rows from the old cohort, and then the writes that were made meanwhile (the change log), in
-//! chunks that its own group replicates. Then the old cohort freezes the part, and this one takes
+//! chunks that its own group replicates. Then the old cohort freezes the slice, and this one takes
 //! it over. [`skein_cohort::ownership`] explains why that is safe whatever fails in between. The
 //! progress is part of the replicated state, so the next leader continues from there. It is also
 //! reported to the catalog until the catalog shows it.
@@ -11,13 +11,13 @@
 //! ([`skein_raft::CopyThrottle`]). Copying the change log does not, because it has to be faster
 //! than the writes.
 //!
-//! Memory: one chunk for each importing cohort. A peer imports a few parts at a time, because the
+//! Memory: one chunk for each importing cohort. A peer imports a few slices at a time, because the
 //! old cohort keeps a change log for each. That log is small, and copying the stored rows may take
 //! hours. So the change log is copied during all that time, even for rows that have not arrived
 //! yet. The versions of a row are a set, so their order of arrival does not matter.
 
 use crate::catalog::CatalogState;
-use crate::catalog::reshard::{Part, ReshardPhase, Resharding};
+use crate::catalog::reshard::{ReshardPhase, Resharding, SliceMove};
 use crate::catalog::supervisor::Report;
 use crate::peer::routing::router::unexpected;
 use crate::peer::routing::routes::Place;
@@ -45,13 +45,13 @@ mod backlog;
 const PERIOD: Duration = Duration::from_millis(200);
 /// The timeout of one step.
 const WITHIN: Duration = Duration::from_secs(5);
-/// The approximate size of one chunk of stored rows. Writes to parts that have already moved wait
+/// The approximate size of one chunk of stored rows. Writes to slices that have already moved wait
 /// for the entry with the chunk: a chunk four times as large made their slowest hundredth take four
 /// times as long.
 const CHUNK_BYTES: u32 = 64 << 10;
 /// The approximate size of one chunk of the change log, for the same reason.
 const CHANGE_LOG_BYTES: u32 = 64 << 10;
-/// The old cohort freezes the part when no more than this is left in the change log.
+/// The old cohort freezes the slice when no more than this is left in the change log.
 const NEARLY: u64 = 64 << 10;
 /// The number of cohorts for which one peer imports at the same time.
 const SIDE_BY_SIDE: usize = 4;
@@ -60,8 +60,8 @@ const SIDE_BY_SIDE: usize = 4;
 const HELD_BACK_MAX: Duration = Duration::from_secs(10);
 /// The pause before a request that waits for transactions is repeated.
 const HELD_PAUSE: Duration = Duration::from_millis(3);
-/// How long a part stays frozen while the new cohort waits for undecided transactions before it
-/// takes the part over. Transactions that need the frozen rows can end only when a cohort answers
+/// How long a slice stays frozen while the new cohort waits for undecided transactions before it
+/// takes the slice over. Transactions that need the frozen rows can end only when a cohort answers
 /// for these again.
 const FROZEN_FOR: Duration = Duration::from_millis(500);
 /// How long a cohort waits for its turn before it reads the change log again.
@@ -113,9 +113,15 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
         let Some(change) = &state.resharding else { continue };
         for new in &change.cohorts {
             let group = new.group;
-            // For a lost cohort, the leader of the old cohort of its first part returns the frozen
+            // For a lost cohort, the leader of the old cohort of its first slice returns the frozen
             // rows.
-            let first = || state.parts().into_iter().find(|part| part.to == group).map(|part| part.from);
+            let first = || {
+                state
+                    .slice_moves()
+                    .into_iter()
+                    .find(|slice_move| slice_move.to == group)
+                    .map(|slice_move| slice_move.from)
+            };
             let speaker = if new.is_lost() { first() } else { Some(group) };
             let Some(cohort) = speaker.and_then(|speaker| peer.groups.get(speaker)) else { continue };
             if cohort.leader().borrow().leading && busy.insert(group) {
@@ -127,7 +133,7 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
                         false => permits.acquire().await.ok(),
                     };
                     let done = match is_lost {
-                        true => peer.return_lost_parts(&state, group).await,
+                        true => peer.return_lost_slices(&state, group).await,
                         false => peer.advance_import(&state, group, &cohort).await,
                     };
                     if let Err(error) = &done {
@@ -144,7 +150,7 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
     }
 }
 
-/// Whether a cohort has received all stored rows of a part, so that the old cohort may have frozen
+/// Whether a cohort has received all stored rows of a slice, so that the old cohort may have frozen
 /// it.
 fn has_stored_rows(cohort: &Cohort) -> bool {
     cohort.ownership().import.as_ref().is_some_and(|it| it.at.is_empty() && it.since != TxClock::ZERO)
@@ -162,38 +168,40 @@ impl PeerState {
         cohort: &Cohort,
     ) -> Result<(), Interrupted> {
         let Some(change) = &state.resharding else { return Ok(()) };
-        let parts: Vec<Part> = state.parts().into_iter().filter(|part| part.to == group).collect();
+        let slice_moves: Vec<SliceMove> =
+            state.slice_moves().into_iter().filter(|slice_move| slice_move.to == group).collect();
         match change.phase {
             ReshardPhase::Issuing => {}
             ReshardPhase::Moving => {
-                self.report_opened(state, group, cohort, &parts, None).await;
-                for part in parts.iter().filter(|part| !has(cohort, part)) {
-                    self.import_part(change, part, cohort).await?;
-                    self.report_opened(state, group, cohort, &parts, None).await;
+                self.report_opened(state, group, cohort, &slice_moves, None).await;
+                for slice_move in slice_moves.iter().filter(|slice_move| !has(cohort, slice_move)) {
+                    self.import_slice(change, slice_move, cohort).await?;
+                    self.report_opened(state, group, cohort, &slice_moves, None).await;
                 }
                 return Ok(());
             }
             ReshardPhase::Cancelled if cohort.owned().imported.is_empty() => {
                 let epoch = cohort.cancel_import(change.since, soon()).await?;
-                // The cohort may have taken over a part just before this request.
+                // The cohort may have taken over a slice just before this request.
                 if cohort.owned().imported.is_empty() {
-                    self.return_parts(&parts, epoch).await?;
-                    self.report_opened(state, group, cohort, &parts, Some(change.since)).await;
+                    self.return_slices(&slice_moves, epoch).await?;
+                    self.report_opened(state, group, cohort, &slice_moves, Some(change.since)).await;
                     return Ok(());
                 }
             }
             ReshardPhase::Cancelled => probe::reached(Probe::OpenedAfterAll),
         }
-        self.report_opened(state, group, cohort, &parts, None).await;
+        self.report_opened(state, group, cohort, &slice_moves, None).await;
         Ok(())
     }
 
-    /// Returns the parts of a lost cohort to the old cohorts.
-    async fn return_lost_parts(&self, state: &CatalogState, group: GroupId) -> Result<(), Interrupted> {
+    /// Returns the slices of a lost cohort to the old cohorts.
+    async fn return_lost_slices(&self, state: &CatalogState, group: GroupId) -> Result<(), Interrupted> {
         let Some(change) = &state.resharding else { return Ok(()) };
-        let parts: Vec<Part> = state.parts().into_iter().filter(|part| part.to == group).collect();
+        let slice_moves: Vec<SliceMove> =
+            state.slice_moves().into_iter().filter(|slice_move| slice_move.to == group).collect();
         if change.phase == ReshardPhase::Cancelled && !change.dropped.contains(&group) {
-            self.return_parts(&parts, last_epoch(change.since)).await?;
+            self.return_slices(&slice_moves, last_epoch(change.since)).await?;
             // Takes precedence over all reports of the lost group's leaders.
             let report = Report::of(group, u64::MAX, state.version, None);
             self.report_cohort(Report { dropped: Some(change.since), ..report }).await;
@@ -201,40 +209,47 @@ impl PeerState {
         Ok(())
     }
 
-    /// Has the old cohorts answer for these parts again.
-    async fn return_parts(&self, parts: &[Part], epoch: u64) -> Result<(), Interrupted> {
-        for part in parts {
-            self.ask_exporter(part, HandoffRequest::CancelExport { slice: part.slice, to: part.to, epoch })
-                .await?;
+    /// Has the old cohorts answer for these slices again.
+    async fn return_slices(&self, slice_moves: &[SliceMove], epoch: u64) -> Result<(), Interrupted> {
+        for slice_move in slice_moves {
+            self.ask_exporter(
+                slice_move,
+                HandoffRequest::CancelExport { slice: slice_move.slice, to: slice_move.to, epoch },
+            )
+            .await?;
         }
         Ok(())
     }
 
-    /// Reports to the catalog which parts the cohort has taken over, or that it imports nothing.
+    /// Reports to the catalog which slices the cohort has taken over, or that it imports nothing.
     async fn report_opened(
         &self,
         state: &CatalogState,
         group: GroupId,
         cohort: &Cohort,
-        parts: &[Part],
+        slice_moves: &[SliceMove],
         dropped: Option<u64>,
     ) {
-        let opened = parts.iter().filter(|part| has(cohort, part)).map(|part| part.number).collect();
+        let opened = slice_moves
+            .iter()
+            .filter(|slice_move| has(cohort, slice_move))
+            .map(|slice_move| slice_move.number)
+            .collect();
         let term = cohort.leader().borrow().term;
         let report = Report { opened, dropped, ..Report::of(group, term, state.version, None) };
         self.report_cohort(report).await;
     }
 
-    /// Sends a request to the leader of the cohort that has a part.
+    /// Sends a request to the leader of the cohort that has a slice.
     async fn ask_exporter(
         &self,
-        part: &Part,
+        slice_move: &SliceMove,
         request: HandoffRequest,
     ) -> Result<HandoffResponse, Interrupted> {
         let place = self.router.place_again(&Place {
-            group: part.from,
+            group: slice_move.from,
             hosts: Vec::new(),
-            slice: part.slice,
+            slice: slice_move.slice,
             ahead: false,
         })?;
         match self.router.ask(&place, RowRequest::Handoff(request), None, soon(), None).await {
@@ -247,10 +262,11 @@ impl PeerState {
     async fn ask_exporting_replica(
         &self,
         host: HostId,
-        part: &Part,
+        slice_move: &SliceMove,
         request: HandoffRequest,
     ) -> Result<HandoffResponse, Interrupted> {
-        let place = Place { group: part.from, hosts: vec![host], slice: part.slice, ahead: false };
+        let place =
+            Place { group: slice_move.from, hosts: vec![host], slice: slice_move.slice, ahead: false };
         let response = self.router.ask_host(host, &place, RowRequest::Handoff(request), soon()).await;
         handoff_response(response.ok_or(Interrupted::Anew)?)
     }
@@ -264,14 +280,14 @@ impl PeerState {
         if goes_on { Ok(()) } else { Err(Interrupted::Overtaken) }
     }
 
-    /// Imports one part completely.
-    async fn import_part(
+    /// Imports one slice completely.
+    async fn import_slice(
         &self,
         change: &Resharding,
-        part: &Part,
+        slice_move: &SliceMove,
         cohort: &Cohort,
     ) -> Result<(), Interrupted> {
-        let Part { slice, of, from, to, .. } = *part;
+        let SliceMove { slice, of, from, to, .. } = *slice_move;
         self.check_wanted(change, cohort)?;
         let Attempt { epoch, whole } = cohort.start_import(slice, from, change.since, soon()).await?;
         if !whole {
@@ -279,12 +295,12 @@ impl PeerState {
         }
         let of = ChangeLogScope { slice, of, to, epoch };
         let HandoffResponse::Exporting(host, export) =
-            self.ask_exporter(part, HandoffRequest::Export(of)).await?
+            self.ask_exporter(slice_move, HandoffRequest::Export(of)).await?
         else {
             return Err(Interrupted::Anew);
         };
-        tracing::debug!(group = %to, part = part.number, epoch, settled = %export.settled, whole, "the export has started");
-        let mut from = ExportSource { part, of, host, export: &export, position: 0 };
+        tracing::debug!(group = %to, slice = slice_move.number, epoch, settled = %export.settled, whole, "the export has started");
+        let mut from = ExportSource { slice_move, of, host, export: &export, position: 0 };
         // If the first pass continues an interrupted one, a second pass copies what was written
         // after either began.
         for pass in [!whole, true] {
@@ -308,8 +324,8 @@ impl PeerState {
                     failpoint::pass(self.me().host, Step::Opened).await;
                     // For this long no cohort answered for the rows.
                     let pause_ms = frozen.elapsed().as_millis() as u64;
-                    let part = part.number;
-                    tracing::info!(part, group = %to, pause_ms, "rows are served by their new cohort");
+                    let number = slice_move.number;
+                    tracing::info!(slice = number, group = %to, pause_ms, "rows are served by their new cohort");
                     return Ok(());
                 }
             }
@@ -324,16 +340,17 @@ impl PeerState {
         cohort: &Cohort,
         source: &mut ExportSource<'_>,
     ) -> Result<(), Interrupted> {
-        let ExportSource { part, of, host, export, .. } = *source;
+        let ExportSource { slice_move, of, host, export, .. } = *source;
         let mut looked = Instant::now();
         loop {
             self.check_wanted(change, cohort)?;
             let import = cohort.ownership().import.clone().filter(|it| it.epoch == of.epoch);
             let import = import.ok_or(Interrupted::Anew)?;
             let (since, from, bytes) = (import.since, import.at, at_most(CHUNK_BYTES, cohort));
-            tracing::trace!(part = part.number, epoch = of.epoch, %since, from = from.len(), floor = %import.floor, "a piece of rows");
+            tracing::trace!(slice = slice_move.number, epoch = of.epoch, %since, from = from.len(), floor = %import.floor, "a piece of rows");
             let extract = HandoffRequest::Extract { of, change_log: export.change_log, since, from, bytes };
-            let HandoffResponse::Rows(piece) = self.ask_exporting_replica(host, part, extract).await? else {
+            let HandoffResponse::Rows(piece) = self.ask_exporting_replica(host, slice_move, extract).await?
+            else {
                 return Err(Interrupted::Anew);
             };
             // If this host exports the rows itself, `piece.wait` already includes its delay.
@@ -348,7 +365,7 @@ impl PeerState {
             retry_while_pending(until, || cohort.import_rows(of.epoch, export.settled, piece.clone(), until))
                 .await?;
             if let Some(import) = &cohort.ownership().import {
-                self.speeds().entry(part.to).or_default().note(Instant::now(), import.bytes);
+                self.speeds().entry(slice_move.to).or_default().note(Instant::now(), import.bytes);
             }
             if piece.next.is_none() {
                 return Ok(());
@@ -381,14 +398,15 @@ impl PeerState {
         source: &mut ExportSource<'_>,
         enough: u64,
     ) -> Result<ChangeLogChunk, Interrupted> {
-        let ExportSource { part, of, host, export, position: from } = *source;
+        let ExportSource { slice_move, of, host, export, position: from } = *source;
         let change_log = HandoffRequest::ChangeLog {
             of,
             change_log: export.change_log,
             from,
             bytes: at_most(CHANGE_LOG_BYTES, cohort),
         };
-        let HandoffResponse::ChangeLog(chunk) = self.ask_exporting_replica(host, part, change_log).await?
+        let HandoffResponse::ChangeLog(chunk) =
+            self.ask_exporting_replica(host, slice_move, change_log).await?
         else {
             return Err(Interrupted::Anew);
         };
@@ -396,8 +414,8 @@ impl PeerState {
             return Ok(chunk);
         }
         if !chunk.items.is_empty() {
-            // The outcome of a transaction that is pending here may be recorded in the frozen part,
-            // where no cohort can be asked for it.
+            // The outcome of a transaction that is pending here may be recorded in the frozen
+            // slice, where no cohort can be asked for it.
             let until = if chunk.frozen.is_some() { Instant::now() + FROZEN_FOR } else { soon() };
             retry_while_pending(until, || cohort.import_changes(of.epoch, chunk.items.clone(), soon()))
                 .await?;
@@ -406,15 +424,15 @@ impl PeerState {
         Ok(chunk)
     }
 
-    /// Copies the rest of the change log, and has the old cohort freeze the part. Returns the old
-    /// cohort's ceiling, when the freeze was requested, and the permit to take the part over.
+    /// Copies the rest of the change log, and has the old cohort freeze the slice. Returns the old
+    /// cohort's ceiling, when the freeze was requested, and the permit to take the slice over.
     async fn catch_up(
         &self,
         change: &Resharding,
         cohort: &Cohort,
         source: &mut ExportSource<'_>,
     ) -> Result<(TxClock, Instant, Option<SemaphorePermit<'_>>), Interrupted> {
-        let (part, of) = (source.part, source.of);
+        let (slice_move, of) = (source.slice_move, source.of);
         let mut asked = Instant::now();
         let (mut turn, mut backlog) = (None, Backlog::new(asked));
         // Since when new transactions that touch these rows, or rows of this cohort, have to wait.
@@ -431,7 +449,7 @@ impl PeerState {
             if closed.is_some_and(|since| FROZEN_FOR <= since.elapsed()) {
                 // A pending transaction cannot end, perhaps because it needs a third cohort. The
                 // others must not wait for it.
-                self.waits(part.to, Some("the end of transactions over several cohorts".to_owned()));
+                self.waits(slice_move.to, Some("the end of transactions over several cohorts".to_owned()));
                 turn = None;
                 tokio::time::sleep(LET_IN_FOR).await;
                 closed = None;
@@ -454,7 +472,7 @@ impl PeerState {
             if NEARLY < chunk.behind {
                 if backlog.is_stuck(Instant::now()) {
                     self.waits(
-                        part.to,
+                        slice_move.to,
                         Some("fewer writes: they arrive faster than the import can copy them".to_owned()),
                     );
                     turn = None;
@@ -462,13 +480,13 @@ impl PeerState {
                 tokio::time::sleep(backlog.rest(chunk.behind, began.elapsed(), Instant::now())).await;
                 continue;
             }
-            // This cohort takes over the part right after the freeze, so no pending transaction may
-            // delay that.
+            // This cohort takes over the slice right after the freeze, so no pending transaction
+            // may delay that.
             closed.get_or_insert_with(Instant::now);
             match cohort.pause_transactions(Slice::ALL, soon()).await {
                 Ok(()) => {
                     asked = Instant::now();
-                    match self.ask_exporter(part, HandoffRequest::Freeze(of)).await {
+                    match self.ask_exporter(slice_move, HandoffRequest::Freeze(of)).await {
                         Err(Interrupted::Failed(RequestError::TransactionsPending { .. })) => {
                             tokio::time::sleep(HELD_PAUSE).await
                         }
@@ -487,9 +505,9 @@ impl PeerState {
     }
 }
 
-/// The source of a part in one attempt.
+/// The source of a slice in one attempt.
 struct ExportSource<'a> {
-    part: &'a Part,
+    slice_move: &'a SliceMove,
     of: ChangeLogScope,
     /// The host of the replica that exports the rows.
     host: HostId,
@@ -526,8 +544,8 @@ fn handoff_response(response: RowResponse) -> Result<HandoffResponse, Interrupte
     }
 }
 
-/// Whether a cohort has taken over a part.
-fn has(cohort: &Cohort, part: &Part) -> bool {
+/// Whether a cohort has taken over a slice.
+fn has(cohort: &Cohort, slice_move: &SliceMove) -> bool {
     let owned = cohort.owned();
-    owned.limited && owned.covers(part.slice)
+    owned.limited && owned.covers(slice_move.slice)
 }

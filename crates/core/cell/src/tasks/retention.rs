@@ -52,8 +52,8 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: wat
             // A query of the past checks that its index was ready then.
             tables.insert(INDEX_STATES, Retain::Forever);
         }
-        for parts in cohorts.iter().flat_map(|(_, cohort)| cohort.rows().parts_tables()) {
-            let owner = parts.owner_of_parts().filter(|owner| state.schema.has(*owner));
+        for parts in cohorts.iter().flat_map(|(_, cohort)| cohort.rows().chunks_tables()) {
+            let owner = parts.owner_of_chunks().filter(|owner| state.schema.has(*owner));
             // Without a name, a table that has a horizon of its own keeps it.
             tables.extend(owner.map(|owner| (parts, state.schema.retain(owner))));
         }
@@ -83,7 +83,7 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: wat
                 };
                 let deadline = Instant::now() + RAISE_WITHIN;
                 let unless_pinned = |table: Option<TableId>, retain| {
-                    let table = table.map(|table| table.owner_of_parts().unwrap_or(table));
+                    let table = table.map(|table| table.owner_of_chunks().unwrap_or(table));
                     let is_backed_up = table.is_none_or(|it| it != PROGRESS && state.schema.is_backed_up(it));
                     // The default horizon is that of the index by origin.
                     let groups = state.geo.of_table(table).filter(|_| keeps_for_groups).map(|group| {

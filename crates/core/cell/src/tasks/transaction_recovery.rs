@@ -73,7 +73,7 @@ impl PeerState {
     async fn recover_transactions(&self, group: GroupId, cohort: &Cohort) {
         // A cohort that imports or exports rows waits for all pending transactions.
         let hurry = cohort.ownership().is_changing();
-        let due = |it: &Undecided| match it.part.committed {
+        let due = |it: &Undecided| match it.intent.committed {
             Some(_) => hurry || CONFIRM_AFTER <= it.age,
             None => true,
         };
@@ -106,22 +106,23 @@ impl PeerState {
     /// participant.
     fn needed(&self, group: GroupId, routes: &Routes, it: &Undecided) -> Option<GroupId> {
         let place = |hash: u32| place_of(self, routes, hash).ok().map(|place| place.group);
-        if it.part.committed.is_none() {
-            return place(it.part.id.anchor()).filter(|anchor| *anchor != group);
+        if it.intent.committed.is_none() {
+            return place(it.intent.id.anchor()).filter(|anchor| *anchor != group);
         }
-        let others: BTreeSet<GroupId> = it.part.participants.iter().filter_map(|hash| place(*hash)).collect();
+        let others: BTreeSet<GroupId> =
+            it.intent.participants.iter().filter_map(|hash| place(*hash)).collect();
         let mut others = others.into_iter().filter(|other| *other != group);
         others.next().filter(|_| others.next().is_none())
     }
 
     /// Returns whether the needed cohorts answered.
     async fn recover_transaction(&self, group: GroupId, routes: &Routes, it: &Undecided) -> bool {
-        let (part, number) = (&it.part, it.part.attempt.number);
-        let Ok(anchor) = place_of(self, routes, part.id.anchor()) else { return true };
+        let (intent, number) = (&it.intent, it.intent.attempt.number);
+        let Ok(anchor) = place_of(self, routes, intent.id.anchor()) else { return true };
         let deadline = Instant::now() + WITHIN;
-        let case = PendingTx { id: &part.id, fingerprint: part.fingerprint, attempt: number, anchor };
-        if let Some(time) = part.committed {
-            return case.settle(self, routes, time, &part.participants, true, deadline).await;
+        let case = PendingTx { id: &intent.id, fingerprint: intent.fingerprint, attempt: number, anchor };
+        if let Some(time) = intent.committed {
+            return case.settle(self, routes, time, &intent.participants, true, deadline).await;
         }
         metrics::counter!("skein_transactions_recovered_total").increment(1);
         let doublings = number.saturating_sub(1).min(PREVENT_DOUBLINGS_MAX);
@@ -131,14 +132,14 @@ impl PeerState {
             Ok(AnchorRecord::Nothing) => None,
             Ok(AnchorRecord::Open) => return true,
             Err(error) => {
-                tracing::debug!(id = %part.id, %error, "cannot finish an undecided transaction; retrying");
+                tracing::debug!(id = %intent.id, %error, "cannot finish an undecided transaction; retrying");
                 return false;
             }
         };
         // The anchor knows the result. This message is for the rows in this cohort.
-        let row = part.rows.first().map(|((table, key), _)| row_hash(*table, key));
+        let row = intent.rows.first().map(|((table, key), _)| row_hash(*table, key));
         if case.anchor.group != group
-            && let about = row.unwrap_or(part.id.anchor())
+            && let about = row.unwrap_or(intent.id.anchor())
             && let Ok(here) = place_of(self, routes, about)
         {
             let question = TxRequest::Settle { attempt: number, commit };

@@ -14,7 +14,7 @@ use futures_util::stream::FuturesUnordered;
 use skein_cohort::two_phase::{Begin, Stage, TxRequest, TxState};
 use skein_cohort::{Outcome, RequestError, fingerprint};
 use skein_model::failpoint::{self, Step};
-use skein_model::index::Unclaimed;
+use skein_model::index::Unreserved;
 use skein_model::locked;
 use skein_model::probe::{self, Probe};
 use skein_model::{GroupId, Transaction, TxClock, TxId, row_hash};
@@ -36,8 +36,9 @@ const RELEASE_WITHIN: Duration = Duration::from_millis(500);
 const REPLAN_MIN: Duration = Duration::from_millis(5);
 /// The longest pause.
 const REPLAN_MAX: Duration = Duration::from_millis(200);
-/// After one cohort has named unique terms to claim, the others get this long to name theirs.
-const TERMS_WITHIN: Duration = Duration::from_millis(250);
+/// After one cohort has named unique index keys to reserve, the others get this long to name
+/// theirs.
+const INDEX_KEYS_WITHIN: Duration = Duration::from_millis(250);
 /// The interval at which a transaction of another coordinator is checked.
 const LOOK: Duration = Duration::from_millis(50);
 
@@ -59,19 +60,19 @@ struct Plan {
     /// The division of the rows into cohorts on which the plan is based.
     division: u64,
     whole: Transaction,
-    parts: Vec<Participant>,
+    participants: Vec<Participant>,
     anchor: usize,
     /// What the cell's groups say about it.
     admission: Admission,
-    /// The terms that participants have asked it to claim.
-    unclaimed: Mutex<Vec<Unclaimed>>,
+    /// The index keys that participants have asked it to reserve.
+    unreserved: Mutex<Vec<Unreserved>>,
 }
 
 type Answer = (usize, SiteReply<RequestError>, bool);
 
-/// Adds claims on terms of unique indexes to a transaction, before a deadline.
-pub(crate) type Claimer = Box<
-    dyn Fn(Transaction, Vec<Unclaimed>, Instant) -> BoxFuture<'static, Result<Transaction, RequestError>>
+/// Adds reservations on index keys of unique indexes to a transaction, before a deadline.
+pub(crate) type Reserver = Box<
+    dyn Fn(Transaction, Vec<Unreserved>, Instant) -> BoxFuture<'static, Result<Transaction, RequestError>>
         + std::marker::Send
         + Sync,
 >;
@@ -83,12 +84,12 @@ pub(crate) async fn run(
     peer: Arc<PeerState>,
     routes: Arc<Routes>,
     tx: Transaction,
-    claimer: Option<Claimer>,
+    reserver: Option<Reserver>,
     deadline: Instant,
 ) -> Result<TxOutcome, RequestError> {
     let id = tx.id.clone();
     let plan = Plan::of(&peer, &routes, tx, peer.random_u64())?;
-    let running = tokio::spawn(async move { coordinate(&peer, Arc::new(plan), claimer, deadline).await });
+    let running = tokio::spawn(async move { coordinate(&peer, Arc::new(plan), reserver, deadline).await });
     match running.await {
         Ok(outcome) => outcome,
         Err(error) => Err(RequestError::Unknown { id, why: format!("its coordinator stopped: {error}") }),
@@ -107,13 +108,14 @@ impl Plan {
             let place = routes.place_at(row_hash(op.table, &op.key))?;
             ops.entry(place.group).or_insert_with(|| (place, Vec::new())).1.push(at as u32);
         }
-        let part = |(place, ops): (Place, Vec<u32>)| {
-            let part: Vec<_> = ops.iter().map(|at| tx.ops[*at as usize].clone()).collect();
-            let about = part.first().map_or(tx.id.anchor(), |op| row_hash(op.table, &op.key));
-            Participant { place: peer.router.near(place), ops, tx: tx.with_ops(part), about }
+        let participant = |(place, ops): (Place, Vec<u32>)| {
+            let participant: Vec<_> = ops.iter().map(|at| tx.ops[*at as usize].clone()).collect();
+            let about = participant.first().map_or(tx.id.anchor(), |op| row_hash(op.table, &op.key));
+            Participant { place: peer.router.near(place), ops, tx: tx.with_ops(participant), about }
         };
-        let parts: Vec<Participant> = ops.into_values().map(part).collect();
-        let anchor = parts.iter().position(|part| part.place.group == anchor.group).unwrap_or(0);
+        let participants: Vec<Participant> = ops.into_values().map(participant).collect();
+        let anchor =
+            participants.iter().position(|participant| participant.place.group == anchor.group).unwrap_or(0);
         let fingerprint = if tx.id_from_client { fingerprint(&tx) } else { 0 };
         let division = routes.state.division;
         Ok(Plan {
@@ -122,30 +124,36 @@ impl Plan {
             owner,
             division,
             whole: tx,
-            parts,
+            participants,
             anchor,
             admission,
-            unclaimed: Mutex::default(),
+            unreserved: Mutex::default(),
         })
     }
 
     fn sites(&self) -> Vec<Site> {
-        let parts = self.parts.iter().enumerate();
-        parts.map(|(at, part)| Site { rows: !part.ops.is_empty(), anchor: at == self.anchor }).collect()
+        let participants = self.participants.iter().enumerate();
+        participants
+            .map(|(at, participant)| Site { rows: !participant.ops.is_empty(), anchor: at == self.anchor })
+            .collect()
     }
 
     fn participants(&self) -> Vec<u32> {
-        self.parts.iter().filter(|part| !part.ops.is_empty()).map(|part| part.about).collect()
+        self.participants
+            .iter()
+            .filter(|participant| !participant.ops.is_empty())
+            .map(|participant| participant.about)
+            .collect()
     }
 
     /// The request, and the position of the cohort that receives it.
     fn want(&self, send: Send, ending: Option<&Outcome>) -> (usize, RowRequest) {
         match send {
             Send::Begin { to, attempt, stage, prepare, patient } => {
-                let part = &self.parts[to];
-                let ops = if prepare { part.tx.ops.clone() } else { Vec::new() };
+                let participant = &self.participants[to];
+                let ops = if prepare { participant.tx.ops.clone() } else { Vec::new() };
                 let stage = stage.then(|| Stage { owner: self.owner, participants: self.participants() });
-                let tx = part.tx.with_ops(ops);
+                let tx = participant.tx.with_ops(ops);
                 let (fingerprint, division) = (self.fingerprint, self.division);
                 let begin = Begin { tx, fingerprint, attempt, division, stage };
                 let timeout = if patient { Duration::MAX } else { FIRST_TIMEOUT };
@@ -165,14 +173,14 @@ impl Plan {
     fn ask(&self, to: usize, question: TxRequest, outcome: Outcome) -> RowRequest {
         let about = match question {
             TxRequest::Staged { .. } | TxRequest::Decide { .. } => self.id.anchor(),
-            _ => self.parts[to].about,
+            _ => self.participants[to].about,
         };
         RowRequest::Ask { id: self.id.clone(), fingerprint: self.fingerprint, question, outcome, about }
     }
 
     /// The reply, with operations numbered as in the whole transaction.
     fn renumbered(&self, from: usize, state: TxState) -> TxState {
-        let whole = |op: u32| self.parts[from].ops.get(op as usize).copied().unwrap_or(op);
+        let whole = |op: u32| self.participants[from].ops.get(op as usize).copied().unwrap_or(op);
         match state {
             TxState::Refused(refusal) => {
                 let op = whole(refusal.op());
@@ -196,16 +204,16 @@ impl Plan {
         };
         let (plan, peer) = (self.clone(), peer.clone());
         Box::pin(async move {
-            let answer = peer.router.ask(&plan.parts[to].place, want, Some(&plan.id), deadline, None);
+            let answer = peer.router.ask(&plan.participants[to].place, want, Some(&plan.id), deadline, None);
             let mut reused = false;
             let reply = match answer.await {
                 Ok(RowResponse::TxState(state)) => SiteReply::TxState(plan.renumbered(to, state)),
                 Ok(other) => SiteReply::Failed(unexpected(&other)),
                 Err(error) if error.is_locked() => SiteReply::RowsLocked,
                 Err(RequestError::Moved { .. }) => SiteReply::Moved,
-                // The next plan has the claims.
-                Err(RequestError::Unclaimed { terms }) => {
-                    locked(&plan.unclaimed).extend(terms);
+                // The next plan has the reservations.
+                Err(RequestError::Unreserved { index_keys }) => {
+                    locked(&plan.unreserved).extend(index_keys);
                     SiteReply::Moved
                 }
                 // The next plan has a newer catalog.
@@ -234,7 +242,7 @@ async fn pass(peer: &PeerState, step: Step) {
 async fn coordinate(
     peer: &Arc<PeerState>,
     mut plan: Arc<Plan>,
-    claimer: Option<Claimer>,
+    reserver: Option<Reserver>,
     deadline: Instant,
 ) -> Result<TxOutcome, RequestError> {
     let started = Instant::now();
@@ -268,9 +276,9 @@ async fn coordinate(
                 continue;
             }
             NextStep::Replan { staged } => {
-                // The terms of all cohorts are claimed together, so that they have one order.
-                if !locked(&plan.unclaimed).is_empty() {
-                    let until = trying.min(Instant::now() + TERMS_WITHIN);
+                // The index keys of all cohorts are reserved together, so that they have one order.
+                if !locked(&plan.unreserved).is_empty() {
+                    let until = trying.min(Instant::now() + INDEX_KEYS_WITHIN);
                     while let Ok(Some(_)) = timeout_at(until, under_way.next()).await {}
                 }
                 under_way.clear();
@@ -282,11 +290,12 @@ async fn coordinate(
                     break End::Decided(outcome);
                 }
                 probe::reached(Probe::PlannedAnew);
-                let (mut whole, terms) = (plan.whole.clone(), std::mem::take(&mut *locked(&plan.unclaimed)));
-                match claimer.as_ref().filter(|_| !terms.is_empty()) {
+                let (mut whole, index_keys) =
+                    (plan.whole.clone(), std::mem::take(&mut *locked(&plan.unreserved)));
+                match reserver.as_ref().filter(|_| !index_keys.is_empty()) {
                     None => peer.router.await_news(&mut pause, trying).await,
-                    Some(claim) => match claim(whole, terms, trying).await {
-                        Ok(claimed) => whole = claimed,
+                    Some(reserve) => match reserve(whole, index_keys, trying).await {
+                        Ok(reserved) => whole = reserved,
                         Err(error) => {
                             next = core.give_up(error);
                             continue;
@@ -321,7 +330,7 @@ async fn coordinate(
 /// cohorts that take over the rows. Returns the outcome if the transaction is decided after all.
 async fn call_off(peer: &Arc<PeerState>, plan: &Arc<Plan>, attempt: u32, until: Instant) -> Option<Outcome> {
     let want = plan.ask(plan.anchor, TxRequest::Settle { attempt, commit: None }, Outcome::Aborted);
-    match peer.router.ask(&plan.parts[plan.anchor].place, want, None, until, None).await {
+    match peer.router.ask(&plan.participants[plan.anchor].place, want, None, until, None).await {
         Ok(RowResponse::TxState(TxState::Decided(outcome))) => Some(outcome),
         Ok(_) => {
             give_up_later(peer, plan, attempt);
@@ -346,7 +355,7 @@ async fn follow(
     core: &mut Coordinator<RequestError>,
     until: Instant,
 ) -> NextStep<RequestError> {
-    let anchor = &plan.parts[plan.anchor].place;
+    let anchor = &plan.participants[plan.anchor].place;
     loop {
         let question = TxRequest::Staged { attempt: u32::MAX, prevent: false };
         let want = plan.ask(plan.anchor, question, Outcome::Aborted);
@@ -416,16 +425,16 @@ async fn finish(
 
 impl Plan {
     fn settle(&self, attempt: u32, time: TxClock) -> Settle {
-        let anchor = &self.parts[self.anchor];
-        let others = self.parts.iter().filter(|part| !part.ops.is_empty());
-        let others = others.filter(|part| part.place.group != anchor.place.group);
+        let anchor = &self.participants[self.anchor];
+        let others = self.participants.iter().filter(|participant| !participant.ops.is_empty());
+        let others = others.filter(|participant| participant.place.group != anchor.place.group);
         Settle {
             id: self.id.clone(),
             fingerprint: self.fingerprint,
             attempt,
             time,
             anchor: anchor.place.clone(),
-            others: others.map(|part| (part.place.clone(), part.about)).collect(),
+            others: others.map(|participant| (participant.place.clone(), participant.about)).collect(),
             at_once: false,
         }
     }
@@ -436,12 +445,12 @@ fn give_up_later(peer: &Arc<PeerState>, plan: &Arc<Plan>, attempt: u32) {
     let (peer, plan) = (peer.clone(), plan.clone());
     tokio::spawn(async move {
         let deadline = Instant::now() + SETTLE_WITHIN;
-        let notices = plan.parts.iter().enumerate().map(|(at, part)| {
+        let notices = plan.participants.iter().enumerate().map(|(at, participant)| {
             let want = plan.ask(at, TxRequest::Settle { attempt, commit: None }, Outcome::Aborted);
             let (peer, anchor) = (&peer, plan.anchor);
             async move {
-                if at != anchor && !part.ops.is_empty() {
-                    let _ = peer.router.ask(&part.place, want, None, deadline, None).await;
+                if at != anchor && !participant.ops.is_empty() {
+                    let _ = peer.router.ask(&participant.place, want, None, deadline, None).await;
                 }
             }
         });

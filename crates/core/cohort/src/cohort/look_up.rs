@@ -1,4 +1,4 @@
-//! The look-up of a transaction: reads its rows, applies its patches and extracts its index terms,
+//! The look-up of a transaction: reads its rows, applies its patches and extracts its index keys,
 //! so that the sequencer only has to compare and append.
 //!
 //! All of that is charged to one [`Budget`]. A look-up starts on the caller's thread with a small

@@ -38,7 +38,7 @@ pub(crate) const LOOK: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone)]
 pub struct Undecided {
     /// The transaction.
-    pub part: Arc<PreparedTx>,
+    pub intent: Arc<PreparedTx>,
     /// Its age, as far as this replica knows.
     pub age: Duration,
 }
@@ -167,10 +167,10 @@ impl Cohort {
         let Ok(leadership) = shared.leader_state().leadership() else { return Vec::new() };
         let locks = shared.locks();
         let now = Instant::now();
-        let aged = |(part, since): &(Arc<PreparedTx>, Instant)| {
+        let aged = |(intent, since): &(Arc<PreparedTx>, Instant)| {
             // The true age of a transaction from before this leadership is unknown.
             let since = (*since).max(leadership.since);
-            Undecided { part: part.clone(), age: now.saturating_duration_since(since) }
+            Undecided { intent: intent.clone(), age: now.saturating_duration_since(since) }
         };
         let mut found: Vec<Undecided> = locks.aged().map(aged).filter(|it| age <= it.age).collect();
         drop(locks);
@@ -180,7 +180,7 @@ impl Cohort {
 
     /// The number of prepared transactions. The receiver allows waiting for changes.
     pub fn watch_undecided(&self) -> watch::Receiver<usize> {
-        self.inner.shared.watch_parts()
+        self.inner.shared.watch_intents()
     }
 
     /// Like [`Cohort::read_time`]. If that is the present, it includes all acknowledged

@@ -163,7 +163,7 @@ impl Cohort {
         // The locks come first, because a transaction leaves them only after it has reached the
         // store.
         let mut tables: Vec<TableId> = self.inner.shared.locks().written_tables().collect();
-        tables.extend(rows.parts_tables());
+        tables.extend(rows.chunks_tables());
         let listed = rows.clone();
         tables
             .extend(in_turn(&self.inner.shared, move || listed.tables()).await?.iter().map(|table| table.id));

@@ -2,7 +2,7 @@
 
 use super::look_up::{Allowance, LookUpRequest};
 use super::{Cohort, Submitted, has_all};
-use crate::leader::proposer::{Claim, Command, Request, Rise, WaitedFor};
+use crate::leader::proposer::{CancelState, Command, Request, Rise, WaitedFor};
 use crate::replica::shared::{Leadership, Reply};
 use crate::rules::entry::Outcome;
 use crate::rules::error::RequestError;
@@ -29,9 +29,9 @@ impl Cohort {
         deadline: Instant,
     ) -> Result<Outcome, RequestError> {
         let fingerprint = if tx.id_from_client { fingerprint(&tx) } else { 0 };
-        // A transaction that holds a claim for too long is aborted, and has to notice that.
-        let claims = |op: &RowOp| op.expect.iter().any(|it| matches!(it, Expect::Claimed(_)));
-        let mut again = again || tx.ops.iter().any(claims);
+        // A transaction that holds a reservation for too long is aborted, and has to notice that.
+        let reserves = |op: &RowOp| op.expect.iter().any(|it| matches!(it, Expect::Reserved(_)));
+        let mut again = again || tx.ops.iter().any(reserves);
         let (mut first, mut allowance) = (None, Allowance::default());
         let tx = Arc::new(tx);
         loop {
@@ -219,15 +219,22 @@ impl Cohort {
             }
         }
         let (reply, answer) = oneshot::channel();
-        let claim = Arc::new(Claim::default());
+        let cancel_state = Arc::new(CancelState::default());
         let (first, arrived) = (leadership.first, since);
-        let request =
-            Request { first, command, admitted: false, until, arrived, claim: claim.clone(), reply };
+        let request = Request {
+            first,
+            command,
+            admitted: false,
+            until,
+            arrived,
+            cancel_state: cancel_state.clone(),
+            reply,
+        };
         self.inner.requests.try_send(request).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => RequestError::too_many(self.inner.waiting_max),
             mpsc::error::TrySendError::Closed(_) => RequestError::Closing,
         })?;
-        Ok(Submitted { since, answer, claim })
+        Ok(Submitted { since, answer, cancel_state })
     }
 
     /// The reply to a request about a transaction. At the deadline, the request is withdrawn if
@@ -238,11 +245,11 @@ impl Cohort {
         deadline: Instant,
         id: &TxId,
     ) -> Result<Reply, RequestError> {
-        let Submitted { since, answer, claim } = submitted;
+        let Submitted { since, answer, cancel_state } = submitted;
         let why = match tokio::time::timeout_at(deadline, answer).await {
             Ok(Ok(reply)) => return Ok(reply),
             Ok(Err(_)) => "the replica stopped",
-            Err(_) => match claim.cancel() {
+            Err(_) => match cancel_state.cancel() {
                 Some(waited_for) => {
                     let locked = waited_for == WaitedFor::Rows;
                     return Err(RequestError::Waited { waited: since.elapsed(), locked });
@@ -283,7 +290,7 @@ pub(super) fn latest_possible(
         | Expect::Absent
         | Expect::VersionIn(_)
         | Expect::VersionNotIn(_)
-        | Expect::Claimed(_)
+        | Expect::Reserved(_)
         | Expect::StandsFor(_)
         | Expect::Expired(_)
         | Expect::Precedes(_) => None,

@@ -11,7 +11,7 @@ mod commit_delay;
 mod report;
 mod request;
 
-pub(crate) use request::{Claim, Command, Request, Rise, WaitedFor};
+pub(crate) use request::{CancelState, Command, Request, Rise, WaitedFor};
 
 use crate::leader::lock_queue::{self, LockQueue};
 use crate::leader::sequencer::Sequencer;

@@ -16,8 +16,8 @@ use crate::rules::ownership::Ownership;
 use crate::rules::two_phase::TxState;
 use bytes::Bytes;
 use hashbrown::HashMap;
-use indexes::Terms;
-use skein_model::index::Unclaimed;
+use indexes::IndexKeys;
+use skein_model::index::Unreserved;
 use skein_model::planted::{self, Bug};
 use skein_model::table_events::MARKERS;
 use skein_model::{
@@ -34,7 +34,7 @@ mod triggers;
 
 pub use indexes::Indexed;
 pub use latest::Latest;
-pub use locks::{PARTS_BYTES_MAX, PARTS_MAX};
+pub use locks::{INTENTS_BYTES_MAX, INTENTS_MAX};
 pub use ownership::OwnershipCommand;
 pub use triggers::Fired;
 
@@ -132,8 +132,8 @@ pub enum Verdict {
         /// The entry with the value.
         sequence: u64,
     },
-    /// The transaction has to claim these terms first. Nothing was done.
-    Unclaimed(Vec<Unclaimed>),
+    /// The transaction has to reserve these index keys first. Nothing was done.
+    Unreserved(Vec<Unreserved>),
     /// The ID belongs to a transaction with different operations.
     IdReused,
     /// An undecided transaction over several cohorts has locked some of the rows. Submit the
@@ -229,8 +229,8 @@ pub struct Sequencer {
     /// The results of recent changes, so that the next change of the same row need not wait for the
     /// store.
     values: ProposedValues,
-    /// The index terms of the versions in `rows`, as far as they are known.
-    terms: HashMap<(TableId, Bytes), Terms>,
+    /// The index keys of the versions in `rows`, as far as they are known.
+    index_keys: HashMap<(TableId, Bytes), IndexKeys>,
     transactions: HashMap<TxId, ProposedTx>,
     memory: VecDeque<Proposed>,
     /// The intents according to the proposed entries.
@@ -268,7 +268,7 @@ impl Sequencer {
             table_event: 0,
             rows: HashMap::new(),
             values: ProposedValues::default(),
-            terms: HashMap::new(),
+            index_keys: HashMap::new(),
             transactions: HashMap::new(),
             memory: VecDeque::new(),
             locks: LockTable::default(),
@@ -375,7 +375,7 @@ impl Sequencer {
         };
         let time = plan.time.unwrap_or_else(|| issue(plan.after.max(tx.condition.unwrap_or_default())));
         plan.add_events(tx, observed, time);
-        let Plan { skipped, values, added, mut terms, .. } = plan;
+        let Plan { skipped, values, added, mut index_keys, .. } = plan;
         let outcome = Outcome::Committed(time);
         let written = || {
             let (ops, skipped) = (tx.ops.iter().enumerate(), &skipped);
@@ -403,9 +403,9 @@ impl Sequencer {
         proposed.transactions.push(tx.id.clone());
         for (row, (position, op)) in rows.into_iter().zip(written()) {
             let latest = Latest::written(time, op.op != WriteOp::Delete, &op.info(None));
-            let indexed = terms.remove(&position).map(|terms| (row.clone(), terms));
+            let indexed = index_keys.remove(&position).map(|index_keys| (row.clone(), index_keys));
             self.remember(row, latest, values.get(&position));
-            self.terms.extend(indexed);
+            self.index_keys.extend(indexed);
         }
         let fate = ProposedState::Decided(outcome.clone());
         self.transactions.insert(tx.id.clone(), ProposedTx { fate, fingerprint, sequence });
@@ -425,11 +425,11 @@ impl Sequencer {
         self.rows.insert(row, ProposedRow { latest, sequence: self.sequence });
     }
 
-    /// Forgets the value and the terms of a row's proposed version.
+    /// Forgets the value and the index keys of a row's proposed version.
     fn forget_results(&mut self, row: &(TableId, Bytes)) {
         self.values.remove(row);
-        if !self.terms.is_empty() {
-            self.terms.remove(row);
+        if !self.index_keys.is_empty() {
+            self.index_keys.remove(row);
         }
     }
 
@@ -536,7 +536,7 @@ impl Sequencer {
                 Err(why) => return Err(refused(Refusal::Change { op: position as u32, why })),
             }
         }
-        let mut plan = Plan { time, after, skipped, values, added: conflicts, terms: BTreeMap::new() };
+        let mut plan = Plan { time, after, skipped, values, added: conflicts, index_keys: BTreeMap::new() };
         self.add_index_rows(&mut plan, tx, observed, newest_entry, time.filter(|_| commits), &mut budget)
             .map(|()| plan)
     }
@@ -641,8 +641,8 @@ struct Plan {
     /// The rows that the cohort adds: records of copies that have lost a conflict, index rows, and
     /// events.
     added: Vec<Write>,
-    /// The index terms of the new versions, by the position of the operation.
-    terms: BTreeMap<usize, Terms>,
+    /// The index keys of the new versions, by the position of the operation.
+    index_keys: BTreeMap<usize, IndexKeys>,
 }
 
 impl Plan {

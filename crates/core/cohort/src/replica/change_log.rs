@@ -503,16 +503,16 @@ mod tests {
         change_logs.frozen(half(0), TO, 4, TxClock(1));
         let (mut found, mut from) = (Vec::new(), 0);
         loop {
-            let part = change_logs.fetch(number, from, 60, now).unwrap();
+            let intent = change_logs.fetch(number, from, 60, now).unwrap();
             // Unacknowledged items are returned again.
-            assert_eq!(change_logs.fetch(number, from, 60, now).as_ref(), Some(&part));
-            assert_eq!(part.frozen, None);
-            if part.next == from {
-                assert_eq!(part.behind, 0);
+            assert_eq!(change_logs.fetch(number, from, 60, now).as_ref(), Some(&intent));
+            assert_eq!(intent.frozen, None);
+            if intent.next == from {
+                assert_eq!(intent.behind, 0);
                 break;
             }
-            from = part.next;
-            found.extend(decode_items(part.items).unwrap());
+            from = intent.next;
+            found.extend(decode_items(intent.items).unwrap());
         }
         assert_eq!(found, wanted);
         change_logs.frozen(half(1), TO, 4, TxClock(77));
@@ -554,9 +554,9 @@ mod tests {
             write_all(7);
             let (mut items_before, mut from) = (Vec::new(), 0);
             while from < since {
-                let part = change_logs.fetch(number, from, 4000, now).unwrap();
-                from = part.next;
-                items_before.extend(decode_items(part.items).unwrap());
+                let intent = change_logs.fetch(number, from, 4000, now).unwrap();
+                from = intent.next;
+                items_before.extend(decode_items(intent.items).unwrap());
             }
             let one = |item: Item| match item {
                 Item::Versions { time, writes } => (time.0, writes[0].key[0]),

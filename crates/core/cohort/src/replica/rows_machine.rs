@@ -94,7 +94,7 @@ impl RowsMachine {
         shared: Arc<Shared>,
     ) -> Result<RowsMachine, MachineError> {
         let counted = counted_in(&shared.rows())?;
-        shared.parts_replaced(parts_in(&shared.rows())?);
+        shared.intents_replaced(intents_in(&shared.rows())?);
         let ownership = ownership_in(&shared.rows())?;
         let owned = ownership.owned.clone();
         shared.ownership_changed(Arc::new(ownership), owned);
@@ -174,10 +174,10 @@ impl RowsMachine {
             }
         };
         // Prepared rows block readers before the clock lets any read at their time.
-        let (prepared, ended) = steps.locks.into_iter().partition::<Vec<_>, _>(|(_, part)| {
-            part.as_ref().is_some_and(|part| part.attempt.prepared.is_some())
+        let (prepared, ended) = steps.locks.into_iter().partition::<Vec<_>, _>(|(_, intent)| {
+            intent.as_ref().is_some_and(|intent| intent.attempt.prepared.is_some())
         });
-        self.shared.parts_changed(prepared);
+        self.shared.intents_changed(prepared);
         self.shared.record_applied(position, names);
         *locked(&self.progress) = Progress { counted, term: last.term };
         if before.term < last.term {
@@ -195,7 +195,7 @@ impl RowsMachine {
             opened.publish(&self.shared);
         }
         // Written rows stop blocking readers once new reads take place after the write.
-        self.shared.parts_changed(ended);
+        self.shared.intents_changed(ended);
         self.shared.notify_closed();
         Ok(joined.count)
     }
@@ -317,7 +317,7 @@ fn record_changes(shared: &Shared, joined: &Joined, steps: &EndedSteps, change: 
 }
 
 /// The transactions with an intent in these rows.
-fn parts_in(rows: &Rows) -> Result<Vec<PreparedTx>, MachineError> {
+fn intents_in(rows: &Rows) -> Result<Vec<PreparedTx>, MachineError> {
     let mut locks = Vec::new();
     for (id, kept) in rows.all_undecided().map_err(machine_error)? {
         let bytes = kept.len();
@@ -431,12 +431,12 @@ impl Machine for RowsMachine {
         let done = off_thread("promote a store", move || finish(staged, place, &*drives, group)).await;
         let (rows, counted) = shortage.note(begun, done)?;
         locked(&self.progress).counted = counted;
-        let (locks, position) = (parts_in(&rows)?, position_of(&rows)?);
+        let (locks, position) = (intents_in(&rows)?, position_of(&rows)?);
         let ownership = ownership_in(&rows)?;
         let old = self.shared.rows_replaced(rows);
         let owned = ownership.owned.clone();
         self.shared.ownership_changed(Arc::new(ownership), owned);
-        self.shared.parts_replaced(locks);
+        self.shared.intents_replaced(locks);
         self.shared.reset_applied(position);
         off_thread("release the old rows", move || {
             drop(old);

@@ -336,34 +336,34 @@ impl Shared {
     }
 
     /// Records the intents that an entry has changed; `None` for those that are gone.
-    pub(crate) fn parts_changed(&self, changed: Vec<(TxId, Option<Arc<PreparedTx>>)>) {
+    pub(crate) fn intents_changed(&self, changed: Vec<(TxId, Option<Arc<PreparedTx>>)>) {
         if changed.is_empty() {
             return;
         }
         let mut locks = self.locks();
         let now = Instant::now();
-        for (id, part) in changed {
-            match part {
-                Some(part) => locks.insert(part, now),
+        for (id, intent) in changed {
+            match intent {
+                Some(intent) => locks.insert(intent, now),
                 None => drop(locks.remove(&id)),
             }
         }
-        self.count_parts(&locks);
+        self.count_intents(&locks);
         drop(locks);
         // Wakes readers that wait for them.
         self.applied_watch.send_modify(|_| ());
     }
 
     /// Replaces all intents.
-    pub(crate) fn parts_replaced(&self, held: Vec<PreparedTx>) {
+    pub(crate) fn intents_replaced(&self, held: Vec<PreparedTx>) {
         let mut locks = self.locks();
         *locks = AppliedLocks::default();
         let now = Instant::now();
-        held.into_iter().for_each(|part| locks.insert(Arc::new(part), now));
-        self.count_parts(&locks);
+        held.into_iter().for_each(|intent| locks.insert(Arc::new(intent), now));
+        self.count_intents(&locks);
     }
 
-    fn count_parts(&self, locks: &AppliedLocks) {
+    fn count_intents(&self, locks: &AppliedLocks) {
         let held = locks.len();
         self.any_locks.store(held != 0, Ordering::Release);
         self.locks_held.send_if_modified(|count| std::mem::replace(count, held) != held);
@@ -380,7 +380,7 @@ impl Shared {
     }
 
     /// The number of prepared transactions, for watching.
-    pub(crate) fn watch_parts(&self) -> watch::Receiver<usize> {
+    pub(crate) fn watch_intents(&self) -> watch::Receiver<usize> {
         self.locks_held.subscribe()
     }
 

@@ -182,13 +182,13 @@ pub enum RequestError {
         /// The size and the limit.
         detail: String,
     },
-    /// The transaction adds terms to unique indexes, and has to claim them first.
+    /// The transaction adds index keys to unique indexes, and has to reserve them first.
     #[error(
         "there was no time to check the unique members: other writes use the same values, or the batch is large"
     )]
-    Unclaimed {
-        /// The terms.
-        terms: Vec<skein_model::index::Unclaimed>,
+    Unreserved {
+        /// The index keys.
+        index_keys: Vec<skein_model::index::Unreserved>,
     },
     /// This cell has yet to get the rows from the other cells of a group.
     #[error("{detail}")]

@@ -144,24 +144,24 @@ impl LockTable {
     }
 
     /// Adds a transaction and replaces its earlier record.
-    pub fn insert(&mut self, part: Arc<PreparedTx>) {
-        self.remove(&part.id);
-        for (row, lock) in &part.rows {
+    pub fn insert(&mut self, intent: Arc<PreparedTx>) {
+        self.remove(&intent.id);
+        for (row, lock) in &intent.rows {
             let locked = self.rows.entry(row.clone()).or_default();
             match lock {
-                Lock::Hold => locked.holders.push(part.id.clone()),
-                Lock::Write { .. } => locked.writer = Some(part.id.clone()),
+                Lock::Hold => locked.holders.push(intent.id.clone()),
+                Lock::Write { .. } => locked.writer = Some(intent.id.clone()),
             }
         }
-        self.tables.extend(part.marked_tables().map(|table| (table, part.id.clone())));
-        self.bytes += part.bytes;
-        self.locks.insert(part.id.clone(), part);
+        self.tables.extend(intent.marked_tables().map(|table| (table, intent.id.clone())));
+        self.bytes += intent.bytes;
+        self.locks.insert(intent.id.clone(), intent);
     }
 
     /// Removes a transaction and its locks.
     pub fn remove(&mut self, id: &TxId) -> Option<Arc<PreparedTx>> {
-        let part = self.locks.remove(id)?;
-        for (row, lock) in &part.rows {
+        let intent = self.locks.remove(id)?;
+        for (row, lock) in &intent.rows {
             let Some(locked) = self.rows.get_mut(row) else { continue };
             match lock {
                 Lock::Hold => locked.holders.retain(|holder| holder != id),
@@ -173,8 +173,8 @@ impl LockTable {
             }
         }
         self.tables.retain(|_, holder| holder != id);
-        self.bytes -= part.bytes;
-        Some(part)
+        self.bytes -= intent.bytes;
+        Some(intent)
     }
 
     /// Whether a transaction other than `id` prevents `id` from writing the row, or from holding it
@@ -211,7 +211,7 @@ impl LockTable {
 }
 
 fn earliest<'a>(locks: impl Iterator<Item = &'a Arc<PreparedTx>>) -> Option<TxClock> {
-    locks.filter_map(|part| part.attempt.prepared).min()
+    locks.filter_map(|intent| intent.attempt.prepared).min()
 }
 
 /// The prepared transactions according to the applied entries, for readers and for the cell.
@@ -228,7 +228,7 @@ pub(crate) struct AppliedLocks {
 impl AppliedLocks {
     /// All transactions in the order of their IDs.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<PreparedTx>> {
-        self.locks.values().map(|(part, _)| part)
+        self.locks.values().map(|(intent, _)| intent)
     }
 
     /// All transactions, each with the moment at which its attempt was first seen.
@@ -242,7 +242,7 @@ impl AppliedLocks {
 
     /// The record of a transaction.
     pub(crate) fn get(&self, id: &TxId) -> Option<&Arc<PreparedTx>> {
-        self.locks.get(id).map(|(part, _)| part)
+        self.locks.get(id).map(|(intent, _)| intent)
     }
 
     /// The earliest prepared time of an undecided attempt.
@@ -250,18 +250,19 @@ impl AppliedLocks {
         earliest(self.iter())
     }
 
-    pub(crate) fn insert(&mut self, part: Arc<PreparedTx>, now: Instant) {
-        let before = self.remove(&part.id);
-        let since = before.filter(|(it, _)| it.attempt.number == part.attempt.number).map(|(_, since)| since);
-        if let Some(time) = part.attempt.prepared {
-            self.tables.extend(part.marked_tables().map(|table| (table, (time, part.id.clone()))));
-            for ((table, key), lock) in &part.rows {
+    pub(crate) fn insert(&mut self, intent: Arc<PreparedTx>, now: Instant) {
+        let before = self.remove(&intent.id);
+        let since =
+            before.filter(|(it, _)| it.attempt.number == intent.attempt.number).map(|(_, since)| since);
+        if let Some(time) = intent.attempt.prepared {
+            self.tables.extend(intent.marked_tables().map(|table| (table, (time, intent.id.clone()))));
+            for ((table, key), lock) in &intent.rows {
                 if let Lock::Write { .. } = lock {
-                    self.writes.entry(*table).or_default().insert(key.clone(), (time, part.id.clone()));
+                    self.writes.entry(*table).or_default().insert(key.clone(), (time, intent.id.clone()));
                 }
             }
         }
-        self.locks.insert(part.id.clone(), (part, since.unwrap_or(now)));
+        self.locks.insert(intent.id.clone(), (intent, since.unwrap_or(now)));
     }
 
     pub(crate) fn remove(&mut self, id: &TxId) -> Option<(Arc<PreparedTx>, Instant)> {
@@ -317,13 +318,13 @@ impl AppliedLocks {
 
     /// The transactions that are prepared here.
     pub(crate) fn prepared(&self) -> Vec<TxId> {
-        let prepared = |part: &&Arc<PreparedTx>| part.attempt.prepared.is_some();
-        self.iter().filter(prepared).map(|part| part.id.clone()).collect()
+        let prepared = |intent: &&Arc<PreparedTx>| intent.attempt.prepared.is_some();
+        self.iter().filter(prepared).map(|intent| intent.id.clone()).collect()
     }
 
     /// Whether this transaction is prepared here.
     pub(crate) fn is_prepared(&self, id: &TxId) -> bool {
-        self.get(id).is_some_and(|part| part.attempt.prepared.is_some())
+        self.get(id).is_some_and(|intent| intent.attempt.prepared.is_some())
     }
 }
 
@@ -337,7 +338,7 @@ mod tests {
         (T, Bytes::from_static(key.as_bytes()))
     }
 
-    fn part(id: u8, time: u64, rows: &[(&'static str, Lock)]) -> Arc<PreparedTx> {
+    fn intent(id: u8, time: u64, rows: &[(&'static str, Lock)]) -> Arc<PreparedTx> {
         Arc::new(PreparedTx {
             id: TxId::from_be_bytes(&[id]),
             fingerprint: 0,
@@ -356,13 +357,13 @@ mod tests {
     fn a_write_blocks_all_others_and_a_hold_only_writes() {
         let (me, other) = (TxId::from_be_bytes(&[1]), TxId::from_be_bytes(&[2]));
         let mut locks = LockTable::default();
-        locks.insert(part(1, 5, &[("a", WRITE), ("b", Lock::Hold)]));
+        locks.insert(intent(1, 5, &[("a", WRITE), ("b", Lock::Hold)]));
         assert!(locks.blocks(&row("a"), true, &other) && locks.blocks(&row("a"), false, &other));
         assert!(locks.blocks(&row("b"), true, &other) && !locks.blocks(&row("b"), false, &other));
         assert!(!locks.blocks(&row("a"), true, &me) && !locks.blocks(&row("b"), true, &me));
         assert!(!locks.blocks(&row("c"), true, &other));
         // A second hold remains after the first is released.
-        locks.insert(part(2, 6, &[("b", Lock::Hold)]));
+        locks.insert(intent(2, 6, &[("b", Lock::Hold)]));
         locks.remove(&me);
         assert!(locks.blocks(&row("b"), true, &me) && !locks.blocks(&row("b"), true, &other));
         locks.remove(&other);
@@ -372,8 +373,8 @@ mod tests {
     #[test]
     fn a_later_attempt_takes_the_place_of_the_earlier_one() {
         let mut locks = LockTable::default();
-        locks.insert(part(1, 5, &[("a", WRITE)]));
-        locks.insert(part(1, 9, &[("b", WRITE)]));
+        locks.insert(intent(1, 5, &[("a", WRITE)]));
+        locks.insert(intent(1, 9, &[("b", WRITE)]));
         assert_eq!((locks.writer(&row("a")), locks.writer(&row("b"))), (None, Some(TxClock(9))));
         assert_eq!((locks.len(), locks.bytes(), locks.earliest()), (1, 10, Some(TxClock(9))));
     }
@@ -381,7 +382,7 @@ mod tests {
     #[test]
     fn readers_wait_for_writes_at_or_before_their_time_and_for_no_holds() {
         let mut applied = AppliedLocks::default();
-        applied.insert(part(1, 5, &[("b", WRITE), ("h", Lock::Hold)]), Instant::now());
+        applied.insert(intent(1, 5, &[("b", WRITE), ("h", Lock::Hold)]), Instant::now());
         assert!(applied.hinders(T, b"b", TxClock(5)) && !applied.hinders(T, b"b", TxClock(4)));
         assert!(!applied.hinders(T, b"h", TxClock(9)) && !applied.hinders(TableId(2), b"b", TxClock(9)));
         let scan = |from: &str, end: Option<&str>, at| {
@@ -392,7 +393,7 @@ mod tests {
             !scan("", Some("b"), 9) && !scan("c", None, 9) && !scan("", None, 4) && !scan("c", Some("a"), 9)
         );
         // One entry may unlock a row and lock it again, and the new lock may be recorded first.
-        applied.insert(part(2, 7, &[("b", WRITE)]), Instant::now());
+        applied.insert(intent(2, 7, &[("b", WRITE)]), Instant::now());
         applied.remove(&TxId::from_be_bytes(&[1]));
         assert!(applied.hinders(T, b"b", TxClock(7)) && !applied.hinders(T, b"b", TxClock(6)));
         applied.remove(&TxId::from_be_bytes(&[2]));

@@ -16,7 +16,7 @@ pub(super) struct Placement {
     /// Where records end in that segment.
     end: u64,
     /// Segments that the plan has filled at least in part, and that the writer has not begun.
-    claimed: VecDeque<Arc<Segment>>,
+    taken: VecDeque<Arc<Segment>>,
     /// Prepared and empty segments after those.
     ready: VecDeque<Arc<Segment>>,
     /// The most that the state of all groups takes at the start of a segment.
@@ -32,7 +32,7 @@ pub(super) struct Short {
 impl Placement {
     /// Placement in `current` from byte `at` on, and in `ready`.
     pub fn new(current: &Segment, at: u64, ready: VecDeque<Arc<Segment>>, state_bytes_max: u64) -> Placement {
-        Placement { at, end: current.records_end(), claimed: VecDeque::new(), ready, state_bytes_max }
+        Placement { at, end: current.records_end(), taken: VecDeque::new(), ready, state_bytes_max }
     }
 
     /// Number of prepared segments for which nothing is queued.
@@ -60,7 +60,7 @@ impl Placement {
         if used > self.ready.len() {
             return Err(Short { segments: used });
         }
-        self.claimed.extend(self.ready.drain(..used));
+        self.taken.extend(self.ready.drain(..used));
         (self.at, self.end) = (at, end);
         Ok(())
     }
@@ -97,12 +97,12 @@ impl Placement {
 
     /// Call when the writer continues in the next segment.
     pub fn begin_next(&mut self) -> Option<Arc<Segment>> {
-        self.claimed.pop_front()
+        self.taken.pop_front()
     }
 
     /// Nothing is queued and the writer is at `at` in `current`, so the plan returns to that place.
     pub fn settle(&mut self, current: &Segment, at: u64) {
-        while let Some(segment) = self.claimed.pop_back() {
+        while let Some(segment) = self.taken.pop_back() {
             self.ready.push_front(segment);
         }
         (self.at, self.end) = (at, current.records_end());

@@ -25,7 +25,7 @@ impl Rows {
 
     /// Whether the new values of a table are compressed. Parts follow their table.
     pub(super) fn compresses(&self, table: TableId) -> bool {
-        self.table_state(table.owner_of_parts().unwrap_or(table))
+        self.table_state(table.owner_of_chunks().unwrap_or(table))
             .is_some_and(|state| state.config().compresses)
     }
 
@@ -63,7 +63,7 @@ impl Rows {
             }
             // The indexes and the parts of a table lose their rows together with it.
             let removes_rows = matches!(marker.event, TableEvent::Emptied | TableEvent::Purged);
-            let hidden = state.config().indexes.iter().map(|index| index.rows).chain(marker.table.parts());
+            let hidden = state.config().indexes.iter().map(|index| index.rows).chain(marker.table.chunks());
             let tables: Vec<_> = hidden.filter(|_| removes_rows).chain([marker.table]).collect();
             for table in tables {
                 let state = Arc::make_mut(horizons.states.entry(table).or_default());

@@ -89,9 +89,10 @@ impl Draft {
             };
             state.apps.triggers.iter().any(|it| it.table == *table)
                 || indexes.any(|index| {
-                    let terms = index.terms(hidden.as_ref());
-                    terms.is_none()
-                        || index.is_unique && terms != index.terms(next.written(row).flatten().as_ref())
+                    let index_keys = index.index_keys(hidden.as_ref());
+                    index_keys.is_none()
+                        || index.is_unique
+                            && index_keys != index.index_keys(next.written(row).flatten().as_ref())
                 })
         })
     }

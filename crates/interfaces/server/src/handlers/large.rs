@@ -1,10 +1,10 @@
-//! Large values, and parts of values: streamed PUTs, ranges, appending, and uploads that resume.
+//! Large values, and chunks of values: streamed PUTs, ranges, appending, and uploads that resume.
 
 pub(crate) mod download;
 pub(crate) mod resume;
 pub(crate) mod splice;
 
-use crate::handlers::row::{self, RowName, WriteTerms};
+use crate::handlers::row::{self, RowName, WriteOptions};
 use crate::http::body::Body;
 use crate::http::headers::RequestHeaders;
 use crate::http::problem::{Answer, Kind, Problem};
@@ -15,20 +15,20 @@ use futures_util::future::join;
 use http::Response;
 use serde::{Deserialize, Serialize};
 use skein_cell::{Permit, Upload};
-use skein_model::large::{Extent, LARGE_BYTES_MAX, LargeManifest, PART_BYTES};
+use skein_model::large::{CHUNK_BYTES, Extent, LARGE_BYTES_MAX, LargeManifest};
 use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::{ContentType, Expect, Value};
 use std::sync::Arc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// What a transfer of parts counts for in the memory budget.
-const TRANSFER_BYTES: usize = 4 * PART_BYTES;
+/// What a transfer of chunks counts for in the memory budget.
+const TRANSFER_BYTES: usize = 4 * CHUNK_BYTES;
 
 /// A body that has been received.
 enum Received {
     /// It fits into a row.
     Whole(Bytes),
-    /// Its parts are stored.
+    /// Its chunks are stored.
     Stored(Box<Upload>, StoredBytes),
 }
 
@@ -36,26 +36,26 @@ enum Received {
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 struct StoredBytes {
     size: u64,
-    /// The hashes of its parts, combined by exclusive or.
+    /// The hashes of its chunks, combined by exclusive or.
     digest: u64,
 }
 
 impl StoredBytes {
-    /// The number of the part with the next byte.
+    /// The number of the chunk with the next byte.
     fn next_number(self) -> u32 {
-        (self.size / PART_BYTES as u64) as u32
+        (self.size / CHUNK_BYTES as u64) as u32
     }
 
-    /// With a further part. All earlier ones have to be whole.
-    fn with(self, part: &[u8]) -> StoredBytes {
-        let digest = self.digest ^ xxh3_64_with_seed(part, self.next_number().into());
-        StoredBytes { size: self.size + part.len() as u64, digest }
+    /// With a further chunk. All earlier ones have to be whole.
+    fn with(self, chunk: &[u8]) -> StoredBytes {
+        let digest = self.digest ^ xxh3_64_with_seed(chunk, self.next_number().into());
+        StoredBytes { size: self.size + chunk.len() as u64, digest }
     }
 
-    /// Without its last part, which is not whole.
-    fn without(self, part: &[u8]) -> StoredBytes {
-        let size = self.size - part.len() as u64;
-        StoredBytes { size, ..StoredBytes { size, ..self }.with(part) }
+    /// Without its last chunk, which is not whole.
+    fn without(self, chunk: &[u8]) -> StoredBytes {
+        let size = self.size - chunk.len() as u64;
+        StoredBytes { size, ..StoredBytes { size, ..self }.with(chunk) }
     }
 
     fn extent(self, upload: &Upload) -> Extent {
@@ -68,7 +68,7 @@ pub(crate) async fn put(
     view: &View<'_>,
     row: RowName,
     media_type: Arc<str>,
-    terms: WriteTerms,
+    options: WriteOptions,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer {
@@ -76,15 +76,15 @@ pub(crate) async fn put(
     let first = match receive_small(&mut pieces).await? {
         Ok(bytes) => {
             let value = Value { content_type: ContentType::Other(media_type), bytes };
-            return terms.commit(view, headers, &row, value, Vec::new()).await;
+            return options.commit(view, headers, &row, value, Vec::new()).await;
         }
         Err(first) => first,
     };
-    terms.check_early(view, &row).await?;
+    options.check_early(view, &row).await?;
     let (upload, stored) = receive_large(view, &row, first, &mut pieces).await?;
-    let terms = terms.standing_for(&row, (stored, &*media_type));
+    let options = options.standing_for(&row, (stored, &*media_type));
     let value = LargeManifest(vec![stored.extent(&upload)]).into_value(media_type);
-    terms.commit(view, headers, &row, value, vec![upload.closing()]).await
+    options.commit(view, headers, &row, value, vec![upload.closing()]).await
 }
 
 /// The whole body if it fits into a row. Otherwise the error has what was read to find that out.
@@ -111,8 +111,8 @@ async fn receive_large(
     Ok((upload, stored))
 }
 
-/// Adds `first` and then the rest of a body to the whole parts that are stored. `session` gives the
-/// session to store together with each part, or refuses the part.
+/// Adds `first` and then the rest of a body to the whole chunks that are stored. `session` gives
+/// the session to store together with each chunk, or refuses the chunk.
 async fn store<'a>(
     view: &View<'_>,
     upload: &mut Upload,
@@ -122,27 +122,27 @@ async fn store<'a>(
     session: impl Fn(StoredBytes) -> Answer<Option<(&'a [u8], Value)>>,
 ) -> Answer<StoredBytes> {
     let _memory = transfer_memory(view)?;
-    let mut part = next_part(&mut first, pieces.as_deref_mut()).await?;
-    while !part.is_empty() {
+    let mut chunk = next_chunk(&mut first, pieces.as_deref_mut()).await?;
+    while !chunk.is_empty() {
         let number = stored.next_number();
-        stored = stored.with(&part);
+        stored = stored.with(&chunk);
         if LARGE_BYTES_MAX < stored.size {
             return Err(too_large());
         }
-        // The next part arrives while this one is written.
-        let writing = upload.put(Some((number, part)), session(stored)?);
-        let (written, next) = join(writing, next_part(&mut first, pieces.as_deref_mut())).await;
+        // The next chunk arrives while this one is written.
+        let writing = upload.put(Some((number, chunk)), session(stored)?);
+        let (written, next) = join(writing, next_chunk(&mut first, pieces.as_deref_mut())).await;
         written?;
-        part = next?;
+        chunk = next?;
     }
     Ok(stored)
 }
 
-/// A whole part, or the last bytes.
-async fn next_part(first: &mut Bytes, pieces: Option<&mut Pieces<'_>>) -> Answer<Bytes> {
-    let start = if first.len() <= PART_BYTES { std::mem::take(first) } else { first.split_to(PART_BYTES) };
+/// A whole chunk, or the last bytes.
+async fn next_chunk(first: &mut Bytes, pieces: Option<&mut Pieces<'_>>) -> Answer<Bytes> {
+    let start = if first.len() <= CHUNK_BYTES { std::mem::take(first) } else { first.split_to(CHUNK_BYTES) };
     match pieces {
-        Some(pieces) if start.len() < PART_BYTES => pieces.next(start, PART_BYTES).await,
+        Some(pieces) if start.len() < CHUNK_BYTES => pieces.next(start, CHUNK_BYTES).await,
         _ => Ok(start),
     }
 }
@@ -160,17 +160,17 @@ fn too_large() -> Box<Problem> {
     .closing()
 }
 
-impl WriteTerms {
-    /// Makes the write stand for its request, which has this content besides these terms. Each
-    /// request stores parts of its own, so its operations would not show a repetition.
-    fn standing_for(mut self, row: &RowName, content: impl Serialize) -> WriteTerms {
+impl WriteOptions {
+    /// Makes the write stand for its request, which has this content besides these options. Each
+    /// request stores chunks of its own, so its operations would not show a repetition.
+    fn standing_for(mut self, row: &RowName, content: impl Serialize) -> WriteOptions {
         let request =
             (row.table, &row.key, self.condition, &self.expect, self.lifetime, self.creates, content);
         self.expect.push(Expect::StandsFor(xxh3_64(&skein_backup::source::encode(&request))));
         self
     }
 
-    /// The recorded answer, if the request's ID is decided. The terms have to stand for it.
+    /// The recorded answer, if the request's ID is decided. The options have to stand for it.
     async fn repeated(
         &self,
         view: &View<'_>,
@@ -182,10 +182,10 @@ impl WriteTerms {
             return Ok(None);
         }
         // This write cannot happen. The cohort answers with its record.
-        let (mut terms, nothing) =
+        let (mut options, nothing) =
             (self.clone(), Value { content_type: ContentType::binary(), bytes: Bytes::new() });
-        terms.expect.push(Expect::VersionIn(Vec::new()));
-        terms.commit(view, headers, row, nothing, Vec::new()).await.map(Some)
+        options.expect.push(Expect::VersionIn(Vec::new()));
+        options.commit(view, headers, row, nothing, Vec::new()).await.map(Some)
     }
 
     /// Refuses a write whose conditions do not hold, before its body is sent. The commit checks

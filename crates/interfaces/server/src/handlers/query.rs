@@ -10,7 +10,7 @@ use crate::state::view::View;
 use bytes::Bytes;
 use serde_json::value::RawValue;
 use skein_cell::IndexQuery;
-use skein_model::index::{Index, ORDERED_BYTES_MAX, Term};
+use skein_model::index::{Index, IndexKey, ORDERED_BYTES_MAX};
 use skein_model::{KeyRange, Order, TableId};
 
 const PARAMETERS: [&str; 11] =
@@ -27,15 +27,20 @@ pub(crate) async fn query(
     let [by, _, from, to, keys, count, reverse, limit, until, clipped, next] = parameters(query, PARAMETERS)?;
     let name = text("by", by.unwrap_or_default())?;
     let index = index_named(view, table, &name).await?;
-    let equal = pairs(query).filter(|(name, _)| *name == "is").map(|(_, raw)| term("is", raw));
+    let equal = pairs(query).filter(|(name, _)| *name == "is").map(|(_, raw)| index_key("is", raw));
     let mut also = equal.collect::<Answer<Vec<_>>>()?;
-    let (from, to) =
-        (from.map(|raw| term("from", raw)).transpose()?, to.map(|raw| term("to", raw)).transpose()?);
+    let (from, to) = (
+        from.map(|raw| index_key("from", raw)).transpose()?,
+        to.map(|raw| index_key("to", raw)).transpose()?,
+    );
     if !also.is_empty() && (from.is_some() || to.is_some()) {
         return Err(Problem::bad_request("A query has either is, or from and to."));
     }
-    let mut range =
-        if also.is_empty() { Term::keys_between(from.as_ref(), to.as_ref()) } else { also.remove(0).keys() };
+    let mut range = if also.is_empty() {
+        IndexKey::keys_between(from.as_ref(), to.as_ref())
+    } else {
+        also.remove(0).keys()
+    };
     let order = if flag("reverse", reverse)? { Order::Descending } else { Order::Ascending };
     if let Some(next) = next.map(|next| key_bytes("the parameter next", next, Place::Query)).transpose()? {
         let after: Bytes = [&next[..], &[0]].concat().into();
@@ -83,8 +88,8 @@ async fn index_named(view: &View<'_>, table: TableId, name: &str) -> Answer<Inde
     })
 }
 
-/// The term of a parameter. Text that is not JSON is a string.
-fn term(name: &str, raw: &str) -> Answer<Term> {
+/// The index key of a parameter. Text that is not JSON is a string.
+fn index_key(name: &str, raw: &str) -> Answer<IndexKey> {
     let text = text(name, raw)?;
     let json = serde_json::from_str::<&RawValue>(&text).ok().map(RawValue::get);
     let size = json
@@ -95,7 +100,7 @@ fn term(name: &str, raw: &str) -> Answer<Term> {
             "An index orders by the first {ORDERED_BYTES_MAX} bytes, so {name} may have no more."
         )));
     }
-    json.map_or_else(|| Some(Term::of_text(&*text)), Term::of).ok_or_else(|| {
+    json.map_or_else(|| Some(IndexKey::of_text(&*text)), IndexKey::of).ok_or_else(|| {
         Problem::bad_request(format!(
             "Bad value for {name}: {}. An index has strings, numbers and booleans. Put quotes around a string that looks like JSON.",
             clip(&text)

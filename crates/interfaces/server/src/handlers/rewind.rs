@@ -15,7 +15,7 @@ use futures_util::{StreamExt, stream};
 use skein_backup::block;
 use skein_backup::source::Replacement;
 use skein_cell::{ScanRequest, ScanRow, ScanWindow, TxOutcome};
-use skein_model::large::{LARGE_BYTES_MAX, PART_BYTES};
+use skein_model::large::{CHUNK_BYTES, LARGE_BYTES_MAX};
 use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::{ContentType, KeyRange, Lifetime, Pick, Refusal, RowOp, TableId, TxClock, Value, WriteOp};
 use std::collections::BTreeMap;
@@ -84,13 +84,14 @@ pub(crate) async fn replace(
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer {
-    let Replacement { start, end, blocks, part } = message(view, headers, body).await?;
-    if let Some(part) = part {
-        RowName { table, key: part.key.clone() }.check()?;
-        if PART_BYTES < part.bytes.len() || LARGE_BYTES_MAX <= u64::from(part.number) * PART_BYTES as u64 {
+    let Replacement { start, end, blocks, chunk } = message(view, headers, body).await?;
+    if let Some(chunk) = chunk {
+        RowName { table, key: chunk.key.clone() }.check()?;
+        if CHUNK_BYTES < chunk.bytes.len() || LARGE_BYTES_MAX <= u64::from(chunk.number) * CHUNK_BYTES as u64
+        {
             return Err(not_from_skein());
         }
-        view.restore_part(table, part).await?;
+        view.restore_chunk(table, chunk).await?;
     }
     view.check_written_here(table, KeyRange { start: start.clone(), end: end.clone() }).await?;
     let mut memory = view.config().memory.try_reserve(0).ok_or_else(Problem::no_memory_for_answer)?;

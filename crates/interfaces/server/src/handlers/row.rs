@@ -209,7 +209,7 @@ fn with_latest(problem: Box<Problem>, latest: TxClock) -> Box<Problem> {
 
 /// What the head of a request says about the write of one row.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct WriteTerms {
+pub(crate) struct WriteOptions {
     /// The ID that the client has chosen.
     pub(crate) id: Option<TxId>,
     pub(crate) condition: Option<TxClock>,
@@ -219,7 +219,7 @@ pub(crate) struct WriteTerms {
     pub(crate) creates: bool,
 }
 
-impl WriteTerms {
+impl WriteOptions {
     /// Writes a value, together with operations on its hidden parts.
     pub(crate) fn commit<'a>(
         self,
@@ -235,7 +235,7 @@ impl WriteTerms {
     }
 
     fn into_parts(self, row: &RowName, op: WriteOp) -> (Option<TxId>, Option<TxClock>, Vec<RowOp>) {
-        let WriteTerms { id, condition, expect, lifetime, .. } = self;
+        let WriteOptions { id, condition, expect, lifetime, .. } = self;
         (id, condition, vec![RowOp { expect, lifetime, ..RowOp::new(row.table, row.key.clone(), op) }])
     }
 }
@@ -253,7 +253,7 @@ pub(crate) async fn write(
     // Checked again before the write. Here it spares the body.
     view.check(&Action::Write(TableRef::Table(row.table), &row.key))?;
     headers.refuse_upload_offset()?;
-    let terms = WriteTerms {
+    let options = WriteOptions {
         id: headers.transaction_id()?,
         // The condition time does not restrict a POST: a new row has no version to compare with.
         condition: headers.condition_clock()?,
@@ -262,7 +262,7 @@ pub(crate) async fn write(
         creates: verb == Verb::Post,
     };
     if verb == Verb::Patch || headers.content_range.is_some() || headers.upload_complete.is_some() {
-        return Box::pin(write_in_part(view, verb, (row, terms), (path, query), headers, body)).await;
+        return Box::pin(write_in_part(view, verb, (row, options), (path, query), headers, body)).await;
     }
     let op = if verb == Verb::Delete {
         WriteOp::Delete
@@ -271,16 +271,16 @@ pub(crate) async fn write(
             ContentType::Other(name)
                 if body.size_hint().exact().is_none_or(|size| (VALUE_BYTES_MAX as u64) < size) =>
             {
-                return Box::pin(large::put(view, row, name, terms, headers, body)).await;
+                return Box::pin(large::put(view, row, name, options, headers, body)).await;
             }
             content_type => content_type,
         };
         let limit = BodyLimit { what: JSON_VALUE, bytes_max: VALUE_BYTES_MAX };
         let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
         let value = checked_value(content_type, body)?;
-        if terms.creates { WriteOp::Create(value) } else { WriteOp::Update(value) }
+        if options.creates { WriteOp::Create(value) } else { WriteOp::Update(value) }
     };
-    let (id, condition, ops) = terms.into_parts(&row, op);
+    let (id, condition, ops) = options.into_parts(&row, op);
     commit(view, headers, id, condition, (ops, Vec::new()), &[row]).await
 }
 
@@ -288,7 +288,7 @@ pub(crate) async fn write(
 async fn write_in_part(
     view: &View<'_>,
     verb: Verb,
-    (row, terms): (RowName, WriteTerms),
+    (row, options): (RowName, WriteOptions),
     (path, query): (&str, Option<&str>),
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
@@ -296,7 +296,7 @@ async fn write_in_part(
     let place = match (verb, headers.content_range, headers.upload_complete) {
         (Verb::Put | Verb::Post, None, Some(_)) => {
             let content_type = content_type(headers.content_type)?;
-            return Box::pin(resume::begin(view, (row, path), content_type, terms, headers, body)).await;
+            return Box::pin(resume::begin(view, (row, path), content_type, options, headers, body)).await;
         }
         (Verb::Put, Some(range), None) => (
             Some(ranges::written(range)?),
@@ -305,12 +305,12 @@ async fn write_in_part(
         _ => {
             headers.refuse_partial_body()?;
             match patch::requested(view, query, headers, body).await? {
-                Requested::Change(patch) => return change(view, row, patch, terms, headers).await,
+                Requested::Change(patch) => return change(view, row, patch, options, headers).await,
                 Requested::Append(media_type) => (None, media_type),
             }
         }
     };
-    Box::pin(splice(view, row, place, terms, headers, body)).await
+    Box::pin(splice(view, row, place, options, headers, body)).await
 }
 
 /// Has the leader compute the new value.
@@ -318,14 +318,14 @@ pub(crate) async fn change(
     view: &View<'_>,
     row: RowName,
     patch: Patch,
-    terms: WriteTerms,
+    options: WriteOptions,
     headers: &RequestHeaders<'_>,
 ) -> Answer {
     let shown = match &patch {
         Patch::Add { at, .. } => Some(at.clone()),
         _ => headers.prefers("return=representation").then(String::new),
     };
-    let (id, condition, ops) = terms.into_parts(&row, WriteOp::Change(patch));
+    let (id, condition, ops) = options.into_parts(&row, WriteOp::Change(patch));
     let written = commit(view, headers, id, condition, (ops, Vec::new()), slice::from_ref(&row)).await?;
     match shown {
         Some(member) => Box::pin(show(view, row, &member, written)).await,
@@ -473,7 +473,7 @@ fn unmet(expect: &[Expect], condition: Option<TxClock>, latest: TxClock) -> Stri
         Some(Expect::NotAfter(_)) => {
             format!("changed at {latest}, after the time in the condition. Nothing was written. {AGAIN}")
         }
-        Some(Expect::Expired(_) | Expect::Precedes(_) | Expect::Claimed(_) | Expect::StandsFor(_)) | None => format!("does not meet the conditions of the request; its latest version is {latest}. Nothing was written. {AGAIN}"),
+        Some(Expect::Expired(_) | Expect::Precedes(_) | Expect::Reserved(_) | Expect::StandsFor(_)) | None => format!("does not meet the conditions of the request; its latest version is {latest}. Nothing was written. {AGAIN}"),
     }
 }
 

@@ -502,7 +502,7 @@ impl From<RequestError> for Box<Problem> {
                 Problem::new(Kind::NoLeader, said).retry_after(Duration::from_secs(1))
             }
             RequestError::RowsLocked
-            | RequestError::Unclaimed { .. }
+            | RequestError::Unreserved { .. }
             | RequestError::Waited { locked: true, .. } => {
                 Problem::new(Kind::RowsLocked, format!("{said}. This request wrote nothing. Try again."))
                     .retry_after(Duration::from_secs(1))

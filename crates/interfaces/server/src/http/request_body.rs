@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http::header::HeaderValue;
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
-use skein_model::large::PART_BYTES;
+use skein_model::large::CHUNK_BYTES;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
@@ -20,7 +20,7 @@ const BODY_BYTES_PER_SECOND_MIN: usize = 64 << 10;
 const BODY_BYTES_TRUSTED: usize = 256 << 10;
 
 /// The same for a piece of a long body.
-const PIECE_BYTES_TRUSTED: usize = PART_BYTES;
+const PIECE_BYTES_TRUSTED: usize = CHUNK_BYTES;
 
 /// Most bytes of a refused body that the server reads and discards, so that the client reads why.
 const DISCARD_BYTES_MAX: usize = 128 << 20;

@@ -61,7 +61,11 @@ impl Balancing {
 
     /// Gives the run that is due to a peer, and returns its schedule or why it is left out. `None`
     /// if no run is due.
-    pub(crate) fn claim(&mut self, host: HostId, now: TxClock) -> Option<Result<BalanceSchedule, PlanError>> {
+    pub(crate) fn take_turn(
+        &mut self,
+        host: HostId,
+        now: TxClock,
+    ) -> Option<Result<BalanceSchedule, PlanError>> {
         let (schedule, late) = (self.schedule.clone()?, now.0.checked_sub(self.next?)?);
         self.next = Some(schedule.at.after(now));
         let outcome = "it began, and has recorded no outcome".to_owned();
@@ -97,13 +101,13 @@ mod tests {
             serde_json::from_str(r#"{"at":"03:00","moveMax":"5%","spread":["all"]}"#).unwrap();
         let mut balancing = Balancing::default();
         balancing.reschedule(Some(schedule.clone()), at(9, 12));
-        assert_eq!(balancing.claim(HostId(1), at(10, 2)), None);
-        assert_eq!(balancing.claim(HostId(1), at(10, 3)), Some(Ok(schedule.clone())));
-        assert_eq!(balancing.claim(HostId(2), at(10, 3)), None);
-        assert!(matches!(balancing.claim(HostId(2), at(13, 12)), Some(Err(_))));
-        assert_eq!(balancing.claim(HostId(2), at(14, 4)), Some(Ok(schedule)));
+        assert_eq!(balancing.take_turn(HostId(1), at(10, 2)), None);
+        assert_eq!(balancing.take_turn(HostId(1), at(10, 3)), Some(Ok(schedule.clone())));
+        assert_eq!(balancing.take_turn(HostId(2), at(10, 3)), None);
+        assert!(matches!(balancing.take_turn(HostId(2), at(13, 12)), Some(Err(_))));
+        assert_eq!(balancing.take_turn(HostId(2), at(14, 4)), Some(Ok(schedule)));
         balancing.reschedule(None, at(14, 5));
-        assert_eq!(balancing.claim(HostId(1), at(15, 3)), None);
+        assert_eq!(balancing.take_turn(HostId(1), at(15, 3)), None);
         assert_eq!(balancing.last.unwrap().host, HostId(2));
     }
 }

@@ -93,10 +93,10 @@ impl State {
     async fn balance_if_due(&self) -> Result<Option<Duration>, RequestError> {
         // The time is that of the row's leader, so this server's own clock does not matter.
         let (mut balancing, now) = self.read_balancing(soon()).await?;
-        if let Some(claimed) = balancing.claim(self.cell.host(), now)
+        if let Some(turn) = balancing.take_turn(self.cell.host(), now)
             && self.write_balancing(&balancing, now, soon()).await?
         {
-            let outcome = match claimed {
+            let outcome = match turn {
                 Ok(schedule) => self.balance(schedule).await,
                 Err(missed) => Err(format!("nothing moves, because {missed}")),
             };

@@ -5,7 +5,7 @@ use crate::rng::Rng;
 use futures_util::future::join_all;
 use serde_json::{Value as Json, json};
 use skein_cell::{IndexQuery, RequestError, ScanRow};
-use skein_model::index::{Index, Term};
+use skein_model::index::{Index, IndexKey};
 use skein_model::{ContentType, Lifetime, Order, Patch, RowOp, Value, WriteOp};
 use std::collections::BTreeSet;
 
@@ -62,12 +62,12 @@ impl DataSite {
         let (member, values) = [("colour", COLOURS), ("tags", TAGS), ("mail", MAILS)][rng.below(3) as usize];
         let from = if rng.one_in(2) { 0 } else { rng.below(values) };
         let range = from..if rng.one_in(3) { from + 1 } else { values };
-        let term = |number: u64| Term::of(&number.to_string());
+        let index_key = |number: u64| IndexKey::of(&number.to_string());
         let order = if rng.one_in(3) { Order::Descending } else { Order::Ascending };
         let query = IndexQuery {
             table: DOCUMENTS,
             index: Index::new(DOCUMENTS, format!("/{member}"), member == "mail"),
-            keys: Term::keys_between(term(range.start).as_ref(), term(range.end).as_ref()),
+            keys: IndexKey::keys_between(index_key(range.start).as_ref(), index_key(range.end).as_ref()),
             also: Vec::new(),
             order,
             at: Some(at),

@@ -1,18 +1,18 @@
-//! Clients of a table with large values. Each extent uses only the first bytes of a part, so the
+//! Clients of a table with large values. Each extent uses only the first bytes of a chunk, so the
 //! simulated disks stay small.
 
 use super::{DataSite, FILES, soon};
 use crate::rng::Rng;
 use bytes::Bytes;
 use skein_cell::{RequestError, UploadError};
-use skein_model::large::{Extent, LargeManifest, PART_BYTES, UploadId};
+use skein_model::large::{CHUNK_BYTES, Extent, LargeManifest, UploadId};
 use skein_model::{Expect, RowOp, WriteOp};
 use std::collections::BTreeSet;
 
 /// The number of rows.
 pub(super) const COUNT: u64 = 3;
-/// If parts are left for so many looks, all clocks jump beyond the life of an upload whose peer has
-/// crashed.
+/// If chunks are left for so many looks, all clocks jump beyond the life of an upload whose peer
+/// has crashed.
 const IDLE_LOOKS: u32 = 25;
 const SKIPPED_MICROS: i64 = 601_000_000;
 
@@ -20,8 +20,8 @@ fn key(file: u64) -> Bytes {
     format!("file-{file}").into()
 }
 
-/// The bytes of a part. They are long enough to be compressed.
-fn part(upload: UploadId, number: u32) -> Bytes {
+/// The bytes of a chunk. They are long enough to be compressed.
+fn chunk(upload: UploadId, number: u32) -> Bytes {
     format!("{upload:x}/{number};").repeat(40).into()
 }
 
@@ -34,7 +34,7 @@ impl DataSite {
         }
         let (mut upload, mut extents) = (self.cell.begin_upload(FILES, key.clone(), false)?, Vec::new());
         for number in 0..rng.between(1, 3) as u32 {
-            let (bytes, start) = (part(upload.id(), number), u64::from(number) * PART_BYTES as u64);
+            let (bytes, start) = (chunk(upload.id(), number), u64::from(number) * CHUNK_BYTES as u64);
             extents.push(Extent { upload: upload.id(), bytes: start..start + bytes.len() as u64 });
             match upload.put(Some((number, bytes)), None).await {
                 Ok(()) => {}
@@ -64,7 +64,7 @@ impl DataSite {
         let mut download = self.cell.download(FILES, key(file), manifest.clone(), read.read_time)?;
         for extent in &manifest.0 {
             match Box::pin(download.next()).await {
-                Ok(Some(bytes)) if bytes == part(extent.upload, extent.parts().start) => {
+                Ok(Some(bytes)) if bytes == chunk(extent.upload, extent.chunks().start) => {
                     self.shared.count("parts read")
                 }
                 Err(error) if !error.to_string().contains("is missing at") => return Err(error),
@@ -76,9 +76,9 @@ impl DataSite {
         Ok(manifest)
     }
 
-    /// Waits until only the parts that rows refer to are left, with the records of their uploads.
+    /// Waits until only the chunks that rows refer to are left, with the records of their uploads.
     pub(super) async fn await_sweep(&self) {
-        let Some(parts) = FILES.parts() else { return };
+        let Some(chunks) = FILES.chunks() else { return };
         for look in 1.. {
             let mut needed = BTreeSet::new();
             for file in 0..COUNT {
@@ -88,7 +88,7 @@ impl DataSite {
                     needed.extend([(upload, None), (upload, Some(bytes.start))]);
                 }
             }
-            let (stored, _) = self.insist("the parts", &mut async || self.scan(parts).await).await;
+            let (stored, _) = self.insist("the parts", &mut async || self.scan(chunks).await).await;
             if stored.len() == needed.len() {
                 return;
             }

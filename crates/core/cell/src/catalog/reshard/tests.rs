@@ -77,8 +77,8 @@ impl Replica {
         assert_eq!(self.change().phase, ReshardPhase::Moving);
     }
 
-    fn open(&mut self, parts: &[u32]) -> Result<bool, Refusal> {
-        self.step(|_, step| step.opened = parts.to_vec())
+    fn open(&mut self, slice_moves: &[u32]) -> Result<bool, Refusal> {
+        self.step(|_, step| step.opened = slice_moves.to_vec())
     }
 
     fn drop_all(&mut self) -> Result<bool, Refusal> {
@@ -92,10 +92,10 @@ impl Replica {
         self.command(Command::Advance { opened: vec![], steps: vec![step] }).unwrap();
     }
 
-    /// The groups that answer for each of eight parts.
+    /// The groups that answer for each of eight slices.
     fn groups(&self) -> Vec<u64> {
         let routes = Routes::new(Arc::new(self.state().clone()), BTreeMap::new());
-        (0..8).map(|hash| routes.group(routes.part_for(hash)).unwrap().0).collect()
+        (0..8).map(|hash| routes.group(routes.slice_for(hash)).unwrap().0).collect()
     }
 }
 
@@ -103,7 +103,8 @@ impl Replica {
 fn one_cohort_becomes_four_part_by_part() {
     let mut replica = Replica::bootstrapped(&[&[1, 2, 3]]);
     assert!(replica.put(&[&[1], &[2], &[3], &[4, 5, 6]]).unwrap());
-    let slices: Vec<_> = replica.state().parts().iter().map(|it| (it.slice, it.from.0, it.to.0)).collect();
+    let slices: Vec<_> =
+        replica.state().slice_moves().iter().map(|it| (it.slice, it.from.0, it.to.0)).collect();
     let slice = |number| Slice::new(number, 4).unwrap();
     assert_eq!(slices, [(slice(0), 1, 2), (slice(1), 1, 3), (slice(2), 1, 4), (slice(3), 1, 5)]);
     let shown = replica.state().shown_atlas();
@@ -133,8 +134,9 @@ fn four_cohorts_become_one_on_hosts_that_are_known() {
     assert_eq!(replica.put(&[&[9]]), Err(Refusal::UnknownHosts { hosts: set(&[9]) }));
     replica.put(&[&[5, 6, 7]]).unwrap();
     replica.set_out();
-    let parts: Vec<_> = replica.state().parts().iter().map(|it| (it.slice == it.of, it.to.0)).collect();
-    assert_eq!(parts, [(true, 5); 4]);
+    let slice_moves: Vec<_> =
+        replica.state().slice_moves().iter().map(|it| (it.slice == it.of, it.to.0)).collect();
+    assert_eq!(slice_moves, [(true, 5); 4]);
     replica.open(&[3, 0]).unwrap();
     assert_eq!(replica.groups(), [5, 2, 3, 5, 5, 2, 3, 5]);
     replica.open(&[1, 2]).unwrap();
@@ -204,7 +206,7 @@ fn what_has_arrived_is_not_cancelled_and_the_next_target_follows_it() {
     assert_eq!(replica.change().phase, ReshardPhase::Moving);
     replica.open(&[0]).unwrap();
     // From two to four at once.
-    let froms: Vec<_> = replica.state().parts().iter().map(|it| (it.from.0, it.to.0)).collect();
+    let froms: Vec<_> = replica.state().slice_moves().iter().map(|it| (it.from.0, it.to.0)).collect();
     assert_eq!(froms, [(2, 4), (3, 5), (2, 6), (3, 7)]);
     // A target with the same number of cohorts becomes a move of hosts.
     replica.set_out();

@@ -164,7 +164,7 @@ async fn compare(options: CellOptions, snapshot: &Snapshot) -> Result<(), Restor
 }
 
 async fn open(options: CellOptions) -> Result<Cell, RestoreError> {
-    Ok(Cell::open(CellOptions { solo: false, peer_addr: None, deletes_parts: false, ..options }).await?)
+    Ok(Cell::open(CellOptions { solo: false, peer_addr: None, deletes_chunks: false, ..options }).await?)
 }
 
 /// Which versions a pass over a table loads.

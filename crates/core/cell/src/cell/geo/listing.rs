@@ -134,7 +134,7 @@ impl Cell {
         })
     }
 
-    /// Writes stray values. Each cell that has replaced a large one keeps its parts.
+    /// Writes stray values. Each cell that has replaced a large one keeps its chunks.
     ///
     /// Each operation comes with the position of its row in `decided`. A row that an index refuses
     /// is marked there, and left out.
@@ -146,18 +146,18 @@ impl Cell {
     ) -> Result<(), GeoError> {
         let fetch = |row: LargeRow, upload, number| -> BoxFuture<'_, Result<Bytes, GeoError>> {
             Box::pin(async move {
-                let mut part = self.stored_part(&row, upload, number).await.map_err(GeoError::from);
+                let mut chunk = self.stored_chunk(&row, upload, number).await.map_err(GeoError::from);
                 for other in group.others() {
-                    if part.is_err() {
-                        part = self.fetch_part(group, other, &row, upload, number).await;
+                    if chunk.is_err() {
+                        chunk = self.fetch_chunk(group, other, &row, upload, number).await;
                     }
                 }
-                part
+                chunk
             })
         };
         while !pending.is_empty() {
             let mut ops = pending.iter().map(|(_, op)| op.clone()).collect();
-            self.gather_parts(&mut ops, &fetch).await?;
+            self.gather_chunks(&mut ops, &fetch).await?;
             match self.try_commit(ops).await? {
                 Ok(_) => break,
                 Err(Refusal::Change { op, why }) if let Some(&(row, _)) = pending.get(op as usize) => {

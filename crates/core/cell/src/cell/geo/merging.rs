@@ -319,7 +319,7 @@ impl Merging<'_> {
         let now = self.link.cell.read(table, key.clone(), None, soon()).await?;
         let value = now.value.filter(|_| now.time == stray.time);
         if let Some(value) = &value {
-            self.link.cell.keep_parts(table, &key, value, STRAYS_KEPT.seconds).await?;
+            self.link.cell.keep_chunks(table, &key, value, STRAYS_KEPT.seconds).await?;
         }
         tracing::warn!(group = self.group.name, %table, %origin, "a stray write is replaced; see skein group strays");
         metrics::counter!("skein_group_strays_total", "group" => self.group.name.clone()).increment(1);

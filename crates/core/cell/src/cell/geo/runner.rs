@@ -52,7 +52,8 @@ pub(crate) async fn run(peer: Weak<PeerState>, mut stopping: watch::Receiver<boo
     while let Some(peer) = peer.upgrade() {
         let cell = Cell { peer, user: None };
         let (groups, routes) = (cell.groups(), cell.peer.routes.borrow().clone());
-        let leads = |hash| routes.local(routes.part_for(hash)).is_some_and(|it| it.leader().borrow().leading);
+        let leads =
+            |hash| routes.local(routes.slice_for(hash)).is_some_and(|it| it.leader().borrow().leading);
         let led = || groups.iter().filter(|group| leads(group.hash()));
         while let Some(ended) = tasks.try_join_next() {
             if let Some(error) = ended.err().filter(|error| error.is_panic()) {

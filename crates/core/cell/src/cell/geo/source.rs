@@ -131,10 +131,10 @@ impl Cell {
             Question::Rows { range, at, from, have } => {
                 self.page_of(&now.group, *range, time(at), from, have).await
             }
-            Question::Part { table, key, upload, number } => {
+            Question::Chunk { table, key, upload, number } => {
                 now.group.position(*table, key).ok_or_else(malformed)?;
                 let row = LargeRow::new(*table, key.clone())?;
-                Ok(LinkAnswer::Part(self.stored_part(&row, *upload, *number).await?))
+                Ok(LinkAnswer::Chunk(self.stored_chunk(&row, *upload, *number).await?))
             }
             Question::Keys { at, rows } => {
                 self.copied_rows(&now.group, rows, time(at)).await.map(LinkAnswer::Keys)

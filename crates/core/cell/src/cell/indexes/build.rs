@@ -34,7 +34,7 @@ const TURN: Duration = Duration::from_secs(1);
 /// The size of one chunk of a build, and of one of its transactions.
 const ROWS_AT_ONCE: usize = 500;
 const BYTES_AT_ONCE: usize = 256 << 10;
-/// The most duplicate terms that are listed.
+/// The most duplicate index keys that are listed.
 const DUPLICATES_LISTED: usize = 10;
 
 /// What a round has left to do.
@@ -83,7 +83,7 @@ impl Cell {
     /// Whether this peer leads the first slice, and there is or was anything to configure.
     fn builds_indexes(&self) -> bool {
         let routes = self.peer.routes.borrow().clone();
-        let cohort = routes.local(routes.part_for(0)).filter(|cohort| cohort.leader().borrow().leading);
+        let cohort = routes.local(routes.slice_for(0)).filter(|cohort| cohort.leader().borrow().leading);
         let is_configured = |cohort: &Cohort| {
             cohort.rows().table_states().values().any(|state| *state.config() != TableConfig::default())
         };
@@ -183,7 +183,7 @@ impl Cell {
                     Some(build) => IndexState::Building(build),
                     None => {
                         // The markers give the step a time after all rows of the build. They also
-                        // end the claims that have searched the incomplete index.
+                        // end the reservations that have searched the incomplete index.
                         markers = indexes.markers(table, &[], &self.slices(soon()).await?);
                         if index.is_unique { IndexState::Checking(Vec::new()) } else { IndexState::Ready }
                     }
@@ -211,10 +211,10 @@ impl Cell {
         Ok(())
     }
 
-    /// Adds the terms of the next rows. `None` at the end of the table.
+    /// Adds the index keys of the next rows. `None` at the end of the table.
     ///
-    /// It has no conditions: a write that removes a term meanwhile leaves a needless index row,
-    /// which queries pass over.
+    /// It has no conditions: a write that removes an index key meanwhile leaves a needless index
+    /// row, which queries pass over.
     async fn build_for_a_turn(
         &self,
         table: TableId,
@@ -237,12 +237,12 @@ impl Cell {
             while let rows @ [_, ..] = &scan.next(ROWS_AT_ONCE, BYTES_AT_ONCE).await?[..] {
                 let (mut keys, mut bytes) = (Vec::new(), 0);
                 for row in rows {
-                    let Some(terms) = super::terms_of(index, row.value.as_ref()) else {
+                    let Some(index_keys) = super::index_keys_of(index, row.value.as_ref()) else {
                         build.stuck_at = Some(row.key.clone());
                         break;
                     };
                     let hash = row_hash(table, &row.key);
-                    for key in terms.iter().map(|term| index.key(term, &row.key, hash)) {
+                    for key in index_keys.iter().map(|index_key| index.key(index_key, &row.key, hash)) {
                         bytes += key.len();
                         keys.push(key);
                         if BYTES_AT_ONCE <= bytes {
@@ -283,7 +283,7 @@ impl Cell {
         Ok(())
     }
 
-    /// Pairs of keys whose rows share a term, for the first such terms.
+    /// Pairs of keys whose rows share an index key, for the first such index keys.
     async fn find_duplicates(&self, table: TableId, index: &Index) -> Result<Vec<Vec<Bytes>>, RequestError> {
         let query = |keys, at| IndexQuery {
             table,
@@ -294,13 +294,16 @@ impl Cell {
             at,
         };
         let mut all = self.search(query(KeyRange::ALL, None), soon()).await?.scan;
-        // The last term, and the number of its index rows so far.
+        // The last index key, and the number of its index rows so far.
         let (mut duplicates, mut last) = (Vec::new(), (None, 0));
         while let rows @ [_, ..] = &all.next(usize::MAX, KEY_BYTES_AT_ONCE).await?[..] {
-            for (term, _) in rows.iter().filter_map(|row| split_key(&row.key)) {
-                last = (Some(term.clone()), if last.0.as_ref() == Some(&term) { last.1 + 1 } else { 1 });
+            for (index_key, _) in rows.iter().filter_map(|row| split_key(&row.key)) {
+                last = (
+                    Some(index_key.clone()),
+                    if last.0.as_ref() == Some(&index_key) { last.1 + 1 } else { 1 },
+                );
                 if last.1 == 2 {
-                    let mut scan = self.search(query(term.keys(), Some(all.until())), soon()).await?;
+                    let mut scan = self.search(query(index_key.keys(), Some(all.until())), soon()).await?;
                     let keys: Vec<_> =
                         scan.next(2, usize::MAX).await?.into_iter().map(|(_, row)| row.key).collect();
                     duplicates.extend((keys.len() == 2).then_some(keys));

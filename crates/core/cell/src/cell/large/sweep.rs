@@ -1,7 +1,7 @@
-//! Deletes the parts that their row no longer refers to, in the slices that this peer leads.
+//! Deletes the chunks that their row no longer refers to, in the slices that this peer leads.
 //!
 //! The deletion is an ordinary write after the row's change. So a read of an older version finds
-//! its parts in the history, and retention frees both at about the same time.
+//! its chunks in the history, and retention frees both at about the same time.
 
 use super::{Upload, UploadError};
 use crate::cell::{Cell, soon};
@@ -11,7 +11,7 @@ use crate::rules::uploads::{LargeRow, UploadRecord, record_keys, upload_of};
 use crate::rules::wire;
 use crate::tasks::periodic::Periodic;
 use skein_cohort::RequestError;
-use skein_model::large::{LargeManifest, PART_BYTES, UploadId};
+use skein_model::large::{CHUNK_BYTES, LargeManifest, UploadId};
 use skein_model::planted::{self, Bug};
 use skein_model::{Expect, KeyRange, Lifetime, RowOp, Slice, TableId, WriteOp};
 use std::collections::BTreeSet;
@@ -24,8 +24,8 @@ use tokio::time::Instant;
 const PERIOD: Duration = Duration::from_secs(2);
 /// Each record that a round has found makes the pause longer by this.
 const PAUSE_PER_RECORD: Duration = Duration::from_millis(2);
-/// The most parts that one transaction deletes. The store copies each one into the history.
-const PARTS_AT_ONCE: usize = 2;
+/// The most chunks that one transaction deletes. The store copies each one into the history.
+const CHUNKS_AT_ONCE: usize = 2;
 
 /// Runs until the peer stops.
 pub(crate) async fn run(peer: Weak<PeerState>, stopping: watch::Receiver<bool>) {
@@ -36,12 +36,12 @@ pub(crate) async fn run(peer: Weak<PeerState>, stopping: watch::Receiver<bool>) 
             continue;
         }
         let tables: BTreeSet<_> =
-            cell.replicas().iter().flat_map(|(_, cohort)| cohort.rows().parts_tables()).collect();
-        for parts in tables {
+            cell.replicas().iter().flat_map(|(_, cohort)| cohort.rows().chunks_tables()).collect();
+        for chunks in tables {
             for led in cell.led_slices() {
-                match rounds.unless_stopped(Box::pin(cell.sweep(parts, led.slice, &mut records))).await {
+                match rounds.unless_stopped(Box::pin(cell.sweep(chunks, led.slice, &mut records))).await {
                     None => return,
-                    // The parts of a dropped table stay as they are.
+                    // The chunks of a dropped table stay as they are.
                     Some(Ok(()) | Err(RequestError::TableDropped { .. })) => {}
                     Some(Err(error)) => tracing::debug!(%error, "cannot delete unused parts; retrying"),
                 }
@@ -53,11 +53,11 @@ pub(crate) async fn run(peer: Weak<PeerState>, stopping: watch::Receiver<bool>) 
 
 impl Cell {
     /// Adds the number of records that it finds to `records`.
-    async fn sweep(&self, parts: TableId, slice: Slice, records: &mut u32) -> Result<(), RequestError> {
-        let (Some(table), KeyRange { start, end }) = (parts.owner_of_parts(), record_keys()) else {
+    async fn sweep(&self, chunks: TableId, slice: Slice, records: &mut u32) -> Result<(), RequestError> {
+        let (Some(table), KeyRange { start, end }) = (chunks.owner_of_chunks(), record_keys()) else {
             return Ok(());
         };
-        let request = ScanRequest { slice, keys_only: false, ..ScanRequest::keys(parts, start, end) };
+        let request = ScanRequest { slice, keys_only: false, ..ScanRequest::keys(chunks, start, end) };
         // This peer's replica answers without a new entry in the log, and each deletion checks.
         let mut scan = self.scan_recent(request, PERIOD, soon()).await?;
         while let rows @ [_, ..] = &scan.next(256, 64 << 10).await?[..] {
@@ -89,32 +89,32 @@ impl Cell {
     async fn delete_unused(&self, mut upload: Upload) -> Result<(), UploadError> {
         let row = upload.row.clone();
         let read = self.boxed_read(row.table, row.key.clone(), None, soon()).await?;
-        let used = used_parts(read.value.as_ref().and_then(LargeManifest::of), upload.id);
-        let unused: Vec<u32> = upload.record.parts().filter(|number| !used.contains(number)).collect();
+        let used = used_chunks(read.value.as_ref().and_then(LargeManifest::of), upload.id);
+        let unused: Vec<u32> = upload.record.chunks().filter(|number| !used.contains(number)).collect();
         if unused.is_empty() && !used.is_empty() {
             return Ok(());
         }
         let unchanged =
             RowOp { expect: vec![Expect::unchanged(read.value.map(|_| read.time))], ..row.hold() };
-        // An upload that has expired without any part still has a record.
-        for numbers in unused.chunks(PARTS_AT_ONCE).chain(unused.is_empty().then_some(&[][..])) {
+        // An upload that has expired without any chunk still has a record.
+        for numbers in unused.chunks(CHUNKS_AT_ONCE).chain(unused.is_empty().then_some(&[][..])) {
             let mut record = upload.record.clone();
             record.open_seconds = 0;
             numbers.iter().for_each(|number| record.set(*number, false));
             let delete =
-                |number: &u32| RowOp::new(row.parts, row.part_key(upload.id, *number), WriteOp::Delete);
+                |number: &u32| RowOp::new(row.chunks, row.chunk_key(upload.id, *number), WriteOp::Delete);
             upload.commit(record, numbers.iter().map(delete).chain([unchanged.clone()]).collect()).await?;
             metrics::counter!("skein_parts_deleted_total").increment(numbers.len() as u64);
-            self.give_way(numbers.len() * PART_BYTES, 0).await;
+            self.give_way(numbers.len() * CHUNK_BYTES, 0).await;
         }
         Ok(())
     }
 }
 
-fn used_parts(manifest: Option<LargeManifest>, upload: UploadId) -> BTreeSet<u32> {
+fn used_chunks(manifest: Option<LargeManifest>, upload: UploadId) -> BTreeSet<u32> {
     let mut manifest = manifest.unwrap_or_default();
     if planted::is(Bug::LostPart) {
         manifest.0.truncate(1);
     }
-    manifest.parts().remove(&upload).unwrap_or_default()
+    manifest.chunks().remove(&upload).unwrap_or_default()
 }

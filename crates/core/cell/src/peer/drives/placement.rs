@@ -133,7 +133,7 @@ impl PeerState {
         });
         let replica_id = match found.await.map_err(disk_failed)? {
             (Some(ReplicaRecord::Exists(_)), _) | (None, true) => return Ok(true),
-            _ if *locked(&set.claimed) == Some(group) => return Ok(false),
+            _ if *locked(&set.guarded) == Some(group) => return Ok(false),
             (None, false) if founder => ReplicaId::of_store(self.options.store),
             _ => ReplicaId(self.random_u64()),
         };

@@ -135,9 +135,9 @@ impl Router {
         place
     }
 
-    /// The place of a part.
-    pub(crate) fn place(&self, routes: &Routes, part: usize) -> Result<Place, RequestError> {
-        routes.place(part).map(|place| self.near(place))
+    /// The place of a slice.
+    pub(crate) fn place(&self, routes: &Routes, slice_index: usize) -> Result<Place, RequestError> {
+        routes.place(slice_index).map(|place| self.near(place))
     }
 
     /// The current place of rows that were at `place`. Fails if they are no longer in that one
@@ -155,18 +155,18 @@ impl Router {
         let routes = self.routes.borrow().clone();
         match routes.place_of(slice) {
             Some(place) => Ok(vec![self.near(place)]),
-            None => self.places_of_parts(&routes, slice),
+            None => self.places_of_slices(&routes, slice),
         }
     }
 
-    /// The places of all parts that have rows of a slice, each restricted to those rows.
-    pub(crate) fn places_of_parts(&self, routes: &Routes, slice: Slice) -> Result<Vec<Place>, RequestError> {
-        let place = |part: &usize| {
-            let place = self.place(routes, *part)?;
+    /// The places of all slices that have rows of a slice, each restricted to those rows.
+    pub(crate) fn places_of_slices(&self, routes: &Routes, slice: Slice) -> Result<Vec<Place>, RequestError> {
+        let place = |slice_index: &usize| {
+            let place = self.place(routes, *slice_index)?;
             let slice = place.slice.both(slice).unwrap_or(slice);
             Ok(Place { slice, ..place })
         };
-        routes.parts(slice).iter().map(place).collect()
+        routes.slice_indexes(slice).iter().map(place).collect()
     }
 
     /// Sends a request to the leader of a place's cohort. `id` is the transaction's ID if the
@@ -539,7 +539,7 @@ pub(crate) fn attempt(error: RequestError, host: HostId) -> Attempt<RowResponse>
         | RequestError::MemoryTable { .. }
         | RequestError::LargerThanTable { .. }
         | RequestError::TooLarge { .. }
-        | RequestError::Unclaimed { .. }
+        | RequestError::Unreserved { .. }
         | RequestError::StaleHandoff => Attempt::Final(error),
         // No request about rows gets these from a replica.
         RequestError::Members { .. }

@@ -99,8 +99,8 @@ pub(crate) enum Question {
     Receipts(Origin),
     /// The cohorts of the cell, and its lag.
     Routes,
-    /// A part of a row's large value.
-    Part { table: TableId, key: Bytes, upload: UploadId, number: u32 },
+    /// A chunk of a row's large value.
+    Chunk { table: TableId, key: Bytes, upload: UploadId, number: u32 },
 }
 
 /// See [`Question::Changes`].
@@ -166,8 +166,8 @@ pub(crate) enum LinkAnswer {
     Receipts(Vec<Receipt>),
     /// To [`Question::Routes`].
     Routes(CellRoutes),
-    /// To [`Question::Part`].
-    Part(Bytes),
+    /// To [`Question::Chunk`].
+    Chunk(Bytes),
 }
 
 /// Writes of one site, in the order of their times.

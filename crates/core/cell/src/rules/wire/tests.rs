@@ -42,7 +42,7 @@ fn errors() -> Vec<RequestError> {
         RequestError::WrittenElsewhere { group: detail(), writer: detail() },
         RequestError::InGroup { detail: detail() },
         RequestError::TooLarge { detail: detail() },
-        RequestError::Unclaimed { terms: Vec::new() },
+        RequestError::Unreserved { index_keys: Vec::new() },
         RequestError::Filling { detail: detail() },
     ]
 }

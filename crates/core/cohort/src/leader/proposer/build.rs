@@ -150,7 +150,7 @@ impl Proposer {
             let _ = request.reply.send(Reply::Failed(RequestError::Waited { waited, locked: false }));
             return;
         }
-        if !request.claim.judge() {
+        if !request.cancel_state.judge() {
             return;
         }
         let is_of_client = request.transaction().is_some_and(is_of_client);
@@ -298,14 +298,14 @@ impl Proposer {
                 let _ = reply.send(Reply::Failed(RequestError::Moved { ambiguous: None }));
             }
             Verdict::TooMany => {
-                let waiting = crate::leader::sequencer::PARTS_MAX;
+                let waiting = crate::leader::sequencer::INTENTS_MAX;
                 let _ = reply.send(Reply::Failed(RequestError::too_many(waiting)));
             }
             Verdict::Blocked => {
                 let _ = reply.send(Reply::Failed(RequestError::RowsLocked));
             }
-            Verdict::Unclaimed(terms) => {
-                let _ = reply.send(Reply::Failed(RequestError::Unclaimed { terms }));
+            Verdict::Unreserved(index_keys) => {
+                let _ = reply.send(Reply::Failed(RequestError::Unreserved { index_keys }));
             }
             Verdict::LookAgain => {
                 let _ = reply.send(Reply::LookAgain);
@@ -383,7 +383,7 @@ fn enqueue(
         sequencer.await_turn(&tx.id);
     }
     request.keep_current(sequencer);
-    request.claim.lock_out();
+    request.cancel_state.lock_out();
     request.admitted = false;
     let rows = request.transaction().map(rows_of).unwrap_or_default();
     lock_queue.push(rows, request.until, bytes, request);

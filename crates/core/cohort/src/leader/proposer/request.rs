@@ -27,14 +27,14 @@ pub(crate) struct Request {
     pub(crate) until: Instant,
     /// When it joined the queue.
     pub(crate) arrived: Instant,
-    pub(crate) claim: Arc<Claim>,
+    pub(crate) cancel_state: Arc<CancelState>,
     pub(crate) reply: oneshot::Sender<Reply>,
 }
 
 /// The ownership of a request. The client may withdraw it until the proposer judges it. So a client
 /// that times out knows whether the request can still have an effect.
 #[derive(Debug, Default)]
-pub(crate) struct Claim(AtomicU8);
+pub(crate) struct CancelState(AtomicU8);
 
 /// What a withdrawn request was waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,14 +45,14 @@ pub(crate) enum WaitedFor {
     Rows,
 }
 
-/// The states of a [`Claim`], in the order in which a request passes through them.
+/// The states of a [`CancelState`], in the order in which a request passes through them.
 const QUEUED: u8 = 0;
 const LOCKED_OUT: u8 = 1;
 const JUDGED: u8 = 2;
 const CANCELLED: u8 = 3;
 
-impl Claim {
-    /// Claims the request for the proposer. Returns false if the client has withdrawn it.
+impl CancelState {
+    /// Takes the request for the proposer. Returns false if the client has withdrawn it.
     pub(super) fn judge(&self) -> bool {
         self.0.fetch_max(JUDGED, Ordering::AcqRel) != CANCELLED
     }
@@ -240,15 +240,15 @@ mod tests {
 
     #[test]
     fn a_request_is_either_judged_or_taken_back() {
-        let claim = Claim::default();
-        assert!(claim.judge());
-        assert_eq!(claim.cancel(), None);
+        let cancel_state = CancelState::default();
+        assert!(cancel_state.judge());
+        assert_eq!(cancel_state.cancel(), None);
         // The request was judged and has to wait.
-        claim.lock_out();
-        assert_eq!(claim.cancel(), Some(WaitedFor::Rows));
-        claim.lock_out();
-        assert!(!claim.judge() && claim.cancel().is_none());
-        assert_eq!(Claim::default().cancel(), Some(WaitedFor::Turn));
+        cancel_state.lock_out();
+        assert_eq!(cancel_state.cancel(), Some(WaitedFor::Rows));
+        cancel_state.lock_out();
+        assert!(!cancel_state.judge() && cancel_state.cancel().is_none());
+        assert_eq!(CancelState::default().cancel(), Some(WaitedFor::Turn));
     }
 
     #[test]
@@ -261,7 +261,7 @@ mod tests {
             admitted: false,
             until: after(5_000),
             arrived,
-            claim: Arc::default(),
+            cancel_state: Arc::default(),
             reply: oneshot::channel().0,
         };
         let second = Duration::from_secs(1);

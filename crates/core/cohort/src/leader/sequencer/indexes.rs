@@ -3,7 +3,7 @@
 use super::{Changed, Observed, Plan, Sequencer, Stop, Verdict};
 use crate::rules::entry::Write;
 use crate::rules::error::RequestError;
-use skein_model::index::{Claim, Index, TERMS_MAX, Term, Unclaimed};
+use skein_model::index::{INDEX_KEYS_MAX, Index, IndexKey, UniqueReservation, Unreserved};
 use skein_model::planted::{self, Bug};
 use skein_model::{
     Budget, Expect, Marker, Origin, OverBudget, PatchFault, Refusal, RowOp, TableState, Transaction, TxClock,
@@ -11,8 +11,8 @@ use skein_model::{
 };
 use std::sync::Arc;
 
-/// The terms of one version, for each index of its table.
-pub(super) type Terms = Vec<Vec<Term>>;
+/// The index keys of one version, for each index of its table.
+pub(super) type IndexKeys = Vec<Vec<IndexKey>>;
 
 /// An operation that writes to a table with indexes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,21 +20,21 @@ pub struct Indexed {
     /// The position of the operation in its transaction.
     position: usize,
     state: Arc<TableState>,
-    /// The terms of the version that the look-up found.
-    old: Terms,
+    /// The index keys of the version that the look-up found.
+    old: IndexKeys,
     /// When that version expires, if ever.
     pub(crate) old_ends: Option<TxClock>,
-    /// The terms of the new version, unless the sequencer computes its value.
-    new: Option<Terms>,
-    /// For a change, the values that the look-up computed, each with its terms unless it has too
-    /// many.
-    computed: Vec<(Value, Option<Terms>)>,
+    /// The index keys of the new version, unless the sequencer computes its value.
+    new: Option<IndexKeys>,
+    /// For a change, the values that the look-up computed, each with its index keys unless it has
+    /// too many.
+    computed: Vec<(Value, Option<IndexKeys>)>,
     /// The most bytes that the index rows add to an entry.
     pub(crate) bytes: usize,
 }
 
 impl Indexed {
-    /// Finds the terms of an operation, and those of the newest stored version of its row.
+    /// Finds the index keys of an operation, and those of the newest stored version of its row.
     /// `changed` has the results of a change, and `bytes_max` is the size of the longest entry.
     pub(crate) fn of(
         (position, op): (usize, &RowOp),
@@ -46,16 +46,18 @@ impl Indexed {
     ) -> Result<Result<Indexed, RequestError>, OverBudget> {
         let indexes = &state.config().indexes;
         let none = || vec![Vec::new(); indexes.len()];
-        let size =
-            |terms: &Terms| terms.iter().flatten().map(|term| write_bytes(term.len() + op.key.len())).sum();
-        // A row with too many terms is older than the index, and was never added to it.
-        let old = indexes.iter().map(|index| Ok(index.terms_within(old_value, budget)?.unwrap_or_default()));
-        let old: Terms = old.collect::<Result<_, OverBudget>>()?;
+        let size = |index_keys: &IndexKeys| {
+            index_keys.iter().flatten().map(|index_key| write_bytes(index_key.len() + op.key.len())).sum()
+        };
+        // A row with too many index keys is older than the index, and was never added to it.
+        let old =
+            indexes.iter().map(|index| Ok(index.index_keys_within(old_value, budget)?.unwrap_or_default()));
+        let old: IndexKeys = old.collect::<Result<_, OverBudget>>()?;
         // Every row can be deleted. Index rows that stay behind are harmless.
         let old = if size(&old) <= bytes_max / 2 { old } else { none() };
         let too_many = |index: &Index| RequestError::TooLarge {
             detail: format!(
-                "the indexed member {} of the row \"{}\" in table {} has more than {TERMS_MAX} distinct elements",
+                "the indexed member {} of the row \"{}\" in table {} has more than {INDEX_KEYS_MAX} distinct elements",
                 index.pointer,
                 op.key[..op.key.len().min(100)].escape_ascii(),
                 op.table
@@ -63,18 +65,20 @@ impl Indexed {
         };
         let mut computed = Vec::new();
         let (new, new_bytes) = match &op.op {
-            WriteOp::Create(value) | WriteOp::Update(value) => match terms(indexes, Some(value), budget)? {
-                Ok(new) => {
-                    let bytes = size(&new);
-                    (Some(new), bytes)
+            WriteOp::Create(value) | WriteOp::Update(value) => {
+                match index_keys(indexes, Some(value), budget)? {
+                    Ok(new) => {
+                        let bytes = size(&new);
+                        (Some(new), bytes)
+                    }
+                    Err(index) => return Ok(Err(too_many(index))),
                 }
-                Err(index) => return Ok(Err(too_many(index))),
-            },
+            }
             WriteOp::Change(_) => {
                 for value in changed.into_iter().flat_map(Changed::values) {
-                    computed.push((value.clone(), terms(indexes, Some(value), budget)?.ok()));
+                    computed.push((value.clone(), index_keys(indexes, Some(value), budget)?.ok()));
                 }
-                (None, computed.iter().flat_map(|(_, terms)| terms).map(size).max().unwrap_or(0))
+                (None, computed.iter().flat_map(|(_, index_keys)| index_keys).map(size).max().unwrap_or(0))
             }
             WriteOp::Delete | WriteOp::Hold => (Some(none()), 0),
         };
@@ -85,18 +89,19 @@ impl Indexed {
     }
 }
 
-/// The most bytes that an index row takes in an entry, if its term and its row's key have so many.
-fn write_bytes(term_and_key: usize) -> usize {
-    term_and_key + 40
+/// The most bytes that an index row takes in an entry, if its index key and its row's key have so
+/// many.
+fn write_bytes(index_key_and_key: usize) -> usize {
+    index_key_and_key + 40
 }
 
-/// The terms of a value. The inner error is an index in which it has too many.
-fn terms<'a>(
+/// The index keys of a value. The inner error is an index in which it has too many.
+fn index_keys<'a>(
     indexes: &'a [Index],
     value: Option<&Value>,
     budget: &mut Budget,
-) -> Result<Result<Terms, &'a Index>, OverBudget> {
-    indexes.iter().map(|index| Ok(index.terms_within(value, budget)?.ok_or(index))).collect()
+) -> Result<Result<IndexKeys, &'a Index>, OverBudget> {
+    indexes.iter().map(|index| Ok(index.index_keys_within(value, budget)?.ok_or(index))).collect()
 }
 
 /// What one operation changes in the indexes of its table.
@@ -104,44 +109,46 @@ fn terms<'a>(
 struct IndexChange {
     writes: Vec<Write>,
     bytes: usize,
-    unclaimed: Vec<Unclaimed>,
+    unreserved: Vec<Unreserved>,
 }
 
 impl IndexChange {
-    /// With `renews`, all new terms count as added. That is for a value that has expired: a build
-    /// may have passed it over, or another row may have taken its unique term.
+    /// With `renews`, all new index keys count as added. That is for a value that has expired: a
+    /// build may have passed it over, or another row may have taken its unique index key.
     fn of(
         op: &RowOp,
         state: &TableState,
-        old: &Terms,
-        new: &Terms,
+        old: &IndexKeys,
+        new: &IndexKeys,
         renews: bool,
     ) -> Result<IndexChange, PatchFault> {
         let hash = row_hash(op.table, &op.key) ^ u32::from(planted::is(Bug::MisplacedIndexRow));
         let mut change = IndexChange::default();
         for ((index, old), new) in state.config().indexes.iter().zip(old).zip(new) {
-            let mut write = |term: &Term, value| {
-                change.bytes += write_bytes(term.len() + op.key.len());
-                let key = index.key(term, &op.key, hash);
+            let mut write = |index_key: &IndexKey, value| {
+                change.bytes += write_bytes(index_key.len() + op.key.len());
+                let key = index.key(index_key, &op.key, hash);
                 change.writes.push(Write { table: index.rows, key, value, info: VersionInfo::default() });
             };
-            let removed = old.iter().filter(|term| new.binary_search(term).is_err());
-            removed.for_each(|term| write(term, None));
-            for term in new.iter().filter(|term| renews || old.binary_search(term).is_err()) {
-                write(term, Some(Marker::value()));
+            let removed = old.iter().filter(|index_key| new.binary_search(index_key).is_err());
+            removed.for_each(|index_key| write(index_key, None));
+            for index_key in new.iter().filter(|index_key| renews || old.binary_search(index_key).is_err()) {
+                write(index_key, Some(Marker::value()));
                 // Another cell has accepted a copy, so this one cannot refuse it.
                 if !index.is_unique || !Origin::is_local(op.origin) || planted::is(Bug::UnclaimedTerm) {
                     continue;
                 }
                 // An older search may have met an index that was incomplete.
-                match claim(op, index, term).filter(|claim| state.configured() <= claim.searched) {
-                    Some(Claim { is_taken: true, .. }) => return Err(PatchFault::Duplicate),
+                match reservation(op, index, index_key)
+                    .filter(|reservation| state.configured() <= reservation.searched)
+                {
+                    Some(UniqueReservation { is_taken: true, .. }) => return Err(PatchFault::Duplicate),
                     Some(_) => {}
-                    None => change.unclaimed.push(Unclaimed {
+                    None => change.unreserved.push(Unreserved {
                         table: op.table,
                         key: op.key.clone(),
                         index: index.clone(),
-                        term: term.clone(),
+                        index_key: index_key.clone(),
                     }),
                 }
             }
@@ -150,10 +157,14 @@ impl IndexChange {
     }
 }
 
-/// The latest claim of an operation on a term.
-fn claim<'a>(op: &'a RowOp, index: &Index, term: &Term) -> Option<&'a Claim> {
+/// The latest reservation of an operation on an index key.
+fn reservation<'a>(op: &'a RowOp, index: &Index, index_key: &IndexKey) -> Option<&'a UniqueReservation> {
     op.expect.iter().rev().find_map(|expect| match expect {
-        Expect::Claimed(claim) if claim.rows == index.rows && claim.term == *term => Some(&**claim),
+        Expect::Reserved(reservation)
+            if reservation.rows == index.rows && reservation.index_key == *index_key =>
+        {
+            Some(&**reservation)
+        }
         _ => None,
     })
 }
@@ -170,13 +181,13 @@ impl Sequencer {
         time: Option<TxClock>,
         budget: &mut Budget,
     ) -> Result<(), Stop> {
-        let mut unclaimed = Vec::new();
+        let mut unreserved = Vec::new();
         for Indexed { position, state, old, old_ends, new, computed, bytes } in &observed.indexed {
             let Some(op) = tx.ops.get(*position).filter(|_| !plan.skipped.contains(position)) else {
                 continue;
             };
             let (latest, entry) = self.latest(*position, op, observed);
-            let (old, ends) = match self.terms.get(&(op.table, op.key.clone())) {
+            let (old, ends) = match self.index_keys.get(&(op.table, op.key.clone())) {
                 _ if entry == 0 || planted::is(Bug::LostIndexRow) => (old, *old_ends),
                 Some(proposed) => (proposed, latest.ends),
                 None => return Err(self.look_after(entry)),
@@ -187,19 +198,19 @@ impl Sequencer {
             let is_written = |it: &Value| value.is_some_and(|value| std::ptr::eq(&*value.bytes, &*it.bytes));
             let new = match (new, computed.iter().find(|(it, _)| is_written(it))) {
                 (Some(new), _) => Some(new.clone()),
-                (None, Some((_, terms))) => terms.clone(),
-                (None, None) => terms(&state.config().indexes, value, budget)
+                (None, Some((_, index_keys))) => index_keys.clone(),
+                (None, None) => index_keys(&state.config().indexes, value, budget)
                     .map_err(|OverBudget| self.look_after(entry))?
                     .ok(),
             };
-            let new = new.ok_or(PatchFault::TooManyTerms);
+            let new = new.ok_or(PatchFault::TooManyIndexKeys);
             match new.and_then(|new| Ok((IndexChange::of(op, state, old, &new, renews)?, new))) {
                 // Only that many bytes are reserved in the log.
                 Ok((change, _)) if entry != 0 && *bytes < change.bytes => return Err(self.look_after(entry)),
                 Ok((change, new)) => {
                     plan.added.extend(change.writes);
-                    plan.terms.insert(*position, new);
-                    unclaimed.extend(change.unclaimed);
+                    plan.index_keys.insert(*position, new);
+                    unreserved.extend(change.unreserved);
                 }
                 Err(_) if op.or_skip => _ = plan.skipped.insert(*position),
                 Err(why) => {
@@ -210,6 +221,6 @@ impl Sequencer {
                 }
             }
         }
-        if unclaimed.is_empty() { Ok(()) } else { Err(Stop::Look(Verdict::Unclaimed(unclaimed))) }
+        if unreserved.is_empty() { Ok(()) } else { Err(Stop::Look(Verdict::Unreserved(unreserved))) }
     }
 }

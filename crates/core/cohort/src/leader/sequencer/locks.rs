@@ -13,15 +13,15 @@ use skein_model::{Transaction, TxClock, TxId, WriteOp, row_hash};
 use std::sync::Arc;
 
 /// The limit for undecided transactions over several cohorts in one cohort.
-pub const PARTS_MAX: usize = 16 << 10;
+pub const INTENTS_MAX: usize = 16 << 10;
 /// The limit for their size in the store, in bytes.
-pub const PARTS_BYTES_MAX: usize = 128 << 20;
+pub const INTENTS_BYTES_MAX: usize = 128 << 20;
 
 impl Sequencer {
     /// Starts with these intents, which the store holds after the last entry before this
     /// leadership.
     pub fn holding(mut self, locks: impl Iterator<Item = Arc<PreparedTx>>) -> Sequencer {
-        locks.for_each(|part| self.locks.insert(part));
+        locks.for_each(|intent| self.locks.insert(intent));
         self
     }
 
@@ -141,7 +141,7 @@ impl Sequencer {
                 }
             };
         }
-        if PARTS_MAX <= self.locks.len() || PARTS_BYTES_MAX <= self.locks.bytes() {
+        if INTENTS_MAX <= self.locks.len() || INTENTS_BYTES_MAX <= self.locks.bytes() {
             return Verdict::TooMany;
         }
         let after = plan.after.max(tx.condition.unwrap_or_default());
@@ -151,10 +151,10 @@ impl Sequencer {
         }
         let Plan { after: latest, skipped, mut values, added, .. } = plan;
         // Whatever is already prepared or staged of this attempt stays.
-        let present = self.locks.get(&tx.id).filter(|part| part.attempt.number == begin.attempt);
+        let present = self.locks.get(&tx.id).filter(|intent| intent.attempt.number == begin.attempt);
         let (staged, participants) = match (&begin.stage, present) {
             (Some(new), _) if stage => (Some(new.owner), new.participants.clone()),
-            (_, Some(part)) => (part.attempt.staged, part.participants.clone()),
+            (_, Some(intent)) => (intent.attempt.staged, intent.participants.clone()),
             (_, None) => (None, Vec::new()),
         };
         let (mut holds, mut writes) = (Vec::new(), added);
@@ -188,7 +188,7 @@ impl Sequencer {
         };
         let before = self.bytes();
         self.step(&tx.id, begin.fingerprint, ProposedState::Intent, &Step::Intent(held.clone()));
-        self.unlocked |= self.locks.get(&tx.id).is_some_and(|part| !part.rows.is_empty());
+        self.unlocked |= self.locks.get(&tx.id).is_some_and(|intent| !intent.rows.is_empty());
         self.locks.insert(Arc::new(PreparedTx::of(&held, self.bytes().saturating_sub(before))));
         let time = prepared.unwrap_or(TxClock::ZERO);
         Verdict::Stands { standing: TxState::Prepared { time, latest }, sequence }
@@ -211,7 +211,7 @@ impl Sequencer {
         if !self.ownership.owned.has(*about) {
             return Verdict::Moved;
         }
-        let other = self.locks.get(id).is_some_and(|part| part.fingerprint != fingerprint);
+        let other = self.locks.get(id).is_some_and(|intent| intent.fingerprint != fingerprint);
         match question {
             // A different transaction is staged under this ID, so the requested one can never be.
             TxRequest::Staged { attempt, .. } if other => {
@@ -225,10 +225,10 @@ impl Sequencer {
         }
         // An attempt of a different transaction does not count for this one. Neither does an
         // attempt that another cohort prepared before its rows moved to this one.
-        let is_part = |part: &Arc<PreparedTx>| {
-            part.rows.iter().any(|((table, key), _)| row_hash(*table, key) == *about)
+        let is_intent = |intent: &Arc<PreparedTx>| {
+            intent.rows.iter().any(|((table, key), _)| row_hash(*table, key) == *about)
         };
-        let foreign = self.locks.get(id).is_some_and(|part| !is_part(part));
+        let foreign = self.locks.get(id).is_some_and(|intent| !is_intent(intent));
         let ignored = (other || foreign) && matches!(question, TxRequest::Prepared { .. });
         let meant = matches!(question, TxRequest::Decide { owner: Some(_) }).then_some(fingerprint);
         let decision = match self.consider(id, meant, ignored, question, given_up, observed) {
@@ -270,7 +270,7 @@ impl Sequencer {
     /// All participants of a committed transaction know the outcome, so the anchor can remove its
     /// record. The next entry will say so.
     pub fn settled(&mut self, id: &TxId) {
-        if self.locks.get(id).is_some_and(|part| part.committed.is_some()) {
+        if self.locks.get(id).is_some_and(|intent| intent.committed.is_some()) {
             self.settled.insert(id.clone());
         }
     }
@@ -291,15 +291,15 @@ impl Sequencer {
         &self,
         id: &TxId,
         fingerprint: Option<u64>,
-        ignores_part: bool,
+        ignores_intent: bool,
         question: &TxRequest,
         given_up: u32,
         observed: &Observed,
     ) -> Result<TxDecision, Verdict> {
         let proposed = self.transactions.get(id);
-        let part = self.locks.get(id).filter(|_| !ignores_part);
-        let mut known = part.map(|part| part.known()).unwrap_or_default();
-        let mut reused = part.is_some_and(|part| fingerprint.is_some_and(|it| it != part.fingerprint));
+        let intent = self.locks.get(id).filter(|_| !ignores_intent);
+        let mut known = intent.map(|intent| intent.known()).unwrap_or_default();
+        let mut reused = intent.is_some_and(|intent| fingerprint.is_some_and(|it| it != intent.fingerprint));
         known.given_up = given_up;
         match proposed.map(|tx| (&tx.fate, tx.fingerprint)) {
             Some((ProposedState::Decided(outcome), other)) => {
@@ -323,11 +323,11 @@ impl Sequencer {
         let sequence = self.transactions.get(id).map_or(0, |tx| tx.sequence);
         let standing = match (decision, self.locks.get(id)) {
             (TxDecision::Answer(standing), _) => standing,
-            (_, Some(part)) => TxState::Staged {
-                attempt: part.attempt.number,
-                fingerprint: part.fingerprint,
-                participants: part.participants.clone(),
-                division: part.attempt.division,
+            (_, Some(intent)) => TxState::Staged {
+                attempt: intent.attempt.number,
+                fingerprint: intent.fingerprint,
+                participants: intent.participants.clone(),
+                division: intent.attempt.division,
             },
             (_, None) => TxState::Nothing { given_up: 0 },
         };
@@ -335,30 +335,30 @@ impl Sequencer {
     }
 
     fn commit(&mut self, id: &TxId, time: TxClock) -> Verdict {
-        let Some(part) = self.unlock(id) else {
+        let Some(intent) = self.unlock(id) else {
             return Verdict::Stands { standing: TxState::Nothing { given_up: 0 }, sequence: 0 };
         };
-        let (fingerprint, attempt) = (part.fingerprint, part.attempt.number);
+        let (fingerprint, attempt) = (intent.fingerprint, intent.attempt.number);
         let outcome = Outcome::Committed(time);
         let step = Step::Committed { id: id.clone(), fingerprint, attempt, time };
         let sequence = self.step(id, fingerprint, ProposedState::Decided(outcome.clone()), &step);
-        for (row, lock) in &part.rows {
+        for (row, lock) in &intent.rows {
             if let Lock::Write { live, info } = lock {
                 self.remember(row.clone(), Latest::written(time, *live, info), None);
                 self.open().1.rows.push(row.clone());
             }
         }
-        if part.attempt.staged.is_some() {
+        if intent.attempt.staged.is_some() {
             // The record remains without its rows until all participants know the outcome.
-            self.locks.insert(Arc::new(part.as_committed(time)));
+            self.locks.insert(Arc::new(intent.as_committed(time)));
         }
         Verdict::Stands { standing: TxState::Decided(outcome), sequence }
     }
 
     fn unlock(&mut self, id: &TxId) -> Option<Arc<PreparedTx>> {
-        let part = self.locks.remove(id)?;
-        self.unlocked |= !part.rows.is_empty();
-        Some(part)
+        let intent = self.locks.remove(id)?;
+        self.unlocked |= !intent.rows.is_empty();
+        Some(intent)
     }
 
     /// Adds a step to the entry being built. Returns the sequence of the entry.

@@ -216,12 +216,12 @@ impl Sequencer {
 
     /// The number of transactions with an intent that concerns a slice.
     fn held_about(&self, slice: Slice) -> usize {
-        let touches = |part: &PreparedTx| {
-            let is_anchor = part.attempt.staged.is_some() || part.committed.is_some();
-            (is_anchor && slice.has(part.id.anchor()))
-                || part.rows.iter().any(|((table, key), _)| concerns(slice, *table, key))
+        let touches = |intent: &PreparedTx| {
+            let is_anchor = intent.attempt.staged.is_some() || intent.committed.is_some();
+            (is_anchor && slice.has(intent.id.anchor()))
+                || intent.rows.iter().any(|((table, key), _)| concerns(slice, *table, key))
         };
-        self.locks.iter().filter(|part| touches(part)).count()
+        self.locks.iter().filter(|intent| touches(intent)).count()
     }
 }
 

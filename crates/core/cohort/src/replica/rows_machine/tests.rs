@@ -37,8 +37,9 @@ fn after(
         rest = &rest[some.len()..];
     }
     let rows = machine.shared.rows();
-    let locks: Vec<PreparedTx> = machine.shared.locks().iter().map(|part| PreparedTx::clone(part)).collect();
-    assert_eq!(parts_in(&rows).unwrap(), locks, "in memory as in the store");
+    let locks: Vec<PreparedTx> =
+        machine.shared.locks().iter().map(|intent| PreparedTx::clone(intent)).collect();
+    assert_eq!(intents_in(&rows).unwrap(), locks, "in memory as in the store");
     let records = (0..IDS).filter_map(|id| rows.tx(&TxId::from_be_bytes(&[id])).unwrap()).collect();
     (rows.digest().unwrap(), locks, records)
 }

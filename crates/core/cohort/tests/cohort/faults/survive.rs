@@ -147,15 +147,15 @@ fn assert_each_whole(
         let Some(tx) = sent.get(id) else { panic!("{what}: {id} is committed and was never sent") };
         assert_eq!(found.get(time), Some(&writes_of(tx)), "{what}: {id}, committed at {time}");
     }
-    let mut unclaimed: Vec<Writes> =
+    let mut unreserved: Vec<Writes> =
         sent.iter().filter(|(id, _)| !answered.contains_key(*id)).map(|(_, tx)| writes_of(tx)).collect();
     for (time, writes) in found {
         if !committed.contains_key(time) {
-            let at = unclaimed.iter().position(|other| other == writes);
+            let at = unreserved.iter().position(|other| other == writes);
             let Some(at) = at else {
                 panic!("{what}: {time} holds no transaction that was sent: {writes:?}")
             };
-            unclaimed.swap_remove(at);
+            unreserved.swap_remove(at);
         }
     }
 }

@@ -58,12 +58,12 @@ fn table() -> GlobalTableId {
     GlobalTableId::from((u64::MAX, u64::MAX))
 }
 
-fn block(claimed: u32) -> Block {
+fn block(declared: u32) -> Block {
     let header = Header {
         block_type: BlockType::Data,
         checksum: Checksum::from_raw(0),
         data_length: 0,
-        uncompressed_length: claimed,
+        uncompressed_length: declared,
     };
     Block { header, data: Slice::empty() }
 }

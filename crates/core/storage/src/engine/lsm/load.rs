@@ -16,7 +16,7 @@ use std::thread::JoinHandle;
 type LoadEntries = Vec<(Bytes, Bytes)>;
 
 /// Calls of [`Load::add`] that may queue up for the thread.
-const PARTS_MAX: usize = 2;
+const INTENTS_MAX: usize = 2;
 
 enum Order {
     Add(Keyspace, LoadEntries),
@@ -35,7 +35,7 @@ impl LsmLoad {
         if lock(&shared.writer).position != 0 || !is_empty {
             return Err(EngineError::NotEmpty { what: shown(&shared.dir_guard.dir) });
         }
-        let (orders, taken) = sync_channel(PARTS_MAX);
+        let (orders, taken) = sync_channel(INTENTS_MAX);
         let shared = shared.clone();
         let thread = std::thread::Builder::new()
             .name("skein-load".to_owned())

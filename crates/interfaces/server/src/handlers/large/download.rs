@@ -59,7 +59,7 @@ pub(crate) async fn send(
             .memory
             .try_reserve_for_answer(TRANSFER_BYTES)
             .ok_or_else(Problem::no_memory_for_answer)?;
-        // The first part is read before the answer begins, so that an early error has a status.
+        // The first chunk is read before the answer begins, so that an early error has a status.
         let (download, first) =
             read_next(Box::new(view.download(row.table, &row.key, manifest, read_time)?)).await;
         let ready = first?;
@@ -80,22 +80,22 @@ pub(super) fn manifest_of(value: &Value) -> Answer<LargeManifest> {
         .ok_or_else(|| Problem::new(Kind::Damaged, "The manifest of a large value is malformed."))
 }
 
-type PartRead = (Box<Download>, Result<Option<Bytes>, RequestError>);
+type ChunkRead = (Box<Download>, Result<Option<Bytes>, RequestError>);
 
-fn read_next(mut download: Box<Download>) -> BoxFuture<'static, PartRead> {
+fn read_next(mut download: Box<Download>) -> BoxFuture<'static, ChunkRead> {
     Box::pin(async move {
-        let part = download.next().await;
-        (download, part)
+        let chunk = download.next().await;
+        (download, chunk)
     })
 }
 
-/// Reads one part ahead of the connection, and no further.
+/// Reads one chunk ahead of the connection, and no further.
 struct DownloadBody {
-    /// The part to send next.
+    /// The chunk to send next.
     ready: Option<Bytes>,
-    reading: Option<BoxFuture<'static, PartRead>>,
-    /// The result of `reading`, if it has come while the previous part was sent.
-    read: Option<PartRead>,
+    reading: Option<BoxFuture<'static, ChunkRead>>,
+    /// The result of `reading`, if it has come while the previous chunk was sent.
+    read: Option<ChunkRead>,
     left: u64,
     _permit: Permit,
 }
@@ -115,13 +115,13 @@ impl http_body::Body for DownloadBody {
             {
                 (this.reading, this.read) = (None, Some(read));
             }
-            if let Some(part) = this.ready.take() {
-                this.left -= part.len() as u64;
-                return Poll::Ready(Some(Ok(Frame::data(part))));
+            if let Some(chunk) = this.ready.take() {
+                this.left -= chunk.len() as u64;
+                return Poll::Ready(Some(Ok(Frame::data(chunk))));
             }
             match ready!(this.read.take().map_or(Poll::Pending, Poll::Ready)) {
-                (download, Ok(Some(part))) => {
-                    (this.ready, this.reading) = (Some(part), Some(read_next(download)))
+                (download, Ok(Some(chunk))) => {
+                    (this.ready, this.reading) = (Some(chunk), Some(read_next(download)))
                 }
                 (_, Ok(None)) => return Poll::Ready(None),
                 (_, Err(error)) => {

@@ -1,10 +1,10 @@
 //! Uploads that can be resumed, after the IETF's draft "Resumable Uploads for HTTP".
 //!
-//! A *session* is a hidden row with the terms of the first request and the size so far. It changes
-//! in one transaction with each part, and with the row in the end.
+//! A *session* is a hidden row with the options of the first request and the size so far. It
+//! changes in one transaction with each chunk, and with the row in the end.
 
 use super::{StoredBytes, store, too_large};
-use crate::handlers::row::{RowName, WriteTerms};
+use crate::handlers::row::{RowName, WriteOptions};
 use crate::http::body::Body;
 use crate::http::headers::{RequestHeaders, TRANSACTION_ID, clip};
 use crate::http::params::{encode, same_path};
@@ -19,7 +19,7 @@ use http::header::{CACHE_CONTROL, HeaderName, HeaderValue, LOCATION};
 use http::{Response, StatusCode};
 use serde::{Deserialize, Serialize};
 use skein_cell::Upload;
-use skein_model::large::{LARGE_BYTES_MAX, LargeManifest, PART_BYTES, UploadId};
+use skein_model::large::{CHUNK_BYTES, LARGE_BYTES_MAX, LargeManifest, UploadId};
 use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::{ContentType, RowOp, TxId, Value, WriteOp};
 
@@ -35,7 +35,7 @@ struct Session {
     /// The size that the client has announced.
     length: Option<u64>,
     content_type: ContentType,
-    terms: WriteTerms,
+    options: WriteOptions,
     /// The header `Copies` of the first request.
     copies: Option<Vec<u8>>,
 }
@@ -49,15 +49,15 @@ impl Session {
         skein_backup::source::decode(&value.bytes)
     }
 
-    /// The terms of the write that ends it.
-    fn final_terms(&self, row: &RowName) -> WriteTerms {
-        self.terms.clone().standing_for(row, (self.stored, self.content_type.name()))
+    /// The options of the write that ends it.
+    fn final_options(&self, row: &RowName) -> WriteOptions {
+        self.options.clone().standing_for(row, (self.stored, self.content_type.name()))
     }
 
     /// The recorded answer of an upload that is complete.
     async fn repeated(self, view: &View<'_>, headers: &RequestHeaders<'_>, row: &RowName) -> Answer {
         let mut response =
-            self.final_terms(row).repeated(view, headers, row).await?.ok_or_else(is_complete)?;
+            self.final_options(row).repeated(view, headers, row).await?.ok_or_else(is_complete)?;
         Session { upload: None, ..self }.describe(&mut response);
         Ok(response)
     }
@@ -107,9 +107,9 @@ fn too_much_json() -> Box<Problem> {
 async fn measure(pieces: &mut Pieces<'_>) -> Answer<StoredBytes> {
     let mut read = StoredBytes::default();
     while read.size <= LARGE_BYTES_MAX
-        && let part @ [_, ..] = &pieces.next(Bytes::new(), PART_BYTES).await?[..]
+        && let chunk @ [_, ..] = &pieces.next(Bytes::new(), CHUNK_BYTES).await?[..]
     {
-        read = read.with(part);
+        read = read.with(chunk);
     }
     Ok(read)
 }
@@ -162,13 +162,13 @@ impl<'a> Resumed<'a> {
         headers: &RequestHeaders<'_>,
         pieces: &mut Pieces<'_>,
     ) -> Answer {
-        // All parts but the last one are whole, so that one is written again.
-        let (whole, first) = match session.stored.size as usize % PART_BYTES {
+        // All chunks but the last one are whole, so that one is written again.
+        let (whole, first) = match session.stored.size as usize % CHUNK_BYTES {
             0 => (session.stored, Bytes::new()),
             size => {
-                let part = Box::pin(upload.part(session.stored.next_number())).await?;
-                let part = part.slice(..part.len().min(size));
-                (session.stored.without(&part), part)
+                let chunk = Box::pin(upload.chunk(session.stored.next_number())).await?;
+                let chunk = chunk.slice(..chunk.len().min(size));
+                (session.stored.without(&chunk), chunk)
             }
         };
         let with = |stored: StoredBytes| match session.length {
@@ -176,7 +176,7 @@ impl<'a> Resumed<'a> {
             _ => Ok(Some((&self.name[..], Session { stored, ..session.clone() }.value()))),
         };
         // A request without bytes changes nothing, so that it cannot overtake its own repetition.
-        let (known, first) = (first.len(), pieces.next(first, PART_BYTES).await?);
+        let (known, first) = (first.len(), pieces.next(first, CHUNK_BYTES).await?);
         if known < first.len() {
             session.stored = store(self.view, &mut upload, whole, first, Some(pieces), with).await?;
         }
@@ -190,7 +190,7 @@ impl<'a> Resumed<'a> {
             (session.upload, session.length) = (None, Some(session.stored.size));
             let hidden = vec![upload.closing(), upload.session(&self.name, Some(session.value()))];
             response =
-                session.final_terms(&self.row).commit(self.view, headers, &self.row, value, hidden).await?;
+                session.final_options(&self.row).commit(self.view, headers, &self.row, value, hidden).await?;
         }
         session.describe(&mut response);
         Ok(response)
@@ -210,8 +210,8 @@ impl<'a> Resumed<'a> {
             .try_reserve(session.stored.size as usize)
             .ok_or_else(Problem::no_memory_for_request)?;
         let mut bytes = Vec::with_capacity(session.stored.size as usize);
-        for number in extent.parts() {
-            bytes.extend_from_slice(&Box::pin(upload.part(number)).await?);
+        for number in extent.chunks() {
+            bytes.extend_from_slice(&Box::pin(upload.chunk(number)).await?);
         }
         // If another request has added more, the commit fails.
         bytes.truncate(session.stored.size as usize);
@@ -224,15 +224,15 @@ pub(crate) async fn begin(
     view: &View<'_>,
     (row, path): (RowName, &str),
     content_type: ContentType,
-    mut terms: WriteTerms,
+    mut options: WriteOptions,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer {
     is_last(headers)?;
     let mut pieces = Pieces::new(view.config(), body);
-    terms.check_early(view, &row).await?;
+    options.check_early(view, &row).await?;
     view.plan_write(&[RowOp::new(row.table, row.key.clone(), WriteOp::Delete)], headers)?;
-    let id = terms
+    let id = options
         .id
         .get_or_insert_with(|| view.draw_tx_id(&[RowOp::new(row.table, row.key.clone(), WriteOp::Hold)]))
         .clone();
@@ -244,7 +244,7 @@ pub(crate) async fn begin(
         stored: StoredBytes::default(),
         length: None,
         content_type,
-        terms,
+        options,
         copies: headers.copies.map(|copies| copies.as_bytes().to_vec()),
     };
     session.learn_length(headers, &pieces)?;

@@ -1,11 +1,11 @@
 //! Appends to a value, or overwrites a range of it.
 //!
-//! Only the new bytes are stored as parts, together with small neighbours. The new manifest also
-//! refers to the old parts, so the write requires that the row is still as it was read.
+//! Only the new bytes are stored as chunks, together with small neighbours. The new manifest also
+//! refers to the old chunks, so the write requires that the row is still as it was read.
 
 use super::download::manifest_of;
 use super::{Received, StoredBytes, receive_large, receive_small, store, too_large};
-use crate::handlers::row::{self, RowName, WriteTerms};
+use crate::handlers::row::{self, RowName, WriteOptions};
 use crate::http::headers::RequestHeaders;
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::http::ranges;
@@ -14,7 +14,7 @@ use crate::state::view::View;
 use bytes::Bytes;
 use skein_cell::{ReadReply, Upload};
 use skein_model::access::{Action, TableRef};
-use skein_model::large::{Extent, LARGE_BYTES_MAX, LargeManifest, PART_BYTES};
+use skein_model::large::{CHUNK_BYTES, Extent, LARGE_BYTES_MAX, LargeManifest};
 use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::{ContentType, Expect, Patch, PatchFault, Value};
 use std::ops::Range;
@@ -34,7 +34,7 @@ pub(crate) async fn splice(
     view: &View<'_>,
     row: RowName,
     (range, media_type): (Option<Range<u64>>, Arc<str>),
-    terms: WriteTerms,
+    options: WriteOptions,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer {
@@ -55,8 +55,11 @@ pub(crate) async fn splice(
             "Content-Range names {named} bytes, and the body has {size}. Nothing changed."
         )));
     }
-    let terms =
-        if terms.id.is_some() { terms.standing_for(&row, (&range, content, &*media_type)) } else { terms };
+    let options = if options.id.is_some() {
+        options.standing_for(&row, (&range, content, &*media_type))
+    } else {
+        options
+    };
     let mut tries = 1;
     loop {
         let old = view.read_for_write(row.table, &row.key).await?;
@@ -66,12 +69,13 @@ pub(crate) async fn splice(
         {
             // The leader appends, so that many clients need no retries.
             let added = Value { content_type: ContentType::Other(media_type.clone()), bytes: bytes.clone() };
-            match Box::pin(row::change(view, row.clone(), Patch::Append(added), terms.clone(), headers)).await
+            match Box::pin(row::change(view, row.clone(), Patch::Append(added), options.clone(), headers))
+                .await
             {
                 // The value has become large meanwhile.
                 Err(problem)
                     if problem.kind == Kind::ChangeRefused
-                        && terms.id.is_none()
+                        && options.id.is_none()
                         && tries < TRIES
                         && !is_json(&old) =>
                 {
@@ -81,13 +85,13 @@ pub(crate) async fn splice(
                 outcome => return outcome,
             }
         }
-        if let Some(answer) = terms.repeated(view, headers, &row).await? {
+        if let Some(answer) = options.repeated(view, headers, &row).await? {
             return Ok(answer);
         }
         if is_json(&old) {
             return Err(row::unchanged(&row.display(view), PatchFault::IsJson));
         }
-        terms.check_early(view, &row).await?;
+        options.check_early(view, &row).await?;
         let range = range.clone().unwrap_or(old_size..old_size + size);
         if old_size < range.start {
             return Err(ranges::beyond(old_size));
@@ -99,11 +103,13 @@ pub(crate) async fn splice(
         let (value, uploads) = assemble(view, &row, pieces, media_type).await?;
         let own = if let Received::Stored(upload, _) = &received { Some(&**upload) } else { None };
         let closings = uploads.iter().chain(own).map(Upload::closing).collect();
-        let mut guarded = terms.clone();
+        let mut guarded = options.clone();
         guarded.expect.push(Expect::unchanged(old.value.as_ref().map(|_| old.time)));
         match guarded.commit(view, headers, &row, value, closings).await {
             // The refusal of a client's ID is final.
-            Err(problem) if problem.kind == Kind::Stale && terms.id.is_none() && tries < TRIES => tries += 1,
+            Err(problem) if problem.kind == Kind::Stale && options.id.is_none() && tries < TRIES => {
+                tries += 1
+            }
             outcome => return outcome,
         }
     }
@@ -139,13 +145,13 @@ async fn pieces_of(
     let mut pieces: Vec<_> = stored(before).chain([new]).chain(stored(after)).collect();
     for neighbour in [middle.wrapping_sub(1), middle + 1] {
         if let Some(Piece::Stored(extent)) = pieces.get(neighbour)
-            && extent.size() < PART_BYTES as u64
+            && extent.size() < CHUNK_BYTES as u64
         {
             let mut download =
                 view.download(row.table, &row.key, LargeManifest(vec![extent.clone()]), old.read_time)?;
             let mut bytes = Vec::new();
-            while let Some(part) = Box::pin(download.next()).await? {
-                bytes.extend_from_slice(&part);
+            while let Some(chunk) = Box::pin(download.next()).await? {
+                bytes.extend_from_slice(&chunk);
             }
             pieces[neighbour] = Piece::Bytes(bytes.into());
         }

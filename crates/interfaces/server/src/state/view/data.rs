@@ -3,7 +3,7 @@
 use super::{View, stored_id};
 use crate::http::problem::{Answer, Kind, Problem};
 use bytes::Bytes;
-use skein_backup::source::SavedPart;
+use skein_backup::source::SavedChunk;
 use skein_cell::{
     Download, IndexQuery, IndexScan, IndexState, ReadReply, RequestError, TxOutcome, Upload, UploadError,
 };
@@ -76,7 +76,7 @@ impl View<'_> {
         let mut at_once = rest.len();
         while !rest.is_empty() {
             let ops = &rest[..at_once.min(rest.len())];
-            let (id, hidden) = (self.draw_tx_id(ops), self.recover_parts(ops).await?);
+            let (id, hidden) = (self.draw_tx_id(ops), self.recover_chunks(ops).await?);
             let transaction =
                 Transaction { id, id_from_client: false, condition: None, author: None, ops: ops.to_vec() };
             match Box::pin(self.commit(transaction, hidden)).await {
@@ -153,21 +153,21 @@ impl View<'_> {
         Ok(Box::pin(self.state.cell.read(table, key.clone(), None, self.deadline())).await?)
     }
 
-    /// Stores a part from a backup.
-    pub(crate) async fn restore_part(&self, table: TableId, part: SavedPart) -> Answer<()> {
-        self.check_upload(table, &part.key).await?;
-        Ok(Box::pin(self.state.cell.restore_part(table, part)).await?)
+    /// Stores a chunk from a backup.
+    pub(crate) async fn restore_chunk(&self, table: TableId, chunk: SavedChunk) -> Answer<()> {
+        self.check_upload(table, &chunk.key).await?;
+        Ok(Box::pin(self.state.cell.restore_chunk(table, chunk)).await?)
     }
 
-    /// The operations that keep the parts of old large values, so that `ops` may write them again.
-    async fn recover_parts(&self, ops: &[RowOp]) -> Answer<Vec<RowOp>> {
+    /// The operations that keep the chunks of old large values, so that `ops` may write them again.
+    async fn recover_chunks(&self, ops: &[RowOp]) -> Answer<Vec<RowOp>> {
         let is_large = |op: &&RowOp| matches!(&op.op, skein_model::WriteOp::Update(value) if value.large_size().is_some());
         let mut ops: Vec<_> = ops.iter().filter(is_large).cloned().collect();
         let count = ops.len();
         for op in &ops {
             self.check_upload(op.table, &op.key).await?;
         }
-        match self.state.cell.recover_parts(&mut ops).await {
+        match self.state.cell.recover_chunks(&mut ops).await {
             Err(UploadError::Rows(RequestError::Gone { .. })) => Err(Problem::new(
                 Kind::HistoryGone,
                 "The cell no longer has the parts of a large value. Restore the table from a backup.",
@@ -184,7 +184,7 @@ impl From<UploadError> for Box<Problem> {
                 Kind::UploadOffset,
                 format!("This request has stopped, because {error}. The row is unchanged."),
             ),
-            // The ID is that of a part, and the row is not in doubt.
+            // The ID is that of a chunk, and the row is not in doubt.
             UploadError::Rows(RequestError::Unknown { why, .. }) => Problem::new(
                 Kind::TimedOut,
                 format!("A part may not have been stored: {why}. The row is unchanged. Try again."),

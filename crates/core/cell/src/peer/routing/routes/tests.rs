@@ -9,7 +9,7 @@ fn targets(cohorts: &[u64]) -> Vec<Placed> {
     cohorts.iter().map(|host| Placed::Settled { hosts: [HostId(*host)].into() }).collect()
 }
 
-/// A resharding from two cohorts to four, of which these parts have moved.
+/// A resharding from two cohorts to four, of which these slices have moved.
 fn routes(opened: &[u32]) -> Routes {
     let (mut content, mut index) = (Content::default(), 0);
     let mut apply = |command| {
@@ -65,8 +65,8 @@ fn rows_of_one_slice_are_in_one_place_or_in_several() {
     assert_eq!(before.place_of(slice(0, 2)).map(|place| place.group), Some(GroupId(1)));
     assert_eq!(after.place_of(slice(0, 2)), None);
     assert_eq!(after.place_of(slice(6, 8)).map(|place| place.group), Some(GroupId(5)));
-    assert_eq!(after.parts(slice(0, 2)), [0, 2]);
-    assert_eq!(after.parts(slice(6, 8)), [2]);
+    assert_eq!(after.slice_indexes(slice(0, 2)), [0, 2]);
+    assert_eq!(after.slice_indexes(slice(6, 8)), [2]);
     let read = |hash| RowRequest::Ask {
         id: TxId::from_be_bytes(&[1]),
         fingerprint: 0,
@@ -82,22 +82,22 @@ fn rows_of_one_slice_are_in_one_place_or_in_several() {
 fn a_transaction_is_in_one_place_if_all_its_rows_and_its_outcome_are() {
     let after = routes(&[2, 3]);
     let table = TableId(1);
-    let key = |part: usize| {
+    let key = |slice_index: usize| {
         let key = (0u32..)
             .map(|n| n.to_be_bytes().to_vec())
-            .find(|key| after.part_for(row_hash(table, key)) == part);
+            .find(|key| after.slice_for(row_hash(table, key)) == slice_index);
         bytes::Bytes::from(key.unwrap())
     };
-    let tx = |anchor: u32, parts: &[usize]| Transaction {
+    let tx = |anchor: u32, slices: &[usize]| Transaction {
         id: TxId::draw_at(1, [0; TxId::RANDOM_BYTES], anchor),
         id_from_client: false,
         condition: None,
         author: None,
-        ops: parts
+        ops: slices
             .iter()
-            .map(|part| skein_model::RowOp {
+            .map(|slice_index| skein_model::RowOp {
                 table,
-                key: key(*part),
+                key: key(*slice_index),
                 op: skein_model::WriteOp::Delete,
                 expect: Vec::new(),
                 or_skip: false,
@@ -107,7 +107,7 @@ fn a_transaction_is_in_one_place_if_all_its_rows_and_its_outcome_are() {
             })
             .collect(),
     };
-    assert_eq!(after.part_of(&tx(2, &[2, 2])), Some(2));
-    assert_eq!(after.part_of(&tx(2, &[2, 0])), None);
-    assert_eq!(after.part_of(&tx(0, &[2])), None);
+    assert_eq!(after.slice_of(&tx(2, &[2, 2])), Some(2));
+    assert_eq!(after.slice_of(&tx(2, &[2, 0])), None);
+    assert_eq!(after.slice_of(&tx(0, &[2])), None);
 }

@@ -1,125 +1,136 @@
 //! Keeps unique indexes unique.
 //!
-//! A transaction that adds a term first writes its ID into the term's row in [`CLAIMS`], and then
-//! searches the index. The claim passes to another transaction only when this one is decided. So
-//! each search sees all earlier additions of the term, and no later one can come first.
+//! A transaction that adds an index key first writes its ID into the index key's row in
+//! [`RESERVATIONS`], and then searches the index. The reservation passes to another transaction
+//! only when this one is decided. So each search sees all earlier additions of the index key, and
+//! no later one can come first.
 
-use super::{IndexQuery, terms_of};
+use super::{IndexQuery, index_keys_of};
 use crate::cell::Cell;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use skein_cohort::RequestError;
-use skein_model::index::{CLAIMS, Claim, Unclaimed};
+use skein_model::index::{RESERVATIONS, UniqueReservation, Unreserved};
 use skein_model::{ContentType, Expect, Lifetime, Order, RowOp, Transaction, TxId, Value, WriteOp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// A claim lasts far longer than any request, as the outcome of its transaction does.
-const CLAIM_KEPT: Lifetime = Lifetime { seconds: 86_400, idle: false };
-/// After waiting for this long, a transaction aborts the one that holds the claim.
+/// A reservation lasts far longer than any request, as the outcome of its transaction does.
+const RESERVATION_KEPT: Lifetime = Lifetime { seconds: 86_400, idle: false };
+/// After waiting for this long, a transaction aborts the one that holds the reservation.
 const ABORT_AFTER: Duration = Duration::from_secs(2);
 /// Of two that wait for each other, the one with the higher ID waits this much longer, and loses.
 const HEAD_START: Duration = Duration::from_millis(500);
-/// The longest pause between two looks at the transaction that holds a claim.
+/// The longest pause between two looks at the transaction that holds a reservation.
 const LOOK_MAX: Duration = Duration::from_millis(50);
-/// How many terms a transaction claims in one write.
-const CLAIMS_AT_ONCE: usize = 256;
+/// How many index keys a transaction reserves in one write.
+const RESERVATIONS_AT_ONCE: usize = 256;
 
 impl Cell {
-    /// Adds claims on these terms to the operations that need them.
-    pub(crate) fn claim(
+    /// Adds reservations on these index keys to the operations that need them.
+    pub(crate) fn reserve(
         &self,
         mut tx: Transaction,
-        mut terms: Vec<Unclaimed>,
+        mut index_keys: Vec<Unreserved>,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Transaction, RequestError>> {
         let cell = self.clone();
         Box::pin(async move {
             if deadline <= Instant::now() {
-                return Err(RequestError::Unclaimed { terms });
+                return Err(RequestError::Unreserved { index_keys });
             }
             // A common order makes it rare that two transactions wait for each other.
-            terms.sort_by(|a, b| (a.index.rows, &a.term).cmp(&(b.index.rows, &b.term)));
+            index_keys.sort_by(|a, b| (a.index.rows, &a.index_key).cmp(&(b.index.rows, &b.index_key)));
             let rows = tx.ops.iter().enumerate().map(|(position, op)| ((op.table, op.key.clone()), position));
             let positions: BTreeMap<_, _> = rows.collect();
-            let mut claims = Vec::new();
-            for terms in terms.chunks(CLAIMS_AT_ONCE) {
-                let op_of = |wanted: &Unclaimed, key: &Bytes| {
+            let mut reservations = Vec::new();
+            for index_keys in index_keys.chunks(RESERVATIONS_AT_ONCE) {
+                let op_of = |wanted: &Unreserved, key: &Bytes| {
                     Some(&tx.ops[*positions.get(&(wanted.table, key.clone()))?])
                 };
-                cell.take_claims(&tx.id, terms, deadline).await?;
-                claims.extend(
-                    try_join_all(terms.iter().map(|it| cell.search_term(it, &op_of, deadline))).await?,
+                cell.take_reservations(&tx.id, index_keys, deadline).await?;
+                reservations.extend(
+                    try_join_all(index_keys.iter().map(|it| cell.search_index_key(it, &op_of, deadline)))
+                        .await?,
                 );
             }
-            // The transaction itself may give a term to two rows.
+            // The transaction itself may give an index key to two rows.
             let mut given = BTreeMap::new();
             for (position, op) in tx.ops.iter().enumerate() {
                 for expect in &op.expect {
-                    if let Expect::Claimed(claim) = expect {
-                        given.entry((claim.rows, claim.term.clone())).or_insert(position);
+                    if let Expect::Reserved(reservation) = expect {
+                        given.entry((reservation.rows, reservation.index_key.clone())).or_insert(position);
                     }
                 }
             }
-            for (wanted, mut claim) in terms.into_iter().zip(claims) {
+            for (wanted, mut reservation) in index_keys.into_iter().zip(reservations) {
                 let Some(&position) = positions.get(&(wanted.table, wanted.key)) else { continue };
-                claim.is_taken |= *given.entry((claim.rows, wanted.term)).or_insert(position) != position;
-                tx.ops[position].expect.push(Expect::Claimed(Box::new(claim)));
+                reservation.is_taken |=
+                    *given.entry((reservation.rows, wanted.index_key)).or_insert(position) != position;
+                tx.ops[position].expect.push(Expect::Reserved(Box::new(reservation)));
             }
             Ok(tx)
         })
     }
 
-    /// Searches for other rows with a claimed term. `op_of` finds the transaction's operation on a
-    /// row of the table.
-    async fn search_term<'a>(
+    /// Searches for other rows with a reserved index key. `op_of` finds the transaction's operation
+    /// on a row of the table.
+    async fn search_index_key<'a>(
         &self,
-        wanted: &Unclaimed,
-        op_of: &(impl Fn(&Unclaimed, &Bytes) -> Option<&'a RowOp> + Sync),
+        wanted: &Unreserved,
+        op_of: &(impl Fn(&Unreserved, &Bytes) -> Option<&'a RowOp> + Sync),
         deadline: Instant,
-    ) -> Result<Claim, RequestError> {
-        let Unclaimed { table, key, index, term } = wanted;
+    ) -> Result<UniqueReservation, RequestError> {
+        let Unreserved { table, key, index, index_key } = wanted;
         let query = IndexQuery {
             table: *table,
             index: index.clone(),
-            keys: term.keys(),
+            keys: index_key.keys(),
             also: Vec::new(),
             order: Order::Ascending,
             at: None,
         };
         let (mut scan, mut is_taken) = (self.search(query, deadline).await?, false);
-        let loses_term = |op: &RowOp| match &op.op {
+        let loses_index_key = |op: &RowOp| match &op.op {
             _ if op.or_skip => false,
-            WriteOp::Update(value) => terms_of(index, Some(value)).is_some_and(|terms| !terms.contains(term)),
+            WriteOp::Update(value) => {
+                index_keys_of(index, Some(value)).is_some_and(|index_keys| !index_keys.contains(index_key))
+            }
             op => *op == WriteOp::Delete,
         };
         while !is_taken && let Some((_, row)) = scan.next(1, 0).await?.pop() {
-            is_taken = row.key != *key && !op_of(wanted, &row.key).is_some_and(loses_term);
+            is_taken = row.key != *key && !op_of(wanted, &row.key).is_some_and(loses_index_key);
         }
-        Ok(Claim { rows: index.rows, term: term.clone(), searched: scan.until(), is_taken })
+        Ok(UniqueReservation {
+            rows: index.rows,
+            index_key: index_key.clone(),
+            searched: scan.until(),
+            is_taken,
+        })
     }
 
-    /// Returns when the claims of these terms name this transaction. It takes all or none, so it
-    /// holds none of them while it waits.
-    async fn take_claims(
+    /// Returns when the reservations of these index keys name this transaction. It takes all or
+    /// none, so it holds none of them while it waits.
+    async fn take_reservations(
         &self,
         id: &TxId,
-        terms: &[Unclaimed],
+        index_keys: &[Unreserved],
         deadline: Instant,
     ) -> Result<(), RequestError> {
-        let keys: BTreeSet<Bytes> = terms.iter().map(|it| it.term.claim_key(&it.index)).collect();
+        let keys: BTreeSet<Bytes> =
+            index_keys.iter().map(|it| it.index_key.reservation_key(&it.index)).collect();
         let value = Value { content_type: ContentType::binary(), bytes: id.clone().into() };
         while Instant::now() < deadline {
             let reads: Vec<_> =
-                keys.iter().map(|key| self.boxed_read(CLAIMS, key.clone(), None, deadline)).collect();
+                keys.iter().map(|key| self.boxed_read(RESERVATIONS, key.clone(), None, deadline)).collect();
             let (mut ops, mut holders) = (Vec::new(), BTreeSet::new());
             for (key, read) in keys.iter().zip(try_join_all(reads).await?) {
                 let holder = read.value.map(|value| TxId::from_be_bytes(&value.bytes));
                 if holder.as_ref() != Some(id) {
-                    let op = RowOp::new(CLAIMS, key.clone(), WriteOp::Update(value.clone()));
+                    let op = RowOp::new(RESERVATIONS, key.clone(), WriteOp::Update(value.clone()));
                     let expect = vec![Expect::unchanged(holder.as_ref().map(|_| read.time))];
-                    ops.push(RowOp { expect, lifetime: Some(CLAIM_KEPT), ..op });
+                    ops.push(RowOp { expect, lifetime: Some(RESERVATION_KEPT), ..op });
                     holders.extend(holder);
                 }
             }
@@ -138,10 +149,11 @@ impl Cell {
                 Err(error) => return Err(error),
             }
         }
-        Err(RequestError::Unclaimed { terms: terms.to_vec() })
+        Err(RequestError::Unreserved { index_keys: index_keys.to_vec() })
     }
 
-    /// Waits for the transaction that holds a claim, or aborts it. Returns whether it is decided.
+    /// Waits for the transaction that holds a reservation, or aborts it. Returns whether it is
+    /// decided.
     async fn await_holder(&self, id: &TxId, holder: TxId, deadline: Instant) -> Result<bool, RequestError> {
         let aborts = Instant::now() + if *id < holder { ABORT_AFTER } else { ABORT_AFTER + HEAD_START };
         let mut pause = Duration::from_millis(1);

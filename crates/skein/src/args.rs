@@ -17,8 +17,8 @@ mod tools;
 pub use apps::{AppArgs, AppFileArgs, AppVerb, DeadArgs, ReplayArgs};
 pub use atlas::{AtlasArgs, AtlasVerb, BalanceArgs, Wanted};
 pub use bulk::{ExportArgs, ImportArgs};
-pub use group_checks::{CompareArgs, StraysArgs};
-pub use groups::{GroupArgs, GroupFileArgs, GroupVerb, TakeOverArgs};
+pub use group_checks::{CompareArgs, DivergentWritesArgs};
+pub use groups::{GeoArgs, GeoFileArgs, GeoVerb, TakeOverArgs};
 pub use peers::{DrainArgs, ForgetArgs, RecoverArgs, RejoinArgs};
 pub use rows::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, WatchArgs};
 pub use security::{AuditArgs, CertArgs, CertVerb, TicketsArgs, UserArgs, UserVerb};
@@ -107,7 +107,7 @@ pub enum Command {
     App(AppArgs),
     /// Copy tables between cells, and change which cell writes them
     #[command(after_help = groups::GROUP_HELP)]
-    Group(GroupArgs),
+    Group(GeoArgs),
     /// Make a peer hand over its leaderships, for example before its machine restarts
     #[command(after_help = peers::DRAIN_HELP)]
     Drain(DrainArgs),

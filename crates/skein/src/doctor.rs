@@ -16,7 +16,7 @@ use crate::units::Bytes;
 use skein_cell::DriveTable;
 use skein_cell::catalog::file::{self, FileError};
 use skein_cohort::rows_rest_on;
-use skein_model::{GroupId, HostId, StoreId};
+use skein_model::{HostId, RaftGroupId, StoreId};
 use skein_raft::{RestsOn, place_rests_on};
 use skein_storage::disk::{Disk as _, RealDisk};
 use skein_storage::drives::RealDrives;
@@ -137,19 +137,21 @@ fn file_exit(error: &FileError) -> Exit {
 fn check_drive(
     dir: &Path,
     store_id: Option<StoreId>,
-    holds: impl Fn(GroupId) -> bool,
-) -> (Finding, Finding, Option<BTreeMap<GroupId, DoctorSpan>>) {
+    holds: impl Fn(RaftGroupId) -> bool,
+) -> (Finding, Finding, Option<BTreeMap<RaftGroupId, DoctorSpan>>) {
     let (mut store, places) = check_stores(dir, &holds);
-    let mut rest_on: BTreeMap<GroupId, RestsOn> = BTreeMap::new();
+    let mut rest_on: BTreeMap<RaftGroupId, RestsOn> = BTreeMap::new();
     for (group, place) in places.iter().flatten() {
         rest_on.extend(place.rests_on.map(|last| (*group, last)));
     }
     // `check_catalog` reports errors of this file.
-    rest_on.extend(catalog_rests_on(dir).ok().flatten().map(|last| (GroupId::CATALOG, last)));
+    rest_on.extend(catalog_rests_on(dir).ok().flatten().map(|last| (RaftGroupId::CATALOG, last)));
     let (mut log, spans) = check_log(&dir.join("log"), store_id, &rest_on);
     if let (Some(spans), Some(places)) = (&spans, places) {
-        for group in
-            spans.keys().chain(places.keys()).filter(|group| **group != GroupId::CATALOG && holds(**group))
+        for group in spans
+            .keys()
+            .chain(places.keys())
+            .filter(|group| **group != RaftGroupId::CATALOG && holds(**group))
         {
             let span = spans.get(group).copied().unwrap_or_default();
             let place = places.get(group).copied().unwrap_or_default();
@@ -168,7 +170,7 @@ fn lost_cohorts(dir: &Path, host: HostId, table: &DriveTable) -> Vec<String> {
     let read = |name| file::read(&RealDisk::open(dir).ok()?, name).ok().flatten();
     let states = [file::REPLICA, file::LEARNED].into_iter().filter_map(read).map(|it| it.content.state);
     let Some(state) = states.max_by_key(|it| it.version) else { return Vec::new() };
-    let has_left = |group: GroupId| {
+    let has_left = |group: RaftGroupId| {
         let files = dir.join(format!("cohorts/{:016x}", group.0)).read_dir().into_iter().flatten().flatten();
         let names: Vec<_> = files.map(|it| it.file_name().to_string_lossy().into_owned()).collect();
         !names.is_empty() && names.iter().all(|name| name.starts_with("ended."))
@@ -222,9 +224,9 @@ fn catalog_rests_on(dir: &Path) -> Result<Option<RestsOn>, Box<dyn std::error::E
 
 /// Checks the catalog. `spans` has the entries that the log holds of each group; empty if the log
 /// could not be read.
-fn check_catalog(dir: &Path, spans: BTreeMap<GroupId, DoctorSpan>) -> Finding {
+fn check_catalog(dir: &Path, spans: BTreeMap<RaftGroupId, DoctorSpan>) -> Finding {
     let is_used = !spans.is_empty();
-    let span = spans.get(&GroupId::CATALOG).copied().unwrap_or_default();
+    let span = spans.get(&RaftGroupId::CATALOG).copied().unwrap_or_default();
     let files = match RealDisk::open(dir) {
         Ok(files) => files,
         Err(e) => return Finding::failed(&e, Exit::Failed),
@@ -271,7 +273,7 @@ fn check_catalog(dir: &Path, spans: BTreeMap<GroupId, DoctorSpan>) -> Finding {
          after entry {purged}"
         )
     });
-    let damage: Vec<String> = lost.into_iter().chain(behind(GroupId::CATALOG, &span, rests_on)).collect();
+    let damage: Vec<String> = lost.into_iter().chain(behind(RaftGroupId::CATALOG, &span, rests_on)).collect();
     match newest {
         _ if !damage.is_empty() => Finding { notes, damage, ..Finding::default() },
         None if is_used => Finding {
@@ -302,8 +304,8 @@ struct DoctorSpan {
 fn check_log(
     dir: &Path,
     store: Option<StoreId>,
-    rest_on: &BTreeMap<GroupId, RestsOn>,
-) -> (Finding, Option<BTreeMap<GroupId, DoctorSpan>>) {
+    rest_on: &BTreeMap<RaftGroupId, RestsOn>,
+) -> (Finding, Option<BTreeMap<RaftGroupId, DoctorSpan>>) {
     if !dir.is_dir() {
         return (Finding::note("none yet"), Some(BTreeMap::new()));
     }
@@ -317,7 +319,7 @@ fn check_log(
             let spans = report.groups.iter().map(|group| {
                 let leader = group.entry.as_ref().and_then(|entry| entry.first_chunk().copied());
                 let span = DoctorSpan { purged: group.purged, last: group.last.max(group.purged), leader };
-                (GroupId(group.id), span)
+                (RaftGroupId(group.id), span)
             });
             let mut finding = describe_log(&report);
             finding.damage.extend(store.and_then(|store| foreign(&report, store)));
@@ -329,7 +331,7 @@ fn check_log(
 
 /// Reports entries that are in neither log nor store. `purged` is the last entry that was removed
 /// from the log. `reached` is the number of entries in the store's durable tables.
-fn gap(group: GroupId, purged: u64, reached: u64) -> Option<String> {
+fn gap(group: RaftGroupId, purged: u64, reached: u64) -> Option<String> {
     (reached <= purged).then(|| {
         format!(
             "the tables of group {group} contain the log's first {reached} entries, but the log \
@@ -341,7 +343,7 @@ fn gap(group: GroupId, purged: u64, reached: u64) -> Option<String> {
 /// Reports a store that is ahead of its log. Then the end of the log is lost, the whole log is
 /// lost, or log and store come from different directories. `rests_on` is the last entry that the
 /// log must have held to produce this store.
-fn behind(group: GroupId, span: &DoctorSpan, rests_on: Option<RestsOn>) -> Option<String> {
+fn behind(group: RaftGroupId, span: &DoctorSpan, rests_on: Option<RestsOn>) -> Option<String> {
     let last = rests_on?;
     if span.last < Some(last.index) {
         let count = span.last.map_or(0, |last| last + 1);
@@ -406,8 +408,8 @@ struct StorePlace {
 /// each.
 fn check_stores(
     dir: &Path,
-    holds: impl Fn(GroupId) -> bool,
-) -> (Finding, Option<BTreeMap<GroupId, StorePlace>>) {
+    holds: impl Fn(RaftGroupId) -> bool,
+) -> (Finding, Option<BTreeMap<RaftGroupId, StorePlace>>) {
     let stores = match RealDrives::store_dirs(dir) {
         Ok(stores) => stores.into_iter().filter(|(group, _)| holds(*group)).collect::<Vec<_>>(),
         Err(e) => return (Finding::failed(&e, Exit::Failed), None),
@@ -476,24 +478,26 @@ mod tests {
     #[test]
     fn a_store_that_the_log_goes_on_from_has_no_gap() {
         // Entries count from 0: after removing entry 4, the log continues with the sixth.
-        assert_eq!(gap(GroupId(1), 4, 5), None);
-        assert_eq!(gap(GroupId(1), 4, 9), None);
-        assert!(gap(GroupId(1), 4, 4).is_some_and(|text| text.contains("after entry 4")));
-        assert!(gap(GroupId(1), 0, 0).is_some());
+        assert_eq!(gap(RaftGroupId(1), 4, 5), None);
+        assert_eq!(gap(RaftGroupId(1), 4, 9), None);
+        assert!(gap(RaftGroupId(1), 4, 4).is_some_and(|text| text.contains("after entry 4")));
+        assert!(gap(RaftGroupId(1), 0, 0).is_some());
     }
 
     #[test]
     fn a_log_that_ends_before_the_store_does_was_lost_or_cut() {
         let until = |last| DoctorSpan { last, ..DoctorSpan::default() };
         let on = |index| Some(RestsOn { index, leader: [7; 16] });
-        assert_eq!(behind(GroupId(1), &until(Some(4)), on(4)), None);
-        assert_eq!(behind(GroupId(1), &until(Some(9)), on(4)), None);
-        assert!(behind(GroupId(1), &until(Some(3)), on(4)).is_some());
-        assert!(behind(GroupId(1), &DoctorSpan::default(), on(0)).is_some());
+        assert_eq!(behind(RaftGroupId(1), &until(Some(4)), on(4)), None);
+        assert_eq!(behind(RaftGroupId(1), &until(Some(9)), on(4)), None);
+        assert!(behind(RaftGroupId(1), &until(Some(3)), on(4)).is_some());
+        assert!(behind(RaftGroupId(1), &DoctorSpan::default(), on(0)).is_some());
         let by = |leader| DoctorSpan { leader: Some(leader), ..until(Some(4)) };
-        assert_eq!(behind(GroupId(1), &by([7; 16]), on(4)), None);
-        assert!(behind(GroupId(1), &by([8; 16]), on(4)).is_some_and(|text| text.contains("two directories")));
-        assert_eq!(behind(GroupId(1), &DoctorSpan::default(), None), None);
+        assert_eq!(behind(RaftGroupId(1), &by([7; 16]), on(4)), None);
+        assert!(
+            behind(RaftGroupId(1), &by([8; 16]), on(4)).is_some_and(|text| text.contains("two directories"))
+        );
+        assert_eq!(behind(RaftGroupId(1), &DoctorSpan::default(), None), None);
     }
 
     #[test]
@@ -515,7 +519,7 @@ mod tests {
             let (_, found) = check_store(dir.path()).unwrap();
             assert_eq!((found.reached, found.rests_on.map(|last| last.index)), (1614, index));
             let log = DoctorSpan { last: Some(1596), ..DoctorSpan::default() };
-            assert_eq!(behind(GroupId(1), &log, found.rests_on).is_some(), received == 0);
+            assert_eq!(behind(RaftGroupId(1), &log, found.rests_on).is_some(), received == 0);
         }
     }
 

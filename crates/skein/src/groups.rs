@@ -9,7 +9,7 @@ mod writers;
 
 pub use status::summary;
 
-use crate::args::{AdminArgs, GroupArgs, GroupVerb};
+use crate::args::{AdminArgs, GeoArgs, GeoVerb};
 use crate::atlas::confirmed;
 use crate::client::{Call, Connection, path_segment};
 use crate::output;
@@ -17,30 +17,32 @@ use crate::status::{connection, parse, unreachable};
 use crate::trouble::{Exit, Trouble};
 use http::Method;
 use serde::de::DeserializeOwned;
-use skein_server::groups::GroupLine;
+use skein_server::groups::GeoLine;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// Runs `skein group`.
-pub async fn run(args: GroupArgs) -> Result<Exit, Trouble> {
+pub async fn run(args: GeoArgs) -> Result<Exit, Trouble> {
     match &args.verb {
-        GroupVerb::Plan(file) => apply::plan(CellAdmin::all(&args)?, file).await,
-        GroupVerb::Apply(file) => apply::apply(CellAdmin::all(&args)?, file).await,
-        GroupVerb::Status { name, json } => {
+        GeoVerb::Plan(file) => apply::plan(CellAdmin::all(&args)?, file).await,
+        GeoVerb::Apply(file) => apply::apply(CellAdmin::all(&args)?, file).await,
+        GeoVerb::Status { name, json } => {
             status::status(CellAdmin::all(&args)?, name.as_deref(), *json).await
         }
-        GroupVerb::Routes { name, json } => status::routes(CellAdmin::one(&args)?, name, *json).await,
-        GroupVerb::HandOver { name, to, table } => {
+        GeoVerb::Routes { name, json } => status::routes(CellAdmin::one(&args)?, name, *json).await,
+        GeoVerb::HandOver { name, to, table } => {
             writers::hand_over(CellAdmin::one(&args)?, name, to, table.as_deref()).await
         }
-        GroupVerb::TakeOver(take_over) => writers::take_over(CellAdmin::one(&args)?, take_over).await,
-        GroupVerb::Check { compare, inside: true } => inside::check(&args, &compare.name).await,
-        GroupVerb::Check { compare, .. } => check::check(CellAdmin::all(&args)?, compare).await,
-        GroupVerb::Repair { compare, yes_delete } => {
+        GeoVerb::TakeOver(take_over) => writers::take_over(CellAdmin::one(&args)?, take_over).await,
+        GeoVerb::Check { compare, inside: true } => inside::check(&args, &compare.name).await,
+        GeoVerb::Check { compare, .. } => check::check(CellAdmin::all(&args)?, compare).await,
+        GeoVerb::Repair { compare, yes_delete } => {
             check::repair(CellAdmin::all(&args)?, compare, *yes_delete).await
         }
-        GroupVerb::Conflicts { name, json } => lists::conflicts(CellAdmin::one(&args)?, name, *json).await,
-        GroupVerb::Strays(strays) => lists::strays(CellAdmin::one(&args)?, strays).await,
-        GroupVerb::Remove { name, yes } => remove(CellAdmin::all(&args)?, name, *yes).await,
+        GeoVerb::Conflicts { name, json } => lists::conflicts(CellAdmin::one(&args)?, name, *json).await,
+        GeoVerb::DivergentWrites(divergent_writes) => {
+            lists::divergent_writes(CellAdmin::one(&args)?, divergent_writes).await
+        }
+        GeoVerb::Remove { name, yes } => remove(CellAdmin::all(&args)?, name, *yes).await,
     }
 }
 
@@ -56,13 +58,13 @@ impl CellAdmin {
     }
 
     /// For a command that addresses one cell.
-    fn one(args: &GroupArgs) -> Result<CellAdmin, Trouble> {
+    fn one(args: &GeoArgs) -> Result<CellAdmin, Trouble> {
         CellAdmin::all(args)?;
         CellAdmin::new(args.admin()?)
     }
 
     /// One for each `--admin-url`. Each cell has its own users, so `SKEIN_TOKEN` may be a list.
-    fn all(args: &GroupArgs) -> Result<Vec<CellAdmin>, Trouble> {
+    fn all(args: &GeoArgs) -> Result<Vec<CellAdmin>, Trouble> {
         let cells = args.admin_url.iter().map(|url| CellAdmin::new(AdminArgs { admin_url: url.clone() }));
         let mut cells = cells.collect::<Result<Vec<_>, _>>()?;
         let tokens = std::env::var("SKEIN_TOKEN").unwrap_or_default();
@@ -133,9 +135,9 @@ async fn remove(mut cells: Vec<CellAdmin>, name: &str, yes: bool) -> Result<Exit
             return Ok(Exit::Done);
         }
     }
-    let (mut exit, mut left) = (Exit::Done, Vec::<GroupLine>::new());
+    let (mut exit, mut left) = (Exit::Done, Vec::<GeoLine>::new());
     for cell in &mut cells {
-        match cell.ask::<GroupLine>(&what, call(Method::DELETE, name, "")).await {
+        match cell.ask::<GeoLine>(&what, call(Method::DELETE, name, "")).await {
             Ok(group) => {
                 output::out(format_args!("{} has left group {name}, and keeps its rows", group.cell));
                 left.push(group);

@@ -7,7 +7,7 @@ use crate::client::{Answer, Call, ClientError, Connection};
 use crate::config::is_this_machine;
 use bytes::Bytes;
 use http::{Method, StatusCode};
-use skein_cell::geo::{ANSWER_BYTES_MAX, GroupMember, Links, is_refusal};
+use skein_cell::geo::{ANSWER_BYTES_MAX, GeoMember, Links, is_refusal};
 use skein_client::{Address, Connector, Token};
 use skein_model::locked;
 use std::collections::BTreeMap;
@@ -230,7 +230,7 @@ impl Links for HttpLinks {
         &'a self,
         group: &'a str,
         name: &'a str,
-        member: &'a GroupMember,
+        member: &'a GeoMember,
         request: Bytes,
     ) -> Pin<Box<dyn Future<Output = Result<Bytes, String>> + Send + 'a>> {
         Box::pin(self.ask_any(group, name, &member.at, request))

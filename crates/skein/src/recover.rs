@@ -9,7 +9,7 @@ use crate::trouble::{Exit, Trouble};
 use crate::units::date_and_time;
 use http::Method;
 use skein_cell::{GroupRecovery, PlannedReplica, RecoveryAction, RecoveryPlan};
-use skein_model::{GroupId, HostId};
+use skein_model::{HostId, RaftGroupId};
 use std::collections::BTreeMap;
 
 /// Runs `skein recover`.
@@ -104,7 +104,7 @@ fn fate(action: RecoveryAction, replica: &PlannedReplica) -> &'static str {
 /// What a group may lose.
 fn loss(group: &GroupRecovery) -> Option<String> {
     let writes = match group.group {
-        GroupId::CATALOG => "changes of tables, users and the atlas",
+        RaftGroupId::CATALOG => "changes of tables, users and the atlas",
         _ => "writes, and parts of transactions,",
     };
     let discarded: Vec<HostId> = group.discarded().collect();

@@ -47,8 +47,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_cohort::{Cohort as CohortHandle, MemoryWrite, RequestError};
 use skein_model::{
-    Atlas, CellId, Cost, GroupId, HostId, PatchFault, Refusal, RowOp, Schema, TableId, Transaction, TxClock,
-    TxId, Value, row_hash,
+    Atlas, CellId, Cost, HostId, PatchFault, RaftGroupId, Refusal, RowOp, Schema, TableId, Transaction,
+    TxClock, TxId, Value, row_hash,
 };
 use skein_raft::{Load, Throttle};
 use std::sync::Arc;
@@ -162,7 +162,7 @@ impl Cell {
     }
 
     /// The replicas of cohorts on this peer, by group. For tools that check or compare them.
-    pub fn replicas(&self) -> Vec<(GroupId, CohortHandle)> {
+    pub fn replicas(&self) -> Vec<(RaftGroupId, CohortHandle)> {
         self.peer.groups.all()
     }
 

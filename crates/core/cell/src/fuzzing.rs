@@ -21,7 +21,7 @@ pub fn peer_messages(bytes: &[u8]) {
     again::<RecoveryStep>(bytes);
     again::<PeerSurvey>(bytes);
     again::<Vec<ReplicaStatus>>(bytes);
-    again::<Vec<skein_model::GroupId>>(bytes);
+    again::<Vec<skein_model::RaftGroupId>>(bytes);
     again::<Vec<Option<skein_cohort::Closed>>>(bytes);
     if let Ok((envelope, body)) = Envelope::open(Bytes::copy_from_slice(bytes)) {
         assert_eq!(&envelope.seal(&body)[..], bytes);

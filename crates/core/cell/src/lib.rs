@@ -31,22 +31,20 @@ pub mod geo {
     pub use crate::cell::geo::NewWriter;
     pub use crate::rules::geo::compare::DifferenceKind;
     pub use crate::rules::geo::copies::{Arrival, CopiesReport, CopiesWanted, CopyState};
-    pub use crate::rules::geo::document::{
-        ALL_CELLS, GroupDocument, GroupMember, Layout, Share, SharedTable,
-    };
-    pub use crate::rules::geo::epochs::{EpochId, Epochs, StraySpan};
+    pub use crate::rules::geo::document::{ALL_CELLS, GeoDocument, GeoMember, Layout, Share, SharedTable};
+    pub use crate::rules::geo::epochs::{DivergentSpan, EpochId, Epochs};
     pub use crate::rules::geo::findings::{
-        CheckProgress, CheckRequest, CheckResult, CheckStep, GroupFindings, PeerSums, ReplicaSum,
-        RowDifference,
+        CheckProgress, CheckRequest, CheckResult, CheckStep, GeoFindings, PeerSums, ReplicaSum, RowDifference,
     };
-    pub use crate::rules::geo::group::{GeoGroup, GroupRange, Lineage, WriterChange};
+    pub use crate::rules::geo::group::{GeoGroup, GeoRange, Lineage, WriterChange};
     pub use crate::rules::geo::listings::{
-        DecidedStray, GroupListing, ListedConflict, ListedStray, ListedWrite, StrayDecision,
+        DecidedDivergentWrite, DivergentWriteDecision, GeoListing, ListedConflict, ListedDivergentWrite,
+        ListedWrite,
     };
     pub use crate::rules::geo::messages::{ANSWER_BYTES_MAX, Links, QUESTION_BYTES_MAX, is_refusal};
     pub use crate::rules::geo::state::{GeoChange, GeoState};
-    pub use crate::rules::geo::status::{GroupStatus, LinkStatus, MergeStatus, RangeStatus};
-    pub use crate::rules::geo::survey::{CellRoutes, CohortRoute, GroupPlan, MemberPlan, RangePlan};
+    pub use crate::rules::geo::status::{FullSyncStatus, GeoStatus, LinkStatus, RangeStatus};
+    pub use crate::rules::geo::survey::{CellRoutes, CohortRoute, GeoPlan, MemberPlan, RangePlan};
     pub use crate::rules::geo::watermarks::{Home, Watermarks};
 }
 

@@ -25,7 +25,7 @@ use crate::rules::ownership::OwnedSlices;
 pub use look_up::LookUpPool;
 pub(crate) use scans::read_chunk;
 pub use scans::{Scan, ScanOptions};
-use skein_model::{GroupId, Transaction, TxClock, Value, VersionInfo, row_hash};
+use skein_model::{RaftGroupId, Transaction, TxClock, Value, VersionInfo, row_hash};
 use skein_raft::{Group, GroupError, Throttle};
 use skein_storage::blocking;
 use skein_storage::drives::Drives;
@@ -49,7 +49,7 @@ pub(crate) struct Inner {
     pub(crate) group: Group<RowsMachine>,
     drives: Arc<dyn Drives>,
     log: GroupLog,
-    id: GroupId,
+    id: RaftGroupId,
     requests: mpsc::Sender<Request>,
     look_ups: Arc<LookUpPool>,
     waiting_max: usize,

@@ -78,10 +78,10 @@ id!(
     ReplicaId
 );
 id!(
-    /// One Raft group: the catalog ([`GroupId::CATALOG`]) or a cohort. A cell never reuses one. The
-    /// IDs are counted from 0, so they are numbers in JSON, too.
+    /// One Raft group: the catalog ([`RaftGroupId::CATALOG`]) or a cohort. A cell never reuses one.
+    /// The IDs are counted from 0, so they are numbers in JSON, too.
     #[derive(Serialize, Deserialize)]
-    GroupId
+    RaftGroupId
 );
 id!(
     /// One table. Rows are stored under the ID; only the schema maps a name to it.
@@ -108,11 +108,11 @@ impl ReplicaId {
     }
 }
 
-impl GroupId {
+impl RaftGroupId {
     /// The group that stores the cell's metadata.
-    pub const CATALOG: GroupId = GroupId(0);
+    pub const CATALOG: RaftGroupId = RaftGroupId(0);
     /// The group of a cell's first cohort.
-    pub const FIRST: GroupId = GroupId(1);
+    pub const FIRST: RaftGroupId = RaftGroupId(1);
 }
 
 /// Identifies the key pair of a peer's certificate: the first half of the SHA-256 of the public
@@ -133,9 +133,12 @@ mod tests {
 
     #[test]
     fn json_has_ids_as_text_and_groups_as_numbers() {
-        let json = serde_json::to_string(&(HostId(0xBE), GroupId(7))).unwrap();
+        let json = serde_json::to_string(&(HostId(0xBE), RaftGroupId(7))).unwrap();
         assert_eq!(json, r#"["0x00000000000000BE",7]"#);
-        assert_eq!(serde_json::from_str::<(HostId, GroupId)>(&json).unwrap(), (HostId(0xBE), GroupId(7)));
+        assert_eq!(
+            serde_json::from_str::<(HostId, RaftGroupId)>(&json).unwrap(),
+            (HostId(0xBE), RaftGroupId(7))
+        );
         assert!(serde_json::from_str::<HostId>("\"north\"").is_err());
     }
 

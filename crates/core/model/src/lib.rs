@@ -39,7 +39,7 @@ pub mod window;
 pub use atlas::{Atlas, AtlasError, Cohort, CohortFault};
 pub use budget::{Budget, Cost, OverBudget};
 pub use clock::{FutureTime, HybridClock, TxClock};
-pub use ids::{CellId, GroupId, HostId, PeerKey, ReplicaId, SiteId, StoreId, TableId};
+pub use ids::{CellId, HostId, PeerKey, RaftGroupId, ReplicaId, SiteId, StoreId, TableId};
 pub use key_range::{KeyRange, Order};
 pub use lock::{locked, read_locked, write_locked};
 pub use number::NumberError;

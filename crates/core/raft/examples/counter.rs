@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
-use skein_model::{GroupId, HostId, ReplicaId, StoreId, locked};
+use skein_model::{HostId, RaftGroupId, ReplicaId, StoreId, locked};
 use skein_raft::{
     Chunk, CommittedEntry, Group, GroupOptions, Machine, MachineError, NoPeers, ProposalResult, ReplicaAddr,
     Staging, Timing, View,
@@ -92,7 +92,7 @@ impl Staging for Sum {
 async fn main() {
     // `RealDisk` keeps the log in a directory.
     let log = Log::open(Arc::new(MemDisk::new()), LogOptions::default()).unwrap();
-    let (me, group) = (ReplicaAddr { store: StoreId(1), host: HostId(1) }, GroupId(1));
+    let (me, group) = (ReplicaAddr { store: StoreId(1), host: HostId(1) }, RaftGroupId(1));
     let options = GroupOptions {
         me,
         replica_id: ReplicaId::of_store(me.store),

@@ -9,7 +9,7 @@
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
-use skein_model::{GroupId, HostId, StoreId};
+use skein_model::{HostId, RaftGroupId, StoreId};
 use skein_raft::{Chunk, CommittedEntry, Machine, MachineError, Staging, View};
 use skein_raft::{Group, GroupOptions, Timing};
 use skein_raft::{MessageOrder, PeerError, Peers, ReplicaAddr};
@@ -74,7 +74,7 @@ impl Machine for Nothing {
     }
 }
 
-type Up = BTreeMap<(GroupId, StoreId), Group<Nothing>>;
+type Up = BTreeMap<(RaftGroupId, StoreId), Group<Nothing>>;
 
 #[derive(Clone, Default)]
 struct Net {
@@ -85,7 +85,7 @@ struct Net {
 struct End(ReplicaAddr, Net);
 
 impl Peers for End {
-    fn send(&self, to: ReplicaAddr, group: GroupId, body: Bytes, _order: MessageOrder) {
+    fn send(&self, to: ReplicaAddr, group: RaftGroupId, body: Bytes, _order: MessageOrder) {
         self.1.calls.fetch_add(1, Ordering::Relaxed);
         let (me, it) = (self.0, self.1.up.lock().unwrap().get(&(group, to.store)).cloned());
         if let Some(it) = it {
@@ -96,7 +96,7 @@ impl Peers for End {
     fn call(
         &self,
         to: ReplicaAddr,
-        group: GroupId,
+        group: RaftGroupId,
         body: Bytes,
         _deadline: Instant,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
@@ -111,7 +111,7 @@ impl Peers for End {
     fn fetch(
         &self,
         _from: ReplicaAddr,
-        _group: GroupId,
+        _group: RaftGroupId,
         _body: Bytes,
     ) -> BoxStream<'static, Result<Bytes, PeerError>> {
         Box::pin(stream::empty())
@@ -151,7 +151,7 @@ fn main() {
                 let options = GroupOptions {
                     me: *me,
                     replica_id: skein_model::ReplicaId::of_store(me.store),
-                    group: GroupId(group),
+                    group: RaftGroupId(group),
                     peers: Arc::new(End(*me, net.clone())),
                     timing: Timing::default(),
                     seed: me.store.0 * 100_000 + group,
@@ -163,7 +163,7 @@ fn main() {
                     on_failure: Arc::new(|failure| println!("{failure}")),
                 };
                 let opened = Group::open(log.group(group), Arc::new(Nothing::default()), options).await.unwrap();
-                net.up.lock().unwrap().insert((GroupId(group), me.store), opened.clone());
+                net.up.lock().unwrap().insert((RaftGroupId(group), me.store), opened.clone());
                 all.push(opened);
             }
         }

@@ -31,7 +31,7 @@ use crate::timing::Timing;
 use crate::types::Member;
 use bytes::Bytes;
 use skein_model::locked;
-use skein_model::{GroupId, HostId, ReplicaId};
+use skein_model::{HostId, RaftGroupId, ReplicaId};
 use skein_storage::log::GroupLog;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -46,7 +46,7 @@ pub use members::Reconcile;
 pub use options::{GroupOptions, SuspendClock};
 pub use relocation::{Relocation, RelocationError};
 pub use replica_ids::{RebuildAdvice, ask_to_rebuild, may_remove};
-pub use status::{GroupStatus, MemberStatus};
+pub use status::{MemberStatus, RaftGroupStatus};
 
 /// Why a group refused or failed a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -90,7 +90,7 @@ struct Inner<M: Machine> {
     retiring: AtomicBool,
     /// The number of requests under way to replicas that are about to become members.
     asking: AtomicUsize,
-    group: GroupId,
+    group: RaftGroupId,
     peers: Arc<dyn Peers>,
     timing: Timing,
     machine: Arc<M>,

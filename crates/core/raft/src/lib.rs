@@ -30,7 +30,7 @@ mod types;
 pub use codec::{as_received, place_after, place_rests_on, place_skipping_to, position_at};
 pub use core::CommitWait;
 pub use group::{
-    CopyRate, CopyThrottle, Group, GroupError, GroupOptions, GroupStatus, MemberStatus, RebuildAdvice,
+    CopyRate, CopyThrottle, Group, GroupError, GroupOptions, MemberStatus, RaftGroupStatus, RebuildAdvice,
     Reconcile, Relocation, RelocationError, ReplicaSummary, SuspendClock, ask_to_rebuild, may_remove,
 };
 pub use lineage::Lineage;

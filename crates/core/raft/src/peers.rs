@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use serde::{Deserialize, Serialize};
-use skein_model::{GroupId, HostId, StoreId};
+use skein_model::{HostId, RaftGroupId, StoreId};
 use tokio::time::Instant;
 
 /// The address of a replica. A store may hold several replicas of a group one after the other, but
@@ -46,13 +46,13 @@ pub trait Peers: Send + Sync + 'static {
     /// Sends a message to the replica of `group` on the host, which must have this store. The
     /// message may be lost; the sender repeats what matters. This method must neither block nor
     /// call back into the group, because the caller holds locks.
-    fn send(&self, to: ReplicaAddr, group: GroupId, body: Bytes, order: MessageOrder);
+    fn send(&self, to: ReplicaAddr, group: RaftGroupId, body: Bytes, order: MessageOrder);
 
     /// Sends a request to the replica of `group` on the host, which must have this store.
     fn call(
         &self,
         to: ReplicaAddr,
-        group: GroupId,
+        group: RaftGroupId,
         body: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>>;
@@ -61,7 +61,7 @@ pub trait Peers: Send + Sync + 'static {
     fn fetch(
         &self,
         from: ReplicaAddr,
-        group: GroupId,
+        group: RaftGroupId,
         body: Bytes,
     ) -> BoxStream<'static, Result<Bytes, PeerError>>;
 }
@@ -71,12 +71,12 @@ pub trait Peers: Send + Sync + 'static {
 pub struct NoPeers;
 
 impl Peers for NoPeers {
-    fn send(&self, _to: ReplicaAddr, _group: GroupId, _body: Bytes, _order: MessageOrder) {}
+    fn send(&self, _to: ReplicaAddr, _group: RaftGroupId, _body: Bytes, _order: MessageOrder) {}
 
     fn call(
         &self,
         to: ReplicaAddr,
-        _group: GroupId,
+        _group: RaftGroupId,
         _body: Bytes,
         _deadline: Instant,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
@@ -86,7 +86,7 @@ impl Peers for NoPeers {
     fn fetch(
         &self,
         from: ReplicaAddr,
-        _group: GroupId,
+        _group: RaftGroupId,
         _body: Bytes,
     ) -> BoxStream<'static, Result<Bytes, PeerError>> {
         Box::pin(futures_util::stream::iter([Err(no_peer(from))]))

@@ -6,7 +6,7 @@
 //! out.
 
 use bytes::Bytes;
-use skein_model::{ContentType, GroupId, TableId, TxClock, TxId, Value, VersionInfo};
+use skein_model::{ContentType, RaftGroupId, TableId, TxClock, TxId, Value, VersionInfo};
 use skein_storage::drives::{Drives, RealDrives};
 use skein_storage::engine::EngineOptions;
 use skein_storage::rows::{Changes, Commit, ExportPosition, Import, Rows, Write};
@@ -73,7 +73,7 @@ fn many(dir: &Path, stores: u64) -> Result<(), Box<dyn Error>> {
         let drives = RealDrives::open(dir, EngineOptions::default())?;
         let mut open = Vec::new();
         for group in 1..=stores {
-            open.push(Rows::open(drives.open(GroupId(group))?)?);
+            open.push(Rows::open(drives.open(RaftGroupId(group))?)?);
         }
         println!("{what} {stores} stores: {:.2?}; {}", began.elapsed(), process()?);
         if what == "make" {
@@ -112,7 +112,7 @@ fn many(dir: &Path, stores: u64) -> Result<(), Box<dyn Error>> {
 
 fn copy(dir: &Path, count: u64) -> Result<(), Box<dyn Error>> {
     let drives = RealDrives::open(dir, EngineOptions::default())?;
-    let group = GroupId(1_000_000);
+    let group = RaftGroupId(1_000_000);
     let rows = Rows::open(drives.open(group)?)?;
     for (position, from) in (0..count).step_by(1000).enumerate() {
         put(&rows, from, 1000, position as u64 + 1)?;

@@ -16,7 +16,7 @@ pub use real::RealDrives;
 
 use crate::disk::Disk;
 use crate::engine::{Engine, EngineError, EngineStats};
-use skein_model::{GroupId, ReplicaId};
+use skein_model::{RaftGroupId, ReplicaId};
 use std::io;
 use std::sync::Arc;
 
@@ -43,7 +43,7 @@ pub enum DrivesError {
     #[error("group {group} has no staged store to promote; stage one first")]
     NotStaged {
         /// The group.
-        group: GroupId,
+        group: RaftGroupId,
     },
 }
 
@@ -84,37 +84,37 @@ pub trait Drives: Send + Sync + 'static {
     fn small_files(&self) -> Arc<dyn Disk>;
 
     /// The groups that have a current store, in ascending order.
-    fn groups(&self) -> Result<Vec<GroupId>, DrivesError>;
+    fn groups(&self) -> Result<Vec<RaftGroupId>, DrivesError>;
 
     /// The group's current store; creates an empty one if there is none. Calls return handles of
     /// the same store while any handle of it exists.
-    fn open(&self, group: GroupId) -> Result<Arc<dyn Engine>, DrivesError>;
+    fn open(&self, group: RaftGroupId) -> Result<Arc<dyn Engine>, DrivesError>;
 
     /// Creates an empty staged store. The current one stays in use until [`Drives::promote`]. A
     /// store staged earlier is discarded. A restart discards staged stores.
-    fn stage(&self, group: GroupId) -> Result<Arc<dyn Engine>, DrivesError>;
+    fn stage(&self, group: RaftGroupId) -> Result<Arc<dyn Engine>, DrivesError>;
 
     /// Makes the staged store the group's current one, durably and atomically: after a crash at any
     /// moment, either the old or the new store is current. Handles of the staged store stay valid
     /// as handles of the current one.
     ///
     /// The caller first makes everything in the staged store durable with [`Engine::checkpoint`].
-    fn promote(&self, group: GroupId) -> Result<(), DrivesError>;
+    fn promote(&self, group: RaftGroupId) -> Result<(), DrivesError>;
 
     /// The ID of the group's replica on this peer, or that it was removed. `None` if there was
     /// never a replica, or it was created by a version that did not record IDs.
-    fn replica_record(&self, group: GroupId) -> Result<Option<ReplicaRecord>, DrivesError>;
+    fn replica_record(&self, group: RaftGroupId) -> Result<Option<ReplicaRecord>, DrivesError>;
 
     /// Records the ID of a new replica; durable on return. There may be a store already.
-    fn record_replica(&self, group: GroupId, replica_id: ReplicaId) -> Result<(), DrivesError>;
+    fn record_replica(&self, group: RaftGroupId, replica_id: ReplicaId) -> Result<(), DrivesError>;
 
     /// Records that the replica is removed; durable on return. The record is permanent and survives
     /// [`Drives::remove`].
-    fn record_removal(&self, group: GroupId) -> Result<(), DrivesError>;
+    fn record_removal(&self, group: RaftGroupId) -> Result<(), DrivesError>;
 
     /// Removes the group's stores, current and staged; durable on return. Does nothing if there are
     /// none.
-    fn remove(&self, group: GroupId) -> Result<(), DrivesError>;
+    fn remove(&self, group: RaftGroupId) -> Result<(), DrivesError>;
 
     /// The sum of the numbers of all open stores. Also updates the metrics.
     fn stats(&self) -> EngineStats;

@@ -52,9 +52,9 @@ pub enum CopyStatus {
     /// It does not answer.
     Unreachable,
     /// It has not answered for longer than the group keeps history.
-    Lapsed,
+    BeyondRetention,
     /// A take-over has left the write out, so it does not count there.
-    Stray,
+    Divergent,
 }
 
 /// The cells that have a write.
@@ -74,8 +74,8 @@ impl CopyReport {
         let status = |text: &str| match text {
             "written" => CopyStatus::Written,
             "unreachable" => CopyStatus::Unreachable,
-            "lapsed" => CopyStatus::Lapsed,
-            "stray" => CopyStatus::Stray,
+            "lapsed" => CopyStatus::BeyondRetention,
+            "stray" => CopyStatus::Divergent,
             _ => CopyStatus::Behind(text.strip_prefix("behind;lag=").and_then(millis)),
         };
         let entries = list.split(',').filter_map(|entry| entry.trim().split_once('='));

@@ -1,4 +1,4 @@
-//! The arguments of `skein group check`, `repair` and `strays`.
+//! The arguments of `skein group check`, `repair` and `divergent_writes`.
 
 use clap::Args;
 use std::path::PathBuf;
@@ -27,7 +27,7 @@ pub struct CompareArgs {
 
 /// Arguments of `skein group strays`.
 #[derive(Debug, Args)]
-pub struct StraysArgs {
+pub struct DivergentWritesArgs {
     /// The group
     pub name: String,
     /// Write the stray of this row again, or all. Addresses the cell that writes now

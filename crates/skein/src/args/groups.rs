@@ -1,6 +1,6 @@
 //! The arguments of `skein group`.
 
-use super::{AdminArgs, CompareArgs, StraysArgs};
+use super::{AdminArgs, CompareArgs, DivergentWritesArgs};
 use crate::trouble::{Exit, Trouble};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
@@ -23,7 +23,7 @@ For several cells, SKEIN_TOKEN has one token for each, separated by commas and i
 
 /// Arguments of `skein group`.
 #[derive(Debug, Args)]
-pub struct GroupArgs {
+pub struct GeoArgs {
     /// Admin URL of any peer of a cell. plan, apply, status, check, repair and remove take one
     /// for each cell
     #[arg(
@@ -37,10 +37,10 @@ pub struct GroupArgs {
     pub admin_url: Vec<String>,
     /// The action.
     #[command(subcommand)]
-    pub verb: GroupVerb,
+    pub verb: GeoVerb,
 }
 
-impl GroupArgs {
+impl GeoArgs {
     /// The admin port for an action that addresses one cell.
     pub fn admin(&self) -> Result<AdminArgs, Trouble> {
         match &self.admin_url[..] {
@@ -55,11 +55,11 @@ impl GroupArgs {
 
 /// Actions of `skein group`.
 #[derive(Debug, Subcommand)]
-pub enum GroupVerb {
+pub enum GeoVerb {
     /// Check a document and show what it would copy, without changing anything
-    Plan(GroupFileArgs),
+    Plan(GeoFileArgs),
     /// Check a document in all named cells, and then give it to them
-    Apply(GroupFileArgs),
+    Apply(GeoFileArgs),
     /// Show the writers of a group, how far each link is behind, and why it waits
     Status {
         /// The group [default: all groups]
@@ -116,7 +116,8 @@ pub enum GroupVerb {
         json: bool,
     },
     /// List, take or drop the writes that a cell accepted after another one had taken over
-    Strays(StraysArgs),
+    #[command(name = "strays")]
+    DivergentWrites(DivergentWritesArgs),
     /// Take cells out of a group. They keep their rows, and accept writes of all of them
     Remove {
         /// The group
@@ -129,7 +130,7 @@ pub enum GroupVerb {
 
 /// The document of a group.
 #[derive(Debug, Args)]
-pub struct GroupFileArgs {
+pub struct GeoFileArgs {
     /// File with the document as JSON
     pub file: PathBuf,
     /// The group's name [default: that of the file, without its extension]

@@ -1,14 +1,14 @@
 //! `skein group plan` and `skein group apply`.
 
 use super::{CellAdmin, call, go_on, thousands};
-use crate::args::GroupFileArgs;
+use crate::args::GeoFileArgs;
 use crate::output;
 use crate::status::columns;
 use crate::trouble::{Exit, Trouble};
 use bytes::Bytes;
 use http::Method;
-use skein_cell::geo::{GroupDocument, GroupPlan, RangePlan};
-use skein_server::groups::GroupLine;
+use skein_cell::geo::{GeoDocument, GeoPlan, RangePlan};
+use skein_server::groups::GeoLine;
 use skein_server::operating::size;
 
 /// The pace of a first copy that the plan assumes. Only its order of magnitude matters.
@@ -16,15 +16,15 @@ const ROWS_PER_SECOND: u64 = 50_000;
 const BYTES_PER_SECOND: u64 = 20 << 20;
 
 /// A document that all named cells would accept.
-struct CheckedGroup {
+struct CheckedDocument {
     name: String,
     text: Bytes,
-    document: GroupDocument,
+    document: GeoDocument,
     /// In the order of the cells.
-    plans: Vec<GroupPlan>,
+    plans: Vec<GeoPlan>,
 }
 
-pub(super) async fn plan(mut cells: Vec<CellAdmin>, args: &GroupFileArgs) -> Result<Exit, Trouble> {
+pub(super) async fn plan(mut cells: Vec<CellAdmin>, args: &GeoFileArgs) -> Result<Exit, Trouble> {
     let checked = check(&mut cells, args).await?;
     let rows = copies(&checked.plans, checked.document.bytes_per_second.map(Into::into));
     match (rows.is_empty(), checked.plans.iter().any(|plan| plan.changes)) {
@@ -38,7 +38,7 @@ pub(super) async fn plan(mut cells: Vec<CellAdmin>, args: &GroupFileArgs) -> Res
     Ok(if checked.warn() { Exit::Failed } else { Exit::Done })
 }
 
-pub(super) async fn apply(mut cells: Vec<CellAdmin>, args: &GroupFileArgs) -> Result<Exit, Trouble> {
+pub(super) async fn apply(mut cells: Vec<CellAdmin>, args: &GeoFileArgs) -> Result<Exit, Trouble> {
     let checked = check(&mut cells, args).await?;
     let (name, mut exit, mut lacking) = (&checked.name, Exit::Done, Vec::new());
     for (cell, plan) in cells.iter_mut().zip(&checked.plans) {
@@ -47,7 +47,7 @@ pub(super) async fn apply(mut cells: Vec<CellAdmin>, args: &GroupFileArgs) -> Re
             0 => put.header("if-none-match", "*"),
             version => put.header("if-match", format!("\"{version}\"")),
         };
-        match cell.ask::<GroupLine>(&format!("cannot apply group {name}"), put).await {
+        match cell.ask::<GeoLine>(&format!("cannot apply group {name}"), put).await {
             Ok(_) if plan.changes => {
                 output::out(format_args!("{} has the document of {name} now", plan.cell))
             }
@@ -74,26 +74,26 @@ pub(super) async fn apply(mut cells: Vec<CellAdmin>, args: &GroupFileArgs) -> Re
 }
 
 /// Reads the document, and has each cell plan it.
-async fn check(cells: &mut [CellAdmin], args: &GroupFileArgs) -> Result<CheckedGroup, Trouble> {
+async fn check(cells: &mut [CellAdmin], args: &GeoFileArgs) -> Result<CheckedDocument, Trouble> {
     let unusable = || Trouble::new(Exit::Config, format!("cannot use {}", args.file.display()));
     let text = Bytes::from(std::fs::read(&args.file).map_err(|error| unusable().because_of(&error))?);
-    let document: GroupDocument = serde_json::from_slice(&text)
+    let document: GeoDocument = serde_json::from_slice(&text)
         .map_err(|error| unusable().because(error).next("skein group --help shows a document"))?;
     let stem = || args.file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-    let (name, mut plans) = (args.name.clone().unwrap_or_else(stem), Vec::<GroupPlan>::new());
+    let (name, mut plans) = (args.name.clone().unwrap_or_else(stem), Vec::<GeoPlan>::new());
     let what = format!("nothing changed: cannot plan group {name}");
     for cell in cells {
-        let plan: GroupPlan = cell.ask(&what, call(Method::POST, &name, "/plan").body(text.clone())).await?;
+        let plan: GeoPlan = cell.ask(&what, call(Method::POST, &name, "/plan").body(text.clone())).await?;
         if let Some(why) = plans.iter().find_map(|earlier| fault(earlier, &plan)) {
             return Err(Trouble::new(Exit::Failed, what).because(why));
         }
         plans.push(plan);
     }
-    Ok(CheckedGroup { name, text, document, plans })
+    Ok(CheckedDocument { name, text, document, plans })
 }
 
 /// Why two plans do not go together.
-fn fault(one: &GroupPlan, other: &GroupPlan) -> Option<String> {
+fn fault(one: &GeoPlan, other: &GeoPlan) -> Option<String> {
     if one.cell == other.cell {
         return Some(format!("two of the admin URLs lead to {}; give one for each cell", one.cell));
     }
@@ -106,7 +106,7 @@ fn fault(one: &GroupPlan, other: &GroupPlan) -> Option<String> {
     })
 }
 
-impl CheckedGroup {
+impl CheckedDocument {
     fn not_asked(&self) -> impl Iterator<Item = &String> {
         self.document.cells.keys().filter(|cell| self.plans.iter().all(|plan| plan.cell != **cell))
     }
@@ -126,8 +126,8 @@ impl CheckedGroup {
 }
 
 /// One line for each first copy.
-fn copies(plans: &[GroupPlan], limit: Option<u64>) -> Vec<Vec<String>> {
-    let has_had = |plan: &GroupPlan, name: &str| plan.ranges.iter().any(|it| it.range == name && !it.is_new);
+fn copies(plans: &[GeoPlan], limit: Option<u64>) -> Vec<Vec<String>> {
+    let has_had = |plan: &GeoPlan, name: &str| plan.ranges.iter().any(|it| it.range == name && !it.is_new);
     let mut lines = Vec::new();
     for (position, source) in plans.iter().enumerate() {
         for range in source.ranges.iter().filter(|range| range.rows != Some(0)) {

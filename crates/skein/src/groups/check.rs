@@ -7,7 +7,7 @@ use crate::trouble::{Exit, Trouble};
 use http::Method;
 use indicatif::ProgressBar;
 use serde::Serialize;
-use skein_cell::geo::{CheckProgress, CheckRequest, CheckStep, DifferenceKind, GroupStatus, RowDifference};
+use skein_cell::geo::{CheckProgress, CheckRequest, CheckStep, DifferenceKind, GeoStatus, RowDifference};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Write as _;
@@ -99,7 +99,7 @@ impl<'a> CheckRun<'a> {
         let mut reports: BTreeMap<BTreeSet<String>, PairReport> = BTreeMap::new();
         let is_alone = cells.len() == 1;
         for cell in &mut cells {
-            let status: GroupStatus =
+            let status: GeoStatus =
                 cell.ask("cannot read the group", call(Method::GET, name, "/status")).await?;
             let others = match &self.args.with {
                 Some(with) if *with == status.cell && !is_alone => Vec::new(),

@@ -1,7 +1,7 @@
 //! `skein group check --inside`: compares the replicas of each cohort of one cell.
 
 use super::{CellAdmin, call, thousands};
-use crate::args::{AdminArgs, GroupArgs};
+use crate::args::{AdminArgs, GeoArgs};
 use crate::output;
 use crate::trouble::{Exit, Trouble};
 use http::Method;
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio::task::JoinSet;
 
 /// Has each named peer sum up its replicas at the same time.
-pub(super) async fn check(args: &GroupArgs, name: &str) -> Result<Exit, Trouble> {
+pub(super) async fn check(args: &GeoArgs, name: &str) -> Result<Exit, Trouble> {
     let what = &format!("cannot compare the replicas of group {name}");
     let ask_all = async |query: &str| {
         let mut asked = JoinSet::new();

@@ -1,14 +1,16 @@
 //! `skein group conflicts` and `skein group strays`.
 
 use super::{CellAdmin, call, moment, thousands};
-use crate::args::StraysArgs;
+use crate::args::DivergentWritesArgs;
 use crate::client::{Call, path_segment};
 use crate::output;
 use crate::trouble::{Exit, Trouble};
 use http::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use skein_cell::geo::{DecidedStray, GroupListing, ListedConflict, ListedStray, StrayDecision};
+use skein_cell::geo::{
+    DecidedDivergentWrite, DivergentWriteDecision, GeoListing, ListedConflict, ListedDivergentWrite,
+};
 use std::collections::BTreeMap;
 
 /// How many characters of a value the text shows.
@@ -23,7 +25,7 @@ async fn walk<T: DeserializeOwned>(
 ) -> Result<Exit, Trouble> {
     let (mut from, mut missing) = (None, BTreeMap::new());
     loop {
-        let page: GroupListing<T> = cell.ask(what, page_at(from)).await?;
+        let page: GeoListing<T> = cell.ask(what, page_at(from)).await?;
         page.entries.into_iter().for_each(&mut visit);
         missing.extend(page.missing);
         from = page.next;
@@ -71,8 +73,8 @@ pub(super) async fn conflicts(cell: CellAdmin, name: &str, json: bool) -> Result
     print(cell, (name, "conflicts"), json, line).await
 }
 
-fn stray_line(stray: &ListedStray) -> String {
-    let value = match (&stray.value, &stray.content_type) {
+fn divergent_write_line(divergent_write: &ListedDivergentWrite) -> String {
+    let value = match (&divergent_write.value, &divergent_write.content_type) {
         (Some(text), _) => {
             let shown = text.chars().take(SHOWN_MAX).map(|c| if c.is_control() { ' ' } else { c });
             shown.chain(text.chars().nth(SHOWN_MAX).map(|_| '…')).collect()
@@ -80,25 +82,33 @@ fn stray_line(stray: &ListedStray) -> String {
         (None, Some(content_type)) => format!("({content_type})"),
         (None, None) => "(deleted)".to_owned(),
     };
-    format!("{}  written in {} at {}  {value}", stray.row, stray.written.cell, moment(stray.written.time))
+    format!(
+        "{}  written in {} at {}  {value}",
+        divergent_write.row,
+        divergent_write.written.cell,
+        moment(divergent_write.written.time)
+    )
 }
 
-pub(super) async fn strays(mut cell: CellAdmin, args: &StraysArgs) -> Result<Exit, Trouble> {
+pub(super) async fn divergent_writes(
+    mut cell: CellAdmin,
+    args: &DivergentWritesArgs,
+) -> Result<Exit, Trouble> {
     let Some(wanted) = args.take.as_ref().or(args.drop.as_ref()) else {
-        return print(cell, (&args.name, "strays"), args.json, stray_line).await;
+        return print(cell, (&args.name, "strays"), args.json, divergent_write_line).await;
     };
     let (take, row) = (args.take.is_some(), Some(wanted).filter(|row| *row != "all"));
     let (verb, done) = if take { ("take", "taken") } else { ("drop", "dropped") };
     let page_at = |from| {
-        let decision = StrayDecision { take, row: row.cloned(), from };
+        let decision = DivergentWriteDecision { take, row: row.cloned(), from };
         call(Method::POST, &args.name, "/strays").body(serde_json::json!(decision).to_string())
     };
     let (mut rows, mut is_refused) = (0, false);
-    let count = |stray: DecidedStray| match stray.refused {
+    let count = |divergent_write: DecidedDivergentWrite| match divergent_write.refused {
         None => rows += 1,
         Some(why) => {
             is_refused = true;
-            output::err(format_args!("{} was not {done}: {why}", stray.row));
+            output::err(format_args!("{} was not {done}: {why}", divergent_write.row));
         }
     };
     let exit = walk(&mut cell, &format!("cannot {verb} strays"), page_at, count).await?;

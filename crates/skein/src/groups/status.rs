@@ -7,8 +7,8 @@ use crate::status::columns;
 use crate::trouble::{Exit, Trouble};
 use crate::units::date_and_time;
 use http::Method;
-use skein_cell::geo::{ALL_CELLS, CellRoutes, GroupStatus, LinkStatus, RangeStatus};
-use skein_server::groups::GroupLine;
+use skein_cell::geo::{ALL_CELLS, CellRoutes, GeoStatus, LinkStatus, RangeStatus};
+use skein_server::groups::GeoLine;
 use skein_server::operating::list;
 use std::fmt::Write as _;
 
@@ -18,7 +18,7 @@ fn list_call() -> Call {
 
 /// The line about groups in `skein status`. `None` if the cell has none, or does not tell.
 pub async fn summary(admin: &mut Connection) -> Option<String> {
-    let groups: Vec<GroupLine> = serde_json::from_slice(&admin.call(list_call()).await.ok()?.body).ok()?;
+    let groups: Vec<GeoLine> = serde_json::from_slice(&admin.call(list_call()).await.ok()?.body).ok()?;
     let groups: Vec<String> = groups
         .iter()
         .map(|it| format!("{} (as {}, with {})", it.name, it.cell, it.others.join(", ")))
@@ -44,7 +44,7 @@ async fn show(cell: &mut CellAdmin, name: Option<&str>, json: bool) -> Result<()
     let what = "cannot show the groups";
     let names: Vec<String> = match name {
         Some(name) => vec![name.to_owned()],
-        None => cell.ask::<Vec<GroupLine>>(what, list_call()).await?.into_iter().map(|it| it.name).collect(),
+        None => cell.ask::<Vec<GeoLine>>(what, list_call()).await?.into_iter().map(|it| it.name).collect(),
     };
     if names.is_empty() && !json {
         output::out(format_args!("the cell at {} is in no group", cell.args.admin_url));
@@ -55,7 +55,7 @@ async fn show(cell: &mut CellAdmin, name: Option<&str>, json: bool) -> Result<()
             output::out(cell.ask::<serde_json::Value>(what, call).await?);
             continue;
         }
-        let status: GroupStatus = cell.ask(what, call).await?;
+        let status: GeoStatus = cell.ask(what, call).await?;
         if name.is_none() {
             output::out(format_args!("group {group}"));
         }
@@ -64,7 +64,7 @@ async fn show(cell: &mut CellAdmin, name: Option<&str>, json: bool) -> Result<()
     Ok(())
 }
 
-fn render(status: &GroupStatus) -> String {
+fn render(status: &GeoStatus) -> String {
     let lines: Vec<Vec<String>> = status.links.iter().map(|link| link_line(status, link)).collect();
     let mut text = String::new();
     // Writing to a String does not fail.
@@ -74,15 +74,16 @@ fn render(status: &GroupStatus) -> String {
             let since = link.waits_since.map(|time| format!(" since {}", date_and_time(time)));
             let _ = writeln!(text, "  waits{}: {why}", since.unwrap_or_default());
         }
-        for merge in &link.merges {
-            let _ = writeln!(text, "  merging {}: {} rows so far", merge.range, thousands(merge.rows));
-            if merge.needs_consent {
+        for full_sync in &link.full_syncs {
+            let _ =
+                writeln!(text, "  merging {}: {} rows so far", full_sync.range, thousands(full_sync.rows));
+            if full_sync.needs_consent {
                 let _ = writeln!(
                     text,
                     "  {} has deleted {} of them, such as {:?}; to delete them here: skein group repair {} --yes-delete",
                     link.from,
-                    thousands(merge.deletions),
-                    merge.first_deletions.first().map_or("", String::as_str),
+                    thousands(full_sync.deletions),
+                    full_sync.first_deletions.first().map_or("", String::as_str),
                     status.name
                 );
             }
@@ -98,15 +99,16 @@ fn render(status: &GroupStatus) -> String {
             thousands(status.findings.conflicts_today)
         );
     }
-    if 0 < status.findings.open_strays {
-        let (strays, name) = (thousands(status.findings.open_strays), &status.name);
-        let _ = writeln!(text, "{}  open strays: {strays}; see skein group strays {name}", status.cell);
+    if 0 < status.findings.open_divergent_writes {
+        let (divergent_writes, name) = (thousands(status.findings.open_divergent_writes), &status.name);
+        let _ =
+            writeln!(text, "{}  open strays: {divergent_writes}; see skein group strays {name}", status.cell);
     }
     text
 }
 
-fn link_line(status: &GroupStatus, link: &LinkStatus) -> Vec<String> {
-    let state = match (link.lapsed, link.consistent) {
+fn link_line(status: &GeoStatus, link: &LinkStatus) -> Vec<String> {
+    let state = match (link.beyond_retention, link.consistent) {
         (true, _) => "lapsed",
         (false, true) => "consistent",
         (false, false) => "not consistent",

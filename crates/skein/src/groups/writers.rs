@@ -8,7 +8,7 @@ use crate::client::path_segment;
 use crate::output;
 use crate::trouble::{Exit, Trouble};
 use http::Method;
-use skein_cell::geo::{GroupStatus, NewWriter};
+use skein_cell::geo::{GeoStatus, NewWriter};
 
 fn only(table: Option<&str>) -> String {
     table.map(|table| format!("&table={}", path_segment(table))).unwrap_or_default()
@@ -30,7 +30,7 @@ pub(super) async fn hand_over(
 pub(super) async fn take_over(mut cell: CellAdmin, args: &TakeOverArgs) -> Result<Exit, Trouble> {
     let (what, TakeOverArgs { name, at, lost, table, yes }) = ("cannot take over", args);
     if !yes {
-        let status: GroupStatus = cell.ask(what, call(Method::GET, name, "/status")).await?;
+        let status: GeoStatus = cell.ask(what, call(Method::GET, name, "/status")).await?;
         // Otherwise the cell refuses the request, and says why.
         if let Some(warning) = warning(&status, args) {
             output::out(warning);
@@ -61,7 +61,7 @@ pub(super) async fn take_over(mut cell: CellAdmin, args: &TakeOverArgs) -> Resul
 }
 
 /// What an operator should know before a take-over. `None` if it is meant for another cell.
-fn warning(status: &GroupStatus, args: &TakeOverArgs) -> Option<String> {
+fn warning(status: &GeoStatus, args: &TakeOverArgs) -> Option<String> {
     let ranges = status.ranges.iter().filter(|range| {
         args.lost.contains(&range.writer) && args.table.as_ref().is_none_or(|table| *table == range.table)
     });

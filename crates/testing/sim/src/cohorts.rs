@@ -19,7 +19,7 @@ use requests::{Ask, CohortResponse, Link};
 use skein_check::{Answer, Row, When};
 use skein_cohort::Cohort;
 use skein_model::locked;
-use skein_model::{Atlas, CellId, GroupId, HostId, Slice, TableId, Transaction, TxId, row_hash};
+use skein_model::{Atlas, CellId, HostId, RaftGroupId, Slice, TableId, Transaction, TxId, row_hash};
 use skein_storage::log::{Log, LogError, LogOptions, ManualDriver};
 use skein_transport::{Identity, Options, Transport};
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,7 +55,7 @@ struct Inner {
     board: Arc<Mutex<Board>>,
     log: Log,
     transport: Mutex<Option<Transport>>,
-    cohorts: Mutex<BTreeMap<GroupId, Cohort>>,
+    cohorts: Mutex<BTreeMap<RaftGroupId, Cohort>>,
     /// The last known leader of each cohort.
     hints: Mutex<BTreeMap<usize, HostId>>,
     draining: AtomicBool,
@@ -216,7 +216,7 @@ impl Peer for CohortsPeer {
         let count = locked(&self.inner.board).atlas().cohorts.len();
         let cohorts = locked(&self.inner.cohorts);
         let leader = |n: usize| {
-            let role = *cohorts.get(&GroupId(n as u64 + 1))?.leader().borrow();
+            let role = *cohorts.get(&RaftGroupId(n as u64 + 1))?.leader().borrow();
             Some(role.leader?.host)
         };
         (0..count).map(leader).collect()
@@ -231,10 +231,10 @@ impl Peer for CohortsPeer {
     }
 
     async fn digests(&self) -> Result<Vec<Digest>, Trouble> {
-        let cohorts: Vec<(GroupId, Cohort)> =
+        let cohorts: Vec<(RaftGroupId, Cohort)> =
             locked(&self.inner.cohorts).iter().map(|(group, cohort)| (*group, cohort.clone())).collect();
         let store = self.inner.place.machine.store;
-        let digest = |(group, cohort): (GroupId, Cohort)| {
+        let digest = |(group, cohort): (RaftGroupId, Cohort)| {
             let applied = cohort.status().applied_end;
             let digest = requests::digest(&cohort.rows()).map_err(Trouble::Broken)?;
             Ok(Digest { group, store, applied, digest })

@@ -6,7 +6,7 @@ use super::system::{Digest, Peer, Trouble};
 use super::tables::check_tables;
 use super::workload::TABLE;
 use skein_check::{Asked, Row, Truth, When};
-use skein_model::{GroupId, Slice, StoreId};
+use skein_model::{RaftGroupId, Slice, StoreId};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -136,7 +136,7 @@ async fn everything<P: Peer>(peer: &P) -> Result<Truth, Trouble> {
 /// Compares the replicas of each group. Returns what is still missing before they are identical.
 fn compare(shared: &Shared) -> Option<String> {
     let all = shared.digests.borrow();
-    let mut groups: BTreeMap<GroupId, BTreeMap<StoreId, &Digest>> = BTreeMap::new();
+    let mut groups: BTreeMap<RaftGroupId, BTreeMap<StoreId, &Digest>> = BTreeMap::new();
     for (index, digests) in all.iter().enumerate() {
         let Some(digests) = digests else { return Some(format!("peer-{index} to tell what it holds")) };
         for digest in digests {
@@ -153,7 +153,7 @@ fn compare(shared: &Shared) -> Option<String> {
     // There may still be a superfluous replica that is about to be deleted, but none may be
     // missing.
     let replicas: usize =
-        groups.iter().filter(|(group, _)| **group != GroupId::CATALOG).map(|(_, r)| r.len()).sum();
+        groups.iter().filter(|(group, _)| **group != RaftGroupId::CATALOG).map(|(_, r)| r.len()).sum();
     let wanted: usize = shared.goal().iter().map(|hosts| hosts.len()).sum();
     (replicas != wanted).then(|| format!("{wanted} replicas; there are {replicas}: {groups:?}"))
 }

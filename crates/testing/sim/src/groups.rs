@@ -27,7 +27,7 @@ use super::system::Place;
 use super::trace::Trace;
 use super::world::{Failure, Outcome, PEER_PORT};
 use skein_cell::{Cell, CellOptions, RestoreOptions};
-use stage::{Act, GroupPlan, Stage};
+use stage::{Act, GeoPlan, Stage};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -39,12 +39,12 @@ use tokio::task::spawn_local;
 
 /// A one-line summary of the plan of a seed.
 pub fn brief(what: What, seed: u64) -> String {
-    format!("{:?}", GroupPlan::draw(what, seed))
+    format!("{:?}", GeoPlan::draw(what, seed))
 }
 
 /// Runs a seed.
 pub fn simulate(what: What, seed: u64, trace: Trace) -> Result<Outcome, Box<Failure>> {
-    let stage = Rc::new(Stage::new(GroupPlan::draw(what, seed), seed, trace));
+    let stage = Rc::new(Stage::new(GeoPlan::draw(what, seed), seed, trace));
     super::panics::watch();
     let judged = carry_out(&stage);
     super::panics::stop();

@@ -5,7 +5,9 @@ use super::net::SimNetwork;
 use super::shared::{Phase, Shared};
 use bytes::Bytes;
 use skein_check::{Answer, Row, When};
-use skein_model::{Atlas, GroupId, HostId, Slice, StoreId, TableEvent, TableId, Transaction, TxClock, TxId};
+use skein_model::{
+    Atlas, HostId, RaftGroupId, Slice, StoreId, TableEvent, TableId, Transaction, TxClock, TxId,
+};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -66,7 +68,7 @@ pub type Found = (Bytes, TxClock, Option<Bytes>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Digest {
     /// The group.
-    pub group: GroupId,
+    pub group: RaftGroupId,
     /// The replica's store.
     pub store: StoreId,
     /// The last applied entry.

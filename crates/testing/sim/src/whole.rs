@@ -19,8 +19,8 @@ use skein_cell::{
 };
 use skein_check::{Answer, Row, When};
 use skein_model::{
-    Atlas, CellId, Cohort, ContentType, GroupId, HostId, Order, Pick, Refusal, Slice, TableEvent, TableId,
-    Transaction, TxClock, TxId, Value, VersionInfo,
+    Atlas, CellId, Cohort, ContentType, HostId, Order, Pick, RaftGroupId, Refusal, Slice, TableEvent,
+    TableId, Transaction, TxClock, TxId, Value, VersionInfo,
 };
 use skein_storage::drives::Drives;
 use skein_storage::log::{Log, LogOptions};
@@ -366,7 +366,7 @@ impl Peer for WholePeer {
             )));
         }
         let store = self.machine.store;
-        let digest = |(group, cohort): (GroupId, skein_cohort::Cohort)| {
+        let digest = |(group, cohort): (RaftGroupId, skein_cohort::Cohort)| {
             let applied = cohort.status().applied_end;
             let broken = |error: &dyn std::fmt::Display| Trouble::Broken(format!("{group}: {error}"));
             let rows = cohort.rows();
@@ -378,7 +378,7 @@ impl Peer for WholePeer {
         };
         let catalog = self.cell.catalog();
         let catalog = catalog.held().map(|held| Digest {
-            group: GroupId::CATALOG,
+            group: RaftGroupId::CATALOG,
             store,
             applied: catalog.info().applied,
             digest: xxh3_64(&held),

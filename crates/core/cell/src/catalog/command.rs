@@ -12,7 +12,7 @@ use super::state::BootstrapId;
 use serde::{Deserialize, Serialize};
 use skein_model::access::{AccessRefusal, NewToken, TokenId};
 use skein_model::limits::{ATLAS_BYTES_MAX, CONTENT_TYPE_BYTES_MAX, SCHEMA_BYTES_MAX};
-use skein_model::{Cohort, GroupId, HostId, PeerKey, StoreId, TxClock, Value};
+use skein_model::{Cohort, HostId, PeerKey, RaftGroupId, StoreId, TxClock, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The version of entries that this build writes and reads.
@@ -92,7 +92,7 @@ pub enum Command {
     /// present one are ignored.
     Advance {
         /// Groups that have begun.
-        opened: Vec<GroupId>,
+        opened: Vec<RaftGroupId>,
         /// Cohorts that reach their next state.
         steps: Vec<Step>,
     },
@@ -151,7 +151,7 @@ pub enum Command {
     /// Records an operator's forced recovery, before it can lose any write.
     Recover(RecoveryRecord),
     /// The leader of groups that a resharding has replaced reports their committed entries.
-    Ended(BTreeMap<GroupId, skein_raft::Lineage>),
+    Ended(BTreeMap<RaftGroupId, skein_raft::Lineage>),
 }
 
 /// What the catalog keeps of a forced recovery.
@@ -228,7 +228,7 @@ pub struct Bootstrap {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
     /// The cohort's group.
-    pub group: GroupId,
+    pub group: RaftGroupId,
     /// When the cohort entered the state that it leaves: [`super::CohortFacts::since`].
     pub since: u64,
     /// The state that it leaves.

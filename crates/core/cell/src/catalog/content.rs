@@ -14,7 +14,7 @@ use super::state::{CatalogState, CohortFacts, decide, kept_by};
 use super::table_ids::TableIds;
 use serde::{Deserialize, Serialize};
 use skein_model::access::{AccessRefusal, with_user};
-use skein_model::{Atlas, Cohort, GroupId, HostId, PeerKey, Schema, StoreId, TxClock};
+use skein_model::{Atlas, Cohort, HostId, PeerKey, RaftGroupId, Schema, StoreId, TxClock};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -139,7 +139,7 @@ fn first_state(before: &CatalogState, index: u64, bootstrap: &Bootstrap) -> Resu
         }),
         cohorts: Vec::with_capacity(bootstrap.cohorts.len()),
         cohorts_wanted: u32::try_from(bootstrap.cohorts.len()).unwrap_or(u32::MAX),
-        next_group: GroupId::FIRST,
+        next_group: RaftGroupId::FIRST,
         schema_version: bootstrap.schema_version,
         schema: Arc::default(),
         access: Arc::default(),
@@ -168,7 +168,7 @@ fn first_state(before: &CatalogState, index: u64, bootstrap: &Bootstrap) -> Resu
             opened,
             lingering_voters: BTreeSet::new(),
         });
-        state.next_group = GroupId(state.next_group.0 + 1);
+        state.next_group = RaftGroupId(state.next_group.0 + 1);
     }
     Ok(state)
 }
@@ -406,11 +406,11 @@ fn survive(ends: [&BTreeSet<HostId>; 2], left: &BTreeSet<HostId>) -> bool {
 fn advance(
     before: &CatalogState,
     index: u64,
-    opened: &[GroupId],
+    opened: &[RaftGroupId],
     steps: &[Step],
 ) -> Result<CatalogState, Refusal> {
     let mut state = before.clone();
-    let opened: BTreeSet<&GroupId> = opened.iter().collect();
+    let opened: BTreeSet<&RaftGroupId> = opened.iter().collect();
     let mut changed = false;
     for facts in &mut state.cohorts {
         if !facts.opened && opened.contains(&facts.group) {

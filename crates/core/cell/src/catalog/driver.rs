@@ -4,7 +4,7 @@ use super::command::Refusal;
 use super::handle::Inner;
 use super::link::CatalogReply;
 use super::supervisor::{self, Report};
-use skein_model::GroupId;
+use skein_model::RaftGroupId;
 use skein_raft::{GroupError, MemberStatus, Reconcile, Role};
 use std::sync::Arc;
 use std::time::Duration;
@@ -117,7 +117,7 @@ async fn gather_members(inner: Arc<Inner>) {
             let step = tokio::time::timeout(TIMEOUT, inner.group().reconcile(&wanted)).await;
             settled = matches!(step, Ok(Ok(Reconcile::Done)));
             if settled {
-                inner.observed().report(Report::of(GroupId::CATALOG, term, version, Some(&wanted)));
+                inner.observed().report(Report::of(RaftGroupId::CATALOG, term, version, Some(&wanted)));
                 inner.news.notify_one();
             }
             // This is repeated often while a peer is away, and logged once.

@@ -16,7 +16,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 use skein_cohort::{RequestError, record_replica, remove_replica};
-use skein_model::{GroupId, HostId, PeerKey, ReplicaId, StoreId};
+use skein_model::{HostId, PeerKey, RaftGroupId, ReplicaId, StoreId};
 use skein_model::{locked, read_locked, write_locked};
 use skein_raft::{Failure, Group, GroupError, GroupOptions, Role};
 use skein_raft::{PeerError, ReplicaAddr};
@@ -41,7 +41,7 @@ pub type RandomSource = Arc<dyn Fn() -> u64 + Send + Sync>;
 pub struct CatalogOptions {
     /// The disk with its files.
     pub files: Arc<dyn Disk>,
-    /// The log of group [`skein_model::GroupId::CATALOG`].
+    /// The log of group [`skein_model::RaftGroupId::CATALOG`].
     pub log: GroupLog,
     /// The options of its replica; `me` is this peer.
     pub group: GroupOptions,
@@ -443,9 +443,9 @@ impl Catalog {
             let inner = &self.inner;
             self.tasks.stop();
             inner.group().close().await;
-            remove_replica(drives.clone(), GroupId::CATALOG, &inner.log).await?;
+            remove_replica(drives.clone(), RaftGroupId::CATALOG, &inner.log).await?;
             inner.machine.clear().await.map_err(Failure::from)?;
-            record_replica(drives, GroupId::CATALOG, drawn).await?;
+            record_replica(drives, RaftGroupId::CATALOG, drawn).await?;
             self.resume(inner.open_replica(drawn).await?);
             Ok(())
         })

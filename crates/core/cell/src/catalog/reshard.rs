@@ -18,7 +18,7 @@ use super::command::{Refusal, Subject};
 use super::content::{check_cohorts, check_version};
 use super::state::{CatalogState, CohortFacts, StateFault, decide};
 use serde::{Deserialize, Serialize};
-use skein_model::{Atlas, Cohort, GroupId, HostId, Slice, StoreId};
+use skein_model::{Atlas, Cohort, HostId, RaftGroupId, Slice, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ pub enum ReshardPhase {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewCohort {
     /// Its group.
-    pub group: GroupId,
+    pub group: RaftGroupId,
     /// The hosts that will hold its rows.
     pub hosts: BTreeSet<HostId>,
     /// The replicas that begin the group. Empty if a majority of their directories was lost after
@@ -55,7 +55,7 @@ impl NewCohort {
     }
 
     /// Uses a new group, which has not begun. Reports about the previous group no longer count.
-    fn begin_anew(&mut self, next_group: &mut GroupId) {
+    fn begin_anew(&mut self, next_group: &mut RaftGroupId) {
         self.group = *next_group;
         self.begun = false;
         next_group.0 += 1;
@@ -74,7 +74,7 @@ pub struct Resharding {
     /// The slices that their new cohorts have taken over.
     pub opened: BTreeSet<u32>,
     /// After a cancellation: the groups that import nothing more and have returned everything.
-    pub dropped: BTreeSet<GroupId>,
+    pub dropped: BTreeSet<RaftGroupId>,
 }
 
 impl Resharding {
@@ -94,9 +94,9 @@ pub struct SliceMove {
     /// All rows of the cohort that it comes from.
     pub of: Slice,
     /// The group that it comes from.
-    pub from: GroupId,
+    pub from: RaftGroupId,
     /// The group that it moves to.
-    pub to: GroupId,
+    pub to: RaftGroupId,
     /// Whether the new group has taken it over.
     pub opened: bool,
 }
@@ -121,7 +121,7 @@ impl CatalogState {
     }
 
     /// The new cohort that has this group, during a resharding.
-    pub fn new_cohort(&self, group: GroupId) -> Option<&NewCohort> {
+    pub fn new_cohort(&self, group: RaftGroupId) -> Option<&NewCohort> {
         self.resharding.as_ref()?.cohorts.iter().find(|it| it.group == group)
     }
 
@@ -225,7 +225,7 @@ fn begin(before: &CatalogState, index: u64, targets: &[Cohort]) -> Result<Catalo
             return Err(Refusal::UnknownHosts { hosts: lost });
         }
         cohorts.push(NewCohort { group: state.next_group, hosts, founders, begun: false });
-        state.next_group = GroupId(state.next_group.0 + 1);
+        state.next_group = RaftGroupId(state.next_group.0 + 1);
     }
     state.cohorts_wanted = u32::try_from(targets.len()).unwrap_or(u32::MAX);
     state.resharding = Some(Resharding {
@@ -288,13 +288,13 @@ pub struct ReshardStep {
     /// The version at which the phase began to which this step belongs.
     pub since: u64,
     /// Groups that have begun.
-    pub begun: Vec<GroupId>,
+    pub begun: Vec<RaftGroupId>,
     /// Whether a majority of every cohort knows of the resharding.
     pub known: bool,
     /// Slices that their new cohorts have taken over.
     pub opened: Vec<u32>,
     /// Groups that import nothing more.
-    pub dropped: Vec<GroupId>,
+    pub dropped: Vec<RaftGroupId>,
 }
 
 /// Continues the resharding as far as this progress allows.
@@ -390,7 +390,7 @@ const EARLIER_GROUPS_MAX: usize = 256;
 /// Records the first lineage that is reported for each replaced group. `None` if nothing changes.
 pub(super) fn record_lineages(
     before: &CatalogState,
-    lineages: &std::collections::BTreeMap<GroupId, skein_raft::Lineage>,
+    lineages: &std::collections::BTreeMap<RaftGroupId, skein_raft::Lineage>,
 ) -> Option<CatalogState> {
     let mut state = before.clone();
     for (group, recorded) in state.ended.iter_mut().filter(|(_, recorded)| recorded.is_none()) {
@@ -419,9 +419,9 @@ pub(super) fn check(state: &CatalogState, change: &Resharding) -> Result<(), Sta
     if !new.is_power_of_two() || !state.atlas.is_settled() {
         return Err(StateFault("the number of cohorts that are to be"));
     }
-    let groups: BTreeSet<GroupId> = change.cohorts.iter().map(|it| it.group).collect();
-    let is_new = |group: &GroupId| {
-        GroupId::FIRST <= *group && *group < state.next_group && state.position(*group).is_none()
+    let groups: BTreeSet<RaftGroupId> = change.cohorts.iter().map(|it| it.group).collect();
+    let is_new = |group: &RaftGroupId| {
+        RaftGroupId::FIRST <= *group && *group < state.next_group && state.position(*group).is_none()
     };
     if groups.len() != new || !groups.iter().all(is_new) || !change.dropped.is_subset(&groups) {
         return Err(StateFault("the groups of cohorts that are to be"));

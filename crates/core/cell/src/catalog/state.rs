@@ -8,7 +8,7 @@ use crate::rules::geo::state::GeoState;
 use serde::{Deserialize, Serialize};
 use skein_model::access::AccessState;
 use skein_model::apps::AppState;
-use skein_model::{Atlas, Cohort, GroupId, HostId, Schema, StoreId};
+use skein_model::{Atlas, Cohort, HostId, RaftGroupId, Schema, StoreId};
 use skein_raft::{Lineage, ReplicaAddr};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -39,7 +39,7 @@ impl fmt::Debug for BootstrapId {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CohortFacts {
     /// Its Raft group.
-    pub group: GroupId,
+    pub group: RaftGroupId,
     /// The catalog version at which the cohort entered its present state. Reports of peers with an
     /// older catalog do not count for that state.
     pub since: u64,
@@ -57,7 +57,7 @@ pub struct CohortFacts {
 #[derive(Debug, Clone)]
 pub struct KnownGroup<'a> {
     /// Its number.
-    pub group: GroupId,
+    pub group: RaftGroupId,
     /// The hosts that keep its replicas.
     pub hosts: BTreeSet<HostId>,
     /// The replicas that begin it.
@@ -82,7 +82,7 @@ pub struct CatalogState {
     /// The number of cohorts that the administrator last asked for.
     pub cohorts_wanted: u32,
     /// The next unused group ID.
-    pub next_group: GroupId,
+    pub next_group: RaftGroupId,
     /// The number of changes of the schema.
     pub schema_version: u64,
     /// The schema in force.
@@ -101,7 +101,7 @@ pub struct CatalogState {
     pub forced_at: u64,
     /// The groups that the latest reshardings have replaced, with the lineage of their committed
     /// entries once their leader has reported it. A replica is compared with it before its removal.
-    pub ended: BTreeMap<GroupId, Option<Lineage>>,
+    pub ended: BTreeMap<RaftGroupId, Option<Lineage>>,
     /// The resharding that is under way.
     pub resharding: Option<Resharding>,
     /// The target cohorts that follow once the present change is complete.
@@ -125,7 +125,7 @@ impl Default for CatalogState {
             atlas: Arc::new(Atlas::empty()),
             cohorts: Vec::new(),
             cohorts_wanted: 1,
-            next_group: GroupId::FIRST,
+            next_group: RaftGroupId::FIRST,
             schema_version: 0,
             schema: Arc::new(Schema::default()),
             access: Arc::default(),
@@ -187,8 +187,9 @@ impl CatalogState {
     }
 
     /// Whether the group of a cohort has existed, and no longer does. Group IDs are never reused.
-    pub(crate) fn has_ended(&self, group: GroupId) -> bool {
-        (GroupId::FIRST..self.next_group).contains(&group) && self.known_groups().all(|it| it.group != group)
+    pub(crate) fn has_ended(&self, group: RaftGroupId) -> bool {
+        (RaftGroupId::FIRST..self.next_group).contains(&group)
+            && self.known_groups().all(|it| it.group != group)
     }
 
     /// The replicas on these hosts. Hosts without a known directory are left out.
@@ -228,16 +229,16 @@ impl CatalogState {
     }
 
     /// The groups that have begun, including the catalog's, with the hosts that keep them.
-    pub(crate) fn begun_groups(&self) -> Vec<(GroupId, BTreeSet<HostId>)> {
+    pub(crate) fn begun_groups(&self) -> Vec<(RaftGroupId, BTreeSet<HostId>)> {
         let groups = self.known_groups().filter(|known| known.begun).map(|known| (known.group, known.hosts));
-        let catalog = self.is_bootstrapped().then(|| (GroupId::CATALOG, self.catalog_hosts()));
+        let catalog = self.is_bootstrapped().then(|| (RaftGroupId::CATALOG, self.catalog_hosts()));
         groups.chain(catalog).collect()
     }
 
     /// The name of a group in alerts.
-    pub(crate) fn group_name(&self, group: GroupId) -> String {
+    pub(crate) fn group_name(&self, group: RaftGroupId) -> String {
         match self.position(group) {
-            _ if group == GroupId::CATALOG => "catalog".to_owned(),
+            _ if group == RaftGroupId::CATALOG => "catalog".to_owned(),
             Some(position) => format!("cohort {position}"),
             None if self.new_cohort(group).is_some() => format!("new cohort of group {group}"),
             None => format!("former cohort of group {group}"),
@@ -246,7 +247,7 @@ impl CatalogState {
 
     /// The position of the group's cohort in the atlas. `None` for the catalog's group and for
     /// groups that have ended.
-    pub fn position(&self, group: GroupId) -> Option<usize> {
+    pub fn position(&self, group: RaftGroupId) -> Option<usize> {
         self.cohorts.iter().position(|cohort| cohort.group == group)
     }
 
@@ -283,8 +284,8 @@ impl CatalogState {
         if self.atlas.cohorts.iter().any(|cohort| cohort.check().is_err()) {
             return Err(StateFault("a cohort of the atlas"));
         }
-        let groups: BTreeSet<GroupId> = self.cohorts.iter().map(|cohort| cohort.group).collect();
-        let in_range = |group: &GroupId| GroupId::FIRST <= *group && *group < self.next_group;
+        let groups: BTreeSet<RaftGroupId> = self.cohorts.iter().map(|cohort| cohort.group).collect();
+        let in_range = |group: &RaftGroupId| RaftGroupId::FIRST <= *group && *group < self.next_group;
         if groups.len() != self.cohorts.len() || !groups.iter().all(in_range) {
             return Err(StateFault("the groups of the cohorts"));
         }
@@ -349,7 +350,7 @@ struct Body {
     atlas: Arc<Atlas>,
     cohorts: Vec<CohortFacts>,
     cohorts_wanted: u32,
-    next_group: GroupId,
+    next_group: RaftGroupId,
     schema_version: u64,
     schema: String,
     access: Arc<AccessState>,
@@ -358,7 +359,7 @@ struct Body {
     peer_keys: PeerKeys,
     excluded: BTreeMap<StoreId, HostId>,
     forced_at: u64,
-    ended: BTreeMap<GroupId, Option<Lineage>>,
+    ended: BTreeMap<RaftGroupId, Option<Lineage>>,
     resharding: Option<Resharding>,
     then: Option<Vec<Cohort>>,
     division: u64,

@@ -11,7 +11,7 @@ use crate::catalog::reshard::{ReshardPhase, ReshardStep, Resharding};
 use crate::catalog::state::{decide, kept_by};
 use crate::catalog::{CatalogState, Command, Step, StepFrom};
 use serde::{Deserialize, Serialize};
-use skein_model::{Cohort, GroupId, HostId, StoreId};
+use skein_model::{Cohort, HostId, RaftGroupId, StoreId};
 use skein_raft::ReplicaAddr;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// The group.
-    pub group: GroupId,
+    pub group: RaftGroupId,
     /// The term in which the sender leads it.
     pub term: u64,
     /// The catalog version that the sender used *before* it looked at the members.
@@ -34,7 +34,7 @@ pub struct Report {
 
 impl Report {
     /// A report of a group with exactly these voters.
-    pub fn of(group: GroupId, term: u64, catalog: u64, voters: Option<&BTreeSet<ReplicaAddr>>) -> Report {
+    pub fn of(group: RaftGroupId, term: u64, catalog: u64, voters: Option<&BTreeSet<ReplicaAddr>>) -> Report {
         let settled_at = voters.map(|voters| voters.iter().map(|r| (r.host, r.store)).collect());
         Report { group, term, catalog, settled_at, opened: Vec::new(), dropped: None }
     }
@@ -44,7 +44,7 @@ impl Report {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Observed {
     seen: BTreeMap<HostId, u64>,
-    reports: BTreeMap<GroupId, Report>,
+    reports: BTreeMap<RaftGroupId, Report>,
 }
 
 impl Observed {
@@ -79,7 +79,7 @@ impl Observed {
         let hosts: BTreeSet<HostId> = state.known_groups().flat_map(|known| known.hosts).collect();
         self.seen.retain(|host, _| hosts.contains(host) || state.members.contains_key(host));
         let groups = state.known_groups().map(|known| known.group);
-        let groups: BTreeSet<GroupId> = groups.chain([GroupId::CATALOG]).collect();
+        let groups: BTreeSet<RaftGroupId> = groups.chain([RaftGroupId::CATALOG]).collect();
         self.reports.retain(|group, _| groups.contains(group));
     }
 }
@@ -98,8 +98,8 @@ pub fn next_command(state: &CatalogState, observed: &Observed) -> Option<Command
     if let Some(change) = &state.resharding {
         return reshard(state, change, observed).map(Command::Reshard);
     }
-    let reported = |group: &GroupId| observed.reports.get(group);
-    let opened: Vec<GroupId> = state
+    let reported = |group: &RaftGroupId| observed.reports.get(group);
+    let opened: Vec<RaftGroupId> = state
         .cohorts
         .iter()
         .filter(|facts| !facts.opened && reported(&facts.group).is_some())
@@ -119,10 +119,11 @@ pub fn next_command(state: &CatalogState, observed: &Observed) -> Option<Command
                 StepFrom::Issuing
             }
             Cohort::Moving { target, .. } | Cohort::Returning { hosts: target, .. } => {
-                let at = |group: &GroupId, hosts: &BTreeSet<HostId>| {
+                let at = |group: &RaftGroupId, hosts: &BTreeSet<HostId>| {
                     reported(group).is_some_and(|r| has_arrived(state, hosts, facts.since, r))
                 };
-                if !at(&facts.group, target) || position == 0 && !at(&GroupId::CATALOG, &kept_by(target)) {
+                if !at(&facts.group, target) || position == 0 && !at(&RaftGroupId::CATALOG, &kept_by(target))
+                {
                     continue;
                 }
                 StepFrom::Moving

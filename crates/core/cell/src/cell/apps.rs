@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_cohort::{EventArrivals, RequestError};
 use skein_model::apps::{AppChange, AppState};
-use skein_model::{GroupId, HostId, Slice, TxClock};
+use skein_model::{HostId, RaftGroupId, Slice, TxClock};
 use skein_transport::CallError;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 pub struct LedSlice {
     /// The rows.
     pub slice: Slice,
-    group: GroupId,
+    group: RaftGroupId,
     term: u64,
 }
 

@@ -10,7 +10,7 @@
 use crate::catalog::{CatalogError, CatalogState};
 use crate::peer::state::PeerState;
 use crate::rules::wire::LedStatus;
-use skein_model::{GroupId, HostId};
+use skein_model::{HostId, RaftGroupId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -24,10 +24,10 @@ const LOOK_AGAIN: Duration = Duration::from_millis(200);
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Needed {
     /// The group has no leader, so it may have no majority without the host.
-    NoLeader(GroupId),
+    NoLeader(RaftGroupId),
     /// The group would have no majority, because it still counts on lost directories of these
     /// hosts.
-    Filling(GroupId, BTreeSet<HostId>),
+    Filling(RaftGroupId, BTreeSet<HostId>),
 }
 
 impl PeerState {
@@ -40,8 +40,8 @@ impl PeerState {
             let led = self.reports(deadline).await.led.into_iter();
             let led = led.map(|(group, (_, status))| (group, status)).collect();
             let state = self.catalog_state();
-            let name = |group: GroupId| match state.position(group) {
-                _ if group == GroupId::CATALOG => "the catalog".to_owned(),
+            let name = |group: RaftGroupId| match state.position(group) {
+                _ if group == RaftGroupId::CATALOG => "the catalog".to_owned(),
                 Some(position) => format!("cohort {position}"),
                 None => "a cohort that is to be".to_owned(),
             };
@@ -71,18 +71,18 @@ impl PeerState {
 
 /// Why the directory of a host is needed, as far as the catalog cannot know it. `led` has the
 /// leaders' reports.
-fn needed(state: &CatalogState, host: HostId, led: &BTreeMap<GroupId, LedStatus>) -> Option<Needed> {
+fn needed(state: &CatalogState, host: HostId, led: &BTreeMap<RaftGroupId, LedStatus>) -> Option<Needed> {
     if !state.members.contains_key(&host) {
         return None;
     }
     // The catalog itself protects cohorts with a single host.
     let shared = state.known_groups().filter(|it| it.begun && it.hosts.contains(&host) && 1 < it.hosts.len());
-    let groups: Vec<GroupId> = shared.map(|it| it.group).chain([GroupId::CATALOG]).collect();
+    let groups: Vec<RaftGroupId> = shared.map(|it| it.group).chain([RaftGroupId::CATALOG]).collect();
     groups.into_iter().find_map(|group| {
         let Some(status) = led.get(&group) else {
             // A missing report does not mean that the catalog has no leader to forget the host.
             let hosts = state.catalog_hosts();
-            let may_vote = group != GroupId::CATALOG || hosts.contains(&host) && 1 < hosts.len();
+            let may_vote = group != RaftGroupId::CATALOG || hosts.contains(&host) && 1 < hosts.len();
             return may_vote.then_some(Needed::NoLeader(group));
         };
         let voters = || status.replicas.iter().filter(|replica| replica.votes);
@@ -105,7 +105,7 @@ mod tests {
     use crate::rules::status::ReplicaStatus;
     use skein_model::StoreId;
 
-    fn led(group: GroupId, voters: &[(u64, u64)]) -> (GroupId, LedStatus) {
+    fn led(group: RaftGroupId, voters: &[(u64, u64)]) -> (RaftGroupId, LedStatus) {
         let replica = |(host, store): &(u64, u64)| ReplicaStatus {
             host: HostId(*host),
             store: StoreId(*store),
@@ -128,8 +128,8 @@ mod tests {
     }
 
     /// These reports, and one of a catalog that needs no host.
-    fn leaders<const N: usize>(cohorts: [(GroupId, LedStatus); N]) -> BTreeMap<GroupId, LedStatus> {
-        cohorts.into_iter().chain([led(GroupId::CATALOG, &[(1, 101)])]).collect()
+    fn leaders<const N: usize>(cohorts: [(RaftGroupId, LedStatus); N]) -> BTreeMap<RaftGroupId, LedStatus> {
+        cohorts.into_iter().chain([led(RaftGroupId::CATALOG, &[(1, 101)])]).collect()
     }
 
     #[test]
@@ -160,7 +160,7 @@ mod tests {
         let mut state = state_of(&[&[1, 2, 3], &[1]]);
         let group = state.cohorts[0].group;
         assert_eq!(needed(&state, HostId(2), &leaders([])), None, "it has not begun");
-        assert_eq!(needed(&state, HostId(2), &BTreeMap::new()), Some(Needed::NoLeader(GroupId::CATALOG)));
+        assert_eq!(needed(&state, HostId(2), &BTreeMap::new()), Some(Needed::NoLeader(RaftGroupId::CATALOG)));
         state.cohorts.iter_mut().for_each(|facts| facts.opened = true);
         assert_eq!(needed(&state, HostId(2), &BTreeMap::new()), Some(Needed::NoLeader(group)));
         assert_eq!(needed(&state, HostId(9), &BTreeMap::new()), None, "nobody knows it");

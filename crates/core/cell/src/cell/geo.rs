@@ -2,13 +2,13 @@
 
 mod checking;
 mod copies;
+mod full_sync;
 mod inside;
 mod link;
 mod listing;
-mod merging;
-mod patrol;
 mod progress;
 mod runner;
+mod scheduled_check;
 mod source;
 mod survey;
 mod writers;
@@ -21,7 +21,7 @@ use crate::catalog::{CatalogError, Command};
 use crate::cell::large::{FETCHED_AT_ONCE, UploadError};
 use crate::cell::{Cell, soon};
 use crate::rules::api::{ScanRequest, ScanWindow, TxOutcome};
-use crate::rules::geo::document::GroupDocument;
+use crate::rules::geo::document::GeoDocument;
 use crate::rules::geo::group::{GeoGroup, digest};
 use crate::rules::geo::messages::{
     ANSWER_BYTES_MAX, LinkAnswer, LinkReply, LinkRequest, Question, pack, unpack,
@@ -102,7 +102,7 @@ impl Cell {
     pub fn put_group<'a>(
         &'a self,
         name: &'a str,
-        document: GroupDocument,
+        document: GeoDocument,
         if_number: Option<u64>,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Arc<GeoGroup>, GeoError>> {

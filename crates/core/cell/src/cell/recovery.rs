@@ -14,7 +14,7 @@ use crate::rules::wire::{self, service};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
-use skein_model::{GroupId, HostId};
+use skein_model::{HostId, RaftGroupId};
 use skein_transport::CallError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -85,7 +85,7 @@ impl CellSurvey {
     /// The members according to any of the catalogs.
     fn members(&self) -> BTreeSet<HostId> {
         let conflicting = self.applied.iter().filter(|(host, _)| {
-            let catalog = self.reports.get(host).and_then(|it| it.get(&GroupId::CATALOG));
+            let catalog = self.reports.get(host).and_then(|it| it.get(&RaftGroupId::CATALOG));
             catalog.is_some_and(|it| it.condition == ReplicaCondition::Diverged)
         });
         let states = conflicting.map(|(_, state)| state).chain([&self.newest]);
@@ -96,16 +96,17 @@ impl CellSurvey {
 /// The groups that may have acknowledged writes, according to the catalog and to the replicas.
 fn expected_groups(state: &CatalogState, reports: &ReplicaReports) -> Vec<ExpectedGroup> {
     // The catalog's group has the lowest ID, so it comes first, and records the recovery.
-    let mut groups: BTreeMap<GroupId, BTreeSet<HostId>> = state.begun_groups().into_iter().collect();
+    let mut groups: BTreeMap<RaftGroupId, BTreeSet<HostId>> = state.begun_groups().into_iter().collect();
     // A group accepts writes before the catalog records that it has begun.
-    let has_entries = |group: &GroupId| {
+    let has_entries = |group: &RaftGroupId| {
         let summaries = reports.values().filter_map(|it| it.get(group)?.summary.as_ref());
         summaries.map(|it| it.last.1).any(|entries| 0 < entries)
     };
     groups.extend(state.known_groups().filter(|it| has_entries(&it.group)).map(|it| (it.group, it.hosts)));
     let stored = reports.values().flat_map(BTreeMap::keys).copied();
-    let is_former =
-        |group: &GroupId| *group != GroupId::CATALOG && state.known_groups().all(|it| it.group != *group);
+    let is_former = |group: &RaftGroupId| {
+        *group != RaftGroupId::CATALOG && state.known_groups().all(|it| it.group != *group)
+    };
     groups.extend(stored.filter(is_former).map(|group| (group, BTreeSet::new())));
     let expected = |(group, hosts)| ExpectedGroup { group, name: state.group_name(group), hosts };
     groups.into_iter().map(expected).collect()
@@ -166,7 +167,7 @@ impl Cell {
             self.requester().unwrap_or_else(|| Requester { user: "operator".to_owned(), time: self.now() });
         tracing::warn!(user = by.user, "{}", record.description.replace('\n', "; "));
         let (catalog, cohorts): (Vec<_>, Vec<_>) =
-            plan.groups.iter().partition(|it| it.group == GroupId::CATALOG);
+            plan.groups.iter().partition(|it| it.group == RaftGroupId::CATALOG);
         let deadline = Instant::now() + STEP_WITHIN;
         if let Some(catalog) = catalog.first() {
             let (newest, continues) = (survey.newest.clone(), catalog.discarded().next().is_none());

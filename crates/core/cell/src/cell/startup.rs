@@ -30,7 +30,7 @@ use futures_util::future::BoxFuture;
 use skein_cohort::{record_replica, remove_replica};
 use skein_gossip::Peer;
 use skein_model::locked;
-use skein_model::{Cohort, GroupId, ReplicaId};
+use skein_model::{Cohort, RaftGroupId, ReplicaId};
 use skein_raft::{CopyThrottle, GroupOptions, ReplicaAddr};
 use skein_storage::blocking;
 use skein_storage::drives::{Drives, RealDrives, ReplicaRecord};
@@ -80,7 +80,7 @@ impl Cell {
         let heartbeats_from = Instant::now();
         let marks = Arc::new(Marks::open(drives.small_files(), me.store, random.random_u64()).await?);
         let catalog = open_catalog(&options, &drives, &log, &client, &random, heartbeats_from).await?;
-        if let Some(distrust) = marks.distrust_of(GroupId::CATALOG) {
+        if let Some(distrust) = marks.distrust_of(RaftGroupId::CATALOG) {
             catalog.group().distrust(&distrust.why);
         }
         let (routes, routed) = watch::channel(Arc::new(Routes::default()));
@@ -336,7 +336,7 @@ async fn catalog_replica_id(
 ) -> Result<ReplicaId, OpenError> {
     let io = |source| OpenError::Io { verb: "open", path: options.dir.clone(), source };
     let looked = drives.clone();
-    let replica_id = blocking(move || looked.replica_record(GroupId::CATALOG))
+    let replica_id = blocking(move || looked.replica_record(RaftGroupId::CATALOG))
         .await
         .map_err(|error| io(error.into()))??;
     match replica_id {
@@ -345,13 +345,13 @@ async fn catalog_replica_id(
         // The previous replica was deleted, and creating the new one was interrupted.
         Some(ReplicaRecord::Removed) => {
             let files = drives.small_files();
-            remove_replica(drives.clone(), GroupId::CATALOG, &log.group(GroupId::CATALOG.0))
+            remove_replica(drives.clone(), RaftGroupId::CATALOG, &log.group(RaftGroupId::CATALOG.0))
                 .await
                 .map_err(OpenError::Cohort)?;
             let written = blocking(move || file::write(&*files, file::REPLICA, &file::Saved::default()));
             written.await.map_err(|error| io(error.into()))??;
             let drawn = ReplicaId(random.random_u64());
-            record_replica(drives.clone(), GroupId::CATALOG, drawn).await.map_err(OpenError::Cohort)?;
+            record_replica(drives.clone(), RaftGroupId::CATALOG, drawn).await.map_err(OpenError::Cohort)?;
             Ok(drawn)
         }
     }
@@ -369,7 +369,7 @@ async fn open_catalog(
     let group = GroupOptions {
         me: ReplicaAddr { store: options.store, host: options.host },
         replica_id: catalog_replica_id(options, drives, log, random).await?,
-        group: GroupId::CATALOG,
+        group: RaftGroupId::CATALOG,
         peers: Arc::new(client.clone()),
         timing: options.timing,
         seed: random.random_u64(),
@@ -388,17 +388,17 @@ async fn open_catalog(
     let names = names.map_err(|source| OpenError::Io { verb: "list", path: options.dir.clone(), source })?;
     // Entries that were removed from the log are only in the file.
     let has = |wanted: &str| names.iter().any(|name| name == wanted);
-    if log.group(GroupId::CATALOG.0).state().purged.is_some() && !has(file::REPLICA) {
+    if log.group(RaftGroupId::CATALOG.0).state().purged.is_some() && !has(file::REPLICA) {
         return Err(OpenError::CatalogGone { file: files.describe(file::REPLICA) });
     }
     let known = has(file::REPLICA) || has(file::LEARNED);
-    if used && !known && !log.groups().contains(&GroupId::CATALOG.0) {
+    if used && !known && !log.groups().contains(&RaftGroupId::CATALOG.0) {
         return Err(OpenError::CatalogGone { file: files.describe(file::REPLICA) });
     }
     let drawn = random.clone();
     let catalog = Catalog::open(CatalogOptions {
         files,
-        log: log.group(GroupId::CATALOG.0),
+        log: log.group(RaftGroupId::CATALOG.0),
         group,
         link: Arc::new(client.clone()),
         random: Arc::new(move || drawn.random_u64()),

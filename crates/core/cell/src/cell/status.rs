@@ -9,7 +9,7 @@ use crate::rules::status::{
 };
 use crate::rules::wire::LedStatus;
 use futures_util::future::BoxFuture;
-use skein_model::{Cohort, GroupId, HostId, TableId, row_hash};
+use skein_model::{Cohort, HostId, RaftGroupId, TableId, row_hash};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -33,7 +33,7 @@ impl Cell {
             let atlas = self.atlas();
             let down = peer.check_results.unreachable();
             let slice_moves = state.slice_moves();
-            let groups: Vec<GroupId> = match slice_moves.is_empty() {
+            let groups: Vec<RaftGroupId> = match slice_moves.is_empty() {
                 true => state.cohorts.iter().map(|facts| facts.group).collect(),
                 false => slice_moves
                     .iter()
@@ -121,7 +121,7 @@ impl Cell {
                     cancelled: change.phase == ReshardPhase::Cancelled,
                 }),
                 cohorts_next: state.then.as_ref().map(|next| next.len() as u32),
-                catalog: self.catalog_status(led.get(&GroupId::CATALOG)),
+                catalog: self.catalog_status(led.get(&RaftGroupId::CATALOG)),
             }
         })
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
-use skein_model::{GroupId, HostId, locked};
+use skein_model::{HostId, RaftGroupId, locked};
 use skein_raft::{MessageOrder, PeerError, Peers, ReplicaAddr};
 use skein_transport::{CallError, PeerInfo, SendError, Transport};
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,7 +84,7 @@ impl PeerClient {
 }
 
 impl Peers for PeerClient {
-    fn send(&self, to: ReplicaAddr, group: GroupId, body: Bytes, order: MessageOrder) {
+    fn send(&self, to: ReplicaAddr, group: RaftGroupId, body: Bytes, order: MessageOrder) {
         let Some(transport) = self.transport.get() else { return };
         let envelope = Envelope { group, from: self.me.store, to: to.store };
         let line = (order == MessageOrder::InOrder).then_some(group.0);
@@ -97,7 +97,7 @@ impl Peers for PeerClient {
     fn call(
         &self,
         to: ReplicaAddr,
-        group: GroupId,
+        group: RaftGroupId,
         body: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
@@ -112,7 +112,7 @@ impl Peers for PeerClient {
     fn fetch(
         &self,
         from: ReplicaAddr,
-        group: GroupId,
+        group: RaftGroupId,
         body: Bytes,
     ) -> BoxStream<'static, Result<Bytes, PeerError>> {
         let Some(transport) = self.transport.get() else {

@@ -10,7 +10,7 @@ pub use recovery::DirectoryRecovery;
 use crate::peer::disk_space::DiskSpace;
 use crate::peer::options::{CellOptions, LogOpener, OpenError};
 use crate::rules::drives::{DriveLabel, DriveTable, Geometry, OLDER_DIRECTORY, PRIMARY};
-use skein_model::{GroupId, StoreId, locked};
+use skein_model::{RaftGroupId, StoreId, locked};
 use skein_storage::blocking;
 use skein_storage::drives::{Drives, DrivesError, Mounts, ReplicaRecord};
 use skein_storage::log::{Log, LogError, LogOptions};
@@ -69,7 +69,7 @@ pub(crate) struct DriveSet {
     /// Held while drives are attached, set to drain, or detached.
     pub(crate) drive_changes: tokio::sync::Mutex<()>,
     /// The group of which a copy is being made or deleted. It gets no new replica meanwhile.
-    pub(crate) guarded: Mutex<Option<GroupId>>,
+    pub(crate) guarded: Mutex<Option<RaftGroupId>>,
 }
 
 impl DriveSet {
@@ -350,7 +350,7 @@ impl DriveSet {
     }
 
     /// The drive of a group's replica. The error names the failed drive.
-    pub(crate) fn of(&self, group: GroupId) -> Result<Arc<Drive>, String> {
+    pub(crate) fn of(&self, group: RaftGroupId) -> Result<Arc<Drive>, String> {
         let table = self.table();
         let id = table.drive_of(group);
         let path = || table.drives.get(&id).map(|it| it.path.clone()).unwrap_or_default();
@@ -375,7 +375,7 @@ impl DriveSet {
     }
 
     /// The groups whose drives have failed.
-    pub(crate) fn stranded(&self) -> Vec<GroupId> {
+    pub(crate) fn stranded(&self) -> Vec<RaftGroupId> {
         self.failed().into_keys().flat_map(|id| self.table().groups_on(id)).collect()
     }
 
@@ -393,9 +393,9 @@ impl DriveSet {
     }
 
     /// Like [`Drives::groups`], for all drives, including failed ones.
-    pub(crate) fn groups(&self) -> Result<Vec<GroupId>, DrivesError> {
+    pub(crate) fn groups(&self) -> Result<Vec<RaftGroupId>, DrivesError> {
         // A replica may move between the calls.
-        let mut groups: Vec<GroupId> = self.table().placed.keys().copied().collect();
+        let mut groups: Vec<RaftGroupId> = self.table().placed.keys().copied().collect();
         groups.extend(self.primary.stores.groups()?);
         groups.extend(self.table().placed.keys());
         groups.sort();
@@ -404,7 +404,7 @@ impl DriveSet {
     }
 
     /// Like [`Drives::replica_record`], for all drives, including failed ones.
-    pub(crate) fn replica_record(&self, group: GroupId) -> Result<Option<ReplicaRecord>, DrivesError> {
+    pub(crate) fn replica_record(&self, group: RaftGroupId) -> Result<Option<ReplicaRecord>, DrivesError> {
         match self.table().placed.get(&group) {
             Some((_, replica_id)) => Ok(Some(ReplicaRecord::Exists(*replica_id))),
             None => self.primary.stores.replica_record(group),

@@ -4,7 +4,7 @@
 use skein_cohort::Cohort;
 use skein_model::locked;
 use skein_model::planted::{self, Bug};
-use skein_model::{GroupId, TxClock};
+use skein_model::{RaftGroupId, TxClock};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -22,17 +22,17 @@ pub(crate) const WITHIN: Duration = Duration::from_millis(700);
 /// The cohorts that clients read here although another peer leads. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct FollowerReadDemand {
-    until: Arc<Mutex<BTreeMap<GroupId, Instant>>>,
+    until: Arc<Mutex<BTreeMap<RaftGroupId, Instant>>>,
     bell: Arc<Notify>,
 }
 
 impl FollowerReadDemand {
-    fn until(&self) -> MutexGuard<'_, BTreeMap<GroupId, Instant>> {
+    fn until(&self) -> MutexGuard<'_, BTreeMap<RaftGroupId, Instant>> {
         locked(&self.until)
     }
 
     /// Records a read of a cohort.
-    pub(crate) fn note(&self, group: GroupId) {
+    pub(crate) fn note(&self, group: RaftGroupId) {
         let until = Instant::now() + INTEREST;
         if self.until().insert(group, until).is_none() {
             self.bell.notify_one();
@@ -45,7 +45,7 @@ impl FollowerReadDemand {
     }
 
     /// The cohorts in which more reads are expected.
-    pub(crate) fn groups(&self) -> Vec<GroupId> {
+    pub(crate) fn groups(&self) -> Vec<RaftGroupId> {
         let now = Instant::now();
         let mut until = self.until();
         until.retain(|_, until| now < *until);

@@ -1,7 +1,7 @@
 //! The replicas of cohorts that run on this peer.
 
 use skein_cohort::{Cohort, RequestError};
-use skein_model::GroupId;
+use skein_model::RaftGroupId;
 use skein_model::locked;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -10,38 +10,38 @@ use tokio::time::Instant;
 /// The replicas of cohorts that run on this peer.
 #[derive(Default)]
 pub(crate) struct Groups {
-    open: Mutex<BTreeMap<GroupId, Cohort>>,
+    open: Mutex<BTreeMap<RaftGroupId, Cohort>>,
     /// Why a replica did not open, and when the next attempt is due.
-    failed: Mutex<BTreeMap<GroupId, (RequestError, Instant)>>,
+    failed: Mutex<BTreeMap<RaftGroupId, (RequestError, Instant)>>,
 }
 
 impl Groups {
-    pub(crate) fn open(&self) -> MutexGuard<'_, BTreeMap<GroupId, Cohort>> {
+    pub(crate) fn open(&self) -> MutexGuard<'_, BTreeMap<RaftGroupId, Cohort>> {
         locked(&self.open)
     }
 
-    pub(crate) fn failed(&self) -> MutexGuard<'_, BTreeMap<GroupId, (RequestError, Instant)>> {
+    pub(crate) fn failed(&self) -> MutexGuard<'_, BTreeMap<RaftGroupId, (RequestError, Instant)>> {
         locked(&self.failed)
     }
 
     /// The replica of a group.
-    pub(crate) fn get(&self, group: GroupId) -> Option<Cohort> {
+    pub(crate) fn get(&self, group: RaftGroupId) -> Option<Cohort> {
         self.open().get(&group).cloned()
     }
 
     /// All replicas, by group.
-    pub(crate) fn all(&self) -> Vec<(GroupId, Cohort)> {
+    pub(crate) fn all(&self) -> Vec<(RaftGroupId, Cohort)> {
         self.open().iter().map(|(group, cohort)| (*group, cohort.clone())).collect()
     }
 
     /// Removes a replica from the list. The caller closes it.
-    pub(crate) fn close(&self, group: GroupId) {
+    pub(crate) fn close(&self, group: RaftGroupId) {
         self.open().remove(&group);
         self.failed().remove(&group);
     }
 
     /// The replicas that did not open because of damage, with the details.
-    pub(crate) fn damaged(&self) -> Vec<(GroupId, String)> {
+    pub(crate) fn damaged(&self) -> Vec<(RaftGroupId, String)> {
         let failed = self.failed();
         let damaged = failed.iter().filter_map(|(group, (why, _))| match why {
             RequestError::Damaged { detail } => Some((*group, detail.clone())),
@@ -51,7 +51,7 @@ impl Groups {
     }
 
     /// Why a replica did not open or has stopped.
-    pub(crate) fn failure(&self, group: GroupId) -> Option<String> {
+    pub(crate) fn failure(&self, group: RaftGroupId) -> Option<String> {
         let stopped = self
             .get(group)
             .filter(|cohort| !cohort.is_relocating())

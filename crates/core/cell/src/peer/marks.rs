@@ -14,7 +14,7 @@ use crate::rules::recovery::ReplicaCondition;
 use crate::rules::wire::{self};
 use serde::{Deserialize, Serialize};
 use skein_model::locked;
-use skein_model::{GroupId, HostId, StoreId};
+use skein_model::{HostId, RaftGroupId, StoreId};
 use skein_storage::blocking;
 use skein_storage::disk::Disk;
 use skein_storage::small_file::{self, FileError, Kind};
@@ -58,7 +58,7 @@ pub(crate) struct SavedMarks {
     /// The latest mark of each peer: directory, number and ID.
     others: BTreeMap<HostId, (StoreId, u64, u64)>,
     /// The replicas that must not vote.
-    lost: BTreeMap<GroupId, Distrust>,
+    lost: BTreeMap<RaftGroupId, Distrust>,
     /// The directory may have had replicas of the groups below this one, and lost them without a
     /// trace. [`ALL_GROUPS`] from the time at which it is found to be an older copy, until the
     /// newest catalog is known.
@@ -107,7 +107,7 @@ impl SavedMarks {
         }
     }
 
-    fn distrust(&mut self, group: GroupId, distrust: Distrust) {
+    fn distrust(&mut self, group: RaftGroupId, distrust: Distrust) {
         if self.lost.get(&group).is_none_or(|known| known.condition < distrust.condition) {
             self.lost.insert(group, distrust);
         }
@@ -218,7 +218,7 @@ impl Marks {
     pub(crate) async fn settle(
         &self,
         missing: Mark,
-        groups: &[GroupId],
+        groups: &[RaftGroupId],
         why: &str,
         id: u64,
     ) -> Result<(), FileError> {
@@ -276,19 +276,19 @@ impl Marks {
     }
 
     /// Why the replica of a group must not vote, if so.
-    pub(crate) fn distrust_of(&self, group: GroupId) -> Option<Distrust> {
+    pub(crate) fn distrust_of(&self, group: RaftGroupId) -> Option<Distrust> {
         let accused =
             self.accused().clone().map(|why| Distrust { condition: ReplicaCondition::RolledBack, why });
         self.saved().lost.get(&group).cloned().or(accused)
     }
 
     /// The replicas that must not vote, and the reasons.
-    pub(crate) fn lost(&self) -> BTreeMap<GroupId, Distrust> {
+    pub(crate) fn lost(&self) -> BTreeMap<RaftGroupId, Distrust> {
         self.saved().lost.clone()
     }
 
     /// Records that these replicas must not vote.
-    pub(crate) async fn lose(&self, lost: BTreeMap<GroupId, Distrust>) -> Result<(), FileError> {
+    pub(crate) async fn lose(&self, lost: BTreeMap<RaftGroupId, Distrust>) -> Result<(), FileError> {
         self.change(|saved| {
             lost.iter().for_each(|(group, distrust)| saved.distrust(*group, distrust.clone()))
         })
@@ -297,7 +297,7 @@ impl Marks {
 
     /// Whether the directory may have had a replica of this group of which nothing is left, because
     /// it is a copy from before the group began. A new replica must not take that one's ID.
-    pub(crate) fn may_have_forgotten(&self, group: GroupId) -> bool {
+    pub(crate) fn may_have_forgotten(&self, group: RaftGroupId) -> bool {
         self.accused().is_some() || group.0 < self.saved().forgotten_below
     }
 
@@ -308,12 +308,12 @@ impl Marks {
 
     /// Records that the groups from `next` on had not begun when the directory was found to be an
     /// older copy.
-    pub(crate) async fn bound_forgotten(&self, next: GroupId) -> Result<(), FileError> {
+    pub(crate) async fn bound_forgotten(&self, next: RaftGroupId) -> Result<(), FileError> {
         self.change(|saved| saved.forgotten_below = next.0).await
     }
 
     /// Allows the replica of a group to vote again.
-    pub(crate) async fn trust(&self, group: GroupId) -> Result<(), FileError> {
+    pub(crate) async fn trust(&self, group: RaftGroupId) -> Result<(), FileError> {
         self.change(|saved| _ = saved.lost.remove(&group)).await
     }
 }
@@ -359,7 +359,7 @@ mod tests {
         assert!(missing.iter().all(|mark| !marks.has(*mark)));
         let distrust = |condition| Distrust { condition, why: "a copy".to_owned() };
         for condition in [ReplicaCondition::Diverged, ReplicaCondition::RolledBack] {
-            marks.lose([(GroupId(5), distrust(condition))].into()).await.unwrap();
+            marks.lose([(RaftGroupId(5), distrust(condition))].into()).await.unwrap();
         }
         let noted = marks.change(|saved| {
             saved.settle(7);
@@ -368,14 +368,14 @@ mod tests {
         noted.await.unwrap();
         let again = start(&disk.crash_losing_all(), 13).await;
         assert!(missing.iter().all(|mark| again.has(*mark)));
-        assert_eq!(again.distrust_of(GroupId(5)), Some(distrust(ReplicaCondition::Diverged)));
-        assert!(again.may_have_forgotten(GroupId(9)) && again.is_forgotten_unbounded());
-        again.bound_forgotten(GroupId(9)).await.unwrap();
-        assert!(again.may_have_forgotten(GroupId(8)) && !again.may_have_forgotten(GroupId(9)));
+        assert_eq!(again.distrust_of(RaftGroupId(5)), Some(distrust(ReplicaCondition::Diverged)));
+        assert!(again.may_have_forgotten(RaftGroupId(9)) && again.is_forgotten_unbounded());
+        again.bound_forgotten(RaftGroupId(9)).await.unwrap();
+        assert!(again.may_have_forgotten(RaftGroupId(8)) && !again.may_have_forgotten(RaftGroupId(9)));
         // The next older copy is recognised as well.
         assert!(!marks.has(again.newest().unwrap()));
-        again.trust(GroupId(5)).await.unwrap();
-        assert_eq!(again.distrust_of(GroupId(5)), None);
+        again.trust(RaftGroupId(5)).await.unwrap();
+        assert_eq!(again.distrust_of(RaftGroupId(5)), None);
     }
 
     #[tokio::test]

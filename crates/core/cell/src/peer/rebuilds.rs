@@ -1,6 +1,6 @@
 //! Which replicas of this peer are being rebuilt; see `tasks/rebuild.rs`.
 
-use skein_model::GroupId;
+use skein_model::RaftGroupId;
 use skein_model::locked;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -12,11 +12,11 @@ pub(crate) struct Rebuilds(Mutex<RebuildState>);
 
 #[derive(Default)]
 pub(crate) struct RebuildState {
-    pub(crate) cases: BTreeMap<GroupId, RebuildCase>,
+    pub(crate) cases: BTreeMap<RaftGroupId, RebuildCase>,
     /// Replicas that have no vote yet and know no leader, and since when.
-    pub(crate) unled: BTreeMap<GroupId, Instant>,
+    pub(crate) unled: BTreeMap<RaftGroupId, Instant>,
     /// When replicas were last replaced by new ones.
-    pub(crate) renewed: BTreeMap<GroupId, Instant>,
+    pub(crate) renewed: BTreeMap<RaftGroupId, Instant>,
 }
 
 pub(crate) struct RebuildCase {

@@ -75,7 +75,7 @@ impl ReceiptBook {
         let receipts = || positions.iter().map(|position| self.receipts.get(*position));
         match Arrival::of_all(receipts().map(|it| it.map_or(Arrival::Behind, |it| it.0.arrival(time)))) {
             Arrival::Here => CopyState::Written,
-            Arrival::Stray => CopyState::Stray,
+            Arrival::Divergent => CopyState::Divergent,
             Arrival::Behind if self.silent_at.is_some_and(|at| at <= now) => CopyState::Unreachable,
             Arrival::Behind => {
                 let known = receipts().flatten().filter(|(receipt, _)| receipt.until != TxClock::ZERO);

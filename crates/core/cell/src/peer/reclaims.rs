@@ -1,6 +1,6 @@
 //! The requested reclaims of deleted data, and their results; see `tasks/reclaim.rs`.
 
-use skein_model::GroupId;
+use skein_model::RaftGroupId;
 use skein_model::locked;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 /// The requests of administrators, by group.
 #[derive(Default)]
-pub(crate) struct Reclaims(Mutex<BTreeMap<GroupId, Progress>>);
+pub(crate) struct Reclaims(Mutex<BTreeMap<RaftGroupId, Progress>>);
 
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Progress {
@@ -21,16 +21,16 @@ pub(crate) struct Progress {
 }
 
 impl Reclaims {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupId, Progress>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<RaftGroupId, Progress>> {
         locked(&self.0)
     }
 
-    pub(crate) fn change(&self, group: GroupId, change: impl FnOnce(&mut Progress)) {
+    pub(crate) fn change(&self, group: RaftGroupId, change: impl FnOnce(&mut Progress)) {
         change(self.lock().entry(group).or_default());
     }
 
     /// Requests a reclaim, or joins one that is under way.
-    pub(crate) fn ask(&self, group: GroupId) {
+    pub(crate) fn ask(&self, group: RaftGroupId) {
         self.change(group, |it| {
             let freed = if it.running || it.asked.is_some() { it.freed } else { 0 };
             *it = Progress { asked: Some(Instant::now()), running: it.running, freed, trouble: None };
@@ -38,12 +38,12 @@ impl Reclaims {
     }
 
     /// Whether a reclaim was requested at least this long ago.
-    pub(crate) fn asked(&self, group: GroupId, ago: Duration) -> bool {
+    pub(crate) fn asked(&self, group: RaftGroupId, ago: Duration) -> bool {
         let asked = self.lock().get(&group).and_then(|it| it.asked);
         asked.is_some_and(|asked| ago <= asked.elapsed())
     }
 
-    pub(crate) fn progress(&self, group: GroupId) -> Progress {
+    pub(crate) fn progress(&self, group: RaftGroupId) -> Progress {
         self.lock().get(&group).cloned().unwrap_or_default()
     }
 }

@@ -8,7 +8,7 @@ use crate::rules::recovery::{ReplicaCondition, ReplicaReport, TERM_GAP};
 use crate::rules::wire;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use skein_model::{GroupId, HostId, ReplicaId};
+use skein_model::{HostId, RaftGroupId, ReplicaId};
 use skein_raft::{Failure, ReplicaSummary};
 use skein_storage::blocking;
 use skein_storage::drives::{DrivesError, ReplicaRecord};
@@ -22,9 +22,9 @@ pub(crate) enum RecoveryStep {
     /// Returns a [`PeerSurvey`], and changes nothing.
     Survey,
     /// Stops the replica. It is deleted once its group has a leader that does not need it.
-    Discard { group: GroupId, surveyed: SurveyedReplica },
+    Discard { group: RaftGroupId, surveyed: SurveyedReplica },
     /// Makes the replica the only member of its cohort.
-    ForceCohort { group: GroupId, surveyed: SurveyedReplica, term: u64 },
+    ForceCohort { group: RaftGroupId, surveyed: SurveyedReplica, term: u64 },
     /// Makes the replica the only member of the catalog's group.
     ForceCatalog { surveyed: SurveyedReplica, forced: Box<ForcedCatalog> },
 }
@@ -62,7 +62,7 @@ pub(crate) struct PeerSurvey {
     pub(crate) state: Arc<CatalogState>,
     /// The state of its own replica of the catalog.
     pub(crate) applied: Arc<CatalogState>,
-    pub(crate) replicas: BTreeMap<GroupId, ReplicaReport>,
+    pub(crate) replicas: BTreeMap<RaftGroupId, ReplicaReport>,
     /// The hosts to which the peer is connected.
     pub(crate) connected: BTreeSet<HostId>,
 }
@@ -106,7 +106,7 @@ impl PeerState {
                 self.finish_forcing(group).await?;
             }
             RecoveryStep::ForceCatalog { surveyed, forced } => {
-                let group = GroupId::CATALOG;
+                let group = RaftGroupId::CATALOG;
                 self.note_recovery(group, surveyed, ReplicaCondition::RolledBack, INTERRUPTED).await?;
                 self.catalog.force(*forced).await.map_err(|error| error.to_string())?;
                 self.finish_forcing(group).await?;
@@ -116,17 +116,17 @@ impl PeerState {
     }
 
     /// What the open replica of a group has.
-    pub(crate) fn summary(&self, group: GroupId) -> Option<ReplicaSummary> {
+    pub(crate) fn summary(&self, group: RaftGroupId) -> Option<ReplicaSummary> {
         match group {
-            GroupId::CATALOG => Some(self.catalog.group().summary()),
+            RaftGroupId::CATALOG => Some(self.catalog.group().summary()),
             _ => self.groups.get(group).map(|cohort| cohort.summary()),
         }
     }
 
     /// Stops the open replica of a group, if there is one.
-    pub(crate) fn distrust(&self, group: GroupId, why: &str) {
+    pub(crate) fn distrust(&self, group: RaftGroupId, why: &str) {
         match self.groups.get(group) {
-            _ if group == GroupId::CATALOG => self.catalog.group().distrust(why),
+            _ if group == RaftGroupId::CATALOG => self.catalog.group().distrust(why),
             Some(cohort) => cohort.distrust(why),
             None => {}
         }
@@ -135,7 +135,7 @@ impl PeerState {
     /// Records that a replica must not vote, so that it stays stopped after a crash.
     async fn note_recovery(
         &self,
-        group: GroupId,
+        group: RaftGroupId,
         surveyed: SurveyedReplica,
         condition: ReplicaCondition,
         why: &str,
@@ -149,7 +149,7 @@ impl PeerState {
         self.marks.lose([(group, distrust)].into()).await.map_err(|error| error.to_string())
     }
 
-    async fn finish_forcing(&self, group: GroupId) -> Result<(), String> {
+    async fn finish_forcing(&self, group: RaftGroupId) -> Result<(), String> {
         let name = self.catalog_state().group_name(group);
         tracing::warn!(%group, "skein recover has made this peer's replica the only one of {name}");
         self.marks.trust(group).await.map_err(|error| error.to_string())?;
@@ -167,7 +167,7 @@ impl PeerState {
         };
         let catalog = self.catalog.group();
         let mut replicas =
-            BTreeMap::from([report(GroupId::CATALOG, catalog.failure(), Some(catalog.summary()), None)]);
+            BTreeMap::from([report(RaftGroupId::CATALOG, catalog.failure(), Some(catalog.summary()), None)]);
         for (group, cohort) in self.groups.all() {
             // Damaged rows stop a cohort, but not its Raft group.
             let failure =
@@ -197,7 +197,7 @@ impl PeerState {
     }
 
     /// The groups of which this peer has a replica that was not deleted, whether it runs or not.
-    pub(crate) async fn stored_groups(&self) -> Result<BTreeSet<GroupId>, String> {
+    pub(crate) async fn stored_groups(&self) -> Result<BTreeSet<RaftGroupId>, String> {
         let drives = self.drive_set.clone();
         let stored = blocking(move || {
             let mut stored = BTreeSet::new();

@@ -6,8 +6,8 @@ use crate::rules::status::{CopyStatus, ReplicaStatus};
 use crate::rules::wire::{self, HostReport, ImportStatus, LedStatus, service};
 use bytes::Bytes;
 use skein_cohort::ownership::SliceImport;
-use skein_model::{GroupId, HostId};
-use skein_raft::{GroupStatus, MemberStatus, SnapshotProgress};
+use skein_model::{HostId, RaftGroupId};
+use skein_raft::{MemberStatus, RaftGroupStatus, SnapshotProgress};
 use skein_storage::engine::Keyspace;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,19 +39,19 @@ impl PeerState {
         }
         let catalog = self.catalog.group().status();
         if catalog.leading && catalog.led {
-            led.push(led_status(GroupId::CATALOG, &catalog));
+            led.push(led_status(RaftGroupId::CATALOG, &catalog));
         }
         led
     }
 
-    fn import_status(&self, group: GroupId, import: &SliceImport) -> ImportStatus {
+    fn import_status(&self, group: RaftGroupId, import: &SliceImport) -> ImportStatus {
         let bytes_per_second = self.speeds().get(&group).and_then(|speed| speed.per_second(Instant::now()));
         ImportStatus { slice: import.slice, rows: import.rows, bytes: import.bytes, bytes_per_second }
     }
 }
 
 /// The part of the status that any group has.
-fn led_status(group: GroupId, status: &GroupStatus) -> LedStatus {
+fn led_status(group: RaftGroupId, status: &RaftGroupStatus) -> LedStatus {
     let replica = |member: &MemberStatus| ReplicaStatus {
         host: member.replica.host,
         store: member.replica.store,

@@ -2,7 +2,7 @@
 
 use crate::rules::alerts::AlertKind;
 use crate::rules::wire::LedStatus;
-use skein_model::{GroupId, HostId};
+use skein_model::{HostId, RaftGroupId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -14,7 +14,7 @@ pub(crate) type LeaderReports = (Instant, Arc<Reports>);
 #[derive(Default)]
 pub(crate) struct Reports {
     /// The leader of each group, and the group's state.
-    pub(crate) led: BTreeMap<GroupId, (HostId, LedStatus)>,
+    pub(crate) led: BTreeMap<RaftGroupId, (HostId, LedStatus)>,
     /// All alerts, each with a peer that reported it and the text.
     pub(crate) alerts: BTreeMap<(AlertKind, String), (HostId, String)>,
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use skein_gossip::Peer;
-use skein_model::{GroupId, HostId, StoreId};
+use skein_model::{HostId, RaftGroupId, StoreId};
 use skein_raft::ReplicaAddr;
 use skein_transport::{Chunks, ClockReading, Failure, Handler, Mark, PeerInfo, Unreachable};
 use std::net::SocketAddr;
@@ -26,16 +26,16 @@ pub(crate) trait Services: Send + Sync + 'static {
     /// Reports that a peer can be reached again.
     fn up(&self, host: HostId);
     /// Handles a one-way message for a replica on this peer. Does not block.
-    fn group_message(&self, group: GroupId, from: ReplicaAddr, body: Bytes);
+    fn group_message(&self, group: RaftGroupId, from: ReplicaAddr, body: Bytes);
     /// Handles a request for a replica on this peer.
     fn group(
         &self,
-        group: GroupId,
+        group: RaftGroupId,
         from: ReplicaAddr,
         body: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, Failure>>;
     /// Opens a stream from a replica on this peer.
-    fn group_stream(&self, group: GroupId, from: ReplicaAddr, body: Bytes) -> Chunks<Failure>;
+    fn group_stream(&self, group: RaftGroupId, from: ReplicaAddr, body: Bytes) -> Chunks<Failure>;
     /// Handles a request about rows.
     fn rows(&self, body: Bytes, deadline: Instant) -> BoxFuture<'static, Result<Bytes, Failure>>;
     /// Handles a request about the catalog.
@@ -91,7 +91,7 @@ impl PeerServer {
 
     /// Checks that a message is for a replica on this peer, and that the sender is who it claims to
     /// be.
-    fn envelope(&self, from: &PeerInfo, body: Bytes) -> Result<(GroupId, ReplicaAddr, Bytes), Failure> {
+    fn envelope(&self, from: &PeerInfo, body: Bytes) -> Result<(RaftGroupId, ReplicaAddr, Bytes), Failure> {
         let (envelope, body) = Envelope::open(body).map_err(|error| fail(failure::REFUSED, error))?;
         let sender = from.identity;
         if envelope.to != self.me {

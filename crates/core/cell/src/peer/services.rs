@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
 use skein_cohort::RequestError;
-use skein_model::{GroupId, HostId};
+use skein_model::{HostId, RaftGroupId};
 use skein_raft::ReplicaAddr;
 use skein_storage::blocking;
 use skein_transport::{Chunks, Failure, Mark, PeerInfo};
@@ -27,7 +27,7 @@ impl PeerServices {
     }
 }
 
-fn no_replica(group: GroupId) -> Failure {
+fn no_replica(group: RaftGroupId) -> Failure {
     fail(failure::REFUSED, format!("this host has no replica of group {group}"))
 }
 
@@ -80,10 +80,10 @@ impl Services for PeerServices {
         peer.catalog.group().peer_up(host);
     }
 
-    fn group_message(&self, group: GroupId, from: ReplicaAddr, body: Bytes) {
+    fn group_message(&self, group: RaftGroupId, from: ReplicaAddr, body: Bytes) {
         // The sender notices by itself that it gets no answer.
         let Some(peer) = self.0.upgrade() else { return };
-        if group == GroupId::CATALOG {
+        if group == RaftGroupId::CATALOG {
             peer.catalog.group().handle_message(from, body);
         } else if let Some(cohort) = peer.groups.get(group) {
             cohort.handle_message(from, body);
@@ -92,7 +92,7 @@ impl Services for PeerServices {
 
     fn group(
         &self,
-        group: GroupId,
+        group: RaftGroupId,
         from: ReplicaAddr,
         body: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, Failure>> {
@@ -102,7 +102,7 @@ impl Services for PeerServices {
         };
         Box::pin(async move {
             let answer = match peer.groups.get(group) {
-                _ if group == GroupId::CATALOG => peer.catalog.handle_request(from, body).await,
+                _ if group == RaftGroupId::CATALOG => peer.catalog.handle_request(from, body).await,
                 Some(cohort) => cohort.handle_request(from, body).await,
                 None => return Err(no_replica(group)),
             };
@@ -110,9 +110,9 @@ impl Services for PeerServices {
         })
     }
 
-    fn group_stream(&self, group: GroupId, from: ReplicaAddr, body: Bytes) -> Chunks<Failure> {
+    fn group_stream(&self, group: RaftGroupId, from: ReplicaAddr, body: Bytes) -> Chunks<Failure> {
         let chunks = self.peer().and_then(|peer| match peer.groups.get(group) {
-            _ if group == GroupId::CATALOG => Ok(peer.catalog.handle_fetch(from, body)),
+            _ if group == RaftGroupId::CATALOG => Ok(peer.catalog.handle_fetch(from, body)),
             Some(cohort) => Ok(cohort.handle_fetch(from, body)),
             None => Err(no_replica(group)),
         });
@@ -238,7 +238,7 @@ impl PeerState {
         let drives = self.drive_set.clone();
         let stored = blocking(move || drives.groups()).await.map_err(|error| error.to_string())?;
         let stored = stored.map_err(|error| error.to_string())?;
-        let groups: Vec<GroupId> = stored.into_iter().chain([GroupId::CATALOG]).collect();
+        let groups: Vec<RaftGroupId> = stored.into_iter().chain([RaftGroupId::CATALOG]).collect();
         self.marks.settle(missing, &groups, why, self.random_u64()).await.map_err(|error| error.to_string())
     }
 }
@@ -246,7 +246,7 @@ impl PeerState {
 impl PeerState {
     /// Returns the closed time of each requested group that this peer leads.
     pub(crate) async fn closed_times(&self, body: Bytes) -> Result<Bytes, Failure> {
-        let groups: Vec<GroupId> =
+        let groups: Vec<RaftGroupId> =
             wire::decode("question for closed times", &body).map_err(|e| fail(failure::REFUSED, e))?;
         if GROUPS_MAX < groups.len() {
             return Err(fail(failure::REFUSED, format!("{} groups in one question", groups.len())));

@@ -26,7 +26,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_cohort::{Cohort, LookUpPool};
 use skein_model::locked;
-use skein_model::{GroupId, HostId, HybridClock, TxClock};
+use skein_model::{HostId, HybridClock, RaftGroupId, TxClock};
 use skein_raft::{CopyThrottle, ReplicaAddr, Speed};
 use skein_storage::drives::Drives;
 use skein_storage::log::Log;
@@ -83,9 +83,9 @@ pub(crate) struct PeerState {
     pub(crate) read_demand: FollowerReadDemand,
     pub(crate) routes: watch::Sender<Arc<Routes>>,
     /// What a membership change waits for, by cohort led here.
-    pub(crate) waits: Mutex<BTreeMap<GroupId, String>>,
+    pub(crate) waits: Mutex<BTreeMap<RaftGroupId, String>>,
     /// The rate of an import of rows, by cohort led here.
-    pub(crate) speeds: Mutex<BTreeMap<GroupId, Speed>>,
+    pub(crate) speeds: Mutex<BTreeMap<RaftGroupId, Speed>>,
     /// Held while a cohort led here takes over an imported slice. The writers of that slice wait
     /// meanwhile, so slices are taken over one at a time.
     pub(crate) opening_slices: Semaphore,
@@ -119,7 +119,7 @@ impl PeerState {
     }
 
     /// Records what a cohort's membership change waits for; `None` if it does not wait.
-    pub(crate) fn waits(&self, group: GroupId, what: Option<String>) {
+    pub(crate) fn waits(&self, group: RaftGroupId, what: Option<String>) {
         let mut waits = locked(&self.waits);
         if waits.get(&group) != what.as_ref() {
             tracing::debug!(%group, for_what = what.as_deref().unwrap_or("nothing"), "a change of a cohort waits");
@@ -130,11 +130,11 @@ impl PeerState {
         };
     }
 
-    pub(crate) fn waits_for(&self, group: GroupId) -> Option<String> {
+    pub(crate) fn waits_for(&self, group: RaftGroupId) -> Option<String> {
         locked(&self.waits).get(&group).cloned()
     }
 
-    pub(crate) fn speeds(&self) -> MutexGuard<'_, BTreeMap<GroupId, Speed>> {
+    pub(crate) fn speeds(&self) -> MutexGuard<'_, BTreeMap<RaftGroupId, Speed>> {
         locked(&self.speeds)
     }
 

@@ -49,7 +49,8 @@ pub enum AlertKind {
     /// The clock of another cell of a group is more than a second ahead.
     CellClockAhead,
     /// No history is kept any more for another cell of a group.
-    CellLapsed,
+    #[serde(rename = "cell-lapsed")]
+    CellBeyondRetention,
     /// A check has found rows in which this cell differs from another cell of a group.
     CellsDiffer,
     /// The events of an app wait for long or fail for good, or a trigger has lost its table.
@@ -83,7 +84,7 @@ impl AlertKind {
         AlertKind::DriveStuck,
         AlertKind::LinkStalled,
         AlertKind::CellClockAhead,
-        AlertKind::CellLapsed,
+        AlertKind::CellBeyondRetention,
         AlertKind::CellsDiffer,
         AlertKind::AppStalled,
         AlertKind::IndexStuck,
@@ -110,7 +111,7 @@ impl AlertKind {
             AlertKind::DriveStuck => "drive-stuck",
             AlertKind::LinkStalled => "link-stalled",
             AlertKind::CellClockAhead => "cell-clock-ahead",
-            AlertKind::CellLapsed => "cell-lapsed",
+            AlertKind::CellBeyondRetention => "cell-lapsed",
             AlertKind::CellsDiffer => "cells-differ",
             AlertKind::AppStalled => "app-stalled",
             AlertKind::IndexStuck => "index-stuck",
@@ -150,7 +151,7 @@ impl AlertKind {
             | AlertKind::DriveStuck
             | AlertKind::LinkStalled
             | AlertKind::CellClockAhead
-            | AlertKind::CellLapsed
+            | AlertKind::CellBeyondRetention
             | AlertKind::CellsDiffer
             | AlertKind::AppStalled
             | AlertKind::IndexStuck

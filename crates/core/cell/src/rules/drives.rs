@@ -2,7 +2,7 @@
 //! replicas belong.
 
 use serde::{Deserialize, Serialize};
-use skein_model::{GroupId, ReplicaId, StoreId};
+use skein_model::{RaftGroupId, ReplicaId, StoreId};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -40,7 +40,7 @@ pub struct DriveTable {
     /// The drives by ID, including the data directory.
     pub(crate) drives: BTreeMap<u64, DriveEntry>,
     /// The drive and the ID of each replica that is outside the data directory.
-    pub(crate) placed: BTreeMap<GroupId, (u64, ReplicaId)>,
+    pub(crate) placed: BTreeMap<RaftGroupId, (u64, ReplicaId)>,
     /// Whether replicas move until the drives hold equal shares.
     pub(crate) rebalancing: bool,
     /// Rises with each change, so that the newest copy of the table can be found.
@@ -58,12 +58,12 @@ pub(crate) struct DriveEntry {
 
 impl DriveTable {
     /// The ID of the drive that has the group's replica; 0 for the data directory.
-    pub fn drive_of(&self, group: GroupId) -> u64 {
+    pub fn drive_of(&self, group: RaftGroupId) -> u64 {
         self.placed.get(&group).map_or(PRIMARY, |(drive, _)| *drive)
     }
 
     /// The groups on a further drive.
-    pub fn groups_on(&self, drive: u64) -> Vec<GroupId> {
+    pub fn groups_on(&self, drive: u64) -> Vec<RaftGroupId> {
         self.placed.iter().filter(|(_, (on, _))| *on == drive).map(|(group, _)| *group).collect()
     }
 

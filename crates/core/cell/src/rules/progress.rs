@@ -135,7 +135,7 @@ pub(crate) fn describe(step: &Reconcile) -> Option<String> {
 mod tests {
     use super::*;
     use crate::rules::wire::ImportStatus;
-    use skein_model::{GroupId, StoreId};
+    use skein_model::{RaftGroupId, StoreId};
     use std::collections::BTreeSet;
 
     fn hosts(hosts: &[u64]) -> BTreeSet<HostId> {
@@ -148,7 +148,7 @@ mod tests {
 
     fn led(replicas: Vec<ReplicaStatus>) -> LedStatus {
         LedStatus {
-            group: GroupId(1),
+            group: RaftGroupId(1),
             term: 1,
             committed: 500,
             bytes: 1000,

@@ -5,7 +5,7 @@
 //! describes how a plan is carried out.
 
 use serde::{Deserialize, Serialize};
-use skein_model::{GroupId, HostId, TxClock};
+use skein_model::{HostId, RaftGroupId, TxClock};
 use skein_raft::ReplicaSummary;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -55,11 +55,11 @@ pub(crate) struct ReplicaReport {
 }
 
 /// The reports of all reachable peers. A reachable peer without replicas has an empty entry.
-pub(crate) type ReplicaReports = BTreeMap<HostId, BTreeMap<GroupId, ReplicaReport>>;
+pub(crate) type ReplicaReports = BTreeMap<HostId, BTreeMap<RaftGroupId, ReplicaReport>>;
 
 /// A group that has begun, according to the catalog that stays.
 pub(crate) struct ExpectedGroup {
-    pub(crate) group: GroupId,
+    pub(crate) group: RaftGroupId,
     pub(crate) name: String,
     /// Empty if the catalog no longer has the group, but a peer still has a replica.
     pub(crate) hosts: BTreeSet<HostId>,
@@ -82,7 +82,7 @@ pub struct RecoveryPlan {
 #[serde(rename_all = "camelCase")]
 pub struct GroupRecovery {
     /// The Raft group.
-    pub group: GroupId,
+    pub group: RaftGroupId,
     /// Its name, such as `cohort 3` or `catalog`.
     pub name: String,
     /// What happens to it.
@@ -156,7 +156,7 @@ impl RecoveryPlan {
                 "a resharding has replaced a cohort with conflicting writes, so they cannot be kept; copy \
                  the directory that has them, and name another host with --keep",
             )
-        } else if without_copy.clone().any(|it| it.group == GroupId::CATALOG) {
+        } else if without_copy.clone().any(|it| it.group == RaftGroupId::CATALOG) {
             Some("no reachable peer has a readable catalog; start a peer that has one, or restore a backup")
         } else if 0 < all && without_copy.count() == all {
             Some("no reachable peer has a readable replica; start a peer that has one, or restore a backup")
@@ -200,7 +200,7 @@ impl RecoveryPlan {
 /// those on `source`.
 pub(crate) fn conflicting_with(
     source: HostId,
-    group: GroupId,
+    group: RaftGroupId,
     reports: &ReplicaReports,
 ) -> Vec<(HostId, &ReplicaReport)> {
     let committed = |host: &HostId| Some(&reports.get(host)?.get(&group)?.summary.as_ref()?.committed);
@@ -229,7 +229,7 @@ pub(crate) fn plan(
     let groups: Vec<GroupRecovery> = expected.iter().filter_map(plan_one).collect();
     let forced = || groups.iter().filter(|it| matches!(it.action, RecoveryAction::Force { .. }));
     let mut excluded: BTreeSet<HostId> = forced().flat_map(|it| &it.unreachable).copied().collect();
-    if forced().any(|it| it.group == GroupId::CATALOG) {
+    if forced().any(|it| it.group == RaftGroupId::CATALOG) {
         // Rows may have moved to any member since the forced catalog was current. Only the hosts of
         // a cohort that has no other copy are still awaited.
         let awaited = groups.iter().filter(|it| it.action == RecoveryAction::NoCopy);
@@ -243,7 +243,7 @@ pub(crate) fn plan(
 
 /// The host whose catalog stays, if that of another host is discarded.
 pub(crate) fn kept_catalog(reports: &ReplicaReports, keep: &[HostId]) -> Option<HostId> {
-    match decide(GroupId::CATALOG, &readable_replicas(GroupId::CATALOG, reports), keep)? {
+    match decide(RaftGroupId::CATALOG, &readable_replicas(RaftGroupId::CATALOG, reports), keep)? {
         (RecoveryAction::Force { source }, discarded) if !discarded.is_empty() => Some(source),
         _ => None,
     }
@@ -270,7 +270,7 @@ fn can_elect(replicas: &[ReadableReplica<'_>]) -> bool {
     sound.iter().any(|it| it.is_electable_by(&sound))
 }
 
-fn readable_replicas(group: GroupId, reports: &ReplicaReports) -> Vec<ReadableReplica<'_>> {
+fn readable_replicas(group: RaftGroupId, reports: &ReplicaReports) -> Vec<ReadableReplica<'_>> {
     let readable = reports.iter().filter_map(|(host, replicas)| {
         let report = replicas.get(&group)?;
         let summary = report.summary.as_ref().filter(|summary| 0 < summary.last.1)?;
@@ -340,7 +340,7 @@ fn planned(
 
 /// The action for a group, and the hosts whose replicas are discarded.
 fn decide(
-    group: GroupId,
+    group: RaftGroupId,
     readable: &[ReadableReplica<'_>],
     keep: &[HostId],
 ) -> Option<(RecoveryAction, BTreeSet<HostId>)> {
@@ -378,7 +378,7 @@ fn decide(
     };
     let is_kept = |it: &ReadableReplica<'_>| kept.iter().any(|kept| kept.host == it.host);
     // Peers may have learned a state of the catalog from either side, so it is always replaced.
-    if can_elect(&kept) && group != GroupId::CATALOG && kept.iter().all(|it| it.condition != Diverged) {
+    if can_elect(&kept) && group != RaftGroupId::CATALOG && kept.iter().all(|it| it.condition != Diverged) {
         return Some((RecoveryAction::Discard, all_but(&is_kept)));
     }
     let rank = |it: &&ReadableReplica<'_>| {

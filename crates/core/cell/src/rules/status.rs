@@ -7,7 +7,7 @@
 use crate::rules::alerts::Alert;
 use crate::rules::facts::FactValue;
 use serde::{Deserialize, Serialize};
-use skein_model::{CellId, Cohort, GroupId, HostId, StoreId, TxClock};
+use skein_model::{CellId, Cohort, HostId, RaftGroupId, StoreId, TxClock};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The whole cell, as one peer sees it.
@@ -181,7 +181,7 @@ pub struct CohortStatus {
     /// Its position in the atlas.
     pub index: usize,
     /// Its group, whose ID is never used again.
-    pub group: GroupId,
+    pub group: RaftGroupId,
     /// The state of its entry in the atlas.
     pub state: CohortState,
     /// The hosts that have the rows.

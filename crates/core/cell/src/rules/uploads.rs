@@ -96,7 +96,7 @@ pub(crate) struct UploadRecord {
     /// For so many seconds after this version, the chunks stay even if the row does not refer to
     /// them.
     pub(crate) open_seconds: u32,
-    /// Until this time they stay in any case, because a stray write needs them.
+    /// Until this time they stay in any case, because a divergent write needs them.
     pub(crate) kept_until: TxClock,
     /// The size of the upload, if its last chunk is not whole. That chunk may be written again with
     /// more bytes, and a backup may have the earlier one.

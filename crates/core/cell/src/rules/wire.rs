@@ -29,7 +29,8 @@ use skein_cohort::{
     RequestError, Watched,
 };
 use skein_model::{
-    GroupId, HostId, Order, Slice, StoreId, TableId, Transaction, TxClock, TxId, Value, VersionInfo, Window,
+    HostId, Order, RaftGroupId, Slice, StoreId, TableId, Transaction, TxClock, TxId, Value, VersionInfo,
+    Window,
 };
 use skein_storage::rows::{ScanPosition, ScanRow, ScanSpec};
 use skein_transport::Failure;
@@ -111,7 +112,7 @@ pub(crate) fn from_value<T: DeserializeOwned>(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Envelope {
     /// The group.
-    pub(crate) group: GroupId,
+    pub(crate) group: RaftGroupId,
     /// The sending replica.
     pub(crate) from: StoreId,
     /// The receiving replica. Another one refuses the message.
@@ -137,7 +138,7 @@ impl Envelope {
             let why = format!("it has {} bytes, fewer than {}", bytes.len(), Self::BYTES);
             return Err(WireError { what: "group's message", why });
         }
-        let group = GroupId(bytes.get_u64_le());
+        let group = RaftGroupId(bytes.get_u64_le());
         let from = StoreId(bytes.get_u64_le());
         let to = StoreId(bytes.get_u64_le());
         Ok((Envelope { group, from, to }, bytes))
@@ -148,7 +149,7 @@ impl Envelope {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RowCall {
     /// The cohort's group.
-    pub(crate) group: GroupId,
+    pub(crate) group: RaftGroupId,
     /// How long the sender waits.
     pub(crate) timeout: Duration,
     /// The version of users and rights by which the sender has checked the request.
@@ -332,7 +333,7 @@ pub(crate) enum HandoffRequest {
         /// The rows.
         slice: Slice,
         /// The group that does not import them.
-        to: GroupId,
+        to: RaftGroupId,
         /// The epoch in which that group recorded this.
         epoch: u64,
     },
@@ -519,7 +520,7 @@ pub(crate) struct HostReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LedStatus {
     /// The cohort's group.
-    pub(crate) group: GroupId,
+    pub(crate) group: RaftGroupId,
     /// The leader's term.
     pub(crate) term: u64,
     /// The number of committed entries.

@@ -10,7 +10,7 @@ use crate::rules::alerts::AlertKind;
 use crate::rules::wire::{self, HostReport, service};
 use crate::tasks::periodic::Periodic;
 use bytes::Bytes;
-use skein_model::{GroupId, HostId};
+use skein_model::{HostId, RaftGroupId};
 use skein_transport::CallError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -51,7 +51,7 @@ struct Look {
     me: HostId,
     state: Arc<CatalogState>,
     /// For each group with a replica here, whether it has a leader that a majority follows.
-    replicas: BTreeMap<GroupId, bool>,
+    replicas: BTreeMap<RaftGroupId, bool>,
     /// The watched hosts that cannot be reached, and why.
     unreachable: BTreeMap<HostId, String>,
     /// The hailed hosts that have not answered since this peer started: their addresses, and why.
@@ -61,7 +61,7 @@ struct Look {
     /// Whether this peer has no connection, because the others reject it.
     is_rejected: bool,
     /// The replicas on this peer that have stopped, and why.
-    failed: BTreeMap<GroupId, String>,
+    failed: BTreeMap<RaftGroupId, String>,
     log: Option<String>,
     full: Option<String>,
 }
@@ -151,7 +151,7 @@ fn faults(look: &Look) -> Faults {
         };
         if !led {
             let lost = match *group {
-                GroupId::CATALOG => "atlas and schema cannot be changed",
+                RaftGroupId::CATALOG => "atlas and schema cannot be changed",
                 _ => "its rows can neither be read nor written",
             };
             let next = match down.is_empty() {
@@ -244,7 +244,7 @@ impl PeerState {
     /// the start.
     async fn collect(&self, round: u64, answered: &mut BTreeSet<HostId>) -> Look {
         let (me, state) = (self.me().host, self.catalog_state());
-        let mut replicas: BTreeMap<GroupId, bool> =
+        let mut replicas: BTreeMap<RaftGroupId, bool> =
             self.groups.all().iter().map(|(group, cohort)| (*group, cohort.is_led())).collect();
         let connected: BTreeSet<HostId> =
             self.client.connected().into_iter().map(|peer| peer.identity.host).collect();
@@ -282,7 +282,7 @@ impl PeerState {
         let same = leader.map(|(host, _)| host).filter(|host| leaders.contains(host));
         let now = same.or(leaders.first().copied()).map(|host| (host, Instant::now()));
         self.check_results.set(unreachable.keys().copied().collect(), now.or(leader));
-        replicas.insert(GroupId::CATALOG, self.catalog.group().is_led());
+        replicas.insert(RaftGroupId::CATALOG, self.catalog.group().is_led());
         // A replica that has stopped, or is new, knows no leader, while the others may have one.
         replicas.retain(|group, led| !self.is_rebuilding(*group) && (*led || self.votes(*group)));
         let failed = state.known_groups().filter(|it| !self.is_rebuilding(it.group));
@@ -314,7 +314,7 @@ impl PeerState {
         match self.client.request(host, service::STATUS, Bytes::new(), deadline).await {
             Ok(answer) => {
                 let report = wire::decode::<HostReport>("status", &answer);
-                Ok(report.is_ok_and(|report| report.led.iter().any(|led| led.group != GroupId::CATALOG)))
+                Ok(report.is_ok_and(|report| report.led.iter().any(|led| led.group != RaftGroupId::CATALOG)))
             }
             Err(CallError::NotSent { why, .. }) => {
                 Err(self.client.transport().and_then(|transport| transport.failure(host)).unwrap_or(why))
@@ -335,13 +335,13 @@ mod tests {
     fn look(me: u64, cohorts: &[&[u64]]) -> Look {
         let mut state = state_of(&[&[1]]);
         let facts = CohortFacts { opened: true, ..state.cohorts[0].clone() };
-        let groups = (0..cohorts.len() as u64).map(|index| GroupId(GroupId::FIRST.0 + index));
+        let groups = (0..cohorts.len() as u64).map(|index| RaftGroupId(RaftGroupId::FIRST.0 + index));
         state.cohorts = groups.map(|group| CohortFacts { group, ..facts.clone() }).collect();
         let settled = |cohort: &&[u64]| Cohort::Settled { hosts: hosts(cohort) };
         state.atlas = Arc::new(Atlas { version: 1, cohorts: cohorts.iter().map(settled).collect() });
         state.members = cohorts.concat().into_iter().map(|host| (HostId(host), StoreId(host))).collect();
         let here = state.known_groups().filter(|known| known.hosts.contains(&HostId(me)));
-        let replicas = here.map(|known| (known.group, true)).chain([(GroupId::CATALOG, true)]).collect();
+        let replicas = here.map(|known| (known.group, true)).chain([(RaftGroupId::CATALOG, true)]).collect();
         Look {
             me: HostId(me),
             replicas,

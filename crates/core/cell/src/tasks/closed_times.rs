@@ -11,7 +11,7 @@ use crate::peer::stopping::stopped;
 use crate::rules::wire::{self, service};
 use futures_util::future::join_all;
 use skein_cohort::Closed;
-use skein_model::{GroupId, HostId};
+use skein_model::{HostId, RaftGroupId};
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
@@ -52,8 +52,8 @@ pub(crate) async fn run(
 
 impl PeerState {
     /// Asks the leaders of these groups for closed times, and passes them to the replicas here.
-    async fn fetch_closed_times(&self, groups: Vec<GroupId>) {
-        let mut by_host: BTreeMap<HostId, Vec<GroupId>> = BTreeMap::new();
+    async fn fetch_closed_times(&self, groups: Vec<RaftGroupId>) {
+        let mut by_host: BTreeMap<HostId, Vec<RaftGroupId>> = BTreeMap::new();
         let mut led = Vec::new();
         for group in groups {
             let Some(cohort) = self.groups.get(group) else { continue };
@@ -75,7 +75,7 @@ impl PeerState {
         tokio::join!(join_all(asked), led);
     }
 
-    async fn fetch_closed_times_from(&self, host: HostId, groups: Vec<GroupId>) {
+    async fn fetch_closed_times_from(&self, host: HostId, groups: Vec<RaftGroupId>) {
         let Ok(body) = wire::encode(&groups) else { return };
         let asked = Instant::now();
         let answer = self.client.request(host, service::CLOSED, body, asked + WITHIN);

@@ -13,8 +13,8 @@ use crate::peer::state::PeerState;
 use crate::rules::alerts::AlertKind;
 use crate::tasks::handover::transfer_to_first;
 use crate::tasks::periodic::Periodic;
-use skein_model::{GroupId, HostId};
-use skein_raft::{CommitWait, GroupStatus, ReplicaAddr};
+use skein_model::{HostId, RaftGroupId};
+use skein_raft::{CommitWait, RaftGroupStatus, ReplicaAddr};
 use skein_storage::log::DiskPace;
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -198,7 +198,7 @@ impl PeerState {
     }
 
     /// Hands over all groups that are better led by another peer, at the same time.
-    fn step_aside(&self, leaving: &mut BTreeSet<GroupId>, handovers: &mut JoinSet<GroupId>) {
+    fn step_aside(&self, leaving: &mut BTreeSet<RaftGroupId>, handovers: &mut JoinSet<RaftGroupId>) {
         let cohorts: Vec<_> =
             self.groups.all().into_iter().filter(|(_, it)| it.leader().borrow().leading).collect();
         let (catalog, status) = (self.catalog.group(), self.catalog.group().status());
@@ -208,7 +208,7 @@ impl PeerState {
         let (avoided, preferred) = (self.avoided(), self.preferred());
         let full = self.has_full_drive();
         let transferees =
-            |status: &GroupStatus, suffice: bool, preferred: Option<HostId>| -> Vec<ReplicaAddr> {
+            |status: &RaftGroupStatus, suffice: bool, preferred: Option<HostId>| -> Vec<ReplicaAddr> {
                 // If a majority needs this peer's disk, another leader is as slow, and none can be
                 // elected while the disk hangs.
                 if !(suffice || full && !self.disk_health.hangs()) {
@@ -236,13 +236,13 @@ impl PeerState {
                 });
             }
         }
-        if status.leading && !leaving.contains(&GroupId::CATALOG) {
+        if status.leading && !leaving.contains(&RaftGroupId::CATALOG) {
             let transferees = transferees(&status, catalog.others_suffice(), None);
             if !transferees.is_empty() {
-                leaving.insert(GroupId::CATALOG);
+                leaving.insert(RaftGroupId::CATALOG);
                 handovers.spawn(async move {
                     transfer_to_first(transferees, |store| catalog.transfer(store)).await;
-                    GroupId::CATALOG
+                    RaftGroupId::CATALOG
                 });
             }
         }

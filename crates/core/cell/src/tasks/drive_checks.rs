@@ -6,7 +6,7 @@ use crate::peer::state::PeerState;
 use crate::rules::alerts::AlertKind;
 use crate::tasks::periodic::Periodic;
 use skein_cohort::RequestError;
-use skein_model::GroupId;
+use skein_model::RaftGroupId;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -84,7 +84,7 @@ impl PeerState {
 
     /// Closes the replicas on failed drives. Returns those that the operator has given up, and that
     /// other hosts can refill.
-    pub(crate) async fn close_stranded(&self) -> BTreeMap<GroupId, String> {
+    pub(crate) async fn close_stranded(&self) -> BTreeMap<RaftGroupId, String> {
         let (table, mut given_up) = (self.drive_set.table(), BTreeMap::new());
         for group in self.drive_set.stranded() {
             let Err(why) = self.drive_set.of(group) else { continue };

@@ -12,7 +12,7 @@ use crate::tasks::periodic::Periodic;
 use skein_cohort::{Cohort, ReplicaCopy, record_replica};
 use skein_model::failpoint::{self, Step};
 use skein_model::probe::{self, Probe};
-use skein_model::{GroupId, locked};
+use skein_model::{RaftGroupId, locked};
 use skein_raft::RelocationError;
 use skein_storage::log::GroupState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -114,7 +114,7 @@ impl PeerState {
         }
     }
 
-    async fn guard(&self, group: GroupId) -> Result<GroupGuard<'_>, String> {
+    async fn guard(&self, group: RaftGroupId) -> Result<GroupGuard<'_>, String> {
         let _alone = self.drive_set.replica_changes.lock().await;
         self.drive_set.settle().await?;
         *locked(&self.drive_set.guarded) = Some(group);
@@ -126,8 +126,8 @@ impl PeerState {
         let stores = drive.stores.clone();
         let stored = skein_storage::blocking(move || stores.groups()).await??;
         let has_state = |id: &u64| drive.log.group(*id).state() != GroupState::default();
-        let logged = drive.log.groups().into_iter().filter(has_state).map(GroupId);
-        let is_left = |group: &GroupId| self.drive_set.table().drive_of(*group) != drive.id;
+        let logged = drive.log.groups().into_iter().filter(has_state).map(RaftGroupId);
+        let is_left = |group: &RaftGroupId| self.drive_set.table().drive_of(*group) != drive.id;
         for group in stored.into_iter().chain(logged).filter(is_left).collect::<BTreeSet<_>>() {
             let _guard = self.guard(group).await?;
             if is_left(&group) {
@@ -137,7 +137,12 @@ impl PeerState {
         Ok(())
     }
 
-    async fn move_if_due(&self, group: GroupId, cohort: Cohort, from: &Drive) -> Result<(), RelocationError> {
+    async fn move_if_due(
+        &self,
+        group: RaftGroupId,
+        cohort: Cohort,
+        from: &Drive,
+    ) -> Result<(), RelocationError> {
         let set = &self.drive_set;
         let is_due =
             || (set.table().is_draining(from.id) || set.table().rebalancing) && !*self.stopping.borrow();
@@ -187,7 +192,7 @@ impl PeerState {
     /// the time in between.
     async fn switch_drive(
         &self,
-        group: GroupId,
+        group: RaftGroupId,
         cohort: &Cohort,
         copy: &ReplicaCopy,
         to: &Arc<Drive>,

@@ -3,7 +3,7 @@
 use crate::peer::state::PeerState;
 use crate::tasks::periodic::Periodic;
 use skein_cohort::{Cohort, RequestError};
-use skein_model::{GroupId, TxId, locked};
+use skein_model::{RaftGroupId, TxId, locked};
 use skein_storage::rows::ExpiredRow;
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -21,7 +21,7 @@ const START_AGAIN: Duration = Duration::from_secs(30);
 /// Runs until the peer stops.
 pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) {
     let mut rounds = Periodic::new(cell, PERIOD, stopping);
-    let mut reached: BTreeMap<GroupId, ExpiredRow> = BTreeMap::new();
+    let mut reached: BTreeMap<RaftGroupId, ExpiredRow> = BTreeMap::new();
     let mut start_again = Instant::now() + START_AGAIN;
     while let Some(peer) = rounds.next().await {
         let began = Instant::now();

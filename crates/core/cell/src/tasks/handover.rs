@@ -5,7 +5,7 @@ use crate::peer::state::PeerState;
 use crate::rules::leaders::preferred_leaders;
 use skein_cohort::Cohort;
 use skein_model::{HostId, StoreId};
-use skein_raft::{GroupStatus, MemberStatus, ReplicaAddr};
+use skein_raft::{MemberStatus, RaftGroupStatus, ReplicaAddr};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -111,7 +111,7 @@ impl PeerState {
 
     /// The voters that have answered recently, in the order of their lag. Draining hosts come last
     /// or, unless `to_any`, are left out.
-    pub(crate) fn transferees(&self, status: &GroupStatus, to_any: bool) -> Vec<ReplicaAddr> {
+    pub(crate) fn transferees(&self, status: &RaftGroupStatus, to_any: bool) -> Vec<ReplicaAddr> {
         let draining = self.draining();
         let drains = |member: &MemberStatus| draining.contains(&member.replica.host);
         let can_lead = |member: &&MemberStatus| {

@@ -6,7 +6,7 @@ use crate::peer::state::PeerState;
 use crate::rules::progress::describe;
 use crate::tasks::periodic::Periodic;
 use skein_cohort::Cohort;
-use skein_model::{GroupId, HostId};
+use skein_model::{HostId, RaftGroupId};
 use skein_raft::Reconcile;
 use std::sync::Weak;
 use std::time::Duration;
@@ -40,7 +40,7 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
 
 impl PeerState {
     /// One round for one cohort.
-    async fn lead_cohort(&self, group: GroupId, cohort: &Cohort, preferred: Option<HostId>) {
+    async fn lead_cohort(&self, group: RaftGroupId, cohort: &Cohort, preferred: Option<HostId>) {
         // A draining peer does not wait for a membership change, which may never finish. The next
         // leader continues it.
         if self.reconcile_members(group, cohort).await || self.leads_nothing() {
@@ -50,7 +50,7 @@ impl PeerState {
 
     /// Takes one step towards the members that the atlas names, and reports progress to the
     /// catalog. Returns whether the members are as wanted.
-    async fn reconcile_members(&self, group: GroupId, cohort: &Cohort) -> bool {
+    async fn reconcile_members(&self, group: RaftGroupId, cohort: &Cohort) -> bool {
         // Read first, because the report names the catalog version that was used for the members.
         let state = self.catalog_state();
         let Some(position) = state.position(group) else { return false };

@@ -22,8 +22,8 @@ use crate::tasks::checks::listed;
 use skein_cohort::{Cohort, RequestError};
 use skein_model::planted::{self, Bug};
 use skein_model::probe::{self, Probe};
-use skein_model::{GroupId, HostId, ReplicaId};
-use skein_raft::{FailedCopies, Failure, GroupStatus, Peers, RebuildAdvice, ReplicaAddr, ask_to_rebuild};
+use skein_model::{HostId, RaftGroupId, ReplicaId};
+use skein_raft::{FailedCopies, Failure, Peers, RaftGroupStatus, RebuildAdvice, ReplicaAddr, ask_to_rebuild};
 use skein_storage::blocking;
 use skein_storage::drives::ReplicaRecord;
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,7 +56,7 @@ fn missed(unled: Option<Instant>, failed: Option<&FailedCopies>, now: Instant) -
     Some(format!("no leader has sent it anything for {} s", (now - since).as_secs()))
 }
 
-fn is_voter(status: &GroupStatus) -> bool {
+fn is_voter(status: &RaftGroupStatus) -> bool {
     status.members.iter().any(|member| member.replica_id == status.replica_id && member.voter)
 }
 
@@ -89,7 +89,7 @@ fn wait_for_others(advice: &RebuildAdvice, others: usize) -> RebuildWait {
 
 impl PeerState {
     /// Whether the replica of a group is being rebuilt. Its failure then needs no operator.
-    pub(crate) fn is_rebuilding(&self, group: GroupId) -> bool {
+    pub(crate) fn is_rebuilding(&self, group: RaftGroupId) -> bool {
         self.rebuilds.state().cases.contains_key(&group)
     }
 
@@ -143,7 +143,7 @@ impl PeerState {
     fn report_rebuilds(&self) {
         let mut missed = self.find_missed();
         let state = self.catalog_state();
-        let subject = |group: GroupId| format!("{} on {}", state.group_name(group), self.me().host);
+        let subject = |group: RaftGroupId| format!("{} on {}", state.group_name(group), self.me().host);
         let (mut alerts, mut stuck) = (BTreeMap::new(), BTreeMap::new());
         self.rebuilds.state().cases.retain(|group, case| {
             let missed = missed.remove(group);
@@ -176,7 +176,7 @@ impl PeerState {
     }
 
     /// The replicas that do not receive what they lack, and why.
-    fn find_missed(&self) -> BTreeMap<GroupId, String> {
+    fn find_missed(&self) -> BTreeMap<RaftGroupId, String> {
         let (me, now) = (self.me().host, Instant::now());
         let (mut unled, mut found) = (BTreeMap::new(), BTreeMap::new());
         let mut known = self.rebuilds.state();
@@ -196,30 +196,30 @@ impl PeerState {
         found
     }
 
-    fn group_status(&self, group: GroupId) -> Option<GroupStatus> {
+    fn group_status(&self, group: RaftGroupId) -> Option<RaftGroupStatus> {
         match group {
-            GroupId::CATALOG => Some(self.catalog.group().status()),
+            RaftGroupId::CATALOG => Some(self.catalog.group().status()),
             _ => self.groups.get(group).map(|cohort| cohort.status()),
         }
     }
 
     /// Whether the replica here votes, or is not supposed to.
-    pub(crate) fn votes(&self, group: GroupId) -> bool {
+    pub(crate) fn votes(&self, group: RaftGroupId) -> bool {
         self.group_status(group).is_some_and(|status| is_voter(&status))
             || !self.hosts(group).contains(&self.me().host)
     }
 
     /// The hosts that keep a group, according to the catalog.
-    fn hosts(&self, group: GroupId) -> BTreeSet<HostId> {
+    fn hosts(&self, group: RaftGroupId) -> BTreeSet<HostId> {
         let state = self.catalog_state();
         match state.known_groups().find(|known| known.group == group) {
-            _ if group == GroupId::CATALOG => state.catalog_hosts(),
+            _ if group == RaftGroupId::CATALOG => state.catalog_hosts(),
             Some(known) => known.hosts,
             None => BTreeSet::new(),
         }
     }
 
-    pub(crate) fn others(&self, group: GroupId) -> BTreeSet<ReplicaAddr> {
+    pub(crate) fn others(&self, group: RaftGroupId) -> BTreeSet<ReplicaAddr> {
         let mut others = self.catalog_state().replicas(&self.hosts(group));
         others.remove(&self.me());
         others
@@ -227,16 +227,16 @@ impl PeerState {
 
     /// Finds the replicas that must not vote any more, and records them. Returns the others that
     /// have to be rebuilt: their log is complete, but their rows are damaged.
-    async fn find_lost(&self) -> BTreeMap<GroupId, String> {
+    async fn find_lost(&self) -> BTreeMap<RaftGroupId, String> {
         let (mut lost, mut damaged, mut unreadable) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        let mut sort = |group: GroupId, failure: Option<Failure>| match failure {
+        let mut sort = |group: RaftGroupId, failure: Option<Failure>| match failure {
             Some(ref failure @ (Failure::Forgot(ref why) | Failure::Diverged(ref why))) => {
                 lost.insert(group, Distrust { condition: condition_after(failure), why: why.clone() });
             }
             Some(Failure::Damaged(why)) => _ = damaged.insert(group, why),
             _ => {}
         };
-        sort(GroupId::CATALOG, self.catalog.group().failure());
+        sort(RaftGroupId::CATALOG, self.catalog.group().failure());
         for (group, cohort) in self.groups.all() {
             let Some(RequestError::Damaged { detail }) = cohort.failure() else { continue };
             match cohort.status().failure {
@@ -245,7 +245,7 @@ impl PeerState {
             }
         }
         damaged.extend(self.groups.damaged());
-        let is_repeated = |group: &GroupId| {
+        let is_repeated = |group: &RaftGroupId| {
             let renewed = self.rebuilds.state().renewed.get(group).copied();
             renewed.is_some_and(|at| at.elapsed() < DAMAGED_AGAIN)
         };
@@ -277,7 +277,7 @@ impl PeerState {
         found
     }
 
-    async fn rebuild(&self, group: GroupId, since: Instant) -> Result<RebuildStep, String> {
+    async fn rebuild(&self, group: RaftGroupId, since: Instant) -> Result<RebuildStep, String> {
         let (others, open) = (self.others(group), self.groups.get(group));
         let distrust = self.marks.distrust_of(group);
         if let Some(distrust) = &distrust {
@@ -333,9 +333,11 @@ impl PeerState {
         self.begin_anew(group, open).await
     }
 
-    async fn begin_anew(&self, group: GroupId, open: Option<Cohort>) -> Result<RebuildStep, String> {
+    async fn begin_anew(&self, group: RaftGroupId, open: Option<Cohort>) -> Result<RebuildStep, String> {
         let renewed = match group {
-            GroupId::CATALOG => self.catalog.renew(self.drives.clone(), ReplicaId(self.random_u64())).await,
+            RaftGroupId::CATALOG => {
+                self.catalog.renew(self.drives.clone(), ReplicaId(self.random_u64())).await
+            }
             _ => {
                 self.close_replica(group, open).await;
                 self.delete_replica(group).await
@@ -344,7 +346,7 @@ impl PeerState {
         renewed.map(|()| RebuildStep::Renewed).map_err(|error| error.to_string())
     }
 
-    async fn close_replica(&self, group: GroupId, open: Option<Cohort>) {
+    async fn close_replica(&self, group: RaftGroupId, open: Option<Cohort>) {
         if let Some(cohort) = open {
             self.groups.close(group);
             self.publish_routes();
@@ -353,7 +355,7 @@ impl PeerState {
     }
 
     /// The catalog known here does not have the group. Checks that with the catalog's leader.
-    async fn give_up_if_unneeded(&self, group: GroupId) -> Result<RebuildStep, String> {
+    async fn give_up_if_unneeded(&self, group: RaftGroupId) -> Result<RebuildStep, String> {
         if !self.may_remove_ended(group).await? {
             let what = "the newest catalog, which lists the other replicas";
             return Ok(RebuildStep::Waits(RebuildWait::For(what.to_owned())));

@@ -12,7 +12,7 @@ use crate::peer::stopping::stopped;
 use crate::rules::alerts::AlertKind;
 use crate::tasks::periodic::Periodic;
 use skein_cohort::Cohort;
-use skein_model::GroupId;
+use skein_model::RaftGroupId;
 use skein_storage::engine::{EngineStats, Keyspace};
 use skein_storage::rows::{Reclaimable, Rows, RowsError};
 use std::collections::BTreeMap;
@@ -89,7 +89,7 @@ struct Store {
 
 /// A store with a reclaim that is due.
 struct Due {
-    group: GroupId,
+    group: RaftGroupId,
     cohort: Cohort,
     keyspaces: Vec<Keyspace>,
     freed: u64,
@@ -98,7 +98,7 @@ struct Due {
 
 impl Store {
     /// Deletes the files of purged and emptied tables. That needs no room and no pause.
-    async fn delete_dead_files(&mut self, group: GroupId, cohort: &Cohort) {
+    async fn delete_dead_files(&mut self, group: RaftGroupId, cohort: &Cohort) {
         let rows = cohort.rows();
         if !rows.may_have_dead_files() || self.failed.is_some_and(|at| at.elapsed() < ROOM_PAUSE) {
             return;
@@ -137,7 +137,7 @@ impl Store {
 /// Runs until the peer stops.
 pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, mut stopping: watch::Receiver<bool>) {
     let mut rounds = Periodic::new(cell.clone(), interval, stopping.clone());
-    let mut stores: BTreeMap<GroupId, Store> = BTreeMap::new();
+    let mut stores: BTreeMap<RaftGroupId, Store> = BTreeMap::new();
     while let Some(peer) = rounds.next().await {
         let replicas = peer.groups.all();
         stores.retain(|group, _| {

@@ -21,7 +21,7 @@ use crate::peer::state::PeerState;
 use crate::peer::stopping::stopped;
 use crate::rules::recovery::ReplicaCondition;
 use skein_cohort::{Cohort, CohortOptions, RequestError};
-use skein_model::{Atlas, GroupId, ReplicaId};
+use skein_model::{Atlas, RaftGroupId, ReplicaId};
 use skein_raft::{Lineage, Peers, ReplicaAddr, may_remove};
 use skein_storage::blocking;
 use skein_storage::drives::ReplicaRecord;
@@ -43,7 +43,7 @@ const LEAD_WITHIN: Duration = Duration::from_secs(20);
 /// Runs until the peer stops.
 pub(crate) async fn run(cell: Weak<PeerState>, mut stopping: watch::Receiver<bool>) {
     let Some(mut changes) = cell.upgrade().map(|peer| peer.catalog.state()) else { return };
-    let mut removing: BTreeMap<GroupId, Instant> = BTreeMap::new();
+    let mut removing: BTreeMap<RaftGroupId, Instant> = BTreeMap::new();
     let mut logged = None;
     loop {
         let Some(peer) = cell.upgrade() else { return };
@@ -82,7 +82,7 @@ fn log_atlas(atlas: &Atlas, logged: &mut Option<(u64, usize, usize)>) {
 
 impl PeerState {
     /// Brings replicas and routes in line with the newest catalog, and publishes its version.
-    pub(crate) async fn follow_catalog(&self, removing: &mut BTreeMap<GroupId, Instant>) {
+    pub(crate) async fn follow_catalog(&self, removing: &mut BTreeMap<RaftGroupId, Instant>) {
         let state = self.catalog_state();
         let me = self.me();
         let kept = self.kept(&state).await;
@@ -120,9 +120,9 @@ impl PeerState {
     }
 
     /// The groups of which this peer has a replica that is not running and was not deleted.
-    async fn kept(&self, state: &CatalogState) -> BTreeSet<GroupId> {
-        let known: BTreeSet<GroupId> = state.known_groups().map(|known| known.group).collect();
-        let running: BTreeSet<GroupId> = self.groups.open().keys().copied().collect();
+    async fn kept(&self, state: &CatalogState) -> BTreeSet<RaftGroupId> {
+        let known: BTreeSet<RaftGroupId> = state.known_groups().map(|known| known.group).collect();
+        let running: BTreeSet<RaftGroupId> = self.groups.open().keys().copied().collect();
         if known.is_subset(&running) {
             return BTreeSet::new();
         }
@@ -135,7 +135,7 @@ impl PeerState {
         }
     }
 
-    pub(super) async fn open_replica(&self, group: GroupId) -> bool {
+    pub(super) async fn open_replica(&self, group: RaftGroupId) -> bool {
         if self.groups.failed().get(&group).is_some_and(|(_, until)| Instant::now() < *until) {
             return false;
         }
@@ -169,7 +169,7 @@ impl PeerState {
     }
 
     /// `None` if a new replica has to wait for the next round.
-    async fn open_on_its_drive(&self, group: GroupId) -> Result<Option<Cohort>, RequestError> {
+    async fn open_on_its_drive(&self, group: RaftGroupId) -> Result<Option<Cohort>, RequestError> {
         let (me, state) = (self.me(), self.catalog_state());
         let founder =
             state.known_groups().any(|it| it.group == group && it.founders.get(&me.host) == Some(&me.store));
@@ -179,7 +179,7 @@ impl PeerState {
         Cohort::open(self.cohort_options(group, founder, &drive)).await.map(Some)
     }
 
-    fn cohort_options(&self, group: GroupId, founder: bool, drive: &Drive) -> CohortOptions {
+    fn cohort_options(&self, group: RaftGroupId, founder: bool, drive: &Drive) -> CohortOptions {
         let (space, options) = (drive.space.clone(), &self.options);
         CohortOptions {
             group,
@@ -245,13 +245,13 @@ impl PeerState {
 
     /// Removes the replicas that this peer no longer needs, after their leaders have confirmed
     /// that.
-    async fn remove_replicas(&self, removing: &mut BTreeMap<GroupId, Instant>) {
+    async fn remove_replicas(&self, removing: &mut BTreeMap<RaftGroupId, Instant>) {
         let state = self.catalog_state();
         if !state.is_bootstrapped() {
             return;
         }
         self.report_ended_groups(&state).await;
-        let here: BTreeSet<GroupId> = self.groups.open().keys().copied().collect();
+        let here: BTreeSet<RaftGroupId> = self.groups.open().keys().copied().collect();
         let drives = self.drive_set.clone();
         let stored = match blocking(move || drives.groups()).await {
             Ok(Ok(stored)) => stored,
@@ -265,7 +265,7 @@ impl PeerState {
             let needed = match state.position(group).and_then(|at| state.atlas.cohorts.get(at)) {
                 Some(cohort) => !cohort.is_settled() || cohort.hosts().any(|host| host == self.me().host),
                 None => {
-                    group == GroupId::CATALOG
+                    group == RaftGroupId::CATALOG
                         || state.new_cohort(group).is_some()
                         || state.next_group <= group
                 }
@@ -319,7 +319,7 @@ impl PeerState {
     }
 
     /// Whether the group has ended, and the replica here has no write that its successors lack.
-    pub(super) async fn may_remove_ended(&self, group: GroupId) -> Result<bool, String> {
+    pub(super) async fn may_remove_ended(&self, group: RaftGroupId) -> Result<bool, String> {
         // The state known here may be old, so the catalog's leader is asked.
         let state = self.catalog.read_linearizable(Instant::now() + ASK_WITHIN).await;
         let Some(state) = state.ok().filter(|state| state.has_ended(group)) else { return Ok(false) };
@@ -331,17 +331,17 @@ impl PeerState {
             Some(None) => self.stored_lineage(group).await.map(|own| own.is_none()),
             Some(Some(committed)) => self.is_superseded(group, committed).await,
             // A resharding that would have used the group was cancelled, or it ended long ago.
-            None => Ok(!self.has_diverged(GroupId::CATALOG)),
+            None => Ok(!self.has_diverged(RaftGroupId::CATALOG)),
         }
     }
 
-    fn has_diverged(&self, group: GroupId) -> bool {
+    fn has_diverged(&self, group: RaftGroupId) -> bool {
         self.marks.distrust_of(group).is_some_and(|it| it.condition == ReplicaCondition::Diverged)
     }
 
     /// The committed entries of the replica here, which is opened for this. `None` if it is
     /// unreadable, or its deletion has begun.
-    pub(super) async fn stored_lineage(&self, group: GroupId) -> Result<Option<Lineage>, String> {
+    pub(super) async fn stored_lineage(&self, group: RaftGroupId) -> Result<Option<Lineage>, String> {
         if self.summary(group).is_none() {
             if self.drive_set.of(group).is_err() || !self.stored_groups().await?.contains(&group) {
                 return Ok(None);
@@ -357,17 +357,17 @@ impl PeerState {
 
     /// Whether the group's `committed` entries make the replica here unnecessary. If its own
     /// entries conflict with them, it is recorded as diverged.
-    async fn is_superseded(&self, group: GroupId, committed: &Lineage) -> Result<bool, String> {
+    async fn is_superseded(&self, group: RaftGroupId, committed: &Lineage) -> Result<bool, String> {
         if self.stored_lineage(group).await?.is_some_and(|own| own.conflicts_with(committed)) {
             self.note_divergence(group).await?;
             return Ok(false);
         }
         // The operator may yet choose the catalog of this peer, which still has the replica here.
-        Ok(!self.has_diverged(GroupId::CATALOG))
+        Ok(!self.has_diverged(RaftGroupId::CATALOG))
     }
 
     /// Stops a replica for good, until an operator decides about it.
-    pub(super) async fn note_divergence(&self, group: GroupId) -> Result<(), String> {
+    pub(super) async fn note_divergence(&self, group: RaftGroupId) -> Result<(), String> {
         let why = "its committed entries differ from those of the leader".to_owned();
         tracing::error!(%group, why, "a replica has diverged, and is kept");
         let diverged = Distrust { condition: ReplicaCondition::Diverged, why };
@@ -375,7 +375,7 @@ impl PeerState {
     }
 
     /// Whether this peer's replica of a group may be removed: no member counts on it, now or later.
-    async fn may_remove_replica(&self, group: GroupId) -> Result<bool, String> {
+    async fn may_remove_replica(&self, group: RaftGroupId) -> Result<bool, String> {
         let me = self.me();
         if self.catalog_state().position(group).is_none() {
             return self.may_remove_ended(group).await;
@@ -417,7 +417,7 @@ impl PeerState {
         }
     }
 
-    pub(super) async fn remove_replica(&self, group: GroupId) -> Result<(), String> {
+    pub(super) async fn remove_replica(&self, group: RaftGroupId) -> Result<(), String> {
         let open = self.groups.open().remove(&group);
         self.publish_routes();
         if let Some(replica) = open {

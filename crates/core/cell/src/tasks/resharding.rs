@@ -31,7 +31,7 @@ use skein_cohort::change_log::{ChangeLogChunk, ChangeLogScope};
 use skein_cohort::{Attempt, Cohort, ExportStart, RequestError, last_epoch};
 use skein_model::failpoint::{self, Step};
 use skein_model::probe::{self, Probe};
-use skein_model::{GroupId, HostId, Slice, TxClock};
+use skein_model::{HostId, RaftGroupId, Slice, TxClock};
 use skein_raft::{Load, Throttle};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -164,7 +164,7 @@ impl PeerState {
     async fn advance_import(
         &self,
         state: &CatalogState,
-        group: GroupId,
+        group: RaftGroupId,
         cohort: &Cohort,
     ) -> Result<(), Interrupted> {
         let Some(change) = &state.resharding else { return Ok(()) };
@@ -196,7 +196,7 @@ impl PeerState {
     }
 
     /// Returns the slices of a lost cohort to the old cohorts.
-    async fn return_lost_slices(&self, state: &CatalogState, group: GroupId) -> Result<(), Interrupted> {
+    async fn return_lost_slices(&self, state: &CatalogState, group: RaftGroupId) -> Result<(), Interrupted> {
         let Some(change) = &state.resharding else { return Ok(()) };
         let slice_moves: Vec<SliceMove> =
             state.slice_moves().into_iter().filter(|slice_move| slice_move.to == group).collect();
@@ -225,7 +225,7 @@ impl PeerState {
     async fn report_opened(
         &self,
         state: &CatalogState,
-        group: GroupId,
+        group: RaftGroupId,
         cohort: &Cohort,
         slice_moves: &[SliceMove],
         dropped: Option<u64>,

@@ -17,7 +17,7 @@ use skein_model::apps::APP_TABLES;
 use skein_model::index::INDEX_STATES;
 use skein_model::planted::{self, Bug};
 use skein_model::table_events::DROPPED;
-use skein_model::{GroupId, Retain, TableEvent, TableId, TxClock, TxId, row_hash};
+use skein_model::{RaftGroupId, Retain, TableEvent, TableId, TxClock, TxId, row_hash};
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
@@ -37,7 +37,7 @@ const APPS_RETAIN: Retain = Retain::Micros(10_000_000);
 /// Runs until the peer stops.
 pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: watch::Receiver<bool>) {
     let mut rounds = Periodic::new(cell.clone(), interval, stopping);
-    let mut ages: BTreeMap<GroupId, Ages> = BTreeMap::new();
+    let mut ages: BTreeMap<RaftGroupId, Ages> = BTreeMap::new();
     let mut warned: Option<Instant> = None;
     while let Some(peer) = rounds.next().await {
         let cohorts = peer.groups.all();
@@ -125,10 +125,10 @@ impl PeerState {
         if !self.catalog_state().geo.groups.is_empty() && self.is_short_of_space() {
             let why = "disk space is short, so history is no longer kept for other cells; \
                        a cell that is away merges all rows when it returns";
-            self.alerts.raise(AlertKind::CellLapsed, "history", why);
+            self.alerts.raise(AlertKind::CellBeyondRetention, "history", why);
             return false;
         }
-        self.alerts.clear(AlertKind::CellLapsed, "history");
+        self.alerts.clear(AlertKind::CellBeyondRetention, "history");
         !planted::is(Bug::EarlyTombstone)
     }
 

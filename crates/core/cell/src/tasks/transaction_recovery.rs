@@ -19,7 +19,7 @@ use skein_cohort::two_phase::{TxRequest, TxState};
 use skein_cohort::{Cohort, Outcome, RequestError, Undecided};
 use skein_model::limits::SKEW_MAX_MICROS;
 use skein_model::probe::{self, Probe};
-use skein_model::{GroupId, Retain, TxClock, TxId, row_hash};
+use skein_model::{RaftGroupId, Retain, TxClock, TxId, row_hash};
 use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
@@ -48,7 +48,7 @@ const ROUND_MAX: usize = 256;
 /// Runs until the replica closes or the peer stops.
 pub(crate) async fn run(
     cell: Weak<PeerState>,
-    group: GroupId,
+    group: RaftGroupId,
     mut held: watch::Receiver<usize>,
     mut stopping: watch::Receiver<bool>,
 ) {
@@ -70,7 +70,7 @@ pub(crate) async fn run(
 }
 
 impl PeerState {
-    async fn recover_transactions(&self, group: GroupId, cohort: &Cohort) {
+    async fn recover_transactions(&self, group: RaftGroupId, cohort: &Cohort) {
         // A cohort that imports or exports rows waits for all pending transactions.
         let hurry = cohort.ownership().is_changing();
         let due = |it: &Undecided| match it.intent.committed {
@@ -104,19 +104,19 @@ impl PeerState {
 
     /// The other cohort without which nothing can be done: the anchor, or the only other
     /// participant.
-    fn needed(&self, group: GroupId, routes: &Routes, it: &Undecided) -> Option<GroupId> {
+    fn needed(&self, group: RaftGroupId, routes: &Routes, it: &Undecided) -> Option<RaftGroupId> {
         let place = |hash: u32| place_of(self, routes, hash).ok().map(|place| place.group);
         if it.intent.committed.is_none() {
             return place(it.intent.id.anchor()).filter(|anchor| *anchor != group);
         }
-        let others: BTreeSet<GroupId> =
+        let others: BTreeSet<RaftGroupId> =
             it.intent.participants.iter().filter_map(|hash| place(*hash)).collect();
         let mut others = others.into_iter().filter(|other| *other != group);
         others.next().filter(|_| others.next().is_none())
     }
 
     /// Returns whether the needed cohorts answered.
-    async fn recover_transaction(&self, group: GroupId, routes: &Routes, it: &Undecided) -> bool {
+    async fn recover_transaction(&self, group: RaftGroupId, routes: &Routes, it: &Undecided) -> bool {
         let (intent, number) = (&it.intent, it.intent.attempt.number);
         let Ok(anchor) = place_of(self, routes, intent.id.anchor()) else { return true };
         let deadline = Instant::now() + WITHIN;
@@ -364,6 +364,11 @@ fn found(state: &TxState) -> AnchorRecord {
 }
 
 /// Starts the recovery task for a replica.
-pub(crate) fn begin(cell: Weak<PeerState>, group: GroupId, cohort: &Cohort, stopping: watch::Receiver<bool>) {
+pub(crate) fn begin(
+    cell: Weak<PeerState>,
+    group: RaftGroupId,
+    cohort: &Cohort,
+    stopping: watch::Receiver<bool>,
+) {
     tokio::spawn(run(cell, group, cohort.watch_undecided(), stopping));
 }

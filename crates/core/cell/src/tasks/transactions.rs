@@ -17,7 +17,7 @@ use skein_model::failpoint::{self, Step};
 use skein_model::index::Unreserved;
 use skein_model::locked;
 use skein_model::probe::{self, Probe};
-use skein_model::{GroupId, Transaction, TxClock, TxId, row_hash};
+use skein_model::{RaftGroupId, Transaction, TxClock, TxId, row_hash};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -102,7 +102,7 @@ impl Plan {
         let anchor = routes.place_at(tx.id.anchor())?;
         // All transactions use the same order of cohorts. Group IDs never change, but positions in
         // the atlas do.
-        let mut ops: BTreeMap<GroupId, (Place, Vec<u32>)> =
+        let mut ops: BTreeMap<RaftGroupId, (Place, Vec<u32>)> =
             BTreeMap::from([(anchor.group, (anchor.clone(), Vec::new()))]);
         for (at, op) in tx.ops.iter().enumerate() {
             let place = routes.place_at(row_hash(op.table, &op.key))?;

@@ -61,7 +61,7 @@ async fn the_later_write_wins_and_the_other_one_is_listed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_writer_that_was_taken_over_replaces_its_strays_and_gets_its_range_back() {
+async fn a_writer_that_was_taken_over_replaces_its_divergent_writes_and_gets_its_range_back() {
     let world = World::open(&[2, 2]).await;
     let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
     world.join("7d").await;
@@ -104,7 +104,10 @@ async fn rows_deleted_while_a_cell_had_lapsed_stay_deleted_once_an_operator_agre
     world.cut(0, 1, false);
     eventually("the merge waits", async || {
         let status = nyc.group_status("shop", soon()).await.unwrap();
-        status.links[0].merges.iter().any(|merge| merge.needs_consent && merge.deletions == 20)
+        status.links[0]
+            .full_syncs
+            .iter()
+            .any(|full_sync| full_sync.needs_consent && full_sync.deletions == 20)
     })
     .await;
     assert_eq!(rows(nyc, CARTS).await.len(), 21);
@@ -205,13 +208,16 @@ async fn rows_of_an_abandoned_merge_are_cleaned_when_their_writer_is_lost() {
     world.cut(1, 2, false);
     eventually("the merge from osl waits", async || {
         let status = nyc.group_status("shop", soon()).await.unwrap();
-        status.links.iter().any(|link| link.from == "osl" && link.merges.iter().any(|it| it.needs_consent))
+        status
+            .links
+            .iter()
+            .any(|link| link.from == "osl" && link.full_syncs.iter().any(|it| it.needs_consent))
     })
     .await;
     nyc.allow_deletions("shop", soon()).await.unwrap();
     eventually("the merge has ended", async || {
         let status = nyc.group_status("shop", soon()).await.unwrap();
-        rows(nyc, ORDERS).await.len() == 1 && status.links.iter().all(|link| link.merges.is_empty())
+        rows(nyc, ORDERS).await.len() == 1 && status.links.iter().all(|link| link.full_syncs.is_empty())
     })
     .await;
     osl.take_over("shop", ["ams".into()].into(), None, soon()).await.unwrap();

@@ -13,7 +13,7 @@ use crate::rules::ownership::{EPOCHS_PER_TARGET, ExportState, OwnedSlices, Owner
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skein_model::planted::{self, Bug};
-use skein_model::{GroupId, Slice, TableId, TxClock};
+use skein_model::{RaftGroupId, Slice, TableId, TxClock};
 use skein_raft::{Load, Throttle};
 use skein_storage::blocking;
 use skein_storage::rows::{Extract, ExtractPosition, Horizons, Rows, raw_entries};
@@ -86,7 +86,7 @@ impl Cohort {
     pub async fn start_import(
         &self,
         slice: Slice,
-        from: GroupId,
+        from: RaftGroupId,
         command: u64,
         deadline: Instant,
     ) -> Result<Attempt, RequestError> {
@@ -304,7 +304,7 @@ impl Cohort {
     pub async fn cancel_export(
         &self,
         slice: Slice,
-        to: GroupId,
+        to: RaftGroupId,
         epoch: u64,
         deadline: Instant,
     ) -> Result<(), RequestError> {

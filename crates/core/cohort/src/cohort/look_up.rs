@@ -14,8 +14,8 @@ use crate::rules::error::RequestError;
 use skein_model::planted::{self, Bug};
 use skein_model::table_events::MARKERS;
 use skein_model::{
-    Budget, Cost, Expect, GroupId, Marker, Origin, OverBudget, RowOp, TableState, Transaction, TxClock, TxId,
-    WriteOp, locked,
+    Budget, Cost, Expect, Marker, Origin, OverBudget, RaftGroupId, RowOp, TableState, Transaction, TxClock,
+    TxId, WriteOp, locked,
 };
 use skein_storage::blocking;
 use skein_storage::rows::Rows;
@@ -49,7 +49,7 @@ struct RecentAttempts {
 #[derive(Debug)]
 struct AttemptCosts {
     deadline: Instant,
-    by_cohort: BTreeMap<GroupId, Cost>,
+    by_cohort: BTreeMap<RaftGroupId, Cost>,
 }
 
 impl LookUpPool {
@@ -76,7 +76,7 @@ impl LookUpPool {
     }
 
     /// Records what an attempt has cost in one cohort, and returns its cost in the others.
-    fn record(&self, attempt: (TxId, u32), group: GroupId, cost: Cost, deadline: Instant) -> Cost {
+    fn record(&self, attempt: (TxId, u32), group: RaftGroupId, cost: Cost, deadline: Instant) -> Cost {
         let (mut attempts, now) = (locked(&self.attempts), Instant::now());
         if attempts.sweep_above < attempts.costs.len() {
             attempts.costs.retain(|_, costs| now < costs.deadline);

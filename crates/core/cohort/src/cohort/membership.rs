@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use skein_model::{HostId, ReplicaId, StoreId};
 use skein_raft::{
-    CommitWait, GroupError, GroupStatus, PeerError, Reconcile, ReplicaAddr, ReplicaSummary, Role,
+    CommitWait, GroupError, PeerError, RaftGroupStatus, Reconcile, ReplicaAddr, ReplicaSummary, Role,
 };
 use std::collections::BTreeSet;
 use tokio::sync::watch;
@@ -60,7 +60,7 @@ impl Cohort {
     }
 
     /// The members, their progress, and the progress of snapshots.
-    pub fn status(&self) -> GroupStatus {
+    pub fn status(&self) -> RaftGroupStatus {
         self.inner.group.status()
     }
 

@@ -8,7 +8,7 @@ use crate::replica::replica_id::Beginning;
 use crate::replica::rows_machine::RowsMachine;
 use crate::replica::shared::{Shared, WallClock};
 use crate::rules::error::RequestError;
-use skein_model::{GroupId, ReplicaId};
+use skein_model::{RaftGroupId, ReplicaId};
 use skein_raft::{Failure, Group, GroupOptions, SuspendClock, Throttle, Timing};
 use skein_raft::{Peers, ReplicaAddr};
 use skein_storage::blocking;
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 #[derive(Clone)]
 pub struct CohortOptions {
     /// The ID of the group that replicates the cohort.
-    pub group: GroupId,
+    pub group: RaftGroupId,
     /// The address of this replica.
     pub me: ReplicaAddr,
     /// Whether the group's first members include this store. Its replica then needs no random ID.

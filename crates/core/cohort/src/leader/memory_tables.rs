@@ -11,7 +11,7 @@ use lru::LruCache;
 use serde::{Deserialize, Serialize};
 use skein_model::access::UserNumber;
 use skein_model::{
-    GroupId, Patch, PatchFault, Refusal, RowOp, TableId, TxClock, Value, VersionInfo, WriteOp,
+    Patch, PatchFault, RaftGroupId, Refusal, RowOp, TableId, TxClock, Value, VersionInfo, WriteOp,
 };
 use skein_storage::rows::Version;
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ pub struct MemoryWrite {
 /// The span in which rows are valid. It ends when the leader changes or the table is emptied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Epoch {
-    pub(crate) group: GroupId,
+    pub(crate) group: RaftGroupId,
     pub(crate) term: u64,
     pub(crate) emptied: TxClock,
 }
@@ -54,7 +54,7 @@ struct MemoryTable {
     bytes: u64,
     /// For each cohort: its epoch, and the latest time at which a missing row may have been
     /// written.
-    floors: BTreeMap<GroupId, (Epoch, TxClock)>,
+    floors: BTreeMap<RaftGroupId, (Epoch, TxClock)>,
 }
 
 impl MemoryTables {
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
     use skein_model::ContentType;
 
-    const EPOCH: Epoch = Epoch { group: GroupId::FIRST, term: 1, emptied: TxClock::ZERO };
+    const EPOCH: Epoch = Epoch { group: RaftGroupId::FIRST, term: 1, emptied: TxClock::ZERO };
     const ROW: u64 = ROW_BYTES + 2;
 
     fn put(table: u64, key: &'static str) -> MemoryWrite {

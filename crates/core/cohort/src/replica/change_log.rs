@@ -25,7 +25,7 @@ use skein_model::limits::TX_ID_DIGITS_MAX;
 use skein_model::locked;
 use skein_model::probe::{self, Probe};
 use skein_model::table_events::MARKERS;
-use skein_model::{GroupId, Slice, TxClock, TxId};
+use skein_model::{RaftGroupId, Slice, TxClock, TxId};
 use skein_storage::rows::{ExtractPosition, Rows, TxOutcome, TxRecord};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -139,7 +139,7 @@ pub struct ChangeLogScope {
     /// All rows that the cohort has; see [`Extract::of`](skein_storage::rows::Extract::of).
     pub of: Slice,
     /// The importer.
-    pub to: GroupId,
+    pub to: RaftGroupId,
     /// The importer's epoch.
     pub epoch: u64,
 }
@@ -369,7 +369,7 @@ impl ChangeLogs {
     }
 
     /// Records that a slice was frozen.
-    pub(crate) fn frozen(&self, slice: Slice, to: GroupId, epoch: u64, ceiling: TxClock) {
+    pub(crate) fn frozen(&self, slice: Slice, to: RaftGroupId, epoch: u64, ceiling: TxClock) {
         self.each(|change_log| {
             if change_log.of.slice == slice && change_log.of.to == to && change_log.of.epoch == epoch {
                 change_log.frozen = Some(ceiling);
@@ -378,7 +378,7 @@ impl ChangeLogs {
     }
 
     /// Drops the change logs of earlier epochs.
-    pub(crate) fn over(&self, slice: Slice, to: GroupId, epoch: u64) {
+    pub(crate) fn over(&self, slice: Slice, to: RaftGroupId, epoch: u64) {
         let mut kept = locked(&self.change_logs);
         kept.change_logs.retain(|_, it| it.of.slice != slice || it.of.to != to || epoch <= it.of.epoch);
         self.any.store(!kept.change_logs.is_empty(), Ordering::Release);
@@ -448,7 +448,7 @@ mod tests {
     use super::*;
     use skein_model::{ContentType, TableId, Value, row_hash};
 
-    const TO: GroupId = GroupId(9);
+    const TO: RaftGroupId = RaftGroupId(9);
     const BYTES_MAX: usize = 8 << 20;
 
     fn half(number: i64) -> Slice {

@@ -7,7 +7,7 @@
 //! next replica begins, or when the peer cleans up its stores.
 
 use crate::rules::error::RequestError;
-use skein_model::{GroupId, ReplicaId, StoreId};
+use skein_model::{RaftGroupId, ReplicaId, StoreId};
 use skein_storage::blocking;
 use skein_storage::drives::{Drives, ReplicaRecord};
 use skein_storage::log::{GroupLog, LogError};
@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 /// What is needed to create a replica or to continue an existing one.
 pub(crate) struct Beginning<'a> {
     pub(crate) drives: &'a Arc<dyn Drives>,
-    pub(crate) group: GroupId,
+    pub(crate) group: RaftGroupId,
     pub(crate) log: &'a GroupLog,
     pub(crate) store: StoreId,
     /// Whether the replica belongs to the first members of the group.
@@ -59,7 +59,7 @@ impl Beginning<'_> {
 /// Errors: a step that failed; repeat the call. The ID has ended as soon as its mark is written.
 pub async fn remove_replica(
     drives: Arc<dyn Drives>,
-    group: GroupId,
+    group: RaftGroupId,
     log: &GroupLog,
 ) -> Result<(), RequestError> {
     let ended = drives.clone();
@@ -76,7 +76,7 @@ pub async fn remove_replica(
 /// Durably records the ID of a group's replica.
 pub async fn record_replica(
     drives: Arc<dyn Drives>,
-    group: GroupId,
+    group: RaftGroupId,
     replica_id: ReplicaId,
 ) -> Result<(), RequestError> {
     on_drives(move || drives.record_replica(group, replica_id)).await

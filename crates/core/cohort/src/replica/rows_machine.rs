@@ -7,7 +7,7 @@ use crate::rules::entry::{self, Decision, Intent, Outcome, Predecessor, WriteEnt
 use crate::rules::error::RequestError;
 use crate::rules::lock_table::PreparedTx;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use skein_model::{GroupId, Refusal, TxClock, TxId, locked};
+use skein_model::{RaftGroupId, Refusal, TxClock, TxId, locked};
 use skein_raft::{Machine, MachineError, RestsOn, position_at};
 use skein_storage::drives::Drives;
 use skein_storage::engine::Engine;
@@ -45,7 +45,7 @@ const JOINED_BYTES_MAX: usize = 32 << 10;
 pub(crate) struct RowsMachine {
     /// Identifies the entries of this process run.
     run: u64,
-    group: GroupId,
+    group: RaftGroupId,
     drives: Arc<dyn Drives>,
     shared: Arc<Shared>,
     progress: Mutex<Progress>,
@@ -88,7 +88,7 @@ fn split_head(mut stored: Bytes) -> Result<(Predecessor, Bytes), MachineError> {
 
 impl RowsMachine {
     pub(crate) fn open(
-        group: GroupId,
+        group: RaftGroupId,
         run: u64,
         drives: Arc<dyn Drives>,
         shared: Arc<Shared>,
@@ -451,7 +451,7 @@ fn finish(
     mut staged: RowsStaging,
     place: Bytes,
     drives: &dyn Drives,
-    group: GroupId,
+    group: RaftGroupId,
 ) -> Result<(Rows, Predecessor), MachineError> {
     let position = position_at(place.clone()).map_err(|e| MachineError::Refused(e.to_string()))?;
     let import = staged.import.take().ok_or_else(cut_short)?;

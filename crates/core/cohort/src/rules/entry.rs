@@ -441,7 +441,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use skein_model::access::UserNumber;
-    use skein_model::{GroupId, Slice};
+    use skein_model::{RaftGroupId, Slice};
     use std::sync::Arc;
 
     const LEADERSHIP: EntryLeadership = EntryLeadership { term: 5, first: 2 };
@@ -506,7 +506,7 @@ mod tests {
         (0..8u8, about, proptest::option::of(bytes()), bytes(), any::<u64>(), any::<u64>()).prop_map(
             |(kind, (log, number, other, epoch), next, chunk, settled, rows)| {
                 let slice = Slice::new((number & ((1 << log) - 1)).into(), 1 << log).unwrap();
-                let (from, to, settled) = (GroupId(other), GroupId(other), TxClock(settled));
+                let (from, to, settled) = (RaftGroupId(other), RaftGroupId(other), TxClock(settled));
                 match kind {
                     0 => OwnershipStep::StartImport { slice, from, epoch },
                     1 => OwnershipStep::ImportRows { epoch, settled, next, rows, chunk },

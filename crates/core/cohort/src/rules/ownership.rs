@@ -36,7 +36,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
-use skein_model::{GroupId, Slice, TxClock};
+use skein_model::{RaftGroupId, Slice, TxClock};
 
 /// The number of epochs for each target atlas. An epoch divided by this gives the number of its
 /// target.
@@ -96,7 +96,7 @@ pub struct SliceImport {
     /// The slice.
     pub slice: Slice,
     /// The exporter.
-    pub from: GroupId,
+    pub from: RaftGroupId,
     /// The current epoch.
     pub epoch: u64,
     /// All writes at or before this time have been copied.
@@ -128,7 +128,7 @@ pub struct SliceExport {
     /// The slice.
     pub slice: Slice,
     /// The importer.
-    pub to: GroupId,
+    pub to: RaftGroupId,
     /// The current epoch. Messages about earlier epochs have no effect.
     pub epoch: u64,
     /// The state of the export.
@@ -157,7 +157,7 @@ pub enum OwnershipStep {
         /// The slice.
         slice: Slice,
         /// The exporter.
-        from: GroupId,
+        from: RaftGroupId,
         /// Greater than all earlier epochs.
         epoch: u64,
     },
@@ -198,7 +198,7 @@ pub enum OwnershipStep {
         /// The slice.
         slice: Slice,
         /// The importer.
-        to: GroupId,
+        to: RaftGroupId,
         /// The importer's epoch.
         epoch: u64,
     },
@@ -207,7 +207,7 @@ pub enum OwnershipStep {
         /// The slice.
         slice: Slice,
         /// The importer.
-        to: GroupId,
+        to: RaftGroupId,
         /// The importer's epoch.
         epoch: u64,
     },
@@ -216,7 +216,7 @@ pub enum OwnershipStep {
         /// The slice.
         slice: Slice,
         /// The former importer.
-        to: GroupId,
+        to: RaftGroupId,
         /// The epoch in which the importer cancelled.
         epoch: u64,
     },
@@ -293,7 +293,7 @@ impl Ownership {
         }
     }
 
-    fn start_import(&mut self, slice: Slice, from: GroupId, epoch: u64) -> bool {
+    fn start_import(&mut self, slice: Slice, from: RaftGroupId, epoch: u64) -> bool {
         let other = self.import.as_ref().is_some_and(|it| it.slice != slice || it.from != from);
         let exports = self.exports.iter().any(SliceExport::is_on);
         if epoch <= self.epoch
@@ -318,7 +318,7 @@ impl Ownership {
         true
     }
 
-    fn start_export(&mut self, slice: Slice, to: GroupId, epoch: u64) -> bool {
+    fn start_export(&mut self, slice: Slice, to: RaftGroupId, epoch: u64) -> bool {
         if let Some(exports) = self.export_mut(slice, to) {
             if epoch <= exports.epoch {
                 return false;
@@ -340,11 +340,11 @@ impl Ownership {
     }
 
     /// The export of this slice to this cohort.
-    pub fn exports(&self, slice: Slice, to: GroupId) -> Option<&SliceExport> {
+    pub fn exports(&self, slice: Slice, to: RaftGroupId) -> Option<&SliceExport> {
         self.exports.iter().find(|it| it.slice == slice && it.to == to)
     }
 
-    fn export_mut(&mut self, slice: Slice, to: GroupId) -> Option<&mut SliceExport> {
+    fn export_mut(&mut self, slice: Slice, to: RaftGroupId) -> Option<&mut SliceExport> {
         self.exports.iter_mut().find(|it| it.slice == slice && it.to == to)
     }
 
@@ -432,7 +432,7 @@ impl Ownership {
         }
         for _ in 0..r.try_get_u32_le().ok()? {
             let slice = slice(r)?;
-            let to = GroupId(r.try_get_u64_le().ok()?);
+            let to = RaftGroupId(r.try_get_u64_le().ok()?);
             let epoch = r.try_get_u64_le().ok()?;
             let state = match (r.try_get_u8().ok()?, TxClock(r.try_get_u64_le().ok()?)) {
                 (0, TxClock::ZERO) => ExportState::Copying,
@@ -448,7 +448,7 @@ impl Ownership {
         if flag(r)? {
             let slice = slice(r)?;
             let mut next = || r.try_get_u64_le().ok();
-            let (from, epoch) = (GroupId(next()?), next()?);
+            let (from, epoch) = (RaftGroupId(next()?), next()?);
             let (since, floor) = (TxClock(next()?), TxClock(next()?));
             let (rows, bytes) = (next()?, next()?);
             let length = r.try_get_u32_le().ok()? as usize;

@@ -10,7 +10,7 @@
 //! rest to its successor.
 
 use super::transfer::LAG_MAX;
-use super::{Group, GroupError, GroupStatus, MemberStatus};
+use super::{Group, GroupError, MemberStatus, RaftGroupStatus};
 use crate::core::NotTaken;
 use crate::machine::Machine;
 use crate::membership::Change;
@@ -123,7 +123,7 @@ impl<M: Machine> Group<M> {
         mut ids: BTreeSet<u64>,
         voters: BTreeSet<u64>,
         at: Option<LogId>,
-        status: &GroupStatus,
+        status: &RaftGroupStatus,
     ) -> Result<Reconcile, GroupError> {
         // A leader elected during a change of voters may have completed it without itself as a
         // voter. Then it has no influence on the next leader.
@@ -159,7 +159,7 @@ impl<M: Machine> Group<M> {
 
     /// Returns a reason to wait if no majority of these replicas answers. With them as the voters,
     /// no entry could be committed, not even one that restores the current voters.
-    fn unanswering(&self, ids: &BTreeSet<u64>, status: &GroupStatus) -> Option<Reconcile> {
+    fn unanswering(&self, ids: &BTreeSet<u64>, status: &RaftGroupStatus) -> Option<Reconcile> {
         let election_timeout = self.inner.timing.lease;
         let answers = |member: &&MemberStatus| member.silent.is_some_and(|silent| silent <= election_timeout);
         let wanted = || status.members.iter().filter(|member| ids.contains(&member.replica_id.0));
@@ -172,7 +172,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Starts a change of the membership of entry `at`, in the term of `status` only.
-    fn change(&self, change: Change, status: &GroupStatus, at: Option<LogId>) -> Result<(), GroupError> {
+    fn change(&self, change: Change, status: &RaftGroupStatus, at: Option<LogId>) -> Result<(), GroupError> {
         match self.inner.engine.update(|core, _| core.change(status.term, at, &change)) {
             Ok(()) => Ok(()),
             Err(NotTaken::NotLeader) => {
@@ -185,14 +185,14 @@ impl<M: Machine> Group<M> {
     }
 
     /// Waits a moment for a change to complete.
-    async fn settle(&self, status: &GroupStatus) -> Reconcile {
+    async fn settle(&self, status: &RaftGroupStatus) -> Reconcile {
         let done = self.until(|| !self.status().changing);
         // An unfinished change continues after the timeout.
         let _ = tokio::time::timeout(self.election_patience(), done).await;
         self.changing(status)
     }
 
-    fn changing(&self, status: &GroupStatus) -> Reconcile {
+    fn changing(&self, status: &RaftGroupStatus) -> Reconcile {
         let election_timeout = self.inner.timing.lease;
         let silent = status
             .members

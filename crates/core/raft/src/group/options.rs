@@ -4,7 +4,7 @@ use crate::peers::{Peers, ReplicaAddr};
 use crate::shell::health::OnFailure;
 use crate::shell::outbound::Throttle;
 use crate::timing::Timing;
-use skein_model::{GroupId, ReplicaId};
+use skein_model::{RaftGroupId, ReplicaId};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub struct GroupOptions {
     /// group.
     pub replica_id: ReplicaId,
     /// The ID of the group.
-    pub group: GroupId,
+    pub group: RaftGroupId,
     /// The connections to the other replicas.
     pub peers: Arc<dyn Peers>,
     /// The timing of heartbeats and elections.

@@ -17,13 +17,13 @@
 //! deleted when the leader confirms that a majority without it has all committed entries. The
 //! leader then replaces it like any other ID that no longer exists.
 
-use super::{Group, GroupError, GroupStatus};
+use super::{Group, GroupError, RaftGroupStatus};
 use crate::lineage::Lineage;
 use crate::machine::Machine;
 use crate::peers::{PeerError, Peers, ReplicaAddr};
 use crate::shell::rpc::{Endpoints, Presence, RebuildAnswer, Request, decode_may_end};
 use bytes::Bytes;
-use skein_model::{GroupId, HostId, ReplicaId};
+use skein_model::{HostId, RaftGroupId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -82,7 +82,11 @@ impl<M: Machine> Group<M> {
 
     /// Finds the replica IDs for the target. A member that answers keeps its ID; every other
     /// replica is asked for its current one.
-    pub(super) async fn choose(&self, wanted: &BTreeSet<ReplicaAddr>, status: &GroupStatus) -> Chosen<'_> {
+    pub(super) async fn choose(
+        &self,
+        wanted: &BTreeSet<ReplicaAddr>,
+        status: &RaftGroupStatus,
+    ) -> Chosen<'_> {
         let inner = &*self.inner;
         // The count rises before the first request: a response is valid only until its sender gets
         // permission to be deleted.
@@ -178,7 +182,7 @@ impl<M: Machine> Group<M> {
 /// Sends a request to the current replica at a store, whatever its ID.
 async fn ask(
     peers: &Arc<dyn Peers>,
-    group: GroupId,
+    group: RaftGroupId,
     from: ReplicaId,
     to: ReplicaAddr,
     request: Request,
@@ -197,7 +201,7 @@ async fn ask(
 /// `election_timeout` to answer; returns `None` also if no leader was reached.
 pub async fn may_remove(
     peers: &Arc<dyn Peers>,
-    group: GroupId,
+    group: RaftGroupId,
     replica_id: ReplicaId,
     others: &BTreeSet<ReplicaAddr>,
     election_timeout: Duration,
@@ -217,7 +221,7 @@ pub async fn may_remove(
 /// deleted and created again.
 pub async fn ask_to_rebuild(
     peers: &Arc<dyn Peers>,
-    group: GroupId,
+    group: RaftGroupId,
     replica_id: ReplicaId,
     others: &BTreeSet<ReplicaAddr>,
     election_timeout: Duration,

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 /// One replica's view of its group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GroupStatus {
+pub struct RaftGroupStatus {
     /// The address of this replica.
     pub me: ReplicaAddr,
     /// The ID of this replica.
@@ -64,7 +64,7 @@ pub struct MemberStatus {
     pub snapshot: Option<SnapshotProgress>,
 }
 
-impl GroupStatus {
+impl RaftGroupStatus {
     /// The number of entries that a member lacks, as far as the leader knows.
     pub fn lag(&self, member: &MemberStatus) -> Option<u64> {
         member.log_end.map(|end| self.log_end.saturating_sub(end))
@@ -80,7 +80,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// The current status.
-    pub fn status(&self) -> GroupStatus {
+    pub fn status(&self) -> RaftGroupStatus {
         let inner = &*self.inner;
         let role = *inner.role.borrow();
         let applied_end = inner.engine.applied();
@@ -101,7 +101,7 @@ impl<M: Machine> Group<M> {
             });
             let voters = committed.membership.nodes().iter();
             let voters = voters.filter(|(node, _)| committed.membership.is_voter(**node));
-            GroupStatus {
+            RaftGroupStatus {
                 me: inner.me,
                 replica_id: inner.replica_id,
                 term: role.term,

@@ -1,6 +1,6 @@
 //! Transfers the leadership to another replica.
 
-use super::{Group, GroupError, GroupStatus, MemberStatus};
+use super::{Group, GroupError, MemberStatus, RaftGroupStatus};
 use crate::core::CommitWait;
 use crate::core::{Core, NotTaken};
 use crate::machine::Machine;
@@ -123,7 +123,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Checks that a member is a voter and has nearly all entries.
-    fn check_can_lead(&self, status: &GroupStatus, member: &MemberStatus) -> Result<(), GroupError> {
+    fn check_can_lead(&self, status: &RaftGroupStatus, member: &MemberStatus) -> Result<(), GroupError> {
         let refused = |why: String| Err(GroupError::Membership(format!("{} {why}", member.replica_id)));
         if !status.leading {
             return Err(GroupError::NotLeader { leader: status.leader });

@@ -16,7 +16,7 @@ use crate::peers::{MessageOrder, Peers, ReplicaAddr};
 use crate::role::{ProposalResult, Role};
 use crate::types::{LeaderId, LogEntry, LogId, Member, Vote};
 use bytes::Bytes;
-use skein_model::GroupId;
+use skein_model::RaftGroupId;
 use skein_model::locked;
 use skein_storage::log::{Done, LogError};
 use std::collections::{BTreeMap, VecDeque};
@@ -90,7 +90,7 @@ impl Later {
 /// See the module documentation.
 pub(crate) struct Engine {
     pub(crate) me: Member,
-    pub(crate) group: GroupId,
+    pub(crate) group: RaftGroupId,
     pub(crate) peers: Arc<dyn Peers>,
     pub(crate) log: LogStore,
     pub(crate) health: Health,
@@ -116,7 +116,7 @@ pub(crate) struct Engine {
 impl Engine {
     pub(crate) fn new(
         me: Member,
-        group: GroupId,
+        group: RaftGroupId,
         peers: Arc<dyn Peers>,
         log: LogStore,
         health: Health,

@@ -6,7 +6,7 @@
 use crate::machine::{ListMachine, Store};
 use crate::net::Net;
 use bytes::Bytes;
-use skein_model::{GroupId, HostId, ReplicaId, StoreId};
+use skein_model::{HostId, RaftGroupId, ReplicaId, StoreId};
 use skein_raft::ReplicaAddr;
 use skein_raft::{Group, GroupOptions, ProposalResult, Timing};
 use skein_storage::disk::MemDisk;
@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-pub const GROUP: GroupId = GroupId(1);
+pub const GROUP: RaftGroupId = RaftGroupId(1);
 const STEP: Duration = Duration::from_millis(5);
 
 /// Random numbers from one seed (SplitMix64).

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, stream};
-use skein_model::{GroupId, HostId};
+use skein_model::{HostId, RaftGroupId};
 use skein_raft::Group;
 use skein_raft::{MessageOrder, PeerError, Peers, ReplicaAddr};
 use std::collections::{BTreeMap, BTreeSet};
@@ -119,7 +119,7 @@ struct End {
 }
 
 impl Peers for End {
-    fn send(&self, to: ReplicaAddr, _group: GroupId, body: Bytes, _order: MessageOrder) {
+    fn send(&self, to: ReplicaAddr, _group: RaftGroupId, body: Bytes, _order: MessageOrder) {
         let (me, net) = (self.me, self.net.clone());
         let Some(delay) = net.passage(me.host, to.host) else { return };
         tokio::spawn(async move {
@@ -133,7 +133,7 @@ impl Peers for End {
     fn call(
         &self,
         to: ReplicaAddr,
-        _group: GroupId,
+        _group: RaftGroupId,
         body: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
@@ -159,7 +159,7 @@ impl Peers for End {
     fn fetch(
         &self,
         from: ReplicaAddr,
-        _group: GroupId,
+        _group: RaftGroupId,
         body: Bytes,
     ) -> BoxStream<'static, Result<Bytes, PeerError>> {
         let (me, net) = (self.me, self.net.clone());

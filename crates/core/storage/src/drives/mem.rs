@@ -4,7 +4,7 @@ use super::{Drives, DrivesError, Mounts, ReplicaRecord};
 use crate::disk::{Disk, MemDisk};
 use crate::engine::{Engine, EngineStats, Keyspace, MemEngine};
 use skein_model::locked;
-use skein_model::{GroupId, ReplicaId};
+use skein_model::{RaftGroupId, ReplicaId};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 pub struct MemDrives {
     log: MemDisk,
     files: MemDisk,
-    stores: Arc<Mutex<BTreeMap<GroupId, MemStores>>>,
+    stores: Arc<Mutex<BTreeMap<RaftGroupId, MemStores>>>,
     /// The stores refuse all writes.
     full: Arc<AtomicBool>,
     /// The further drives of the same machine, which crash together with these.
@@ -50,12 +50,12 @@ impl MemDrives {
     }
 
     /// The current store of a group, if it has one.
-    pub fn engine(&self, group: GroupId) -> Option<Arc<MemEngine>> {
+    pub fn engine(&self, group: RaftGroupId) -> Option<Arc<MemEngine>> {
         self.lock().get(&group)?.current.clone()
     }
 
     /// The staged store of a group, if there is one.
-    pub fn staged(&self, group: GroupId) -> Option<Arc<MemEngine>> {
+    pub fn staged(&self, group: RaftGroupId) -> Option<Arc<MemEngine>> {
         self.lock().get(&group)?.staged.clone()
     }
 
@@ -105,7 +105,7 @@ impl MemDrives {
     fn image(&self, flushed: usize, disks: impl Fn() -> (MemDisk, MemDisk)) -> MemDrives {
         loop {
             let before = self.durable();
-            let survives = |(group, stores): (&GroupId, &MemStores)| {
+            let survives = |(group, stores): (&RaftGroupId, &MemStores)| {
                 let current =
                     stores.current.as_ref().map(|engine| Arc::new(engine.crash_in_checkpoint(flushed)));
                 (*group, MemStores { current, staged: None, replica_record: stores.replica_record })
@@ -128,13 +128,13 @@ impl MemDrives {
     }
 
     /// The durable position of each current store.
-    fn durable(&self) -> Vec<(GroupId, u64)> {
+    fn durable(&self) -> Vec<(RaftGroupId, u64)> {
         let stores = self.lock();
         let current = stores.iter().filter_map(|(group, stores)| Some((*group, stores.current.as_ref()?)));
         current.map(|(group, engine)| (group, engine.durable_position())).collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupId, MemStores>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<RaftGroupId, MemStores>> {
         locked(&self.stores)
     }
 }
@@ -148,20 +148,20 @@ impl Drives for MemDrives {
         Arc::new(self.files.clone())
     }
 
-    fn groups(&self) -> Result<Vec<GroupId>, DrivesError> {
+    fn groups(&self) -> Result<Vec<RaftGroupId>, DrivesError> {
         let stores = self.lock();
         Ok(stores.iter().filter(|(_, stores)| stores.current.is_some()).map(|(group, _)| *group).collect())
     }
 
-    fn open(&self, group: GroupId) -> Result<Arc<dyn Engine>, DrivesError> {
+    fn open(&self, group: RaftGroupId) -> Result<Arc<dyn Engine>, DrivesError> {
         Ok(self.lock().entry(group).or_default().current.get_or_insert_with(|| self.new_engine()).clone())
     }
 
-    fn stage(&self, group: GroupId) -> Result<Arc<dyn Engine>, DrivesError> {
+    fn stage(&self, group: RaftGroupId) -> Result<Arc<dyn Engine>, DrivesError> {
         Ok(self.lock().entry(group).or_default().staged.insert(self.new_engine()).clone())
     }
 
-    fn promote(&self, group: GroupId) -> Result<(), DrivesError> {
+    fn promote(&self, group: RaftGroupId) -> Result<(), DrivesError> {
         let mut all = self.lock();
         let stores = all.get_mut(&group).filter(|stores| stores.staged.is_some());
         let stores = stores.ok_or(DrivesError::NotStaged { group })?;
@@ -169,21 +169,21 @@ impl Drives for MemDrives {
         Ok(())
     }
 
-    fn replica_record(&self, group: GroupId) -> Result<Option<ReplicaRecord>, DrivesError> {
+    fn replica_record(&self, group: RaftGroupId) -> Result<Option<ReplicaRecord>, DrivesError> {
         Ok(self.lock().get(&group).and_then(|stores| stores.replica_record))
     }
 
-    fn record_replica(&self, group: GroupId, replica_id: ReplicaId) -> Result<(), DrivesError> {
+    fn record_replica(&self, group: RaftGroupId, replica_id: ReplicaId) -> Result<(), DrivesError> {
         self.lock().entry(group).or_default().replica_record = Some(ReplicaRecord::Exists(replica_id));
         Ok(())
     }
 
-    fn record_removal(&self, group: GroupId) -> Result<(), DrivesError> {
+    fn record_removal(&self, group: RaftGroupId) -> Result<(), DrivesError> {
         self.lock().entry(group).or_default().replica_record = Some(ReplicaRecord::Removed);
         Ok(())
     }
 
-    fn remove(&self, group: GroupId) -> Result<(), DrivesError> {
+    fn remove(&self, group: RaftGroupId) -> Result<(), DrivesError> {
         if let Some(stores) = self.lock().get_mut(&group) {
             (stores.current, stores.staged) = (None, None);
         }

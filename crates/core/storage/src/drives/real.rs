@@ -27,7 +27,7 @@ use super::{Drives, DrivesError, ReplicaRecord};
 use crate::disk::{Disk, HeldDir, RealDisk, shown};
 use crate::engine::{Engine, EngineOptions, EnginePool, EngineStats, StoreRef};
 use skein_model::locked;
-use skein_model::{GroupId, ReplicaId};
+use skein_model::{RaftGroupId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
@@ -51,7 +51,7 @@ pub struct RealDrives {
     pool: EnginePool,
     /// Each group has its own lock: creating a store takes many syncs, and stores of several groups
     /// are created in parallel in little more time than one.
-    stores: Mutex<BTreeMap<GroupId, Arc<Mutex<Stores>>>>,
+    stores: Mutex<BTreeMap<RaftGroupId, Arc<Mutex<Stores>>>>,
 }
 
 /// The stores of one group.
@@ -102,7 +102,7 @@ fn make_dir(dir: &Path) -> Result<(), DrivesError> {
     sync_dir(parent)
 }
 
-fn group_dir(cohorts: &Path, group: GroupId) -> PathBuf {
+fn group_dir(cohorts: &Path, group: RaftGroupId) -> PathBuf {
     cohorts.join(format!("{:016x}", group.0))
 }
 
@@ -230,7 +230,7 @@ impl RealDrives {
         let mut stores = BTreeMap::new();
         for entry in fs::read_dir(cohorts).map_err(io_error("list", cohorts))? {
             let name = entry.map_err(io_error("list", cohorts))?.file_name();
-            let group = name.to_str().and_then(|name| u64::from_str_radix(name, 16).ok()).map(GroupId);
+            let group = name.to_str().and_then(|name| u64::from_str_radix(name, 16).ok()).map(RaftGroupId);
             // Directories whose names this version would not write are foreign.
             let Some(group) = group.filter(|group| group_dir(cohorts, *group) == cohorts.join(&name)) else {
                 continue;
@@ -249,7 +249,7 @@ impl RealDrives {
 
     /// The directory of each group's current store in the directory of a stopped peer. Changes
     /// nothing there.
-    pub fn store_dirs(dir: &Path) -> Result<Vec<(GroupId, PathBuf)>, DrivesError> {
+    pub fn store_dirs(dir: &Path) -> Result<Vec<(RaftGroupId, PathBuf)>, DrivesError> {
         let mut dirs = Vec::new();
         let cohorts = dir.join("cohorts");
         if !cohorts.is_dir() {
@@ -262,7 +262,7 @@ impl RealDrives {
             };
             let group_dir = cohorts.join(&name);
             if let Some(generation) = StoreFiles::in_dir(&group_dir)?.current() {
-                dirs.push((GroupId(group), group_dir.join(generation.to_string())));
+                dirs.push((RaftGroupId(group), group_dir.join(generation.to_string())));
             }
         }
         dirs.sort();
@@ -274,7 +274,7 @@ impl RealDrives {
         &self.pool
     }
 
-    fn stores(&self, group: GroupId) -> Arc<Mutex<Stores>> {
+    fn stores(&self, group: RaftGroupId) -> Arc<Mutex<Stores>> {
         lock(&self.stores).entry(group).or_default().clone()
     }
 
@@ -338,12 +338,12 @@ impl Drives for RealDrives {
         self.files.clone()
     }
 
-    fn groups(&self) -> Result<Vec<GroupId>, DrivesError> {
+    fn groups(&self) -> Result<Vec<RaftGroupId>, DrivesError> {
         let all = lock(&self.stores).clone();
         Ok(all.iter().filter(|(_, stores)| lock(stores).current.is_some()).map(|(group, _)| *group).collect())
     }
 
-    fn open(&self, group: GroupId) -> Result<Arc<dyn Engine>, DrivesError> {
+    fn open(&self, group: RaftGroupId) -> Result<Arc<dyn Engine>, DrivesError> {
         let dir = group_dir(self.cohorts.path(), group);
         let stores = self.stores(group);
         let mut stores = lock(&stores);
@@ -364,7 +364,7 @@ impl Drives for RealDrives {
         Ok(engine)
     }
 
-    fn stage(&self, group: GroupId) -> Result<Arc<dyn Engine>, DrivesError> {
+    fn stage(&self, group: RaftGroupId) -> Result<Arc<dyn Engine>, DrivesError> {
         let dir = group_dir(self.cohorts.path(), group);
         let stores = self.stores(group);
         let mut stores = lock(&stores);
@@ -380,7 +380,7 @@ impl Drives for RealDrives {
         Ok(engine)
     }
 
-    fn promote(&self, group: GroupId) -> Result<(), DrivesError> {
+    fn promote(&self, group: RaftGroupId) -> Result<(), DrivesError> {
         let dir = group_dir(self.cohorts.path(), group);
         let stores = self.stores(group);
         let mut stores = lock(&stores);
@@ -403,12 +403,12 @@ impl Drives for RealDrives {
         Ok(())
     }
 
-    fn replica_record(&self, group: GroupId) -> Result<Option<ReplicaRecord>, DrivesError> {
+    fn replica_record(&self, group: RaftGroupId) -> Result<Option<ReplicaRecord>, DrivesError> {
         let stores = lock(&self.stores).get(&group).cloned();
         Ok(stores.and_then(|stores| lock(&stores).replica_record))
     }
 
-    fn record_replica(&self, group: GroupId, replica_id: ReplicaId) -> Result<(), DrivesError> {
+    fn record_replica(&self, group: RaftGroupId, replica_id: ReplicaId) -> Result<(), DrivesError> {
         let dir = group_dir(self.cohorts.path(), group);
         let stores = self.stores(group);
         let mut stores = lock(&stores);
@@ -418,7 +418,7 @@ impl Drives for RealDrives {
         Ok(())
     }
 
-    fn record_removal(&self, group: GroupId) -> Result<(), DrivesError> {
+    fn record_removal(&self, group: RaftGroupId) -> Result<(), DrivesError> {
         let dir = group_dir(self.cohorts.path(), group);
         let stores = self.stores(group);
         let mut stores = lock(&stores);
@@ -445,7 +445,7 @@ impl Drives for RealDrives {
         Ok(())
     }
 
-    fn remove(&self, group: GroupId) -> Result<(), DrivesError> {
+    fn remove(&self, group: RaftGroupId) -> Result<(), DrivesError> {
         let dir = group_dir(self.cohorts.path(), group);
         let stores = self.stores(group);
         let mut stores = lock(&stores);

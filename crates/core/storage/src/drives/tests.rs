@@ -2,7 +2,7 @@ use super::*;
 use crate::engine::{EngineOptions, Keyspace, WriteBatch};
 use bytes::Bytes;
 
-const GROUP: GroupId = GroupId(7);
+const GROUP: RaftGroupId = RaftGroupId(7);
 
 /// Writes one row and makes it durable.
 fn put(engine: &dyn Engine, value: &'static str, position: u64) {
@@ -37,11 +37,11 @@ fn a_staged_store_takes_the_place_of_the_current_one_when_promoted(drives: &dyn 
     drop(reader);
     put(&*new, "newer", 6);
     assert_eq!(value(&*drives.open(GROUP).unwrap()).as_deref(), Some("newer"), "they are one store");
-    drives.open(GroupId(3)).unwrap();
-    assert_eq!(drives.groups().unwrap(), [GroupId(3), GROUP]);
+    drives.open(RaftGroupId(3)).unwrap();
+    assert_eq!(drives.groups().unwrap(), [RaftGroupId(3), GROUP]);
     drives.remove(GROUP).unwrap();
-    drives.remove(GroupId(99)).unwrap();
-    assert_eq!(drives.groups().unwrap(), [GroupId(3)]);
+    drives.remove(RaftGroupId(99)).unwrap();
+    assert_eq!(drives.groups().unwrap(), [RaftGroupId(3)]);
     assert_eq!(value(&*new).as_deref(), Some("newer"), "a removed store's handle stays usable");
     assert_eq!(value(&*drives.open(GROUP).unwrap()), None, "the next one is empty");
 }
@@ -67,8 +67,8 @@ fn a_life_is_kept_and_its_end_outlives_the_store<D: Drives>(drives: D, again: im
     let drives = again(drives);
     assert_eq!(drives.replica_record(GROUP).unwrap(), Some(ReplicaRecord::Exists(ReplicaId(u64::MAX))));
     // A replica from before IDs were recorded.
-    drives.record_removal(GroupId(9)).unwrap();
-    assert_eq!(again(drives).replica_record(GroupId(9)).unwrap(), Some(ReplicaRecord::Removed));
+    drives.record_removal(RaftGroupId(9)).unwrap();
+    assert_eq!(again(drives).replica_record(RaftGroupId(9)).unwrap(), Some(ReplicaRecord::Removed));
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn real(dir: &std::path::Path) -> RealDrives {
 }
 
 /// The files and directories of a group, by name.
-fn names(dir: &std::path::Path, group: GroupId) -> Vec<String> {
+fn names(dir: &std::path::Path, group: RaftGroupId) -> Vec<String> {
     let entries = std::fs::read_dir(dir.join(format!("cohorts/{:016x}", group.0))).unwrap();
     let mut names: Vec<String> =
         entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
@@ -141,7 +141,7 @@ fn drives_on_disk_replace_a_store_whole_and_delete_what_nobody_uses() {
     assert_eq!(names(dir.path(), GROUP), ["4"], "generations are not used again while the process runs");
     drop(drives);
     let drives = real(dir.path());
-    assert_eq!(drives.groups().unwrap(), [GroupId(3), GROUP]);
+    assert_eq!(drives.groups().unwrap(), [RaftGroupId(3), GROUP]);
     assert!(drives.free_bytes().unwrap() > 0);
 }
 
@@ -224,8 +224,8 @@ fn many_stores_share_one_write_buffer_and_the_fattest_is_checkpointed_first() {
     let dir = tempfile::tempdir().unwrap();
     let options = EngineOptions { write_buffer_bytes: 1 << 20, ..EngineOptions::default() };
     let drives = RealDrives::open(dir.path(), options).unwrap();
-    let lean = drives.open(GroupId(1)).unwrap();
-    let fat = drives.open(GroupId(2)).unwrap();
+    let lean = drives.open(RaftGroupId(1)).unwrap();
+    let fat = drives.open(RaftGroupId(2)).unwrap();
     let write = |engine: &dyn Engine, position: u64, bytes: usize| {
         let mut batch = WriteBatch::new();
         let key = Bytes::from(position.to_be_bytes().to_vec());
@@ -243,7 +243,7 @@ fn many_stores_share_one_write_buffer_and_the_fattest_is_checkpointed_first() {
     assert_eq!(drives.stats().write_buffer_bytes, 1 << 20);
     // Dropping a store releases its share of the write buffer.
     drop((lean, fat));
-    let next = drives.open(GroupId(3)).unwrap();
+    let next = drives.open(RaftGroupId(3)).unwrap();
     for position in 1..=20 {
         write(&*next, position, 8000);
     }

@@ -9,11 +9,11 @@ use crate::http::params::{parameters, text};
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::http::reply::{put_version_tag, whole};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
-use crate::http::route::{GroupRoute, Verb};
+use crate::http::route::{GeoRoute, Verb};
 use crate::http::versions::{FACT_BYTES_MAX, unless_known, version_wanted};
 use crate::state::view::View;
 use serde::{Deserialize, Serialize};
-use skein_cell::geo::{GeoGroup, GroupDocument, QUESTION_BYTES_MAX};
+use skein_cell::geo::{GeoDocument, GeoGroup, QUESTION_BYTES_MAX};
 use skein_model::TableId;
 use skein_model::access::Action;
 
@@ -22,7 +22,7 @@ const LINK_RESERVED_BYTES: usize = 256 << 10;
 
 /// A group in the list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupLine {
+pub struct GeoLine {
     /// Its name.
     pub name: String,
     /// The name of this cell in it.
@@ -33,41 +33,41 @@ pub struct GroupLine {
     pub version: u64,
 }
 
-impl GroupLine {
-    fn of(group: &GeoGroup) -> GroupLine {
+impl GeoLine {
+    fn of(group: &GeoGroup) -> GeoLine {
         let others = group.others().cloned().collect();
-        GroupLine { name: group.name.clone(), cell: group.me.clone(), others, version: group.number }
+        GeoLine { name: group.name.clone(), cell: group.me.clone(), others, version: group.number }
     }
 }
 
 pub(crate) async fn answer(
     view: &View<'_>,
-    (route, verb): (GroupRoute, Verb),
+    (route, verb): (GeoRoute, Verb),
     name: &str,
     query: Option<&str>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer {
     match (route, verb) {
-        (GroupRoute::Link, _) => link(view, name, headers, body).await,
-        (GroupRoute::List, _) => json(&view.groups().iter().map(|it| GroupLine::of(it)).collect::<Vec<_>>()),
-        (GroupRoute::Document, Verb::Put) => put(view, name, headers, body).await,
-        (GroupRoute::Document, Verb::Delete) => remove(view, name, headers).await,
-        (GroupRoute::Document, _) => {
+        (GeoRoute::Link, _) => link(view, name, headers, body).await,
+        (GeoRoute::List, _) => json(&view.groups().iter().map(|it| GeoLine::of(it)).collect::<Vec<_>>()),
+        (GeoRoute::Document, Verb::Put) => put(view, name, headers, body).await,
+        (GeoRoute::Document, Verb::Delete) => remove(view, name, headers).await,
+        (GeoRoute::Document, _) => {
             let group = view.group(name)?;
             let document = json(&group.document)?;
             unless_known(headers, group.number, || document)
         }
-        (GroupRoute::Status, _) => json(&view.group_status(name).await?),
-        (GroupRoute::Plan, _) => json(&view.plan_group(name, document(view, headers, body).await?).await?),
-        (GroupRoute::Routes, _) => json(&view.group_routes(name).await?),
-        (GroupRoute::HandOver, _) => hand_over(view, name, query).await,
-        (GroupRoute::TakeOver, _) => take_over(view, name, query).await,
-        (GroupRoute::Check | GroupRoute::Repair, _) => checks::step(view, route, name, headers, body).await,
-        (GroupRoute::Sums, _) => checks::sums(view, name, query).await,
-        (GroupRoute::AllowDeletions, _) => json(&view.allow_deletions(name).await?),
-        (GroupRoute::Strays, Verb::Post) => checks::decide(view, name, headers, body).await,
-        (GroupRoute::Conflicts | GroupRoute::Strays, _) => checks::list(view, route, name, query).await,
+        (GeoRoute::Status, _) => json(&view.group_status(name).await?),
+        (GeoRoute::Plan, _) => json(&view.plan_group(name, document(view, headers, body).await?).await?),
+        (GeoRoute::Routes, _) => json(&view.group_routes(name).await?),
+        (GeoRoute::HandOver, _) => hand_over(view, name, query).await,
+        (GeoRoute::TakeOver, _) => take_over(view, name, query).await,
+        (GeoRoute::Check | GeoRoute::Repair, _) => checks::step(view, route, name, headers, body).await,
+        (GeoRoute::Sums, _) => checks::sums(view, name, query).await,
+        (GeoRoute::AllowDeletions, _) => json(&view.allow_deletions(name).await?),
+        (GeoRoute::DivergentWrites, Verb::Post) => checks::decide(view, name, headers, body).await,
+        (GeoRoute::Conflicts | GeoRoute::DivergentWrites, _) => checks::list(view, route, name, query).await,
     }
 }
 
@@ -91,7 +91,7 @@ async fn document(
     view: &View<'_>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer<GroupDocument> {
+) -> Answer<GeoDocument> {
     let limit = BodyLimit { what: "The document of a group", bytes_max: FACT_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     serde_json::from_slice(&body).map_err(|why| {
@@ -105,7 +105,7 @@ async fn document(
 async fn put(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer {
     let if_version = version_wanted(headers, "the group", view.group(name).map_or(0, |it| it.number))?;
     let group = view.put_group(name, document(view, headers, body).await?, if_version).await?;
-    let mut response = json(&GroupLine::of(&group))?;
+    let mut response = json(&GeoLine::of(&group))?;
     put_version_tag(&mut response, group.number);
     Ok(response)
 }
@@ -116,8 +116,8 @@ async fn remove(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>) -> An
         return Err(Problem::bad_request("A DELETE of a group takes no condition. Nothing changed."));
     }
     json(&match view.remove_group(name).await? {
-        Some(group) => GroupLine::of(&group),
-        None => GroupLine {
+        Some(group) => GeoLine::of(&group),
+        None => GeoLine {
             name: name.to_owned(),
             cell: "the restored cell".to_owned(),
             others: Vec::new(),

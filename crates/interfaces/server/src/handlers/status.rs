@@ -29,7 +29,7 @@ mod tests {
         Alert, AlertKind, CatalogStatus, CellStatus, CohortState, CohortStatus, MoveStatus, ReplicaStatus,
         ReportedAlert, ReshardStatus,
     };
-    use skein_model::{CellId, GroupId, HostId, StoreId};
+    use skein_model::{CellId, HostId, RaftGroupId, StoreId};
     use std::collections::BTreeSet;
 
     #[test]
@@ -37,7 +37,7 @@ mod tests {
         let hosts = BTreeSet::from([HostId(1), HostId(2), HostId(u64::MAX)]);
         let cohort = CohortStatus {
             index: 0,
-            group: GroupId(1),
+            group: RaftGroupId(1),
             state: CohortState::Moving,
             origin: BTreeSet::from([HostId(1)]),
             target: hosts,

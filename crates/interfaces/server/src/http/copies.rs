@@ -72,8 +72,8 @@ pub(crate) fn copies_text(report: &CopiesReport) -> String {
         CopyState::Behind { lag: None } => format!("{cell}=behind"),
         CopyState::Behind { lag: Some(lag) } => format!("{cell}=behind;lag={}ms", lag.as_millis()),
         CopyState::Unreachable => format!("{cell}=unreachable"),
-        CopyState::Lapsed => format!("{cell}=lapsed"),
-        CopyState::Stray => format!("{cell}=stray"),
+        CopyState::BeyondRetention => format!("{cell}=lapsed"),
+        CopyState::Divergent => format!("{cell}=stray"),
     };
     report.cells.iter().map(entry).collect::<Vec<_>>().join(", ")
 }

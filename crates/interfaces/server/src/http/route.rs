@@ -6,7 +6,7 @@ mod groups;
 mod label;
 mod monitor;
 pub(crate) use apps::{AppRoute, app_and_handler};
-pub(crate) use groups::GroupRoute;
+pub(crate) use groups::GeoRoute;
 pub(crate) use label::Label;
 pub(crate) use monitor::MonitorRoute;
 
@@ -44,7 +44,7 @@ pub(crate) enum Route {
     Reclaim,
     Status,
     Monitor(MonitorRoute),
-    Group(GroupRoute),
+    Group(GeoRoute),
     App(AppRoute),
     /// All of the users' keys in the catalog.
     Catalog,
@@ -155,9 +155,7 @@ impl Route {
                 | Route::Tables
                 | Route::Status
                 | Route::Monitor(MonitorRoute::Plan | MonitorRoute::Cancel)
-                | Route::Group(
-                    GroupRoute::List | GroupRoute::Document | GroupRoute::HandOver | GroupRoute::TakeOver
-                )
+                | Route::Group(GeoRoute::List | GeoRoute::Document | GeoRoute::HandOver | GeoRoute::TakeOver)
                 | Route::App(AppRoute::List | AppRoute::Document | AppRoute::Code | AppRoute::Replay)
                 | Route::Topology
                 | Route::Access

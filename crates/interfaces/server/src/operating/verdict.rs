@@ -245,7 +245,7 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
             "the clock of another cell of a group is more than a second ahead; from 10 s on its writes wait",
             "correct the clock that is wrong",
         ),
-        AlertKind::CellLapsed => (
+        AlertKind::CellBeyondRetention => (
             "no history is kept for another cell, because it has been away for longer than `keep`, or disk space is short",
             "bring the cell back, which then merges all rows, or take it out of the group",
         ),

@@ -9,7 +9,7 @@ use futures_util::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 use skein_cohort::{Cohort, CutError, CutRequest, CutResponse, Outcome, RequestError, Room, find_cut};
 use skein_model::{
-    GroupId, HostId, Order, Pick, Refusal, Slice, StoreId, TableId, Transaction, TxClock, TxId, Window,
+    HostId, Order, Pick, RaftGroupId, Refusal, Slice, StoreId, TableId, Transaction, TxClock, TxId, Window,
 };
 use skein_raft::{MessageOrder, PeerError, Peers, ReplicaAddr};
 use skein_storage::rows::{ChunkBudget, Rows, ScanPosition, ScanSpec};
@@ -89,7 +89,7 @@ impl Link {
 
 /// Adds the target's directory and group to the message. A host with another directory must not
 /// answer it.
-fn framed(to: ReplicaAddr, group: GroupId, body: &[u8]) -> Bytes {
+fn framed(to: ReplicaAddr, group: RaftGroupId, body: &[u8]) -> Bytes {
     let mut bytes = BytesMut::with_capacity(16 + body.len());
     bytes.put_u64_le(to.store.0);
     bytes.put_u64_le(group.0);
@@ -110,7 +110,7 @@ fn peer_error(error: CallError) -> PeerError {
 }
 
 impl Peers for Link {
-    fn send(&self, to: ReplicaAddr, group: GroupId, body: Bytes, order: MessageOrder) {
+    fn send(&self, to: ReplicaAddr, group: RaftGroupId, body: Bytes, order: MessageOrder) {
         if let Some(transport) = self.transport() {
             // Raft repeats messages that are lost.
             let line = (order == MessageOrder::InOrder).then_some(group.0);
@@ -121,7 +121,7 @@ impl Peers for Link {
     fn call(
         &self,
         to: ReplicaAddr,
-        group: GroupId,
+        group: RaftGroupId,
         body: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
@@ -135,7 +135,7 @@ impl Peers for Link {
     fn fetch(
         &self,
         from: ReplicaAddr,
-        group: GroupId,
+        group: RaftGroupId,
         body: Bytes,
     ) -> BoxStream<'static, Result<Bytes, PeerError>> {
         match self.transport() {
@@ -154,7 +154,7 @@ impl Link {
     fn cohort(&self, body: &Bytes) -> Result<(Cohort, Bytes), Failure> {
         let number = |at: usize| body.get(at..at + 8).and_then(|n| n.try_into().ok()).map(u64::from_le_bytes);
         let (Some(store), Some(group)) = (number(0), number(8)) else { return Err(failure("short")) };
-        let group = GroupId(group);
+        let group = RaftGroupId(group);
         let inner = self.inner.upgrade().ok_or_else(|| failure("closed"))?;
         if inner.place.machine.store != StoreId(store) {
             return Err(failure("this host has another store by now"));
@@ -231,7 +231,7 @@ impl Handler for Link {
 impl Inner {
     /// Answers a request from this peer's own replica.
     async fn here(&self, cohort: usize, ask: Ask, deadline: Instant) -> CohortResponse {
-        let found = locked(&self.cohorts).get(&GroupId(cohort as u64 + 1)).cloned();
+        let found = locked(&self.cohorts).get(&RaftGroupId(cohort as u64 + 1)).cloned();
         let Some(cohort) = found else { return CohortResponse::NotLeader(None) };
         Box::pin(answer(&cohort, ask, deadline)).await.unwrap_or_else(CohortResponse::from)
     }

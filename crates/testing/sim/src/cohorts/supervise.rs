@@ -4,7 +4,7 @@
 use super::requests::{Link, room};
 use super::{CHECKPOINT_BYTES, Inner, locked};
 use skein_cohort::{Cohort, CohortOptions};
-use skein_model::GroupId;
+use skein_model::RaftGroupId;
 use skein_raft::{Peers, ReplicaAddr};
 use skein_raft::{Reconcile, Timing, may_remove};
 use skein_storage::drives::Drives;
@@ -48,7 +48,7 @@ fn me(inner: &Inner) -> ReplicaAddr {
     ReplicaAddr { store: inner.place.machine.store, host: inner.place.machine.host }
 }
 
-async fn open(inner: &Arc<Inner>, group: GroupId) -> Result<Cohort, String> {
+async fn open(inner: &Arc<Inner>, group: RaftGroupId) -> Result<Cohort, String> {
     let machine = &inner.place.machine;
     let nth = inner.opened.fetch_add(1, Ordering::Relaxed);
     let clock = machine.clock.clone();
@@ -83,7 +83,7 @@ async fn open(inner: &Arc<Inner>, group: GroupId) -> Result<Cohort, String> {
 }
 
 async fn look_after(inner: &Arc<Inner>, index: usize) -> Result<(), String> {
-    let group = GroupId(index as u64 + 1);
+    let group = RaftGroupId(index as u64 + 1);
     let me = me(inner);
     let open_already = locked(&inner.cohorts).get(&group).cloned();
     let involved = locked(&inner.board).atlas().cohorts[index].hosts().any(|host| host == me.host);

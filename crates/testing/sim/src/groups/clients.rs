@@ -31,7 +31,7 @@ pub struct ClientWrite {
     pub origin: Option<Origin>,
     /// Whether its outcome is unknown.
     pub is_open: bool,
-    /// Whether a new writer has made it of a stray that it had.
+    /// Whether a new writer has made it of a divergent write that it had.
     pub is_adopted: bool,
     /// When a second cell was reported to have it.
     pub copied_at: Option<u64>,

@@ -12,7 +12,7 @@ use skein_model::{Conflict, Origin, Pick, SiteId, TableId, TxClock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-const STRAYS: TableId = TableId(MARKERS.0 + 8);
+const DIVERGENT_WRITES: TableId = TableId(MARKERS.0 + 8);
 
 /// A version of a row in one cell.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,8 +33,8 @@ pub struct Remains {
     /// `None` if the history is incomplete.
     pub versions: Option<HeldRows>,
     pub conflicts: Vec<Conflict>,
-    /// The listed strays by origin and hash of their key, with their values.
-    pub strays: BTreeMap<(Origin, u64), Option<Bytes>>,
+    /// The listed divergent writes by origin and hash of their key, with their values.
+    pub divergent_writes: BTreeMap<(Origin, u64), Option<Bytes>>,
 }
 
 async fn rows(cell: &Cell, pick: Pick) -> Result<HeldRows, RequestError> {
@@ -57,16 +57,16 @@ async fn remains(cell: Cell, region: usize) -> Result<Remains, GeoError> {
     };
     let conflicts = scan(&cell, CONFLICTS, Pick::Latest).await?.1.into_iter();
     let conflicts = conflicts.filter_map(|row| Conflict::decode(&row.key, row.value?.bytes)).collect();
-    let mut strays = BTreeMap::new();
-    for row in scan(&cell, STRAYS, Pick::Latest).await?.1 {
+    let mut divergent_writes = BTreeMap::new();
+    for row in scan(&cell, DIVERGENT_WRITES, Pick::Latest).await?.1 {
         let mut key = &row.key[GROUP.len() + 1..];
         let [_, hash, time, site] = [(); 4].map(|()| key.get_u64());
         // The row with the value follows that with the record.
         let value = row.value.filter(|_| !key.is_empty()).map(|it| it.bytes);
-        strays.insert((Origin { time: TxClock(time), site: SiteId(site) }, hash), value);
+        divergent_writes.insert((Origin { time: TxClock(time), site: SiteId(site) }, hash), value);
     }
     let heads = rows(&cell, Pick::Latest).await?;
-    Ok(Remains { region, group: cell.group(GROUP)?, heads, versions, conflicts, strays })
+    Ok(Remains { region, group: cell.group(GROUP)?, heads, versions, conflicts, divergent_writes })
 }
 
 /// Settles all open writes, waits until the cells are equal, and reads all that they have.

@@ -20,7 +20,7 @@ const AHEAD_MICROS: u64 = 15_000_000;
 struct RowWrite<'a> {
     origin: Origin,
     value: Option<&'a Bytes>,
-    is_stray: bool,
+    is_divergent: bool,
     of: &'a ClientWrite,
 }
 
@@ -38,20 +38,20 @@ pub fn judge(stage: &Stage, cells: &[Remains]) -> Result<(), String> {
         add_adoptions(stage, cells);
     }
     let (writes, group) = (stage.writes.borrow(), &cells[0].group);
-    let (spans, mut rows) = (group.ranges[0].strays(), BTreeMap::<_, Vec<_>>::new());
+    let (spans, mut rows) = (group.ranges[0].divergent_spans(), BTreeMap::<_, Vec<_>>::new());
     for of in writes.iter() {
         let Some(origin) = of.origin else { continue };
         let is_timely = origin.time.0 < EPOCH_MICROS + stage.micros() + AHEAD_MICROS;
         ensure!(is_timely || stage.plan.story == Story::ClockAhead, "one peer's clock has spread: {of:?}");
         for (row, change) in &of.changes {
-            let is_stray = row.table == ORDERS && group.is_stray(&spans, origin);
-            rows.entry(row).or_default().push(RowWrite { origin, value: change.value(), is_stray, of });
+            let is_divergent = row.table == ORDERS && group.is_divergent(&spans, origin);
+            rows.entry(row).or_default().push(RowWrite { origin, value: change.value(), is_divergent, of });
         }
     }
     rows.values_mut().for_each(|writes| writes.sort_by_key(|it| it.origin));
     let judge = Judge { stage, cells, writes: &writes, rows };
     judge.winners()?;
-    judge.strays()?;
+    judge.divergent_writes()?;
     for cell in cells {
         let in_cell = |why| format!("in {}: {why}", stage.regions[cell.region].name);
         let is_whole = !stage.plan.forgets && cell.region < stage.plan.cells.len();
@@ -69,31 +69,34 @@ pub fn judge(stage: &Stage, cells: &[Remains]) -> Result<(), String> {
     stage.tally.borrow().require([("commits", 20), ("reads", 1)])
 }
 
-/// A cell that takes over while it has strays writes them again. Records these writes.
+/// A cell that takes over while it has divergent writes writes them again. Records these writes.
 fn add_adoptions(stage: &Stage, cells: &[Remains]) {
     let (mut writes, group) = (stage.writes.borrow_mut(), &cells[0].group);
-    let spans = group.ranges[0].strays();
+    let spans = group.ranges[0].divergent_spans();
     let rows =
         cells.iter().flat_map(|it| it.versions.iter().flatten()).filter(|(row, _)| row.table == ORDERS);
     for (row, version) in rows.flat_map(|(row, all)| all.iter().map(move |it| (row, it))) {
         let of_row = || writes.iter().filter_map(|it| Some((it, it.origin?, it.changes.get(row)?)));
-        let stray = of_row().find(|(_, origin, change)| {
-            group.is_stray(&spans, *origin)
+        let divergent_write = of_row().find(|(_, origin, change)| {
+            group.is_divergent(&spans, *origin)
                 && *origin < version.origin
                 && change.value() == version.value.as_ref()
         });
         let region = stage.regions.iter().position(|it| it.site.get() == Some(version.origin.site));
         let is_new = of_row().all(|(_, origin, _)| origin != version.origin);
-        let adopted = stray.zip(region).filter(|_| is_new).map(|((stray, _, change), region)| ClientWrite {
-            region,
-            changes: [(row.clone(), change.clone())].into(),
-            answered: u64::MAX,
-            origin: Some(version.origin),
-            is_adopted: true,
-            copied_at: None,
-            promised: Vec::new(),
-            ..stray.clone()
-        });
+        let adopted =
+            divergent_write.zip(region).filter(|_| is_new).map(|((divergent_write, _, change), region)| {
+                ClientWrite {
+                    region,
+                    changes: [(row.clone(), change.clone())].into(),
+                    answered: u64::MAX,
+                    origin: Some(version.origin),
+                    is_adopted: true,
+                    copied_at: None,
+                    promised: Vec::new(),
+                    ..divergent_write.clone()
+                }
+            });
         writes.extend(adopted);
     }
 }
@@ -139,14 +142,17 @@ impl Judge<'_> {
         for (row, writes) in &self.rows {
             let head = heads.get(*row).map(|it| &it[0]);
             let shown = writes.iter().find(|it| head.is_some_and(|head| head.origin == it.origin));
-            ensure!(shown.is_none_or(|it| !it.is_stray), "a stray write of {row:?} was merged: {shown:?}");
+            ensure!(
+                shown.is_none_or(|it| !it.is_divergent),
+                "a stray write of {row:?} was merged: {shown:?}"
+            );
             let has_to_last = |it: &&RowWrite<'_>| {
                 let region = &self.stage.regions[it.of.region];
                 let is_copied = it.origin.time <= region.copied_until.get() || it.of.copied_at.is_some();
-                !it.is_stray && (region.exists.get() || is_copied)
+                !it.is_divergent && (region.exists.get() || is_copied)
             };
             for write in writes.iter().filter(has_to_last) {
-                let removes = |it: &RowWrite<'_>| !it.is_stray && (it.value.is_none() || it.of.expires);
+                let removes = |it: &RowWrite<'_>| !it.is_divergent && (it.value.is_none() || it.of.expires);
                 let is_right = match head {
                     Some(head) if write.origin <= head.origin => true,
                     // A forgotten deletion does not win over a write that its cell has never seen.
@@ -172,21 +178,24 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// Only a take-over makes strays, and only of writes that it did not promise to have. The last
-    /// stray of each row is listed with its value.
-    fn strays(&self) -> Result<(), String> {
+    /// Only a take-over makes divergent writes, and only of writes that it did not promise to have.
+    /// The last divergent write of each row is listed with its value.
+    fn divergent_writes(&self) -> Result<(), String> {
         let facts = self.stage.facts.borrow();
         for (row, writes) in &self.rows {
             let listed = |it: &RowWrite<'_>| {
                 let key = (it.origin, xxh3_64(&row.key));
-                self.cells.iter().find_map(|cell| cell.strays.get(&key)).filter(|_| row.table == ORDERS)
+                self.cells
+                    .iter()
+                    .find_map(|cell| cell.divergent_writes.get(&key))
+                    .filter(|_| row.table == ORDERS)
             };
             for (at, write) in writes.iter().enumerate() {
                 if let Some(value) = listed(write) {
                     ensure!(value.as_ref() == write.value, "{row:?} is listed as {value:?}: {write:?}");
                     self.stage.count("strays listed");
                 }
-                if !write.is_stray {
+                if !write.is_divergent {
                     continue;
                 }
                 let is_promised = (write.of.region == 0 && write.origin.time <= facts.has_until)
@@ -195,7 +204,7 @@ impl Judge<'_> {
                     });
                 ensure!(!is_promised, "a write of {row:?} has become a stray: {write:?}");
                 let is_gone =
-                    |it: &RowWrite<'_>| self.stage.plan.forgets && it.is_stray && it.value.is_none();
+                    |it: &RowWrite<'_>| self.stage.plan.forgets && it.is_divergent && it.value.is_none();
                 ensure!(
                     !self.stage.regions[write.of.region].exists.get()
                         || self.is_overwritten_at_home(row, write)
@@ -210,7 +219,7 @@ impl Judge<'_> {
     }
 
     /// Whether a client of the write's own cell has replaced it. A cell that takes over accepts
-    /// writes before it has adopted its strays.
+    /// writes before it has adopted its divergent writes.
     fn is_overwritten_at_home(&self, row: &Row, write: &RowWrite<'_>) -> bool {
         let home = self.cells.iter().find(|it| it.region == write.of.region);
         let versions = home.and_then(|it| it.versions.as_ref()?.get(row)).map_or(&[][..], Vec::as_slice);
@@ -223,10 +232,11 @@ impl Judge<'_> {
     fn histories(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
         let site = self.stage.regions[cell.region].site.get();
         for (row, versions) in versions {
-            let is_listed = |it: &Held| cell.strays.contains_key(&(it.origin, xxh3_64(&row.key)));
+            let is_listed = |it: &Held| cell.divergent_writes.contains_key(&(it.origin, xxh3_64(&row.key)));
             for (at, version) in versions.iter().enumerate() {
                 let before = at.checked_sub(1).map(|at| &versions[at]);
-                // A merge also copies the deletion with which another cell has replaced a stray.
+                // A full sync also copies the deletion with which another cell has replaced a
+                // divergent write.
                 let is_copied_removal =
                     at == 0 && version.origin.time == TxClock(1) && version.value.is_none();
                 if before.is_some_and(is_listed) || is_copied_removal {
@@ -278,7 +288,8 @@ impl Judge<'_> {
     /// A cell writes an order only when it has all earlier valid writes of that row.
     fn one_writer(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
         for (row, writes) in self.rows.iter().filter(|(row, _)| row.table == ORDERS) {
-            let exists = |it: &&RowWrite<'_>| !it.is_stray && self.stage.regions[it.of.region].exists.get();
+            let exists =
+                |it: &&RowWrite<'_>| !it.is_divergent && self.stage.regions[it.of.region].exists.get();
             let valid: Vec<_> = writes.iter().filter(exists).collect();
             for pair in valid.windows(2).filter(|pair| pair[1].of.region == cell.region) {
                 let (earlier, later) = (pair[0], pair[1]);
@@ -365,7 +376,8 @@ impl Judge<'_> {
         }
         for (row, writes) in self.rows.iter().filter(|(row, _)| row.table == CARTS) {
             let Some(loser) = writes.iter().rfind(|it| it.of.region != cell.region) else { continue };
-            // A merge sees only the newest version, which may be the winner in both cells by then.
+            // A full sync sees only the newest version, which may be the winner in both cells by
+            // then.
             if loser.of.invoked < self.stage.facts.borrow().linked_at {
                 continue;
             }

@@ -62,7 +62,7 @@ pub enum Drill {
 
 /// A run, as generated from its seed.
 #[derive(Debug)]
-pub struct GroupPlan {
+pub struct GeoPlan {
     pub story: Story,
     /// The numbers of peers and cohorts of each cell.
     pub cells: Vec<(usize, usize)>,
@@ -74,15 +74,15 @@ pub struct GroupPlan {
     skew_millis: u64,
 }
 
-impl GroupPlan {
-    fn of_drill(drill: Drill, mut rng: Rng) -> GroupPlan {
+impl GeoPlan {
+    fn of_drill(drill: Drill, mut rng: Rng) -> GeoPlan {
         let mut small = || (1, 1 + usize::from(rng.one_in(4)));
         let cells = match drill {
             Drill::Loss | Drill::Quorum => vec![small(), small(), small()],
             Drill::LongCut | Drill::Tie => vec![small(), small()],
             Drill::PeerAhead => vec![(3, 2), (1, 1)],
         };
-        GroupPlan {
+        GeoPlan {
             story: Story::Drill(drill),
             cells,
             forgets: false,
@@ -92,17 +92,17 @@ impl GroupPlan {
         }
     }
 
-    pub fn draw(what: What, seed: u64) -> GroupPlan {
+    pub fn draw(what: What, seed: u64) -> GeoPlan {
         let rng = Rng::new(seed).fork("group", 0);
         let drills = [Drill::LongCut, Drill::Tie, Drill::PeerAhead, Drill::Quorum];
         match what {
-            What::Loss => GroupPlan::of_drill(Drill::Loss, rng),
-            What::Drills => GroupPlan::of_drill(drills[seed as usize % drills.len()], rng),
-            _ => GroupPlan::with_clients(seed, rng),
+            What::Loss => GeoPlan::of_drill(Drill::Loss, rng),
+            What::Drills => GeoPlan::of_drill(drills[seed as usize % drills.len()], rng),
+            _ => GeoPlan::with_clients(seed, rng),
         }
     }
 
-    fn with_clients(seed: u64, mut rng: Rng) -> GroupPlan {
+    fn with_clients(seed: u64, mut rng: Rng) -> GeoPlan {
         use Story::*;
         let stories = [Faults, HandOvers, TakeOver, Lapse, Destruction, Restore, ClockAhead, Growth, Quarrel];
         let story = stories[seed as usize % stories.len()];
@@ -122,7 +122,7 @@ impl GroupPlan {
             false if rng.one_in(20) => (1, 16),
             false => (1 + usize::from(rng.one_in(8)), 1 << rng.below(2)),
         });
-        GroupPlan {
+        GeoPlan {
             story,
             cells: cells.collect(),
             forgets: story == Lapse || (matches!(story, TakeOver | Restore) && rng.one_in(3)),
@@ -171,7 +171,7 @@ type PeerJob = Box<dyn FnOnce(Cell) -> LocalBoxFuture<'static, ()>>;
 pub struct Facts {
     /// When the first copies of the last document were complete.
     pub linked_at: u64,
-    /// From this moment on no merge is needed, so batches have to arrive whole and in order.
+    /// From this moment on no full sync is needed, so batches have to arrive whole and in order.
     pub steady_from: Option<u64>,
     /// From this moment on a cell may have missed deletions that are forgotten.
     pub away_from: Option<u64>,
@@ -186,7 +186,7 @@ pub struct Facts {
 }
 
 pub struct Stage {
-    pub plan: GroupPlan,
+    pub plan: GeoPlan,
     pub trace: Trace,
     /// The true time since the run began, in µs.
     pub now: Arc<AtomicU64>,
@@ -213,7 +213,7 @@ pub fn soon() -> Instant {
 }
 
 impl Stage {
-    pub fn new(plan: GroupPlan, seed: u64, trace: Trace) -> Stage {
+    pub fn new(plan: GeoPlan, seed: u64, trace: Trace) -> Stage {
         let mut rng = Rng::new(seed).fork("stage", 0);
         let (now, mut machines, mut regions) = (Arc::new(AtomicU64::new(0)), Vec::new(), Vec::new());
         let spare = (plan.story == Story::Restore).then_some(&(1, 0));

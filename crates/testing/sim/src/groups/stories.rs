@@ -6,7 +6,7 @@ use crate::machine::EPOCH_MICROS;
 use crate::rng::Rng;
 use futures_util::future::join;
 use skein_backup::{Job, Target};
-use skein_cell::geo::{GroupDocument, GroupMember, GroupStatus, NewWriter, SharedTable};
+use skein_cell::geo::{GeoDocument, GeoMember, GeoStatus, NewWriter, SharedTable};
 use skein_cell::{AlertKind, Cell};
 use skein_model::{Cohort, TxClock, locked};
 use std::collections::BTreeSet;
@@ -81,7 +81,7 @@ impl Stage {
         Ok(())
     }
 
-    pub async fn status(&self, region: usize) -> Result<GroupStatus, String> {
+    pub async fn status(&self, region: usize) -> Result<GeoStatus, String> {
         self.on(region, async |cell| cell.group_status(GROUP, soon()).await).await
     }
 
@@ -89,7 +89,7 @@ impl Stage {
     async fn join(&self, regions: &[usize], tables: usize) -> Result<(), String> {
         let member = |at: &usize| {
             let region = &self.regions[*at];
-            (region.name.to_owned(), GroupMember { cell: region.id, at: vec![region.name.to_owned()] })
+            (region.name.to_owned(), GeoMember { cell: region.id, at: vec![region.name.to_owned()] })
         };
         let table = |(table, writer): &(&str, &str)| SharedTable {
             table: (*table).into(),
@@ -97,7 +97,7 @@ impl Stage {
             end: None,
             writer: (*writer).into(),
         };
-        let document = GroupDocument {
+        let document = GeoDocument {
             cells: regions.iter().map(member).collect(),
             tables: [("orders", "ams"), ("carts", "all"), ("offers", "all")][..tables]
                 .iter()
@@ -123,10 +123,11 @@ impl Stage {
         Ok(())
     }
 
-    /// Succeeds if no merge runs in a region. Agrees to the deletions of a merge that waits.
-    pub async fn linked(&self, region: usize) -> Result<GroupStatus, String> {
+    /// Succeeds if no full sync runs in a region. Agrees to the deletions of a full sync that
+    /// waits.
+    pub async fn linked(&self, region: usize) -> Result<GeoStatus, String> {
         let status = self.status(region).await?;
-        if status.links.iter().flat_map(|it| &it.merges).any(|it| it.needs_consent) {
+        if status.links.iter().flat_map(|it| &it.full_syncs).any(|it| it.needs_consent) {
             self.count("consents to deletions");
             self.on(region, async |cell| cell.allow_deletions(GROUP, soon()).await).await?;
         }

@@ -3,7 +3,7 @@
 use crate::rng::Rng;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use skein_cell::geo::{GroupMember, Links};
+use skein_cell::geo::{GeoMember, Links};
 use skein_model::locked;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -82,7 +82,7 @@ impl Links for WanLinks {
         &'a self,
         _: &'a str,
         _: &'a str,
-        member: &'a GroupMember,
+        member: &'a GeoMember,
         request: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, String>> {
         Box::pin(async move {

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use skein_check::{Answer, Row, When};
 use skein_model::{
-    Atlas, Budget, Cohort, ContentType, Cost, GroupId, HostId, Slice, StoreId, TableId, Transaction, TxClock,
-    TxId, Value, WriteOp,
+    Atlas, Budget, Cohort, ContentType, Cost, HostId, RaftGroupId, Slice, StoreId, TableId, Transaction,
+    TxClock, TxId, Value, WriteOp,
 };
 use skein_sim::machine::Machine;
 use skein_sim::system::{Digest, Found, KeyAnswer, NoStart, Peer, Place, ScanRows, System, Trouble};
@@ -318,7 +318,7 @@ impl Peer for FakePeer {
         let differs = u64::from(self.fake.bug == Bug::ReplicasDiffer && self.index == 0);
         let host = HostId(self.index as u64 + 1);
         let digest = |(n, _): (usize, &Cohort)| Digest {
-            group: GroupId(n as u64 + 1),
+            group: RaftGroupId(n as u64 + 1),
             store: self.store,
             applied: 1,
             digest: store.clock + differs,

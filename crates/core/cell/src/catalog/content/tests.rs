@@ -103,7 +103,7 @@ fn nothing_can_be_changed_before_the_bootstrap_and_it_happens_once() {
     replica.command(Command::Bootstrap(bootstrap(&[&[1], &[2]]))).unwrap();
     let state = replica.content.state.clone();
     let groups: Vec<_> = state.cohorts.iter().map(|cohort| (cohort.group, cohort.opened)).collect();
-    assert_eq!(groups, [(GroupId(1), false), (GroupId(2), false)]);
+    assert_eq!(groups, [(RaftGroupId(1), false), (RaftGroupId(2), false)]);
     assert_eq!(state.cohorts[1].founders, BTreeMap::from([(HostId(2), StoreId(102))]));
     assert_eq!((state.version, state.atlas.version), (3, 1));
     let again = replica.command(Command::Bootstrap(bootstrap(&[&[3]])));
@@ -175,8 +175,8 @@ fn only_cohorts_that_changed_are_in_their_state_since_now() {
     replica.put_atlas(&[&[1], &[3]], None).unwrap();
     let since: Vec<u64> = replica.content.state.cohorts.iter().map(|cohort| cohort.since).collect();
     assert_eq!(since, [1, 2]);
-    let groups: Vec<GroupId> = replica.content.state.cohorts.iter().map(|cohort| cohort.group).collect();
-    assert_eq!(groups, [GroupId(1), GroupId(2)], "a move takes the group along");
+    let groups: Vec<RaftGroupId> = replica.content.state.cohorts.iter().map(|cohort| cohort.group).collect();
+    assert_eq!(groups, [RaftGroupId(1), RaftGroupId(2)], "a move takes the group along");
 }
 
 #[test]
@@ -372,7 +372,7 @@ fn any_expect() -> impl Strategy<Value = KeyExpect> {
 pub(crate) fn any_command() -> impl Strategy<Value = Command> {
     let version = prop::option::of(0u64..6);
     let step = (1u64..5, 0u64..40, any::<bool>()).prop_map(|(group, since, issuing)| Step {
-        group: GroupId(group),
+        group: RaftGroupId(group),
         since,
         from: if issuing { StepFrom::Issuing } else { StepFrom::Moving },
     });
@@ -388,7 +388,7 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
         1 => ("[a-z ]{0,8}", version).prop_map(|(text, if_version)| Command::PutSchema { text, if_version }),
         2 => (host(), 101u64..110).prop_map(|(host, store)| Command::Join { host, store: StoreId(store) }),
         2 => host().prop_map(|host| Command::Forget { host }),
-        4 => (prop::collection::vec((0u64..5).prop_map(GroupId), 0..3), prop::collection::vec(step, 0..4))
+        4 => (prop::collection::vec((0u64..5).prop_map(RaftGroupId), 0..3), prop::collection::vec(step, 0..4))
             .prop_map(|(opened, steps)| Command::Advance { opened, steps }),
         3 => ("[a-c]{0,2}", 0usize..9, any_expect())
             .prop_map(|(key, bytes, expect)| Command::PutKey { key, value: value(bytes), expect }),

@@ -184,15 +184,16 @@ fn what_is_cancelled_before_anything_arrived_is_as_if_it_had_never_been() {
     replica.put(&[&[1]]).unwrap();
     assert_eq!(replica.change().phase, ReshardPhase::Cancelled);
     // Reports about the previous phase do not count.
-    let step = ReshardStep { since: late, dropped: vec![GroupId(2), GroupId(3)], ..ReshardStep::default() };
+    let step =
+        ReshardStep { since: late, dropped: vec![RaftGroupId(2), RaftGroupId(3)], ..ReshardStep::default() };
     assert_eq!(replica.command(Command::Reshard(step)), Err(Refusal::NothingToAdvance));
-    replica.step(|_, step| step.dropped = vec![GroupId(2)]).unwrap();
+    replica.step(|_, step| step.dropped = vec![RaftGroupId(2)]).unwrap();
     replica.drop_all().unwrap();
     assert_eq!((replica.state().resharding.as_ref(), replica.groups()), (None, vec![1; 8]));
     assert_eq!(replica.state().atlas.cohorts, targets(&[&[1]]));
     // Another target gets new groups.
     replica.put(&[&[1], &[2]]).unwrap();
-    assert_eq!(replica.change().cohorts[0].group, GroupId(4));
+    assert_eq!(replica.change().cohorts[0].group, RaftGroupId(4));
 }
 
 #[test]

@@ -61,7 +61,7 @@ impl TestCatalog {
     fn reports(&mut self, position: usize, hosts: Option<&[u64]>) -> Report {
         let report = self.reports_rows(position, hosts);
         if position == 0 {
-            self.observed.report(Report { group: GroupId::CATALOG, ..report.clone() });
+            self.observed.report(Report { group: RaftGroupId::CATALOG, ..report.clone() });
         }
         report
     }
@@ -251,7 +251,7 @@ fn a_host_that_came_back_with_another_directory_is_not_where_the_rows_went() {
     assert!(!test.step(), "the report names the lost directory");
     let mut report = test.reports(0, Some(&[3, 4, 5]));
     report.settled_at.as_mut().unwrap().insert(HostId(5), StoreId(205));
-    test.observed.report(Report { group: GroupId::CATALOG, ..report.clone() });
+    test.observed.report(Report { group: RaftGroupId::CATALOG, ..report.clone() });
     test.observed.report(report);
     assert!(test.step());
     assert_eq!(*test.cohort(0), settled(&[3, 4, 5]));
@@ -317,7 +317,7 @@ fn cohort_0_is_settled_only_when_the_catalog_is_where_its_rows_are() {
     assert!(test.step());
     assert!(test.is_moving(0), "the catalog has not been heard of");
     assert_eq!(*test.cohort(1), settled(&[2]), "it is kept by the hosts of cohort 0");
-    let mut catalog = Report { group: GroupId::CATALOG, ..test.reports_rows(0, Some(&[1])) };
+    let mut catalog = Report { group: RaftGroupId::CATALOG, ..test.reports_rows(0, Some(&[1])) };
     test.observed.report(catalog.clone());
     test.reports_rows(0, Some(&[2]));
     assert!(!test.step());
@@ -336,7 +336,7 @@ fn the_catalog_of_a_large_cohort_is_at_the_first_of_its_hosts() {
     let all = test.reports(0, Some(&[1, 2, 3, 4, 5, 6, 7]));
     test.step();
     assert!(test.is_moving(0), "the catalog does not have seven members");
-    let mut few = Report { group: GroupId::CATALOG, ..all };
+    let mut few = Report { group: RaftGroupId::CATALOG, ..all };
     few.settled_at.as_mut().unwrap().retain(|host, _| host.0 <= 5);
     test.observed.report(few);
     assert!(test.step());
@@ -435,7 +435,7 @@ fn the_catalogs_majority_cannot_be_forgotten_though_its_cohort_has_more_hosts() 
 #[test]
 fn strangers_do_not_fill_the_memory() {
     let mut test = TestCatalog::with(&[&[1]]);
-    let report = Report::of(GroupId(99), 1, 1, None);
+    let report = Report::of(RaftGroupId(99), 1, 1, None);
     test.observed.report(report);
     (1000..2000).for_each(|id| test.observed.saw(HostId(id), 5));
     test.observed.saw(HostId(1), 5);

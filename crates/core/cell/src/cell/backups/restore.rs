@@ -17,7 +17,7 @@ use skein_backup::source::CATALOG_KEYS;
 use skein_backup::{BackupError, Progress, Snapshot};
 use skein_cohort::clock::CEILING_LEAD_MICROS;
 use skein_model::apps::{AppChange, CODE, STATE_KEY};
-use skein_model::{Cohort, GroupId, KeyRange, TableId, TxClock, TxId, row_hash};
+use skein_model::{Cohort, KeyRange, RaftGroupId, TableId, TxClock, TxId, row_hash};
 use skein_storage::blocking;
 use skein_storage::rows::{Horizons, OUTCOMES, Refill, Rows, RowsError, ScanRow};
 use std::time::Duration;
@@ -221,7 +221,7 @@ async fn found(
     snapshot: &Snapshot,
     cohorts: usize,
     start: TxClock,
-) -> Result<Vec<(GroupId, Rows)>, RestoreError> {
+) -> Result<Vec<(RaftGroupId, Rows)>, RestoreError> {
     let (cut, soon) = (snapshot.cut(), || Instant::now() + WITHIN);
     cell.put_atlas(vec![Cohort::Settled { hosts: [cell.host()].into() }; cohorts], None, soon()).await?;
     let restored = Restored { from: cut.cell.clone(), at: snapshot.at, start };

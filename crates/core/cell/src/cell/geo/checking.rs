@@ -2,7 +2,7 @@
 
 use super::link::AHEAD_MAX;
 use super::progress::ProgressKey;
-use super::source::{CHUNK_BYTES, GroupCut, malformed};
+use super::source::{CHUNK_BYTES, GeoCut, malformed};
 use super::{GeoError, copied_scan, soon};
 use crate::cell::Cell;
 use crate::rules::geo::compare::{
@@ -278,13 +278,13 @@ impl Cell {
     }
 
     /// Why the watermarks of a range do not tell which rows this cell should have.
-    async fn obstacle(&self, now: &GroupCut, position: usize) -> Result<Option<String>, GeoError> {
+    async fn obstacle(&self, now: &GeoCut, position: usize) -> Result<Option<String>, GeoError> {
         let range = now.group.ranges.get(position).ok_or_else(malformed)?;
-        let merge = self.merges(&now.group, Some(now.state.cut)).await?.swap_remove(position);
-        let what = match merge {
+        let full_sync = self.full_syncs(&now.group, Some(now.state.cut)).await?.swap_remove(position);
+        let what = match full_sync {
             _ if range.cleaning.is_some() => "is replacing stray writes",
             _ if !range.filled => "is making its first copy",
-            Some(merge) if merge.needs_consent() && !range.may_delete => {
+            Some(full_sync) if full_sync.needs_consent() && !range.may_delete => {
                 "has to delete many rows, and waits for skein group repair --yes-delete"
             }
             Some(_) => "is merging all rows",
@@ -296,7 +296,7 @@ impl Cell {
     /// Answers the check or the listing of another cell.
     pub(super) async fn answer_check(
         &self,
-        now: &GroupCut,
+        now: &GeoCut,
         question: &CheckQuestion,
     ) -> Result<CheckAnswer, GeoError> {
         let group = &now.group;
@@ -325,13 +325,13 @@ impl Cell {
             CheckQuestion::ConflictsSince(time) => {
                 CheckAnswer::ConflictsSince(self.count_conflicts(group, *time).await?)
             }
-            CheckQuestion::Strays { keys, with_values } => {
-                CheckAnswer::Strays(self.own_strays(group, keys, *with_values).await?)
+            CheckQuestion::DivergentWrites { keys, with_values } => {
+                CheckAnswer::DivergentWrites(self.own_divergent_writes(group, keys, *with_values).await?)
             }
         })
     }
 
-    async fn wanted_span(&self, now: &GroupCut, wanted: &SpanWanted) -> Result<KeySpan, GeoError> {
+    async fn wanted_span(&self, now: &GeoCut, wanted: &SpanWanted) -> Result<KeySpan, GeoError> {
         let is_sound =
             |share: &&Share| share.keys.covers(&wanted.keys) && (1..=BUCKETS_MAX).contains(&wanted.buckets);
         let share =
@@ -376,8 +376,8 @@ impl Cell {
     /// Whether all cohorts still have the tombstones of a table after this time.
     async fn remembers(&self, group: &GeoGroup, position: usize, since: TxClock) -> Result<bool, GeoError> {
         let range = group.ranges.get(position).ok_or_else(malformed)?;
-        // A merge brings no tombstones that its source had forgotten.
-        if self.progress(group, None).await?.0.values().any(|site| since < site.of(range.id).merged) {
+        // A full sync brings no tombstones that its source had forgotten.
+        if self.progress(group, None).await?.0.values().any(|site| since < site.of(range.id).synced) {
             return Ok(false);
         }
         let keys = KeyRange { start: Bytes::new(), end: Some(Bytes::from_static(&[0])) };
@@ -598,12 +598,13 @@ impl Comparison<'_> {
         suspects: &[SuspectRow],
         mut fetched: BTreeMap<Bytes, Option<Copied>>,
     ) -> Result<(), GeoError> {
-        let (strays, table) = (self.group.ranges[self.position].strays(), self.share().table);
+        let (divergent_writes, table) =
+            (self.group.ranges[self.position].divergent_spans(), self.share().table);
         let (mut differences, mut copies, mut in_transit, mut only_there) = (Vec::new(), Vec::new(), 0, 0);
         for SuspectRow { key, own, theirs } in suspects {
             let copy = fetched.remove(key).flatten();
             let theirs = copy.as_ref().map(|row| self.see(row)).or(*theirs);
-            if own.iter().chain(&theirs).any(|it| self.group.is_stray(&strays, it.origin)) {
+            if own.iter().chain(&theirs).any(|it| self.group.is_divergent(&divergent_writes, it.origin)) {
                 return Err(GeoError::Unfinished("stray writes are still to be replaced".to_owned()));
             }
             let is_live = |it: Option<SeenVersion>| it.is_some_and(|it| it.hash.is_some());
@@ -638,7 +639,7 @@ impl Comparison<'_> {
     }
 
     /// Fails if a row may be missing because of a deletion that one cell has forgotten before the
-    /// other one received it. A merge settles that.
+    /// other one received it. A full sync settles that.
     async fn rule_out_deletions(&mut self, differences: &[RowDifference]) -> Result<(), GeoError> {
         let has = |kind| differences.iter().any(|it| it.kind == kind);
         let behind = |cell: &str| {

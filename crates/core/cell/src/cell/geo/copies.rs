@@ -2,13 +2,13 @@
 
 use super::GeoError;
 use super::progress::{Noted, ProgressKey, SiteProgress};
-use super::source::GroupCut;
+use super::source::GeoCut;
 use crate::cell::Cell;
 use crate::peer::receipts::{ReceiptBook, ReceiptKey, ReceiptStep};
 use crate::peer::stopping::stopped;
 use crate::rules::api::ReadReply;
 use crate::rules::geo::copies::{Arrival, CopiesReport, CopiesWanted, CopyState, Receipt};
-use crate::rules::geo::group::{GeoGroup, GroupRange};
+use crate::rules::geo::group::{GeoGroup, GeoRange};
 use crate::rules::geo::messages::{LinkAnswer, Question};
 use crate::rules::geo::status::LinkStatus;
 use bytes::Bytes;
@@ -73,7 +73,7 @@ impl Cell {
     }
 
     /// Waits until the planned cells have committed the transaction that got this time here, until
-    /// it turns out to be a stray, or until the deadline.
+    /// it turns out to be a divergent write, or until the deadline.
     pub fn await_copies<'a>(
         &'a self,
         plan: &'a CopiesPlan,
@@ -96,14 +96,14 @@ impl Cell {
                     if !std::mem::replace(&mut is_refreshed, true) && self.refresh(deadline).await.is_ok() {
                         continue;
                     }
-                    break plan.wanted.report(unconfirmed(&group, CopyState::Stray));
+                    break plan.wanted.report(unconfirmed(&group, CopyState::Divergent));
                 }
                 if let Some(report) = self.gather_receipts(&group, &positions, plan, write, deadline).await {
                     break report;
                 }
             };
             if report.cells.values().any(|state| *state == CopyState::Unreachable) {
-                self.mark_lapsed(&group, &mut report).await;
+                self.mark_beyond_retention(&group, &mut report).await;
             }
             report
         })
@@ -134,7 +134,10 @@ impl Cell {
                 cells.insert(cell.clone(), news.borrow_and_update().state(positions, write.time, now));
             }
             let report = plan.wanted.report(cells);
-            if report.reached || deadline <= now || report.cells.values().any(|it| *it == CopyState::Stray) {
+            if report.reached
+                || deadline <= now
+                || report.cells.values().any(|it| *it == CopyState::Divergent)
+            {
                 return Some(report);
             }
             for (cell, book) in group.others().zip(&books) {
@@ -193,13 +196,15 @@ impl Cell {
     }
 
     /// Only the peer that runs the links knows for how long a cell has been away.
-    async fn mark_lapsed(&self, group: &GeoGroup, report: &mut CopiesReport) {
+    async fn mark_beyond_retention(&self, group: &GeoGroup, report: &mut CopiesReport) {
         let read = timeout(LOOK.end, self.noted(group, ProgressKey::Report, None)).await;
         let noted: Option<Noted<(u64, Vec<LinkStatus>)>> = read.ok().and_then(Result::ok);
-        for link in noted.and_then(|it| it.value).unwrap_or_default().1.iter().filter(|it| it.lapsed) {
+        for link in
+            noted.and_then(|it| it.value).unwrap_or_default().1.iter().filter(|it| it.beyond_retention)
+        {
             if let Some(state) = report.cells.get_mut(&link.from).filter(|it| **it == CopyState::Unreachable)
             {
-                *state = CopyState::Lapsed;
+                *state = CopyState::BeyondRetention;
             }
         }
     }
@@ -284,7 +289,7 @@ impl Cell {
         write: Origin,
         deadline: Instant,
     ) -> Result<Arrival, GeoError> {
-        let is_read = |range: &&GroupRange| is_read(range, keys);
+        let is_read = |range: &&GeoRange| is_read(range, keys);
         let ranges = || group.ranges.iter().filter(is_read);
         if ranges().next().is_none() {
             return Ok(Arrival::Here);
@@ -304,8 +309,8 @@ impl Cell {
         let present = self.group(&group.name)?;
         let is_steady =
             (present.id, present.number) == (group.id, group.number) && present.fenced_at.is_some();
-        let of_range = |range: &GroupRange| match present.has_left_out(range, write) {
-            true => Arrival::Stray,
+        let of_range = |range: &GeoRange| match present.has_left_out(range, write) {
+            true => Arrival::Divergent,
             false if is_steady && range.cleaning.is_none() => Arrival::Here,
             false => Arrival::Behind,
         };
@@ -313,7 +318,7 @@ impl Cell {
     }
 }
 
-impl GroupCut {
+impl GeoCut {
     /// For each range, the writes of a site for which this cell vouches.
     pub(super) fn receipts(&self, site: SiteId) -> Vec<Receipt> {
         let ranges = self.group.ranges.iter().zip(&self.state.marks);
@@ -321,13 +326,13 @@ impl GroupCut {
     }
 }
 
-fn is_read(range: &GroupRange, keys: &[(TableId, KeyRange)]) -> bool {
+fn is_read(range: &GeoRange, keys: &[(TableId, KeyRange)]) -> bool {
     keys.iter().any(|(table, keys)| range.share.table == *table && range.share.keys.overlaps(keys))
 }
 
 /// The states of all cells while no other one has confirmed a write.
 fn unconfirmed(group: &GeoGroup, own: CopyState) -> BTreeMap<String, CopyState> {
-    let other = if own == CopyState::Stray { own } else { CopyState::Behind { lag: None } };
+    let other = if own == CopyState::Divergent { own } else { CopyState::Behind { lag: None } };
     group.others().map(|cell| (cell.clone(), other)).chain([(group.me.clone(), own)]).collect()
 }
 

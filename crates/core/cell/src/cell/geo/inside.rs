@@ -9,7 +9,7 @@ use crate::rules::geo::document::Share;
 use crate::rules::geo::findings::{PeerSums, ReplicaSum};
 use futures_util::future::BoxFuture;
 use skein_cohort::Cohort;
-use skein_model::{GroupId, Order, Pick, Slice, TxClock, Window};
+use skein_model::{Order, Pick, RaftGroupId, Slice, TxClock, Window};
 use skein_storage::rows::{ChunkBudget, ScanPosition, ScanSpec};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -55,7 +55,7 @@ impl Cell {
         })
     }
 
-    async fn await_closed(&self, id: GroupId, replica: &Cohort, at: TxClock) -> Result<(), GeoError> {
+    async fn await_closed(&self, id: RaftGroupId, replica: &Cohort, at: TxClock) -> Result<(), GeoError> {
         let deadline = soon();
         while replica.closed() < at {
             if deadline <= Instant::now() {

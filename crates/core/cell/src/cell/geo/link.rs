@@ -1,11 +1,11 @@
 //! Pulls the changes of one other cell, and applies them.
 
 use super::progress::{Arrived, ProgressKey, SiteProgress};
-use super::runner::GroupRun;
+use super::runner::GeoRun;
 use super::{GeoError, soon};
 use crate::cell::Cell;
 use crate::peer::stopping::stopped;
-use crate::rules::geo::group::{GeoGroup, GroupRange};
+use crate::rules::geo::group::{GeoGroup, GeoRange};
 use crate::rules::geo::messages::{ChangesWanted, Copied, LinkAnswer, Question, SiteChanges, SourceState};
 use futures_util::future::{OptionFuture, join};
 use metrics::counter;
@@ -30,7 +30,7 @@ const TIMEOUT: std::ops::Range<Duration> = Duration::from_secs(5)..Duration::fro
 /// The link from one other cell to this one.
 pub(super) struct GeoLink<'a> {
     pub(super) cell: &'a Cell,
-    pub(super) run: &'a GroupRun,
+    pub(super) run: &'a GeoRun,
     /// The name of the other cell.
     pub(super) source: &'a str,
 }
@@ -40,8 +40,8 @@ pub(super) struct GeoLink<'a> {
 struct LinkMemory {
     /// Whether the last round left work to do.
     is_busy: bool,
-    /// The positions of the ranges that need a merge, as found by applying an interval.
-    lapsed: BTreeSet<usize>,
+    /// The positions of the ranges that need a full sync, as found by applying an interval.
+    beyond_retention: BTreeSet<usize>,
 }
 
 impl Cell {
@@ -88,7 +88,7 @@ impl GeoLink<'_> {
             };
         let waits = !memory.is_busy && !group.ranges.iter().any(|range| range.is_opening(&group.me));
         memory.is_busy = false;
-        let (state, mut merges) = self.pull(&group, site, TxClock::MAX, waits, memory).await?;
+        let (state, mut full_syncs) = self.pull(&group, site, TxClock::MAX, waits, memory).await?;
         let own = self.run.home.site;
         let is_silent =
             |it: &&SiteId| (**it != own || planted::is(Bug::OwnWritesAgain)) && self.run.is_silent(**it);
@@ -99,34 +99,35 @@ impl GeoLink<'_> {
             let progress = self.cell.noted(&group, ProgressKey::Site(*site), None).await?;
             let marks = state.marks.iter().map(|it| it.of(*site)).zip(self.after(&group, &progress));
             if let Some(until) = marks.filter(|(mark, after)| after < mark).map(|(mark, _)| mark).min() {
-                merges.extend(self.pull(&group, *site, until, false, memory).await?.1);
+                full_syncs.extend(self.pull(&group, *site, until, false, memory).await?.1);
             }
         }
-        merges.extend(&memory.lapsed);
-        let cleans_here = |it: &GroupRange| it.is_cleaned_from(self.source, &group.me);
-        merges.extend(group.ranges.iter().enumerate().filter(|(_, it)| cleans_here(it)).map(|(at, _)| at));
-        let needed = merges.clone();
-        merges.extend(self.run.merges_from(self.source));
+        full_syncs.extend(&memory.beyond_retention);
+        let cleans_here = |it: &GeoRange| it.is_cleaned_from(self.source, &group.me);
+        full_syncs
+            .extend(group.ranges.iter().enumerate().filter(|(_, it)| cleans_here(it)).map(|(at, _)| at));
+        let needed = full_syncs.clone();
+        full_syncs.extend(self.run.syncs_from(self.source));
         let progress: SiteProgress = self.cell.noted(&group, ProgressKey::Site(site), None).await?;
-        let is_due = |(range, marks): (&GroupRange, _)| progress.of(range.id).is_review_due(marks);
-        merges.extend(
+        let is_due = |(range, marks): (&GeoRange, _)| progress.of(range.id).is_anti_entropy_due(marks);
+        full_syncs.extend(
             group.ranges.iter().zip(&state.marks).enumerate().filter(|(_, it)| is_due(*it)).map(|(at, _)| at),
         );
         self.check_clock(&state)?;
-        // A merge that cannot go on does not hold up the others.
-        let mut merged = Ok(());
-        for position in merges {
-            match self.merge(&group, position, &state, needed.contains(&position)).await {
+        // A full sync that cannot go on does not hold up the others.
+        let mut synced = Ok(());
+        for position in full_syncs {
+            match self.full_sync(&group, position, &state, needed.contains(&position)).await {
                 Ok(Some(is_done)) => {
                     memory.is_busy = true;
-                    memory.lapsed.retain(|it| !is_done || *it != position);
+                    memory.beyond_retention.retain(|it| !is_done || *it != position);
                     break;
                 }
                 Ok(None) => {}
-                Err(error) => merged = merged.and(Err(error)),
+                Err(error) => synced = synced.and(Err(error)),
             }
         }
-        merged
+        synced
     }
 
     fn check_clock(&self, state: &SourceState) -> Result<(), GeoError> {
@@ -175,8 +176,9 @@ impl GeoLink<'_> {
 
     /// For each range, the time after which this cell wants the writes of a site.
     fn after(&self, group: &GeoGroup, progress: &SiteProgress) -> Vec<TxClock> {
-        // A valid write might lose to a stray one, so such a range waits for its merge.
-        let after = |it: &GroupRange| {
+        // A valid write might lose to a divergent write one, so such a range waits for its full
+        // sync.
+        let after = |it: &GeoRange| {
             if it.awaits_cleaning(&group.me) { TxClock::MAX } else { progress.of(it.id).watermark }
         };
         group.ranges.iter().map(after).collect()
@@ -190,14 +192,19 @@ impl GeoLink<'_> {
         until: TxClock,
         waits: bool,
     ) -> Result<(SourceState, SiteChanges), GeoError> {
-        let mut strays = Vec::new();
+        let mut divergent_writes = Vec::new();
         for (position, range) in group.ranges.iter().enumerate() {
-            let spans = range.strays().into_iter().filter(|span| after[position] < span.until);
+            let spans = range.divergent_spans().into_iter().filter(|span| after[position] < span.until);
             let spans = spans.filter(|span| group.sites.get(&site) == Some(&span.cell));
-            strays.extend(spans.map(|span| (position, span.after, span.until)));
+            divergent_writes.extend(spans.map(|span| (position, span.after, span.until)));
         }
-        let wanted =
-            ChangesWanted { site, after, until: until.min(self.cell.latest_origin()), strays, waits };
+        let wanted = ChangesWanted {
+            site,
+            after,
+            until: until.min(self.cell.latest_origin()),
+            divergent_writes,
+            waits,
+        };
         let (until, ranges) = (wanted.until, group.ranges.len());
         let is_sound = |it: &SiteChanges| {
             it.limits.len() == ranges
@@ -212,7 +219,7 @@ impl GeoLink<'_> {
     }
 
     /// Applies the next writes of a site, up to a time at most. Returns the positions of the ranges
-    /// that need a merge.
+    /// that need a full sync.
     async fn pull(
         &self,
         group: &GeoGroup,
@@ -241,7 +248,7 @@ impl GeoLink<'_> {
                 (Err(GeoError::Rows(RequestError::Gone { oldest })), _) => {
                     let after = self.after(group, &progress).into_iter().enumerate();
                     memory
-                        .lapsed
+                        .beyond_retention
                         .extend(after.filter(|(_, after)| *after < oldest).map(|(position, _)| position));
                     return Ok((state, too_old));
                 }
@@ -300,7 +307,7 @@ impl GeoLink<'_> {
     pub(super) fn copy_op(
         &self,
         group: &GeoGroup,
-        range: &GroupRange,
+        range: &GeoRange,
         row: Copied,
         latest: TxClock,
         needs_history: bool,

@@ -1,20 +1,22 @@
-//! Lists the conflicts and the stray writes of all cells of a group, and takes or drops strays.
+//! Lists the conflicts and the divergent writes of all cells of a group, and takes or drops
+//! divergent writes.
 
-use super::merging::STRAYS_KEPT;
+use super::full_sync::DIVERGENT_WRITES_KEPT;
 use super::source::CHUNK_BYTES;
 use super::{GeoError, soon};
 use crate::cell::Cell;
 use crate::rules::api::ScanRequest;
 use crate::rules::geo::compare::{CheckAnswer, CheckQuestion};
 use crate::rules::geo::findings::{escape, unescape};
+use crate::rules::geo::full_sync::DivergentWriteRecord;
 use crate::rules::geo::group::GeoGroup;
 use crate::rules::geo::intervals::BYTES_MAX;
 use crate::rules::geo::listings::{
-    DecidedStray, GroupListing, ListPage, ListedConflict, ListedStray, StrayDecision, StrayEntry, open_strays,
+    DecidedDivergentWrite, DivergentWriteDecision, DivergentWriteEntry, GeoListing, ListPage, ListedConflict,
+    ListedDivergentWrite, open_divergent_writes,
 };
-use crate::rules::geo::merge::StrayRecord;
 use crate::rules::geo::messages::{LinkAnswer, Question};
-use crate::rules::geo::status::STRAYS;
+use crate::rules::geo::status::DIVERGENT_WRITES;
 use crate::rules::uploads::LargeRow;
 use crate::rules::wire;
 use crate::rules::wire::to_value;
@@ -28,8 +30,8 @@ use std::collections::BTreeMap;
 
 /// How many rows of a system table one cell examines for a page.
 const PAGE_ROWS: usize = 1_000;
-/// A note outlasts its stray, which another cell may record much later.
-const NOTES_KEPT: Lifetime = Lifetime { seconds: 2 * STRAYS_KEPT.seconds, idle: false };
+/// A note outlasts its divergent write, which another cell may record much later.
+const NOTES_KEPT: Lifetime = Lifetime { seconds: 2 * DIVERGENT_WRITES_KEPT.seconds, idle: false };
 
 /// The cells that did not answer, with the reasons.
 type SilentCells = BTreeMap<String, String>;
@@ -40,7 +42,7 @@ impl Cell {
         &'a self,
         name: &'a str,
         from: Option<&'a str>,
-    ) -> BoxFuture<'a, Result<GroupListing<ListedConflict>, GeoError>> {
+    ) -> BoxFuture<'a, Result<GeoListing<ListedConflict>, GeoError>> {
         Box::pin(async move {
             self.refresh(soon()).await?;
             let (group, from) = (self.group(name)?, unescape(from.unwrap_or_default()));
@@ -50,34 +52,37 @@ impl Cell {
             pages.push(own);
             let ListPage { entries, next } = ListPage::join(pages);
             let entries = entries.iter().map(|(_, conflict)| group.listed_conflict(conflict)).collect();
-            Ok(GroupListing { entries, next: next.as_deref().map(escape), missing })
+            Ok(GeoListing { entries, next: next.as_deref().map(escape), missing })
         })
     }
 
-    /// A page of the open stray writes in all cells. Those of one row are on one page.
-    pub fn group_strays<'a>(
+    /// A page of the open divergent writes in all cells. Those of one row are on one page.
+    pub fn group_divergent_writes<'a>(
         &'a self,
         name: &'a str,
         from: Option<&'a str>,
-    ) -> BoxFuture<'a, Result<GroupListing<ListedStray>, GeoError>> {
+    ) -> BoxFuture<'a, Result<GeoListing<ListedDivergentWrite>, GeoError>> {
         Box::pin(async move {
             self.refresh(soon()).await?;
             let (group, keys) =
                 (self.group(name)?, KeyRange { start: unescape(from.unwrap_or_default()), end: None });
-            let (ListPage { entries, next }, missing) = self.all_strays(&group, keys, true).await?;
-            let entries =
-                open_strays(entries).iter().flatten().map(|entry| group.listed_stray(entry)).collect();
-            Ok(GroupListing { entries, next: next.as_deref().map(escape), missing })
+            let (ListPage { entries, next }, missing) = self.all_divergent_writes(&group, keys, true).await?;
+            let entries = open_divergent_writes(entries)
+                .iter()
+                .flatten()
+                .map(|entry| group.listed_divergent_write(entry))
+                .collect();
+            Ok(GeoListing { entries, next: next.as_deref().map(escape), missing })
         })
     }
 
-    /// Takes or drops a page of the open stray writes. Taking writes the latest stray of each row
-    /// as an ordinary write, together with the note that closes it. So it happens once.
-    pub fn decide_strays<'a>(
+    /// Takes or drops a page of the open divergent writes. Taking writes the latest divergent write
+    /// of each row as an ordinary write, together with the note that closes it. So it happens once.
+    pub fn decide_divergent_writes<'a>(
         &'a self,
         name: &'a str,
-        decision: StrayDecision,
-    ) -> BoxFuture<'a, Result<GroupListing<DecidedStray>, GeoError>> {
+        decision: DivergentWriteDecision,
+    ) -> BoxFuture<'a, Result<GeoListing<DecidedDivergentWrite>, GeoError>> {
         Box::pin(async move {
             // If this cell writes now, the notes of all earlier writers are complete.
             self.refresh(soon()).await?;
@@ -92,10 +97,11 @@ impl Cell {
             });
             let only = only.transpose()?;
             let keys = match &only {
-                Some((table, key)) => KeyRange::of_prefix(&StrayRecord::row_prefix(*table, key)),
+                Some((table, key)) => KeyRange::of_prefix(&DivergentWriteRecord::row_prefix(*table, key)),
                 None => KeyRange { start: unescape(decision.from.as_deref().unwrap_or_default()), end: None },
             };
-            let (ListPage { entries, next }, missing) = self.all_strays(&group, keys, decision.take).await?;
+            let (ListPage { entries, next }, missing) =
+                self.all_divergent_writes(&group, keys, decision.take).await?;
             if let Some((cell, why)) = missing.first_key_value().filter(|_| decision.take) {
                 return Err(GeoError::Refused(format!(
                     "{cell} does not answer ({why}), and may have later strays or have taken these; wait for it, or \
@@ -103,16 +109,16 @@ impl Cell {
                 )));
             }
             let (mut decided, mut pending, mut bytes) = (Vec::new(), Vec::new(), 0);
-            for StrayEntry { record, value, .. } in
-                open_strays(entries).into_iter().filter_map(|mut row| row.pop())
+            for DivergentWriteEntry { record, value, .. } in
+                open_divergent_writes(entries).into_iter().filter_map(|mut row| row.pop())
             {
                 if only.as_ref().is_some_and(|(_, key)| *key != record.key) {
                     continue;
                 }
                 let refused = self.refusal_to_take(&group, &record).filter(|_| decision.take);
                 if refused.is_none() {
-                    let key = [&record.row_key(name)[..], &[StrayRecord::NOTE]].concat();
-                    let note = RowOp::new(STRAYS, key.into(), WriteOp::Create(to_value(&record)));
+                    let key = [&record.row_key(name)[..], &[DivergentWriteRecord::NOTE]].concat();
+                    let note = RowOp::new(DIVERGENT_WRITES, key.into(), WriteOp::Create(to_value(&record)));
                     pending.push((decided.len(), RowOp { lifetime: Some(NOTES_KEPT), ..note }));
                     bytes += 2 * record.key.len() + value.as_ref().map_or(0, |value| value.bytes.len());
                     let lifetime = record.lifetime.filter(|_| value.is_some());
@@ -123,26 +129,27 @@ impl Cell {
                     );
                     pending.extend(decision.take.then_some((decided.len(), RowOp { lifetime, ..write })));
                 }
-                decided.push(DecidedStray { row: group.row_name(record.table, &record.key), refused });
+                decided
+                    .push(DecidedDivergentWrite { row: group.row_name(record.table, &record.key), refused });
                 if BYTES_MAX <= bytes || 2 * PAGE_ROWS <= pending.len() {
                     bytes = 0;
-                    self.commit_strays(&group, std::mem::take(&mut pending), &mut decided).await?;
+                    self.commit_divergent_writes(&group, std::mem::take(&mut pending), &mut decided).await?;
                 }
             }
-            self.commit_strays(&group, pending, &mut decided).await?;
-            Ok(GroupListing { entries: decided, next: next.as_deref().map(escape), missing })
+            self.commit_divergent_writes(&group, pending, &mut decided).await?;
+            Ok(GeoListing { entries: decided, next: next.as_deref().map(escape), missing })
         })
     }
 
-    /// Writes stray values. Each cell that has replaced a large one keeps its chunks.
+    /// Writes divergent values. Each cell that has replaced a large one keeps its chunks.
     ///
     /// Each operation comes with the position of its row in `decided`. A row that an index refuses
     /// is marked there, and left out.
-    async fn commit_strays(
+    async fn commit_divergent_writes(
         &self,
         group: &GeoGroup,
         mut pending: Vec<(usize, RowOp)>,
-        decided: &mut [DecidedStray],
+        decided: &mut [DecidedDivergentWrite],
     ) -> Result<(), GeoError> {
         let fetch = |row: LargeRow, upload, number| -> BoxFuture<'_, Result<Bytes, GeoError>> {
             Box::pin(async move {
@@ -170,7 +177,7 @@ impl Cell {
         Ok(())
     }
 
-    fn refusal_to_take(&self, group: &GeoGroup, record: &StrayRecord) -> Option<String> {
+    fn refusal_to_take(&self, group: &GeoGroup, record: &DivergentWriteRecord) -> Option<String> {
         let Some(range) = group.position(record.table, &record.key).map(|at| &group.ranges[at]) else {
             return Some("it is not in the group".to_owned());
         };
@@ -182,13 +189,13 @@ impl Cell {
         }
     }
 
-    /// The conflicts from a time on and the open strays, in all cells that answer.
+    /// The conflicts from a time on and the open divergent writes, in all cells that answer.
     pub(super) async fn count_listed(
         &self,
         group: &GeoGroup,
         since: TxClock,
     ) -> Result<(u64, u64), GeoError> {
-        let (mut conflicts, mut strays) = (0, 0);
+        let (mut conflicts, mut divergent_writes) = (0, 0);
         if group.ranges.iter().any(|range| range.epochs.is_none()) {
             let count =
                 |answer| if let CheckAnswer::ConflictsSince(count) = answer { Some(count) } else { None };
@@ -196,14 +203,15 @@ impl Cell {
             conflicts =
                 counts.into_iter().fold(self.count_conflicts(group, since).await?, u64::saturating_add);
         }
-        let mut from = group.ranges.iter().any(|range| !range.strays().is_empty()).then(Bytes::new);
+        let mut from = group.ranges.iter().any(|range| !range.divergent_spans().is_empty()).then(Bytes::new);
         while let Some(start) = from {
             let (page, _) =
-                self.all_strays(group, KeyRange { start: start.clone(), end: None }, false).await?;
-            strays += open_strays(page.entries).iter().map(|row| row.len() as u64).sum::<u64>();
+                self.all_divergent_writes(group, KeyRange { start: start.clone(), end: None }, false).await?;
+            divergent_writes +=
+                open_divergent_writes(page.entries).iter().map(|row| row.len() as u64).sum::<u64>();
             from = page.next.filter(|next| start < *next);
         }
-        Ok((conflicts, strays))
+        Ok((conflicts, divergent_writes))
     }
 
     async fn ask_others<T>(
@@ -290,63 +298,66 @@ impl Cell {
         Ok(count)
     }
 
-    async fn all_strays(
+    async fn all_divergent_writes(
         &self,
         group: &GeoGroup,
         keys: KeyRange,
         with_values: bool,
-    ) -> Result<(ListPage<StrayEntry>, SilentCells), GeoError> {
-        let own = self.own_strays(group, &keys, with_values).await?;
-        let page = |answer| if let CheckAnswer::Strays(page) = answer { Some(page) } else { None };
+    ) -> Result<(ListPage<DivergentWriteEntry>, SilentCells), GeoError> {
+        let own = self.own_divergent_writes(group, &keys, with_values).await?;
+        let page = |answer| if let CheckAnswer::DivergentWrites(page) = answer { Some(page) } else { None };
         let (mut pages, missing) =
-            self.ask_others(group, CheckQuestion::Strays { keys, with_values }, page).await;
+            self.ask_others(group, CheckQuestion::DivergentWrites { keys, with_values }, page).await;
         pages.push(own);
         Ok((ListPage::join(pages), missing))
     }
 
-    /// A page of this cell's strays and notes. Keys lack the group's name.
-    pub(super) async fn own_strays(
+    /// A page of this cell's divergent writes and notes. Keys lack the group's name.
+    pub(super) async fn own_divergent_writes(
         &self,
         group: &GeoGroup,
         keys: &KeyRange,
         with_values: bool,
-    ) -> Result<ListPage<StrayEntry>, RequestError> {
+    ) -> Result<ListPage<DivergentWriteEntry>, RequestError> {
         let key =
             |separator: u8, rest: &[u8]| Bytes::from([group.name.as_bytes(), &[separator], rest].concat());
         let end = keys.end.as_ref().map_or_else(|| key(1, &[]), |end| key(0, end));
-        let request =
-            ScanRequest { keys_only: false, ..ScanRequest::keys(STRAYS, key(0, &keys.start), Some(end)) };
+        let request = ScanRequest {
+            keys_only: false,
+            ..ScanRequest::keys(DIVERGENT_WRITES, key(0, &keys.start), Some(end))
+        };
         let mut scan = self.scan(request, soon()).await?;
-        let mut page = ListPage::<StrayEntry> { entries: Vec::new(), next: None };
+        let mut page = ListPage::<DivergentWriteEntry> { entries: Vec::new(), next: None };
         let (mut examined, mut bytes, mut last_row) = (0, 0, Bytes::new());
         'scan: while let chunk = scan.next(PAGE_ROWS, CHUNK_BYTES).await?
             && !chunk.is_empty()
         {
             for row in chunk {
                 let key = row.key.slice(group.name.len() + 1..);
-                let (Some(value), Some(suffix)) = (row.value, key.get(StrayRecord::KEY_BYTES..)) else {
+                let (Some(value), Some(suffix)) = (row.value, key.get(DivergentWriteRecord::KEY_BYTES..))
+                else {
                     continue;
                 };
-                let of_row = key.slice(..StrayRecord::PREFIX_BYTES);
+                let of_row = key.slice(..DivergentWriteRecord::PREFIX_BYTES);
                 if of_row != last_row && (PAGE_ROWS <= examined || BYTES_MAX <= bytes) {
                     page.next = Some(of_row);
                     break 'scan;
                 }
                 (examined, bytes, last_row) = (examined + 1, bytes + value.bytes.len(), of_row);
-                if suffix == [StrayRecord::VALUE] {
+                if suffix == [DivergentWriteRecord::VALUE] {
                     let entry = page.entries.last_mut().filter(|(of, _)| with_values && key.starts_with(of));
                     entry.into_iter().for_each(|(_, entry)| entry.value = Some(value.clone()));
                     continue;
                 }
-                let record: StrayRecord = wire::decode("stray write", &value.bytes)
+                let record: DivergentWriteRecord = wire::decode("stray write", &value.bytes)
                     .map_err(|error| RequestError::Damaged { detail: error.to_string() })?;
                 if group.position(record.table, &record.key).is_some() {
-                    let is_note = suffix == [StrayRecord::NOTE];
-                    page.entries.push((key, StrayEntry { record, value: None, is_note }));
+                    let is_note = suffix == [DivergentWriteRecord::NOTE];
+                    page.entries.push((key, DivergentWriteEntry { record, value: None, is_note }));
                 }
             }
         }
-        // A stray without its value must not pass for a deletion.
+        // A divergent write without its value must not pass for a deletion.
         page.entries
             .retain(|(_, it)| !with_values || it.is_note || it.record.is_deletion || it.value.is_some());
         Ok(page)

@@ -5,8 +5,8 @@
 
 use super::{GeoError, soon};
 use crate::cell::Cell;
+use crate::rules::geo::full_sync::RangeSync;
 use crate::rules::geo::group::GeoGroup;
-use crate::rules::geo::merge::RangeMerge;
 use crate::rules::geo::watermarks::Watermarks;
 use crate::rules::wire;
 use crate::rules::wire::to_value;
@@ -26,11 +26,11 @@ pub(super) use crate::rules::geo::status::PROGRESS;
 pub(super) enum ProgressKey {
     /// What has arrived of a site.
     Site(SiteId),
-    /// The running merge of the range with this ID.
+    /// The running full sync of the range with this ID.
     Merge(u64),
     /// The last report about the links.
     Report,
-    /// The numbers of conflicts and of open strays.
+    /// The numbers of conflicts and of open divergent writes.
     Counts,
     /// The last result of a check with this cell.
     Check(CellId),
@@ -80,18 +80,19 @@ impl<T: Serialize> Noted<T> {
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Arrived {
     pub(super) watermark: TxClock,
-    /// Writes up to this time came by a merge, so the index by origin lacks some of them.
-    pub(super) merged: TxClock,
-    /// A [review](RangeMerge::is_review) against the site's cell is due once it has these writes.
-    pub(super) review: Option<[Origin; 2]>,
-    /// A merge that was abandoned may have brought some writes up to this time.
+    /// Writes up to this time came by a full sync, so the index by origin lacks some of them.
+    pub(super) synced: TxClock,
+    /// A [anti-entropy pass](RangeSync::is_anti_entropy) against the site's cell is due once it has
+    /// these writes.
+    pub(super) anti_entropy: Option<[Origin; 2]>,
+    /// A full sync that was abandoned may have brought some writes up to this time.
     pub(super) abandoned: TxClock,
 }
 
 impl Arrived {
-    /// Whether the site's cell, which has these watermarks, is ready for a review.
-    pub(super) fn is_review_due(&self, marks: &Watermarks) -> bool {
-        self.review.is_some_and(|writes| writes.iter().all(|write| marks.cover(*write)))
+    /// Whether the site's cell, which has these watermarks, is ready for an anti-entropy pass.
+    pub(super) fn is_anti_entropy_due(&self, marks: &Watermarks) -> bool {
+        self.anti_entropy.is_some_and(|writes| writes.iter().all(|write| marks.cover(*write)))
     }
 }
 
@@ -112,25 +113,32 @@ impl SiteProgress {
 }
 
 /// What has arrived of all known sites.
-pub(super) struct GroupProgress(pub(super) BTreeMap<SiteId, SiteProgress>);
+pub(super) struct GeoProgress(pub(super) BTreeMap<SiteId, SiteProgress>);
 
-impl GroupProgress {
+impl GeoProgress {
     /// The watermarks of a range, without that of this cell's own site.
     pub(super) fn marks(&self, range: u64) -> Watermarks {
         Watermarks(self.0.iter().map(|(site, it)| (*site, it.of(range).watermark)).collect())
     }
 
-    /// Whether an abandoned merge may have left rows in a range that the watermarks do not cover.
+    /// Whether an abandoned full sync may have left rows in a range that the watermarks do not
+    /// cover.
     pub(super) fn has_uncovered_rows(&self, range: u64) -> bool {
         self.0.values().map(|site| site.of(range)).any(|it| it.watermark < it.abandoned)
     }
 
-    /// The operations that record how far an unfinished merge may have got. They belong in the
-    /// transaction that replaces or deletes the merge's row.
-    pub(super) fn abandon(self, group: &GeoGroup, range: u64, own: SiteId, merge: &RangeMerge) -> Vec<RowOp> {
-        let others = self.0.into_iter().filter(|(site, _)| *site != own && !merge.is_review);
+    /// The operations that record how far an unfinished full sync may have got. They belong in the
+    /// transaction that replaces or deletes the full sync's row.
+    pub(super) fn abandon(
+        self,
+        group: &GeoGroup,
+        range: u64,
+        own: SiteId,
+        full_sync: &RangeSync,
+    ) -> Vec<RowOp> {
+        let others = self.0.into_iter().filter(|(site, _)| *site != own && !full_sync.is_anti_entropy);
         let record = |(site, mut progress): (SiteId, SiteProgress)| {
-            let (arrived, abandoned) = (progress.of(range), merge.marks.of(site));
+            let (arrived, abandoned) = (progress.of(range), full_sync.marks.of(site));
             (arrived.watermark.max(arrived.abandoned) < abandoned).then(|| {
                 progress.set(group, range, Arrived { abandoned, ..arrived });
                 progress.op()
@@ -176,20 +184,20 @@ impl Cell {
         &self,
         group: &GeoGroup,
         at: Option<TxClock>,
-    ) -> Result<GroupProgress, RequestError> {
+    ) -> Result<GeoProgress, RequestError> {
         let sites =
             try_join_all(group.sites.keys().map(|site| self.noted(group, ProgressKey::Site(*site), at)));
-        Ok(GroupProgress(group.sites.keys().copied().zip(sites.await?).collect()))
+        Ok(GeoProgress(group.sites.keys().copied().zip(sites.await?).collect()))
     }
 
-    /// Reads the running merge of each range.
-    pub(super) async fn merges(
+    /// Reads the running full sync of each range.
+    pub(super) async fn full_syncs(
         &self,
         group: &GeoGroup,
         at: Option<TxClock>,
-    ) -> Result<Vec<Option<RangeMerge>>, RequestError> {
-        let merges = group.ranges.iter().map(|range| self.noted(group, ProgressKey::Merge(range.id), at));
-        Ok(try_join_all(merges).await?.into_iter().map(|merge| merge.value).collect())
+    ) -> Result<Vec<Option<RangeSync>>, RequestError> {
+        let full_syncs = group.ranges.iter().map(|range| self.noted(group, ProgressKey::Merge(range.id), at));
+        Ok(try_join_all(full_syncs).await?.into_iter().map(|full_sync| full_sync.value).collect())
     }
 
     /// Gives the pieces of earlier ranges what has arrived of these.

@@ -2,19 +2,19 @@
 //! also completes the group's changes, keeps history for the other cells, and reports.
 
 use super::link::GeoLink;
-use super::patrol::GroupPatrol;
-use super::progress::{GroupProgress, Noted, ProgressKey};
+use super::progress::{GeoProgress, Noted, ProgressKey};
+use super::scheduled_check::ScheduledCheck;
 use super::{GeoError, soon};
 use crate::cell::Cell;
 use crate::peer::state::PeerState;
 use crate::peer::stopping::stopped;
 use crate::rules::alerts::AlertKind;
 use crate::rules::geo::document::ALL_CELLS;
-use crate::rules::geo::group::{GeoGroup, GroupRange};
-use crate::rules::geo::merge::RangeMerge;
+use crate::rules::geo::full_sync::RangeSync;
+use crate::rules::geo::group::{GeoGroup, GeoRange};
 use crate::rules::geo::messages::SourceState;
 use crate::rules::geo::state::GeoChange;
-use crate::rules::geo::status::{GroupStatus, LinkStatus, MergeStatus, RangeStatus};
+use crate::rules::geo::status::{FullSyncStatus, GeoStatus, LinkStatus, RangeStatus};
 use crate::rules::geo::watermarks::{Home, Watermarks};
 use futures_util::future::{BoxFuture, join, join_all, join3};
 use metrics::gauge;
@@ -41,7 +41,8 @@ const STALLED_AFTER: Duration = Duration::from_secs(10);
 const AHEAD_ALARM: Duration = Duration::from_secs(1);
 /// The longest time between two changes of the pinned history.
 const PIN_EVERY: Duration = Duration::from_secs(60);
-const ALERTS: [AlertKind; 3] = [AlertKind::LinkStalled, AlertKind::CellClockAhead, AlertKind::CellLapsed];
+const ALERTS: [AlertKind; 3] =
+    [AlertKind::LinkStalled, AlertKind::CellClockAhead, AlertKind::CellBeyondRetention];
 
 /// Runs until the peer stops.
 pub(crate) async fn run(peer: Weak<PeerState>, mut stopping: watch::Receiver<bool>) {
@@ -67,8 +68,8 @@ pub(crate) async fn run(peer: Weak<PeerState>, mut stopping: watch::Receiver<boo
         }
         for group in led() {
             let start = || {
-                let patrol = GroupPatrol { cell: cell.clone(), group: group.clone() };
-                tasks.spawn(join(GroupRun::new(cell.clone(), group).run(), patrol.run()))
+                let scheduled_check = ScheduledCheck { cell: cell.clone(), group: group.clone() };
+                tasks.spawn(join(GeoRun::new(cell.clone(), group).run(), scheduled_check.run()))
             };
             running.entry((group.id, group.number)).or_insert_with(start);
         }
@@ -84,7 +85,7 @@ pub(crate) async fn run(peer: Weak<PeerState>, mut stopping: watch::Receiver<boo
 }
 
 /// What the tasks of one group share.
-pub(super) struct GroupRun {
+pub(super) struct GeoRun {
     cell: Cell,
     pub(super) name: String,
     pub(super) home: Home,
@@ -109,11 +110,11 @@ pub(super) struct LinkFacts {
     /// Why the link waits, and since when.
     waits: Option<(String, Instant)>,
     /// The positions of the ranges that it is merging.
-    merges: BTreeSet<usize>,
+    full_syncs: BTreeSet<usize>,
 }
 
-impl GroupRun {
-    fn new(cell: Cell, group: &GeoGroup) -> GroupRun {
+impl GeoRun {
+    fn new(cell: Cell, group: &GeoGroup) -> GeoRun {
         let (began, zero) = (Instant::now(), Duration::ZERO);
         let facts = || LinkFacts {
             state: None,
@@ -123,10 +124,10 @@ impl GroupRun {
             timeout: zero,
             rows: 0,
             waits: None,
-            merges: BTreeSet::new(),
+            full_syncs: BTreeSet::new(),
         };
         let links = Mutex::new(group.others().map(|name| (name.clone(), facts())).collect());
-        GroupRun { name: group.name.clone(), home: cell.home(), cell, began, links, changed: Notify::new() }
+        GeoRun { name: group.name.clone(), home: cell.home(), cell, began, links, changed: Notify::new() }
     }
 
     /// Reads or changes the facts of a link.
@@ -153,17 +154,17 @@ impl GroupRun {
         !locked(&self.links).values().any(brings)
     }
 
-    pub(super) fn begin_merge(&self, source: &str, position: usize) {
-        self.with(source, |it| it.merges.insert(position));
+    pub(super) fn begin_full_sync(&self, source: &str, position: usize) {
+        self.with(source, |it| it.full_syncs.insert(position));
     }
 
-    pub(super) fn end_merge(&self, source: &str, position: usize) {
-        self.with(source, |it| it.merges.remove(&position));
+    pub(super) fn end_full_sync(&self, source: &str, position: usize) {
+        self.with(source, |it| it.full_syncs.remove(&position));
     }
 
     /// The positions of the ranges whose merge a link has to finish.
-    pub(super) fn merges_from(&self, source: &str) -> BTreeSet<usize> {
-        self.with(source, |it| it.merges.clone())
+    pub(super) fn syncs_from(&self, source: &str) -> BTreeSet<usize> {
+        self.with(source, |it| it.full_syncs.clone())
     }
 
     async fn run(self) {
@@ -198,9 +199,9 @@ impl GroupRun {
         if let Some(range) = group
             .ranges
             .iter()
-            .find(|it| it.filled && it.adopts_strays(&group.me) && !it.is_opening(&group.me))
+            .find(|it| it.filled && it.adopts_divergent_writes(&group.me) && !it.is_opening(&group.me))
         {
-            return cell.adopt_strays(&group, range).await;
+            return cell.adopt_divergent_writes(&group, range).await;
         }
         if group.ranges.iter().all(|range| range.filled && !range.is_opening(&group.me)) {
             return Ok(());
@@ -243,10 +244,10 @@ impl GroupRun {
         let ops = markers.map(|it| RowOp::new(MARKERS, it.key(), WriteOp::Update(Marker::value()))).collect();
         let time = cell.commit(ops).await?;
         cell.inherit_progress(group).await?;
-        // The merges come first, because the end of one raises watermarks.
-        let (merges, progress) = (cell.merges(group, None).await?, cell.progress(group, None).await?);
-        let progress = group.ranges.iter().zip(merges).map(|(it, merge)| {
-            (progress.marks(it.id), merge.is_some() || progress.has_uncovered_rows(it.id))
+        // The full syncs come first, because the end of one raises watermarks.
+        let (full_syncs, progress) = (cell.full_syncs(group, None).await?, cell.progress(group, None).await?);
+        let progress = group.ranges.iter().zip(full_syncs).map(|(it, full_sync)| {
+            (progress.marks(it.id), full_sync.is_some() || progress.has_uncovered_rows(it.id))
         });
         cell.change_group(&self.name, GeoChange::Settle { fence, time, progress: progress.collect() }, soon())
             .await
@@ -289,22 +290,27 @@ impl GroupRun {
     /// Stores the state of the links, and moves the pinned history on.
     async fn report(&self, since: Instant, pinned: &mut Option<Instant>) -> Result<(), GeoError> {
         let (cell, group) = (&self.cell, self.cell.group(&self.name)?);
-        let (merges, progress) = (cell.merges(&group, None).await?, cell.progress(&group, None).await?);
+        let (full_syncs, progress) =
+            (cell.full_syncs(&group, None).await?, cell.progress(&group, None).await?);
         let status = |(source, it): (&String, &mut LinkFacts)| {
-            // Another peer may have begun a merge.
-            let own = |(_, merge): &(usize, &Option<RangeMerge>)| {
-                merge.as_ref().is_some_and(|it| it.source == *source)
+            // Another peer may have begun a full sync.
+            let own = |(_, full_sync): &(usize, &Option<RangeSync>)| {
+                full_sync.as_ref().is_some_and(|it| it.source == *source)
             };
-            it.merges.extend(merges.iter().enumerate().filter(own).map(|(position, _)| position));
-            self.link_status(&group, &progress, &merges, source, it, since)
+            it.full_syncs.extend(full_syncs.iter().enumerate().filter(own).map(|(position, _)| position));
+            self.link_status(&group, &progress, &full_syncs, source, it, since)
         };
         let links: Vec<LinkStatus> = locked(&self.links).iter_mut().map(status).collect();
         for link in &links {
             gauge!("skein_group_lag_seconds", "group" => self.name.clone(), "from" => link.from.clone())
                 .set(link.lag_seconds.unwrap_or(self.began.elapsed().as_secs_f64()));
-            let lapsed =
+            let beyond_retention =
                 "the cell has been away for longer than \"keep\"; it merges all rows when it returns";
-            self.alert(AlertKind::CellLapsed, &link.from, link.lapsed.then(|| lapsed.to_owned()));
+            self.alert(
+                AlertKind::CellBeyondRetention,
+                &link.from,
+                link.beyond_retention.then(|| beyond_retention.to_owned()),
+            );
         }
         let low = self.low_watermark(&group, &progress, &links);
         let every = PIN_EVERY.min(group.document.kept_for() / 16);
@@ -315,25 +321,28 @@ impl GroupRun {
         cell.put_progress(&group, ProgressKey::Report, Some(&(cell.peer.wall(), links))).await
     }
 
-    fn low_watermark(&self, group: &GeoGroup, progress: &GroupProgress, links: &[LinkStatus]) -> TxClock {
+    fn low_watermark(&self, group: &GeoGroup, progress: &GeoProgress, links: &[LinkStatus]) -> TxClock {
         let (facts, now) = (locked(&self.links), self.cell.now());
         let reported = |cell: &str| Some(&facts.get(cell)?.state.as_ref()?.marks[..]);
-        let theirs: BTreeMap<&str, Option<&[Watermarks]>> =
-            links.iter().filter(|it| !it.lapsed).map(|it| (&it.from[..], reported(&it.from))).collect();
+        let theirs: BTreeMap<&str, Option<&[Watermarks]>> = links
+            .iter()
+            .filter(|it| !it.beyond_retention)
+            .map(|it| (&it.from[..], reported(&it.from)))
+            .collect();
         group.low_watermark(&progress.all_marks(group, self.home.site, now), &theirs).min(now)
     }
 
     fn link_status(
         &self,
         group: &GeoGroup,
-        progress: &GroupProgress,
-        merges: &[Option<RangeMerge>],
+        progress: &GeoProgress,
+        full_syncs: &[Option<RangeSync>],
         source: &str,
         facts: &mut LinkFacts,
         since: Instant,
     ) -> LinkStatus {
         let wall = self.cell.peer.wall();
-        let reached = |range: &GroupRange| group.reached(&progress.marks(range.id), source);
+        let reached = |range: &GeoRange| group.reached(&progress.marks(range.id), source);
         let complete = group.ranges.iter().map(reached).min().filter(|time| *time != TxClock::ZERO);
         // The other cell's own clock counts. An idle link holds its request for a moment.
         let unheard = facts.heard.elapsed();
@@ -342,14 +351,20 @@ impl GroupRun {
         let contact =
             group.ranges.iter().map(|it| reached(it).max(it.indexed_after.unwrap_or(TxClock::MAX))).max();
         let away = Duration::from_micros(wall.saturating_sub(contact.unwrap_or(TxClock::MAX).0));
-        let merges: Vec<MergeStatus> = (group.ranges.iter().zip(merges))
-            .filter_map(|(range, merge)| Some((range, merge.as_ref().filter(|it| it.source == source)?)))
-            .map(|(range, merge)| MergeStatus {
+        let full_syncs: Vec<FullSyncStatus> = (group.ranges.iter().zip(full_syncs))
+            .filter_map(|(range, full_sync)| {
+                Some((range, full_sync.as_ref().filter(|it| it.source == source)?))
+            })
+            .map(|(range, full_sync)| FullSyncStatus {
                 range: range.share.to_string(),
-                rows: merge.their_rows,
-                deletions: merge.deletions,
-                first_deletions: merge.listed.iter().map(|key| String::from_utf8_lossy(key).into()).collect(),
-                needs_consent: merge.needs_consent() && !range.may_delete,
+                rows: full_sync.their_rows,
+                deletions: full_sync.deletions,
+                first_deletions: full_sync
+                    .listed
+                    .iter()
+                    .map(|key| String::from_utf8_lossy(key).into())
+                    .collect(),
+                needs_consent: full_sync.needs_consent() && !range.may_delete,
             })
             .collect();
         let is_silent = !facts.answers && SILENT_AFTER <= facts.heard.elapsed();
@@ -359,20 +374,20 @@ impl GroupRun {
             lag_seconds: complete.map(|time| present.saturating_sub(time.0) as f64 / 1e6),
             rows_per_second: std::mem::take(&mut facts.rows) as f64 / since.elapsed().as_secs_f64().max(1e-3),
             consistent: complete.is_some()
-                && merges.is_empty()
+                && full_syncs.is_empty()
                 && group.ranges.iter().all(|it| it.cleaning.is_none()),
-            lapsed: is_silent && group.document.kept_for() < away,
+            beyond_retention: is_silent && group.document.kept_for() < away,
             waits: facts.waits.as_ref().map(|(why, _)| why.clone()),
             waits_since: facts
                 .waits
                 .as_ref()
                 .map(|(_, since)| wall.saturating_sub(since.elapsed().as_micros() as u64)),
-            merges,
+            full_syncs,
         }
     }
 }
 
-impl Drop for GroupRun {
+impl Drop for GeoRun {
     /// Another peer reports from now on.
     fn drop(&mut self) {
         for source in locked(&self.links).keys() {
@@ -390,7 +405,7 @@ impl Cell {
         &'a self,
         name: &'a str,
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<GroupStatus, GeoError>> {
+    ) -> BoxFuture<'a, Result<GeoStatus, GeoError>> {
         Box::pin(async move {
             self.refresh(deadline).await?;
             let group = self.group(name)?;
@@ -416,7 +431,7 @@ impl Cell {
                 },
             };
             let text = |key: &bytes::Bytes| String::from_utf8_lossy(key).into_owned();
-            let range = |it: &GroupRange| RangeStatus {
+            let range = |it: &GeoRange| RangeStatus {
                 table: it.share.name.clone(),
                 key: text(&it.share.keys.start),
                 end: it.share.keys.end.as_ref().map(text),
@@ -426,7 +441,7 @@ impl Cell {
                 filling: !it.filled,
                 cleaning: it.cleaning.is_some(),
             };
-            Ok(GroupStatus {
+            Ok(GeoStatus {
                 name: group.name.clone(),
                 cell: group.me.clone(),
                 version: group.number,

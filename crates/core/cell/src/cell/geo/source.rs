@@ -1,6 +1,6 @@
 //! Answers the other cells of a group. Any peer can, and none keeps anything between requests.
 
-use super::progress::GroupProgress;
+use super::progress::GeoProgress;
 use super::{GeoError, copied_scan, soon};
 use crate::cell::Cell;
 use crate::rules::api::{ScanRequest, ScanWindow};
@@ -36,9 +36,9 @@ const KEYS_AT_ONCE: usize = 8;
 pub(super) const LEADS_ELSEWHERE: &str = "its address leads to the cell";
 
 /// A settled group at a consistent cut of the present.
-pub(super) struct GroupCut {
+pub(super) struct GeoCut {
     pub(super) group: Arc<GeoGroup>,
-    pub(super) progress: GroupProgress,
+    pub(super) progress: GeoProgress,
     pub(super) state: SourceState,
 }
 
@@ -58,7 +58,7 @@ impl Cell {
     }
 
     /// Finds a cut, and then the group: its lineage has to explain every version up to the cut.
-    pub(super) async fn group_cut(&self, name: &str) -> Result<GroupCut, GeoError> {
+    pub(super) async fn group_cut(&self, name: &str) -> Result<GeoCut, GeoError> {
         loop {
             let cut = match planted::is(Bug::IntervalWithoutCut) {
                 true => TxClock(self.peer.wall()),
@@ -73,7 +73,7 @@ impl Cell {
             let (progress, site) = (self.progress(&group, Some(cut)).await?, self.home().site);
             let (marks, lineage) = (progress.all_marks(&group, site, cut), digest(&group.lineage()));
             let state = SourceState { site, wall: TxClock(self.peer.wall()), cut, marks, lineage };
-            return Ok(GroupCut { group, progress, state });
+            return Ok(GeoCut { group, progress, state });
         }
     }
 
@@ -119,7 +119,7 @@ impl Cell {
         }
     }
 
-    async fn answer(&self, now: &GroupCut, question: &Question) -> Result<LinkAnswer, GeoError> {
+    async fn answer(&self, now: &GeoCut, question: &Question) -> Result<LinkAnswer, GeoError> {
         // A later time would move the clocks of this cell.
         let time = |at: &Option<TxClock>| at.map_or(now.state.cut, |at| at.min(now.state.cut));
         match question {
@@ -142,7 +142,7 @@ impl Cell {
         }
     }
 
-    async fn changes(&self, now: &GroupCut, wanted: &ChangesWanted) -> Result<SiteChanges, GeoError> {
+    async fn changes(&self, now: &GeoCut, wanted: &ChangesWanted) -> Result<SiteChanges, GeoError> {
         let (group, site, after) = (&now.group, wanted.site, &wanted.after);
         if after.len() != group.ranges.len() {
             return Err(malformed());
@@ -152,7 +152,7 @@ impl Cell {
         // The index has all versions of each range after these times.
         let mut floors: Vec<TxClock> = (group.ranges.iter())
             .map(|range| match now.progress.0.get(&site).filter(|_| site != now.state.site) {
-                Some(progress) => progress.of(range.id).merged,
+                Some(progress) => progress.of(range.id).synced,
                 None => range.indexed_after.unwrap_or(TxClock::MAX),
             })
             .collect();
@@ -179,7 +179,7 @@ impl Cell {
     /// range of which retention has dropped a version.
     async fn intervals(
         &self,
-        now: &GroupCut,
+        now: &GeoCut,
         wanted: &ChangesWanted,
         limits: &[TxClock],
     ) -> Result<Result<SiteChanges, usize>, RequestError> {
@@ -208,10 +208,12 @@ impl Cell {
                 }
                 let Some(position) = now.group.position(table, key) else { continue };
                 let within = |after, until| after < origin.time && origin.time <= until;
-                let earlier = wanted.strays.partition_point(|it| (it.0, it.1) < (position, origin.time));
-                let is_stray =
-                    wanted.strays[..earlier].last().is_some_and(|it| it.0 == position && within(it.1, it.2));
-                if !within(wanted.after[position], limits[position]) || is_stray {
+                let earlier =
+                    wanted.divergent_writes.partition_point(|it| (it.0, it.1) < (position, origin.time));
+                let is_divergent = wanted.divergent_writes[..earlier]
+                    .last()
+                    .is_some_and(|it| it.0 == position && within(it.1, it.2));
+                if !within(wanted.after[position], limits[position]) || is_divergent {
                     continue;
                 }
                 if row.time == TxClock::ZERO {

@@ -5,13 +5,13 @@ use super::source::{CHUNK_BYTES, LEADS_ELSEWHERE};
 use crate::catalog::{CatalogError, Refusal};
 use crate::cell::Cell;
 use crate::rules::api::ScanRequest;
-use crate::rules::geo::document::{GroupDocument, GroupMember, Share};
+use crate::rules::geo::document::{GeoDocument, GeoMember, Share};
 use crate::rules::geo::group::{GeoGroup, digest};
 use crate::rules::geo::messages::{
     ANSWER_BYTES_MAX, LinkAnswer, LinkReply, LinkRequest, Question, pack, unpack,
 };
 use crate::rules::geo::state::GeoChange;
-use crate::rules::geo::survey::{CellRoutes, CohortRoute, GroupPlan, MemberPlan, RangePlan};
+use crate::rules::geo::survey::{CellRoutes, CohortRoute, GeoPlan, MemberPlan, RangePlan};
 use futures_util::future::{BoxFuture, join, join_all};
 use skein_cohort::RequestError;
 use std::time::Duration;
@@ -30,7 +30,7 @@ fn invalid(detail: String) -> GeoError {
 
 impl Cell {
     /// Refuses a document with an address that links cannot use.
-    pub(super) fn check_addresses(&self, document: &GroupDocument) -> Result<(), GeoError> {
+    pub(super) fn check_addresses(&self, document: &GeoDocument) -> Result<(), GeoError> {
         let Some(links) = &self.peer.options.links else { return Ok(()) };
         for (name, member) in &document.cells {
             let checked = member.at.iter().try_for_each(|url| links.check(url));
@@ -44,9 +44,9 @@ impl Cell {
     pub fn plan_group<'a>(
         &'a self,
         name: &'a str,
-        document: GroupDocument,
+        document: GeoDocument,
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<GroupPlan, GeoError>> {
+    ) -> BoxFuture<'a, Result<GeoPlan, GeoError>> {
         Box::pin(async move {
             self.check_addresses(&document)?;
             self.refresh(deadline).await?;
@@ -78,7 +78,7 @@ impl Cell {
                 (cell.clone(), MemberPlan { is_new, agrees: probed == Ok(true), trouble: probed.err() })
             });
             let (ranges, others) = join(ranges, join_all(others)).await;
-            Ok(GroupPlan {
+            Ok(GeoPlan {
                 cell: group.me.clone(),
                 version: before.map_or(0, |it| it.number),
                 changes: before != Some(group),
@@ -100,7 +100,7 @@ impl Cell {
     }
 
     /// Whether another cell has the layout of a planned group. Fails if a document cannot help.
-    async fn probe_member(&self, group: &GeoGroup, cell: &str, member: &GroupMember) -> Result<bool, String> {
+    async fn probe_member(&self, group: &GeoGroup, cell: &str, member: &GeoMember) -> Result<bool, String> {
         let links = self.peer.options.links.as_ref().ok_or("this peer has no links")?;
         let (layout, question) = (group.layout(), Question::State);
         let request = LinkRequest {

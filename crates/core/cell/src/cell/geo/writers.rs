@@ -3,9 +3,9 @@
 use super::progress::{Noted, ProgressKey};
 use super::{GeoError, copied_scan, soon};
 use crate::cell::Cell;
-use crate::rules::geo::group::{GeoGroup, GroupRange, WriterChange};
+use crate::rules::geo::full_sync::RangeSync;
+use crate::rules::geo::group::{GeoGroup, GeoRange, WriterChange};
 use crate::rules::geo::intervals::{BYTES_MAX, ROWS_MAX};
-use crate::rules::geo::merge::RangeMerge;
 use crate::rules::geo::messages::Question;
 use crate::rules::geo::state::GeoChange;
 use crate::rules::geo::watermarks::Watermarks;
@@ -67,7 +67,7 @@ impl Cell {
 
     /// Makes this cell the writer of the ranges that the lost cells write, or of those of one
     /// table. First it fetches what the other cells have of the lost ones, so all of these have to
-    /// answer. Later writes of the lost cells become strays.
+    /// answer. Later writes of the lost cells become divergent writes.
     pub fn take_over<'a>(
         &'a self,
         name: &'a str,
@@ -94,13 +94,13 @@ impl Cell {
             let change = WriterChange::TakeOver { lost: lost.clone() };
             let ranges = concerned(&group, table, &change, "name the cell that writes as lost")?;
             loop {
-                let (merges, progress) =
-                    (self.merges(&group, None).await?, self.progress(&group, None).await?);
-                let mut is_merging = false;
-                for (range, merge) in
-                    group.ranges.iter().zip(merges).filter(|(it, _)| ranges.contains(&it.id))
+                let (full_syncs, progress) =
+                    (self.full_syncs(&group, None).await?, self.progress(&group, None).await?);
+                let mut is_syncing = false;
+                for (range, full_sync) in
+                    group.ranges.iter().zip(full_syncs).filter(|(it, _)| ranges.contains(&it.id))
                 {
-                    is_merging |= merge.is_some_and(|it| !lost.contains(&it.source));
+                    is_syncing |= full_sync.is_some_and(|it| !lost.contains(&it.source));
                     if !progress.marks(range.id).has_any() {
                         let why = format!(
                             "this cell has no complete copy of {}; take over in another cell",
@@ -115,7 +115,7 @@ impl Cell {
                             group.reached(&progress.marks(*range), cell) < group.reached(theirs, cell)
                         })
                     });
-                if !lacks && !is_merging {
+                if !lacks && !is_syncing {
                     break;
                 }
                 if deadline <= Instant::now() + ANSWER_WITHIN {
@@ -165,9 +165,9 @@ impl Cell {
         deadline: Instant,
     ) -> Result<Vec<NewWriter>, GeoError> {
         self.change_group(name, GeoChange::Writer { change, table }, deadline).await?;
-        let is_concerned = |range: &&GroupRange| ranges.contains(&range.id);
+        let is_concerned = |range: &&GeoRange| ranges.contains(&range.id);
         let is_over =
-            |it: &GroupRange| it.pending.is_none() && it.epochs.as_ref().is_none_or(|it| it.is_open());
+            |it: &GeoRange| it.pending.is_none() && it.epochs.as_ref().is_none_or(|it| it.is_open());
         let group =
             self.group_when(name, |it| it.ranges.iter().filter(is_concerned).all(is_over), deadline).await?;
         let group = group.ok_or_else(|| {
@@ -175,7 +175,7 @@ impl Cell {
                 "the change has begun, but {writer} is not known to accept writes yet; see skein group status {name}"
             ))
         })?;
-        let result = |range: &GroupRange| match &range.epochs {
+        let result = |range: &GeoRange| match &range.epochs {
             Some(epochs) if epochs.writer() == writer => {
                 let needed = epochs.needed().into_iter().filter(|(cell, _)| *cell != writer);
                 let has_until = needed.map(|(cell, time)| (cell.to_owned(), time.0)).collect();
@@ -190,15 +190,20 @@ impl Cell {
         group.ranges.iter().filter(is_concerned).map(result).collect()
     }
 
-    /// Writes the stray versions that this cell has of a range again, as its writer. Its clients
-    /// may have read them, and the other cells cannot accept them as they are.
-    pub(super) async fn adopt_strays(&self, group: &GeoGroup, range: &GroupRange) -> Result<(), GeoError> {
-        let (share, strays, home, mut adopted) = (&range.share, range.strays(), self.home(), 0);
+    /// Writes the divergent versions that this cell has of a range again, as its writer. Its
+    /// clients may have read them, and the other cells cannot accept them as they are.
+    pub(super) async fn adopt_divergent_writes(
+        &self,
+        group: &GeoGroup,
+        range: &GeoRange,
+    ) -> Result<(), GeoError> {
+        let (share, divergent_writes, home, mut adopted) =
+            (&range.share, range.divergent_spans(), self.home(), 0);
         let mut scan = self.scan(copied_scan(share.table, share.keys.clone(), None, false), soon()).await?;
         while let mut rows = scan.next(ROWS_MAX, BYTES_MAX).await?
             && !rows.is_empty()
         {
-            rows.retain(|row| group.is_stray(&strays, home.origin(row.info.origin, row.time)));
+            rows.retain(|row| group.is_divergent(&divergent_writes, home.origin(row.info.origin, row.time)));
             let again = |row: ScanRow| {
                 let value = row.value.clone().filter(|_| row.is_live_at(scan.until()));
                 // An expired value counts as deleted at its end.
@@ -216,8 +221,8 @@ impl Cell {
                 self.commit(rows.into_iter().map(again).collect()).await?;
             }
         }
-        let merge: Noted<RangeMerge> = self.noted(group, ProgressKey::Merge(range.id), None).await?;
-        self.commit(vec![merge.without_value().op()]).await?;
+        let full_sync: Noted<RangeSync> = self.noted(group, ProgressKey::Merge(range.id), None).await?;
+        self.commit(vec![full_sync.without_value().op()]).await?;
         if 0 < adopted {
             tracing::warn!(
                 group = group.name,
@@ -225,11 +230,12 @@ impl Cell {
                 "the writer of {share} has kept stray writes that it had"
             );
         }
-        self.change_group(&group.name, GeoChange::Merged { range: range.id, cleaned: range.cleaning }, soon())
+        self.change_group(&group.name, GeoChange::Synced { range: range.id, cleaned: range.cleaning }, soon())
             .await
     }
 
-    /// Allows the merges that wait for consent to delete their rows. Returns the number of these.
+    /// Allows the full syncs that wait for consent to delete their rows. Returns the number of
+    /// these.
     pub fn allow_deletions<'a>(
         &'a self,
         name: &'a str,
@@ -238,9 +244,9 @@ impl Cell {
         Box::pin(async move {
             self.refresh(deadline).await?;
             let group = self.group(name)?;
-            let merges = group.ranges.iter().zip(self.merges(&group, None).await?);
-            let waiting = merges.filter_map(|(range, merge)| {
-                Some((range.id, merge.filter(|it| it.needs_consent())?.deletions))
+            let full_syncs = group.ranges.iter().zip(self.full_syncs(&group, None).await?);
+            let waiting = full_syncs.filter_map(|(range, full_sync)| {
+                Some((range.id, full_sync.filter(|it| it.needs_consent())?.deletions))
             });
             let (ranges, rows): (Vec<u64>, Vec<u64>) = waiting.unzip();
             self.change_group(name, GeoChange::AllowDeletions(ranges), deadline).await?;

@@ -218,7 +218,7 @@ fn order(row: &ScanRow) -> (TxClock, &[u8]) {
 mod tests {
     use super::*;
     use bytes::Bytes;
-    use skein_model::{GroupId, Slice};
+    use skein_model::{RaftGroupId, Slice};
 
     fn stream(times: &[u64], upto: ChangesAt) -> CohortStream {
         let row = |time: &u64| ScanRow {
@@ -231,7 +231,7 @@ mod tests {
     }
 
     fn place() -> Place {
-        Place { group: GroupId::FIRST, hosts: Vec::new(), slice: Slice::ALL, ahead: false }
+        Place { group: RaftGroupId::FIRST, hosts: Vec::new(), slice: Slice::ALL, ahead: false }
     }
 
     fn taken(streams: &mut [CohortStream], rows: usize) -> Vec<u64> {

@@ -7,7 +7,7 @@ use super::{DEAD_AFTER, Drive, DriveSet, in_words};
 use crate::peer::state::PeerState;
 use crate::rules::drives::{DriveShare, PRIMARY};
 use skein_cohort::{Cohort, RequestError, record_replica, remove_replica};
-use skein_model::{GroupId, ReplicaId, locked};
+use skein_model::{RaftGroupId, ReplicaId, locked};
 use skein_storage::drives::ReplicaRecord;
 use std::sync::Arc;
 
@@ -17,14 +17,14 @@ fn disk_failed(detail: String) -> RequestError {
 
 impl Drive {
     /// Deletes what this drive has of a group.
-    pub(crate) async fn clear(&self, group: GroupId) -> Result<(), RequestError> {
+    pub(crate) async fn clear(&self, group: RaftGroupId) -> Result<(), RequestError> {
         remove_replica(self.stores.clone(), group, &self.log.group(group.0)).await
     }
 }
 
 impl DriveSet {
     /// Records durably that a replica is on this drive. Blocks.
-    pub(crate) fn place(&self, group: GroupId, drive: u64, replica_id: ReplicaId) -> Result<(), String> {
+    pub(crate) fn place(&self, group: RaftGroupId, drive: u64, replica_id: ReplicaId) -> Result<(), String> {
         self.change(|table| {
             match drive {
                 PRIMARY => table.placed.remove(&group),
@@ -38,14 +38,14 @@ impl DriveSet {
 
 impl PeerState {
     /// The open replicas on a drive.
-    pub(crate) fn replicas_on(&self, drive: u64) -> Vec<(GroupId, Cohort)> {
+    pub(crate) fn replicas_on(&self, drive: u64) -> Vec<(RaftGroupId, Cohort)> {
         let (table, mut replicas) = (self.drive_set.table(), self.groups.all());
         replicas.retain(|(group, _)| table.drive_of(*group) == drive);
         replicas
     }
 
     /// The size of the rows of some replicas on disk. Blocks.
-    pub(crate) fn rows_bytes(replicas: &[(GroupId, Cohort)]) -> u64 {
+    pub(crate) fn rows_bytes(replicas: &[(RaftGroupId, Cohort)]) -> u64 {
         replicas.iter().flat_map(|(_, cohort)| cohort.rows().stats().disk_bytes).sum()
     }
 
@@ -67,7 +67,7 @@ impl PeerState {
 
     /// Whether only this host keeps the group, and no drive has its replica any more. A new replica
     /// would wait for a leader for ever.
-    pub(crate) async fn has_lost_the_only_copy(&self, group: GroupId) -> bool {
+    pub(crate) async fn has_lost_the_only_copy(&self, group: RaftGroupId) -> bool {
         let (state, me) = (self.catalog_state(), self.me().host);
         if !state.known_groups().any(|it| it.group == group && it.hosts.iter().eq([&me])) {
             return false;
@@ -80,7 +80,7 @@ impl PeerState {
     /// has to wait a moment.
     pub(crate) async fn prepare_drive(
         &self,
-        group: GroupId,
+        group: RaftGroupId,
         founder: bool,
     ) -> Result<Option<Arc<Drive>>, RequestError> {
         let set = &self.drive_set;
@@ -121,7 +121,7 @@ impl PeerState {
     }
 
     /// Places the group's replica, unless the data directory has one. `false` if that has to wait.
-    async fn place_new(&self, group: GroupId, founder: bool) -> Result<bool, RequestError> {
+    async fn place_new(&self, group: RaftGroupId, founder: bool) -> Result<bool, RequestError> {
         let set = &self.drive_set;
         let found = set.run(move |set| {
             let Drive { stores, log, .. } = &*set.primary;
@@ -158,7 +158,7 @@ impl PeerState {
     /// Ends a replica that is not running, also on a failed drive. The caller has made sure that
     /// the group does not depend on it. `tasks/drive_moves.rs` deletes its files on a further
     /// drive.
-    pub(crate) async fn delete_replica(&self, group: GroupId) -> Result<(), RequestError> {
+    pub(crate) async fn delete_replica(&self, group: RaftGroupId) -> Result<(), RequestError> {
         let set = &self.drive_set;
         set.primary.clear(group).await?;
         if set.table().placed.contains_key(&group) {

@@ -12,7 +12,7 @@ use crate::peer::marks::SavedMarks;
 use crate::peer::state::PeerState;
 use crate::rules::drives::{DriveLabel, DriveTable, PRIMARY};
 use serde::{Deserialize, Serialize};
-use skein_model::{CellId, GroupId, HostId, ReplicaId, StoreId};
+use skein_model::{CellId, HostId, RaftGroupId, ReplicaId, StoreId};
 use skein_storage::blocking;
 use skein_storage::disk::Disk;
 use skein_storage::drives::{Drives, ReplicaRecord};
@@ -49,7 +49,7 @@ impl PeerState {
 
     /// Whether a data directory that is recovered now would look for the group's replica on the
     /// right drive. Otherwise it would delete the replica as a leftover of a move.
-    pub(super) async fn recovery_copies_place(&self, group: GroupId) -> bool {
+    pub(super) async fn recovery_copies_place(&self, group: RaftGroupId) -> bool {
         let read = |drive: Arc<Drive>| {
             let read = blocking(move || RecoveryCopy::read(&*drive.stores.small_files()));
             async { tokio::time::timeout(WRITTEN_WITHIN, read).await.ok()?.ok()?.ok()? }
@@ -212,7 +212,7 @@ impl DirectoryRecovery {
 
     /// The names of the cohorts whose replicas on this host are lost, each with whether another
     /// host keeps the cohort. `kept` are the groups that the data directory still has.
-    pub fn lost(&self, kept: &[GroupId]) -> Vec<(String, bool)> {
+    pub fn lost(&self, kept: &[RaftGroupId]) -> Vec<(String, bool)> {
         let state = &self.catalog.content.state;
         let here = state.known_groups().filter(|it| it.hosts.contains(&self.copy.host));
         let lost =
@@ -232,9 +232,9 @@ impl DirectoryRecovery {
         let (name, recorded) = match self.catalog.place.take() {
             Some(place) => {
                 self.catalog.place = Some(skein_raft::as_received(place).map_err(|error| in_words(&error))?);
-                (file::REPLICA, directory.record_replica(GroupId::CATALOG, self.copy.catalog_replica))
+                (file::REPLICA, directory.record_replica(RaftGroupId::CATALOG, self.copy.catalog_replica))
             }
-            None => (file::LEARNED, directory.record_removal(GroupId::CATALOG)),
+            None => (file::LEARNED, directory.record_removal(RaftGroupId::CATALOG)),
         };
         recorded.map_err(|error| in_words(&error))?;
         file::write(&*disk, name, &self.catalog).map_err(|error| in_words(&error))?;

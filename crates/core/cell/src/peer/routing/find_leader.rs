@@ -17,7 +17,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use skein_cohort::RequestError;
 use skein_model::locked;
-use skein_model::{GroupId, HostId, TxId};
+use skein_model::{HostId, RaftGroupId, TxId};
 use skein_raft::Role;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Mutex, MutexGuard};
@@ -63,14 +63,14 @@ pub(crate) struct Leaders {
 }
 
 struct KnownLeaders {
-    known: BTreeMap<GroupId, HostId>,
+    known: BTreeMap<RaftGroupId, HostId>,
     rng: Xoshiro256PlusPlus,
 }
 
 /// A request for the leader of a group.
 pub(crate) struct RoutedRequest<'a> {
     /// The group.
-    pub(crate) group: GroupId,
+    pub(crate) group: RaftGroupId,
     /// The hosts that may lead it, in the order in which to ask them.
     pub(crate) hosts: &'a [HostId],
     /// The ID, if the request is about a transaction. An ambiguous result is then reported as
@@ -103,12 +103,12 @@ impl Leaders {
     }
 
     /// The last known leader of a group.
-    pub(crate) fn known(&self, group: GroupId) -> Option<HostId> {
+    pub(crate) fn known(&self, group: RaftGroupId) -> Option<HostId> {
         self.state().known.get(&group).copied()
     }
 
     /// Records the leader of a group.
-    pub(crate) fn learn(&self, group: GroupId, host: HostId) {
+    pub(crate) fn learn(&self, group: RaftGroupId, host: HostId) {
         let mut state = self.state();
         if state.known.get(&group) != Some(&host) {
             state.known.insert(group, host);
@@ -116,7 +116,7 @@ impl Leaders {
     }
 
     /// Forgets that this host leads the group.
-    fn unlearn(&self, group: GroupId, host: HostId) {
+    fn unlearn(&self, group: RaftGroupId, host: HostId) {
         let mut state = self.state();
         if state.known.get(&group) == Some(&host) {
             state.known.remove(&group);
@@ -124,7 +124,7 @@ impl Leaders {
     }
 
     /// Forgets all groups but these.
-    pub(crate) fn keep(&self, groups: &BTreeSet<GroupId>) {
+    pub(crate) fn keep(&self, groups: &BTreeSet<RaftGroupId>) {
         self.state().known.retain(|group, _| groups.contains(group));
     }
 

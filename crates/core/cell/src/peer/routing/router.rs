@@ -12,7 +12,7 @@ use crate::rules::wire::{
 use skein_cohort::two_phase::TxQuery;
 use skein_cohort::{Cohort, MemoryTables, Outcome, Read, RequestError};
 use skein_model::probe::{self, Probe};
-use skein_model::{GroupId, HostId, Slice, TableId, TxClock, TxId};
+use skein_model::{HostId, RaftGroupId, Slice, TableId, TxClock, TxId};
 use skein_storage::rows::{ChunkBudget, ScanPosition, ScanRow, ScanSpec};
 use skein_transport::CallError;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -361,7 +361,7 @@ impl Router {
     }
 
     /// This peer's replica of a group.
-    pub(crate) fn replica(&self, group: GroupId) -> Option<Cohort> {
+    pub(crate) fn replica(&self, group: RaftGroupId) -> Option<Cohort> {
         self.routes.borrow().replicas.get(&group).cloned()
     }
 

@@ -10,7 +10,7 @@
 use crate::catalog::CatalogState;
 use crate::rules::wire::RowRequest;
 use skein_cohort::{Cohort, RequestError};
-use skein_model::{GroupId, HostId, Slice, TableId, Transaction, row_hash};
+use skein_model::{HostId, RaftGroupId, Slice, TableId, Transaction, row_hash};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -20,16 +20,16 @@ pub(crate) struct Routes {
     /// The newest known catalog.
     pub(crate) state: Arc<CatalogState>,
     /// The replicas on this peer.
-    pub(crate) replicas: BTreeMap<GroupId, Cohort>,
+    pub(crate) replicas: BTreeMap<RaftGroupId, Cohort>,
     /// For each slice, its group and the hosts that may lead that group.
-    slices: Vec<(GroupId, Vec<HostId>)>,
+    slices: Vec<(RaftGroupId, Vec<HostId>)>,
 }
 
 /// Where rows are.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     /// The group of their cohort.
-    pub(crate) group: GroupId,
+    pub(crate) group: RaftGroupId,
     /// The hosts that may lead the group, in the order in which to ask them.
     pub(crate) hosts: Vec<HostId>,
     /// The rows that the request is about.
@@ -40,7 +40,7 @@ pub(crate) struct Place {
 
 impl Routes {
     /// Creates the table from a catalog.
-    pub(crate) fn new(state: Arc<CatalogState>, replicas: BTreeMap<GroupId, Cohort>) -> Routes {
+    pub(crate) fn new(state: Arc<CatalogState>, replicas: BTreeMap<RaftGroupId, Cohort>) -> Routes {
         let old = |position: usize| {
             let (cohort, facts) = (&state.atlas.cohorts[position], &state.cohorts[position]);
             let mut hosts: Vec<HostId> = cohort.hosts().collect();
@@ -84,7 +84,7 @@ impl Routes {
     }
 
     /// The group that answers for a slice.
-    pub(crate) fn group(&self, slice_index: usize) -> Option<GroupId> {
+    pub(crate) fn group(&self, slice_index: usize) -> Option<RaftGroupId> {
         self.slices.get(slice_index).map(|(group, _)| *group)
     }
 

@@ -1,7 +1,7 @@
 //! Finds the rows in which two cells differ, with little traffic. `docs/internals/repair.md` tells
 //! how.
 
-use super::listings::{ListPage, StrayEntry};
+use super::listings::{DivergentWriteEntry, ListPage};
 use super::messages::at_most;
 use super::watermarks::Watermarks;
 use bytes::Bytes;
@@ -36,8 +36,8 @@ pub(crate) enum CheckQuestion {
     Conflicts(Bytes),
     /// The number of conflicts from this time on.
     ConflictsSince(TxClock),
-    /// Stray writes and notes about them, by the part of their keys after the group's name.
-    Strays { keys: KeyRange, with_values: bool },
+    /// Divergent writes and notes about them, by the part of their keys after the group's name.
+    DivergentWrites { keys: KeyRange, with_values: bool },
 }
 
 /// The answer to the [`CheckQuestion`] of the same name.
@@ -49,7 +49,7 @@ pub(crate) enum CheckAnswer {
     Remembers(bool),
     Conflicts(ListPage<Conflict>),
     ConflictsSince(u64),
-    Strays(ListPage<StrayEntry>),
+    DivergentWrites(ListPage<DivergentWriteEntry>),
 }
 
 /// For some buckets, 32 bits of the hash of each row. Arrays take less room than numbers.

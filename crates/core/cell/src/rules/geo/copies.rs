@@ -1,6 +1,6 @@
 //! Which cells have a write, and whether they are enough.
 
-use super::group::{GeoGroup, GroupRange, WriterChange};
+use super::group::{GeoGroup, GeoRange, WriterChange};
 use super::watermarks::Watermarks;
 use serde::{Deserialize, Serialize};
 use skein_model::{Origin, SiteId, TxClock};
@@ -33,9 +33,9 @@ pub enum CopyState {
     /// It does not answer.
     Unreachable,
     /// It has not answered for longer than the group keeps history.
-    Lapsed,
+    BeyondRetention,
     /// A take-over has left the write out, so it does not count there.
-    Stray,
+    Divergent,
 }
 
 /// What has become of a write.
@@ -55,7 +55,7 @@ pub enum Arrival {
     /// It has not arrived yet.
     Behind,
     /// A take-over has left it out, so it will not arrive.
-    Stray,
+    Divergent,
 }
 
 impl CopiesWanted {
@@ -74,7 +74,8 @@ impl CopiesWanted {
         Err(format!("Copies asks for {wrong}, but group {} has these: {}", group.name, names.join(", ")))
     }
 
-    /// Judges the states of all cells. A write that any cell calls a stray has reached nothing.
+    /// Judges the states of all cells. A write that any cell calls a divergent write has reached
+    /// nothing.
     pub(crate) fn report(&self, cells: BTreeMap<String, CopyState>) -> CopiesReport {
         let written = cells.values().filter(|state| **state == CopyState::Written).count();
         let suffices = match self {
@@ -83,28 +84,32 @@ impl CopiesWanted {
             CopiesWanted::Count(count) => *count <= written,
             CopiesWanted::Cells(names) => names.iter().all(|it| cells.get(it) == Some(&CopyState::Written)),
         };
-        CopiesReport { reached: suffices && !cells.values().any(|it| *it == CopyState::Stray), cells }
+        CopiesReport { reached: suffices && !cells.values().any(|it| *it == CopyState::Divergent), cells }
     }
 }
 
 /// The writes of one site in one range for which a cell vouches.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Receipt {
-    /// It has committed all of them up to this time, except for the strays.
+    /// It has committed all of them up to this time, except for the divergent writes.
     pub(crate) until: TxClock,
-    /// The exclusive starts and the inclusive ends of the strays.
-    strays: Vec<(TxClock, TxClock)>,
+    /// The exclusive starts and the inclusive ends of the divergent writes.
+    divergent_writes: Vec<(TxClock, TxClock)>,
 }
 
 impl Receipt {
     /// The receipt of a settled group. `marks` have to be older than `group`: then a take-over
     /// that `group` does not show will count all writes up to them.
-    pub(crate) fn of(group: &GeoGroup, range: &GroupRange, marks: &Watermarks, site: SiteId) -> Receipt {
+    pub(crate) fn of(group: &GeoGroup, range: &GeoRange, marks: &Watermarks, site: SiteId) -> Receipt {
         if range.cleaning.is_some() || matches!(range.pending, Some(WriterChange::TakeOver { .. })) {
             return Receipt::default();
         }
-        let spans = range.strays().into_iter().filter(|span| group.sites.get(&site) == Some(&span.cell));
-        Receipt { until: marks.of(site), strays: spans.map(|span| (span.after, span.until)).collect() }
+        let spans =
+            range.divergent_spans().into_iter().filter(|span| group.sites.get(&site) == Some(&span.cell));
+        Receipt {
+            until: marks.of(site),
+            divergent_writes: spans.map(|span| (span.after, span.until)).collect(),
+        }
     }
 
     /// What it says about a write. A span counts only below the watermark, because the cell may not
@@ -112,8 +117,8 @@ impl Receipt {
     pub(crate) fn arrival(&self, time: TxClock) -> Arrival {
         if self.until < time {
             Arrival::Behind
-        } else if self.strays.iter().any(|(after, until)| *after < time && time <= *until) {
-            Arrival::Stray
+        } else if self.divergent_writes.iter().any(|(after, until)| *after < time && time <= *until) {
+            Arrival::Divergent
         } else {
             Arrival::Here
         }
@@ -124,7 +129,7 @@ impl Arrival {
     /// The arrival of a write in several ranges.
     pub(crate) fn of_all(arrivals: impl IntoIterator<Item = Arrival>) -> Arrival {
         arrivals.into_iter().fold(Arrival::Here, |all, one| match (all, one) {
-            (Arrival::Stray, _) | (_, Arrival::Here) => all,
+            (Arrival::Divergent, _) | (_, Arrival::Here) => all,
             _ => one,
         })
     }
@@ -133,25 +138,30 @@ impl Arrival {
 impl GeoGroup {
     /// Whether a take-over of a range has left this write out. The spans that hand-overs leave
     /// have no writes in them.
-    pub(crate) fn has_left_out(&self, range: &GroupRange, write: Origin) -> bool {
-        range.epochs.as_ref().is_some_and(|it| it.was_taken_over() && self.is_stray(&it.strays(), write))
+    pub(crate) fn has_left_out(&self, range: &GeoRange, write: Origin) -> bool {
+        range
+            .epochs
+            .as_ref()
+            .is_some_and(|it| it.was_taken_over() && self.is_divergent(&it.divergent_spans(), write))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use CopyState::{Lapsed, Stray, Unreachable, Written};
+    use CopyState::{BeyondRetention, Divergent, Unreachable, Written};
 
     #[test]
-    fn all_cells_count_for_a_quorum_and_a_stray_reaches_nothing() {
+    fn all_cells_count_for_a_quorum_and_a_divergent_write_reaches_nothing() {
         let reached = |wanted: CopiesWanted, states: &[CopyState]| {
             wanted.report(["a", "b", "c", "d"].map(String::from).into_iter().zip(states.to_vec()).collect())
         };
-        assert!(reached(CopiesWanted::Quorum, &[Written, Written, Lapsed]).reached);
-        assert!(!reached(CopiesWanted::Quorum, &[Written, Written, Lapsed, Lapsed]).reached);
-        assert!(!reached(CopiesWanted::All, &[Written, Written, Lapsed]).reached);
-        assert!(!reached(CopiesWanted::Count(2), &[Written, Written, Stray]).reached);
+        assert!(reached(CopiesWanted::Quorum, &[Written, Written, BeyondRetention]).reached);
+        assert!(
+            !reached(CopiesWanted::Quorum, &[Written, Written, BeyondRetention, BeyondRetention]).reached
+        );
+        assert!(!reached(CopiesWanted::All, &[Written, Written, BeyondRetention]).reached);
+        assert!(!reached(CopiesWanted::Count(2), &[Written, Written, Divergent]).reached);
         let named = |name: &str| CopiesWanted::Cells([name.to_owned()].into());
         assert!(reached(named("b"), &[Written, Written, Unreachable]).reached);
         assert!(!reached(named("c"), &[Written, Written, Unreachable]).reached);
@@ -159,10 +169,10 @@ mod tests {
 
     #[test]
     fn a_watermark_that_has_passed_over_a_write_does_not_vouch_for_it() {
-        let receipt = Receipt { until: TxClock(9), strays: vec![(TxClock(5), TxClock::MAX)] };
+        let receipt = Receipt { until: TxClock(9), divergent_writes: vec![(TxClock(5), TxClock::MAX)] };
         let arrivals = [5, 6, 9, 10].map(|time| receipt.arrival(TxClock(time)));
-        assert_eq!(arrivals, [Arrival::Here, Arrival::Stray, Arrival::Stray, Arrival::Behind]);
-        assert_eq!(Arrival::of_all(arrivals), Arrival::Stray);
+        assert_eq!(arrivals, [Arrival::Here, Arrival::Divergent, Arrival::Divergent, Arrival::Behind]);
+        assert_eq!(Arrival::of_all(arrivals), Arrival::Divergent);
         assert_eq!(Arrival::of_all([Arrival::Behind, Arrival::Here]), Arrival::Behind);
     }
 }

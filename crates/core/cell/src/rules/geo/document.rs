@@ -17,9 +17,9 @@ const KEEP_DEFAULT: Duration = Duration::from_secs(7 * 86_400);
 /// A group as an administrator writes it. Every cell of the group gets the same document.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct GroupDocument {
+pub struct GeoDocument {
     /// The cells, by their names in the group.
-    pub cells: BTreeMap<String, GroupMember>,
+    pub cells: BTreeMap<String, GeoMember>,
     /// The tables, or ranges of their keys.
     pub tables: Vec<SharedTable>,
     /// For how long history is kept for a cell that is away, such as `7d`.
@@ -33,7 +33,7 @@ pub struct GroupDocument {
 /// A cell of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct GroupMember {
+pub struct GeoMember {
     /// Its ID.
     pub cell: CellId,
     /// URLs of the data ports of some of its peers.
@@ -96,7 +96,7 @@ pub fn check_name(name: &str) -> Result<(), String> {
     }
 }
 
-impl GroupDocument {
+impl GeoDocument {
     /// For how long history is kept for a cell that is away.
     pub fn kept_for(&self) -> Duration {
         self.keep.as_deref().and_then(parse_keep).unwrap_or(KEEP_DEFAULT)

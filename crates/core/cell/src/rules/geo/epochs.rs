@@ -1,9 +1,9 @@
-//! Which cell writes a range, and which writes are strays.
+//! Which cell writes a range, and which writes are divergent.
 //!
 //! Each change of the writer adds an epoch that names its parent. Cells that are cut off from each
 //! other may add different ones, so the epochs form a tree. Cells merge their trees. The greatest
-//! epoch is the present one, and it and its ancestors are the *line*. A write is a stray if its
-//! epoch is not in the line, or if the line ended that epoch before the write.
+//! epoch is the present one, and it and its ancestors are the *ancestry*. A write is divergent if
+//! its epoch is not in the ancestry, or if the ancestry ended that epoch before the write.
 
 use serde::{Deserialize, Serialize};
 use skein_model::{SiteId, TxClock};
@@ -30,9 +30,9 @@ struct Epoch {
     ends: BTreeMap<String, TxClock>,
 }
 
-/// The writes of a cell in this span of its time are strays.
+/// The writes of a cell in this span of its time are divergent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StraySpan {
+pub struct DivergentSpan {
     /// The cell.
     pub cell: String,
     /// The exclusive start.
@@ -72,8 +72,8 @@ impl Epochs {
         self.0.keys().any(|id| id.forced)
     }
 
-    /// The line, from the present epoch back.
-    fn line(&self) -> impl Iterator<Item = (&EpochId, &Epoch)> {
+    /// The ancestry, from the present epoch back.
+    fn ancestry(&self) -> impl Iterator<Item = (&EpochId, &Epoch)> {
         std::iter::successors(self.0.last_key_value(), |(id, epoch)| {
             self.0.get_key_value(&epoch.parent).filter(|(parent, _)| parent < id)
         })
@@ -81,7 +81,7 @@ impl Epochs {
 
     /// The latest writer that has opened. Its rows are the valid ones.
     pub fn last_open(&self) -> &str {
-        self.line().find(|(_, epoch)| epoch.start.is_some()).map_or("", |(_, epoch)| &epoch.writer)
+        self.ancestry().find(|(_, epoch)| epoch.start.is_some()).map_or("", |(_, epoch)| &epoch.writer)
     }
 
     /// Adds an epoch after the present one.
@@ -110,11 +110,11 @@ impl Epochs {
         }
     }
 
-    /// The epochs of the line with their writers, and the times at which they end.
+    /// The epochs of the ancestry with their writers, and the times at which they end.
     fn ends(&self) -> BTreeMap<EpochId, (&str, Option<TxClock>)> {
         let mut later: BTreeMap<&str, TxClock> = BTreeMap::new();
         let mut ends = BTreeMap::new();
-        for (id, epoch) in self.line() {
+        for (id, epoch) in self.ancestry() {
             ends.insert(*id, (&epoch.writer[..], later.get(&epoch.writer[..]).copied()));
             for (cell, end) in &epoch.ends {
                 later.entry(cell).and_modify(|it| *it = (*it).min(*end)).or_insert(*end);
@@ -129,8 +129,8 @@ impl Epochs {
         self.ends().into_values().filter_map(|(writer, end)| Some((writer, end?))).collect()
     }
 
-    /// The spans of all stray writes.
-    pub fn strays(&self) -> Vec<StraySpan> {
+    /// The spans of all divergent writes.
+    pub fn divergent_spans(&self) -> Vec<DivergentSpan> {
         let ends = self.ends();
         let mut starts: Vec<(&str, TxClock, &EpochId)> =
             self.0.iter().filter_map(|(id, epoch)| Some((&epoch.writer[..], epoch.start?, id))).collect();
@@ -139,7 +139,7 @@ impl Epochs {
             let next = starts.get(at + 1).filter(|next| next.0 == *cell);
             let until = next.map_or(TxClock::MAX, |next| next.1);
             let after = ends.get(id).map_or(Some(*start), |(_, end)| *end)?.max(*start);
-            (after < until).then(|| StraySpan { cell: (*cell).to_owned(), after, until })
+            (after < until).then(|| DivergentSpan { cell: (*cell).to_owned(), after, until })
         };
         starts.iter().enumerate().filter_map(span).collect()
     }

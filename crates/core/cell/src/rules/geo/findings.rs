@@ -5,7 +5,7 @@ use super::group::GeoGroup;
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use serde::{Deserialize, Serialize};
-use skein_model::{CellId, GroupId, HostId, TableId};
+use skein_model::{CellId, HostId, RaftGroupId, TableId};
 use std::collections::{BTreeMap, BTreeSet};
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b':').remove(b'/');
@@ -124,11 +124,12 @@ pub struct CheckResult {
 /// cells that do not answer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct GroupFindings {
+pub struct GeoFindings {
     /// The conflicts in all cells since midnight, UTC.
     pub conflicts_today: u64,
-    /// The stray writes that are neither taken nor dropped.
-    pub open_strays: u64,
+    /// The divergent writes that are neither taken nor dropped.
+    #[serde(rename = "openStrays")]
+    pub open_divergent_writes: u64,
     /// The last results of checks.
     pub checks: Vec<CheckResult>,
 }
@@ -143,9 +144,9 @@ pub struct PeerSums {
     /// The time.
     pub at: u64,
     /// The hosts of each cohort of the cell.
-    pub cohorts: Vec<(GroupId, BTreeSet<HostId>)>,
+    pub cohorts: Vec<(RaftGroupId, BTreeSet<HostId>)>,
     /// For each replica on this peer, the sums by the name of the range.
-    pub replicas: Vec<(GroupId, BTreeMap<String, ReplicaSum>)>,
+    pub replicas: Vec<(RaftGroupId, BTreeMap<String, ReplicaSum>)>,
 }
 
 /// The rows of a range in one replica.

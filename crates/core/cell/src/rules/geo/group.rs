@@ -1,7 +1,7 @@
 //! What the catalog of one cell knows about one group.
 
-use super::document::{GroupDocument, Layout, Share};
-use super::epochs::{Epochs, StraySpan};
+use super::document::{GeoDocument, Layout, Share};
+use super::epochs::{DivergentSpan, Epochs};
 use super::watermarks::Watermarks;
 use crate::rules::wire;
 use serde::{Deserialize, Serialize};
@@ -16,13 +16,13 @@ pub struct GeoGroup {
     /// Tells it from earlier groups of the same name.
     pub id: u64,
     /// Its document.
-    pub document: GroupDocument,
+    pub document: GeoDocument,
     /// How many documents it has had in this cell.
     pub number: u64,
     /// The name of this cell in it.
     pub me: String,
     /// Its ranges, in ascending order. Cells with the same [`Layout`] have them in the same order.
-    pub ranges: Vec<GroupRange>,
+    pub ranges: Vec<GeoRange>,
     /// All known sites with the names of their cells. A name is empty until the site tells it.
     pub sites: BTreeMap<SiteId, String>,
     /// The last epochs of ranges that later documents have cut differently. A writer that was away
@@ -38,7 +38,7 @@ pub struct GeoGroup {
 
 /// A range of keys in a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupRange {
+pub struct GeoRange {
     /// Names it in this cell for as long as it is in the group.
     pub id: u64,
     /// The ID of the earlier range whose watermarks it gets with the next fence.
@@ -54,11 +54,12 @@ pub struct GroupRange {
     pub epochs: Option<Epochs>,
     /// A change of the writer that takes effect with the next fence.
     pub pending: Option<WriterChange>,
-    /// The fence at which this cell found that it may have stray writes, until they are replaced.
+    /// The fence at which this cell found that it may have divergent writes, until they are
+    /// replaced.
     pub cleaning: Option<u64>,
-    /// The starts of the spans of stray writes that were known at the last fence.
-    pub(super) known_strays: BTreeSet<(String, TxClock)>,
-    /// Whether an operator has allowed the running merge to delete many rows.
+    /// The starts of the spans of divergent writes that were known at the last fence.
+    pub(super) known_divergent_writes: BTreeSet<(String, TxClock)>,
+    /// Whether an operator has allowed the running full sync to delete many rows.
     pub may_delete: bool,
 }
 
@@ -95,7 +96,7 @@ impl Lineage {
 
 impl WriterChange {
     /// Whether it changes the writer of a range, if the cell `me` makes it.
-    pub fn concerns(&self, range: &GroupRange, me: &str) -> bool {
+    pub fn concerns(&self, range: &GeoRange, me: &str) -> bool {
         match self {
             WriterChange::HandOver { .. } => range.writer() == Some(me),
             WriterChange::TakeOver { lost } => {
@@ -111,7 +112,7 @@ impl WriterChange {
     }
 }
 
-impl GroupRange {
+impl GeoRange {
     /// The cell that accepts writes, or soon will; `None` for all cells.
     pub fn writer(&self) -> Option<&str> {
         match &self.pending {
@@ -125,33 +126,33 @@ impl GroupRange {
         self.epochs.as_ref().is_some_and(|epochs| epochs.writer() == me && !epochs.is_open())
     }
 
-    /// Whether this cell may have stray writes, and has to replace them with the writer's rows.
+    /// Whether this cell may have divergent writes, and has to replace them with the writer's rows.
     pub fn awaits_cleaning(&self, me: &str) -> bool {
-        self.cleaning.is_some() && !self.adopts_strays(me)
+        self.cleaning.is_some() && !self.adopts_divergent_writes(me)
     }
 
-    /// Whether the merge that replaces this cell's stray writes has to come from `source`.
+    /// Whether the full sync that replaces this cell's divergent writes has to come from `source`.
     pub(crate) fn is_cleaned_from(&self, source: &str, me: &str) -> bool {
         self.awaits_cleaning(me) && self.epochs.as_ref().is_some_and(|it| it.last_open() == source)
     }
 
-    /// Whether this cell may have stray writes although its own rows are the valid ones. No other
-    /// cell can replace them then, so it writes them again.
-    pub fn adopts_strays(&self, me: &str) -> bool {
+    /// Whether this cell may have divergent writes although its own rows are the valid ones. No
+    /// other cell can replace them then, so it writes them again.
+    pub fn adopts_divergent_writes(&self, me: &str) -> bool {
         let is_valid = |it: &Epochs| it.writer() == me && (it.is_open() || it.present().forced);
         self.cleaning.is_some() && self.epochs.as_ref().is_some_and(is_valid)
     }
 
-    /// The spans of all stray writes.
-    pub fn strays(&self) -> Vec<StraySpan> {
-        self.epochs.as_ref().map(Epochs::strays).unwrap_or_default()
+    /// The spans of all divergent writes.
+    pub fn divergent_spans(&self) -> Vec<DivergentSpan> {
+        self.epochs.as_ref().map(Epochs::divergent_spans).unwrap_or_default()
     }
 }
 
 impl GeoGroup {
     /// The position of the range that has a row.
     pub fn position(&self, table: TableId, key: &[u8]) -> Option<usize> {
-        let is_before = |it: &GroupRange| (it.share.table, &it.share.keys.start[..]) <= (table, key);
+        let is_before = |it: &GeoRange| (it.share.table, &it.share.keys.start[..]) <= (table, key);
         let position = self.ranges.partition_point(is_before).checked_sub(1)?;
         let share = &self.ranges[position].share;
         (share.table == table && share.keys.contains(key)).then_some(position)
@@ -180,7 +181,7 @@ impl GeoGroup {
     }
 
     /// Whether a write lies in one of the spans.
-    pub fn is_stray(&self, spans: &[StraySpan], origin: Origin) -> bool {
+    pub fn is_divergent(&self, spans: &[DivergentSpan], origin: Origin) -> bool {
         spans.iter().any(|span| {
             span.after < origin.time
                 && origin.time <= span.until
@@ -188,9 +189,9 @@ impl GeoGroup {
         })
     }
 
-    /// Whether this cell, which [is opening](GroupRange::is_opening) a range, has all that it
+    /// Whether this cell, which [is opening](GeoRange::is_opening) a range, has all that it
     /// needs.
-    pub fn may_open(&self, range: &GroupRange, marks: &Watermarks) -> bool {
+    pub fn may_open(&self, range: &GeoRange, marks: &Watermarks) -> bool {
         let needed = range.epochs.iter().flat_map(Epochs::needed);
         let has_all =
             needed.filter(|(cell, _)| *cell != self.me).all(|(cell, end)| end <= self.reached(marks, cell));
@@ -211,12 +212,12 @@ impl GeoGroup {
     }
 
     pub(super) fn all_epochs(&self) -> impl Iterator<Item = RangeEpochs> {
-        let epochs = |it: &GroupRange| Some((it.share.table, it.share.keys.clone(), it.epochs.clone()?));
+        let epochs = |it: &GeoRange| Some((it.share.table, it.share.keys.clone(), it.epochs.clone()?));
         self.ranges.iter().filter_map(epochs).chain(self.reshaped.iter().cloned())
     }
 
-    /// Adds what another cell knows. Returns whether other writes are strays now, so that the group
-    /// needs a new fence.
+    /// Adds what another cell knows. Returns whether other writes are divergent now, so that the
+    /// group needs a new fence.
     pub(crate) fn learn(&mut self, lineage: &Lineage) -> bool {
         for (site, name) in &lineage.sites {
             let known = self.sites.entry(*site).or_default();
@@ -228,9 +229,9 @@ impl GeoGroup {
         for (table, keys, theirs) in &lineage.epochs {
             let range = self.ranges.iter_mut().find(|it| it.share.table == *table && it.share.keys == *keys);
             if let Some(epochs) = range.and_then(|range| range.epochs.as_mut()) {
-                let before = (epochs.strays(), epochs.writer() == self.me);
+                let before = (epochs.divergent_spans(), epochs.writer() == self.me);
                 epochs.merge(theirs);
-                needs_fence |= before != (epochs.strays(), epochs.writer() == self.me);
+                needs_fence |= before != (epochs.divergent_spans(), epochs.writer() == self.me);
             }
         }
         needs_fence
@@ -238,8 +239,8 @@ impl GeoGroup {
 
     /// The time after which other cells may still need this cell's history.
     ///
-    /// `own` are this cell's watermarks by range. `theirs` has what each cell that has not lapsed
-    /// has last reported; `None` if it has not reported yet.
+    /// `own` are this cell's watermarks by range. `theirs` has what each cell that is within
+    /// retention has last reported; `None` if it has not reported yet.
     pub fn low_watermark(
         &self,
         own: &[Watermarks],

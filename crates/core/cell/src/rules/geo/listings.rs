@@ -1,7 +1,7 @@
-//! Lists of conflicts and of stray writes. Each cell has a part of them.
+//! Lists of conflicts and of divergent writes. Each cell has a part of them.
 
+use super::full_sync::DivergentWriteRecord;
 use super::group::GeoGroup;
-use super::merge::StrayRecord;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skein_model::{Conflict, Origin, TableId, Value};
@@ -26,22 +26,24 @@ impl<T> ListPage<T> {
     }
 }
 
-/// A stray write, or the note that it was taken or dropped.
+/// A divergent write, or the note that it was taken or dropped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StrayEntry {
-    pub(crate) record: StrayRecord,
+pub(crate) struct DivergentWriteEntry {
+    pub(crate) record: DivergentWriteRecord,
     pub(crate) value: Option<Value>,
     pub(crate) is_note: bool,
 }
 
-/// The open stray writes of each row, the latest last. A note also closes the earlier strays of its
-/// row, so that one that turns up late cannot replace a later one.
-pub(crate) fn open_strays(entries: Vec<(Bytes, StrayEntry)>) -> Vec<Vec<StrayEntry>> {
-    let mut rows: BTreeMap<(TableId, Bytes), Vec<StrayEntry>> = BTreeMap::new();
+/// The open divergent writes of each row, the latest last. A note also closes the earlier divergent
+/// writes of its row, so that one that turns up late cannot replace a later one.
+pub(crate) fn open_divergent_writes(
+    entries: Vec<(Bytes, DivergentWriteEntry)>,
+) -> Vec<Vec<DivergentWriteEntry>> {
+    let mut rows: BTreeMap<(TableId, Bytes), Vec<DivergentWriteEntry>> = BTreeMap::new();
     for (_, entry) in entries {
         rows.entry((entry.record.table, entry.record.key.clone())).or_default().push(entry);
     }
-    let open = |mut entries: Vec<StrayEntry>| {
+    let open = |mut entries: Vec<DivergentWriteEntry>| {
         let closed = entries.iter().filter(|it| it.is_note).map(|it| it.record.origin).max();
         entries.retain(|it| closed < Some(it.record.origin));
         entries.sort_by_key(|it| it.record.origin);
@@ -53,7 +55,7 @@ pub(crate) fn open_strays(entries: Vec<(Bytes, StrayEntry)>) -> Vec<Vec<StrayEnt
 
 /// A page of a list that all cells of a group contribute to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupListing<T> {
+pub struct GeoListing<T> {
     /// The entries. A page may be empty although more follow.
     pub entries: Vec<T>,
     /// Asks for the next page.
@@ -87,7 +89,7 @@ pub struct ListedConflict {
 /// A write that a cell accepted after another one had taken over.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct ListedStray {
+pub struct ListedDivergentWrite {
     /// `TABLE/KEY`.
     pub row: String,
     /// Where and when it was written.
@@ -100,22 +102,22 @@ pub struct ListedStray {
     pub escaped_value: Option<String>,
 }
 
-/// What to do with stray writes.
+/// What to do with divergent writes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct StrayDecision {
+pub struct DivergentWriteDecision {
     /// Whether to write them again. Otherwise they are dropped.
     pub take: bool,
     /// Only those of this row, `TABLE/KEY`.
     pub row: Option<String>,
-    /// The [next page](GroupListing::next).
+    /// The [next page](GeoListing::next).
     pub from: Option<String>,
 }
 
-/// What has become of the stray writes of a row.
+/// What has become of the divergent writes of a row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct DecidedStray {
+pub struct DecidedDivergentWrite {
     /// `TABLE/KEY`.
     pub row: String,
     /// Why they are still open.
@@ -134,12 +136,15 @@ impl GeoGroup {
         ListedConflict { row: self.row_name(conflict.table, &conflict.key), winner, loser }
     }
 
-    /// A stray write, for an operator.
-    pub(crate) fn listed_stray(&self, StrayEntry { record, value, .. }: &StrayEntry) -> ListedStray {
+    /// A divergent write, for an operator.
+    pub(crate) fn listed_divergent_write(
+        &self,
+        DivergentWriteEntry { record, value, .. }: &DivergentWriteEntry,
+    ) -> ListedDivergentWrite {
         let whole = value.as_ref().filter(|it| it.large_size().is_none());
         let text = whole.and_then(|it| str::from_utf8(&it.bytes).ok());
         let binary = whole.filter(|_| text.is_none());
-        ListedStray {
+        ListedDivergentWrite {
             row: self.row_name(record.table, &record.key),
             written: self.listed_write(record.origin),
             content_type: value.as_ref().map(|it| it.content_type.name().to_owned()),
@@ -165,17 +170,23 @@ mod tests {
     }
 
     #[test]
-    fn a_note_closes_its_stray_and_the_earlier_ones_of_its_row() {
+    fn a_note_closes_its_divergent_write_and_the_earlier_ones_of_its_row() {
         let entry = |(key, time, is_note): (&'static str, u64, bool)| {
             let origin = Origin { time: TxClock(time), site: SiteId(1) };
-            let record =
-                StrayRecord { table: TableId(1), key: key.into(), origin, is_deletion: true, lifetime: None };
-            (Bytes::new(), StrayEntry { record, value: None, is_note })
+            let record = DivergentWriteRecord {
+                table: TableId(1),
+                key: key.into(),
+                origin,
+                is_deletion: true,
+                lifetime: None,
+            };
+            (Bytes::new(), DivergentWriteEntry { record, value: None, is_note })
         };
         let entries = [("a", 4, false), ("a", 1, false), ("a", 2, true), ("a", 3, false), ("a", 4, false)];
         let entries = entries.into_iter().chain([("b", 1, false), ("c", 5, false), ("c", 5, true)]);
-        let times = |row: &Vec<StrayEntry>| row.iter().map(|it| it.record.origin.time.0).collect::<Vec<_>>();
-        let open: Vec<_> = open_strays(entries.map(entry).collect()).iter().map(times).collect();
+        let times =
+            |row: &Vec<DivergentWriteEntry>| row.iter().map(|it| it.record.origin.time.0).collect::<Vec<_>>();
+        let open: Vec<_> = open_divergent_writes(entries.map(entry).collect()).iter().map(times).collect();
         assert_eq!(open, [vec![3, 4], vec![1]]);
     }
 }

@@ -7,7 +7,7 @@
 
 use super::compare::{CheckAnswer, CheckQuestion};
 use super::copies::Receipt;
-use super::document::{GroupMember, Layout};
+use super::document::{GeoMember, Layout};
 use super::group::Lineage;
 use super::survey::CellRoutes;
 use super::watermarks::{Home, Watermarks};
@@ -42,11 +42,11 @@ pub trait Links: Send + Sync {
         &'a self,
         group: &'a str,
         name: &'a str,
-        member: &'a GroupMember,
+        member: &'a GeoMember,
         request: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, String>>;
 
-    /// Refuses an entry of [`GroupMember::at`] that these links cannot use.
+    /// Refuses an entry of [`GeoMember::at`] that these links cannot use.
     fn check(&self, _url: &str) -> Result<(), String> {
         Ok(())
     }
@@ -112,10 +112,10 @@ pub(crate) struct ChangesWanted {
     pub(crate) after: Vec<TxClock>,
     /// The latest origin time that the target's clock accepts.
     pub(crate) until: TxClock,
-    /// Ranges with the exclusive start and the inclusive end of the site's stray writes, in
+    /// Ranges with the exclusive start and the inclusive end of the site's divergent writes, in
     /// ascending order.
     #[serde(deserialize_with = "few")]
-    pub(crate) strays: Vec<(usize, TxClock, TxClock)>,
+    pub(crate) divergent_writes: Vec<(usize, TxClock, TxClock)>,
     /// Whether to wait a moment if there are none.
     pub(crate) waits: bool,
 }
@@ -176,7 +176,7 @@ pub(crate) struct SiteChanges {
     pub(crate) intervals: Vec<Interval>,
     /// For each range, the time up to which the intervals may cover it.
     pub(crate) limits: Vec<TxClock>,
-    /// The ranges whose history does not reach back far enough, so that they need a merge.
+    /// The ranges whose history does not reach back far enough, so that they need a full sync.
     pub(crate) too_old: Vec<usize>,
     /// Whether more writes are ready.
     pub(crate) more: bool,

@@ -5,9 +5,9 @@
 //! group's tables in all cohorts, which then refuse older writes. The change is *settled* from the
 //! time of that marker on.
 
-use super::document::{GroupDocument, NO_IDLE, RANGES_MAX, Share, check_name};
+use super::document::{GeoDocument, NO_IDLE, RANGES_MAX, Share, check_name};
 use super::epochs::{EpochId, Epochs};
-use super::group::{GeoGroup, GroupRange, Lineage, RangeEpochs, WriterChange};
+use super::group::{GeoGroup, GeoRange, Lineage, RangeEpochs, WriterChange};
 use super::watermarks::{Home, Watermarks};
 use serde::{Deserialize, Serialize};
 use skein_cohort::RequestError;
@@ -37,7 +37,7 @@ pub enum GeoChange {
     /// Adds the group, or replaces its document.
     Put {
         /// The document.
-        document: GroupDocument,
+        document: GeoDocument,
         /// The ID of this cell.
         cell: CellId,
         /// The expected [number](GeoGroup::number); zero for a new group.
@@ -60,7 +60,7 @@ pub enum GeoChange {
         fence: u64,
         /// The time of its marker.
         time: TxClock,
-        /// For each range, its watermarks at that time, and whether a merge was running.
+        /// For each range, its watermarks at that time, and whether a full sync was running.
         progress: Vec<(Watermarks, bool)>,
     },
     /// This cell begins to accept writes.
@@ -72,14 +72,14 @@ pub enum GeoChange {
     },
     /// The first copies of the ranges with these IDs are complete.
     Filled(Vec<u64>),
-    /// A merge has ended.
-    Merged {
+    /// A full sync has ended.
+    Synced {
         /// The ID of its range.
         range: u64,
-        /// The [cleaning](GroupRange::cleaning) that it has done.
+        /// The [cleaning](GeoRange::cleaning) that it has done.
         cleaned: Option<u64>,
     },
-    /// The merges of the ranges with these IDs may delete many rows.
+    /// The full syncs of the ranges with these IDs may delete many rows.
     AllowDeletions(Vec<u64>),
     /// Other cells need only the history after this time.
     Pin(TxClock),
@@ -114,7 +114,7 @@ impl Admission {
 
 impl GeoState {
     /// The group and the range that have a row.
-    pub fn range_of(&self, table: TableId, key: &[u8]) -> Option<(&Arc<GeoGroup>, &GroupRange)> {
+    pub fn range_of(&self, table: TableId, key: &[u8]) -> Option<(&Arc<GeoGroup>, &GeoRange)> {
         self.groups.values().find_map(|group| Some((group, &group.ranges[group.position(table, key)?])))
     }
 
@@ -137,8 +137,8 @@ impl GeoState {
     }
 
     /// A range that has some of these keys, and whose first copy is not complete.
-    pub fn filling(&self, table: TableId, keys: &KeyRange) -> Option<(&Arc<GeoGroup>, &GroupRange)> {
-        let is_it = |it: &&GroupRange| !it.filled && it.share.table == table && it.share.keys.overlaps(keys);
+    pub fn filling(&self, table: TableId, keys: &KeyRange) -> Option<(&Arc<GeoGroup>, &GeoRange)> {
+        let is_it = |it: &&GeoRange| !it.filled && it.share.table == table && it.share.keys.overlaps(keys);
         self.groups.values().find_map(|group| Some((group, group.ranges.iter().find(is_it)?)))
     }
 
@@ -232,7 +232,7 @@ impl GeoState {
         let group = self.groups.get_mut(name).ok_or_else(|| format!("this cell is in no group {name}"))?;
         let group = Arc::make_mut(group);
         let mut needs_fence = false;
-        let among = |ids: &[u64], range: &GroupRange| ids.contains(&range.id);
+        let among = |ids: &[u64], range: &GeoRange| ids.contains(&range.id);
         match change {
             GeoChange::Put { .. } | GeoChange::Restored(_) => {}
             GeoChange::Remove => {
@@ -257,7 +257,7 @@ impl GeoState {
                 }
             }
             GeoChange::Filled(ids) => group.ranges.iter_mut().for_each(|it| it.filled |= among(ids, it)),
-            GeoChange::Merged { range, cleaned } => {
+            GeoChange::Synced { range, cleaned } => {
                 for range in group.ranges.iter_mut().filter(|it| it.id == *range) {
                     range.may_delete = false;
                     range.cleaning.take_if(|fence| Some(*fence) == *cleaned);
@@ -278,7 +278,7 @@ impl GeoState {
     fn put(
         &mut self,
         name: &str,
-        document: &GroupDocument,
+        document: &GeoDocument,
         cell: CellId,
         home: Home,
         schema: &Schema,
@@ -343,15 +343,15 @@ impl GeoState {
     }
 
     /// The range for a share of a new document. `old` are the ranges of the previous document.
-    fn range(&mut self, share: Share, me: &str, old: &[GroupRange]) -> Result<GroupRange, String> {
+    fn range(&mut self, share: Share, me: &str, old: &[GeoRange]) -> Result<GeoRange, String> {
         if let Some(other) =
             self.groups.values().find(|it| it.ranges.iter().any(|it| it.share.overlaps(&share)))
         {
             return Err(format!("rows of {share} are in group {} already; a row has one group", other.name));
         }
-        let overlapping: Vec<&GroupRange> = old.iter().filter(|it| it.share.overlaps(&share)).collect();
+        let overlapping: Vec<&GeoRange> = old.iter().filter(|it| it.share.overlaps(&share)).collect();
         let is_same =
-            |it: &GroupRange| it.share.keys == share.keys && it.epochs.is_some() == share.writer.is_some();
+            |it: &GeoRange| it.share.keys == share.keys && it.epochs.is_some() == share.writer.is_some();
         for range in &overlapping {
             if let (Some(present), Some(named)) = (range.writer(), &share.writer)
                 && present != named
@@ -364,7 +364,7 @@ impl GeoState {
             }
         }
         if let Some(same) = overlapping.iter().find(|it| is_same(it)) {
-            return Ok(GroupRange { share, ..(*same).clone() });
+            return Ok(GeoRange { share, ..(*same).clone() });
         }
         if let Some(busy) = overlapping.iter().find(|it| it.pending.is_some() || it.cleaning.is_some()) {
             return Err(format!("the writer of {} is changing; wait until that is over", busy.share));
@@ -377,7 +377,7 @@ impl GeoState {
         let writes = |writer: Option<&str>| writer.is_none_or(|it| it == me);
         let is_outdated = self.former_group_of(share.table).is_some()
             || overlapping.iter().any(|it| !it.filled && writes(it.writer()));
-        Ok(GroupRange {
+        Ok(GeoRange {
             id: self.draw_id(),
             piece_of: whole.map(|it| it.piece_of.unwrap_or(it.id)),
             indexed_after: whole.and_then(|it| it.indexed_after),
@@ -385,7 +385,7 @@ impl GeoState {
             epochs,
             pending: None,
             cleaning: None,
-            known_strays: inherited.map(|it| it.known_strays.clone()).unwrap_or_default(),
+            known_divergent_writes: inherited.map(|it| it.known_divergent_writes.clone()).unwrap_or_default(),
             may_delete: false,
             share,
         })
@@ -397,7 +397,7 @@ impl GeoState {
     }
 }
 
-fn admit_write(group: &GeoGroup, range: &GroupRange, op: &RowOp) -> Admission {
+fn admit_write(group: &GeoGroup, range: &GeoRange, op: &RowOp) -> Admission {
     if op.lifetime.is_some_and(|lifetime| lifetime.idle) {
         let detail = format!("table {} is in group {}: {NO_IDLE}", range.share.name, group.name);
         return Admission::Refused(RequestError::InGroup { detail });
@@ -459,34 +459,38 @@ fn change_writer(
 fn settle(group: &mut GeoGroup, site: SiteId, time: TxClock, progress: &[(Watermarks, bool)]) {
     let known = group.clone();
     group.fenced_at = Some(time);
-    for (range, (marks, is_merging)) in group.ranges.iter_mut().zip(progress) {
+    for (range, (marks, is_syncing)) in group.ranges.iter_mut().zip(progress) {
         range.indexed_after.get_or_insert(time);
         range.piece_of = None;
         // Another cell may have changed the writer meanwhile.
         let pending = range.pending.take().filter(|change| change.concerns(range, &known.me));
         let Some(epochs) = &mut range.epochs else { continue };
-        let starts = |epochs: &Epochs| epochs.strays().into_iter().map(|it| (it.cell, it.after)).collect();
-        let strays: BTreeSet<(String, TxClock)> = starts(epochs);
+        let starts =
+            |epochs: &Epochs| epochs.divergent_spans().into_iter().map(|it| (it.cell, it.after)).collect();
+        let divergent_writes: BTreeSet<(String, TxClock)> = starts(epochs);
         let may_have = |(cell, after): &(String, TxClock)| {
-            *cell == known.me || *is_merging || *after < known.reached(marks, cell)
+            *cell == known.me || *is_syncing || *after < known.reached(marks, cell)
         };
         // A span that is gone has made links skip writes that count after all.
-        if strays.difference(&range.known_strays).any(may_have) || !range.known_strays.is_subset(&strays) {
+        if divergent_writes.difference(&range.known_divergent_writes).any(may_have)
+            || !range.known_divergent_writes.is_subset(&divergent_writes)
+        {
             range.cleaning = Some(known.fence);
         }
         match pending {
             Some(WriterChange::HandOver { to }) if range.cleaning.is_none() => {
                 epochs.add(site, false, &to, [(known.me.clone(), time)].into());
             }
-            // Without a first copy, all that the writer has ever written would be a stray.
+            // Without a first copy, all that the writer has ever written would be a divergent
+            // write.
             Some(WriterChange::TakeOver { lost }) if marks.has_any() => {
                 let ends = lost.iter().map(|cell| (cell.clone(), known.reached(marks, cell))).collect();
                 epochs.add(site, true, &known.me, ends);
-                // A merge has brought rows from beyond the watermarks.
-                range.cleaning = range.cleaning.or(is_merging.then_some(known.fence));
+                // A full sync has brought rows from beyond the watermarks.
+                range.cleaning = range.cleaning.or(is_syncing.then_some(known.fence));
             }
             _ => {}
         }
-        range.known_strays = starts(epochs);
+        range.known_divergent_writes = starts(epochs);
     }
 }

@@ -1,19 +1,19 @@
 //! What a cell reports about a group. Times are microseconds since 1970.
 
-use super::findings::GroupFindings;
+use super::findings::GeoFindings;
 use serde::{Deserialize, Serialize};
 use skein_model::TableId;
 use skein_model::table_events::MARKERS;
 
-/// The table with the watermarks, the running merges and the reports of all groups.
+/// The table with the watermarks, the running full syncs and the reports of all groups.
 pub(crate) const PROGRESS: TableId = TableId(MARKERS.0 + 7);
-/// The table with the stray writes that merges have replaced.
-pub(crate) const STRAYS: TableId = TableId(MARKERS.0 + 8);
+/// The table with the divergent writes that merges have replaced.
+pub(crate) const DIVERGENT_WRITES: TableId = TableId(MARKERS.0 + 8);
 
 /// A group, as one of its cells sees it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct GroupStatus {
+pub struct GeoStatus {
     /// The group's name.
     pub name: String,
     /// The name of this cell in it.
@@ -24,8 +24,8 @@ pub struct GroupStatus {
     pub ranges: Vec<RangeStatus>,
     /// The links from the other cells to this one.
     pub links: Vec<LinkStatus>,
-    /// Conflicts, strays and the results of checks.
-    pub findings: GroupFindings,
+    /// Conflicts, divergent writes and the results of checks.
+    pub findings: GeoFindings,
 }
 
 /// A range of a group.
@@ -46,7 +46,7 @@ pub struct RangeStatus {
     pub changing: bool,
     /// Whether the first copy is under way, so that this cell refuses reads.
     pub filling: bool,
-    /// Whether this cell is replacing stray writes.
+    /// Whether this cell is replacing divergent writes.
     pub cleaning: bool,
 }
 
@@ -62,23 +62,25 @@ pub struct LinkStatus {
     pub lag_seconds: Option<f64>,
     /// The rows that arrived in the last second.
     pub rows_per_second: f64,
-    /// Whether this cell shows the other one's batches whole and in order. During a merge it does
-    /// not.
+    /// Whether this cell shows the other one's batches whole and in order. During a full sync it
+    /// does not.
     pub consistent: bool,
     /// Whether the other cell has been away for so long that no history is kept for it.
-    pub lapsed: bool,
+    #[serde(rename = "lapsed")]
+    pub beyond_retention: bool,
     /// Why the link makes no progress.
     pub waits: Option<String>,
     /// Since when it waits.
     pub waits_since: Option<u64>,
-    /// The running merges.
-    pub merges: Vec<MergeStatus>,
+    /// The running full syncs.
+    #[serde(rename = "merges")]
+    pub full_syncs: Vec<FullSyncStatus>,
 }
 
-/// A merge of all rows of a range: its first copy, or a later one after a long absence.
+/// A full sync of all rows of a range: its first copy, or a later one after a long absence.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct MergeStatus {
+pub struct FullSyncStatus {
     /// The table, and the keys unless it is whole.
     pub range: String,
     /// The rows of the other cell that were seen so far.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// What a document would mean for one cell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct GroupPlan {
+pub struct GeoPlan {
     /// The name that the document gives this cell.
     pub cell: String,
     /// How many documents the group has had in this cell.

@@ -1,8 +1,8 @@
 use super::copies::{Arrival, Receipt};
-use super::document::{GroupDocument, GroupMember, SharedTable};
+use super::document::{GeoDocument, GeoMember, SharedTable};
+use super::full_sync::{RangeSync, RowHead, SyncAction};
 use super::group::{GeoGroup, WriterChange};
 use super::intervals::{IntervalBuilder, ROWS_MAX};
-use super::merge::{MergeAction, RangeMerge, RowHead};
 use super::messages::{Copied, LinkAnswer, LinkRequest, pack, unpack};
 use super::state::{Admission, GeoChange, GeoState};
 use super::watermarks::{Home, Watermarks};
@@ -13,9 +13,9 @@ use skein_model::{CellId, Origin, RowOp, Schema, SiteId, TableId, TxClock, Write
 const NAMES: [&str; 3] = ["ams", "nyc", "osl"];
 const ORDERS: TableId = TableId(1);
 
-fn document(tables: &[(&str, &str)]) -> GroupDocument {
+fn document(tables: &[(&str, &str)]) -> GeoDocument {
     let member =
-        |(id, name): (u64, &str)| (name.into(), GroupMember { cell: CellId(id), at: vec![name.into()] });
+        |(id, name): (u64, &str)| (name.into(), GeoMember { cell: CellId(id), at: vec![name.into()] });
     let table = |(table, writer): &(&str, &str)| SharedTable {
         table: (*table).into(),
         key: None,
@@ -23,7 +23,7 @@ fn document(tables: &[(&str, &str)]) -> GroupDocument {
         writer: (*writer).into(),
     };
     let (cells, tables) = ((1..).zip(NAMES).map(member).collect(), tables.iter().map(table).collect());
-    GroupDocument { cells, tables, keep: None, check: None, bytes_per_second: None }
+    GeoDocument { cells, tables, keep: None, check: None, bytes_per_second: None }
 }
 
 fn origin(site: u64, time: u64) -> Origin {
@@ -65,7 +65,7 @@ impl TestCell {
         Ok(())
     }
 
-    fn put(&mut self, document: GroupDocument) -> Result<(), String> {
+    fn put(&mut self, document: GeoDocument) -> Result<(), String> {
         self.change(GeoChange::Put { document, cell: CellId(self.0), if_number: None })
     }
 
@@ -100,8 +100,8 @@ impl TestCell {
         self.1.admit(SiteId(self.0), &mut [RowOp::new(ORDERS, "k".into(), WriteOp::Delete)])
     }
 
-    fn is_stray(&self, site: u64, time: u64) -> bool {
-        self.group().is_stray(&self.group().ranges[0].strays(), origin(site, time))
+    fn is_divergent(&self, site: u64, time: u64) -> bool {
+        self.group().is_divergent(&self.group().ranges[0].divergent_spans(), origin(site, time))
     }
 
     fn cleans(&self) -> bool {
@@ -154,20 +154,20 @@ fn after_a_hand_over_the_new_writer_waits_for_the_last_write_of_the_old_one() {
     osl.open(60);
     ams.hear(&osl, 70, &[(3, 60)]);
     assert_eq!(osl.admits(), Admission::Allowed);
-    assert!(!ams.cleans() && !osl.cleans() && !osl.is_stray(1, 50));
+    assert!(!ams.cleans() && !osl.cleans() && !osl.is_divergent(1, 50));
     osl.put(document(&[("orders", "ams")])).unwrap();
     assert_eq!(osl.admits(), Admission::Allowed, "the first document does not undo it");
 }
 
 #[test]
-fn writes_after_the_mark_of_a_take_over_are_strays_until_the_old_writer_opens_again() {
+fn writes_after_the_mark_of_a_take_over_are_divergent_writes_until_the_old_writer_opens_again() {
     let [mut ams, mut nyc, mut osl] = TestCell::three();
     osl.take_over(100, &[(1, 40)]);
     ams.hear(&osl, 110, &[]);
     nyc.hear(&osl, 110, &[(1, 41)]);
     assert_eq!(ams.admits(), elsewhere("osl"));
     assert!(ams.cleans() && nyc.cleans() && !osl.cleans());
-    assert!(!ams.is_stray(1, 40) && ams.is_stray(1, 41) && !ams.is_stray(3, 101));
+    assert!(!ams.is_divergent(1, 40) && ams.is_divergent(1, 41) && !ams.is_divergent(3, 101));
 
     osl.change(GeoChange::Writer { change: WriterChange::HandOver { to: "ams".into() }, table: None })
         .unwrap();
@@ -176,10 +176,10 @@ fn writes_after_the_mark_of_a_take_over_are_strays_until_the_old_writer_opens_ag
     ams.open(205);
     assert!(matches!(ams.admits(), Admission::Soon(_)), "it still has stray writes");
     let range = &ams.group().ranges[0];
-    ams.change(GeoChange::Merged { range: range.id, cleaned: range.cleaning }).unwrap();
+    ams.change(GeoChange::Synced { range: range.id, cleaned: range.cleaning }).unwrap();
     ams.open(210);
     osl.hear(&ams, 220, &[(1, 190)]);
-    assert!(osl.is_stray(1, 210) && !osl.is_stray(1, 211) && !osl.cleans());
+    assert!(osl.is_divergent(1, 210) && !osl.is_divergent(1, 211) && !osl.cleans());
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn a_take_over_completes_a_hand_over_whose_old_writer_is_lost() {
     ams.settle(50, &[]);
     osl.hear(&ams, 51, &[(1, 40)]);
     osl.take_over(60, &[(1, 40)]);
-    assert!(osl.admits() == Admission::Allowed && osl.is_stray(1, 41));
+    assert!(osl.admits() == Admission::Allowed && osl.is_divergent(1, 41));
 }
 
 #[test]
@@ -213,7 +213,7 @@ fn of_two_take_overs_at_once_the_same_one_counts_everywhere() {
     nyc.hear(&osl, 110, &[(1, 30)]);
     assert_eq!((nyc.admits(), osl.admits()), (elsewhere("osl"), Admission::Allowed));
     assert!(nyc.cleans() && !osl.cleans());
-    assert!([nyc, osl].iter().all(|cell| cell.is_stray(2, 101) && !cell.is_stray(1, 35)));
+    assert!([nyc, osl].iter().all(|cell| cell.is_divergent(2, 101) && !cell.is_divergent(1, 35)));
 }
 
 #[test]
@@ -255,17 +255,14 @@ fn an_interval_has_one_version_of_a_row_and_never_splits_a_transaction() {
 
 #[test]
 fn a_row_is_missing_because_it_was_deleted_only_if_the_watermark_covers_it() {
-    let merge = RangeMerge { marks: marks(&[(1, 50)]), ..RangeMerge::default() };
+    let full_sync = RangeSync { marks: marks(&[(1, 50)]), ..RangeSync::default() };
     let value = |time| Some(RowHead { origin: origin(1, time), is_deletion: false });
-    let compare = |own, theirs| merge.compare(own, theirs, &marks(&[(1, 20)]));
-    assert_eq!(
-        (compare(value(50), None), compare(value(51), None)),
-        (MergeAction::Delete, MergeAction::Keep)
-    );
-    assert_eq!((compare(None, value(20)), compare(None, value(21))), (MergeAction::Keep, MergeAction::Take));
+    let compare = |own, theirs| full_sync.compare(own, theirs, &marks(&[(1, 20)]));
+    assert_eq!((compare(value(50), None), compare(value(51), None)), (SyncAction::Delete, SyncAction::Keep));
+    assert_eq!((compare(None, value(20)), compare(None, value(21))), (SyncAction::Keep, SyncAction::Take));
     assert_eq!(
         (compare(value(30), value(30)), compare(value(5), value(6))),
-        (MergeAction::Keep, MergeAction::Take)
+        (SyncAction::Keep, SyncAction::Take)
     );
 }
 
@@ -296,5 +293,5 @@ fn a_cell_that_has_begun_a_take_over_vouches_for_no_write_beyond_its_mark() {
     osl.change(GeoChange::Writer { change, table: None }).unwrap();
     assert_eq!(arrival(&osl, 50), Arrival::Behind);
     osl.settle(70, &[(1, 40)]);
-    assert_eq!([40, 50].map(|time| arrival(&osl, time)), [Arrival::Here, Arrival::Stray]);
+    assert_eq!([40, 50].map(|time| arrival(&osl, time)), [Arrival::Here, Arrival::Divergent]);
 }

@@ -14,7 +14,7 @@ impl Watermarks {
         self.0.get(&site).copied().unwrap_or_default()
     }
 
-    /// Whether anything has arrived, which it does first by a merge.
+    /// Whether anything has arrived, which it does first by a full sync.
     pub fn has_any(&self) -> bool {
         self.0.values().any(|time| *time != TxClock::ZERO)
     }

@@ -4,7 +4,7 @@ use super::*;
 use skein_model::ReplicaId;
 use skein_raft::Lineage;
 
-pub(crate) const COHORT: GroupId = GroupId::FIRST;
+pub(crate) const COHORT: RaftGroupId = RaftGroupId::FIRST;
 /// Logs, as the number of entries in each term. `ORIGINAL` and `FORK` both continue `OLD`.
 pub(crate) const OLD: &[(u64, u64)] = &[(1, 10)];
 const ORIGINAL: &[(u64, u64)] = &[(1, 20)];
@@ -13,13 +13,13 @@ const FORK: &[(u64, u64)] = &[(1, 10), (2, 30)];
 type Replica = (u64, ReplicaCondition, &'static [(u64, u64)]);
 
 /// The plan for a group on the hosts 1, 2 and 3, of which only these replicas can be reached.
-fn planned(group: GroupId, replicas: &[Replica], keep: Option<u64>) -> RecoveryPlan {
+fn planned(group: RaftGroupId, replicas: &[Replica], keep: Option<u64>) -> RecoveryPlan {
     let hosts: BTreeSet<HostId> = [1, 2, 3].map(HostId).into();
     let expected = [ExpectedGroup { group, name: "a group".into(), hosts: hosts.clone() }];
     plan(&expected, &hosts, &reports(group, replicas), keep.map(HostId).as_slice())
 }
 
-pub(crate) fn reports(group: GroupId, replicas: &[Replica]) -> ReplicaReports {
+pub(crate) fn reports(group: RaftGroupId, replicas: &[Replica]) -> ReplicaReports {
     let hosts: BTreeSet<HostId> = [1, 2, 3].map(HostId).into();
     let report = |(host, condition, log): &Replica| {
         let committed = Lineage::of_terms(log);
@@ -88,7 +88,7 @@ fn the_operator_chooses_between_conflicting_writes() {
     }
     assert_eq!(decisions(&planned(COHORT, &replicas, Some(1))), (force(1), vec![2, 3], vec![]));
     assert_eq!(decisions(&planned(COHORT, &replicas, Some(3))), (Discard, vec![1], vec![]));
-    assert_eq!(decisions(&planned(GroupId::CATALOG, &replicas, Some(3))), (force(2), vec![1, 3], vec![]));
+    assert_eq!(decisions(&planned(RaftGroupId::CATALOG, &replicas, Some(3))), (force(2), vec![1, 3], vec![]));
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn the_first_host_to_keep_that_has_a_replica_decides() {
 #[test]
 fn a_forced_catalog_excludes_every_unreachable_member() {
     let members = [1, 2, 3, 4].map(HostId).into();
-    for (group, excluded) in [(COHORT, vec![2, 3]), (GroupId::CATALOG, vec![2, 3, 4])] {
+    for (group, excluded) in [(COHORT, vec![2, 3]), (RaftGroupId::CATALOG, vec![2, 3, 4])] {
         let expected = [ExpectedGroup { group, name: "a group".into(), hosts: [1, 2, 3].map(HostId).into() }];
         let plan = plan(&expected, &members, &reports(group, &[(1, Sound, OLD)]), &[]);
         assert_eq!(decisions(&plan).2, excluded);

@@ -61,7 +61,7 @@ fn every_error_reaches_another_peer_unchanged() {
 
 #[test]
 fn an_envelope_keeps_what_is_in_it() {
-    let envelope = Envelope { group: GroupId(5), from: StoreId(1), to: StoreId(u64::MAX) };
+    let envelope = Envelope { group: RaftGroupId(5), from: StoreId(1), to: StoreId(u64::MAX) };
     assert_eq!(Envelope::open(envelope.seal(b"vote")), Ok((envelope, Bytes::from_static(b"vote"))));
     assert_eq!(Envelope::open(envelope.seal(b"")), Ok((envelope, Bytes::new())));
     assert!(Envelope::open(Bytes::from_static(&[0; 23])).is_err());
@@ -78,7 +78,7 @@ fn what_follows_a_message_makes_it_none() {
 #[test]
 fn what_a_client_asked_for_under_older_rights_is_refused_and_other_work_goes_on() {
     let checked = |want, access| {
-        let call = RowCall { group: GroupId(1), timeout: Duration::ZERO, access, ahead: false, want };
+        let call = RowCall { group: RaftGroupId(1), timeout: Duration::ZERO, access, ahead: false, want };
         call.check_access(5)
     };
     let read = || RowRequest::Read { table: TableId(1), key: Bytes::new(), at: None };
@@ -125,7 +125,7 @@ fn wants() -> impl Strategy<Value = RowRequest> {
 proptest! {
     #[test]
     fn a_request_comes_back_as_it_was_sent(want in wants(), group: u64, millis in 0u64..100_000) {
-        let ask = RowCall { group: GroupId(group), timeout: Duration::from_millis(millis), access: 7, ahead: false, want };
+        let ask = RowCall { group: RaftGroupId(group), timeout: Duration::from_millis(millis), access: 7, ahead: false, want };
         prop_assert_eq!(round(&ask), ask);
     }
 
@@ -144,7 +144,7 @@ proptest! {
 
     #[test]
     fn a_message_that_is_cut_short_is_refused(want in wants(), keep: prop::sample::Index) {
-        let ask = RowCall { group: GroupId(1), timeout: Duration::ZERO, access: 0, ahead: false, want };
+        let ask = RowCall { group: RaftGroupId(1), timeout: Duration::ZERO, access: 0, ahead: false, want };
         let bytes = encode(&ask).unwrap();
         prop_assert!(decode::<RowCall>("request", &bytes[..keep.index(bytes.len())]).is_err());
     }

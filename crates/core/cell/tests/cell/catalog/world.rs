@@ -5,7 +5,7 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use skein_cell::catalog::{Catalog, CatalogLink, CatalogOptions, CatalogState, LinkError};
-use skein_model::{Cohort, GroupId, HostId, StoreId};
+use skein_model::{Cohort, HostId, RaftGroupId, StoreId};
 use skein_raft::{GroupOptions, Timing};
 use skein_raft::{MessageOrder, PeerError, Peers, ReplicaAddr};
 use skein_storage::disk::MemDisk;
@@ -104,7 +104,7 @@ impl CatalogLink for Wire {
 }
 
 impl Peers for Wire {
-    fn send(&self, to: ReplicaAddr, _group: GroupId, body: Bytes, _order: MessageOrder) {
+    fn send(&self, to: ReplicaAddr, _group: RaftGroupId, body: Bytes, _order: MessageOrder) {
         let (net, me) = (self.net.clone(), self.me);
         tokio::spawn(async move {
             if let Some((store, catalog)) = net.carry(me.host, to.host).await
@@ -118,7 +118,7 @@ impl Peers for Wire {
     fn call(
         &self,
         to: ReplicaAddr,
-        _group: GroupId,
+        _group: RaftGroupId,
         body: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
@@ -142,7 +142,7 @@ impl Peers for Wire {
     fn fetch(
         &self,
         from: ReplicaAddr,
-        _group: GroupId,
+        _group: RaftGroupId,
         body: Bytes,
     ) -> BoxStream<'static, Result<Bytes, PeerError>> {
         let (net, me) = (self.net.clone(), self.me);
@@ -233,7 +233,7 @@ impl World {
         let draws = AtomicU64::new(mix(self.starts));
         let options = CatalogOptions {
             files: Arc::new(disks.files.clone()),
-            log: log.group(GroupId::CATALOG.0),
+            log: log.group(RaftGroupId::CATALOG.0),
             group: group_options(me, wire.clone()),
             link: wire,
             random: Arc::new(move || mix(draws.fetch_add(0x9E37_79B9_7F4A_7C15, Ordering::Relaxed))),
@@ -295,7 +295,7 @@ fn group_options(me: ReplicaAddr, peers: Arc<dyn Peers>) -> GroupOptions {
     GroupOptions {
         me,
         replica_id: skein_model::ReplicaId::of_store(me.store),
-        group: GroupId::CATALOG,
+        group: RaftGroupId::CATALOG,
         peers,
         timing: Timing::default(),
         seed: me.store.0,

@@ -1,7 +1,7 @@
 //! Checks and repairs, and the lists of conflicts and strays.
 
 use super::world::{self, CARTS, ORDERS, World, eventually, json, rows, soon};
-use skein_cell::geo::{CheckProgress, CheckRequest, DifferenceKind, StrayDecision};
+use skein_cell::geo::{CheckProgress, CheckRequest, DifferenceKind, DivergentWriteDecision};
 use skein_cell::{AlertKind, Cell};
 use skein_model::{Lifetime, Origin, RowOp, TableId, TxClock, WriteOp};
 use skein_storage::rows::Rows;
@@ -289,7 +289,7 @@ async fn a_scheduled_check_raises_an_alert_and_all_cells_list_the_conflicts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strays_are_listed_in_all_cells_and_taken_once() {
+async fn divergent_writes_are_listed_in_all_cells_and_taken_once() {
     let world = World::open(&[2, 2]).await;
     let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
     world::put(ams, ORDERS, "deleted", Some("1")).await.unwrap();
@@ -300,18 +300,19 @@ async fn strays_are_listed_in_all_cells_and_taken_once() {
         world::put(ams, ORDERS, key, value).await.unwrap();
     }
     let decide = async |cell: &Cell, take, row: Option<&str>| {
-        let decision = StrayDecision { take, row: row.map(|key| format!("orders/{key}")), from: None };
-        cell.decide_strays("shop", decision).await.map(|page| page.entries)
+        let decision =
+            DivergentWriteDecision { take, row: row.map(|key| format!("orders/{key}")), from: None };
+        cell.decide_divergent_writes("shop", decision).await.map(|page| page.entries)
     };
     assert!(decide(nyc, true, None).await.unwrap_err().to_string().contains("ams does not answer"));
     world.cut(0, 1, false);
     let open = async |cell: &Cell| -> BTreeMap<String, Option<String>> {
-        let page = cell.group_strays("shop", None).await.unwrap();
+        let page = cell.group_divergent_writes("shop", None).await.unwrap();
         assert!(page.entries.iter().all(|it| it.written.cell == "ams"));
         page.entries.into_iter().map(|it| (it.row, it.value)).collect()
     };
     eventually("the strays are counted", async || {
-        nyc.group_status("shop", soon()).await.unwrap().findings.open_strays == 4
+        nyc.group_status("shop", soon()).await.unwrap().findings.open_divergent_writes == 4
     })
     .await;
     let listed = open(nyc).await;

@@ -64,7 +64,7 @@ async fn a_quorum_is_reached_without_one_of_three_cells_and_all_is_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stray_write_is_neither_confirmed_nor_said_to_have_arrived() {
+async fn a_divergent_write_write_is_neither_confirmed_nor_said_to_have_arrived() {
     let world = World::open(&[1, 1]).await;
     let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
     world.join("7d").await;
@@ -74,14 +74,14 @@ async fn a_stray_write_is_neither_confirmed_nor_said_to_have_arrived() {
     nyc.take_over("shop", ["ams".into()].into(), None, soon()).await.unwrap();
     let ops = vec![update(ORDERS, "stray")];
     let plan = ams.plan_copies(&ops, CopiesWanted::All).unwrap();
-    let (stray, report) = write(ams, ops, CopiesWanted::All, shortly()).await;
+    let (divergent_write, report) = write(ams, ops, CopiesWanted::All, shortly()).await;
     assert!(!report.reached);
 
     world.cut(0, 1, false);
-    let report = ams.await_copies(&plan, stray.time, soon()).await;
-    assert_eq!((report.reached, report.cells["nyc"]), (false, CopyState::Stray));
+    let report = ams.await_copies(&plan, divergent_write.time, soon()).await;
+    assert_eq!((report.reached, report.cells["nyc"]), (false, CopyState::Divergent));
     for cell in [nyc, ams] {
-        assert_eq!(arrival(cell, ORDERS, stray, soon()).await, Arrival::Stray);
+        assert_eq!(arrival(cell, ORDERS, divergent_write, soon()).await, Arrival::Divergent);
         assert_eq!(arrival(cell, ORDERS, kept, soon()).await, Arrival::Here);
     }
     assert!(ams.await_copies(&plan, kept.time, soon()).await.reached);

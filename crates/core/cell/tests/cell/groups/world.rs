@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use skein_cell::geo::{GroupDocument, GroupMember, Links, SharedTable};
+use skein_cell::geo::{GeoDocument, GeoMember, Links, SharedTable};
 use skein_cell::{Cell, CellOptions, RequestError, ScanRequest, TxOutcome};
 use skein_model::{
     CellId, Cohort, ContentType, HostId, RowOp, TableId, Transaction, TxClock, Value, WriteOp,
@@ -29,7 +29,7 @@ impl Links for TestLinks {
         &'a self,
         group: &'a str,
         _: &'a str,
-        member: &'a GroupMember,
+        member: &'a GeoMember,
         request: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, String>> {
         let reach = || {
@@ -79,7 +79,7 @@ impl World {
     /// Applies the document in all cells, and waits for the first copies.
     pub async fn join(&self, keep: &str) {
         let member = |(name, cell): (&str, &Cell)| {
-            (name.into(), GroupMember { cell: cell.cell(), at: vec![name.into()] })
+            (name.into(), GeoMember { cell: cell.cell(), at: vec![name.into()] })
         };
         let table = |table: &str, writer: &str| SharedTable {
             table: table.into(),
@@ -87,7 +87,7 @@ impl World {
             end: None,
             writer: writer.into(),
         };
-        let document = GroupDocument {
+        let document = GeoDocument {
             cells: NAMES.into_iter().zip(&self.cells).map(member).collect(),
             tables: vec![table("orders", "ams"), table("carts", "all")],
             keep: Some(keep.into()),

@@ -3,7 +3,7 @@ use bytes::Bytes;
 use skein_storage::drives::MemDrives;
 use skein_storage::log::{Log, LogOptions};
 
-const GROUP: GroupId = GroupId(3);
+const GROUP: RaftGroupId = RaftGroupId(3);
 const STORE: StoreId = StoreId(77);
 
 fn log_of(drives: &MemDrives) -> Log {

@@ -5,7 +5,7 @@ use crate::replica::change_log::{ChangeLogs, Item, decode_items};
 use crate::replica::shared::Shared;
 use crate::rules::entry::WriteEntry;
 use crate::rules::ownership::{ExportState, OwnedSlices, Ownership, OwnershipStep};
-use skein_model::{GroupId, Slice, TxClock, TxId};
+use skein_model::{RaftGroupId, Slice, TxClock, TxId};
 use skein_raft::MachineError;
 use skein_storage::rows::{Changes, RawEntry, Rows, raw_entries};
 use std::sync::Arc;
@@ -111,7 +111,7 @@ impl OwnershipChange {
     /// Informs the change logs of freezes and of epochs that are over.
     pub(super) fn record_in(&self, change_logs: &ChangeLogs) {
         for exports in &self.after.exports {
-            let (slice, to): (Slice, GroupId) = (exports.slice, exports.to);
+            let (slice, to): (Slice, RaftGroupId) = (exports.slice, exports.to);
             if self.before.exports(slice, to) == Some(exports) {
                 continue;
             }

@@ -18,7 +18,7 @@ fn machine_with(engine: Arc<MemEngine>, drives: MemDrives) -> RowsMachine {
     let pins = crate::replica::pins::Pins::new(crate::KEPT_FOR);
     let (rows, scans) = (Rows::open(engine).unwrap(), Arc::new(Semaphore::new(1)));
     let shared = Arc::new(Shared::new(Arc::new(|| 0), rows, scans, ChangeLogs::new(1 << 20), pins));
-    RowsMachine::open(GroupId(1), 99, Arc::new(drives), shared).unwrap()
+    RowsMachine::open(RaftGroupId(1), 99, Arc::new(drives), shared).unwrap()
 }
 
 /// The observable state of a machine that has applied these entries.
@@ -203,7 +203,7 @@ async fn a_copy_that_met_a_full_drive_is_not_begun_again_at_once_unless_there_is
     let is_full = |staged: Result<RowsStaging, MachineError>| matches!(staged, Err(MachineError::Full(_)));
     for round in 0..2 {
         let mut staged = to.stage().await.unwrap();
-        drives.staged(GroupId(1)).unwrap().set_full(true);
+        drives.staged(RaftGroupId(1)).unwrap().set_full(true);
         assert!(matches!(staged.write(chunk.bytes.clone()).await, Err(MachineError::Full(_))));
         assert!(is_full(to.stage().await) && is_full(to.stage().await));
         match round {

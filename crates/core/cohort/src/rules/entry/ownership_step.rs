@@ -16,10 +16,10 @@
 use super::{EntryError, Reader};
 use crate::rules::ownership::{OwnershipStep, put_slice};
 use bytes::{BufMut, Bytes, BytesMut};
-use skein_model::{GroupId, Slice, TxClock};
+use skein_model::{RaftGroupId, Slice, TxClock};
 
 pub(super) fn encode(out: &mut BytesMut, step: &OwnershipStep) {
-    let about = |out: &mut BytesMut, kind: u8, slice: &Slice, other: &GroupId, epoch: &u64| {
+    let about = |out: &mut BytesMut, kind: u8, slice: &Slice, other: &RaftGroupId, epoch: &u64| {
         out.put_u8(kind);
         put_slice(out, *slice);
         out.put_u64_le(other.0);
@@ -63,7 +63,7 @@ pub(super) fn decode(r: &mut Reader) -> Result<OwnershipStep, EntryError> {
             let (number, count) = (r.u32("slice")?, r.u32("slices")?);
             let slice =
                 Slice::try_from((number, count)).map_err(|_| EntryError::Malformed { what: "slice" })?;
-            let other = GroupId(r.u64("group")?);
+            let other = RaftGroupId(r.u64("group")?);
             let epoch = r.u64("epoch")?;
             match kind {
                 1 => OwnershipStep::StartImport { slice, from: other, epoch },

@@ -1,8 +1,8 @@
 use super::*;
 use proptest::prelude::*;
 
-const EXPORTER: GroupId = GroupId(1);
-const IMPORTER: GroupId = GroupId(2);
+const EXPORTER: RaftGroupId = RaftGroupId(1);
+const IMPORTER: RaftGroupId = RaftGroupId(2);
 
 fn slice(number: i64, count: i64) -> Slice {
     Slice::new(number, count).unwrap()
@@ -30,12 +30,12 @@ proptest! {
     ) {
         let exports: Vec<SliceExport> = numbers.into_iter().map(|(slice, to, epoch, state)| {
             let state = [ExportState::Copying, ExportState::Frozen(TxClock(epoch ^ 5)), ExportState::Kept][usize::from(state)];
-            SliceExport { slice, to: GroupId(to), epoch, state }
+            SliceExport { slice, to: RaftGroupId(to), epoch, state }
         }).collect();
         let frozen = exports.iter().filter(|it| matches!(it.state, ExportState::Frozen(_))).map(|it| it.slice).collect();
         let import = import.map(|(slice, from, number, at)| {
             let (since, floor) = (TxClock(number ^ 1), TxClock(number ^ 2));
-            SliceImport { slice, from: GroupId(from), epoch: number, since, floor, at: at.into(), rows: number ^ 3, bytes: number ^ 4 }
+            SliceImport { slice, from: RaftGroupId(from), epoch: number, since, floor, at: at.into(), rows: number ^ 3, bytes: number ^ 4 }
         });
         let owned = OwnedSlices { version, limited: !imported.is_empty(), imported, frozen };
         let ownership = Ownership { owned, import, epoch, exports };
@@ -193,14 +193,15 @@ fn what_the_taker_dropped_before_it_was_given_is_not_given_afterwards() {
     assert!(!ownership.apply(&OwnershipStep::StartExport { slice: of, to, epoch: 1 }, TxClock::ZERO));
     assert!(!ownership.is_changing() && ownership.owned.is_whole());
     assert!(
-        ownership.apply(&OwnershipStep::StartExport { slice: of, to: GroupId(99), epoch: 1 }, TxClock::ZERO)
+        ownership
+            .apply(&OwnershipStep::StartExport { slice: of, to: RaftGroupId(99), epoch: 1 }, TxClock::ZERO)
     );
 }
 
 #[test]
 fn a_cohort_gives_only_what_it_answers_for_once_and_takes_nothing_meanwhile() {
     let mut ownership = Ownership::default();
-    let start_export = |slice, to| OwnershipStep::StartExport { slice, to: GroupId(to), epoch: 1 };
+    let start_export = |slice, to| OwnershipStep::StartExport { slice, to: RaftGroupId(to), epoch: 1 };
     assert!(ownership.apply(&start_export(slice(1, 2), 7), TxClock::ZERO));
     assert!(!ownership.apply(&start_export(slice(3, 4), 8), TxClock::ZERO));
     assert!(ownership.apply(&start_export(slice(0, 2), 8), TxClock::ZERO));

@@ -6,7 +6,7 @@ use skein_cohort::change_log::ChangeLogScope;
 use skein_cohort::ownership::ExportState;
 use skein_cohort::two_phase::{Begin, Stage, TxRequest, TxState};
 use skein_cohort::{Attempt, Cohort, ExportStart, Outcome, RequestError};
-use skein_model::{GroupId, RowOp, Slice, Transaction, TxClock, TxId, Value, WriteOp, row_hash};
+use skein_model::{RaftGroupId, RowOp, Slice, Transaction, TxClock, TxId, Value, WriteOp, row_hash};
 use skein_raft::{Load, Throttle};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// The cohorts' IDs in ownership records. On its machine, each cohort is the only one.
-const EXPORTER: GroupId = GroupId(11);
-const IMPORTER: GroupId = GroupId(12);
+const EXPORTER: RaftGroupId = RaftGroupId(11);
+const IMPORTER: RaftGroupId = RaftGroupId(12);
 
 fn slice(number: i64, count: i64) -> Slice {
     Slice::new(number, count).unwrap()
@@ -40,7 +40,7 @@ fn write_of(number: u64, key: &str, what: WriteOp) -> Transaction {
 struct Carrier {
     slice: Slice,
     of: Slice,
-    from: GroupId,
+    from: RaftGroupId,
     phase: Phase,
     /// Whether to import changes before the corresponding rows.
     ahead: bool,
@@ -69,7 +69,7 @@ enum Phase {
 }
 
 impl Carrier {
-    fn new(slice: Slice, of: Slice, from: GroupId) -> Carrier {
+    fn new(slice: Slice, of: Slice, from: RaftGroupId) -> Carrier {
         Carrier { slice, of, from, phase: Phase::Begin, ahead: false }
     }
 
@@ -322,7 +322,7 @@ fn two_cohorts_become_one_with_all_that_both_had() {
             }
             for (from, number) in [(&half, 1), (&whole, 0)] {
                 let part = slice(number, 2);
-                let mut carrier = Carrier::new(part, part, GroupId(20 + number as u64));
+                let mut carrier = Carrier::new(part, part, RaftGroupId(20 + number as u64));
                 carrier.go_all_the_way(from, &last).await;
                 for _ in 0..30 {
                     assert!(writes.work(&[&whole, &half, &last], &mut random).await);

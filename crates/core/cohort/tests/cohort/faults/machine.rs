@@ -5,7 +5,7 @@ use crate::faults::journal::Journal;
 use bytes::Bytes;
 use skein_cohort::{Cohort, CohortOptions, RequestError};
 use skein_model::{
-    ContentType, GroupId, HostId, ReplicaId, RowOp, StoreId, TableId, Transaction, TxId, Value, WriteOp,
+    ContentType, HostId, RaftGroupId, ReplicaId, RowOp, StoreId, TableId, Transaction, TxId, Value, WriteOp,
 };
 use skein_raft::{NoPeers, ReplicaAddr};
 use skein_raft::{Throttle, Timing};
@@ -191,7 +191,7 @@ impl Machine {
     pub async fn try_start_with(&self, log: Log) -> Result<Cohort, RequestError> {
         let (wall, no_room) = (self.wall.clone(), self.no_room.clone());
         let options = CohortOptions {
-            group: GroupId::FIRST,
+            group: RaftGroupId::FIRST,
             me: ME,
             founder: true,
             log: log.group(1),
@@ -252,35 +252,35 @@ impl Drives for OneStore {
         self.log_disk()
     }
 
-    fn groups(&self) -> Result<Vec<GroupId>, DrivesError> {
-        Ok(vec![GroupId::FIRST])
+    fn groups(&self) -> Result<Vec<RaftGroupId>, DrivesError> {
+        Ok(vec![RaftGroupId::FIRST])
     }
 
-    fn open(&self, _group: GroupId) -> Result<Arc<dyn Engine>, DrivesError> {
+    fn open(&self, _group: RaftGroupId) -> Result<Arc<dyn Engine>, DrivesError> {
         Ok(self.0.engine.clone())
     }
 
-    fn stage(&self, group: GroupId) -> Result<Arc<dyn Engine>, DrivesError> {
+    fn stage(&self, group: RaftGroupId) -> Result<Arc<dyn Engine>, DrivesError> {
         Err(DrivesError::NotStaged { group })
     }
 
-    fn promote(&self, group: GroupId) -> Result<(), DrivesError> {
+    fn promote(&self, group: RaftGroupId) -> Result<(), DrivesError> {
         Err(DrivesError::NotStaged { group })
     }
 
-    fn replica_record(&self, _group: GroupId) -> Result<Option<ReplicaRecord>, DrivesError> {
+    fn replica_record(&self, _group: RaftGroupId) -> Result<Option<ReplicaRecord>, DrivesError> {
         Ok(Some(ReplicaRecord::Exists(ReplicaId::of_store(ME.store))))
     }
 
-    fn record_replica(&self, group: GroupId, _replica_id: ReplicaId) -> Result<(), DrivesError> {
+    fn record_replica(&self, group: RaftGroupId, _replica_id: ReplicaId) -> Result<(), DrivesError> {
         Err(DrivesError::NotStaged { group })
     }
 
-    fn record_removal(&self, group: GroupId) -> Result<(), DrivesError> {
+    fn record_removal(&self, group: RaftGroupId) -> Result<(), DrivesError> {
         Err(DrivesError::NotStaged { group })
     }
 
-    fn remove(&self, group: GroupId) -> Result<(), DrivesError> {
+    fn remove(&self, group: RaftGroupId) -> Result<(), DrivesError> {
         Err(DrivesError::NotStaged { group })
     }
 

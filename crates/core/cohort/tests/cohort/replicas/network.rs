@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, StreamExt};
 use skein_cohort::Cohort;
-use skein_model::{GroupId, StoreId};
+use skein_model::{RaftGroupId, StoreId};
 use skein_raft::{MessageOrder, PeerError, Peers, ReplicaAddr};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -113,7 +113,7 @@ struct Link {
 }
 
 impl Peers for Link {
-    fn send(&self, to: ReplicaAddr, _group: GroupId, body: Bytes, _order: MessageOrder) {
+    fn send(&self, to: ReplicaAddr, _group: RaftGroupId, body: Bytes, _order: MessageOrder) {
         let (network, me) = (self.network.clone(), self.me);
         tokio::spawn(async move {
             if network.travel(me.store, to.store).await
@@ -127,7 +127,7 @@ impl Peers for Link {
     fn call(
         &self,
         to: ReplicaAddr,
-        _group: GroupId,
+        _group: RaftGroupId,
         body: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
@@ -156,7 +156,7 @@ impl Peers for Link {
     fn fetch(
         &self,
         from: ReplicaAddr,
-        _group: GroupId,
+        _group: RaftGroupId,
         body: Bytes,
     ) -> BoxStream<'static, Result<Bytes, PeerError>> {
         let (network, me) = (self.network.clone(), self.me);

@@ -2,7 +2,7 @@
 
 use crate::replicas::network::{Network, Random};
 use skein_cohort::{Cohort, CohortOptions, RequestError};
-use skein_model::{GroupId, HostId, StoreId};
+use skein_model::{HostId, RaftGroupId, StoreId};
 use skein_raft::ReplicaAddr;
 use skein_raft::{Reconcile, Timing};
 use skein_storage::drives::{Drives, MemDrives};
@@ -156,7 +156,7 @@ impl World {
             now.saturating_add_signed(skew.load(Ordering::SeqCst))
         };
         let options = CohortOptions {
-            group: GroupId::FIRST,
+            group: RaftGroupId::FIRST,
             me: replica(number),
             founder: number <= self.founders,
             log: log.group(1),

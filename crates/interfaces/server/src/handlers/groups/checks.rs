@@ -1,11 +1,11 @@
-//! Checks and repairs of a group, and its lists of conflicts and stray writes.
+//! Checks and repairs of a group, and its lists of conflicts and divergent writes.
 
 use crate::handlers::tables::answer as json;
 use crate::http::headers::RequestHeaders;
 use crate::http::params::{parameters, text};
 use crate::http::problem::{Answer, Problem};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
-use crate::http::route::GroupRoute;
+use crate::http::route::GeoRoute;
 use crate::state::view::View;
 use serde::de::DeserializeOwned;
 use skein_model::TxClock;
@@ -28,13 +28,13 @@ async fn request<T: DeserializeOwned>(
 /// Runs one step of a check or a repair.
 pub(super) async fn step(
     view: &View<'_>,
-    route: GroupRoute,
+    route: GeoRoute,
     name: &str,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer {
     let request = request(view, headers, body).await?;
-    json(&view.check_group(name, request, route == GroupRoute::Repair).await?)
+    json(&view.check_group(name, request, route == GeoRoute::Repair).await?)
 }
 
 /// Answers with the sums of this peer's replicas.
@@ -47,13 +47,13 @@ pub(super) async fn sums(view: &View<'_>, name: &str, query: Option<&str>) -> An
     json(&view.sum_replicas(name, at.map(TxClock)).await?)
 }
 
-/// Answers with a page of conflicts or of stray writes.
-pub(super) async fn list(view: &View<'_>, route: GroupRoute, name: &str, query: Option<&str>) -> Answer {
+/// Answers with a page of conflicts or of divergent writes.
+pub(super) async fn list(view: &View<'_>, route: GeoRoute, name: &str, query: Option<&str>) -> Answer {
     let [from] = parameters(query, ["from"])?;
     let from = from.map(|raw| text("from", raw)).transpose()?;
     match route {
-        GroupRoute::Conflicts => json(&view.group_conflicts(name, from.as_deref()).await?),
-        _ => json(&view.group_strays(name, from.as_deref()).await?),
+        GeoRoute::Conflicts => json(&view.group_conflicts(name, from.as_deref()).await?),
+        _ => json(&view.group_divergent_writes(name, from.as_deref()).await?),
     }
 }
 
@@ -63,5 +63,5 @@ pub(super) async fn decide(
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer {
-    json(&view.decide_strays(name, request(view, headers, body).await?).await?)
+    json(&view.decide_divergent_writes(name, request(view, headers, body).await?).await?)
 }

@@ -5,7 +5,7 @@ use skein_model::access::Action;
 
 /// A route that concerns groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum GroupRoute {
+pub(crate) enum GeoRoute {
     /// The requests of other cells.
     Link,
     List,
@@ -20,10 +20,10 @@ pub(crate) enum GroupRoute {
     Repair,
     AllowDeletions,
     Conflicts,
-    Strays,
+    DivergentWrites,
 }
 
-impl GroupRoute {
+impl GeoRoute {
     pub(super) fn needs(self, verb: Verb) -> Needs {
         const SEE: Needs = Needs::OneOf(&[Action::Observe, Action::Operate]);
         match self {
@@ -40,7 +40,7 @@ impl GroupRoute {
             | Self::Repair
             | Self::AllowDeletions
             | Self::Conflicts
-            | Self::Strays => Needs::OneOf(&[Action::Access]),
+            | Self::DivergentWrites => Needs::OneOf(&[Action::Access]),
             Self::HandOver | Self::TakeOver => Needs::OneOf(&[Action::Operate]),
         }
     }
@@ -52,27 +52,27 @@ impl GroupRoute {
 }
 
 pub(super) static GROUP_ROUTES: &[RouteSpec] = &[
-    post(Route::Group(GroupRoute::Link), &["/flock/groups/{group}/link"], DATA),
-    read(Route::Group(GroupRoute::List), &["/admin/groups"], ADMIN),
+    post(Route::Group(GeoRoute::Link), &["/flock/groups/{group}/link"], DATA),
+    read(Route::Group(GeoRoute::List), &["/admin/groups"], ADMIN),
     RouteSpec {
-        route: Route::Group(GroupRoute::Document),
+        route: Route::Group(GeoRoute::Document),
         paths: &["/admin/groups/{group}"],
         ports: ADMIN,
         verbs: &[Verb::Get, Verb::Head, Verb::Put, Verb::Delete],
         allow: "GET, HEAD, PUT, DELETE, OPTIONS",
     },
-    read(Route::Group(GroupRoute::Status), &["/admin/groups/{group}/status"], ADMIN),
-    post(Route::Group(GroupRoute::Plan), &["/admin/groups/{group}/plan"], ADMIN),
-    read(Route::Group(GroupRoute::Routes), &["/admin/groups/{group}/routes"], ADMIN),
-    post(Route::Group(GroupRoute::HandOver), &["/admin/groups/{group}/hand-over"], ADMIN),
-    post(Route::Group(GroupRoute::TakeOver), &["/admin/groups/{group}/take-over"], ADMIN),
-    post(Route::Group(GroupRoute::Check), &["/admin/groups/{group}/check"], ADMIN),
-    read(Route::Group(GroupRoute::Sums), &["/admin/groups/{group}/sums"], ADMIN),
-    post(Route::Group(GroupRoute::Repair), &["/admin/groups/{group}/repair"], ADMIN),
-    post(Route::Group(GroupRoute::AllowDeletions), &["/admin/groups/{group}/allow-deletions"], ADMIN),
-    read(Route::Group(GroupRoute::Conflicts), &["/admin/groups/{group}/conflicts"], ADMIN),
+    read(Route::Group(GeoRoute::Status), &["/admin/groups/{group}/status"], ADMIN),
+    post(Route::Group(GeoRoute::Plan), &["/admin/groups/{group}/plan"], ADMIN),
+    read(Route::Group(GeoRoute::Routes), &["/admin/groups/{group}/routes"], ADMIN),
+    post(Route::Group(GeoRoute::HandOver), &["/admin/groups/{group}/hand-over"], ADMIN),
+    post(Route::Group(GeoRoute::TakeOver), &["/admin/groups/{group}/take-over"], ADMIN),
+    post(Route::Group(GeoRoute::Check), &["/admin/groups/{group}/check"], ADMIN),
+    read(Route::Group(GeoRoute::Sums), &["/admin/groups/{group}/sums"], ADMIN),
+    post(Route::Group(GeoRoute::Repair), &["/admin/groups/{group}/repair"], ADMIN),
+    post(Route::Group(GeoRoute::AllowDeletions), &["/admin/groups/{group}/allow-deletions"], ADMIN),
+    read(Route::Group(GeoRoute::Conflicts), &["/admin/groups/{group}/conflicts"], ADMIN),
     RouteSpec {
-        route: Route::Group(GroupRoute::Strays),
+        route: Route::Group(GeoRoute::DivergentWrites),
         paths: &["/admin/groups/{group}/strays"],
         ports: ADMIN,
         verbs: &[Verb::Get, Verb::Head, Verb::Post],

@@ -1,6 +1,6 @@
 //! The names of routes in metrics and logs.
 
-use super::{AppRoute, GroupRoute, MonitorRoute, Route};
+use super::{AppRoute, GeoRoute, MonitorRoute, Route};
 
 /// The label of a request in the metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,7 +125,7 @@ impl Label {
             Route::Access => Label::Access,
             Route::Tokens => Label::Tokens,
             Route::Audit => Label::Audit,
-            Route::Group(GroupRoute::Link) => Label::Link,
+            Route::Group(GeoRoute::Link) => Label::Link,
             Route::Group(_) => Label::Groups,
             Route::App(AppRoute::Call) => Label::Call,
             Route::App(AppRoute::Run) => Label::Run,

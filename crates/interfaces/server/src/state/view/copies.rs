@@ -23,7 +23,7 @@ const PROGRESS_WITHIN: Duration = Duration::from_millis(500);
 pub(crate) type GroupHeaders = Vec<(HeaderName, HeaderValue)>;
 
 /// A write that concerns groups, and the copies that it waits for.
-pub(crate) struct GroupWrite(Option<(CopiesPlan, Duration)>);
+pub(crate) struct GeoWrite(Option<(CopiesPlan, Duration)>);
 
 fn header(name: HeaderName, value: impl ToString) -> Option<(HeaderName, HeaderValue)> {
     Some((name, HeaderValue::try_from(value.to_string()).ok()?))
@@ -129,8 +129,9 @@ impl View<'_> {
         let status = self.state.cell.group_status(&group, Instant::now() + PROGRESS_WITHIN).await;
         // The status has brought the newest catalog.
         let Some((group, range)) = filling() else { return Ok(()) };
-        let merges = status.iter().flat_map(|status| &status.links).flat_map(|link| &link.merges);
-        let rows = merges.filter(|merge| merge.range == range).map(|merge| merge.rows).sum();
+        let full_syncs = status.iter().flat_map(|status| &status.links).flat_map(|link| &link.full_syncs);
+        let rows =
+            full_syncs.filter(|full_sync| full_sync.range == range).map(|full_sync| full_sync.rows).sum();
         let detail = format!(
             "This cell is getting its first copy of {range}, and has seen {rows} rows so far. Read in another cell, or \
              try again later; see skein group status {group}."
@@ -159,7 +160,7 @@ impl View<'_> {
             Arrival::Behind => {
                 "has not arrived in time. Try again, or read without After to see an older state"
             }
-            Arrival::Stray => {
+            Arrival::Divergent => {
                 "will not arrive, because a take-over has left it out. See skein group strays, and read without After"
             }
         };
@@ -189,12 +190,12 @@ impl View<'_> {
         &self,
         ops: &[RowOp],
         headers: &RequestHeaders<'_>,
-    ) -> Answer<Option<Box<GroupWrite>>> {
+    ) -> Answer<Option<Box<GeoWrite>>> {
         let Some(copies) = headers.copies else {
             let geo = &self.state.catalog.borrow().geo;
             let is_copied = |op: &RowOp| op.op.writes() && geo.range_of(op.table, &op.key).is_some();
             return Ok(
-                (!geo.groups.is_empty() && ops.iter().any(is_copied)).then(|| Box::new(GroupWrite(None)))
+                (!geo.groups.is_empty() && ops.iter().any(is_copied)).then(|| Box::new(GeoWrite(None)))
             );
         };
         let (wanted, within) = parse_copies(copies)?;
@@ -202,16 +203,11 @@ impl View<'_> {
         for op in ops.iter().filter(|op| op.op.writes()) {
             self.check(&Action::Write(TableRef::Table(op.table), &op.key))?;
         }
-        Ok(Some(Box::new(GroupWrite(Some((self.state.cell.plan_copies(ops, wanted)?, within))))))
+        Ok(Some(Box::new(GeoWrite(Some((self.state.cell.plan_copies(ops, wanted)?, within))))))
     }
 
     /// Waits for the copies of a write that got this time, and completes its answer.
-    pub(crate) async fn finish_write(
-        &self,
-        write: &GroupWrite,
-        time: TxClock,
-        response: &mut Response<Body>,
-    ) {
+    pub(crate) async fn finish_write(&self, write: &GeoWrite, time: TxClock, response: &mut Response<Body>) {
         add_headers(response, self.describe_write(time));
         let Some((plan, within)) = &write.0 else { return };
         let cell = &self.state.cell;

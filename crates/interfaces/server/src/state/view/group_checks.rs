@@ -4,7 +4,8 @@
 use super::View;
 use crate::http::problem::Answer;
 use skein_cell::geo::{
-    CheckRequest, CheckStep, DecidedStray, GroupListing, ListedConflict, ListedStray, PeerSums, StrayDecision,
+    CheckRequest, CheckStep, DecidedDivergentWrite, DivergentWriteDecision, GeoListing, ListedConflict,
+    ListedDivergentWrite, PeerSums,
 };
 use skein_model::TxClock;
 use skein_model::access::Action;
@@ -37,26 +38,26 @@ impl View<'_> {
         &self,
         name: &str,
         from: Option<&str>,
-    ) -> Answer<GroupListing<ListedConflict>> {
+    ) -> Answer<GeoListing<ListedConflict>> {
         self.check(&Action::Access)?;
         Ok(self.state.cell.group_conflicts(name, from).await?)
     }
 
-    pub(crate) async fn group_strays(
+    pub(crate) async fn group_divergent_writes(
         &self,
         name: &str,
         from: Option<&str>,
-    ) -> Answer<GroupListing<ListedStray>> {
+    ) -> Answer<GeoListing<ListedDivergentWrite>> {
         self.check(&Action::Access)?;
-        Ok(self.state.cell.group_strays(name, from).await?)
+        Ok(self.state.cell.group_divergent_writes(name, from).await?)
     }
 
-    pub(crate) async fn decide_strays(
+    pub(crate) async fn decide_divergent_writes(
         &self,
         name: &str,
-        decision: StrayDecision,
-    ) -> Answer<GroupListing<DecidedStray>> {
+        decision: DivergentWriteDecision,
+    ) -> Answer<GeoListing<DecidedDivergentWrite>> {
         self.check(&Action::Access)?;
-        Ok(self.state.cell.decide_strays(name, decision).await?)
+        Ok(self.state.cell.decide_divergent_writes(name, decision).await?)
     }
 }

@@ -3,7 +3,7 @@
 use super::View;
 use crate::http::problem::Answer;
 use bytes::Bytes;
-use skein_cell::geo::{CellRoutes, GeoGroup, GroupDocument, GroupPlan, GroupStatus, NewWriter};
+use skein_cell::geo::{CellRoutes, GeoDocument, GeoGroup, GeoPlan, GeoStatus, NewWriter};
 use skein_model::TableId;
 use skein_model::access::Action;
 use std::collections::BTreeSet;
@@ -36,7 +36,7 @@ impl View<'_> {
         Ok(self.state.cell.group(name)?)
     }
 
-    pub(crate) async fn group_status(&self, name: &str) -> Answer<GroupStatus> {
+    pub(crate) async fn group_status(&self, name: &str) -> Answer<GeoStatus> {
         Ok(self.state.cell.group_status(name, self.deadline()).await?)
     }
 
@@ -44,7 +44,7 @@ impl View<'_> {
         Ok(self.state.cell.group_routes(name, self.group_deadline()).await?)
     }
 
-    pub(crate) async fn plan_group(&self, name: &str, document: GroupDocument) -> Answer<GroupPlan> {
+    pub(crate) async fn plan_group(&self, name: &str, document: GeoDocument) -> Answer<GeoPlan> {
         self.check(&Action::Access)?;
         Ok(self.state.cell.plan_group(name, document, Instant::now() + PATIENCE).await?)
     }
@@ -52,7 +52,7 @@ impl View<'_> {
     pub(crate) async fn put_group(
         &self,
         name: &str,
-        document: GroupDocument,
+        document: GeoDocument,
         if_version: Option<u64>,
     ) -> Answer<Arc<GeoGroup>> {
         self.check(&Action::Access)?;

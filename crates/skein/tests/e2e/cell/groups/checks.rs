@@ -1,4 +1,4 @@
-//! `skein group check`, `repair`, `conflicts` and `strays`.
+//! `skein group check`, `repair`, `conflicts` and `divergent_writes`.
 
 use super::commands::has;
 use super::damage::lose_rows;
@@ -7,7 +7,7 @@ use crate::support::{get, http, put, said};
 use serde_json::Value;
 
 #[test]
-fn an_operator_finds_and_repairs_lost_rows_and_sees_conflicts_and_strays() {
+fn an_operator_finds_and_repairs_lost_rows_and_sees_conflicts_and_divergent_writes() {
     let mut world = World::start(&["ams", "osl"]);
     for key in ["1", "2", "a%20b"] {
         put(&world.server("ams").http, &format!("/orders/{key}"), "1");

@@ -40,7 +40,7 @@ fn a_copy_gets_the_parts_of_films_and_keeps_its_own_indexes() {
 }
 
 #[test]
-fn a_stray_append_keeps_the_parts_that_it_shares_with_a_value_that_is_gone() {
+fn a_divergent_write_append_keeps_the_parts_that_it_shares_with_a_value_that_is_gone() {
     let world = World::start(&["ams", "osl"]);
     let (ams, osl, film) = (world.server("ams"), world.server("osl"), noise(3, 17 << 20));
     let write = |method, target, body: &[u8]| {
@@ -84,7 +84,7 @@ fn an_upload_waits_for_the_copies_that_its_first_request_wants() {
 }
 
 #[test]
-fn a_stray_that_a_unique_index_refuses_does_not_hold_up_the_others() {
+fn a_divergent_write_that_a_unique_index_refuses_does_not_hold_up_the_others() {
     let world = World::start(&["ams", "osl"]);
     let (ams, osl) = (world.server("ams"), world.server("osl"));
     assert_eq!(http(&osl.admin, "PUT", "/admin/tables/orders", &[], r#"{"unique":{"n":"/n"}}"#).status, 200);

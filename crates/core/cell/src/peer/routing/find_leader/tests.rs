@@ -1,7 +1,7 @@
 use super::*;
 use std::cell::RefCell;
 
-const GROUP: GroupId = GroupId(1);
+const GROUP: RaftGroupId = RaftGroupId(1);
 const HOSTS: [HostId; 3] = [HostId(1), HostId(2), HostId(3)];
 
 fn id() -> TxId {

@@ -47,24 +47,24 @@ fn slice(number: i64, count: i64) -> Slice {
 fn each_part_goes_by_itself_and_what_was_asked_of_the_old_cohort_is_asked_of_the_new_one() {
     let (before, after) = (routes(&[]), routes(&[2]));
     let old = before.place_at(6).unwrap();
-    assert_eq!((old.group, &old.hosts[..], old.slice), (GroupId(1), &[HostId(1)][..], slice(2, 4)));
+    assert_eq!((old.group, &old.hosts[..], old.slice), (RaftGroupId(1), &[HostId(1)][..], slice(2, 4)));
     assert!(before.is_at(&old) && !after.is_at(&old));
     let status = RowRequest::TxStatus(TxId::draw_at(1, [0; TxId::RANDOM_BYTES], 6));
     let new = after.place_for(&status, old.slice).unwrap();
-    assert_eq!((new.group, &new.hosts[..]), (GroupId(5), &[HostId(5)][..]));
-    assert_eq!(after.place_at(4).unwrap().group, GroupId(1));
+    assert_eq!((new.group, &new.hosts[..]), (RaftGroupId(5), &[HostId(5)][..]));
+    assert_eq!(after.place_at(4).unwrap().group, RaftGroupId(1));
     // A request that learns of the move before the catalog does tries the new cohort.
     let ahead = before.place_ahead(&old).unwrap();
-    assert_eq!((ahead.group, ahead.ahead), (GroupId(5), true));
+    assert_eq!((ahead.group, ahead.ahead), (RaftGroupId(5), true));
     assert_eq!(after.place_ahead(&new), None);
 }
 
 #[test]
 fn rows_of_one_slice_are_in_one_place_or_in_several() {
     let (before, after) = (routes(&[]), routes(&[2]));
-    assert_eq!(before.place_of(slice(0, 2)).map(|place| place.group), Some(GroupId(1)));
+    assert_eq!(before.place_of(slice(0, 2)).map(|place| place.group), Some(RaftGroupId(1)));
     assert_eq!(after.place_of(slice(0, 2)), None);
-    assert_eq!(after.place_of(slice(6, 8)).map(|place| place.group), Some(GroupId(5)));
+    assert_eq!(after.place_of(slice(6, 8)).map(|place| place.group), Some(RaftGroupId(5)));
     assert_eq!(after.slice_indexes(slice(0, 2)), [0, 2]);
     assert_eq!(after.slice_indexes(slice(6, 8)), [2]);
     let read = |hash| RowRequest::Ask {
@@ -74,7 +74,7 @@ fn rows_of_one_slice_are_in_one_place_or_in_several() {
         outcome: skein_cohort::Outcome::Aborted,
         about: hash,
     };
-    assert_eq!(after.place_for(&read(4), slice(0, 2)).map(|place| place.group), Some(GroupId(1)));
+    assert_eq!(after.place_for(&read(4), slice(0, 2)).map(|place| place.group), Some(RaftGroupId(1)));
     assert_eq!(after.place_for(&RowRequest::Promise(None, slice(0, 2)), slice(0, 2)), None);
 }
 

@@ -3,9 +3,9 @@ use super::*;
 use crate::rules::entry::{EntryLeadership, WriteEntry};
 use crate::rules::two_phase::{Begin, Stage, TxQuery, TxRequest};
 use bytes::Bytes;
-use skein_model::{GroupId, RowOp, WriteOp};
+use skein_model::{RaftGroupId, RowOp, WriteOp};
 
-const TO: GroupId = GroupId(9);
+const TO: RaftGroupId = RaftGroupId(9);
 
 fn half(number: i64) -> Slice {
     Slice::new(number, 2).unwrap()

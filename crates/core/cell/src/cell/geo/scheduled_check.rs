@@ -1,12 +1,12 @@
 //! What the peer that runs a group does besides the links: it checks the other cells on the
-//! document's schedule, reports differences, and counts conflicts and strays.
+//! document's schedule, reports differences, and counts conflicts and divergent writes.
 
 use super::progress::ProgressKey;
 use super::{GeoError, soon};
 use crate::cell::Cell;
 use crate::peer::stopping::stopped;
 use crate::rules::alerts::AlertKind;
-use crate::rules::geo::findings::{CheckRequest, CheckResult, GroupFindings};
+use crate::rules::geo::findings::{CheckRequest, CheckResult, GeoFindings};
 use crate::rules::geo::group::GeoGroup;
 use crate::rules::time_of_day::DAY;
 use futures_util::future::{join, join_all};
@@ -26,12 +26,12 @@ const COUNT_PAUSE_MAX: Duration = Duration::from_secs(60);
 const AGAIN: Duration = Duration::from_secs(3600);
 
 /// See the [module](self). It works with one document.
-pub(super) struct GroupPatrol {
+pub(super) struct ScheduledCheck {
     pub(super) cell: Cell,
     pub(super) group: Arc<GeoGroup>,
 }
 
-impl GroupPatrol {
+impl ScheduledCheck {
     /// Runs until the peer stops.
     pub(super) async fn run(self) {
         let checks = self.group.others().map(|with| self.check_on_schedule(with));
@@ -107,7 +107,7 @@ impl GroupPatrol {
         let wall = cell.peer.wall();
         let counts = cell.count_listed(&group, TxClock(wall - wall % DAY)).await?;
         self.show_counts(counts);
-        if counts != (stored.conflicts_today, stored.open_strays) {
+        if counts != (stored.conflicts_today, stored.open_divergent_writes) {
             cell.put_progress(&group, ProgressKey::Counts, Some(&counts)).await?;
         }
         Ok(())
@@ -128,13 +128,13 @@ impl GroupPatrol {
         }
     }
 
-    fn show_counts(&self, (conflicts, strays): (u64, u64)) {
+    fn show_counts(&self, (conflicts, divergent_writes): (u64, u64)) {
         gauge!("skein_group_conflicts_today", "group" => self.group.name.clone()).set(conflicts as f64);
-        gauge!("skein_group_open_strays", "group" => self.group.name.clone()).set(strays as f64);
+        gauge!("skein_group_open_strays", "group" => self.group.name.clone()).set(divergent_writes as f64);
     }
 }
 
-impl Drop for GroupPatrol {
+impl Drop for ScheduledCheck {
     /// Another peer reports from now on.
     fn drop(&mut self) {
         self.group.others().for_each(|with| self.show_differing(with, 0, false));
@@ -148,14 +148,14 @@ impl Cell {
     }
 
     /// The stored counts and results of checks.
-    pub(super) async fn findings(&self, group: &GeoGroup) -> Result<GroupFindings, RequestError> {
-        let (conflicts_today, open_strays) =
+    pub(super) async fn findings(&self, group: &GeoGroup) -> Result<GeoFindings, RequestError> {
+        let (conflicts_today, open_divergent_writes) =
             self.noted(group, ProgressKey::Counts, None).await?.value.unwrap_or_default();
         let mut checks = Vec::new();
         for (name, member) in group.document.cells.iter().filter(|(name, _)| **name != group.me) {
             let last = self.last_check(group, member.cell).await?;
             checks.extend(last.map(|last| CheckResult { with: name.clone(), ..last }));
         }
-        Ok(GroupFindings { conflicts_today, open_strays, checks })
+        Ok(GeoFindings { conflicts_today, open_divergent_writes, checks })
     }
 }

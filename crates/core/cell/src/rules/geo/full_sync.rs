@@ -1,9 +1,9 @@
 //! Merges the rows of another cell into this one, without the history of either.
 //!
-//! A merge makes the first copy, brings a lapsed or restored cell back, and replaces stray writes.
-//! Watermarks tell a row that has not arrived from one that was deleted: if a cell has applied a
-//! write and lacks its row, the row was deleted. Source: Bieniusa et al., "An optimized
-//! conflict-free replicated set" (2012).
+//! A full sync makes the first copy, brings back a cell that was restored or is beyond retention,
+//! and replaces divergent writes. Watermarks tell a row that has not arrived from one that was
+//! deleted: if a cell has applied a write and lacks its row, the row was deleted. Source: Bieniusa
+//! et al., "An optimized conflict-free replicated set" (2012).
 
 use super::watermarks::Watermarks;
 use bytes::Bytes;
@@ -27,7 +27,7 @@ pub(crate) struct RowHead {
 
 /// What to do with a row of this cell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MergeAction {
+pub(crate) enum SyncAction {
     Keep,
     /// Offer it the other cell's version.
     Take,
@@ -35,21 +35,22 @@ pub(crate) enum MergeAction {
     Delete,
 }
 
-/// A running merge of one range. It is stored with each page, so another peer can continue it.
+/// A running full sync of one range. It is stored with each page, so another peer can continue it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RangeMerge {
+pub(crate) struct RangeSync {
     /// The other cell.
     pub(crate) source: String,
     pub(crate) site: SiteId,
     /// The time at which its rows are read, and its watermarks at that time.
     pub(crate) at: TxClock,
     pub(crate) marks: Watermarks,
-    /// The [cleaning](super::group::GroupRange::cleaning) that this merge does.
+    /// The [cleaning](super::group::GeoRange::cleaning) that this full sync does.
     pub(crate) cleans: Option<u64>,
-    /// Whether it only looks for deletions that this cell has missed. After a lapse, an old write
-    /// may have met a cell that had forgotten a later deletion, while a third cell still knew it.
-    /// Or it loses in the other cell to a deletion that the merge from there no longer showed.
-    pub(crate) is_review: bool,
+    /// Whether it only looks for deletions that this cell has missed. After a cell was beyond
+    /// retention, an old write may have met a cell that had forgotten a later deletion, while a
+    /// third cell still knew it. Or it loses in the other cell to a deletion that the full sync
+    /// from there no longer showed.
+    pub(crate) is_anti_entropy: bool,
     /// The key at which the next page begins; `None` at the end of a pass.
     pub(crate) next: Option<Bytes>,
     /// Whether this is the second pass, which deletes what the first one has counted.
@@ -62,32 +63,32 @@ pub(crate) struct RangeMerge {
     pub(crate) listed: Vec<Bytes>,
 }
 
-impl RangeMerge {
+impl RangeSync {
     /// Compares the versions of a row. `have` are the watermarks of this cell.
     pub(crate) fn compare(
         &self,
         own: Option<RowHead>,
         theirs: Option<RowHead>,
         have: &Watermarks,
-    ) -> MergeAction {
+    ) -> SyncAction {
         match (own, theirs) {
             // The link brings it in its order.
-            (_, Some(theirs)) if self.is_review && !have.cover(theirs.origin) => MergeAction::Keep,
+            (_, Some(theirs)) if self.is_anti_entropy && !have.cover(theirs.origin) => SyncAction::Keep,
             // A new version that loses is offered, too, because that lists the conflict. The
             // writes of one site have no conflicts with each other.
             (Some(own), Some(theirs))
                 if own < theirs || (own.origin.site != theirs.origin.site && !have.cover(theirs.origin)) =>
             {
-                MergeAction::Take
+                SyncAction::Take
             }
-            // Links may have skipped the version as a stray.
-            (None, Some(theirs)) if !have.cover(theirs.origin) || self.cleans.is_some() => MergeAction::Take,
+            // Links may have skipped the version as a divergent write.
+            (None, Some(theirs)) if !have.cover(theirs.origin) || self.cleans.is_some() => SyncAction::Take,
             (Some(own), None)
                 if !own.is_deletion && self.has_deleted(own.origin) && !planted::is(Bug::EarlyTombstone) =>
             {
-                MergeAction::Delete
+                SyncAction::Delete
             }
-            _ => MergeAction::Keep,
+            _ => SyncAction::Keep,
         }
     }
 
@@ -113,9 +114,9 @@ impl RangeMerge {
     }
 }
 
-/// A stray write that a merge has replaced. Its value is in a row of its own.
+/// A divergent write that a full sync has replaced. Its value is in a row of its own.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StrayRecord {
+pub(crate) struct DivergentWriteRecord {
     pub(crate) table: TableId,
     pub(crate) key: Bytes,
     pub(crate) origin: Origin,
@@ -123,24 +124,27 @@ pub(crate) struct StrayRecord {
     pub(crate) lifetime: Option<Lifetime>,
 }
 
-impl StrayRecord {
-    /// The length of a [prefix](StrayRecord::row_prefix), and of a key after the group's name.
+impl DivergentWriteRecord {
+    /// The length of a [prefix](DivergentWriteRecord::row_prefix), and of a key after the group's
+    /// name.
     pub(crate) const PREFIX_BYTES: usize = 16;
     pub(crate) const KEY_BYTES: usize = 32;
     /// The further byte in the key of its value, and of the note that it was taken or dropped.
     pub(crate) const VALUE: u8 = 0;
     pub(crate) const NOTE: u8 = 1;
 
-    /// What follows the group's name in the keys of all strays of a row.
+    /// What follows the group's name in the keys of all divergent writes of a row.
     pub(crate) fn row_prefix(table: TableId, key: &[u8]) -> Vec<u8> {
         [table.0, xxhash_rust::xxh3::xxh3_64(key)].map(u64::to_be_bytes).concat()
     }
 
-    /// Its key in the table of strays, which is the same in all cells.
+    /// Its key in the table of divergent writes, which is the same in all cells.
     ///
     /// `| group's name | 00 | table u64 be | key's hash u64 be | time u64 be | site u64 be |`
     pub(crate) fn row_key(&self, group: &str) -> Bytes {
         let origin = [self.origin.time.0, self.origin.site.0].map(u64::to_be_bytes).concat();
-        [group.as_bytes(), &[0], &StrayRecord::row_prefix(self.table, &self.key), &origin].concat().into()
+        [group.as_bytes(), &[0], &DivergentWriteRecord::row_prefix(self.table, &self.key), &origin]
+            .concat()
+            .into()
     }
 }

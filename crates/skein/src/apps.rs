@@ -6,10 +6,10 @@ mod top;
 use crate::args::{AdminArgs, AppArgs, AppFileArgs, AppVerb, DeadArgs, ReplayArgs};
 use crate::atlas::confirmed;
 use crate::client::{Answer, Call, Connection, path_segment};
+use crate::error::{CliError, Exit};
 use crate::output;
 use crate::rows::printable;
 use crate::status::{columns, connection, parse, request};
-use crate::trouble::{Exit, Trouble};
 use crate::units::date_and_time;
 use http::Method;
 use serde::de::DeserializeOwned;
@@ -20,7 +20,7 @@ use std::path::Path;
 const NO_APPS: &str = "there are no apps; skein app put FILE uploads one";
 
 /// Runs `skein app`.
-pub async fn run(AppArgs { admin, verb }: AppArgs) -> Result<Exit, Trouble> {
+pub async fn run(AppArgs { admin, verb }: AppArgs) -> Result<Exit, CliError> {
     let admin = &mut AppAdmin { connection: connection(&admin, "cannot use --admin-url")?, args: admin };
     let outcome = match &verb {
         AppVerb::Put(file) => put(admin, file).await,
@@ -43,15 +43,15 @@ struct AppAdmin {
 }
 
 impl AppAdmin {
-    async fn request(&mut self, what: &str, call: Call) -> Result<Answer, Trouble> {
+    async fn request(&mut self, what: &str, call: Call) -> Result<Answer, CliError> {
         request(&mut self.connection, &self.args, what, call).await
     }
 
-    async fn ask<T: DeserializeOwned>(&mut self, what: &str, call: Call) -> Result<T, Trouble> {
+    async fn ask<T: DeserializeOwned>(&mut self, what: &str, call: Call) -> Result<T, CliError> {
         parse(&self.request(what, call).await?, what)
     }
 
-    async fn apps(&mut self) -> Result<Vec<AppInfo>, Trouble> {
+    async fn apps(&mut self) -> Result<Vec<AppInfo>, CliError> {
         self.ask("cannot list the apps", Call::new(Method::GET, "/admin/apps")).await
     }
 }
@@ -69,7 +69,7 @@ fn harmless(text: &str, indent: &str) -> String {
 }
 
 /// Prints an error, which may quote an app.
-fn complain(trouble: &Trouble) -> Exit {
+fn complain(trouble: &CliError) -> Exit {
     output::err(harmless(&trouble.render(), ""));
     trouble.exit()
 }
@@ -78,16 +78,16 @@ fn app_name(AppFileArgs { file, name }: &AppFileArgs) -> String {
     name.clone().unwrap_or_else(|| file.file_stem().unwrap_or_default().to_string_lossy().into_owned())
 }
 
-fn read(file: &Path) -> Result<Vec<u8>, Trouble> {
+fn read(file: &Path) -> Result<Vec<u8>, CliError> {
     std::fs::read(file)
-        .map_err(|e| Trouble::new(Exit::Failed, format!("cannot read {}", file.display())).because_of(&e))
+        .map_err(|e| CliError::new(Exit::Failed, format!("cannot read {}", file.display())).because_of(&e))
 }
 
 fn summary(AppInfo { name, version, handlers, .. }: &AppInfo) -> String {
     harmless(&format!("{name}: version {version} with {handlers}"), "  ")
 }
 
-async fn upload(admin: &mut AppAdmin, args: &AppFileArgs, code: Vec<u8>) -> Result<(), Trouble> {
+async fn upload(admin: &mut AppAdmin, args: &AppFileArgs, code: Vec<u8>) -> Result<(), CliError> {
     let name = app_name(args);
     let what = format!("cannot upload {} as app {name}", args.file.display());
     let uploaded = admin.ask(&what, call(Method::PUT, &name, "").body(code)).await;
@@ -99,11 +99,11 @@ async fn upload(admin: &mut AppAdmin, args: &AppFileArgs, code: Vec<u8>) -> Resu
     Ok(())
 }
 
-async fn put(admin: &mut AppAdmin, args: &AppFileArgs) -> Result<Exit, Trouble> {
+async fn put(admin: &mut AppAdmin, args: &AppFileArgs) -> Result<Exit, CliError> {
     upload(admin, args, read(&args.file)?).await.map(|()| Exit::Done)
 }
 
-async fn list(admin: &mut AppAdmin, json: bool) -> Result<Exit, Trouble> {
+async fn list(admin: &mut AppAdmin, json: bool) -> Result<Exit, CliError> {
     let apps = admin.apps().await?;
     let line = |app: &AppInfo| {
         let earlier = app.versions.iter().filter(|it| it.version != app.version);
@@ -127,7 +127,7 @@ async fn list(admin: &mut AppAdmin, json: bool) -> Result<Exit, Trouble> {
     Ok(Exit::Done)
 }
 
-async fn roll_back(admin: &mut AppAdmin, app: &str, to: Option<u64>) -> Result<Exit, Trouble> {
+async fn roll_back(admin: &mut AppAdmin, app: &str, to: Option<u64>) -> Result<Exit, CliError> {
     let query = to.map(|to| format!("?to={to}")).unwrap_or_default();
     let call = call(Method::POST, app, &format!("/rollback{query}"));
     let app: AppInfo = admin.ask(&format!("cannot roll back app {app}"), call).await?;
@@ -136,7 +136,10 @@ async fn roll_back(admin: &mut AppAdmin, app: &str, to: Option<u64>) -> Result<E
     Ok(Exit::Done)
 }
 
-async fn dead(admin: &mut AppAdmin, DeadArgs { app, retry, drop, json }: &DeadArgs) -> Result<Exit, Trouble> {
+async fn dead(
+    admin: &mut AppAdmin,
+    DeadArgs { app, retry, drop, json }: &DeadArgs,
+) -> Result<Exit, CliError> {
     let (id, method, verb, done) = match (retry, drop) {
         (Some(id), _) => (id, Method::POST, "retry", "queued again"),
         (_, Some(id)) => (id, Method::DELETE, "drop", "dropped"),
@@ -149,7 +152,7 @@ async fn dead(admin: &mut AppAdmin, DeadArgs { app, retry, drop, json }: &DeadAr
     Ok(Exit::Done)
 }
 
-async fn list_dead(admin: &mut AppAdmin, app: &str, json: bool) -> Result<Exit, Trouble> {
+async fn list_dead(admin: &mut AppAdmin, app: &str, json: bool) -> Result<Exit, CliError> {
     let what = format!("cannot list the dead events of app {app}");
     let mut events: Vec<DeadEvent> = admin.ask(&what, call(Method::GET, app, "/dead")).await?;
     events.sort_by_key(|event| event.time);
@@ -169,7 +172,7 @@ fn dead_entry(DeadEvent { id, handler, key, time, error }: &DeadEvent) -> String
     harmless(&format!("{}  {handler}{key}\nID {id}\n{error}", date_and_time(*time)), "    ")
 }
 
-async fn replay(admin: &mut AppAdmin, args: &ReplayArgs) -> Result<Exit, Trouble> {
+async fn replay(admin: &mut AppAdmin, args: &ReplayArgs) -> Result<Exit, CliError> {
     let ReplayArgs { app, handler, since, table } = args;
     let mut path = format!("/replay?handler={}", path_segment(handler));
     path.extend(table.as_ref().map(|table| format!("&table={}", path_segment(table))));
@@ -189,7 +192,7 @@ async fn replay(admin: &mut AppAdmin, args: &ReplayArgs) -> Result<Exit, Trouble
     Ok(Exit::Done)
 }
 
-async fn remove(admin: &mut AppAdmin, app: &str, yes: bool) -> Result<Exit, Trouble> {
+async fn remove(admin: &mut AppAdmin, app: &str, yes: bool) -> Result<Exit, CliError> {
     let what = format!("cannot remove app {app}");
     if !yes {
         // A wrong name is reported before the question.

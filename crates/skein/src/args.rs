@@ -26,7 +26,7 @@ pub use serve::{Find, InitArgs, Load, LogFormat, ServeArgs, Settings};
 pub use table::{TableArgs, TableDeletionArgs, TableSettingArgs, TableVerb};
 pub use tools::{CompletionsArgs, ConsoleArgs, DemoArgs, ManArgs, Shell};
 
-use crate::trouble::EXIT_CODES;
+use crate::error::EXIT_CODES;
 use clap::{Args, Parser, Subcommand};
 use skein_model::TxClock;
 use std::ffi::OsString;

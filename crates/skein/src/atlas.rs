@@ -4,10 +4,10 @@ mod balance;
 
 use crate::args::{AdminArgs, AtlasArgs, AtlasVerb, Wanted};
 use crate::client::{Call, Connection};
+use crate::error::{CliError, Exit};
 use crate::output;
 use crate::signals::Stops;
 use crate::status::{connection, fetch, named, progress_text, unreachable, without_catalog};
-use crate::trouble::{Exit, Trouble};
 use http::Method;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use serde_json::json;
@@ -29,7 +29,7 @@ const ATLAS_BYTES_MAX: u64 = 1 << 20;
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Runs `skein atlas`.
-pub async fn run(args: AtlasArgs) -> Result<Exit, Trouble> {
+pub async fn run(args: AtlasArgs) -> Result<Exit, CliError> {
     let what = "cannot read or change the atlas";
     let mut admin = connection(&args.admin, what)?;
     match args.verb {
@@ -82,7 +82,7 @@ async fn apply(
     Proposal { targets, advice }: Proposal,
     yes: bool,
     detach: bool,
-) -> Result<Exit, Trouble> {
+) -> Result<Exit, CliError> {
     output::out(plan(status, &targets).trim_end());
     advice.iter().for_each(output::err);
     if !yes && needs_consent(status, &targets) && !confirmed()? {
@@ -99,11 +99,11 @@ async fn apply(
 
 /// Reads the atlas from the file, standard input or `--hosts`. `None` with `--spread`, which
 /// computes one instead.
-fn read_wanted(wanted: &Wanted) -> Result<Option<Proposal>, Trouble> {
+fn read_wanted(wanted: &Wanted) -> Result<Option<Proposal>, CliError> {
     if !wanted.spread.is_empty() {
         return Ok(None);
     }
-    let wrong = || Trouble::new(Exit::Config, "cannot read the new atlas");
+    let wrong = || CliError::new(Exit::Config, "cannot read the new atlas");
     let bytes = match (&wanted.hosts[..], &wanted.file) {
         ([], Some(file)) if file.as_os_str() == "-" => {
             let mut bytes = Vec::new();
@@ -124,20 +124,20 @@ fn read_wanted(wanted: &Wanted) -> Result<Option<Proposal>, Trouble> {
 }
 
 /// Proposes an atlas for `--spread`.
-fn propose(status: &CellStatus, wanted: &Wanted) -> Result<Proposal, Trouble> {
+fn propose(status: &CellStatus, wanted: &Wanted) -> Result<Proposal, CliError> {
     let request =
         SpreadRequest { spread: wanted.spread.clone(), replicas: wanted.replicas, cohorts: wanted.cohorts };
     operating::propose(status, &request).map_err(|e| trouble(Exit::Config, "cannot propose an atlas", e))
 }
 
-fn trouble(exit: Exit, what: &str, error: PlanError) -> Trouble {
-    Trouble::new(exit, what).because(error.because).next(error.next)
+fn trouble(exit: Exit, what: &str, error: PlanError) -> CliError {
+    CliError::new(exit, what).because(error.because).next(error.next)
 }
 
 /// Asks on the terminal for confirmation.
-pub fn confirmed() -> Result<bool, Trouble> {
+pub fn confirmed() -> Result<bool, CliError> {
     if !io::stdin().is_terminal() {
-        return Err(Trouble::new(Exit::Config, "cannot ask for confirmation")
+        return Err(CliError::new(Exit::Config, "cannot ask for confirmation")
             .because("standard input is not a terminal")
             .next("add --yes to continue without confirmation"));
     }
@@ -145,7 +145,7 @@ pub fn confirmed() -> Result<bool, Trouble> {
     let mut answer = String::new();
     io::stdin()
         .read_line(&mut answer)
-        .map_err(|e| Trouble::new(Exit::Failed, "cannot read the answer").because_of(&e))?;
+        .map_err(|e| CliError::new(Exit::Failed, "cannot read the answer").because_of(&e))?;
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }
 
@@ -154,7 +154,7 @@ async fn put(
     args: &AdminArgs,
     targets: &[BTreeSet<HostId>],
     version: u64,
-) -> Result<(), Trouble> {
+) -> Result<(), CliError> {
     let what = "cannot change the atlas";
     let call = Call::new(Method::PUT, "/admin/atlas")
         .header("if-match", format!("\"{version}\""))
@@ -167,7 +167,7 @@ async fn put(
     if answer.status.is_success() {
         return Ok(());
     }
-    let trouble = Trouble::new(Exit::Failed, what).because(answer.explanation());
+    let trouble = CliError::new(Exit::Failed, what).because(answer.explanation());
     Err(if answer.status == http::StatusCode::PRECONDITION_FAILED {
         trouble
             .next("the atlas was changed in the meantime; check it with skein atlas show, then run this command again")
@@ -202,15 +202,15 @@ fn show(status: &CellStatus) -> String {
 }
 
 /// Shows the current moves until all cohorts are settled. SIGINT ends the display, not the moves.
-async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, Trouble> {
+async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, CliError> {
     let mut stops = Stops::listen();
-    let mut board = Board::new(io::stderr().is_terminal());
+    let mut display = ProgressDisplay::new(io::stderr().is_terminal());
     let mut answered = tokio::time::Instant::now();
     loop {
         let looked = tokio::select! {
             biased;
             exit = stops.next() => {
-                board.clear();
+                display.clear();
                 output::out("the move continues; skein atlas watch shows its progress, skein atlas cancel cancels it");
                 return Ok(exit);
             }
@@ -219,16 +219,16 @@ async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, Trouble
         match looked {
             Ok(status) => {
                 answered = tokio::time::Instant::now();
-                board.show(&status);
+                display.show(&status);
                 if status.cohorts.is_empty() {
-                    board.clear();
+                    display.clear();
                     output::out("there is no atlas yet; create one with skein atlas apply --hosts HOST,…");
                     return Ok(Exit::Done);
                 }
                 if status.cohorts.iter().all(|cohort| cohort.state == CohortState::Settled)
                     && without_catalog(&status).is_empty()
                 {
-                    board.clear();
+                    display.clear();
                     output::out(format_args!("settled: {}", output::count(status.cohorts.len(), "cohort")));
                     return Ok(Exit::Done);
                 }
@@ -240,7 +240,7 @@ async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, Trouble
         tokio::select! {
             biased;
             exit = stops.next() => {
-                board.clear();
+                display.clear();
                 output::out("the move continues; skein atlas watch shows its progress, skein atlas cancel cancels it");
                 return Ok(exit);
             }
@@ -251,7 +251,7 @@ async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, Trouble
 
 /// Progress display: a bar for each cohort that moves or, during resharding, for each slice.
 /// Without a terminal, it prints a line for each change.
-struct Board {
+struct ProgressDisplay {
     bars: Option<MultiProgress>,
     /// The last progress line of the resharding.
     number: Option<String>,
@@ -261,10 +261,10 @@ struct Board {
     said: BTreeMap<usize, String>,
 }
 
-impl Board {
-    fn new(terminal: bool) -> Board {
+impl ProgressDisplay {
+    fn new(terminal: bool) -> ProgressDisplay {
         let bars = terminal.then(MultiProgress::new);
-        Board { bars, number: None, catalog: None, shown: BTreeMap::new(), said: BTreeMap::new() }
+        ProgressDisplay { bars, number: None, catalog: None, shown: BTreeMap::new(), said: BTreeMap::new() }
     }
 
     fn show(&mut self, status: &CellStatus) {

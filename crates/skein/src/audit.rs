@@ -2,15 +2,15 @@
 
 use crate::args::AuditArgs;
 use crate::client::Call;
+use crate::error::{CliError, Exit};
 use crate::output;
 use crate::status::{connection, parse, request};
-use crate::trouble::{Exit, Trouble};
 use crate::units::date_and_time;
 use http::Method;
 use skein_server::audit::ChangeBody;
 
 /// Runs `skein audit`.
-pub async fn run(args: AuditArgs) -> Result<Exit, Trouble> {
+pub async fn run(args: AuditArgs) -> Result<Exit, CliError> {
     let what = "cannot show who changed the cell";
     let mut admin = connection(&args.admin, what)?;
     let answer = request(&mut admin, &args.admin, what, Call::new(Method::GET, "/admin/audit")).await?;

@@ -3,9 +3,9 @@
 use crate::args::backups::{BackupArgs, BackupVerb, RepositoryArgs, TargetArgs};
 use crate::client::{Call, Connection};
 use crate::config::CheckedConfig;
+use crate::error::{CliError, Exit};
 use crate::output;
 use crate::status::{connection, parse, request};
-use crate::trouble::{Exit, Trouble};
 use crate::units::{CopyRate, Span, date_and_time};
 use http::Method;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
@@ -37,7 +37,7 @@ impl Report {
 }
 
 /// Runs `skein backup`.
-pub async fn run(args: BackupArgs) -> Result<Exit, Trouble> {
+pub async fn run(args: BackupArgs) -> Result<Exit, CliError> {
     let report = match &args.verb {
         BackupVerb::Create { target, full, rate, dry_run } => {
             create(&args, target, *full, *rate, *dry_run).await?
@@ -62,9 +62,9 @@ pub async fn run(args: BackupArgs) -> Result<Exit, Trouble> {
 }
 
 /// Turns an error into a message with its exit code.
-pub fn cannot(what: &str) -> impl Fn(BackupError) -> Trouble {
+pub fn cannot(what: &str) -> impl Fn(BackupError) -> CliError {
     move |error| {
-        let trouble = |exit| Trouble::new(exit, format!("cannot {what}")).because(&error);
+        let trouble = |exit| CliError::new(exit, format!("cannot {what}")).because(&error);
         match error {
             BackupError::Config(_) | BackupError::Foreign(_) => trouble(Exit::Config),
             BackupError::WrongTarget { .. } => trouble(Exit::Config).next(
@@ -104,7 +104,7 @@ pub async fn find(args: &RepositoryArgs) -> Result<Repository, BackupError> {
 }
 
 /// The target of `--backup-to`.
-pub fn target_of_server(config: &CheckedConfig, dir: &Path) -> Result<Option<Target>, Trouble> {
+pub fn target_of_server(config: &CheckedConfig, dir: &Path) -> Result<Option<Target>, CliError> {
     let Some(target) = config.backup_to.clone() else { return Ok(None) };
     let target = open(&TargetArgs { target, key_file: config.backup_key_file.clone() }, true)
         .map_err(cannot("back up"))?;
@@ -178,7 +178,7 @@ async fn create(
     full: bool,
     rate: CopyRate,
     dry_run: bool,
-) -> Result<Report, Trouble> {
+) -> Result<Report, CliError> {
     let what = "cannot back up";
     let mut admin = connection(&args.admin, what)?;
     request(&mut admin, &args.admin, what, Call::new(Method::GET, "/admin/backup-schedule")).await?;
@@ -328,7 +328,7 @@ async fn show(args: &RepositoryArgs, id: Option<&str>) -> Result<Report, BackupE
     Ok(Report(text, json!(backup)))
 }
 
-async fn verify(args: &RepositoryArgs, read: bool, restore: bool, json: bool) -> Result<Exit, Trouble> {
+async fn verify(args: &RepositoryArgs, read: bool, restore: bool, json: bool) -> Result<Exit, CliError> {
     let (rows, failed) = (counter(), cannot("verify the backups"));
     let repository = find(args).await.map_err(&failed)?;
     let depth = if read { Depth::Read } else { Depth::Sizes };
@@ -370,7 +370,7 @@ async fn prune(args: &RepositoryArgs, keep: Keep, at_once: bool) -> Result<Repor
     Ok(Report(text, json!(pruned)))
 }
 
-async fn status(args: &BackupArgs) -> Result<Report, Trouble> {
+async fn status(args: &BackupArgs) -> Result<Report, CliError> {
     let what = "cannot show the state of the backups";
     let answer = request(
         &mut connection(&args.admin, what)?,
@@ -412,7 +412,7 @@ async fn schedule(
     every: Option<Span>,
     keep: Option<Keep>,
     paused: Option<bool>,
-) -> Result<Report, Trouble> {
+) -> Result<Report, CliError> {
     let (what, path) = ("cannot show or change the schedule", "/admin/backup-schedule");
     let mut admin = connection(&args.admin, what)?;
     let before: BackupSchedule =
@@ -420,7 +420,7 @@ async fn schedule(
     let seconds = every
         .map_or(Some(before.every_seconds), |every| u32::try_from(every.0.as_secs()).ok()?.try_into().ok());
     let every_seconds = seconds
-        .ok_or_else(|| Trouble::new(Exit::Config, what).because("--every needs a time such as 30m or 1h"))?;
+        .ok_or_else(|| CliError::new(Exit::Config, what).because("--every needs a time such as 30m or 1h"))?;
     let schedule = BackupSchedule {
         every_seconds,
         keep: keep.unwrap_or(before.keep),
@@ -446,11 +446,11 @@ async fn schedule(
     ))
 }
 
-fn new_key(file: &Path) -> Result<Report, Trouble> {
+fn new_key(file: &Path) -> Result<Report, CliError> {
     let mut key = Key([0; 32]);
     let drawn = getrandom::fill(&mut key.0).map_err(std::io::Error::other);
     drawn.and_then(|()| skein_files::create(file, 0o600, key.text().as_bytes())).map_err(|error| {
-        Trouble::new(Exit::Failed, format!("cannot create {}", file.display())).because_of(&error)
+        CliError::new(Exit::Failed, format!("cannot create {}", file.display())).because_of(&error)
     })?;
     let text = format!(
         "wrote the key {} to {}\nkeep a copy elsewhere: without it, the backups cannot be read",

@@ -2,8 +2,8 @@
 //! their own.
 
 use crate::args::{CertArgs, CertVerb};
+use crate::error::{CliError, Exit};
 use crate::output;
-use crate::trouble::{Exit, Trouble};
 use skein_model::HostId;
 use skein_transport::cert::{Pem, make_ca, make_peer};
 use std::fs;
@@ -16,7 +16,7 @@ pub const CA: &str = "ca";
 const PEM_BYTES_MAX: u64 = 1 << 20;
 
 /// Runs `skein cert`.
-pub fn run(args: &CertArgs) -> Result<Exit, Trouble> {
+pub fn run(args: &CertArgs) -> Result<Exit, CliError> {
     match &args.verb {
         CertVerb::Ca { dir } => ca(dir),
         CertVerb::Peer { host, ca, out, name } => peer(*host, ca, out.as_deref().unwrap_or(ca), name),
@@ -27,12 +27,12 @@ pub fn run(args: &CertArgs) -> Result<Exit, Trouble> {
     })
 }
 
-fn ca(dir: &Path) -> Result<String, Trouble> {
+fn ca(dir: &Path) -> Result<String, CliError> {
     let what = "cannot create a CA";
     let (certificate, key) = files(dir, CA);
     // Check first: replacing a CA would invalidate the certificates of all peers.
     refuse_to_replace(what, &[&certificate, &key])?;
-    let pem = make_ca().map_err(|e| Trouble::new(Exit::Failed, what).because_of(&e))?;
+    let pem = make_ca().map_err(|e| CliError::new(Exit::Failed, what).because_of(&e))?;
     keep(what, dir, CA, &pem)?;
     Ok(format!(
         "created {} and {}\nEvery peer needs the first file. The second one signs certificates: keep it \
@@ -43,7 +43,7 @@ fn ca(dir: &Path) -> Result<String, Trouble> {
     ))
 }
 
-fn peer(host: HostId, ca_dir: &Path, out: &Path, names: &[String]) -> Result<String, Trouble> {
+fn peer(host: HostId, ca_dir: &Path, out: &Path, names: &[String]) -> Result<String, CliError> {
     let what = format!("cannot create a certificate for {host}");
     let (ca_certificate, ca_key) = files(ca_dir, CA);
     let name = format!("peer-{:016x}", host.0);
@@ -51,14 +51,14 @@ fn peer(host: HostId, ca_dir: &Path, out: &Path, names: &[String]) -> Result<Str
     refuse_to_replace(&what, &[&certificate, &key])?;
     let read = |path: &Path| {
         read_pem(path).map_err(|e| {
-            Trouble::new(Exit::Config, &what)
+            CliError::new(Exit::Config, &what)
                 .because(format!("cannot read {}", path.display()))
                 .because_of(&e)
                 .next(format!("create a CA with skein cert ca {}", ca_dir.display()))
         })
     };
     let ca = Pem { certificate: read(&ca_certificate)?, key: read(&ca_key)? };
-    let pem = make_peer(&ca, host, names).map_err(|e| Trouble::new(Exit::Config, &what).because_of(&e))?;
+    let pem = make_peer(&ca, host, names).map_err(|e| CliError::new(Exit::Config, &what).because_of(&e))?;
     keep(&what, out, &name, &pem)?;
     Ok(format!(
         "created {certificate} and {key}\nnext:  skein serve --peer-tls-ca {ca} --peer-tls-cert \
@@ -74,10 +74,10 @@ pub fn files(dir: &Path, name: &str) -> (PathBuf, PathBuf) {
     (dir.join(format!("{name}.pem")), dir.join(format!("{name}.key")))
 }
 
-pub fn refuse_to_replace(what: &str, paths: &[&Path]) -> Result<(), Trouble> {
+pub fn refuse_to_replace(what: &str, paths: &[&Path]) -> Result<(), CliError> {
     match paths.iter().find(|path| path.exists()) {
         None => Ok(()),
-        Some(path) => Err(Trouble::new(Exit::Config, what)
+        Some(path) => Err(CliError::new(Exit::Config, what)
             .because(format!("{} already exists, and is never overwritten", path.display()))
             .next("choose another directory, or move the file away")),
     }
@@ -95,27 +95,27 @@ pub fn read_pem(path: &Path) -> io::Result<String> {
 }
 
 /// Writes the certificate and its key. Only the owner can read the key.
-fn keep(what: &str, dir: &Path, name: &str, pem: &Pem) -> Result<(), Trouble> {
+fn keep(what: &str, dir: &Path, name: &str, pem: &Pem) -> Result<(), CliError> {
     let (certificate, key) = files(dir, name);
     keep_pem(what, &key, &pem.key, 0o600)?;
     keep_pem(what, &certificate, &pem.certificate, 0o644)
 }
 
 /// Like [`keep_pem`], but replaces a file that an interrupted run has left.
-pub fn replace_pem(what: &str, path: &Path, text: &str, mode: u32) -> Result<(), Trouble> {
+pub fn replace_pem(what: &str, path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
     // If it cannot be removed, creating it fails and says why.
     let _ = fs::remove_file(path);
     keep_pem(what, path, text, mode)
 }
 
 /// Creates a file with this mode, and its directory if that is missing.
-pub fn keep_pem(what: &str, path: &Path, text: &str, mode: u32) -> Result<(), Trouble> {
+pub fn keep_pem(what: &str, path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
     let dir = path.parent().unwrap_or(Path::new(""));
     fs::create_dir_all(dir).map_err(|e| {
-        Trouble::new(Exit::Failed, what).because(format!("make {}", dir.display())).because_of(&e)
+        CliError::new(Exit::Failed, what).because(format!("make {}", dir.display())).because_of(&e)
     })?;
     skein_files::create(path, mode, text.as_bytes()).map_err(|e| {
-        Trouble::new(Exit::Failed, what).because(format!("write {}", path.display())).because_of(&e)
+        CliError::new(Exit::Failed, what).because(format!("write {}", path.display())).because_of(&e)
     })
 }
 

@@ -3,7 +3,7 @@
 
 use crate::cert::{read_pem, replace_pem};
 use crate::config::{CheckedConfig, HttpsFiles, TlsFiles};
-use crate::trouble::{Exit, Trouble};
+use crate::error::{CliError, Exit};
 use skein_client::host_of;
 use skein_model::HostId;
 use skein_transport::cert::{make_ca, make_peer};
@@ -68,7 +68,7 @@ impl Files {
 
 impl Files {
     /// What clients get to see. `None` without a certificate for them.
-    fn read_https(&self) -> Option<Result<Https, Trouble>> {
+    fn read_https(&self) -> Option<Result<Https, CliError>> {
         self.https.as_ref().map(|files| read_https(files, self.client_ca.as_deref()))
     }
 }
@@ -76,7 +76,7 @@ impl Files {
 impl Certificates {
     /// Reads the configured certificates. If the server needs one for its clients and has none,
     /// creates one in `dir`.
-    pub fn load(config: &CheckedConfig, dir: &Path, host: HostId) -> Result<Certificates, Trouble> {
+    pub fn load(config: &CheckedConfig, dir: &Path, host: HostId) -> Result<Certificates, CliError> {
         let shared = config.share_http_addr.as_deref().unwrap_or("localhost");
         let name = host_of(shared).to_owned();
         let (peers, https, client_ca) =
@@ -129,7 +129,7 @@ impl Certificates {
     fn reload(&self) {
         let now = SystemTime::now();
         let wrong =
-            |error: &TlsError| Trouble::new(Exit::Config, "cannot use a certificate").because_of(error);
+            |error: &TlsError| CliError::new(Exit::Config, "cannot use a certificate").because_of(error);
         if let (Some(tls), Some(files)) = (&self.peers, &self.files.peers) {
             let replaced = read_peers(files)
                 .and_then(|new| tls.replace(new, self.host, now).map_err(|error| wrong(&error)));
@@ -159,7 +159,7 @@ impl Certificates {
     }
 }
 
-fn report(whom: &str, replaced: Result<(), Trouble>) {
+fn report(whom: &str, replaced: Result<(), CliError>) {
     match replaced {
         Ok(()) => tracing::info!("the changed certificate for {whom} is in use"),
         Err(trouble) => {
@@ -172,30 +172,32 @@ fn report(whom: &str, replaced: Result<(), Trouble>) {
     }
 }
 
-fn read(what: &str, path: &Path) -> Result<String, Trouble> {
+fn read(what: &str, path: &Path) -> Result<String, CliError> {
     read_pem(path).map_err(|error| {
-        Trouble::new(Exit::Config, what).because(format!("cannot read {}", path.display())).because_of(&error)
+        CliError::new(Exit::Config, what)
+            .because(format!("cannot read {}", path.display()))
+            .because_of(&error)
     })
 }
 
-fn read_peers(files: &TlsFiles) -> Result<Tls, Trouble> {
+fn read_peers(files: &TlsFiles) -> Result<Tls, CliError> {
     let what = "cannot use the certificates for peers";
     Tls::from_pem(&read(what, &files.ca)?, &read(what, &files.cert)?, &read(what, &files.key)?).map_err(
         |error| {
-            Trouble::new(Exit::Config, what)
+            CliError::new(Exit::Config, what)
                 .because_of(&error)
                 .next("create a CA and matching certificates with skein cert")
         },
     )
 }
 
-fn read_https(files: &HttpsFiles, client_ca: Option<&Path>) -> Result<Https, Trouble> {
+fn read_https(files: &HttpsFiles, client_ca: Option<&Path>) -> Result<Https, CliError> {
     let what = "cannot use the certificate for clients";
     let client_ca = client_ca.map(|ca| read(what, ca)).transpose()?;
     let (chain, key) = (read(what, &files.cert)?, read(what, &files.key)?);
     Https::from_pem(&chain, &key, client_ca.as_deref()).map_err(|error| {
         let files = format!("{} and {}", files.cert.display(), files.key.display());
-        Trouble::new(Exit::Config, what)
+        CliError::new(Exit::Config, what)
             .because(format!("{files} do not work together"))
             .because_of(&error)
             .next("http_tls_cert names a chain whose first certificate belongs to the key in http_tls_key")
@@ -204,14 +206,14 @@ fn read_https(files: &HttpsFiles, client_ca: Option<&Path>) -> Result<Https, Tro
 
 /// Creates a certificate for a server that other machines reach. The CA signs nothing else: its
 /// key is discarded.
-fn create(dir: &Path, host: HostId, name: &str) -> Result<HttpsFiles, Trouble> {
+fn create(dir: &Path, host: HostId, name: &str) -> Result<HttpsFiles, CliError> {
     let files = TlsFiles::in_dir(dir);
     let own = HttpsFiles { cert: files.cert.clone(), key: files.key.clone() };
     // An interrupted start may have left a part.
     if !files.ca.exists() || read_https(&own, None).is_err() {
         let what = "cannot create a certificate for clients";
         let made = make_ca().and_then(|ca| make_peer(&ca, host, &names(name)).map(|pem| (ca, pem)));
-        let (ca, pem) = made.map_err(|error| Trouble::new(Exit::Failed, what).because_of(&error))?;
+        let (ca, pem) = made.map_err(|error| CliError::new(Exit::Failed, what).because_of(&error))?;
         replace_pem(what, &files.ca, &ca.certificate, 0o644)?;
         replace_pem(what, &files.key, &pem.key, 0o600)?;
         replace_pem(what, &files.cert, &pem.certificate, 0o644)?;

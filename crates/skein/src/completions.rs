@@ -3,8 +3,8 @@
 
 use crate::args::{Cli, CompletionsArgs, Shell};
 use crate::client::{Call, Connection};
+use crate::error::{CliError, Exit};
 use crate::output;
-use crate::trouble::{Exit, Trouble};
 use clap::{Command, CommandFactory as _};
 use clap_complete::env::{Bash, EnvCompleter, Fish, Zsh};
 use clap_complete::{ArgValueCandidates, CompleteEnv, CompletionCandidate};
@@ -41,7 +41,7 @@ pub fn answer_shell() {
 }
 
 /// Runs `skein completions`.
-pub fn run(args: &CompletionsArgs) -> Result<Exit, Trouble> {
+pub fn run(args: &CompletionsArgs) -> Result<Exit, CliError> {
     let shell: &dyn EnvCompleter = match args.shell {
         Shell::Bash => &Bash,
         Shell::Zsh => &Zsh,
@@ -50,7 +50,7 @@ pub fn run(args: &CompletionsArgs) -> Result<Exit, Trouble> {
     let mut script = Vec::new();
     shell
         .write_registration(VARIABLE, "skein", "skein", "skein", &mut script)
-        .map_err(|e| Trouble::new(Exit::Failed, "cannot write the script").because_of(&e))?;
+        .map_err(|e| CliError::new(Exit::Failed, "cannot write the script").because_of(&e))?;
     output::out(String::from_utf8_lossy(&script).trim_end());
     match args.shell {
         Shell::Bash => output::out(BASH_END),

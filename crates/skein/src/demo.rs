@@ -12,9 +12,9 @@ mod site;
 mod terminal;
 
 use crate::args::DemoArgs;
+use crate::error::{CliError, Exit};
 use crate::output;
 use crate::signals::Stops;
-use crate::trouble::{Exit, Trouble};
 use actions::Action;
 use directory::DemoDir;
 use load::Visitors;
@@ -42,7 +42,7 @@ struct Demo {
 }
 
 /// Runs `skein demo` until Ctrl-C, `q` or SIGTERM.
-pub async fn run(args: DemoArgs) -> Result<Exit, Trouble> {
+pub async fn run(args: DemoArgs) -> Result<Exit, CliError> {
     let mut stops = Stops::listen();
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await.map_err(|e| {
         cannot_start(format!("cannot listen on port {}", args.port))
@@ -66,12 +66,12 @@ pub async fn run(args: DemoArgs) -> Result<Exit, Trouble> {
     outcome.map(|()| Exit::Done)
 }
 
-fn cannot_start(why: impl std::fmt::Display) -> Trouble {
-    Trouble::new(Exit::Failed, "cannot start the demo").because(why)
+fn cannot_start(why: impl std::fmt::Display) -> CliError {
+    CliError::new(Exit::Failed, "cannot start the demo").because(why)
 }
 
 /// Starts the cell, and follows the keys until one ends the demo.
-async fn show(args: &DemoArgs, listener: TcpListener, processes: Arc<Processes>) -> Result<(), Trouble> {
+async fn show(args: &DemoArgs, listener: TcpListener, processes: Arc<Processes>) -> Result<(), CliError> {
     let addr = listener.local_addr().map_err(cannot_start)?;
     processes.start_all().await.map_err(cannot_start)?;
     actions::first_atlas(&processes).await.map_err(cannot_start)?;

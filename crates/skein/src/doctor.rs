@@ -8,10 +8,10 @@
 use crate::args::DoctorArgs;
 use crate::data_dir::{self, DataDirError, Lock};
 use crate::drive;
+use crate::error::{CliError, Exit};
 use crate::init;
 use crate::output;
 use crate::serve::{engine_exit, log_exit};
-use crate::trouble::{Exit, Trouble};
 use crate::units::Bytes;
 use skein_cell::DriveTable;
 use skein_cell::catalog::file::{self, FileError};
@@ -64,7 +64,7 @@ impl Finding {
 }
 
 /// Runs `skein doctor`.
-pub fn run(args: &DoctorArgs) -> Result<Exit, Trouble> {
+pub fn run(args: &DoctorArgs) -> Result<Exit, CliError> {
     let dir = &drive::data_directory(&args.dir)?;
     let trouble = |e: &DataDirError| init::trouble(format!("cannot check {}", dir.display()), dir, e);
     let (mut store_id, mut host) = (None, None);
@@ -98,7 +98,7 @@ pub fn run(args: &DoctorArgs) -> Result<Exit, Trouble> {
         let damage = host.map(|host| lost_cohorts(dir, host, &known)).unwrap_or_default();
         parts.extend((!damage.is_empty()).then(|| ("cohorts", Finding { damage, ..Finding::default() })));
     }
-    parts.extend(store_id.into_iter().flat_map(|store| check_further_drives(&known, store)));
+    parts.extend(store_id.into_iter().flat_map(|store| check_additional_drives(&known, store)));
     for (name, finding) in &parts {
         print(name, finding);
         if !finding.damage.is_empty() {
@@ -180,9 +180,9 @@ fn lost_cohorts(dir: &Path, host: HostId, table: &DriveTable) -> Vec<String> {
     lost.map(|it| format!("the only replica of group {} was on a drive that is gone", it.group)).collect()
 }
 
-fn check_further_drives(table: &DriveTable, store: StoreId) -> Vec<(&'static str, Finding)> {
+fn check_additional_drives(table: &DriveTable, store: StoreId) -> Vec<(&'static str, Finding)> {
     let mut parts = Vec::new();
-    for (id, path) in table.further() {
+    for (id, path) in table.additional() {
         let path = match table.locate(store, id, drive::files) {
             Ok(path) => path,
             Err(why) => {

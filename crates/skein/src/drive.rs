@@ -6,9 +6,9 @@ mod recover;
 use crate::args::AdminArgs;
 use crate::client::{Call, Connection};
 use crate::data_dir;
+use crate::error::{CliError, Exit};
 use crate::output;
 use crate::status::{connection, parse, request};
-use crate::trouble::{Exit, Trouble};
 use crate::units::Bytes;
 use clap::{Args, Subcommand};
 use http::Method;
@@ -77,7 +77,7 @@ fn absolute(path: &str) -> Result<String, &'static str> {
 }
 
 /// Runs `skein drive`.
-pub async fn run(DriveArgs { admin: args, command }: DriveArgs) -> Result<Exit, Trouble> {
+pub async fn run(DriveArgs { admin: args, command }: DriveArgs) -> Result<Exit, CliError> {
     let verb = match command {
         DriveCommand::Running(verb) => verb,
         DriveCommand::Recover(args) => return recover::run(&args),
@@ -118,20 +118,20 @@ pub async fn run(DriveArgs { admin: args, command }: DriveArgs) -> Result<Exit, 
     Ok(Exit::Done)
 }
 
-async fn list(admin: &mut Connection, args: &AdminArgs) -> Result<Vec<DriveStatus>, Trouble> {
+async fn list(admin: &mut Connection, args: &AdminArgs) -> Result<Vec<DriveStatus>, CliError> {
     let what = "cannot list the drives";
     parse(&request(admin, args, what, Call::new(Method::GET, ROUTE)).await?, what)
 }
 
-async fn find(admin: &mut Connection, args: &AdminArgs, path: &str) -> Result<Option<DriveStatus>, Trouble> {
+async fn find(admin: &mut Connection, args: &AdminArgs, path: &str) -> Result<Option<DriveStatus>, CliError> {
     Ok(list(admin, args).await?.into_iter().find(|drive| Path::new(&drive.path) == Path::new(path)))
 }
 
-async fn until_drained(admin: &mut Connection, args: &AdminArgs, path: &str) -> Result<(), Trouble> {
+async fn until_drained(admin: &mut Connection, args: &AdminArgs, path: &str) -> Result<(), CliError> {
     let mut shown = String::new();
     while let Some(drive) = find(admin, args, path).await? {
         if !drive.draining {
-            return Err(Trouble::new(Exit::Failed, "the drain was cancelled")
+            return Err(CliError::new(Exit::Failed, "the drain was cancelled")
                 .because(format!("{path} was attached again")));
         }
         if drive.state == DriveState::Drained {
@@ -185,23 +185,23 @@ fn is_same(one: &Path, other: &Path) -> bool {
 }
 
 /// Refuses a copy of a data directory that would write to the drives of its original.
-fn refuse_copy(dir: &Path) -> Result<(), Trouble> {
-    let Some(table) = table_in(dir).filter(|table| !table.further().is_empty()) else { return Ok(()) };
+fn refuse_copy(dir: &Path) -> Result<(), CliError> {
+    let Some(table) = table_in(dir).filter(|table| !table.additional().is_empty()) else { return Ok(()) };
     let Ok(own) = data_dir::read_identity(dir) else { return Ok(()) };
     let is_original = |old: &&Path| !is_same(old, dir) && holds_store(old, own.store);
     let Some(original) = table.last_directory().filter(is_original) else { return Ok(()) };
-    Err(Trouble::new(Exit::WrongDirectory, format!("cannot use {}", dir.display()))
+    Err(CliError::new(Exit::WrongDirectory, format!("cannot use {}", dir.display()))
         .because(format!("it is a copy of {}, and would use the same drives", original.display()))
         .next("to move the server here, rename the original; for a second server, use skein restore"))
 }
 
-/// The data directory to which a further drive belongs. Any other path is returned as it is.
-pub fn data_directory(dir: &Path) -> Result<PathBuf, Trouble> {
+/// The data directory to which an additional drive belongs. Any other path is returned as it is.
+pub fn data_directory(dir: &Path) -> Result<PathBuf, CliError> {
     let Some(label) = files(dir).ok().and_then(|files| DriveLabel::read(&*files).ok().flatten()) else {
         return refuse_copy(dir).map(|()| dir.to_owned());
     };
     // The server reports a table that cannot be read.
-    let lacks = |table: DriveTable| !table.further().iter().any(|(_, path)| is_same(path, dir));
+    let lacks = |table: DriveTable| !table.additional().iter().any(|(_, path)| is_same(path, dir));
     let why = if !holds_store(&label.primary, label.store) {
         "it is a drive of a server whose data directory is no longer at"
     } else if table_in(&label.primary).is_some_and(lacks) {
@@ -209,7 +209,7 @@ pub fn data_directory(dir: &Path) -> Result<PathBuf, Trouble> {
     } else {
         return Ok(label.primary);
     };
-    Err(Trouble::new(Exit::WrongDirectory, format!("cannot use {}", dir.display()))
+    Err(CliError::new(Exit::WrongDirectory, format!("cannot use {}", dir.display()))
         .because(format!("{why} {}", label.primary.display()))
         .next(format!(
             "give the path of the data directory, which contains skein.id; if its disk has died: skein drive \

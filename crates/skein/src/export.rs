@@ -3,8 +3,8 @@
 
 use crate::args::ExportArgs;
 use crate::client::{Answer, Call, Connection, Target, path_segment};
+use crate::error::{CliError, Exit};
 use crate::output;
-use crate::trouble::{Exit, Trouble};
 use http::{Method, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
@@ -38,10 +38,10 @@ enum ExportError {
 }
 
 /// Runs `skein export`.
-pub async fn run(args: ExportArgs) -> Result<Exit, Trouble> {
-    let failed = || Trouble::new(Exit::Failed, format!("cannot export {}", args.table));
+pub async fn run(args: ExportArgs) -> Result<Exit, CliError> {
+    let failed = || CliError::new(Exit::Failed, format!("cannot export {}", args.table));
     let target: Target =
-        args.url.parse().map_err(|e| Trouble::new(Exit::Config, "cannot export").because(e))?;
+        args.url.parse().map_err(|e| CliError::new(Exit::Config, "cannot export").because(e))?;
     let mut path = format!("/table/{}?pick=latest", path_segment(&args.table));
     if let Some(until) = args.until {
         path.push_str(&format!("&until={until}"));
@@ -82,7 +82,7 @@ pub async fn run(args: ExportArgs) -> Result<Exit, Trouble> {
     }
 }
 
-async fn refused(response: http::Response<Incoming>, trouble: Trouble) -> Trouble {
+async fn refused(response: http::Response<Incoming>, trouble: CliError) -> CliError {
     let status = response.status();
     let body = http_body_util::Limited::new(response.into_body(), 1 << 20).collect().await;
     let body = body.map(|body| body.to_bytes()).unwrap_or_default();

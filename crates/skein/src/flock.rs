@@ -2,9 +2,9 @@
 
 use crate::args::AdminArgs;
 use crate::client::Call;
+use crate::error::{CliError, Exit};
 use crate::output;
 use crate::status::{columns, connection, parse, request};
-use crate::trouble::{Exit, Trouble};
 use clap::{Args, Subcommand};
 use http::Method;
 use serde::Deserialize;
@@ -61,7 +61,7 @@ struct QueryCoverage {
 }
 
 /// Runs `skein flock`.
-pub async fn run(args: FlockArgs) -> Result<Exit, Trouble> {
+pub async fn run(args: FlockArgs) -> Result<Exit, CliError> {
     let FlockVerb::Query { query, json } = args.verb;
     let what = "cannot query the peers";
     let mut admin = connection(&args.admin, what)?;

@@ -21,10 +21,10 @@
 mod assets;
 
 use crate::args::FlockLabArgs;
+use crate::error::{CliError, Exit};
 use crate::local_site::{names_this_machine, problem, with_body};
 use crate::output;
 use crate::signals::Stops;
-use crate::trouble::{Exit, Trouble};
 use bytes::Bytes;
 use http::header::{ALLOW, CONTENT_TYPE, HOST, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
@@ -64,10 +64,10 @@ struct Lab {
 }
 
 /// Runs `skein flock-lab` until SIGTERM or SIGINT.
-pub async fn run(args: FlockLabArgs) -> Result<Exit, Trouble> {
+pub async fn run(args: FlockLabArgs) -> Result<Exit, CliError> {
     let mut stops = Stops::listen();
     let cannot = |e: &std::io::Error| {
-        Trouble::new(Exit::Failed, format!("cannot listen on {}", args.addr))
+        CliError::new(Exit::Failed, format!("cannot listen on {}", args.addr))
             .because_of(e)
             .next("stop the process that uses this address, or choose another one: --addr 127.0.0.1:7081")
     };

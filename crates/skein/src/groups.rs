@@ -12,16 +12,16 @@ pub use status::summary;
 use crate::args::{AdminArgs, GeoArgs, GeoVerb};
 use crate::atlas::confirmed;
 use crate::client::{Call, Connection, path_segment};
+use crate::error::{CliError, Exit};
 use crate::output;
 use crate::status::{connection, parse, unreachable};
-use crate::trouble::{Exit, Trouble};
 use http::Method;
 use serde::de::DeserializeOwned;
 use skein_server::groups::GeoLine;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// Runs `skein group`.
-pub async fn run(args: GeoArgs) -> Result<Exit, Trouble> {
+pub async fn run(args: GeoArgs) -> Result<Exit, CliError> {
     match &args.verb {
         GeoVerb::Plan(file) => apply::plan(CellAdmin::all(&args)?, file).await,
         GeoVerb::Apply(file) => apply::apply(CellAdmin::all(&args)?, file).await,
@@ -53,25 +53,25 @@ struct CellAdmin {
 }
 
 impl CellAdmin {
-    fn new(args: AdminArgs) -> Result<CellAdmin, Trouble> {
+    fn new(args: AdminArgs) -> Result<CellAdmin, CliError> {
         Ok(CellAdmin { connection: connection(&args, "cannot use --admin-url")?, args })
     }
 
     /// For a command that addresses one cell.
-    fn one(args: &GeoArgs) -> Result<CellAdmin, Trouble> {
+    fn one(args: &GeoArgs) -> Result<CellAdmin, CliError> {
         CellAdmin::all(args)?;
         CellAdmin::new(args.admin()?)
     }
 
     /// One for each `--admin-url`. Each cell has its own users, so `SKEIN_TOKEN` may be a list.
-    fn all(args: &GeoArgs) -> Result<Vec<CellAdmin>, Trouble> {
+    fn all(args: &GeoArgs) -> Result<Vec<CellAdmin>, CliError> {
         let cells = args.admin_url.iter().map(|url| CellAdmin::new(AdminArgs { admin_url: url.clone() }));
         let mut cells = cells.collect::<Result<Vec<_>, _>>()?;
         let tokens = std::env::var("SKEIN_TOKEN").unwrap_or_default();
         let tokens: Vec<&str> = tokens.split(',').collect();
         if tokens != [""] {
             if tokens.len() != cells.len() {
-                return Err(Trouble::new(
+                return Err(CliError::new(
                     Exit::Config,
                     format!("SKEIN_TOKEN has {} tokens for {} cells", tokens.len(), cells.len()),
                 )
@@ -85,7 +85,7 @@ impl CellAdmin {
     }
 
     /// Makes a request, and parses its answer. An error begins with `what`, and names the URL.
-    async fn ask<T: DeserializeOwned>(&mut self, what: &str, call: Call) -> Result<T, Trouble> {
+    async fn ask<T: DeserializeOwned>(&mut self, what: &str, call: Call) -> Result<T, CliError> {
         let what = format!("{what} at {}", self.args.admin_url);
         let answer = self.connection.call(call).await.map_err(|it| unreachable(&self.args, &what, &it))?;
         if answer.status.is_success() {
@@ -93,7 +93,7 @@ impl CellAdmin {
         }
         let problem: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
         let detail = problem["detail"].as_str().unwrap_or_default().trim_end_matches(" Nothing changed.");
-        let trouble = Trouble::new(Exit::Failed, what);
+        let trouble = CliError::new(Exit::Failed, what);
         Err(match problem["type"].as_str().and_then(|it| it.rsplit(':').next()) {
             Some("group-not-found") => trouble
                 .because("the cell is in no group of this name")
@@ -122,7 +122,7 @@ fn moment(micros: u64) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_micros(micros)).to_string()
 }
 
-async fn remove(mut cells: Vec<CellAdmin>, name: &str, yes: bool) -> Result<Exit, Trouble> {
+async fn remove(mut cells: Vec<CellAdmin>, name: &str, yes: bool) -> Result<Exit, CliError> {
     let what = format!("cannot remove group {name}");
     if !yes {
         let urls: Vec<&str> = cells.iter().map(|cell| &cell.args.admin_url[..]).collect();
@@ -155,7 +155,7 @@ async fn remove(mut cells: Vec<CellAdmin>, name: &str, yes: bool) -> Result<Exit
 }
 
 /// Prints the failure of one cell, so that the command can go on with the others.
-fn go_on(trouble: &Trouble) -> Exit {
+fn go_on(trouble: &CliError) -> Exit {
     output::err(trouble.render().trim_end());
     trouble.exit()
 }

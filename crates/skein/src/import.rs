@@ -7,10 +7,10 @@ pub mod once;
 
 use crate::args::ImportArgs;
 use crate::client::{Call, Connection, Target};
+use crate::error::{CliError, Exit};
 use crate::output;
 use crate::signals::Stops;
 use crate::tables;
-use crate::trouble::{Exit, Trouble};
 use http::Method;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use once::ImportLock;
@@ -36,11 +36,11 @@ const PLAIN_EVERY: Duration = Duration::from_secs(5);
 const RETRY_MIN: Duration = Duration::from_secs(1);
 
 /// Runs `skein import`.
-pub async fn run(args: ImportArgs) -> Result<Exit, Trouble> {
-    let usage = |e: &dyn std::error::Error| Trouble::new(Exit::Config, "cannot import").because(e);
+pub async fn run(args: ImportArgs) -> Result<Exit, CliError> {
+    let usage = |e: &dyn std::error::Error| CliError::new(Exit::Config, "cannot import").because(e);
     let is_stdin = args.file.as_os_str() == "-";
     if is_stdin && args.resume.is_some() {
-        return Err(Trouble::new(Exit::Config, "cannot import")
+        return Err(CliError::new(Exit::Config, "cannot import")
             .because("--resume needs a file, because standard input can be read only once"));
     }
     let import = Import {
@@ -175,12 +175,12 @@ struct Import {
 }
 
 impl Import {
-    fn trouble(&self, exit: Exit) -> Trouble {
-        Trouble::new(exit, format!("cannot import {} into {}", self.file.display(), self.table))
+    fn trouble(&self, exit: Exit) -> CliError {
+        CliError::new(exit, format!("cannot import {} into {}", self.file.display(), self.table))
     }
 
     /// Checks the file first, then the server. Changes nothing before both are in order.
-    async fn run(&self, notes: &mut Notes<'_>, stop: watch::Receiver<bool>) -> Result<Summary, Trouble> {
+    async fn run(&self, notes: &mut Notes<'_>, stop: watch::Receiver<bool>) -> Result<Summary, CliError> {
         let read = Arc::new(AtomicU64::new(0));
         let (file, source) = self.open(notes, read.clone(), stop.clone()).await?;
         let earlier = notes.load().await.map_err(|e| match &e {
@@ -249,7 +249,7 @@ impl Import {
         notes: &mut Notes<'_>,
         read: Arc<AtomicU64>,
         mut stop: watch::Receiver<bool>,
-    ) -> Result<(FileFacts, Ahead), Trouble> {
+    ) -> Result<(FileFacts, Ahead), CliError> {
         let cannot_read =
             |e: io::Error| self.trouble(Exit::Failed).because("cannot read the file").because_of(&e);
         let (facts, input): (_, Box<dyn Read + Send>) = if self.file.as_os_str() == "-" {
@@ -300,7 +300,7 @@ impl Import {
         Ok((facts, source))
     }
 
-    async fn create_table(&self, id: Option<TableId>) -> Result<TableId, Trouble> {
+    async fn create_table(&self, id: Option<TableId>) -> Result<TableId, CliError> {
         let mut admin = Connection::new(self.admin.clone());
         match tables::ensure(&mut admin, &self.table, id).await {
             Ok(table) => {
@@ -313,7 +313,7 @@ impl Import {
                 Ok(table.id)
             }
             Err(error) => {
-                let trouble = Trouble::new(Exit::Failed, format!("cannot add table {}", self.table));
+                let trouble = CliError::new(Exit::Failed, format!("cannot add table {}", self.table));
                 let trouble = trouble.because_of(&error);
                 Err(match error {
                     tables::TableError::Client(_) => {
@@ -333,7 +333,7 @@ impl Import {
         notes: &Notes<'_>,
         earlier: Option<Progress>,
         job: &Job,
-    ) -> Result<Option<Progress>, Trouble> {
+    ) -> Result<Option<Progress>, CliError> {
         let Some(earlier) = earlier else { return Ok(None) };
         let rows = earlier.reached.rows;
         let start_over = |why: &str| {
@@ -381,7 +381,7 @@ impl Import {
         Ok(Some(earlier))
     }
 
-    fn cannot_note(&self, error: &ProgressError) -> Trouble {
+    fn cannot_note(&self, error: &ProgressError) -> CliError {
         let trouble = self.trouble(Exit::Failed).because_of(error);
         match error {
             ProgressError::Catalog { .. } | ProgressError::TakenOver => trouble,
@@ -391,7 +391,7 @@ impl Import {
 
     /// Checks that the server is reachable and has the table. Returns a time before all writes of
     /// this import.
-    async fn preflight(&self, id: Option<TableId>) -> Result<TxClock, Trouble> {
+    async fn preflight(&self, id: Option<TableId>) -> Result<TxClock, CliError> {
         let table = id.map_or_else(|| self.table.clone(), |id| id.to_string());
         let path = format!("/table/{}?limit=1", crate::client::path_segment(&table));
         let answer =
@@ -413,7 +413,7 @@ impl Import {
         })
     }
 
-    async fn client(&self) -> Result<Client, Trouble> {
+    async fn client(&self) -> Result<Client, CliError> {
         let mut config = Config::from_env([self.target.to_string()]);
         config.token.clone_from(&self.target.token);
         config.deadline = self.retry_for.max(RETRY_MIN);
@@ -492,10 +492,10 @@ impl Import {
         }
     }
 
-    fn stopped(&self, error: LaneError, notes: &Notes<'_>, noted: bool, summary: &Summary) -> Trouble {
+    fn stopped(&self, error: LaneError, notes: &Notes<'_>, noted: bool, summary: &Summary) -> CliError {
         let exit = if matches!(error, LaneError::Stopped) { Exit::Interrupted } else { Exit::Failed };
         let trouble =
-            Trouble::new(exit, format!("the import of {} stopped", self.file.display())).because_of(&error);
+            CliError::new(exit, format!("the import of {} stopped", self.file.display())).because_of(&error);
         if let LaneError::PutBack { .. } = error {
             return trouble.next("run the same command again; it starts over from the first line");
         }
@@ -521,9 +521,9 @@ impl Import {
     }
 }
 
-fn draw_run_id() -> Result<RunId, Trouble> {
+fn draw_run_id() -> Result<RunId, CliError> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes)
-        .map_err(|e| Trouble::new(Exit::Failed, "cannot generate an ID for the import").because(e))?;
+        .map_err(|e| CliError::new(Exit::Failed, "cannot generate an ID for the import").because(e))?;
     Ok(RunId(u128::from_be_bytes(bytes)))
 }

@@ -2,13 +2,13 @@
 
 use crate::args::InitArgs;
 use crate::data_dir::{self, DataDirError, Identity, Initialised, Lock};
+use crate::error::{CliError, Exit};
 use crate::output;
-use crate::trouble::{Exit, Trouble};
 use skein_files::FileError;
 use std::path::Path;
 
 /// Runs `skein init`.
-pub fn run(args: &InitArgs) -> Result<Exit, Trouble> {
+pub fn run(args: &InitArgs) -> Result<Exit, CliError> {
     let what = || format!("cannot initialise {}", args.dir.display());
     let initialised = data_dir::create_directory(&args.dir)
         .and_then(|()| Lock::take(&args.dir))
@@ -31,7 +31,7 @@ pub fn describe(initialised: Initialised, dir: &Path) -> String {
 }
 
 /// Turns an error about a data directory into an error message with advice.
-pub fn trouble(what: String, dir: &Path, error: &DataDirError) -> Trouble {
+pub fn trouble(what: String, dir: &Path, error: &DataDirError) -> CliError {
     let dir = dir.display();
     let (exit, next) = match error {
         DataDirError::NotADirectory { .. } | DataDirError::NotInitialised { .. } => (
@@ -60,5 +60,5 @@ pub fn trouble(what: String, dir: &Path, error: &DataDirError) -> Trouble {
             (Exit::Failed, "check the permissions and the free space of the directory".to_owned())
         }
     };
-    Trouble::new(exit, what).because_of(error).next(next)
+    CliError::new(exit, what).because_of(error).next(next)
 }

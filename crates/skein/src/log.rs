@@ -2,7 +2,7 @@
 
 use crate::args::LogFormat;
 use crate::config::CheckedConfig;
-use crate::trouble::{Exit, Trouble};
+use crate::error::{CliError, Exit};
 use skein_server::RecentLog;
 use std::io;
 use std::sync::LazyLock;
@@ -22,10 +22,10 @@ impl<S: tracing::Subscriber> Layer<S> for KeepRecent {
 }
 
 /// Sends log lines to standard error, and to [`RECENT`].
-pub fn start(config: &CheckedConfig) -> Result<(), Trouble> {
+pub fn start(config: &CheckedConfig) -> Result<(), CliError> {
     let level = &config.log_level;
     let filter = parse_filter(level).map_err(|e| {
-        Trouble::new(Exit::Config, format!("cannot use the log level {level:?}"))
+        CliError::new(Exit::Config, format!("cannot use the log level {level:?}"))
             .because(e)
             .next("use error, warn, info, debug or trace, or directives such as info,skein_server=debug")
     })?;

@@ -5,7 +5,7 @@
 //! Read [`args`] for the commands, then [`serve`] for a server from start to stop, [`import`] and
 //! [`export`] for bulk loading and dumps, [`status`], [`atlas`] and [`peers`] for the
 //! administration of a cell, [`rows`] for single rows, [`demo`] for a cell to play with,
-//! [`flock_lab`] for the gossip simulation, and [`trouble`] for error messages.
+//! [`flock_lab`] for the gossip simulation, and [`error`] for error messages.
 #![forbid(unsafe_code)]
 
 mod apps;
@@ -22,6 +22,7 @@ mod data_dir;
 mod demo;
 mod doctor;
 mod drive;
+mod error;
 mod export;
 mod flock;
 mod flock_lab;
@@ -47,16 +48,15 @@ mod supervisor;
 mod table;
 mod tables;
 mod tickets;
-mod trouble;
 mod units;
 mod users;
 
 use args::{Cli, Command};
 use clap::Parser as _;
+use error::{CliError, Exit};
 use std::pin::Pin;
 use std::process::ExitCode;
 use tokio::runtime::{Builder, Runtime};
-use trouble::{Exit, Trouble};
 
 /// The release and, where known, the commit that it was built from: `0.1.0 (5a0dc84)`.
 const VERSION: &str = env!("SKEIN_VERSION");
@@ -115,7 +115,7 @@ fn main() -> ExitCode {
             runtime
                 .block_on(skein_bench::run(args))
                 .map(|()| Exit::Done)
-                .map_err(|e| Trouble::new(Exit::Failed, "the benchmark failed").because_of(&e))
+                .map_err(|e| CliError::new(Exit::Failed, "the benchmark failed").because_of(&e))
         }),
         Command::Flock(args) => run(Box::pin(flock::run(args))),
         Command::FlockLab(args) => small_runtime().and_then(|runtime| {
@@ -135,18 +135,18 @@ fn main() -> ExitCode {
 }
 
 /// Runs a command that only talks to a server. The box lets all commands share the runtime's code.
-fn run(command: Pin<Box<dyn Future<Output = Result<Exit, Trouble>>>>) -> Result<Exit, Trouble> {
+fn run(command: Pin<Box<dyn Future<Output = Result<Exit, CliError>>>>) -> Result<Exit, CliError> {
     small_runtime()?.block_on(command)
 }
 
 /// A single-threaded runtime for the commands that only talk to a server.
-fn small_runtime() -> Result<Runtime, Trouble> {
+fn small_runtime() -> Result<Runtime, CliError> {
     runtime(&mut Builder::new_current_thread())
 }
 
-fn runtime(builder: &mut Builder) -> Result<Runtime, Trouble> {
+fn runtime(builder: &mut Builder) -> Result<Runtime, CliError> {
     builder
         .enable_all()
         .build()
-        .map_err(|e| Trouble::new(Exit::Failed, "cannot start").because("start a runtime").because_of(&e))
+        .map_err(|e| CliError::new(Exit::Failed, "cannot start").because("start a runtime").because_of(&e))
 }

@@ -1,21 +1,22 @@
 //! `skein man`: writes the texts of `--help` as man pages, one for each command.
 
 use crate::args::{Cli, ManArgs};
+use crate::error::{CliError, Exit};
 use crate::output;
-use crate::trouble::{Exit, Trouble};
 use clap::{Command, CommandFactory as _};
 use clap_mangen::Man;
 use std::io::{self, Write as _};
 use std::path::Path;
 
 /// Runs `skein man`.
-pub fn run(args: &ManArgs) -> Result<Exit, Trouble> {
+pub fn run(args: &ManArgs) -> Result<Exit, CliError> {
     let mut command = Cli::command().disable_help_subcommand(true);
     command.build();
     let dir = args.dir.display();
     let pages = std::fs::create_dir_all(&args.dir).and_then(|()| write(&command, &args.dir));
-    let pages = pages
-        .map_err(|e| Trouble::new(Exit::Failed, format!("cannot write man pages to {dir}")).because_of(&e))?;
+    let pages = pages.map_err(|e| {
+        CliError::new(Exit::Failed, format!("cannot write man pages to {dir}")).because_of(&e)
+    })?;
     output::out(format_args!("wrote {} to {dir}", output::count(pages, "page")));
     Ok(Exit::Done)
 }

@@ -4,9 +4,9 @@
 
 use crate::args::ConsoleArgs;
 use crate::client::{Call, Connection};
+use crate::error::{CliError, Exit};
 use crate::output;
 use crate::status::{connection, parse, unreachable};
-use crate::trouble::{Exit, Trouble};
 use crate::units::Span;
 use crate::users::{self, TOKENS};
 use http::{Method, StatusCode};
@@ -23,7 +23,7 @@ const TOKEN_LASTS: Span = Span(Duration::from_secs(3600));
 const START_WITHIN: Duration = Duration::from_secs(1);
 
 /// Runs `skein console`.
-pub async fn run(args: ConsoleArgs) -> Result<Exit, Trouble> {
+pub async fn run(args: ConsoleArgs) -> Result<Exit, CliError> {
     let mut target = connection(&args.admin, WHAT)?.into_target();
     let page = format!("{target}/console/");
     target.token = None;
@@ -41,7 +41,7 @@ pub async fn run(args: ConsoleArgs) -> Result<Exit, Trouble> {
             }
         },
         status if status.is_client_error() => {
-            return Err(Trouble::new(Exit::Failed, WHAT)
+            return Err(CliError::new(Exit::Failed, WHAT)
                 .because(answer.explanation())
                 .next("check that --admin-url is the admin port, which is 9990 by default"));
         }
@@ -58,7 +58,7 @@ pub async fn run(args: ConsoleArgs) -> Result<Exit, Trouble> {
 }
 
 /// The user to sign in. `None` if the caller may not make tokens.
-async fn user_of(args: &ConsoleArgs) -> Result<Option<String>, Trouble> {
+async fn user_of(args: &ConsoleArgs) -> Result<Option<String>, CliError> {
     if args.user.is_some() {
         return Ok(args.user.clone());
     }
@@ -67,7 +67,7 @@ async fn user_of(args: &ConsoleArgs) -> Result<Option<String>, Trouble> {
     if answer.problem_type().is_some_and(|kind| kind.ends_with(":forbidden")) {
         return Ok(None);
     }
-    let failed = || Trouble::new(Exit::Failed, WHAT);
+    let failed = || CliError::new(Exit::Failed, WHAT);
     if !answer.status.is_success() {
         return Err(failed().because(answer.explanation()));
     }

@@ -4,10 +4,10 @@
 use crate::args::{DrainArgs, ForgetArgs, RejoinArgs};
 use crate::atlas::confirmed;
 use crate::client::{Answer, Call, Connection};
+use crate::error::{CliError, Exit};
 use crate::output;
 use crate::signals::Stops;
 use crate::status::{connection, fetch, unreachable};
-use crate::trouble::{Exit, Trouble};
 use http::{Method, StatusCode};
 use skein_cell::{CellStatus, CohortStatus};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// Runs `skein drain`.
-pub async fn drain(args: DrainArgs) -> Result<Exit, Trouble> {
+pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
     let what = "cannot drain the peer";
     let mut admin = connection(&args.admin, what)?;
     let answer = admin.call(Call::new(Method::POST, "/admin/drain")).await;
@@ -39,12 +39,12 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, Trouble> {
             return Ok(Exit::Done);
         }
         if held.only_here() {
-            return Err(Trouble::new(Exit::Failed, "the peer cannot hand over all its leaderships")
+            return Err(CliError::new(Exit::Failed, "the peer cannot hand over all its leaderships")
                 .because(held.describe())
                 .next("move these cohorts to other peers with skein atlas apply, or end the drain with skein rejoin"));
         }
         if deadline <= Instant::now() {
-            return Err(Trouble::new(Exit::Failed, format!("the peer still has leaderships after {}", args.within))
+            return Err(CliError::new(Exit::Failed, format!("the peer still has leaderships after {}", args.within))
                 .because(held.describe())
                 .next("check skein status for replicas that are behind or missing; run this command again to continue waiting"));
         }
@@ -65,7 +65,7 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, Trouble> {
 }
 
 /// Runs `skein rejoin`.
-pub async fn rejoin(args: RejoinArgs) -> Result<Exit, Trouble> {
+pub async fn rejoin(args: RejoinArgs) -> Result<Exit, CliError> {
     let what = "cannot end the drain";
     let mut admin = connection(&args.admin, what)?;
     let answer = admin.call(Call::new(Method::POST, "/admin/rejoin")).await;
@@ -75,19 +75,19 @@ pub async fn rejoin(args: RejoinArgs) -> Result<Exit, Trouble> {
 }
 
 /// Runs `skein forget`.
-pub async fn forget(args: ForgetArgs) -> Result<Exit, Trouble> {
+pub async fn forget(args: ForgetArgs) -> Result<Exit, CliError> {
     let what = format!("cannot forget {}", args.host);
     let mut admin = connection(&args.admin, &what)?;
     let status = fetch(&mut admin, &args.admin, &what).await?;
     let peer = status.peers.iter().find(|peer| peer.host == args.host);
     match peer {
         None => {
-            return Err(Trouble::new(Exit::Failed, what)
+            return Err(CliError::new(Exit::Failed, what)
                 .because("the cell does not know this host")
                 .next("skein status lists all hosts of the cell"));
         }
         Some(peer) if peer.connected => {
-            return Err(Trouble::new(Exit::Failed, what)
+            return Err(CliError::new(Exit::Failed, what)
                 .because(format!("{} is running and connected, so its directory is not lost", peer.host))
                 .next("to give up its directory anyway, stop the host first"));
         }
@@ -123,7 +123,7 @@ pub async fn forget(args: ForgetArgs) -> Result<Exit, Trouble> {
     Ok(Exit::Done)
 }
 
-async fn ask_to_forget(admin: &mut Connection, args: &ForgetArgs, what: &str) -> Result<bool, Trouble> {
+async fn ask_to_forget(admin: &mut Connection, args: &ForgetArgs, what: &str) -> Result<bool, CliError> {
     #[derive(serde::Deserialize)]
     struct Forgotten {
         forgotten: bool,
@@ -134,14 +134,14 @@ async fn ask_to_forget(admin: &mut Connection, args: &ForgetArgs, what: &str) ->
     })?;
     let answer = done(answer, what)?;
     serde_json::from_slice::<Forgotten>(&answer.body).map(|body| body.forgotten).map_err(|e| {
-        Trouble::new(Exit::Failed, what).because(format!("the server's response has an unknown form: {e}"))
+        CliError::new(Exit::Failed, what).because(format!("the server's response has an unknown form: {e}"))
     })
 }
 
-fn done(answer: Answer, what: &str) -> Result<Answer, Trouble> {
+fn done(answer: Answer, what: &str) -> Result<Answer, CliError> {
     match answer.status {
         StatusCode::OK => Ok(answer),
-        _ => Err(Trouble::new(Exit::Failed, what).because(answer.explanation())),
+        _ => Err(CliError::new(Exit::Failed, what).because(answer.explanation())),
     }
 }
 

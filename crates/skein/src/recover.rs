@@ -3,9 +3,9 @@
 use crate::args::RecoverArgs;
 use crate::atlas::confirmed;
 use crate::client::Call;
+use crate::error::{CliError, Exit};
 use crate::output;
 use crate::status::{columns, connection, parse, request};
-use crate::trouble::{Exit, Trouble};
 use crate::units::date_and_time;
 use http::Method;
 use skein_cell::{GroupRecovery, PlannedReplica, RecoveryAction, RecoveryPlan};
@@ -13,7 +13,7 @@ use skein_model::{HostId, RaftGroupId};
 use std::collections::BTreeMap;
 
 /// Runs `skein recover`.
-pub async fn run(args: RecoverArgs) -> Result<Exit, Trouble> {
+pub async fn run(args: RecoverArgs) -> Result<Exit, CliError> {
     let what = "cannot recover the cell";
     let mut admin = connection(&args.admin, what)?;
     let keep = match args.keep.is_empty() {
@@ -29,7 +29,9 @@ pub async fn run(args: RecoverArgs) -> Result<Exit, Trouble> {
     output::out(render(&plan));
     if let Some(obstacle) = plan.obstacle() {
         let (cause, next) = obstacle.split_once("; ").unwrap_or((obstacle, ""));
-        return Err(Trouble::new(Exit::Failed, what).because(cause).next(format!("{next}; nothing changed")));
+        return Err(CliError::new(Exit::Failed, what)
+            .because(cause)
+            .next(format!("{next}; nothing changed")));
     }
     if args.dry_run || !args.yes && !confirmed()? {
         output::out("nothing changed");

@@ -5,10 +5,10 @@ use crate::args::backups::{RepositoryArgs, RestoreArgs, RewindArgs, TargetArgs};
 use crate::backup::{Report, cannot, counter, find};
 use crate::client::{Call, Connection};
 use crate::data_dir::{self, DataDirError, Identity, Lock};
+use crate::error::{CliError, Exit};
 use crate::status::{connection, parse, request, unreachable};
 use crate::table::{Wish, about, with_wish};
 use crate::tickets::Ticket;
-use crate::trouble::{Exit, Trouble};
 use crate::{init, output};
 use bytes::Bytes;
 use http::{Method, StatusCode};
@@ -30,7 +30,7 @@ const TRIES: u32 = 20;
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Runs `skein restore`.
-pub fn run(args: &RestoreArgs) -> Result<Exit, Trouble> {
+pub fn run(args: &RestoreArgs) -> Result<Exit, CliError> {
     let report = match &args.dir {
         Some(dir) => {
             let ids = args.join.as_deref().map(|ticket| Ticket::read(ticket)?.ids()).transpose()?;
@@ -51,7 +51,7 @@ pub fn run(args: &RestoreArgs) -> Result<Exit, Trouble> {
 }
 
 /// For `serve --restore-from`: restores the latest moment, unless the directory has a database.
-pub fn if_new(target: TargetArgs, dir: &Path) -> Result<(), Trouble> {
+pub fn if_new(target: TargetArgs, dir: &Path) -> Result<(), CliError> {
     use DataDirError::{NotADirectory, NotInitialised, Restoring};
     if let Err(NotADirectory { .. } | NotInitialised { .. } | Restoring { .. }) = data_dir::read_identity(dir)
     {
@@ -60,7 +60,7 @@ pub fn if_new(target: TargetArgs, dir: &Path) -> Result<(), Trouble> {
     Ok(())
 }
 
-async fn snapshot(repository: &RepositoryArgs, at: Option<TxClock>) -> Result<Snapshot, Trouble> {
+async fn snapshot(repository: &RepositoryArgs, at: Option<TxClock>) -> Result<Snapshot, CliError> {
     async { find(repository).await?.snapshot(at).await }.await.map_err(cannot("restore"))
 }
 
@@ -73,7 +73,7 @@ struct Choices {
     ids: Option<(HostId, CellId)>,
 }
 
-fn into_directory(repository: &RepositoryArgs, choices: Choices, dir: &Path) -> Result<Report, Trouble> {
+fn into_directory(repository: &RepositoryArgs, choices: Choices, dir: &Path) -> Result<Report, CliError> {
     let (began, runtime) = (Instant::now(), crate::runtime(&mut Builder::new_multi_thread())?);
     let snapshot = runtime.block_on(snapshot(repository, choices.at))?;
     let (identity, rows) = fill(runtime, &snapshot, choices, dir)?;
@@ -106,11 +106,11 @@ fn fill(
     snapshot: &Snapshot,
     choices: Choices,
     dir: &Path,
-) -> Result<(Identity, u64), Trouble> {
+) -> Result<(Identity, u64), CliError> {
     let what = format!("cannot restore into {}", dir.display());
     let refused = |error| init::trouble(what.clone(), dir, &error);
     if data_dir::read_identity(dir).is_ok() {
-        return Err(Trouble::new(Exit::WrongDirectory, what)
+        return Err(CliError::new(Exit::WrongDirectory, what)
             .because("it has a database, and a restore never replaces one")
             .next("choose a new directory"));
     }
@@ -130,20 +130,20 @@ fn options(dir: &Path, identity: Identity) -> CellOptions {
     CellOptions { store: identity.store, ..CellOptions::new(dir.to_owned(), identity.host, identity.cell) }
 }
 
-fn trouble(what: &str, error: RestoreError, next: &str) -> Trouble {
+fn trouble(what: &str, error: RestoreError, next: &str) -> CliError {
     match error.downcast::<BackupError>() {
         Ok(error) => cannot("restore")(*error),
-        Err(error) => Trouble::new(Exit::Failed, what).because_of(&*error).next(next),
+        Err(error) => CliError::new(Exit::Failed, what).because_of(&*error).next(next),
     }
 }
 
 /// For `backup verify --restore`: restores the latest moment into a temporary directory, opens it
 /// as a server does, and compares it with the backups.
-pub async fn rehearse(repository: RepositoryArgs) -> Result<Report, Trouble> {
+pub async fn rehearse(repository: RepositoryArgs) -> Result<Report, CliError> {
     let what = "cannot verify the backups by a restore";
     let work = move || {
         let scratch = tempfile::Builder::new().prefix("skein-verify-").tempdir().map_err(|error| {
-            Trouble::new(Exit::Failed, what)
+            CliError::new(Exit::Failed, what)
                 .because_of(&error)
                 .next("set TMPDIR to a directory with room for the cell")
         })?;
@@ -168,12 +168,12 @@ pub async fn rehearse(repository: RepositoryArgs) -> Result<Report, Trouble> {
     };
     tokio::task::spawn_blocking(work)
         .await
-        .map_err(|error| Trouble::new(Exit::Failed, what).because(error))?
+        .map_err(|error| CliError::new(Exit::Failed, what).because(error))?
 }
 
-async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, Trouble> {
+async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> {
     let what = &format!("cannot restore table {table}");
-    let failed = |why: String| Trouble::new(Exit::Failed, what).because(why);
+    let failed = |why: String| CliError::new(Exit::Failed, what).because(why);
     let snapshot = snapshot(&args.repository, args.at).await?;
     let (schema, id) =
         (snapshot.schema().map_err(cannot("restore"))?, snapshot.table(table).map_err(cannot("restore"))?);
@@ -195,8 +195,8 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, Trouble> {
         let kept = settings.into_iter().filter(|(field, _)| {
             matches!(field.split(' ').next(), Some("audit" | "retain" | "compress" | "index" | "unique"))
         });
-        let wish = kept.map(|(field, value)| (field, Some(value))).collect();
-        request(&mut admin, &args.admin, what, with_wish(Method::PUT, &into, &wish)).await?;
+        let spec = kept.map(|(field, value)| (field, Some(value))).collect();
+        request(&mut admin, &args.admin, what, with_wish(Method::PUT, &into, &spec)).await?;
     }
     let range = KeyRange {
         start: args.key.clone().unwrap_or_default().into(),
@@ -277,7 +277,7 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, Trouble> {
 }
 
 /// Runs `skein rewind`.
-pub async fn rewind(args: RewindArgs) -> Result<Exit, Trouble> {
+pub async fn rewind(args: RewindArgs) -> Result<Exit, CliError> {
     let what = &format!("cannot rewind table {}", args.table);
     let mut admin = connection(&args.admin, what)?;
     let (mut changes, mut next, rows) = (Changes::default(), Some(String::new()), counter());
@@ -306,7 +306,7 @@ impl Changes {
         args: &AdminArgs,
         what: &str,
         call: Call,
-    ) -> Result<Option<String>, Trouble> {
+    ) -> Result<Option<String>, CliError> {
         let mut tries = 1;
         let body: RewindBody = loop {
             let answer =
@@ -321,7 +321,7 @@ impl Changes {
                 {
                     tries += 1
                 }
-                _ => return Err(Trouble::new(Exit::Failed, what).because(answer.explanation())),
+                _ => return Err(CliError::new(Exit::Failed, what).because(answer.explanation())),
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
         };

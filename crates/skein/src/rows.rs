@@ -2,8 +2,8 @@
 
 use crate::args::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, WatchArgs};
 use crate::client::Target;
+use crate::error::{CliError, Exit};
 use crate::output;
-use crate::trouble::{Exit, Trouble};
 use bytes::Bytes;
 use skein_client::{
     Client, Config, Error, ScanOptions, ScannedRow, Table, UploadOptions, WatchOptions, typed,
@@ -31,13 +31,13 @@ struct OpenTable {
 }
 
 impl OpenTable {
-    async fn connect(args: &CellTableArgs, what: String) -> Result<OpenTable, Trouble> {
-        let target: Target = args.url.parse().map_err(|e| Trouble::new(Exit::Config, &what).because(e))?;
+    async fn connect(args: &CellTableArgs, what: String) -> Result<OpenTable, CliError> {
+        let target: Target = args.url.parse().map_err(|e| CliError::new(Exit::Config, &what).because(e))?;
         let usual = Config::from_env([target.to_string()]);
         let deadline = usual.deadline;
         let config = Config { token: target.token, deadline: CONNECT_WITHIN, ..usual };
         let client = Client::connect(config).await.map_err(|error| {
-            Trouble::new(Exit::Failed, &what).because_of(&error).next(format!(
+            CliError::new(Exit::Failed, &what).because_of(&error).next(format!(
                 "check that {} is the row port of a running server; --url selects another one. A cell \
                  with users needs SKEIN_TOKEN",
                 args.url
@@ -50,12 +50,12 @@ impl OpenTable {
         Ok(OpenTable { client: client.within(deadline), table, what })
     }
 
-    async fn of_row(verb: &str, row: &RowArgs) -> Result<OpenTable, Trouble> {
+    async fn of_row(verb: &str, row: &RowArgs) -> Result<OpenTable, CliError> {
         OpenTable::connect(&row.of, cannot(verb, row)).await
     }
 
-    fn trouble(&self, error: &Error) -> Trouble {
-        let trouble = Trouble::new(Exit::Failed, &self.what).because_of(error);
+    fn trouble(&self, error: &Error) -> CliError {
+        let trouble = CliError::new(Exit::Failed, &self.what).because_of(error);
         match error {
             Error::Unknown { .. } => {
                 trouble.next("the write may still happen; check with skein history before you repeat it")
@@ -70,7 +70,7 @@ impl OpenTable {
     }
 
     /// The author and the value of a version, on one line.
-    async fn show(&self, row: ScannedRow) -> Result<String, Trouble> {
+    async fn show(&self, row: ScannedRow) -> Result<String, CliError> {
         let by = row.author.map(|it| format!("by {}  ", printable(it.as_bytes()))).unwrap_or_default();
         let value = match row.value {
             Some(value) => Some(value),
@@ -90,7 +90,7 @@ fn cannot(verb: &str, row: &RowArgs) -> String {
 }
 
 /// Runs `skein get`.
-pub async fn get(args: GetArgs) -> Result<Exit, Trouble> {
+pub async fn get(args: GetArgs) -> Result<Exit, CliError> {
     let open = OpenTable::of_row("read", &args.row).await?;
     let key = args.row.key.as_encoded_bytes();
     let row = match args.at {
@@ -104,7 +104,7 @@ pub async fn get(args: GetArgs) -> Result<Exit, Trouble> {
         row => row.map_err(|e| open.trouble(&e))?,
     };
     let Some(value) = row.value else {
-        let trouble = Trouble::new(Exit::Failed, open.what);
+        let trouble = CliError::new(Exit::Failed, open.what);
         return Err(match args.at {
             Some(time) => trouble.because(format!("it had no value at {}", exact_time(time))),
             None => trouble.because("it has no value"),
@@ -117,10 +117,10 @@ pub async fn get(args: GetArgs) -> Result<Exit, Trouble> {
 }
 
 /// Prints a large value.
-async fn download(open: &OpenTable, key: &[u8], at: Option<TxClock>) -> Result<Exit, Trouble> {
+async fn download(open: &OpenTable, key: &[u8], at: Option<TxClock>) -> Result<Exit, CliError> {
     let found = open.client.download(&open.table, key, at).await.map_err(|e| open.trouble(&e))?;
     let mut download =
-        found.ok_or_else(|| Trouble::new(Exit::Failed, &open.what).because("it has no value"))?;
+        found.ok_or_else(|| CliError::new(Exit::Failed, &open.what).because("it has no value"))?;
     while let Some(bytes) = download.next().await.map_err(|e| open.trouble(&e))? {
         if !print(&bytes)? {
             return Ok(Exit::Interrupted);
@@ -143,7 +143,7 @@ impl<R: io::Read + Unpin> AsyncRead for Input<R> {
 }
 
 /// Runs `skein put`.
-pub async fn put(args: PutArgs) -> Result<Exit, Trouble> {
+pub async fn put(args: PutArgs) -> Result<Exit, CliError> {
     let value = value_of(&args)?;
     let open = OpenTable::of_row("write", &args.row).await?;
     let (client, table, key) = (&open.client, &open.table, args.row.key.as_encoded_bytes());
@@ -168,8 +168,8 @@ pub async fn put(args: PutArgs) -> Result<Exit, Trouble> {
     Ok(Exit::Done)
 }
 
-fn value_of(args: &PutArgs) -> Result<Value, Trouble> {
-    let wrong = || Trouble::new(Exit::Failed, cannot("write", &args.row));
+fn value_of(args: &PutArgs) -> Result<Value, CliError> {
+    let wrong = || CliError::new(Exit::Failed, cannot("write", &args.row));
     let mut bytes = args.value.clone().unwrap_or_default().into_encoded_bytes();
     if args.value.is_none() {
         if io::stdin().is_terminal() {
@@ -195,7 +195,7 @@ fn value_of(args: &PutArgs) -> Result<Value, Trouble> {
 }
 
 /// Runs `skein delete`.
-pub async fn delete(args: DeleteArgs) -> Result<Exit, Trouble> {
+pub async fn delete(args: DeleteArgs) -> Result<Exit, CliError> {
     let open = OpenTable::of_row("delete", &args.row).await?;
     let key = args.row.key.as_encoded_bytes();
     let written = match args.if_unchanged_since {
@@ -207,7 +207,7 @@ pub async fn delete(args: DeleteArgs) -> Result<Exit, Trouble> {
 }
 
 /// Runs `skein history`.
-pub async fn history(args: HistoryArgs) -> Result<Exit, Trouble> {
+pub async fn history(args: HistoryArgs) -> Result<Exit, CliError> {
     let open = OpenTable::of_row("show the history of", &args.row).await?;
     let options = ScanOptions { pick: Pick::Between, ..only(&args.row.key) };
     let mut scan = open.client.scan(&open.table, options).await.map_err(|e| open.trouble(&e))?;
@@ -222,13 +222,13 @@ pub async fn history(args: HistoryArgs) -> Result<Exit, Trouble> {
         shown += 1;
     }
     match shown {
-        0 => Err(Trouble::new(Exit::Failed, open.what).because("the table keeps no version of it")),
+        0 => Err(CliError::new(Exit::Failed, open.what).because("the table keeps no version of it")),
         _ => Ok(Exit::Done),
     }
 }
 
 /// Runs `skein watch`.
-pub async fn watch(args: WatchArgs) -> Result<Exit, Trouble> {
+pub async fn watch(args: WatchArgs) -> Result<Exit, CliError> {
     let open = OpenTable::connect(&args.of, format!("cannot watch {}", args.of.table)).await?;
     let ScanOptions { start, end, .. } = match (&args.key, &args.prefix) {
         (Some(key), _) => only(key),
@@ -262,12 +262,12 @@ fn only(key: &OsStr) -> ScanOptions {
 }
 
 /// Writes to standard output. Returns false if the reader has closed it, as `head` does.
-fn print(bytes: &[u8]) -> Result<bool, Trouble> {
+fn print(bytes: &[u8]) -> Result<bool, CliError> {
     let mut out = io::stdout();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(Trouble::new(Exit::Failed, "cannot write standard output").because_of(&error)),
+        Err(error) => Err(CliError::new(Exit::Failed, "cannot write standard output").because_of(&error)),
     }
 }
 

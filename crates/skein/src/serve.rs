@@ -11,6 +11,7 @@ use crate::certificates::{Certificates, TLS_DIR};
 use crate::client::Target;
 use crate::config::{CONFIG_FILE, CheckedConfig, Config};
 use crate::data_dir::{self, DataDirError, Identity, Initialised, Lock};
+use crate::error::{CliError, Exit};
 use crate::import;
 use crate::init;
 use crate::links::{CREDENTIALS_DIR, HttpLinks};
@@ -20,7 +21,6 @@ use crate::output;
 use crate::signals::Stops;
 use crate::supervisor::{self, ReadyFile};
 use crate::tickets::{Joined, Ticket};
-use crate::trouble::{Exit, Trouble};
 use crate::units::{Bytes, CopyRate};
 use crate::{backup, restore};
 use skein_cell::catalog::OpenCatalogError;
@@ -53,7 +53,7 @@ const HAND_OVER_WITHIN: Duration = Duration::from_secs(3);
 const LOG_CACHE_BYTES_MAX: u64 = 16 << 20;
 
 /// Runs `skein serve`.
-pub fn run(mut args: ServeArgs) -> Result<Exit, Trouble> {
+pub fn run(mut args: ServeArgs) -> Result<Exit, CliError> {
     if let Some(parent) = args.child_of {
         supervisor::die_with(parent)?;
     }
@@ -66,7 +66,7 @@ pub fn run(mut args: ServeArgs) -> Result<Exit, Trouble> {
         args.ids.cell.get_or_insert(cell);
     }
     let wrong = |e: &(dyn std::error::Error + 'static)| {
-        Trouble::new(Exit::Config, format!("cannot serve {}", args.dir.display())).because_of(e)
+        CliError::new(Exit::Config, format!("cannot serve {}", args.dir.display())).because_of(e)
     };
     let config = Config::load(args.config.as_deref(), &args.dir)
         .map(|config| match &ticket {
@@ -110,7 +110,7 @@ pub fn run(mut args: ServeArgs) -> Result<Exit, Trouble> {
 }
 
 /// The ticket of `--join`. Who repeats the command after the host has joined needs it no more.
-fn read_ticket(args: &ServeArgs) -> Result<Option<Ticket>, Trouble> {
+fn read_ticket(args: &ServeArgs) -> Result<Option<Ticket>, CliError> {
     let Some(path) = &args.join else { return Ok(None) };
     let has_joined =
         matches!(Joined::read(&args.dir), Ok(Some(_))) && data_dir::read_identity(&args.dir).is_ok();
@@ -125,14 +125,14 @@ fn start(
     identity: Identity,
     lock: Arc<Lock>,
     attempt: &Attempt,
-) -> Result<Exit, Trouble> {
+) -> Result<Exit, CliError> {
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
         .thread_name("skein-worker")
         .enable_all()
         .build()
-        .map_err(|e| Trouble::new(Exit::Failed, "cannot start the server's threads").because_of(&e))?;
+        .map_err(|e| CliError::new(Exit::Failed, "cannot start the server's threads").because_of(&e))?;
     let outcome = runtime.block_on(serve(args, config, identity, lock, attempt));
     // The remaining tasks have been asked to stop and had time to do so.
     runtime.shutdown_timeout(Duration::from_secs(1));
@@ -196,8 +196,8 @@ fn check_addresses(config: &CheckedConfig) -> Result<(), BindError> {
     Ok(())
 }
 
-fn in_use(dir: &Path, error: &BindError) -> Trouble {
-    Trouble::new(Exit::Failed, format!("cannot serve {}", dir.display())).because_of(error).next(
+fn in_use(dir: &Path, error: &BindError) -> CliError {
+    CliError::new(Exit::Failed, format!("cannot serve {}", dir.display())).because_of(error).next(
         "stop the process that uses this address, or choose other ports: --http-addr :7071 --admin-addr \
          :9991 --peer-addr :6279",
     )
@@ -261,8 +261,8 @@ async fn serve(
     identity: Identity,
     lock: Arc<Lock>,
     attempt: &Attempt,
-) -> Result<Exit, Trouble> {
-    let cannot = || Trouble::new(Exit::Failed, format!("cannot serve {}", args.dir.display()));
+) -> Result<Exit, CliError> {
+    let cannot = || CliError::new(Exit::Failed, format!("cannot serve {}", args.dir.display()));
     let backups = backup::target_of_server(&config, &args.dir)?;
     let certificates = Certificates::load(&config, &args.dir, identity.host)?;
     let https = certificates.https.clone();
@@ -329,7 +329,7 @@ async fn serve(
     attempt.opened.store(true, Ordering::Release);
     if !config.trusts_peers && cell.access().has_users() {
         cell.shutdown(GRACE).await;
-        return Err(Trouble::new(Exit::Config, format!("cannot serve {}", args.dir.display()))
+        return Err(CliError::new(Exit::Config, format!("cannot serve {}", args.dir.display()))
             .because("the cell has users, and anyone who reaches the peer port could join it as a peer without certificates")
             .next("add --solo if this server is the whole cell, make tickets for the hosts with skein tickets, or add --open if you trust the network"));
     }
@@ -445,7 +445,7 @@ async fn serve(
         std::process::exit(Exit::Failed.code().into());
     }
     if let Some(Displaced::DuplicateHost(why)) = displaced.into_inner() {
-        return Err(Trouble::new(Exit::Failed, "stopped, because another process uses the same host ID")
+        return Err(CliError::new(Exit::Failed, "stopped, because another process uses the same host ID")
             .because(why)
             .next(
                 "stop the other process, or give up this directory and create one with a new ID: skein init",
@@ -455,9 +455,9 @@ async fn serve(
     Ok(Exit::Done)
 }
 
-fn lost_directory(dir: &Path, why: &str) -> Trouble {
+fn lost_directory(dir: &Path, why: &str) -> CliError {
     let what = format!("stopped, because {} is no longer this server's", dir.display());
-    Trouble::new(Exit::WrongDirectory, what).because(why).next(
+    CliError::new(Exit::WrongDirectory, what).because(why).next(
         "all acknowledged writes are in the original directory; if it was moved, start the server at its \
          new path",
     )
@@ -584,7 +584,7 @@ async fn load(
         let targets = (target(addrs.http, &key), target(addrs.admin, &key));
         let outcome = match targets {
             (Ok(http), Ok(admin)) => import::once::load(&load, host, http, admin, stop.clone()).await,
-            (Err(e), _) | (_, Err(e)) => Err(Trouble::new(Exit::Failed, "cannot import a file").because(e)),
+            (Err(e), _) | (_, Err(e)) => Err(CliError::new(Exit::Failed, "cannot import a file").because(e)),
         };
         match outcome {
             Ok(Some(text)) => output::out(text),
@@ -610,7 +610,7 @@ fn target(addr: SocketAddr, key: &str) -> Result<Target, crate::client::TargetEr
 }
 
 /// Turns an error on opening the cell into an error message with exit code and advice.
-fn cannot_open(dir: &Path, error: &OpenError) -> Trouble {
+fn cannot_open(dir: &Path, error: &OpenError) -> CliError {
     let exit = match error {
         OpenError::Log(e) => log_exit(e),
         OpenError::Drives(DrivesError::Engine(e)) | OpenError::Rows(RowsError::Engine(e)) => engine_exit(e),
@@ -620,7 +620,7 @@ fn cannot_open(dir: &Path, error: &OpenError) -> Trouble {
         OpenError::NotSolo { .. } | OpenError::Transport(StartError::Tls(_)) => Exit::Config,
         _ => Exit::Failed,
     };
-    let trouble = Trouble::new(exit, format!("cannot open {}", dir.display())).because_of(error);
+    let trouble = CliError::new(exit, format!("cannot open {}", dir.display())).because_of(error);
     let dir = dir.display();
     if let OpenError::Transport(error) = error {
         return trouble.next(match error {

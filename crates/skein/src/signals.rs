@@ -1,6 +1,6 @@
 //! SIGINT and SIGTERM.
 
-use crate::trouble::Exit;
+use crate::error::Exit;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Receives SIGINT and SIGTERM from its creation on.

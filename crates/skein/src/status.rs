@@ -2,8 +2,8 @@
 
 use crate::args::{AdminArgs, StatusArgs};
 use crate::client::{Answer, Call, Connection, Target};
+use crate::error::{CliError, Exit};
 use crate::output;
-use crate::trouble::{Exit, Trouble};
 use http::Method;
 use serde::de::DeserializeOwned;
 use skein_cell::{CellStatus, CohortState, CohortStatus, MoveStatus, PeerStatus};
@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 /// Runs `skein status`.
-pub async fn run(args: StatusArgs) -> Result<Exit, Trouble> {
+pub async fn run(args: StatusArgs) -> Result<Exit, CliError> {
     let what = "cannot show the status";
     let mut admin = connection(&args.admin, what)?;
     let (status, json) = fetch_with_text(&mut admin, &args.admin, what).await?;
@@ -27,14 +27,14 @@ pub async fn run(args: StatusArgs) -> Result<Exit, Trouble> {
 }
 
 /// Creates a connection to the admin port in the arguments. It is opened on first use.
-pub fn connection(admin: &AdminArgs, what: &str) -> Result<Connection, Trouble> {
-    let target: Target = admin.admin_url.parse().map_err(|e| Trouble::new(Exit::Config, what).because(e))?;
+pub fn connection(admin: &AdminArgs, what: &str) -> Result<Connection, CliError> {
+    let target: Target = admin.admin_url.parse().map_err(|e| CliError::new(Exit::Config, what).because(e))?;
     Ok(Connection::new(target))
 }
 
 /// The error message for a server that did not respond.
-pub fn unreachable(admin: &AdminArgs, what: &str, error: &(dyn std::error::Error + 'static)) -> Trouble {
-    Trouble::new(Exit::Failed, what).because_of(error).next(format!(
+pub fn unreachable(admin: &AdminArgs, what: &str, error: &(dyn std::error::Error + 'static)) -> CliError {
+    CliError::new(Exit::Failed, what).because_of(error).next(format!(
         "check that {} is the admin port of a running server; --admin-url selects another one",
         admin.admin_url
     ))
@@ -46,25 +46,25 @@ pub async fn request(
     args: &AdminArgs,
     what: &str,
     call: Call,
-) -> Result<Answer, Trouble> {
+) -> Result<Answer, CliError> {
     let answer = admin.call(call).await.map_err(|e| unreachable(args, what, &e))?;
     if answer.status.is_success() {
         return Ok(answer);
     }
-    Err(Trouble::new(Exit::Failed, what).because(answer.explanation()))
+    Err(CliError::new(Exit::Failed, what).because(answer.explanation()))
 }
 
 /// Parses the JSON of a response.
-pub fn parse<T: DeserializeOwned>(answer: &Answer, what: &str) -> Result<T, Trouble> {
+pub fn parse<T: DeserializeOwned>(answer: &Answer, what: &str) -> Result<T, CliError> {
     serde_json::from_slice(&answer.body).map_err(|e| {
-        Trouble::new(Exit::Failed, what)
+        CliError::new(Exit::Failed, what)
             .because(format!("the server's response has an unknown form: {e}"))
             .next("use a skein binary of the same release as the server")
     })
 }
 
 /// Requests the current status.
-pub async fn fetch(admin: &mut Connection, args: &AdminArgs, what: &str) -> Result<CellStatus, Trouble> {
+pub async fn fetch(admin: &mut Connection, args: &AdminArgs, what: &str) -> Result<CellStatus, CliError> {
     fetch_with_text(admin, args, what).await.map(|(status, _)| status)
 }
 
@@ -73,7 +73,7 @@ async fn fetch_with_text(
     admin: &mut Connection,
     args: &AdminArgs,
     what: &str,
-) -> Result<(CellStatus, String), Trouble> {
+) -> Result<(CellStatus, String), CliError> {
     let answer = request(admin, args, what, Call::new(Method::GET, "/admin/status")).await?;
     Ok((parse(&answer, what)?, String::from_utf8_lossy(&answer.body).into_owned()))
 }

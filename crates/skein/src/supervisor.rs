@@ -1,6 +1,6 @@
 //! What a server tells the program that started it: a ready file, and notifications for systemd.
 
-use crate::trouble::{Exit, Trouble};
+use crate::error::{CliError, Exit};
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 use skein_cell::{Cell, Readiness};
 use std::io;
@@ -47,8 +47,8 @@ pub async fn notify_ready(cell: Cell, is_solo: bool) {
 }
 
 /// Makes the kernel kill this process when its parent ends, even if this process is stopped then.
-pub fn die_with(parent: i32) -> Result<(), Trouble> {
-    let cannot = || Trouble::new(Exit::Failed, format!("cannot run as a child of process {parent}"));
+pub fn die_with(parent: i32) -> Result<(), CliError> {
+    let cannot = || CliError::new(Exit::Failed, format!("cannot run as a child of process {parent}"));
     set_parent_process_death_signal(Some(Signal::KILL)).map_err(|e| cannot().because(e))?;
     match getppid() == Pid::from_raw(parent.max(0)) {
         true => Ok(()),
@@ -66,9 +66,10 @@ impl ReadyFile {
         http: SocketAddr,
         admin: SocketAddr,
         peer: Option<&str>,
-    ) -> Result<ReadyFile, Trouble> {
+    ) -> Result<ReadyFile, CliError> {
         let Some(path) = path else { return Ok(ReadyFile(None)) };
-        let failed = || Trouble::new(Exit::Failed, format!("cannot write the ready file {}", path.display()));
+        let failed =
+            || CliError::new(Exit::Failed, format!("cannot write the ready file {}", path.display()));
         if std::fs::metadata(&path).is_ok_and(|old| !old.is_file()) {
             return Err(failed()
                 .because("it exists and is not a regular file")

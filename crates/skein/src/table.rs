@@ -3,10 +3,10 @@
 use crate::args::{AdminArgs, TableArgs, TableDeletionArgs, TableSettingArgs, TableVerb};
 use crate::atlas::confirmed;
 use crate::client::{Call, Connection, path_segment};
+use crate::error::{CliError, Exit};
 use crate::output;
 use crate::signals::Stops;
 use crate::status::{connection, parse, request};
-use crate::trouble::{Exit, Trouble};
 use crate::units::date_and_time;
 use http::Method;
 use serde::Deserialize;
@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime};
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Runs `skein table`.
-pub async fn run(args: TableArgs) -> Result<Exit, Trouble> {
+pub async fn run(args: TableArgs) -> Result<Exit, CliError> {
     match &args.verb {
         TableVerb::Reclaim { table } => reclaim(&args.admin, table, args.json).await,
         TableVerb::List { count } => {
@@ -28,21 +28,21 @@ pub async fn run(args: TableArgs) -> Result<Exit, Trouble> {
             send(&args, "cannot list the tables", call, |tables: Vec<TableLine>| render(&tables)).await
         }
         TableVerb::Create { table, id, settings } => {
-            let mut wish = wish(settings);
-            wish.extend(id.map(|id| ("id".to_owned(), Some(id.to_string()))));
-            let call = with_wish(Method::PUT, table, &wish).header("if-none-match", "*");
+            let mut spec = spec(settings);
+            spec.extend(id.map(|id| ("id".to_owned(), Some(id.to_string()))));
+            let call = with_wish(Method::PUT, table, &spec).header("if-none-match", "*");
             let text = |TableBody { id, name }| format!("created {name} ({id})");
             send(&args, &format!("cannot create table {table}"), call, text).await
         }
         TableVerb::Set { table, settings } => {
-            let (what, wish) = (format!("cannot change table {table}"), wish(settings));
-            if wish.is_empty() {
-                return Err(Trouble::new(Exit::Config, what)
+            let (what, spec) = (format!("cannot change table {table}"), spec(settings));
+            if spec.is_empty() {
+                return Err(CliError::new(Exit::Config, what)
                     .because("no setting was given")
                     .next("name one, as in --retain 7d"));
             }
             let text = |TableBody { id, name }| format!("changed {name} ({id})");
-            send(&args, &what, with_wish(Method::PATCH, table, &wish), text).await?;
+            send(&args, &what, with_wish(Method::PATCH, table, &spec), text).await?;
             if args.json || (settings.index.is_empty() && settings.unique.is_empty()) {
                 return Ok(Exit::Done);
             }
@@ -109,7 +109,7 @@ const FREEING: &str = "the peers are freeing its disk space";
 /// The body of a PUT.
 pub type Wish = BTreeMap<String, Option<String>>;
 
-fn wish(settings: &TableSettingArgs) -> Wish {
+fn spec(settings: &TableSettingArgs) -> Wish {
     let TableSettingArgs { retain, expire, audit, keep, size, writes, backup, compress, index, unique } =
         settings;
     let given = [
@@ -124,18 +124,18 @@ fn wish(settings: &TableSettingArgs) -> Wish {
     ]
     .into_iter();
     let value = |value: &str| (value != "default").then(|| value.to_owned());
-    let mut wish: Wish =
+    let mut spec: Wish =
         given.filter_map(|(name, given)| Some((name.to_owned(), value(given.as_ref()?)))).collect();
     for (kind, other, given) in [("index", "unique", index), ("unique", "index", unique)] {
         for text in given {
             let (name, pointer) =
                 text.split_once('=').map_or((&text[..], Some(format!("/{text}"))), |it| (it.0, value(it.1)));
             // The name may have belonged to the other kind.
-            wish.entry(format!("{other} {name}")).or_insert(None);
-            wish.insert(format!("{kind} {name}"), pointer);
+            spec.entry(format!("{other} {name}")).or_insert(None);
+            spec.insert(format!("{kind} {name}"), pointer);
         }
     }
-    wish
+    spec
 }
 
 #[derive(Deserialize)]
@@ -150,8 +150,8 @@ pub fn about(method: Method, table: &str, rest: &str) -> Call {
 }
 
 /// A request that creates or changes a table.
-pub fn with_wish(method: Method, table: &str, wish: &Wish) -> Call {
-    about(method, table, "").body(serde_json::to_vec(wish).unwrap_or_default())
+pub fn with_wish(method: Method, table: &str, spec: &Wish) -> Call {
+    about(method, table, "").body(serde_json::to_vec(spec).unwrap_or_default())
 }
 
 /// Sends a request, and prints its answer as JSON or as `text`.
@@ -160,7 +160,7 @@ async fn send<T: DeserializeOwned>(
     what: &str,
     call: Call,
     text: impl FnOnce(T) -> String,
-) -> Result<Exit, Trouble> {
+) -> Result<Exit, CliError> {
     let answer = request(&mut connection(&args.admin, what)?, &args.admin, what, call).await?;
     match args.json {
         true => output::out(String::from_utf8_lossy(&answer.body).trim_end()),
@@ -170,7 +170,7 @@ async fn send<T: DeserializeOwned>(
 }
 
 /// Asks whether the rows of a table shall go.
-fn agrees(table: &str, for_good: bool) -> Result<bool, Trouble> {
+fn agrees(table: &str, for_good: bool) -> Result<bool, CliError> {
     let how = if for_good { " and their history. It cannot be undone" } else { "" };
     output::err(format_args!("This deletes all rows of {table}{how}."));
     confirmed().inspect(|agrees| {
@@ -217,7 +217,7 @@ fn render(tables: &[TableLine]) -> String {
     lines.iter().map(line).collect()
 }
 
-async fn reclaim(args: &AdminArgs, table: &str, json: bool) -> Result<Exit, Trouble> {
+async fn reclaim(args: &AdminArgs, table: &str, json: bool) -> Result<Exit, CliError> {
     let what = format!("cannot free disk space of {table}");
     let mut admin = connection(args, &what)?;
     let mut stops = Stops::listen();
@@ -256,7 +256,7 @@ async fn ask(
     method: Method,
     table: &str,
     what: &str,
-) -> Result<ReclaimBody, Trouble> {
+) -> Result<ReclaimBody, CliError> {
     parse(&request(admin, args, what, about(method, table, "/reclaim")).await?, what)
 }
 

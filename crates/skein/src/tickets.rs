@@ -7,9 +7,9 @@ use crate::cert::{self, keep_pem, read_pem, replace_pem};
 use crate::certificates::{TLS_DIR, names};
 use crate::config::TlsFiles;
 use crate::data_dir::read_identity;
+use crate::error::{CliError, Exit};
 use crate::local_key::draw;
 use crate::output;
-use crate::trouble::{Exit, Trouble};
 use serde::{Deserialize, Serialize};
 use skein_model::access::{AccessToken, SecretHash, TokenId};
 use skein_model::{CellId, HostId};
@@ -69,12 +69,12 @@ pub struct Joined {
 }
 
 /// Runs `skein tickets`.
-pub fn run(args: &TicketsArgs) -> Result<Exit, Trouble> {
+pub fn run(args: &TicketsArgs) -> Result<Exit, CliError> {
     let dir = &args.dir;
     let what = format!("cannot make tickets in {}", dir.display());
     let failed =
-        |error: &(dyn std::error::Error + 'static)| Trouble::new(Exit::Failed, &what).because_of(error);
-    let wrong = |why: String| Trouble::new(Exit::Config, &what).because(why);
+        |error: &(dyn std::error::Error + 'static)| CliError::new(Exit::Failed, &what).because_of(error);
+    let wrong = |why: String| CliError::new(Exit::Config, &what).because(why);
     let hosts = args.hosts.iter().map(|text| parse_host(text)).collect::<Result<Vec<_>, _>>();
     let hosts = hosts.map_err(|why| wrong(why).next("write, for example, db1.example or 10.0.0.1"))?;
     for (at, (name, _)) in hosts.iter().enumerate() {
@@ -167,9 +167,9 @@ fn admin_env(host: &str, ca: &Path, token: &AccessToken) -> String {
 }
 
 /// Draws the ID and the CA of a new cell, and the token of its first administrator.
-fn begin(what: &str) -> Result<(CellPlan, Pem, Option<AccessToken>), Trouble> {
+fn begin(what: &str) -> Result<(CellPlan, Pem, Option<AccessToken>), CliError> {
     let failed =
-        |error: &(dyn std::error::Error + 'static)| Trouble::new(Exit::Failed, what).because_of(error);
+        |error: &(dyn std::error::Error + 'static)| CliError::new(Exit::Failed, what).because_of(error);
     let ca = make_ca().map_err(|error| failed(&error))?;
     let cell = CellId(random().map_err(|error| failed(&error))?);
     let token = draw().map_err(|error| failed(&error))?;
@@ -178,10 +178,10 @@ fn begin(what: &str) -> Result<(CellPlan, Pem, Option<AccessToken>), Trouble> {
 }
 
 /// Reads the cell for which there are tickets already.
-fn read_cell(what: &str, dir: &Path) -> Result<(CellPlan, Pem, Option<AccessToken>), Trouble> {
+fn read_cell(what: &str, dir: &Path) -> Result<(CellPlan, Pem, Option<AccessToken>), CliError> {
     let read = |path: &Path| {
         read_pem(path).map_err(|error| {
-            Trouble::new(Exit::Config, what)
+            CliError::new(Exit::Config, what)
                 .because(format!("cannot read {}", path.display()))
                 .because_of(&error)
                 .next("further tickets need the directory with the first ones, with ca.pem and ca.key")
@@ -189,7 +189,7 @@ fn read_cell(what: &str, dir: &Path) -> Result<(CellPlan, Pem, Option<AccessToke
     };
     let (certificate, key) = cert::files(dir, cert::CA);
     let plan = serde_json::from_str(&read(&dir.join(CELL_FILE))?).map_err(|error| {
-        Trouble::new(Exit::Config, what)
+        CliError::new(Exit::Config, what)
             .because(format!("{} is damaged", dir.join(CELL_FILE).display()))
             .because_of(&error)
     })?;
@@ -228,10 +228,10 @@ fn random() -> io::Result<u64> {
 
 impl Ticket {
     /// Reads a ticket from a file, or from standard input for `-`.
-    pub fn read(path: &Path) -> Result<Ticket, Trouble> {
+    pub fn read(path: &Path) -> Result<Ticket, CliError> {
         let wrong = || {
             let next = "use a file that skein tickets made for this host, whole and unchanged";
-            Trouble::new(Exit::Config, format!("cannot use the ticket {}", path.display())).next(next)
+            CliError::new(Exit::Config, format!("cannot use the ticket {}", path.display())).next(next)
         };
         let mut text = String::new();
         let read = match path == Path::new("-") {
@@ -243,10 +243,10 @@ impl Ticket {
     }
 
     /// The host and the cell for which the ticket is.
-    pub fn ids(&self) -> Result<(HostId, CellId), Trouble> {
+    pub fn ids(&self) -> Result<(HostId, CellId), CliError> {
         let ids = (self.host.parse().ok(), self.cell.parse().ok());
         let (Some(host), Some(cell)) = ids else {
-            return Err(Trouble::new(Exit::Config, "cannot use the ticket")
+            return Err(CliError::new(Exit::Config, "cannot use the ticket")
                 .because("its IDs are damaged")
                 .next("use a file that skein tickets made, whole and unchanged"));
         };
@@ -254,10 +254,10 @@ impl Ticket {
     }
 
     /// Writes what the ticket brings to the server's directory, unless the host has joined before.
-    pub fn keep(&self, data_dir: &Path) -> Result<(), Trouble> {
+    pub fn keep(&self, data_dir: &Path) -> Result<(), CliError> {
         let what = "cannot keep what the ticket brings";
         let failed =
-            |error: &(dyn std::error::Error + 'static)| Trouble::new(Exit::Failed, what).because_of(error);
+            |error: &(dyn std::error::Error + 'static)| CliError::new(Exit::Failed, what).because_of(error);
         let dir = data_dir.join(TLS_DIR);
         let last = dir.join(JOINED_FILE);
         if last.exists() && read_identity(data_dir).is_ok() {

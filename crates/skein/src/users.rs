@@ -2,10 +2,10 @@
 
 use crate::args::{AdminArgs, UserArgs, UserVerb};
 use crate::client::{Answer, Call, Connection, path_segment};
+use crate::error::{CliError, Exit};
 use crate::local_key;
 use crate::output;
 use crate::status::{connection, parse, request};
-use crate::trouble::{Exit, Trouble};
 use crate::units::{Span, date_and_time};
 use http::Method;
 use skein_server::access::{NewTokenBody, UserBody};
@@ -25,7 +25,7 @@ struct Session {
 }
 
 /// Runs `skein user`.
-pub async fn run(args: UserArgs) -> Result<Exit, Trouble> {
+pub async fn run(args: UserArgs) -> Result<Exit, CliError> {
     let what = match &args.verb {
         UserVerb::Add { name, .. } => format!("cannot add user {name}"),
         UserVerb::Token { name, .. } => format!("cannot make a token for user {name}"),
@@ -68,7 +68,7 @@ pub async fn run(args: UserArgs) -> Result<Exit, Trouble> {
         UserVerb::Rules { file: Some(file) } => {
             let text = read(&file).map_err(|error| {
                 let why = format!("cannot read {}", file.display());
-                Trouble::new(Exit::Config, &session.what).because(why).because_of(&error)
+                CliError::new(Exit::Config, &session.what).because(why).because_of(&error)
             })?;
             let answer = session.call(Call::new(Method::PUT, LIST).body(text)).await?;
             output::out(in_force(&answer));
@@ -78,16 +78,16 @@ pub async fn run(args: UserArgs) -> Result<Exit, Trouble> {
 }
 
 impl Session {
-    async fn call(&mut self, call: Call) -> Result<Answer, Trouble> {
+    async fn call(&mut self, call: Call) -> Result<Answer, CliError> {
         request(&mut self.admin, &self.args, &self.what, call).await
     }
 
-    async fn users(&mut self) -> Result<Vec<UserBody>, Trouble> {
+    async fn users(&mut self) -> Result<Vec<UserBody>, CliError> {
         parse(&self.call(Call::new(Method::GET, TOKENS)).await?, &self.what)
     }
 
     /// The ID of a user's token. Without `id`, the user must have just one.
-    async fn token_of(&mut self, name: &str, id: Option<String>) -> Result<String, Trouble> {
+    async fn token_of(&mut self, name: &str, id: Option<String>) -> Result<String, CliError> {
         let users = self.users().await?;
         let tokens = users.into_iter().find(|user| user.user == name).map_or(Vec::new(), |user| user.tokens);
         let mut found =
@@ -101,7 +101,7 @@ impl Session {
                     (None, None) => "the user has no token".to_owned(),
                 };
                 let next = "skein user list shows the tokens of each user";
-                Err(Trouble::new(Exit::Config, &self.what).because(why).next(next))
+                Err(CliError::new(Exit::Config, &self.what).because(why).next(next))
             }
         }
     }
@@ -113,9 +113,9 @@ impl Session {
         may: Option<String>,
         replaces: Option<(String, Span)>,
         ends: Option<Span>,
-    ) -> Result<(String, Answer), Trouble> {
+    ) -> Result<(String, Answer), CliError> {
         let token = local_key::draw().map_err(|error| {
-            Trouble::new(Exit::Failed, &self.what).because("draw a secret").because_of(&error)
+            CliError::new(Exit::Failed, &self.what).because("draw a secret").because_of(&error)
         })?;
         let (replaces, until) = match replaces {
             Some((id, overlap)) => (Some(id), Some(after(overlap))),
@@ -131,7 +131,7 @@ impl Session {
             until,
         };
         let body = serde_json::to_vec(&body)
-            .map_err(|error| Trouble::new(Exit::Failed, &self.what).because_of(&error))?;
+            .map_err(|error| CliError::new(Exit::Failed, &self.what).because_of(&error))?;
         let answer = self.call(Call::new(Method::POST, TOKENS).body(body)).await?;
         Ok((token.reveal(), answer))
     }
@@ -145,7 +145,7 @@ fn print_token((token, answer): (String, Answer)) -> Exit {
 }
 
 /// Makes another token for a user, which ends after this time.
-pub async fn new_token(args: &AdminArgs, what: &str, user: String, ends: Span) -> Result<String, Trouble> {
+pub async fn new_token(args: &AdminArgs, what: &str, user: String, ends: Span) -> Result<String, CliError> {
     let mut session = Session { args: args.clone(), admin: connection(args, what)?, what: what.to_owned() };
     Ok(session.token(user, None, None, Some(ends)).await?.0)
 }

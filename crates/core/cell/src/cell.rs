@@ -31,7 +31,7 @@ pub use large::{Download, Upload, UploadError, keys_of_chunks};
 pub use recovery::RecoveryError;
 pub use scans::Scan;
 pub use scans::meter::MemoryMeter;
-pub use tables::{TableError, TablePut, TableWish};
+pub use tables::{TableError, TablePut, TableSpec};
 pub use watch::{Watch, WatchEvent, WatchRequest};
 
 use crate::catalog::{Catalog, Requester};
@@ -59,7 +59,7 @@ use tokio::time::Instant;
 const OPENS_WITHIN: Duration = Duration::from_millis(500);
 
 /// The deadline of one step of background work.
-fn soon() -> Instant {
+fn step_deadline() -> Instant {
     Instant::now() + Duration::from_secs(10)
 }
 
@@ -196,7 +196,7 @@ impl Cell {
 
     /// Pauses background work that has read bytes or written rows, for as long as this peer's
     /// writers need it.
-    pub async fn give_way(&self, bytes: usize, written: usize) {
+    pub async fn throttle(&self, bytes: usize, written: usize) {
         let pause = self.pause_for_writers(bytes, written);
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
@@ -246,13 +246,13 @@ impl Cell {
             };
         }
         let place = router.place(&routes, slice_index)?;
-        let want = if in_memory {
+        let request = if in_memory {
             RowRequest::ReadInMemory { table, key }
         } else {
             RowRequest::Read { table, key, at }
         };
         // Boxed, because few reads come here and every request reserves room for this future.
-        match Box::pin(router.ask(&place, want, None, deadline, None)).await? {
+        match Box::pin(router.ask(&place, request, None, deadline, None)).await? {
             RowResponse::Read { read_time, time, value, info } => {
                 Ok(ReadReply { read_time: self.peer.issued.note(read_time), time, value, info })
             }
@@ -349,8 +349,8 @@ impl Cell {
             }
             let place = router.place(&routes, slice_index)?;
             let id = tx.id.clone();
-            let want = RowRequest::Write(tx.clone());
-            match Box::pin(router.ask(&place, want, Some(&id), deadline, ambiguous.take())).await {
+            let request = RowRequest::Write(tx.clone());
+            match Box::pin(router.ask(&place, request, Some(&id), deadline, ambiguous.take())).await {
                 Ok(RowResponse::Written(outcome)) => return self.finish_write(outcome),
                 Ok(other) => return Err(unexpected(&other)),
                 // The rows belong to several cohorts now.
@@ -448,8 +448,9 @@ impl Cell {
                 )?,
             };
         }
-        let (place, want) = (router.place(&routes, slice_index)?, RowRequest::WriteInMemory(Box::new(write)));
-        match Box::pin(router.ask(&place, want, Some(&id), deadline, None)).await? {
+        let (place, request) =
+            (router.place(&routes, slice_index)?, RowRequest::WriteInMemory(Box::new(write)));
+        match Box::pin(router.ask(&place, request, Some(&id), deadline, None)).await? {
             RowResponse::WrittenInMemory(outcome, changed) => Ok((self.finish_write(outcome)?, changed)),
             other => Err(unexpected(&other)),
         }

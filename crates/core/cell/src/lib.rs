@@ -53,7 +53,7 @@ pub use catalog::supervisor;
 pub use cell::{
     AccessChanged, BackupStatus, Cell, Displaced, Download, IndexQuery, IndexScan, LedSlice, MemoryMeter,
     PutAtlasError, PutSchemaError, RecoveryError, RestoreError, RestoreOptions, Scan, TableError, TablePut,
-    TableWish, Upload, UploadError, Watch, WatchEvent, WatchRequest, compare_restored, keys_of_chunks,
+    TableSpec, Upload, UploadError, Watch, WatchEvent, WatchRequest, compare_restored, keys_of_chunks,
     restore,
 };
 pub use peer::drives::DirectoryRecovery;

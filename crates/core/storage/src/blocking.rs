@@ -71,7 +71,7 @@ fn on_thread_of_its_own<T: Send>(urgency: Urgency, work: impl FnOnce() -> T + Se
         return Ok(work());
     }
     let work = || {
-        give_way(urgency);
+        throttle(urgency);
         work()
     };
     thread::scope(|scope| {
@@ -84,7 +84,7 @@ fn on_thread_of_its_own<T: Send>(urgency: Urgency, work: impl FnOnce() -> T + Se
 ///
 /// The thread may lose its processor at any moment. So it must not hold a lock that requests wait
 /// for, except very briefly.
-pub(crate) fn give_way(urgency: Urgency) {
+pub(crate) fn throttle(urgency: Urgency) {
     /// The lowest priority there is.
     const LOWEST: i32 = 19;
     let more = match urgency {

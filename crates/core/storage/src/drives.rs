@@ -127,7 +127,8 @@ pub trait Drives: Send + Sync + 'static {
     /// Checks that the next start will find the stores in use. The error names what is missing.
     fn check_place(&self) -> Result<(), String>;
 
-    /// Opens further drives, whose stores share the memory of these. `None` if there can be none.
+    /// Opens additional drives, whose stores share the memory of these. `None` if there can be
+    /// none.
     fn mounts(&self) -> Option<Arc<dyn Mounts>> {
         None
     }

@@ -19,7 +19,7 @@ pub use dead::Replayed;
 
 use crate::rules::error::AppError;
 use crate::rules::protocol::Call;
-use crate::workers::{CallId, Desk, Platform, Reported};
+use crate::workers::{CallId, PendingAttempts, Platform, Reported};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_cell::catalog::CatalogState;
@@ -33,7 +33,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The deadline of one step of background work.
-fn soon() -> Instant {
+fn step_deadline() -> Instant {
     Instant::now() + Duration::from_secs(5)
 }
 
@@ -48,8 +48,8 @@ struct Runtime {
     catalog: watch::Receiver<Arc<CatalogState>>,
     platform: Box<dyn Platform>,
     pools: pools::Pools,
-    desk: Desk,
-    loans: peers::Loans,
+    pending_attempts: PendingAttempts,
+    borrowed_workers: peers::BorrowedWorkers,
     lanes: calls::Lanes,
     watchers: runs::RunWatchers,
     stats: stats::Stats,
@@ -60,15 +60,15 @@ impl Apps {
     /// Starts to hand out the events of the cohorts that this peer leads, until [`Apps::stop`].
     /// Needs a tokio runtime. In a cell without apps it only waits for the first one.
     pub fn start(cell: Cell, platform: Box<dyn Platform>) -> Apps {
-        let (pools, desk, loans, lanes, watchers, stats) = Default::default();
+        let (pools, pending_attempts, borrowed_workers, lanes, watchers, stats) = Default::default();
         let (catalog, stopping) = (cell.catalog().state(), watch::channel(false).0);
         let apps = Apps(Arc::new(Runtime {
             cell,
             catalog,
             platform,
             pools,
-            desk,
-            loans,
+            pending_attempts,
+            borrowed_workers,
             lanes,
             watchers,
             stats,
@@ -104,20 +104,20 @@ impl Apps {
         within: Duration,
     ) -> BoxFuture<'a, Result<Option<(CallId, Call)>, AppError>> {
         Box::pin(async move {
-            let found = self.app(app, soon()).await?;
+            let found = self.app(app, step_deadline()).await?;
             if found.versions().all(|version| version.code.is_some()) {
                 return Err(AppError::BadRequest(format!(
                     "app {app} has code, so its peers run it themselves"
                 )));
             }
             let (id, pool) = (self.random_u128(), self.pool(app, None));
-            Ok(self.0.desk.offer(&pool, app, id, within).await.map(|call| (id, call)))
+            Ok(self.0.pending_attempts.offer(&pool, app, id, within).await.map(|call| (id, call)))
         })
     }
 
     /// Takes a report of an external worker.
     pub fn report<'a>(&'a self, app: &'a str, call: CallId, json: Bytes) -> BoxFuture<'a, Reported> {
-        Box::pin(self.0.desk.report(app, call, json))
+        Box::pin(self.0.pending_attempts.report(app, call, json))
     }
 
     fn state(&self) -> Arc<CatalogState> {

@@ -3,9 +3,9 @@
 mod external;
 mod pool;
 
-pub(crate) use external::Desk;
+pub(crate) use external::PendingAttempts;
 pub use external::{CallId, Reported};
-pub(crate) use pool::{Habit, Lease, Pool, Waiter, WorkerKind};
+pub(crate) use pool::{Lease, Pool, UsualReads, Waiter, WorkerKind};
 
 use crate::rules::protocol::{Fetch, Fetched, ToWorker};
 use bytes::Bytes;

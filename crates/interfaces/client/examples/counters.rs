@@ -11,22 +11,22 @@ const ROUNDS: usize = 5;
 const EACH: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy)]
-enum Way {
+enum Mode {
     Put,
     Add,
     ReadAndPut,
 }
 
 /// Counts as one client until the time is over. Returns how often it succeeded.
-async fn count(client: Client, table: Table, number: u64, way: Way, until: Instant) -> Result<u64, Error> {
+async fn count(client: Client, table: Table, number: u64, way: Mode, until: Instant) -> Result<u64, Error> {
     let mut done = 0;
     while Instant::now() < until {
         let written = match way {
-            Way::Put => {
+            Mode::Put => {
                 client.put(&table, format!("{number}-{}", done % 1000), json(&done)?).await.map(|_| ())
             }
-            Way::Add => client.add(&table, "sum", 1).await.map(|_| ()),
-            Way::ReadAndPut => {
+            Mode::Add => client.add(&table, "sum", 1).await.map(|_| ()),
+            Mode::ReadAndPut => {
                 let row = client.get(&table, "race").await?;
                 let sum = row.json::<u64>()?.unwrap_or(0);
                 client.put_if(&table, "race", json(&(sum + 1))?, row.time).await.map(|_| ())
@@ -47,7 +47,7 @@ async fn main() -> Result<(), Error> {
     let client = Client::connect(Config::new([address])).await?;
     let mut rates = [Vec::new(), Vec::new(), Vec::new()];
     for _ in 0..ROUNDS {
-        for (way, rates) in [Way::Put, Way::Add, Way::ReadAndPut].into_iter().zip(&mut rates) {
+        for (way, rates) in [Mode::Put, Mode::Add, Mode::ReadAndPut].into_iter().zip(&mut rates) {
             let until = Instant::now() + EACH;
             let one = |number| tokio::spawn(count(client.clone(), Table::id(0xC0), number, way, until));
             let mut sum = 0;

@@ -233,7 +233,7 @@ impl Client {
         }
         call.body = batch.body()?.into();
         let mut rows = Vec::new();
-        if self.visit.is_some() {
+        if self.context.is_some() {
             let written = batch.ops.iter().filter(|op| !matches!(op.kind, Kind::Hold));
             rows.extend(written.map(|op| (&op.table, &op.key[..])));
         }

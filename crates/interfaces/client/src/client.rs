@@ -5,7 +5,7 @@ use crate::cache::Cache;
 use crate::config::{Config, TIME_MAX};
 use crate::copies::Copies;
 use crate::error::Error;
-use crate::group::visit::Visit;
+use crate::group::cell_context::CellContext;
 use crate::pool::{Call, Fault, Pool};
 use crate::routed_request::RowScope;
 use crate::socket::Connector;
@@ -38,7 +38,7 @@ pub struct Client {
     /// The copies that writes wait for, and for how long.
     pub(crate) copies: Option<Arc<(Copies, Duration)>>,
     /// Present while this client works for that of a group.
-    pub(crate) visit: Option<Arc<Visit>>,
+    pub(crate) context: Option<Arc<CellContext>>,
 }
 
 impl std::fmt::Debug for Client {
@@ -134,7 +134,7 @@ impl Client {
         let refresher =
             tokio::spawn(refresh(Arc::downgrade(&inner), inner.suspect.clone(), inner.config.refresh));
         *locked(&inner.refresher) = Some(refresher.abort_handle());
-        Ok(Client { inner, deadline, copies: None, visit: None })
+        Ok(Client { inner, deadline, copies: None, context: None })
     }
 
     /// The same client with another deadline for its requests.

@@ -1,8 +1,8 @@
 //! A client of several cells that form a group. It keeps a [`Client`] for each cell, and decides
 //! which of them gets a request.
 
+pub(crate) mod cell_context;
 mod recent;
-pub(crate) mod visit;
 
 use crate::batch::Batch;
 use crate::client::{Client, jitter};
@@ -11,6 +11,7 @@ use crate::copies::{Copies, millis};
 use crate::error::Error;
 use crate::rows::{Row, Table, Written};
 use crate::transaction::Transaction;
+use cell_context::{CellContext, Failover, IN_GROUP};
 use futures_util::future::join_all;
 use recent::RecentWrites;
 use skein_model::{Origin, TxClock, Value, locked};
@@ -20,7 +21,6 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
-use visit::{IN_GROUP, Purpose, Visit};
 
 /// The first and the longest pause of a request that has to ask a cell again.
 const PAUSE: std::ops::Range<Duration> = Duration::from_millis(10)..Duration::from_millis(200);
@@ -206,7 +206,7 @@ impl GroupClient {
     pub async fn cell(&self, name: &str) -> Result<Client, Error> {
         let unknown = || Error::Invalid { what: "cell", why: format!("the client has no cell {name:?}") };
         let cell = self.cells.position(name).ok_or_else(unknown)?;
-        self.visit(cell, Purpose::Chosen, Instant::now() + self.deadline)
+        self.context(cell, Failover::Never, Instant::now() + self.deadline)
             .await
             .map(|it| it.within(self.deadline))
     }
@@ -226,7 +226,7 @@ impl GroupClient {
                 order.extend(self.cells.order().into_iter().rev());
             }
             let cell = order.pop().unwrap_or_default();
-            let error = match self.read(cell, Purpose::Routed, table, key.as_ref(), deadline).await {
+            let error = match self.read(cell, Failover::IfNotApplied, table, key.as_ref(), deadline).await {
                 Ok(row) => return Ok(row),
                 Err(error) => error,
             };
@@ -250,7 +250,8 @@ impl GroupClient {
     pub async fn latest(&self, table: &Table, key: impl AsRef<[u8]>) -> Result<Latest, Error> {
         let deadline = Instant::now() + self.deadline.min(self.cells.config.switch_reads_after);
         let (names, key) = (&self.cells.config.cells, key.as_ref());
-        let reads = (0..names.len()).map(|cell| self.read(cell, Purpose::Compared, table, key, deadline));
+        let reads =
+            (0..names.len()).map(|cell| self.read(cell, Failover::NeverAndNoWait, table, key, deadline));
         let answers = join_all(reads).await;
         let missing = names.iter().zip(&answers).filter(|(_, it)| it.is_err());
         let missing = missing.map(|((name, _), _)| name.clone()).collect();
@@ -265,17 +266,21 @@ impl GroupClient {
 
     /// Writes a row, whether or not it has a value.
     pub async fn put(&self, table: &Table, key: impl AsRef<[u8]>, value: Value) -> Result<CellWrite, Error> {
-        let purpose = if self.repeats_elsewhere { Purpose::Repeatable } else { Purpose::Routed };
+        let failover = if self.repeats_elsewhere { Failover::Always } else { Failover::IfNotApplied };
         let (key, value) = (key.as_ref(), &value);
-        self.write(Some(table), purpose, |client| async move { client.put(table, key, value.clone()).await })
+        self.write(Some(table), failover, |client| async move { client.put(table, key, value.clone()).await })
             .await
     }
 
     /// Deletes a row, whether or not it has a value.
     pub async fn delete(&self, table: &Table, key: impl AsRef<[u8]>) -> Result<CellWrite, Error> {
         let key = key.as_ref();
-        self.write(Some(table), Purpose::Routed, |client| async move { client.delete(table, key).await })
-            .await
+        self.write(
+            Some(table),
+            Failover::IfNotApplied,
+            |client| async move { client.delete(table, key).await },
+        )
+        .await
     }
 
     /// Writes a batch atomically. A batch with a condition or an ID belongs to one
@@ -286,8 +291,12 @@ impl GroupClient {
                 "its time or its ID counts in one cell only; commit it with client.cell(name)".to_owned();
             return Err(Error::Invalid { what: "batch", why });
         }
-        self.write(batch.first_table(), Purpose::Routed, |client| async move { client.commit(batch).await })
-            .await
+        self.write(
+            batch.first_table(),
+            Failover::IfNotApplied,
+            |client| async move { client.commit(batch).await },
+        )
+        .await
     }
 
     /// Runs a transaction as [`Client::transaction`] does. Each run reads and writes in one cell.
@@ -298,16 +307,16 @@ impl GroupClient {
         R: Future<Output = Result<T, E>>,
         E: From<Error>,
     {
-        let mut route = WriteRoute::new(self, None, Purpose::Routed);
+        let mut route = WriteRoute::new(self, None, Failover::IfNotApplied);
         loop {
-            let error = match self.visit(route.cell, route.purpose, route.deadline).await {
+            let error = match self.context(route.cell, route.failover, route.deadline).await {
                 Err(error) => error,
                 Ok(client) => {
                     let run = |transaction| {
                         let running = body(transaction);
                         async { running.await.map_err(RunError::Body) }
                     };
-                    let trouble = || client.visit.as_ref().and_then(|it| locked(&it.trouble).take());
+                    let trouble = || client.context.as_ref().and_then(|it| locked(&it.trouble).take());
                     match client.transaction(run).await {
                         Ok(value) => return Ok(value),
                         Err(RunError::Client(error)) => error,
@@ -319,25 +328,25 @@ impl GroupClient {
         }
     }
 
-    async fn visit(&self, cell: usize, purpose: Purpose, deadline: Instant) -> Result<Client, Error> {
+    async fn context(&self, cell: usize, failover: Failover, deadline: Instant) -> Result<Client, Error> {
         let mut client = self.cells.client(cell, deadline).await?;
         if let Some((copies, within)) = &self.copies {
             client = client.with_copies(copies.clone(), *within);
         }
-        let visit = Visit { cells: self.cells.clone(), cell, purpose, trouble: Mutex::default() };
-        client.visit = Some(Arc::new(visit));
+        let context = CellContext { cells: self.cells.clone(), cell, failover, trouble: Mutex::default() };
+        client.context = Some(Arc::new(context));
         Ok(client.within(deadline.saturating_duration_since(Instant::now())))
     }
 
     async fn read(
         &self,
         cell: usize,
-        purpose: Purpose,
+        failover: Failover,
         table: &Table,
         key: &[u8],
         deadline: Instant,
     ) -> Result<CellRow, Error> {
-        let client = self.visit(cell, purpose, deadline).await?;
+        let client = self.context(cell, failover, deadline).await?;
         let (row, answer) = client.read_and_answer(table, key, None, deadline).await?;
         let header = |name| answer.as_ref()?.header(name);
         Ok(CellRow {
@@ -351,12 +360,12 @@ impl GroupClient {
     async fn write<R: Future<Output = Result<Written, Error>>>(
         &self,
         table: Option<&Table>,
-        purpose: Purpose,
+        failover: Failover,
         send: impl Fn(Client) -> R,
     ) -> Result<CellWrite, Error> {
-        let mut route = WriteRoute::new(self, table, purpose);
+        let mut route = WriteRoute::new(self, table, failover);
         loop {
-            let sent = match self.visit(route.cell, purpose, route.deadline).await {
+            let sent = match self.context(route.cell, failover, route.deadline).await {
                 Ok(client) => send(client).await,
                 Err(error) => Err(error),
             };
@@ -393,7 +402,7 @@ fn kind_of(error: &Error) -> &str {
 struct WriteRoute<'a> {
     cells: &'a Arc<Cells>,
     table: Option<&'a Table>,
-    purpose: Purpose,
+    failover: Failover,
     deadline: Instant,
     /// The cell to ask now.
     cell: usize,
@@ -406,12 +415,12 @@ struct WriteRoute<'a> {
 }
 
 impl<'a> WriteRoute<'a> {
-    fn new(client: &'a GroupClient, table: Option<&'a Table>, purpose: Purpose) -> WriteRoute<'a> {
+    fn new(client: &'a GroupClient, table: Option<&'a Table>, failover: Failover) -> WriteRoute<'a> {
         let (cells, deadline) = (&client.cells, Instant::now() + client.deadline);
         let writer = table.and_then(|table| locked(&cells.writers).get(table).copied());
         let cell = writer.filter(|cell| !cells.is_down(*cell)).unwrap_or_else(|| cells.order()[0]);
         let pause = Duration::ZERO;
-        WriteRoute { cells, table, purpose, deadline, cell, was_named: false, pause, unknown: None }
+        WriteRoute { cells, table, failover, deadline, cell, was_named: false, pause, unknown: None }
     }
 
     /// Chooses the next cell after this error, or returns the error of the write.
@@ -423,7 +432,7 @@ impl<'a> WriteRoute<'a> {
             cells.fail_before(self.deadline, cell, self.table);
         }
         let next = match &error {
-            Error::Unknown { .. } if self.purpose != Purpose::Repeatable => None,
+            Error::Unknown { .. } if self.failover != Failover::Always => None,
             // An earlier attempt of this client was aborted while the cell was in trouble.
             Error::Aborted { .. } => Some(cell),
             Error::Refused(refused) if refused.kind == "written-elsewhere" => {

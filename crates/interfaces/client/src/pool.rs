@@ -101,14 +101,14 @@ pub(crate) struct Pool {
     connect: Duration,
     idle_max: usize,
     token: Option<Token>,
-    doors: Mutex<BTreeMap<Arc<str>, Door>>,
+    endpoints: Mutex<BTreeMap<Arc<str>, EndpointPool>>,
     /// Set when the first peer has answered.
     cell: Mutex<Option<CellId>>,
 }
 
 /// The connections and failures of one address.
 #[derive(Default)]
-struct Door {
+struct EndpointPool {
     idle: Vec<Sender>,
     /// The connections that small requests share.
     shared: Vec<SharedConnection>,
@@ -129,7 +129,7 @@ enum Opened {
 }
 
 /// How to send small requests to an address.
-enum Way {
+enum SendMode {
     Shared(SharedConnection),
     Plain,
     /// There is no connection yet. The task that opens one holds this lock.
@@ -138,20 +138,20 @@ enum Way {
     Busy(SharedConnection, tokio::sync::OwnedMutexGuard<()>),
 }
 
-impl Door {
-    fn way(&mut self) -> Way {
+impl EndpointPool {
+    fn send_mode(&mut self) -> SendMode {
         self.shared.retain(SharedConnection::is_open);
         let Some(idlest) = self.shared.iter().min_by_key(|connection| connection.under_way()) else {
-            return if self.plain { Way::Plain } else { Way::Unopened(self.opening.clone()) };
+            return if self.plain { SendMode::Plain } else { SendMode::Unopened(self.opening.clone()) };
         };
         // Fewer connections put more requests into each write. But one task at either end serves
         // each connection, so a busy one limits throughput.
         if let Some(first) = self.shared.iter().find(|connection| connection.under_way() < BUSY_FROM) {
-            return Way::Shared(first.clone());
+            return SendMode::Shared(first.clone());
         }
         match self.opening.clone().try_lock_owned() {
-            Ok(turn) if self.shared.len() < SHARED_MAX => Way::Busy(idlest.clone(), turn),
-            _ => Way::Shared(idlest.clone()),
+            Ok(turn) if self.shared.len() < SHARED_MAX => SendMode::Busy(idlest.clone(), turn),
+            _ => SendMode::Shared(idlest.clone()),
         }
     }
 }
@@ -169,24 +169,24 @@ impl Pool {
             connect,
             idle_max,
             token,
-            doors: Mutex::new(BTreeMap::new()),
+            endpoints: Mutex::new(BTreeMap::new()),
             cell: Mutex::new(cell),
         }
     }
 
-    fn doors(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, Door>> {
-        locked(&self.doors)
+    fn endpoints(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, EndpointPool>> {
+        locked(&self.endpoints)
     }
 
     /// Changes the state of an address.
-    fn with<T>(&self, address: &str, change: impl FnOnce(&mut Door) -> T) -> T {
-        let mut doors = self.doors();
-        if !doors.contains_key(address) && DOORS_MAX <= doors.len() {
+    fn with<T>(&self, address: &str, change: impl FnOnce(&mut EndpointPool) -> T) -> T {
+        let mut endpoints = self.endpoints();
+        if !endpoints.contains_key(address) && DOORS_MAX <= endpoints.len() {
             // No cell has this many addresses. If a peer invents addresses, others lose at most
             // their connections.
-            doors.pop_first();
+            endpoints.pop_first();
         }
-        change(doors.entry(address.into()).or_default())
+        change(endpoints.entry(address.into()).or_default())
     }
 
     /// Whether connections use TLS.
@@ -216,27 +216,30 @@ impl Pool {
     /// Whether the address failed recently, so that others are preferred.
     pub(crate) fn rests(&self, address: &str) -> bool {
         let now = Instant::now();
-        self.doors().get(address).is_some_and(|door| door.rest_until.is_some_and(|until| now < until))
+        self.endpoints()
+            .get(address)
+            .is_some_and(|endpoint| endpoint.rest_until.is_some_and(|until| now < until))
     }
 
     fn failed(&self, address: &str) {
-        self.with(address, |door| {
-            door.idle.clear();
+        self.with(address, |endpoint| {
+            endpoint.idle.clear();
             // Requests in progress keep their connection and continue to wait.
-            door.shared.clear();
-            door.plain = false;
-            door.failures = door.failures.saturating_add(1);
-            let rest = REST_MIN.saturating_mul(1 << door.failures.min(10).saturating_sub(1)).min(REST_MAX);
-            door.rest_until = Some(Instant::now() + rest);
+            endpoint.shared.clear();
+            endpoint.plain = false;
+            endpoint.failures = endpoint.failures.saturating_add(1);
+            let rest =
+                REST_MIN.saturating_mul(1 << endpoint.failures.min(10).saturating_sub(1)).min(REST_MAX);
+            endpoint.rest_until = Some(Instant::now() + rest);
         });
     }
 
     fn worked(&self, address: &str, idle: Option<Sender>) {
-        self.with(address, |door| {
-            door.failures = 0;
-            door.rest_until = None;
-            if door.idle.len() < self.idle_max {
-                door.idle.extend(idle);
+        self.with(address, |endpoint| {
+            endpoint.failures = 0;
+            endpoint.rest_until = None;
+            if endpoint.idle.len() < self.idle_max {
+                endpoint.idle.extend(idle);
             }
         });
     }
@@ -301,12 +304,12 @@ impl Pool {
     /// The shared connection to the peer at `address`; `None` if the peer does not support them.
     async fn shared(&self, address: &str, until: Instant) -> Result<Option<SharedConnection>, Fault> {
         let not_sent = |why| Err(Fault::NotSent(format!("{address} cannot be reached: {why}")));
-        let failures = |pool: &Pool| pool.with(address, |door| door.failures);
+        let failures = |pool: &Pool| pool.with(address, |endpoint| endpoint.failures);
         let before = failures(self);
-        let _turn = match self.with(address, Door::way) {
-            Way::Shared(connection) => return Ok(Some(connection)),
-            Way::Plain => return Ok(None),
-            Way::Busy(connection, turn) => {
+        let _turn = match self.with(address, EndpointPool::send_mode) {
+            SendMode::Shared(connection) => return Ok(Some(connection)),
+            SendMode::Plain => return Ok(None),
+            SendMode::Busy(connection, turn) => {
                 let another = self.open(address, true, until).await;
                 drop(turn);
                 return Ok(Some(match another {
@@ -315,26 +318,26 @@ impl Pool {
                     _ => connection,
                 }));
             }
-            Way::Unopened(opening) => match timeout_at(until, opening.lock_owned()).await {
+            SendMode::Unopened(opening) => match timeout_at(until, opening.lock_owned()).await {
                 Ok(turn) => turn,
                 Err(_) => return not_sent("no response"),
             },
         };
-        match self.with(address, Door::way) {
-            Way::Shared(connection) | Way::Busy(connection, _) => return Ok(Some(connection)),
-            Way::Plain => return Ok(None),
+        match self.with(address, EndpointPool::send_mode) {
+            SendMode::Shared(connection) | SendMode::Busy(connection, _) => return Ok(Some(connection)),
+            SendMode::Plain => return Ok(None),
             // The connection failed while this task waited for the lock, so do not try again.
-            Way::Unopened(_) if before < failures(self) => {
+            SendMode::Unopened(_) if before < failures(self) => {
                 return not_sent("the last attempt failed a moment ago");
             }
-            Way::Unopened(_) => {}
+            SendMode::Unopened(_) => {}
         }
         match self.open(address, true, until).await? {
             Opened::Shared(connection) => Ok(Some(self.keep(address, connection))),
             Opened::Plain(sender) => {
-                self.with(address, |door| {
-                    door.plain = true;
-                    door.idle.push(sender);
+                self.with(address, |endpoint| {
+                    endpoint.plain = true;
+                    endpoint.idle.push(sender);
                 });
                 Ok(None)
             }
@@ -342,7 +345,7 @@ impl Pool {
     }
 
     fn keep(&self, address: &str, connection: SharedConnection) -> SharedConnection {
-        self.with(address, |door| door.shared.push(connection.clone()));
+        self.with(address, |endpoint| endpoint.shared.push(connection.clone()));
         connection
     }
 
@@ -358,7 +361,7 @@ impl Pool {
     ) -> Result<(Sender, Response<Incoming>), Fault> {
         let mut request = self.request(address, call, request_id)?;
         // The peer may have closed an idle connection. Sending then returns the request.
-        while let Some(mut sender) = self.with(address, |door| door.idle.pop()) {
+        while let Some(mut sender) = self.with(address, |endpoint| endpoint.idle.pop()) {
             if !matches!(timeout_at(until, sender.ready()).await, Ok(Ok(()))) {
                 continue;
             }
@@ -431,7 +434,7 @@ impl Pool {
         };
         if !self.belongs(cell) {
             self.failed(address);
-            self.with(address, |door| door.rest_until = Some(Instant::now() + FOREIGN_REST));
+            self.with(address, |endpoint| endpoint.rest_until = Some(Instant::now() + FOREIGN_REST));
             return Err(Fault::Foreign(cell));
         }
         if let Opened::Plain(sender) = &mut opened {

@@ -207,11 +207,11 @@ impl Client {
             }
             call = call.header("copies", copies.header(*within)?);
         }
-        let Some(visit) = &self.visit else {
+        let Some(context) = &self.context else {
             return self.inner.write_and_answer(&call, scope, given, deadline).await;
         };
-        let sent = Box::pin(visit.write(self, call, scope, given, deadline)).await?;
-        rows.iter().for_each(|(table, key)| visit.wrote(table, key, &sent.0));
+        let sent = Box::pin(context.write(self, call, scope, given, deadline)).await?;
+        rows.iter().for_each(|(table, key)| context.wrote(table, key, &sent.0));
         Ok(sent)
     }
 
@@ -344,9 +344,9 @@ impl Client {
                 call = call.header("condition-txclock", row.time);
             }
             let request = RoutedRequest::question(call, self.inner.scope_of(table, key), deadline);
-            let answer = match &self.visit {
+            let answer = match &self.context {
                 None => self.inner.run(&request).await?,
-                Some(visit) => Box::pin(visit.read(self, (table, key), request)).await?,
+                Some(context) => Box::pin(context.read(self, (table, key), request)).await?,
             };
             let read_time =
                 || answer.clock("read-txclock").ok_or_else(|| unusable("Read-TxClock is missing"));

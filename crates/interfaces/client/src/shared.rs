@@ -60,24 +60,24 @@ pub struct Gone {
 
 /// Closes the connection when the last handle is dropped.
 struct Open {
-    desk: Arc<Desk>,
+    state: Arc<ConnectionState>,
 }
 
 impl Drop for Open {
     fn drop(&mut self) {
-        self.desk.board().left = true;
-        self.desk.waker.wake();
+        self.state.in_flight().left = true;
+        self.state.waker.wake();
     }
 }
 
 /// The state that callers share with the connection's task.
-struct Desk {
-    board: Mutex<Board>,
+struct ConnectionState {
+    in_flight: Mutex<InFlight>,
     waker: AtomicWaker,
 }
 
 #[derive(Default)]
-struct Board {
+struct InFlight {
     /// Requests to write.
     out: BytesMut,
     waiting: HashMap<u32, oneshot::Sender<Bytes>>,
@@ -88,10 +88,10 @@ struct Board {
     closed: Option<String>,
 }
 
-impl Desk {
-    fn board(&self) -> MutexGuard<'_, Board> {
+impl ConnectionState {
+    fn in_flight(&self) -> MutexGuard<'_, InFlight> {
         // After a panic between two changes a request may stay unanswered. Its deadline ends it.
-        locked(&self.board)
+        locked(&self.in_flight)
     }
 }
 
@@ -132,10 +132,10 @@ impl SharedConnection {
             .downcast::<TokioIo<Box<dyn Socket>>>()
             .map_err(|_| io::Error::other("the response came over another type of socket"))?;
         let (sender, first) = oneshot::channel();
-        let board = Board { waiting: HashMap::from([(0, sender)]), next: 1, ..Board::default() };
-        let desk = Arc::new(Desk { board: Mutex::new(board), waker: AtomicWaker::new() });
+        let in_flight = InFlight { waiting: HashMap::from([(0, sender)]), next: 1, ..InFlight::default() };
+        let state = Arc::new(ConnectionState { in_flight: Mutex::new(in_flight), waker: AtomicWaker::new() });
         let line = SharedLine {
-            desk: desk.clone(),
+            state: state.clone(),
             socket: parts.io.into_inner(),
             inbox: BytesMut::from(&parts.read_buf[..]),
             writing: Bytes::new(),
@@ -143,31 +143,31 @@ impl SharedConnection {
             ended: None,
         };
         tokio::spawn(line.run());
-        Ok((SharedConnection { open: Arc::new(Open { desk }) }, first))
+        Ok((SharedConnection { open: Arc::new(Open { state }) }, first))
     }
 
     /// Whether the peer accepts further requests, as far as known.
     pub fn is_open(&self) -> bool {
-        self.open.desk.board().closed.is_none()
+        self.open.state.in_flight().closed.is_none()
     }
 
     /// The number of requests in progress.
     pub fn under_way(&self) -> usize {
-        self.open.desk.board().waiting.len()
+        self.open.state.in_flight().waiting.len()
     }
 
     /// Sends a request and returns the whole answer. `write` appends the request to a buffer: an
     /// HTTP/1.1 message of at most [`REQUEST_BYTES_MAX`](frames::REQUEST_BYTES_MAX) bytes, whose
     /// body extends to its end.
     pub async fn ask(&self, write: impl FnOnce(&mut BytesMut)) -> Result<Bytes, Gone> {
-        let desk = &self.open.desk;
+        let state = &self.open.state;
         let answer = {
-            let mut board = desk.board();
-            if let Some(why) = &board.closed {
+            let mut in_flight = state.in_flight();
+            if let Some(why) = &in_flight.closed {
                 return Err(Gone { sent: false, why: why.clone() });
             }
-            let number = board.number();
-            let Board { out, waiting, .. } = &mut *board;
+            let number = in_flight.number();
+            let InFlight { out, waiting, .. } = &mut *in_flight;
             let begun = out.len();
             let frame = frames::begin(out, number);
             write(out);
@@ -179,9 +179,9 @@ impl SharedConnection {
             waiting.insert(number, sender);
             answer
         };
-        desk.waker.wake();
+        state.waker.wake();
         answer.await.map_err(|_| {
-            let why = desk.board().closed.clone();
+            let why = state.in_flight().closed.clone();
             Gone { sent: true, why: why.unwrap_or_else(|| "the connection ended".to_owned()) }
         })
     }
@@ -202,7 +202,7 @@ pub(crate) fn asking() -> [(HeaderName, HeaderValue); 2] {
     [(CONNECTION, HeaderValue::from_static("upgrade")), (UPGRADE, HeaderValue::from_static(PROTOCOL))]
 }
 
-impl Board {
+impl InFlight {
     /// A number that no request in progress uses.
     fn number(&mut self) -> u32 {
         loop {
@@ -217,7 +217,7 @@ impl Board {
 
 /// The connection's task.
 struct SharedLine {
-    desk: Arc<Desk>,
+    state: Arc<ConnectionState>,
     socket: Box<dyn Socket>,
     inbox: BytesMut,
     writing: Bytes,
@@ -229,13 +229,13 @@ struct SharedLine {
 
 impl Drop for SharedLine {
     fn drop(&mut self) {
-        let mut board = self.desk.board();
-        board.closed = Some(match &self.ended {
+        let mut in_flight = self.state.in_flight();
+        in_flight.closed = Some(match &self.ended {
             Some(error) => format!("the connection broke: {error}"),
             None => "the connection was closed".to_owned(),
         });
         // Dropping the senders notifies all waiting callers.
-        board.waiting.clear();
+        in_flight.waiting.clear();
     }
 }
 
@@ -245,19 +245,21 @@ impl SharedLine {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.desk.waker.register(cx.waker());
+        self.state.waker.register(cx.waker());
         let ended = self.poll_answers(cx)?;
         if ended {
             return Poll::Ready(Ok(()));
         }
         loop {
             if self.writing.is_empty() {
-                let mut board = self.desk.board();
-                if board.left || board.closed.is_some() && board.waiting.is_empty() && board.out.is_empty() {
+                let mut in_flight = self.state.in_flight();
+                if in_flight.left
+                    || in_flight.closed.is_some() && in_flight.waiting.is_empty() && in_flight.out.is_empty()
+                {
                     return Poll::Ready(Ok(()));
                 }
-                if board.out.is_empty() {
-                    drop(board);
+                if in_flight.out.is_empty() {
+                    drop(in_flight);
                     // TLS may still hold the end of the last write.
                     let _ = Pin::new(&mut self.socket).poll_flush(cx)?;
                     return Poll::Pending;
@@ -270,7 +272,7 @@ impl SharedLine {
                     return Poll::Pending;
                 }
                 self.gathered = false;
-                self.writing = board.out.split().freeze();
+                self.writing = in_flight.out.split().freeze();
             }
             match Pin::new(&mut self.socket).poll_write(cx, &self.writing)? {
                 Poll::Pending => return Poll::Pending,
@@ -284,18 +286,19 @@ impl SharedLine {
     /// connection.
     fn poll_answers(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         loop {
-            let mut board = self.desk.board();
+            let mut in_flight = self.state.in_flight();
             while let Some((number, message)) =
                 frames::take(&mut self.inbox, ANSWER_BYTES_MAX).map_err(io::Error::other)?
             {
                 if number == frames::CLOSING {
-                    board.closed = Some("the peer accepts no more requests on this connection".to_owned());
-                } else if let Some(sender) = board.waiting.remove(&number) {
+                    in_flight.closed =
+                        Some("the peer accepts no more requests on this connection".to_owned());
+                } else if let Some(sender) = in_flight.waiting.remove(&number) {
                     // The caller may have given up.
                     let _ = sender.send(message);
                 }
             }
-            drop(board);
+            drop(in_flight);
             self.inbox.reserve(READ_BYTES);
             match pin!(self.socket.read_buf(&mut self.inbox)).poll(cx) {
                 Poll::Pending => return Ok(false),

@@ -2,8 +2,8 @@
 
 use super::{AppAdmin, app_name, call, complain, harmless, read, upload};
 use crate::args::AppFileArgs;
+use crate::error::{CliError, Exit};
 use crate::output;
-use crate::trouble::{Exit, Trouble};
 use crate::units::date_and_time;
 use http::Method;
 use skein_apps::{AppStatus, LogLine};
@@ -25,7 +25,7 @@ struct LogCursor(BTreeMap<String, u64>);
 
 impl LogCursor {
     /// The lines that earlier calls have not returned.
-    async fn next(&mut self, admin: &mut AppAdmin, app: &str) -> Result<Vec<LogLine>, Trouble> {
+    async fn next(&mut self, admin: &mut AppAdmin, app: &str) -> Result<Vec<LogLine>, CliError> {
         let after = self.0.values().max().map_or(0, |newest| newest.saturating_sub(OVERLAP));
         let call = call(Method::GET, app, &format!("/log?after={after}"));
         Ok(self.advance(admin.ask(&format!("cannot read the log of app {app}"), call).await?))
@@ -52,10 +52,10 @@ fn print(lines: &[LogLine]) -> io::Result<()> {
 
 /// The last error of a step that is repeated, so that a lasting one is printed once.
 #[derive(Default)]
-struct LastTrouble(Option<Trouble>);
+struct LastTrouble(Option<CliError>);
 
 impl LastTrouble {
-    fn report<T>(&mut self, outcome: Result<T, Trouble>) -> Option<T> {
+    fn report<T>(&mut self, outcome: Result<T, CliError>) -> Option<T> {
         let trouble = outcome.as_ref().err();
         if self.0.as_ref() != trouble {
             self.0 = trouble.cloned();
@@ -65,7 +65,7 @@ impl LastTrouble {
     }
 }
 
-pub(super) async fn log(admin: &mut AppAdmin, app: &str, follow: bool) -> Result<Exit, Trouble> {
+pub(super) async fn log(admin: &mut AppAdmin, app: &str, follow: bool) -> Result<Exit, CliError> {
     let (mut cursor, mut last) = (LogCursor::default(), LastTrouble::default());
     let mut lines = cursor.next(admin, app).await?;
     let status = admin.ask::<AppStatus>("cannot read the status", call(Method::GET, app, "/status")).await;
@@ -92,7 +92,7 @@ fn stamp(file: &Path) -> Option<(SystemTime, u64)> {
     Some((metadata.modified().ok()?, metadata.len()))
 }
 
-pub(super) async fn dev(admin: &mut AppAdmin, args: &AppFileArgs) -> Result<Exit, Trouble> {
+pub(super) async fn dev(admin: &mut AppAdmin, args: &AppFileArgs) -> Result<Exit, CliError> {
     let (app, file) = (app_name(args), &args.file);
     let (mut cursor, mut last) = (LogCursor::default(), LastTrouble::default());
     // A wrong path, address or token ends the command. Wrong code does not.

@@ -1,9 +1,9 @@
 //! `skein app top`.
 
 use super::{AppAdmin, NO_APPS, call, harmless};
+use crate::error::{CliError, Exit};
 use crate::output;
 use crate::status::columns;
-use crate::trouble::{Exit, Trouble};
 use http::Method;
 use skein_apps::{AppStatus, HandlerStatus};
 use skein_server::apps::AppInfo;
@@ -17,7 +17,7 @@ const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 /// The status of an app, and whether the peers start its workers.
 type AppFigures = (AppStatus, bool);
 
-pub(super) async fn top(admin: &mut AppAdmin, app: Option<&str>, json: bool) -> Result<Exit, Trouble> {
+pub(super) async fn top(admin: &mut AppAdmin, app: Option<&str>, json: bool) -> Result<Exit, CliError> {
     let apps = look(admin, app).await?;
     if json {
         let all: Vec<&AppStatus> = apps.iter().map(|(status, _)| status).collect();
@@ -37,7 +37,7 @@ pub(super) async fn top(admin: &mut AppAdmin, app: Option<&str>, json: bool) -> 
     }
 }
 
-async fn look(admin: &mut AppAdmin, app: Option<&str>) -> Result<Vec<AppFigures>, Trouble> {
+async fn look(admin: &mut AppAdmin, app: Option<&str>) -> Result<Vec<AppFigures>, CliError> {
     let what = |app: &str| format!("cannot show the state of app {app}");
     let apps: Vec<AppInfo> = match app {
         Some(app) => vec![admin.ask(&what(app), call(Method::GET, app, "")).await?],

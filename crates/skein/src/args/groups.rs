@@ -1,7 +1,7 @@
 //! The arguments of `skein group`.
 
 use super::{AdminArgs, CompareArgs, DivergentWritesArgs};
-use crate::trouble::{Exit, Trouble};
+use crate::error::{CliError, Exit};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -42,11 +42,11 @@ pub struct GeoArgs {
 
 impl GeoArgs {
     /// The admin port for an action that addresses one cell.
-    pub fn admin(&self) -> Result<AdminArgs, Trouble> {
+    pub fn admin(&self) -> Result<AdminArgs, CliError> {
         match &self.admin_url[..] {
             [url] => Ok(AdminArgs { admin_url: url.clone() }),
             _ => {
-                Err(Trouble::new(Exit::Config, "this command addresses one cell")
+                Err(CliError::new(Exit::Config, "this command addresses one cell")
                     .next("give one --admin-url"))
             }
         }

@@ -3,9 +3,9 @@
 use super::{apply, trouble};
 use crate::args::{AdminArgs, BalanceArgs};
 use crate::client::{Call, Connection};
+use crate::error::{CliError, Exit};
 use crate::output;
 use crate::status::{fetch, parse, request};
-use crate::trouble::{Exit, Trouble};
 use http::Method;
 use serde_json::json;
 use skein_backup::moment;
@@ -19,7 +19,7 @@ pub(super) async fn run(
     admin: &mut Connection,
     args: &AdminArgs,
     wanted: BalanceArgs,
-) -> Result<Exit, Trouble> {
+) -> Result<Exit, CliError> {
     let call = match wanted.at {
         Some(at) => {
             let schedule = BalanceSchedule { at, move_max: wanted.move_max, spread: wanted.spread };
@@ -36,7 +36,7 @@ pub(super) async fn run(
     Ok(Exit::Done)
 }
 
-async fn once(admin: &mut Connection, args: &AdminArgs, wanted: BalanceArgs) -> Result<Exit, Trouble> {
+async fn once(admin: &mut Connection, args: &AdminArgs, wanted: BalanceArgs) -> Result<Exit, CliError> {
     let what = "cannot balance the atlas";
     let status = fetch(admin, args, what).await?;
     let Balanced { targets, summary } =

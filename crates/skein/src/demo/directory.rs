@@ -5,8 +5,8 @@
 //! removes the directory.
 
 use super::{cannot_start, this_binary};
+use crate::error::{CliError, Exit};
 use crate::signals::Stops;
-use crate::trouble::{Exit, Trouble};
 use skein_model::locked;
 use std::ffi::OsString;
 use std::io::{self, BufRead as _, BufReader, PipeWriter, Write as _};
@@ -24,7 +24,7 @@ pub(super) struct DemoDir {
 
 impl DemoDir {
     /// A directory that stays. It must be new, empty, or that of an earlier demo.
-    pub(super) fn kept(path: &Path) -> Result<DemoDir, Trouble> {
+    pub(super) fn kept(path: &Path) -> Result<DemoDir, CliError> {
         let failed = |e: io::Error| cannot_start(format!("cannot use {}", path.display())).because_of(&e);
         std::fs::create_dir_all(path).map_err(failed)?;
         let mut names = std::fs::read_dir(path).map_err(failed)?.flatten().map(|file| file.file_name());
@@ -74,11 +74,11 @@ impl DemoDir {
 }
 
 /// Runs the sweeper. It removes nothing but the directory that it has created.
-pub async fn sweep() -> Result<Exit, Trouble> {
+pub async fn sweep() -> Result<Exit, CliError> {
     // A signal to all processes of a service must not end this one before the peers.
     let _ignored = Stops::listen();
     let dir = tempfile::Builder::new().prefix("skein-demo-").tempdir();
-    let dir = dir.map_err(|e| Trouble::new(Exit::Failed, "cannot create a directory").because_of(&e))?;
+    let dir = dir.map_err(|e| CliError::new(Exit::Failed, "cannot create a directory").because_of(&e))?;
     let mut out = io::stdout();
     // Both fail only if the demo has ended.
     let _ = out
@@ -86,6 +86,6 @@ pub async fn sweep() -> Result<Exit, Trouble> {
         .and_then(|()| out.flush());
     let _ = io::copy(&mut io::stdin(), &mut io::sink());
     let what = format!("cannot remove {}", dir.path().display());
-    dir.close().map_err(|e| Trouble::new(Exit::Failed, what).because_of(&e))?;
+    dir.close().map_err(|e| CliError::new(Exit::Failed, what).because_of(&e))?;
     Ok(Exit::Done)
 }

@@ -2,9 +2,9 @@
 
 use super::{files, holds_store, is_same, table_in};
 use crate::data_dir::{self, DataDirError, Lock};
+use crate::error::{CliError, Exit};
 use crate::init;
 use crate::output;
-use crate::trouble::{Exit, Trouble};
 use clap::Args;
 use skein_cell::DirectoryRecovery;
 use skein_storage::disk::{Disk, HeldDir, RealDisk};
@@ -41,10 +41,10 @@ fn locked_files(path: &Path) -> io::Result<Arc<dyn Disk>> {
 }
 
 /// Runs `skein drive recover`.
-pub fn run(args: &DriveRecoverArgs) -> Result<Exit, Trouble> {
+pub fn run(args: &DriveRecoverArgs) -> Result<Exit, CliError> {
     let dir = absolute(&args.dir);
     let what = || format!("cannot recover {}", dir.display());
-    let refused = |why: String| Trouble::new(Exit::WrongDirectory, what()).because(why);
+    let refused = |why: String| CliError::new(Exit::WrongDirectory, what()).because(why);
     let unusable = |error: DataDirError| init::trouble(what(), &dir, &error);
     let without: Vec<PathBuf> = args.without.iter().map(|path| absolute(path)).collect();
     let found = DirectoryRecovery::find(&absolute(&args.drive), &without, locked_files).map_err(|why| {
@@ -61,7 +61,7 @@ pub fn run(args: &DriveRecoverArgs) -> Result<Exit, Trouble> {
             .next("choose a directory beside the drives, not in one"));
     }
     let exists = holds_store(&dir, store);
-    if exists && table_in(&dir).is_some_and(|table| !table.further().is_empty()) {
+    if exists && table_in(&dir).is_some_and(|table| !table.additional().is_empty()) {
         return Err(refused("it needs no recovery, or was recovered already".to_owned())
             .next("start the server; if that fails, skein doctor says why"));
     }
@@ -82,7 +82,7 @@ pub fn run(args: &DriveRecoverArgs) -> Result<Exit, Trouble> {
     if !exists {
         data_dir::begin_recovery(&dir, (host, cell, store)).map_err(unusable)?;
     }
-    let failed = || Trouble::new(Exit::Failed, what());
+    let failed = || CliError::new(Exit::Failed, what());
     let directory = RealDrives::open_in(lock.dir().clone(), EngineOptions::default())
         .map_err(|error| failed().because_of(&error))?;
     let catalog = found.only_catalog().filter(|_| !exists);

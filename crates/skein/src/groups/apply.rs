@@ -2,9 +2,9 @@
 
 use super::{CellAdmin, call, go_on, thousands};
 use crate::args::GeoFileArgs;
+use crate::error::{CliError, Exit};
 use crate::output;
 use crate::status::columns;
-use crate::trouble::{Exit, Trouble};
 use bytes::Bytes;
 use http::Method;
 use skein_cell::geo::{GeoDocument, GeoPlan, RangePlan};
@@ -24,7 +24,7 @@ struct CheckedDocument {
     plans: Vec<GeoPlan>,
 }
 
-pub(super) async fn plan(mut cells: Vec<CellAdmin>, args: &GeoFileArgs) -> Result<Exit, Trouble> {
+pub(super) async fn plan(mut cells: Vec<CellAdmin>, args: &GeoFileArgs) -> Result<Exit, CliError> {
     let checked = check(&mut cells, args).await?;
     let rows = copies(&checked.plans, checked.document.bytes_per_second.map(Into::into));
     match (rows.is_empty(), checked.plans.iter().any(|plan| plan.changes)) {
@@ -38,7 +38,7 @@ pub(super) async fn plan(mut cells: Vec<CellAdmin>, args: &GeoFileArgs) -> Resul
     Ok(if checked.warn() { Exit::Failed } else { Exit::Done })
 }
 
-pub(super) async fn apply(mut cells: Vec<CellAdmin>, args: &GeoFileArgs) -> Result<Exit, Trouble> {
+pub(super) async fn apply(mut cells: Vec<CellAdmin>, args: &GeoFileArgs) -> Result<Exit, CliError> {
     let checked = check(&mut cells, args).await?;
     let (name, mut exit, mut lacking) = (&checked.name, Exit::Done, Vec::new());
     for (cell, plan) in cells.iter_mut().zip(&checked.plans) {
@@ -74,8 +74,8 @@ pub(super) async fn apply(mut cells: Vec<CellAdmin>, args: &GeoFileArgs) -> Resu
 }
 
 /// Reads the document, and has each cell plan it.
-async fn check(cells: &mut [CellAdmin], args: &GeoFileArgs) -> Result<CheckedDocument, Trouble> {
-    let unusable = || Trouble::new(Exit::Config, format!("cannot use {}", args.file.display()));
+async fn check(cells: &mut [CellAdmin], args: &GeoFileArgs) -> Result<CheckedDocument, CliError> {
+    let unusable = || CliError::new(Exit::Config, format!("cannot use {}", args.file.display()));
     let text = Bytes::from(std::fs::read(&args.file).map_err(|error| unusable().because_of(&error))?);
     let document: GeoDocument = serde_json::from_slice(&text)
         .map_err(|error| unusable().because(error).next("skein group --help shows a document"))?;
@@ -85,7 +85,7 @@ async fn check(cells: &mut [CellAdmin], args: &GeoFileArgs) -> Result<CheckedDoc
     for cell in cells {
         let plan: GeoPlan = cell.ask(&what, call(Method::POST, &name, "/plan").body(text.clone())).await?;
         if let Some(why) = plans.iter().find_map(|earlier| fault(earlier, &plan)) {
-            return Err(Trouble::new(Exit::Failed, what).because(why));
+            return Err(CliError::new(Exit::Failed, what).because(why));
         }
         plans.push(plan);
     }

@@ -2,8 +2,8 @@
 
 use super::{CellAdmin, call, go_on, thousands};
 use crate::args::CompareArgs;
+use crate::error::{CliError, Exit};
 use crate::output;
-use crate::trouble::{Exit, Trouble};
 use http::Method;
 use indicatif::ProgressBar;
 use serde::Serialize;
@@ -44,12 +44,12 @@ struct CheckRun<'a> {
     dump: Option<File>,
 }
 
-fn file_trouble(verb: &str, path: &Path, error: &std::io::Error) -> Trouble {
-    Trouble::new(Exit::Failed, format!("cannot {verb} {}", path.display())).because_of(error)
+fn file_trouble(verb: &str, path: &Path, error: &std::io::Error) -> CliError {
+    CliError::new(Exit::Failed, format!("cannot {verb} {}", path.display())).because_of(error)
 }
 
 /// Compares each cell with the others.
-pub(super) async fn check(cells: Vec<CellAdmin>, args: &CompareArgs) -> Result<Exit, Trouble> {
+pub(super) async fn check(cells: Vec<CellAdmin>, args: &CompareArgs) -> Result<Exit, CliError> {
     CheckRun::new(args, false)?.run(cells).await
 }
 
@@ -59,7 +59,7 @@ pub(super) async fn repair(
     mut cells: Vec<CellAdmin>,
     args: &CompareArgs,
     yes_delete: bool,
-) -> Result<Exit, Trouble> {
+) -> Result<Exit, CliError> {
     let mut allowed = 0;
     for cell in cells.iter_mut().filter(|_| yes_delete) {
         let call = call(Method::POST, &args.name, "/allow-deletions");
@@ -82,18 +82,18 @@ pub(super) async fn repair(
 }
 
 impl<'a> CheckRun<'a> {
-    fn new(args: &'a CompareArgs, repairs: bool) -> Result<CheckRun<'a>, Trouble> {
+    fn new(args: &'a CompareArgs, repairs: bool) -> Result<CheckRun<'a>, CliError> {
         let read = |path: &Path| {
             let text = std::fs::read_to_string(path).map_err(|error| file_trouble("read", path, &error))?;
             let rows: BTreeSet<&str> = text.lines().filter(|line| !line.is_empty()).collect();
-            Ok::<_, Trouble>(rows.into_iter().map(str::to_owned).collect())
+            Ok::<_, CliError>(rows.into_iter().map(str::to_owned).collect())
         };
         let named = args.keys.as_deref().map(read).transpose()?;
         let create = |path| File::create(path).map_err(|error| file_trouble("write", path, &error));
         Ok(CheckRun { args, repairs, named, dump: args.dump.as_deref().map(create).transpose()? })
     }
 
-    async fn run(mut self, mut cells: Vec<CellAdmin>) -> Result<Exit, Trouble> {
+    async fn run(mut self, mut cells: Vec<CellAdmin>) -> Result<Exit, CliError> {
         let (name, mut exit) = (&self.args.name, Exit::Done);
         // The later repair of a pair has the last word.
         let mut reports: BTreeMap<BTreeSet<String>, PairReport> = BTreeMap::new();
@@ -129,7 +129,11 @@ impl<'a> CheckRun<'a> {
         Ok(exit)
     }
 
-    async fn compare(&mut self, cell: &mut CellAdmin, mut report: PairReport) -> Result<PairReport, Trouble> {
+    async fn compare(
+        &mut self,
+        cell: &mut CellAdmin,
+        mut report: PairReport,
+    ) -> Result<PairReport, CliError> {
         let (verb, path) = if self.repairs { ("repair", "/repair") } else { ("compare", "/check") };
         let what = format!("cannot {verb} {} with {}", report.cell, report.with);
         let mut request =
@@ -174,7 +178,7 @@ impl<'a> CheckRun<'a> {
         }
     }
 
-    fn write_dump(&mut self, differences: &[RowDifference]) -> Result<(), Trouble> {
+    fn write_dump(&mut self, differences: &[RowDifference]) -> Result<(), CliError> {
         let (Some(file), Some(path)) = (&mut self.dump, &self.args.dump) else { return Ok(()) };
         let lines: String = differences.iter().flat_map(|it| [&it.row[..], "\n"]).collect();
         file.write_all(lines.as_bytes()).map_err(|error| file_trouble("write", path, &error))

@@ -2,8 +2,8 @@
 
 use super::{CellAdmin, call, thousands};
 use crate::args::{AdminArgs, GeoArgs};
+use crate::error::{CliError, Exit};
 use crate::output;
-use crate::trouble::{Exit, Trouble};
 use http::Method;
 use skein_cell::geo::{PeerSums, ReplicaSum};
 use skein_model::HostId;
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio::task::JoinSet;
 
 /// Has each named peer sum up its replicas at the same time.
-pub(super) async fn check(args: &GeoArgs, name: &str) -> Result<Exit, Trouble> {
+pub(super) async fn check(args: &GeoArgs, name: &str) -> Result<Exit, CliError> {
     let what = &format!("cannot compare the replicas of group {name}");
     let ask_all = async |query: &str| {
         let mut asked = JoinSet::new();
@@ -22,11 +22,11 @@ pub(super) async fn check(args: &GeoArgs, name: &str) -> Result<Exit, Trouble> {
             let (what, call) = (what.clone(), call(Method::GET, name, &format!("/sums{query}")).slow());
             asked.spawn(async move { peer.ask::<PeerSums>(&what, call).await });
         }
-        asked.join_all().await.into_iter().collect::<Result<Vec<_>, Trouble>>()
+        asked.join_all().await.into_iter().collect::<Result<Vec<_>, CliError>>()
     };
     let times = ask_all("").await?;
     if times.iter().any(|it| it.cell != times[0].cell) {
-        return Err(Trouble::new(Exit::Config, what)
+        return Err(CliError::new(Exit::Config, what)
             .because("the admin URLs lead to several cells")
             .next("give one --admin-url for each peer of one cell"));
     }

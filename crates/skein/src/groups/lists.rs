@@ -3,8 +3,8 @@
 use super::{CellAdmin, call, moment, thousands};
 use crate::args::DivergentWritesArgs;
 use crate::client::{Call, path_segment};
+use crate::error::{CliError, Exit};
 use crate::output;
-use crate::trouble::{Exit, Trouble};
 use http::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -22,7 +22,7 @@ async fn walk<T: DeserializeOwned>(
     what: &str,
     page_at: impl Fn(Option<String>) -> Call,
     mut visit: impl FnMut(T),
-) -> Result<Exit, Trouble> {
+) -> Result<Exit, CliError> {
     let (mut from, mut missing) = (None, BTreeMap::new());
     loop {
         let page: GeoListing<T> = cell.ask(what, page_at(from)).await?;
@@ -45,7 +45,7 @@ async fn print<T: Serialize + DeserializeOwned>(
     (name, list): (&str, &str),
     json: bool,
     line: fn(&T) -> String,
-) -> Result<Exit, Trouble> {
+) -> Result<Exit, CliError> {
     let page_at = |from: Option<String>| {
         let query = from.map(|from| format!("?from={}", path_segment(&from)));
         call(Method::GET, name, &format!("/{list}{}", query.unwrap_or_default()))
@@ -62,7 +62,7 @@ async fn print<T: Serialize + DeserializeOwned>(
     Ok(exit)
 }
 
-pub(super) async fn conflicts(cell: CellAdmin, name: &str, json: bool) -> Result<Exit, Trouble> {
+pub(super) async fn conflicts(cell: CellAdmin, name: &str, json: bool) -> Result<Exit, CliError> {
     let line = |ListedConflict { row, winner, loser }: &ListedConflict| {
         let (won, lost) = (moment(winner.time), moment(loser.time));
         format!(
@@ -93,7 +93,7 @@ fn divergent_write_line(divergent_write: &ListedDivergentWrite) -> String {
 pub(super) async fn divergent_writes(
     mut cell: CellAdmin,
     args: &DivergentWritesArgs,
-) -> Result<Exit, Trouble> {
+) -> Result<Exit, CliError> {
     let Some(wanted) = args.take.as_ref().or(args.drop.as_ref()) else {
         return print(cell, (&args.name, "strays"), args.json, divergent_write_line).await;
     };

@@ -2,9 +2,9 @@
 
 use super::{CellAdmin, call, go_on, thousands};
 use crate::client::{Call, Connection};
+use crate::error::{CliError, Exit};
 use crate::output;
 use crate::status::columns;
-use crate::trouble::{Exit, Trouble};
 use crate::units::date_and_time;
 use http::Method;
 use skein_cell::geo::{ALL_CELLS, CellRoutes, GeoStatus, LinkStatus, RangeStatus};
@@ -30,7 +30,7 @@ pub(super) async fn status(
     mut cells: Vec<CellAdmin>,
     name: Option<&str>,
     json: bool,
-) -> Result<Exit, Trouble> {
+) -> Result<Exit, CliError> {
     let mut exit = Exit::Done;
     for cell in &mut cells {
         if let Err(trouble) = show(cell, name, json).await {
@@ -40,7 +40,7 @@ pub(super) async fn status(
     Ok(exit)
 }
 
-async fn show(cell: &mut CellAdmin, name: Option<&str>, json: bool) -> Result<(), Trouble> {
+async fn show(cell: &mut CellAdmin, name: Option<&str>, json: bool) -> Result<(), CliError> {
     let what = "cannot show the groups";
     let names: Vec<String> = match name {
         Some(name) => vec![name.to_owned()],
@@ -155,7 +155,7 @@ fn range_text(range: &RangeStatus) -> String {
     format!("{} by {writer}{notes}", range_name(range))
 }
 
-pub(super) async fn routes(mut cell: CellAdmin, name: &str, json: bool) -> Result<Exit, Trouble> {
+pub(super) async fn routes(mut cell: CellAdmin, name: &str, json: bool) -> Result<Exit, CliError> {
     let (what, call) = ("cannot show the routes", call(Method::GET, name, "/routes"));
     if json {
         output::out(cell.ask::<serde_json::Value>(what, call).await?);

@@ -5,8 +5,8 @@ use super::{CellAdmin, call, moment};
 use crate::args::TakeOverArgs;
 use crate::atlas::confirmed;
 use crate::client::path_segment;
+use crate::error::{CliError, Exit};
 use crate::output;
-use crate::trouble::{Exit, Trouble};
 use http::Method;
 use skein_cell::geo::{GeoStatus, NewWriter};
 
@@ -19,7 +19,7 @@ pub(super) async fn hand_over(
     name: &str,
     to: &str,
     table: Option<&str>,
-) -> Result<Exit, Trouble> {
+) -> Result<Exit, CliError> {
     let call = call(Method::POST, name, &format!("/hand-over?to={}{}", path_segment(to), only(table)));
     for new in cell.ask::<Vec<NewWriter>>("cannot hand over", call).await? {
         output::out(format_args!("{} accepts writes of {}. No write was lost.", new.writer, new.range));
@@ -27,7 +27,7 @@ pub(super) async fn hand_over(
     Ok(Exit::Done)
 }
 
-pub(super) async fn take_over(mut cell: CellAdmin, args: &TakeOverArgs) -> Result<Exit, Trouble> {
+pub(super) async fn take_over(mut cell: CellAdmin, args: &TakeOverArgs) -> Result<Exit, CliError> {
     let (what, TakeOverArgs { name, at, lost, table, yes }) = ("cannot take over", args);
     if !yes {
         let status: GeoStatus = cell.ask(what, call(Method::GET, name, "/status")).await?;

@@ -8,8 +8,8 @@
 use super::{Import, Notes, format_of, report};
 use crate::args::Load;
 use crate::client::{Call, Connection, Target};
+use crate::error::{CliError, Exit};
 use crate::output;
-use crate::trouble::{Exit, Trouble};
 use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
 use skein_bulk::progress::{Progress, ProgressError};
@@ -124,7 +124,7 @@ pub async fn load(
     target: Target,
     admin: Target,
     stop: watch::Receiver<bool>,
-) -> Result<Option<String>, Trouble> {
+) -> Result<Option<String>, CliError> {
     let mut lock = ImportLock::new(load, host, target.clone());
     let import = Import {
         target,
@@ -159,7 +159,7 @@ pub async fn load(
             Err(why) => Some(why),
         };
         if *stop.borrow() {
-            return Err(Trouble::new(
+            return Err(CliError::new(
                 Exit::Failed,
                 format!("{} was not imported completely", load.file.display()),
             ));
@@ -180,7 +180,7 @@ pub async fn load(
         }
         let summary = outcome?;
         lock.put(None).await.map_err(|error| {
-            Trouble::new(Exit::Failed, format!("cannot record that {} was imported", load.file.display()))
+            CliError::new(Exit::Failed, format!("cannot record that {} was imported", load.file.display()))
                 .because_of(&error)
                 .next("all rows are written; the next start checks them and does not write them again")
         })?;

@@ -33,7 +33,7 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(10);
 #[derive(Clone, Debug)]
 pub struct HttpTarget {
     connector: Connector,
-    doors: Arc<[Door]>,
+    endpoints: Arc<[Endpoint]>,
     /// The shared connections, if clients share them.
     shared: Option<Shared<SharedConnection>>,
     fill: Fill,
@@ -41,7 +41,7 @@ pub struct HttpTarget {
 
 /// A server, and a builder for requests to it.
 #[derive(Clone, Debug)]
-struct Door {
+struct Endpoint {
     /// `host:port`.
     address: String,
     requests: Requests,
@@ -51,26 +51,27 @@ impl HttpTarget {
     /// Resolves the servers at `urls` (`http://HOST[:PORT]`, default port 80). `table` is an ID or
     /// a name. Errors: [`BenchError::Url`], and [`BenchError::Connect`] if a host name is unknown.
     pub async fn resolve(urls: &[String], table: &str) -> Result<Self, BenchError> {
-        let mut doors = Vec::new();
+        let mut endpoints = Vec::new();
         for url in urls {
-            doors.push(Door::resolve(url, table).await?);
+            endpoints.push(Endpoint::resolve(url, table).await?);
         }
         let is_tls = urls.iter().any(|url| url.starts_with("https://"));
         let connector = Connector::from_env(is_tls)
             .map_err(|source| BenchError::Connect { address: urls.join(","), source })?;
-        Ok(HttpTarget { connector, doors: doors.into(), shared: None, fill: Fill::of(table) })
+        Ok(HttpTarget { connector, endpoints: endpoints.into(), shared: None, fill: Fill::of(table) })
     }
 
     /// A single server at `address`. `host` is the value of the `Host` header, and `table` an ID or
     /// a name.
     pub fn at(address: SocketAddr, host: &str, table: &str) -> Self {
-        let doors = [Door { address: address.to_string(), requests: Requests::new(host, table) }].into();
-        HttpTarget { connector: Connector::default(), doors, shared: None, fill: Fill::of(table) }
+        let endpoints =
+            [Endpoint { address: address.to_string(), requests: Requests::new(host, table) }].into();
+        HttpTarget { connector: Connector::default(), endpoints, shared: None, fill: Fill::of(table) }
     }
 
     /// Lets all clients of a thread share this number of connections to each server.
     pub fn sharing(self, connections: u64) -> Self {
-        let addresses: Vec<String> = self.doors.iter().map(|door| door.address.clone()).collect();
+        let addresses: Vec<String> = self.endpoints.iter().map(|endpoint| endpoint.address.clone()).collect();
         HttpTarget { shared: Some(Shared::new(&addresses, connections)), ..self }
     }
 
@@ -93,7 +94,7 @@ impl HttpTarget {
     /// Checks that at least one server accepts connections. Otherwise returns the first error.
     pub(crate) async fn reach(&self) -> Result<(), BenchError> {
         let mut first = None;
-        for Door { address, .. } in self.doors.iter() {
+        for Endpoint { address, .. } in self.endpoints.iter() {
             match self.connector.connect(address).await {
                 Ok(_) => return Ok(()),
                 Err(source) => {
@@ -105,8 +106,8 @@ impl HttpTarget {
     }
 }
 
-impl Door {
-    async fn resolve(url: &str, table: &str) -> Result<Door, BenchError> {
+impl Endpoint {
+    async fn resolve(url: &str, table: &str) -> Result<Endpoint, BenchError> {
         let Address { host_port, is_tls } = Address::parse(url).ok_or_else(|| BenchError::Url {
             url: url.to_owned(),
             reason: "it should look like http://127.0.0.1:7070".to_owned(),
@@ -119,7 +120,7 @@ impl Door {
             .ok_or_else(|| connect(io::Error::other("the name has no address")))?;
         // The certificate names the host.
         let address = if is_tls { host_port.clone() } else { resolved.to_string() };
-        Ok(Door { address, requests: Requests::new(&host_port, table) })
+        Ok(Endpoint { address, requests: Requests::new(&host_port, table) })
     }
 }
 
@@ -127,8 +128,8 @@ impl Target for HttpTarget {
     type Client = HttpClient;
 
     async fn connect(&self, number: u64) -> Result<HttpClient, BenchError> {
-        let door = (number % self.doors.len().max(1) as u64) as usize;
-        let Some(Door { address, .. }) = self.doors.get(door) else {
+        let endpoint = (number % self.endpoints.len().max(1) as u64) as usize;
+        let Some(Endpoint { address, .. }) = self.endpoints.get(endpoint) else {
             return Err(BenchError::Url {
                 url: String::new(),
                 reason: "there is no server in it".to_owned(),
@@ -146,7 +147,7 @@ impl Target for HttpTarget {
         };
         Ok(HttpClient {
             target: self.clone(),
-            door,
+            endpoint,
             number,
             shared,
             connection,
@@ -171,7 +172,7 @@ const ROW_BYTES: u64 = 100;
 pub struct HttpClient {
     target: HttpTarget,
     /// Index of the current server. There is at least one.
-    door: usize,
+    endpoint: usize,
     number: u64,
     /// Dropped after a failure. The client then continues with its own connection.
     shared: Option<SharedConnection>,
@@ -188,7 +189,7 @@ impl Client for HttpClient {
     async fn perform(&mut self, op: Op, values: &mut Values) -> Outcome {
         match op {
             Op::Get { key } => {
-                self.target.doors[self.door].requests.get(&mut self.out, Key::Spread(key));
+                self.target.endpoints[self.endpoint].requests.get(&mut self.out, Key::Spread(key));
                 let mut bytes = 0;
                 self.exchange(|piece| bytes += piece.len() as u64).await?;
                 if bytes != values.bytes() as u64 {
@@ -197,7 +198,7 @@ impl Client for HttpClient {
                 Ok(Done { rows: 0, bytes })
             }
             Op::Put { key } => {
-                self.target.doors[self.door].requests.put(
+                self.target.endpoints[self.endpoint].requests.put(
                     &mut self.out,
                     Key::Spread(key),
                     None,
@@ -218,7 +219,7 @@ impl Client for HttpClient {
                 // Take the time out: if the outcome of this write stays unknown, the next one
                 // cannot have a condition.
                 let condition = self.own_time.take();
-                self.target.doors[self.door].requests.put(
+                self.target.endpoints[self.endpoint].requests.put(
                     &mut self.out,
                     Key::Own(self.number),
                     condition,
@@ -231,13 +232,13 @@ impl Client for HttpClient {
                 Ok(Done::default())
             }
             Op::Range { first, count } => {
-                self.target.doors[self.door].requests.range(&mut self.out, Key::Spread(first), count);
+                self.target.endpoints[self.endpoint].requests.range(&mut self.out, Key::Spread(first), count);
                 let mut done = Done::default();
                 self.exchange(|piece| count_rows(&mut done, piece)).await?;
                 done.counting(count)
             }
             Op::Scan => {
-                self.target.doors[self.door].requests.scan(&mut self.out);
+                self.target.endpoints[self.endpoint].requests.scan(&mut self.out);
                 let mut done = Done::default();
                 // A scan has no known length, so it cannot use a shared connection.
                 self.exchange_alone(|piece| count_rows(&mut done, piece)).await?;
@@ -249,7 +250,7 @@ impl Client for HttpClient {
 
 impl HttpClient {
     async fn send_batch(&mut self, keys: &[u64], values: &mut Values) -> Outcome {
-        let requests = &self.target.doors[self.door].requests;
+        let requests = &self.target.endpoints[self.endpoint].requests;
         requests.begin_batch(&mut self.body);
         for key in keys {
             requests.add_to_batch(&mut self.body, Key::Spread(*key), values.next_value());
@@ -279,14 +280,16 @@ impl HttpClient {
     async fn exchange_alone(&mut self, mut sink: impl FnMut(&[u8])) -> Result<Head, Failure> {
         let mut stream = match self.connection.take() {
             Some(stream) => stream,
-            None => match self.target.connector.connect(&self.target.doors[self.door].address).await {
-                Ok(stream) => stream,
-                Err(_) => {
-                    self.door = (self.door + 1) % self.target.doors.len();
-                    tokio::time::sleep(RECONNECT_PAUSE).await;
-                    return Err(Failure::Named("cannot connect"));
+            None => {
+                match self.target.connector.connect(&self.target.endpoints[self.endpoint].address).await {
+                    Ok(stream) => stream,
+                    Err(_) => {
+                        self.endpoint = (self.endpoint + 1) % self.target.endpoints.len();
+                        tokio::time::sleep(RECONNECT_PAUSE).await;
+                        return Err(Failure::Named("cannot connect"));
+                    }
                 }
-            },
+            }
         };
         let lost = |_| Failure::Named("connection lost");
         stream.write_all(&self.out).await.map_err(lost)?;

@@ -36,11 +36,11 @@ pub async fn shuffle(cell: Cell, machine: Machine, seed: u64) {
 }
 
 /// The drives of a stopped machine after its data directory has died, and an operator has made a
-/// new one. `None` if no further drive has a copy of it.
+/// new one. `None` if no additional drive has a copy of it.
 pub fn recovered(old: &MemDrives) -> Option<MemDrives> {
     let new = MemDrives::new();
-    new.further().clone_from(&old.further());
-    let paths: Vec<PathBuf> = new.further().keys().cloned().collect();
+    new.additional().clone_from(&old.additional());
+    let paths: Vec<PathBuf> = new.additional().keys().cloned().collect();
     let find = |path: &PathBuf| DirectoryRecovery::find(path, &[], |it| Mounts::files(&new, it)).ok();
     paths.iter().find_map(find)?.write(&new, Path::new(DATA_DIRECTORY)).ok()?;
     Some(new)

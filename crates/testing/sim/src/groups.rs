@@ -46,7 +46,7 @@ pub fn brief(what: What, seed: u64) -> String {
 pub fn simulate(what: What, seed: u64, trace: Trace) -> Result<Outcome, Box<Failure>> {
     let stage = Rc::new(Stage::new(GeoPlan::draw(what, seed), seed, trace));
     super::panics::watch();
-    let judged = carry_out(&stage);
+    let judged = execute(&stage);
     super::panics::stop();
     let tally = stage.tally.borrow().clone();
     let outcome = Outcome { tally, trace: stage.trace.hash().0, simulated_millis: stage.micros() / 1000 };
@@ -56,7 +56,7 @@ pub fn simulate(what: What, seed: u64, trace: Trace) -> Result<Outcome, Box<Fail
     }
 }
 
-fn carry_out(stage: &Rc<Stage>) -> Result<(), String> {
+fn execute(stage: &Rc<Stage>) -> Result<(), String> {
     let mut sim = turmoil::Builder::new()
         .tick_duration(Duration::from_micros(stage::TICK_MICROS))
         .simulation_duration(Duration::from_secs(100_000))

@@ -146,7 +146,7 @@ impl Machine {
     /// A copy replaces its directory. A running process keeps the original open.
     pub fn be_displaced(&mut self) {
         let copy = self.drives.killed();
-        for drives in self.drives.further().values().chain([&self.drives]) {
+        for drives in self.drives.additional().values().chain([&self.drives]) {
             drives.log().displace();
             drives.files().displace();
         }

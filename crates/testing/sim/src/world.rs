@@ -59,7 +59,7 @@ pub fn run<S: System>(system: S, mut plan: Plan, trace: Trace) -> Result<Outcome
     plan.faults.retain(|fault| S::REBUILDS || !matches!(fault, Fault::Torn | Fault::OlderCopy));
     let shared = Shared::new(plan, trace);
     super::panics::watch();
-    let judged = carry_out(&Rc::new(system), &shared).and_then(|()| judge::<S>(&shared));
+    let judged = execute(&Rc::new(system), &shared).and_then(|()| judge::<S>(&shared));
     super::panics::stop();
     let outcome = Outcome {
         tally: shared.tally.borrow().clone(),
@@ -72,7 +72,7 @@ pub fn run<S: System>(system: S, mut plan: Plan, trace: Trace) -> Result<Outcome
     }
 }
 
-fn carry_out<S: System>(system: &Rc<S>, shared: &Rc<Shared>) -> Result<(), String> {
+fn execute<S: System>(system: &Rc<S>, shared: &Rc<Shared>) -> Result<(), String> {
     let plan = &shared.plan;
     let mut sim = turmoil::Builder::new()
         .tick_duration(Duration::from_millis(plan.tick_millis))

@@ -252,11 +252,11 @@ impl Inner {
             self.release_all_hosts();
             return Err(refusal.into());
         }
-        self.carry_out(by, bootstrap, deadline).await
+        self.execute(by, bootstrap, deadline).await
     }
 
     /// Carries out a bootstrap. From here on it will be finished, after a restart if necessary.
-    pub(super) async fn carry_out(
+    pub(super) async fn execute(
         &self,
         by: Option<Requester>,
         bootstrap: Bootstrap,
@@ -332,7 +332,7 @@ impl Inner {
             }
         }
         probe::reached(Probe::BootstrapResumed);
-        self.carry_out(None, bootstrap, deadline).await.map(|_| ())
+        self.execute(None, bootstrap, deadline).await.map(|_| ())
     }
 
     async fn forget_intent(&self) -> Result<(), CatalogError> {

@@ -48,7 +48,7 @@ impl Content {
         }
         self.recent.check_reaches(request.after)?;
         let before = self.state.clone();
-        let (version, changed) = match self.carry_out(index, &request.command) {
+        let (version, changed) = match self.execute(index, &request.command) {
             Ok(done) => done,
             Err(refusal) => {
                 if request.again {
@@ -67,7 +67,7 @@ impl Content {
         Ok(outcome)
     }
 
-    fn carry_out(&mut self, index: u64, command: &Command) -> Result<(u64, bool), Refusal> {
+    fn execute(&mut self, index: u64, command: &Command) -> Result<(u64, bool), Refusal> {
         if !matches!(command, Command::Bootstrap(_)) && !self.state.is_bootstrapped() {
             return Err(Refusal::NotBootstrapped);
         }

@@ -8,7 +8,7 @@ pub use scheduler::BackupStatus;
 
 use crate::catalog::backups::{BackupChange, BackupSchedule};
 use crate::catalog::{CatalogError, Command, Freshness};
-use crate::cell::{Cell, soon};
+use crate::cell::{Cell, step_deadline};
 use crate::peer::routing::router::unexpected;
 use crate::rules::api::{ScanRequest, ScanWindow, TxOutcome};
 use crate::rules::wire::{RowRequest, RowResponse};
@@ -43,7 +43,7 @@ impl Source for Cell {
                 if let Request::Rows { window, .. } = &request { window.until } else { TxClock::ZERO };
             let answer = self.answer_backup(request).await;
             if let Err(RequestError::TableDropped { table }) = answer
-                && let Ok(Some(dropped)) = self.dropped_table(table, soon()).await
+                && let Ok(Some(dropped)) = self.dropped_table(table, step_deadline()).await
                 && dropped.time <= until
             {
                 return Err(SourceError::Dropped(dropped.time));
@@ -90,7 +90,7 @@ impl Cell {
             Request::Pin { holder, time, lasting } => {
                 let now = self.now();
                 let ends = TxClock(now.0.saturating_add(lasting.min(PIN_LASTS_MAX).as_micros() as u64));
-                self.change_backups(BackupChange::Pin { holder, time, ends, now }, soon()).await?;
+                self.change_backups(BackupChange::Pin { holder, time, ends, now }, step_deadline()).await?;
                 Response::Yes(true)
             }
             Request::Remember(number, remembers) => {
@@ -98,7 +98,7 @@ impl Cell {
                 Response::Yes(self.note(key(number), op, None).await? == Some(true))
             }
             Request::Remembers(number) => {
-                Response::Yes(self.read(BACKUPS, key(number), None, soon()).await?.value.is_some())
+                Response::Yes(self.read(BACKUPS, key(number), None, step_deadline()).await?.value.is_some())
             }
         })
     }
@@ -113,14 +113,14 @@ impl Cell {
         let ops = vec![RowOp::new(BACKUPS, key, op)];
         let tx =
             Transaction { id: self.draw_tx_id(&ops), id_from_client: false, condition, author: None, ops };
-        match self.write(tx, soon()).await {
+        match self.write(tx, step_deadline()).await {
             Err(RequestError::Full { .. }) => Ok(None),
             outcome => Ok(Some(matches!(outcome?, TxOutcome::Committed(_)))),
         }
     }
 
     async fn cut(&self) -> Result<Cut, RequestError> {
-        let (router, deadline) = (&self.peer.router, soon());
+        let (router, deadline) = (&self.peer.router, step_deadline());
         let time = self.scan(ScanRequest::keys(BACKUPS, Bytes::new(), None), deadline).await?.until();
         // Read afterwards, the catalog knows every table and every author of that time.
         let state = self.peer.catalog.read_linearizable(deadline).await?;
@@ -161,7 +161,7 @@ impl Cell {
         urgent: bool,
     ) -> Result<Page, RequestError> {
         let request = ScanRequest { time, ..scan_of(table, window, key) };
-        let (mut scan, mut page) = (self.scan(request, soon()).await?, Page::default());
+        let (mut scan, mut page) = (self.scan(request, step_deadline()).await?, Page::default());
         let mut rows = scan.next(usize::MAX, CHUNK_BYTES).await?;
         while let Some(first) = rows.first() {
             if PAGE_BYTES <= page.digest.bytes {
@@ -177,7 +177,7 @@ impl Cell {
     }
 
     async fn page_of_outcomes(&self, window: Window, key: Bytes, urgent: bool) -> Result<Page, RequestError> {
-        let mut scan = self.scan(scan_of(OUTCOMES, window, key.clone()), soon()).await?;
+        let mut scan = self.scan(scan_of(OUTCOMES, window, key.clone()), step_deadline()).await?;
         let (mut page, ends) = (Page::default(), Instant::now() + PAGE_WITHIN);
         loop {
             if let Ok(rows) = tokio::time::timeout(PAGE_WITHIN, scan.next(usize::MAX, CHUNK_BYTES)).await {
@@ -200,15 +200,17 @@ impl Cell {
     /// Pauses after so many bytes were read, for as long as writers need it.
     async fn yield_to_writers(&self, bytes: usize, urgent: bool) {
         if !urgent {
-            self.give_way(bytes, 0).await;
+            self.throttle(bytes, 0).await;
         }
     }
 
     async fn page_of_keys(&self) -> Result<Page, RequestError> {
         let (mut page, mut after) = (Page::default(), None::<String>);
         loop {
-            let keys =
-                self.catalog().list_keys("", after.as_deref(), 1000, Freshness::Linearizable, soon()).await?;
+            let keys = self
+                .catalog()
+                .list_keys("", after.as_deref(), 1000, Freshness::Linearizable, step_deadline())
+                .await?;
             let Some((last, _)) = keys.last() else { return Ok(page) };
             after = Some(last.clone());
             let rows = keys.into_iter().map(|(key, entry)| ScanRow {

@@ -19,7 +19,7 @@ pub use writers::NewWriter;
 
 use crate::catalog::{CatalogError, Command};
 use crate::cell::large::{FETCHED_AT_ONCE, UploadError};
-use crate::cell::{Cell, soon};
+use crate::cell::{Cell, step_deadline};
 use crate::rules::api::{ScanRequest, ScanWindow, TxOutcome};
 use crate::rules::geo::document::GeoDocument;
 use crate::rules::geo::group::{GeoGroup, digest};
@@ -216,7 +216,7 @@ impl Cell {
                         "it names more sites or changes of the writer than a group can have".into(),
                     ));
                 }
-                self.change_group(&group.name, GeoChange::Learn(lineage.clone()), soon()).await?;
+                self.change_group(&group.name, GeoChange::Learn(lineage.clone()), step_deadline()).await?;
                 return Err(GeoError::Changed);
             }
         }
@@ -229,7 +229,10 @@ impl Cell {
 
     /// A consistent cut of the present.
     async fn present_cut(&self) -> Result<TxClock, RequestError> {
-        Ok(self.scan(ScanRequest::keys(progress::PROGRESS, Bytes::new(), None), soon()).await?.until())
+        Ok(self
+            .scan(ScanRequest::keys(progress::PROGRESS, Bytes::new(), None), step_deadline())
+            .await?
+            .until())
     }
 
     /// Like [`Cell::commit`], for versions of another cell. First fetches their chunks.
@@ -278,12 +281,12 @@ impl Cell {
 
     /// Like [`Cell::commit`], and tells why a transaction was refused.
     async fn try_commit(&self, ops: Vec<RowOp>) -> Result<Result<TxClock, Refusal>, GeoError> {
-        match self.run_own(ops, soon()).await {
+        match self.run_own(ops, step_deadline()).await {
             Ok(TxOutcome::Committed(time)) => Ok(Ok(time)),
             Ok(TxOutcome::Refused(refusal)) => Ok(Err(refusal)),
             Ok(TxOutcome::Aborted) => Err(GeoError::Changed),
             Err(RequestError::Fenced) => {
-                self.refresh(soon()).await.map_err(Into::into).and(Err(GeoError::Changed))
+                self.refresh(step_deadline()).await.map_err(Into::into).and(Err(GeoError::Changed))
             }
             Err(error) => Err(error.into()),
         }

@@ -3,7 +3,7 @@
 pub(super) mod build;
 mod reservations;
 
-use crate::cell::{Cell, MemoryMeter, Scan, soon};
+use crate::cell::{Cell, MemoryMeter, Scan, step_deadline};
 use crate::rules::api::{ScanRequest, ScanWindow};
 use crate::rules::indexes::{IndexState, TableIndexes};
 use crate::rules::wire;
@@ -192,7 +192,7 @@ impl Cell {
             detail: format!("an index of table {} has a malformed key", query.table),
         };
         let (index_key, key) = split_key(entry_key).ok_or_else(damaged)?;
-        let read = self.boxed_read(query.table, key.clone(), Some(at), soon()).await?;
+        let read = self.boxed_read(query.table, key.clone(), Some(at), step_deadline()).await?;
         let index_keys = index_keys_of(&query.index, read.value.as_ref()).unwrap_or_default();
         let has_all = query
             .also

@@ -5,7 +5,7 @@
 
 pub(super) mod sweep;
 
-use crate::cell::{Cell, Scan, soon};
+use crate::cell::{Cell, Scan, step_deadline};
 use crate::rules::api::{ScanRequest, ScanWindow};
 use crate::rules::uploads::{LargeRow, UploadRecord};
 use crate::rules::wire;
@@ -100,7 +100,7 @@ impl Cell {
 
     /// A handle on an upload, which may have no chunks in this cell.
     async fn find_upload(&self, row: LargeRow, id: UploadId) -> Result<Upload, RequestError> {
-        let read = self.boxed_read(row.chunks, row.record_key(id), None, soon()).await?;
+        let read = self.boxed_read(row.chunks, row.record_key(id), None, step_deadline()).await?;
         let record =
             read.value.as_ref().map(|value| wire::from_value::<UploadRecord>("upload", value)).transpose()?;
         if record.as_ref().is_some_and(|record| record.key != row.key) {
@@ -136,9 +136,9 @@ impl Cell {
         number: u32,
     ) -> Result<Bytes, RequestError> {
         let key = row.chunk_key(upload, number);
-        let mut read = self.boxed_read(row.chunks, key.clone(), None, soon()).await?;
+        let mut read = self.boxed_read(row.chunks, key.clone(), None, step_deadline()).await?;
         if read.value.is_none() && read.time != TxClock::ZERO {
-            read = self.boxed_read(row.chunks, key, Some(read.time.prev()), soon()).await?;
+            read = self.boxed_read(row.chunks, key, Some(read.time.prev()), step_deadline()).await?;
         }
         read.value.map(|value| value.bytes).ok_or(RequestError::Gone { oldest: read.read_time })
     }
@@ -242,7 +242,7 @@ impl Upload {
         }
         Box::pin(async move {
             self.commit(record, ops).await?;
-            self.cell.give_way(size, 0).await;
+            self.cell.throttle(size, 0).await;
             Ok(())
         })
     }
@@ -297,7 +297,7 @@ impl Upload {
         }
         let gives_up = Instant::now() + BUSY_MAX;
         let written = loop {
-            match self.cell.write_own(ops.clone(), soon()).await {
+            match self.cell.write_own(ops.clone(), step_deadline()).await {
                 // Nothing was written. An error would cost the client all its earlier chunks.
                 Err(RequestError::Overloaded { .. } | RequestError::Waited { .. })
                     if Instant::now() < gives_up =>
@@ -355,7 +355,7 @@ impl Download {
                 let keys = ScanRequest::keys(row.chunks, start, end);
                 let window = ScanWindow { pick: Pick::Latest, since: TxClock::ZERO, until: Some(at) };
                 let request = ScanRequest { window, slice: row.slice(), keys_only: false, ..keys };
-                none.insert(self.cell.boxed_scan(request, soon()).await?)
+                none.insert(self.cell.boxed_scan(request, step_deadline()).await?)
             }
         };
         let chunk =

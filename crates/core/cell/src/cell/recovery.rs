@@ -148,18 +148,13 @@ impl Cell {
                 return Err(RecoveryError::Obstacle(obstacle));
             }
             if !plan.groups.is_empty() {
-                self.carry_out(&plan, &survey, keep).await.map_err(RecoveryError::Incomplete)?;
+                self.execute(&plan, &survey, keep).await.map_err(RecoveryError::Incomplete)?;
             }
             Ok(plan)
         })
     }
 
-    async fn carry_out(
-        &self,
-        plan: &RecoveryPlan,
-        survey: &CellSurvey,
-        keep: &[HostId],
-    ) -> Result<(), String> {
+    async fn execute(&self, plan: &RecoveryPlan, survey: &CellSurvey, keep: &[HostId]) -> Result<(), String> {
         let excluded = [&survey.newest, survey.kept(keep)].map(|state| state.replicas(&plan.excluded));
         let excluded = excluded.iter().flatten().map(|it| (it.store, it.host));
         let record = RecoveryRecord { excluded: excluded.collect(), description: plan.describe(true) };

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 /// What a table shall be like.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct TableWish {
+pub struct TableSpec {
     /// Its ID. `None`: that of the existing table, or one that no table ever had and under which
     /// there are no rows.
     pub id: Option<TableId>,
@@ -42,47 +42,47 @@ impl Cell {
     pub fn put_table<'a>(
         &'a self,
         name: &'a str,
-        wish: &'a TableWish,
+        spec: &'a TableSpec,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<TablePut, TableError>> {
         Box::pin(async move {
             if let Some(name) =
-                [Some(name), wish.name.as_deref()].into_iter().flatten().find(|it| !is_table_name(it))
+                [Some(name), spec.name.as_deref()].into_iter().flatten().find(|it| !is_table_name(it))
             {
                 return Err(TableError::Name { name: name.to_owned() });
             }
             loop {
                 let state = self.peer.catalog.read_linearizable(deadline).await?;
                 let (schema, known) = (&state.schema, state.schema.table(name));
-                let (id, changed) = match (known, wish.exists) {
+                let (id, changed) = match (known, spec.exists) {
                     (Some(table), Some(false)) => {
                         return Err(TableError::Exists { name: name.to_owned(), id: table.id });
                     }
-                    (None, exists) if exists == Some(true) || wish.name.is_some() => {
+                    (None, exists) if exists == Some(true) || spec.name.is_some() => {
                         return Err(TableError::Missing { name: name.to_owned() });
                     }
                     (Some(table), _) => {
-                        if wish.id.is_some_and(|id| id != table.id) {
+                        if spec.id.is_some_and(|id| id != table.id) {
                             return Err(TableError::Exists { name: name.to_owned(), id: table.id });
                         }
-                        (table.id, schema.with_settings(name, &wish.settings))
+                        (table.id, schema.with_settings(name, &spec.settings))
                     }
                     (None, _) => {
-                        let id = match wish.id {
+                        let id = match spec.id {
                             Some(id) => id,
                             None => self.unused_table_id(&state.table_ids, deadline).await?,
                         };
                         if let Some(other) = schema.name_of(id) {
                             return Err(TableError::IdTaken { id, name: other.to_owned() });
                         }
-                        (id, schema.with_table(name, id, &wish.settings))
+                        (id, schema.with_table(name, id, &spec.settings))
                     }
                 };
                 let changed = changed.map_err(PutSchemaError::from)?;
-                if known.is_none() && wish.id.is_some() {
+                if known.is_none() && spec.id.is_some() {
                     self.check_id(id, changed.memory(id).is_some(), deadline).await?;
                 }
-                let changed = match &wish.name {
+                let changed = match &spec.name {
                     Some(new) if new != name => match schema.table(new) {
                         Some(other) => return Err(TableError::Exists { name: new.clone(), id: other.id }),
                         None => changed.with_renamed(name, new).map_err(PutSchemaError::from)?,

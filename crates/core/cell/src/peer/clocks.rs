@@ -52,7 +52,7 @@ pub(crate) struct Clocks {
     from: AtomicI64,
     to: AtomicI64,
     off: AtomicBool,
-    steady: Mutex<Steady>,
+    debounce: Mutex<Debounce>,
     compared: Notify,
 }
 
@@ -74,7 +74,7 @@ impl Clocks {
             from: AtomicI64::new(i64::MIN),
             to: AtomicI64::new(i64::MAX),
             off: AtomicBool::new(false),
-            steady: Mutex::new(Steady::new(settled_after)),
+            debounce: Mutex::new(Debounce::new(settled_after)),
             compared: Notify::new(),
         })
     }
@@ -120,7 +120,7 @@ impl Clocks {
             return Some(TxClock(self.shown()));
         }
         let now = Instant::now();
-        let origin = self.lock(&self.steady).settled(now)?;
+        let origin = self.lock(&self.debounce).settled(now)?;
         u64::try_from(origin + self.passed(now)).ok().map(TxClock)
     }
 
@@ -151,7 +151,7 @@ impl Clocks {
         let own = signed(self.shown()) - self.passed(now);
         let (from, to) = self.bounds();
         let cells = own.max(from).min(to);
-        self.lock(&self.steady).see(now, cells);
+        self.lock(&self.debounce).see(now, cells);
         let offset = own - cells;
         // A clock that was wrong has to come closer before it counts as right again.
         let limit = if self.is_off() { OFF_MICROS / 2 } else { OFF_MICROS };
@@ -195,19 +195,19 @@ fn between(others: &[i64]) -> (i64, i64) {
 /// The earliest origin that the cell's time had recently. So a time that is set forward counts only
 /// after it has lasted. Pure.
 #[derive(Debug)]
-struct Steady {
+struct Debounce {
     settled_after: Duration,
     since: Option<Instant>,
     /// Ascending origins, each with the time when it was last seen.
     lowest: VecDeque<(Instant, i64)>,
 }
 
-impl Steady {
+impl Debounce {
     /// The number of remembered origins.
     const STEPS: u32 = 64;
 
-    fn new(settled_after: Duration) -> Steady {
-        Steady { settled_after, since: None, lowest: VecDeque::new() }
+    fn new(settled_after: Duration) -> Debounce {
+        Debounce { settled_after, since: None, lowest: VecDeque::new() }
     }
 
     fn see(&mut self, now: Instant, origin: i64) {
@@ -215,7 +215,7 @@ impl Steady {
         while self.lowest.back().is_some_and(|(_, lowest)| origin <= *lowest) {
             self.lowest.pop_back();
         }
-        let step = self.settled_after / Steady::STEPS;
+        let step = self.settled_after / Debounce::STEPS;
         if self.lowest.back().is_none_or(|(at, _)| *at + step <= now) {
             self.lowest.push_back((now, origin));
         }

@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// A further drive that does not respond for this long has failed.
+/// An additional drive that does not respond for this long has failed.
 pub(crate) const DEAD_AFTER: Duration = Duration::from_secs(120);
 
 /// An error with its cause.
@@ -62,8 +62,8 @@ pub(crate) struct DriveSet {
     writing: Mutex<()>,
     /// A write of the table has failed, so the file may place a replica elsewhere than `table`.
     in_doubt: AtomicBool,
-    /// Each further drive, or why it has failed.
-    further: Mutex<BTreeMap<u64, Result<Arc<Drive>, String>>>,
+    /// Each additional drive, or why it has failed.
+    additional: Mutex<BTreeMap<u64, Result<Arc<Drive>, String>>>,
     /// Held while replicas are opened, removed, or switched to another drive.
     pub(crate) replica_changes: tokio::sync::Mutex<()>,
     /// Held while drives are attached, set to drain, or detached.
@@ -99,13 +99,13 @@ impl DriveSet {
             table: Mutex::new(Arc::new(table.clone())),
             writing: Mutex::default(),
             in_doubt: AtomicBool::new(false),
-            further: Mutex::default(),
+            additional: Mutex::default(),
             replica_changes: tokio::sync::Mutex::default(),
             drive_changes: tokio::sync::Mutex::default(),
             guarded: Mutex::default(),
         });
         let Some(found) = found else { return Ok(set) };
-        let opening = found.further().into_iter().map(|(id, _)| {
+        let opening = found.additional().into_iter().map(|(id, _)| {
             let found = found.clone();
             let opened = tokio::time::timeout(DEAD_AFTER, set.run(move |set| set.reopen(&found, id)));
             async move { (id, opened.await.unwrap_or_else(|_| Err("it does not respond".to_owned()))) }
@@ -125,7 +125,7 @@ impl DriveSet {
                     .for_each(|it| it.path.clone_from(&old));
                 table.drives.entry(id).or_default().path.clone_from(&drive.path);
             }
-            locked(&set.further).insert(id, opened);
+            locked(&set.additional).insert(id, opened);
         }
         // The last process may have been killed before the table that it wrote was durable.
         match table.write(&*set.primary.stores.small_files()) {
@@ -205,7 +205,7 @@ impl DriveSet {
 
     /// Puts a drive to use that the table lists.
     pub(crate) fn add(&self, drive: Arc<Drive>) {
-        locked(&self.further).insert(drive.id, Ok(drive));
+        locked(&self.additional).insert(drive.id, Ok(drive));
     }
 
     /// Deletes the files of a drive that the table does not list and whose log is closed. Blocks.
@@ -217,7 +217,7 @@ impl DriveSet {
         }
     }
 
-    /// Detaches a further drive, if it drains and has no replicas.
+    /// Detaches an additional drive, if it drains and has no replicas.
     pub(crate) async fn detach(self: &Arc<Self>, id: u64) -> Result<(), String> {
         let copy = match self.get(id) {
             // A write that is under way would leave its file behind.
@@ -243,7 +243,7 @@ impl DriveSet {
             }
             self.erase(&drive.path, id);
         }
-        locked(&self.further).remove(&id);
+        locked(&self.additional).remove(&id);
         tracing::info!(path = %entry.path.display(), "detached a drive");
         Ok(())
     }
@@ -285,7 +285,7 @@ impl DriveSet {
         }
     }
 
-    /// Raises the mark of a further drive, so that the next start refuses earlier copies of it.
+    /// Raises the mark of an additional drive, so that the next start refuses earlier copies of it.
     /// Unless `always`, does that only if its log has grown. Blocks.
     pub(crate) fn mark(&self, drive: &Drive, always: bool) -> Result<(), String> {
         let mut marked = locked(&drive.marked);
@@ -303,7 +303,7 @@ impl DriveSet {
         Ok(())
     }
 
-    /// Marks the further drives whose logs have grown.
+    /// Marks the additional drives whose logs have grown.
     pub(crate) async fn mark_all(self: &Arc<Self>) {
         for drive in self.working().into_iter().skip(1) {
             if let Err(error) = self.run(move |set| set.mark(&drive, false)).await {
@@ -312,15 +312,16 @@ impl DriveSet {
         }
     }
 
-    /// Takes a further drive out of use until the next start. Its log acknowledges nothing more.
+    /// Takes an additional drive out of use until the next start. Its log acknowledges nothing
+    /// more.
     pub(crate) fn fail(&self, drive: &Drive, why: String) {
         if !self.table().drives.contains_key(&drive.id) {
             return;
         }
         let (file, source) = (drive.path.display().to_string(), Arc::new(std::io::Error::other(why.clone())));
         drive.log.stop(LogError::Failed { doing: "use", file, source });
-        let mut further = locked(&self.further);
-        if let Some(slot) = further.get_mut(&drive.id).filter(|slot| slot.is_ok()) {
+        let mut additional = locked(&self.additional);
+        if let Some(slot) = additional.get_mut(&drive.id).filter(|slot| slot.is_ok()) {
             *slot = Err(why);
         }
     }
@@ -345,7 +346,9 @@ impl DriveSet {
     pub(crate) fn get(&self, id: u64) -> Result<Arc<Drive>, String> {
         match id {
             PRIMARY => Ok(self.primary.clone()),
-            _ => locked(&self.further).get(&id).cloned().unwrap_or_else(|| Err("it is not open".to_owned())),
+            _ => {
+                locked(&self.additional).get(&id).cloned().unwrap_or_else(|| Err("it is not open".to_owned()))
+            }
         }
     }
 
@@ -357,14 +360,20 @@ impl DriveSet {
         self.get(id).map_err(|why| format!("the drive {} has failed: {why}", path().display()))
     }
 
-    /// The data directory, and then the further drives that have not failed.
+    /// The data directory, and then the additional drives that have not failed.
     pub(crate) fn working(&self) -> Vec<Arc<Drive>> {
-        [self.primary.clone()].into_iter().chain(locked(&self.further).values().flatten().cloned()).collect()
+        [self.primary.clone()]
+            .into_iter()
+            .chain(locked(&self.additional).values().flatten().cloned())
+            .collect()
     }
 
-    /// The further drives that have failed, and why.
+    /// The additional drives that have failed, and why.
     pub(crate) fn failed(&self) -> BTreeMap<u64, String> {
-        locked(&self.further).iter().filter_map(|(id, it)| Some((*id, it.as_ref().err()?.clone()))).collect()
+        locked(&self.additional)
+            .iter()
+            .filter_map(|(id, it)| Some((*id, it.as_ref().err()?.clone())))
+            .collect()
     }
 
     /// The data directory, and the working drives that hold replicas.

@@ -21,7 +21,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 /// moment.
 pub type OwnerCheck = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 
-/// Opens the log of a further drive.
+/// Opens the log of an additional drive.
 pub type LogOpener = Arc<dyn Fn(Arc<dyn Disk>, LogOptions) -> Result<Log, LogError> + Send + Sync>;
 
 /// The options of one peer. Create them with [`CellOptions::new`], and change what you need.
@@ -120,7 +120,7 @@ pub struct CellOptions {
     /// A log on those drives whose threads the caller runs. `None` to open one with its own
     /// threads.
     pub log: Option<Log>,
-    /// [`Log::open`], unless the caller runs the logs of further drives itself.
+    /// [`Log::open`], unless the caller runs the logs of additional drives itself.
     pub open_log: LogOpener,
     /// The seed of all random numbers of this peer. `None` uses the system's. Each start needs
     /// another seed, or IDs repeat.

@@ -135,8 +135,8 @@ impl Services for PeerServices {
                 wire::decode("request about rows", &body).map_err(|e| fail(failure::REFUSED, e))?;
             drop(body);
             let (begins, reads) = (
-                ask.want.begins(),
-                matches!(ask.want, RowRequest::Read { .. } | RowRequest::ReadInMemory { .. }),
+                ask.request.begins(),
+                matches!(ask.request, RowRequest::Read { .. } | RowRequest::ReadInMemory { .. }),
             );
             let answer = match permit {
                 None if begins => Err(no_room()),

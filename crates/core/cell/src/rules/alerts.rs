@@ -40,7 +40,7 @@ pub enum AlertKind {
     BackupLate,
     /// Backups are damaged, or cannot be checked or pruned.
     BackupUnverified,
-    /// A further drive is missing, out of date or broken.
+    /// An additional drive is missing, out of date or broken.
     DriveFailed,
     /// A replica cannot be moved from a drive, or its old copy cannot be deleted.
     DriveStuck,

@@ -62,7 +62,7 @@ impl DriveTable {
         self.placed.get(&group).map_or(PRIMARY, |(drive, _)| *drive)
     }
 
-    /// The groups on a further drive.
+    /// The groups on an additional drive.
     pub fn groups_on(&self, drive: u64) -> Vec<RaftGroupId> {
         self.placed.iter().filter(|(_, (on, _))| *on == drive).map(|(group, _)| *group).collect()
     }
@@ -72,7 +72,7 @@ impl DriveTable {
     }
 }
 
-/// The content of the file `skein.drive` on a further drive.
+/// The content of the file `skein.drive` on an additional drive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DriveLabel {
     /// The ID of the peer's data directory.

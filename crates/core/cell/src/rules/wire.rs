@@ -157,7 +157,7 @@ pub(crate) struct RowCall {
     /// Whether the catalog that the sender knows still names another cohort for the rows.
     pub(crate) ahead: bool,
     /// The request.
-    pub(crate) want: RowRequest,
+    pub(crate) request: RowRequest,
 }
 
 impl RowCall {
@@ -165,9 +165,9 @@ impl RowCall {
     /// may have lost the right meanwhile. Other requests finish work or keep the cell running,
     /// whatever has become of the user.
     pub(crate) fn check_access(&self, known: u64) -> Result<(), RequestError> {
-        let is_for_a_client = self.want.begins()
+        let is_for_a_client = self.request.begins()
             || matches!(
-                self.want,
+                self.request,
                 RowRequest::Count { .. }
                     | RowRequest::Chunk { .. }
                     | RowRequest::History { .. }
@@ -214,7 +214,7 @@ pub(crate) enum RowRequest {
         timeout: Duration,
     },
     /// Any other request about such a transaction.
-    Ask {
+    TxQuery {
         /// The transaction's ID.
         id: TxId,
         /// The fingerprint of its operations; see [`Begin`].
@@ -450,7 +450,7 @@ pub(crate) enum RowResponse {
         /// Where the next chunk starts; `None` at the end.
         next: Option<Position>,
     },
-    /// To [`RowRequest::Begin`] and [`RowRequest::Ask`].
+    /// To [`RowRequest::Begin`] and [`RowRequest::TxQuery`].
     TxState(TxState),
     /// To [`RowRequest::Settled`].
     Noted,

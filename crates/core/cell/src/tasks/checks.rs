@@ -47,7 +47,7 @@ const KINDS: [AlertKind; 8] = [
 type Faults = BTreeMap<(AlertKind, String), String>;
 
 /// The input of [`faults`].
-struct Look {
+struct HealthInputs {
     me: HostId,
     state: Arc<CatalogState>,
     /// For each group with a replica here, whether it has a leader that a majority follows.
@@ -129,8 +129,8 @@ fn holders(state: &CatalogState, me: HostId, round: u64) -> Vec<HostId> {
 }
 
 /// Decides which faults are present.
-fn faults(look: &Look) -> Faults {
-    let Look { me, state, .. } = look;
+fn faults(look: &HealthInputs) -> Faults {
+    let HealthInputs { me, state, .. } = look;
     let mut faults = Faults::new();
     let mut fault = |kind, subject: String, detail: String| drop(faults.insert((kind, subject), detail));
     if let Some(why) = &look.not_serving {
@@ -242,7 +242,7 @@ impl PeerState {
 
     /// Collects the input of [`faults`]. `answered` are the hailed hosts that were reached since
     /// the start.
-    async fn collect(&self, round: u64, answered: &mut BTreeSet<HostId>) -> Look {
+    async fn collect(&self, round: u64, answered: &mut BTreeSet<HostId>) -> HealthInputs {
         let (me, state) = (self.me().host, self.catalog_state());
         let mut replicas: BTreeMap<RaftGroupId, bool> =
             self.groups.all().iter().map(|(group, cohort)| (*group, cohort.is_led())).collect();
@@ -289,7 +289,7 @@ impl PeerState {
         // A failed drive has an alert of its own.
         let failed = failed.filter(|it| self.drive_set.of(it.group).is_ok());
         let failed = failed.filter_map(|it| Some((it.group, self.groups.failure(it.group)?)));
-        Look {
+        HealthInputs {
             me,
             replicas,
             unreachable,
@@ -332,7 +332,7 @@ mod tests {
     use skein_model::{Atlas, Cohort, StoreId};
 
     /// What a peer of a cell with these cohorts finds while all is well.
-    fn look(me: u64, cohorts: &[&[u64]]) -> Look {
+    fn look(me: u64, cohorts: &[&[u64]]) -> HealthInputs {
         let mut state = state_of(&[&[1]]);
         let facts = CohortFacts { opened: true, ..state.cohorts[0].clone() };
         let groups = (0..cohorts.len() as u64).map(|index| RaftGroupId(RaftGroupId::FIRST.0 + index));
@@ -342,7 +342,7 @@ mod tests {
         state.members = cohorts.concat().into_iter().map(|host| (HostId(host), StoreId(host))).collect();
         let here = state.known_groups().filter(|known| known.hosts.contains(&HostId(me)));
         let replicas = here.map(|known| (known.group, true)).chain([(RaftGroupId::CATALOG, true)]).collect();
-        Look {
+        HealthInputs {
             me: HostId(me),
             replicas,
             state: Arc::new(state),
@@ -360,7 +360,7 @@ mod tests {
         some.iter().copied().map(HostId).collect()
     }
 
-    fn found(look: &Look) -> Vec<(AlertKind, String)> {
+    fn found(look: &HealthInputs) -> Vec<(AlertKind, String)> {
         faults(look)
             .into_keys()
             .map(|(kind, subject)| (kind, subject.replace("000000000000000", "")))
@@ -384,7 +384,7 @@ mod tests {
         let cohort = look.state.cohorts[0].group;
         look.replicas.insert(cohort, false);
         look.unreachable = [4, 5].map(|host| (HostId(host), "refused".into())).into();
-        let no_majority = |look: &Look| -> Vec<String> {
+        let no_majority = |look: &HealthInputs| -> Vec<String> {
             let kinds = found(look).into_iter().filter(|(kind, _)| *kind == AlertKind::NoMajority);
             kinds.map(|(_, subject)| subject).collect()
         };

@@ -6,7 +6,7 @@
 //! All cohorts are handed over at the same time, and none waits for another.
 //!
 //! If all disks are slow, all leaders stay: a disk is compared by the entries that a majority of
-//! the others has already written. [`Judge`] is pure.
+//! the others has already written. [`SlowDiskDetector`] is pure.
 
 use crate::peer::gossip::fact;
 use crate::peer::state::PeerState;
@@ -46,7 +46,7 @@ const AGAIN_AFTER: Duration = Duration::from_millis(500);
 
 /// What is wrong with a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Trouble {
+enum DiskFault {
     Hangs,
     /// The typical duration of a write.
     Slow(Duration),
@@ -54,21 +54,21 @@ enum Trouble {
 
 /// Decides whether a disk is so much worse than the others that its peer should not lead.
 #[derive(Debug)]
-struct Judge {
+struct SlowDiskDetector {
     /// Over the latest observations: the sum of the shares of groups that waited only for this
     /// disk, and the number of observations.
     own: f64,
     looks: f64,
     /// The present trouble, and when it counts as over unless it is seen again.
-    aside: Option<(Trouble, Instant)>,
+    aside: Option<(DiskFault, Instant)>,
     /// How long the last trouble counted, and when it was over.
     rest: Duration,
     ended: Option<Instant>,
 }
 
-impl Judge {
-    fn new() -> Judge {
-        Judge { own: 0.0, looks: 0.0, aside: None, rest: REST_MIN, ended: None }
+impl SlowDiskDetector {
+    fn new() -> SlowDiskDetector {
+        SlowDiskDetector { own: 0.0, looks: 0.0, aside: None, rest: REST_MIN, ended: None }
     }
 
     /// Whether the judge needs to know what entries wait for.
@@ -83,8 +83,8 @@ impl Judge {
         let hangs = HANGS_AFTER <= pace.waiting;
         if let Some((trouble, until)) = self.aside {
             let lasts = match trouble {
-                Trouble::Hangs => hangs,
-                Trouble::Slow(typical) => hangs || pace.typical.is_some_and(|now| typical <= 2 * now),
+                DiskFault::Hangs => hangs,
+                DiskFault::Slow(typical) => hangs || pace.typical.is_some_and(|now| typical <= 2 * now),
             };
             if lasts {
                 self.aside = Some((trouble, now + self.rest));
@@ -94,9 +94,9 @@ impl Judge {
             return;
         }
         let trouble = match pace.typical {
-            _ if hangs && left_behind => Trouble::Hangs,
+            _ if hangs && left_behind => DiskFault::Hangs,
             Some(typical) if LOOKS_MIN <= self.looks && SHARE_MIN * self.looks <= self.own => {
-                Trouble::Slow(typical)
+                DiskFault::Slow(typical)
             }
             _ => return,
         };
@@ -107,7 +107,7 @@ impl Judge {
     }
 
     fn count(&mut self, pace: DiskPace, waits: &[CommitWait]) {
-        if !Judge::needs_waits(pace) {
+        if !SlowDiskDetector::needs_waits(pace) {
             (self.own, self.looks) = (0.0, 0.0);
             return;
         }
@@ -128,7 +128,7 @@ impl Judge {
 /// Runs until the peer stops.
 pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) {
     let mut rounds = Periodic::new(cell, PERIOD, stopping);
-    let (mut judge, mut reported) = (Judge::new(), false);
+    let (mut judge, mut reported) = (SlowDiskDetector::new(), false);
     let (mut leaving, mut handovers, mut next) = (BTreeSet::new(), JoinSet::new(), Instant::now());
     while let Some(peer) = rounds.next().await {
         while let Some(done) = handovers.try_join_next() {
@@ -148,14 +148,14 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
 
 impl PeerState {
     /// Checks this peer's disk, and tells the others whether to avoid this peer.
-    fn check_disk(&self, judge: &mut Judge, reported: &mut bool) {
+    fn check_disk(&self, judge: &mut SlowDiskDetector, reported: &mut bool) {
         let drives = self.drive_set.in_use();
         let paces = drives.iter().map(|drive| (drive, drive.log.pace()));
         let slowest = paces.max_by_key(|(_, pace)| (pace.waiting.max(HANGS_AFTER), pace.typical));
         let (now, Some((slowest, pace))) = (Instant::now(), slowest) else { return };
         let hangs = HANGS_AFTER <= pace.waiting;
         let (mut waits, mut left_behind) = (Vec::new(), false);
-        if hangs || Judge::needs_waits(pace) {
+        if hangs || SlowDiskDetector::needs_waits(pace) {
             let (cohorts, catalog) = (self.groups.all(), self.catalog.group());
             waits = cohorts.iter().map(|(_, cohort)| cohort.commit_wait()).collect();
             waits.push(catalog.commit_wait());
@@ -170,7 +170,7 @@ impl PeerState {
         let why = match judge.aside {
             None if pace.waiting < REPORTED_AFTER => None,
             _ if hangs => waiting.clone(),
-            Some((Trouble::Slow(typical), _)) => Some(format!(
+            Some((DiskFault::Slow(typical), _)) => Some(format!(
                 "a write to {} takes {typical:.0?}, several times as long as on the other peers",
                 place()
             )),
@@ -255,7 +255,7 @@ mod tests {
 
     /// A judge, and the time that goes by.
     struct Bench {
-        judge: Judge,
+        judge: SlowDiskDetector,
         now: Instant,
     }
 
@@ -283,7 +283,7 @@ mod tests {
     }
 
     fn bench() -> Bench {
-        Bench { judge: Judge::new(), now: Instant::now() }
+        Bench { judge: SlowDiskDetector::new(), now: Instant::now() }
     }
 
     use CommitWait::{Nothing, Others, OwnDisk};

@@ -1,4 +1,4 @@
-//! Watches the further drives: finds failures, measures free space, and raises their marks. Each
+//! Watches the additional drives: finds failures, measures free space, and raises their marks. Each
 //! drive is checked by a task of its own, so a drive that hangs does not hide faults of the others.
 
 use crate::peer::drives::{DEAD_AFTER, Drive, in_words};

@@ -71,7 +71,7 @@ impl PeerState {
             // A change during the round may call for more moves. A failed write is repeated.
             let ended = self.drive_set.run(move |set| {
                 set.change(|now| {
-                    now.rebalancing = now.placed != table.placed || now.further() != table.further()
+                    now.rebalancing = now.placed != table.placed || now.additional() != table.additional()
                 })
             });
             let _ = ended.await;
@@ -99,7 +99,8 @@ impl PeerState {
         Ok(())
     }
 
-    /// Gives work up when a further drive that it needs has failed, because it may hang for good.
+    /// Gives work up when an additional drive that it needs has failed, because it may hang for
+    /// good.
     async fn unless_failed<T>(
         &self,
         drives: &[u64],

@@ -156,7 +156,7 @@ fn has_stored_rows(cohort: &Cohort) -> bool {
     cohort.ownership().import.as_ref().is_some_and(|it| it.at.is_empty() && it.since != TxClock::ZERO)
 }
 
-fn soon() -> Instant {
+fn step_deadline() -> Instant {
     Instant::now() + WITHIN
 }
 
@@ -181,7 +181,7 @@ impl PeerState {
                 return Ok(());
             }
             ReshardPhase::Cancelled if cohort.owned().imported.is_empty() => {
-                let epoch = cohort.cancel_import(change.since, soon()).await?;
+                let epoch = cohort.cancel_import(change.since, step_deadline()).await?;
                 // The cohort may have taken over a slice just before this request.
                 if cohort.owned().imported.is_empty() {
                     self.return_slices(&slice_moves, epoch).await?;
@@ -252,7 +252,7 @@ impl PeerState {
             slice: slice_move.slice,
             ahead: false,
         })?;
-        match self.router.ask(&place, RowRequest::Handoff(request), None, soon(), None).await {
+        match self.router.ask(&place, RowRequest::Handoff(request), None, step_deadline(), None).await {
             Err(RequestError::StaleHandoff) => Err(Interrupted::Anew),
             answer => handoff_response(answer?),
         }
@@ -267,7 +267,8 @@ impl PeerState {
     ) -> Result<HandoffResponse, Interrupted> {
         let place =
             Place { group: slice_move.from, hosts: vec![host], slice: slice_move.slice, ahead: false };
-        let response = self.router.ask_host(host, &place, RowRequest::Handoff(request), soon()).await;
+        let response =
+            self.router.ask_host(host, &place, RowRequest::Handoff(request), step_deadline()).await;
         handoff_response(response.ok_or(Interrupted::Anew)?)
     }
 
@@ -289,7 +290,8 @@ impl PeerState {
     ) -> Result<(), Interrupted> {
         let SliceMove { slice, of, from, to, .. } = *slice_move;
         self.check_wanted(change, cohort)?;
-        let Attempt { epoch, whole } = cohort.start_import(slice, from, change.since, soon()).await?;
+        let Attempt { epoch, whole } =
+            cohort.start_import(slice, from, change.since, step_deadline()).await?;
         if !whole {
             probe::reached(Probe::ImportResumed);
         }
@@ -312,7 +314,7 @@ impl PeerState {
         failpoint::pass(self.me().host, Step::Frozen).await;
         let until = Instant::now() + FROZEN_FOR;
         loop {
-            match cohort.open_import(epoch, ceiling, &export.horizons, soon()).await {
+            match cohort.open_import(epoch, ceiling, &export.horizons, step_deadline()).await {
                 // With the next epoch the old cohort answers again.
                 Err(RequestError::TransactionsPending { .. }) if until <= Instant::now() => {
                     probe::reached(Probe::FreezeUndone);
@@ -361,7 +363,7 @@ impl PeerState {
                     self.copy_throttle.charge(load)
                 }
             };
-            let until = soon();
+            let until = step_deadline();
             retry_while_pending(until, || cohort.import_rows(of.epoch, export.settled, piece.clone(), until))
                 .await?;
             if let Some(import) = &cohort.ownership().import {
@@ -416,9 +418,11 @@ impl PeerState {
         if !chunk.items.is_empty() {
             // The outcome of a transaction that is pending here may be recorded in the frozen
             // slice, where no cohort can be asked for it.
-            let until = if chunk.frozen.is_some() { Instant::now() + FROZEN_FOR } else { soon() };
-            retry_while_pending(until, || cohort.import_changes(of.epoch, chunk.items.clone(), soon()))
-                .await?;
+            let until = if chunk.frozen.is_some() { Instant::now() + FROZEN_FOR } else { step_deadline() };
+            retry_while_pending(until, || {
+                cohort.import_changes(of.epoch, chunk.items.clone(), step_deadline())
+            })
+            .await?;
         }
         source.position = chunk.next;
         Ok(chunk)
@@ -483,7 +487,7 @@ impl PeerState {
             // This cohort takes over the slice right after the freeze, so no pending transaction
             // may delay that.
             closed.get_or_insert_with(Instant::now);
-            match cohort.pause_transactions(Slice::ALL, soon()).await {
+            match cohort.pause_transactions(Slice::ALL, step_deadline()).await {
                 Ok(()) => {
                     asked = Instant::now();
                     match self.ask_exporter(slice_move, HandoffRequest::Freeze(of)).await {

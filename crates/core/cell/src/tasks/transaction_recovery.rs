@@ -249,14 +249,14 @@ impl PendingTx<'_> {
         question: TxRequest,
         deadline: Instant,
     ) -> Result<TxState, RequestError> {
-        let want = RowRequest::Ask {
+        let request = RowRequest::TxQuery {
             id: self.id.clone(),
             fingerprint: self.fingerprint,
             question,
             outcome: Outcome::Aborted,
             about,
         };
-        match peer.router.ask(place, want, None, deadline, None).await? {
+        match peer.router.ask(place, request, None, deadline, None).await? {
             RowResponse::TxState(state) => Ok(state),
             other => Err(unexpected(&other)),
         }

@@ -147,7 +147,7 @@ impl Plan {
     }
 
     /// The request, and the position of the cohort that receives it.
-    fn want(&self, send: Send, ending: Option<&Outcome>) -> (usize, RowRequest) {
+    fn request(&self, send: Send, ending: Option<&Outcome>) -> (usize, RowRequest) {
         match send {
             Send::Begin { to, attempt, stage, prepare, patient } => {
                 let participant = &self.participants[to];
@@ -175,7 +175,7 @@ impl Plan {
             TxRequest::Staged { .. } | TxRequest::Decide { .. } => self.id.anchor(),
             _ => self.participants[to].about,
         };
-        RowRequest::Ask { id: self.id.clone(), fingerprint: self.fingerprint, question, outcome, about }
+        RowRequest::TxQuery { id: self.id.clone(), fingerprint: self.fingerprint, question, outcome, about }
     }
 
     /// The reply, with operations numbered as in the whole transaction.
@@ -197,14 +197,15 @@ impl Plan {
         ending: Option<&Outcome>,
         deadline: Instant,
     ) -> BoxFuture<'static, Answer> {
-        let (to, want) = self.want(send, ending);
+        let (to, request) = self.request(send, ending);
         let deadline = match send {
             Send::GiveUp { .. } => deadline.min(Instant::now() + RELEASE_WITHIN),
             Send::Begin { .. } | Send::Decide { .. } => deadline,
         };
         let (plan, peer) = (self.clone(), peer.clone());
         Box::pin(async move {
-            let answer = peer.router.ask(&plan.participants[to].place, want, Some(&plan.id), deadline, None);
+            let answer =
+                peer.router.ask(&plan.participants[to].place, request, Some(&plan.id), deadline, None);
             let mut reused = false;
             let reply = match answer.await {
                 Ok(RowResponse::TxState(state)) => SiteReply::TxState(plan.renumbered(to, state)),
@@ -329,8 +330,8 @@ async fn coordinate(
 /// Has the anchor give up an attempt of this coordinator, so that its locks do not delay the
 /// cohorts that take over the rows. Returns the outcome if the transaction is decided after all.
 async fn call_off(peer: &Arc<PeerState>, plan: &Arc<Plan>, attempt: u32, until: Instant) -> Option<Outcome> {
-    let want = plan.ask(plan.anchor, TxRequest::Settle { attempt, commit: None }, Outcome::Aborted);
-    match peer.router.ask(&plan.participants[plan.anchor].place, want, None, until, None).await {
+    let request = plan.ask(plan.anchor, TxRequest::Settle { attempt, commit: None }, Outcome::Aborted);
+    match peer.router.ask(&plan.participants[plan.anchor].place, request, None, until, None).await {
         Ok(RowResponse::TxState(TxState::Decided(outcome))) => Some(outcome),
         Ok(_) => {
             give_up_later(peer, plan, attempt);
@@ -358,8 +359,8 @@ async fn follow(
     let anchor = &plan.participants[plan.anchor].place;
     loop {
         let question = TxRequest::Staged { attempt: u32::MAX, prevent: false };
-        let want = plan.ask(plan.anchor, question, Outcome::Aborted);
-        match peer.router.ask(anchor, want, None, until, None).await {
+        let request = plan.ask(plan.anchor, question, Outcome::Aborted);
+        match peer.router.ask(anchor, request, None, until, None).await {
             Ok(RowResponse::TxState(TxState::Decided(outcome))) => {
                 return NextStep::End(End::Decided(outcome));
             }
@@ -446,11 +447,11 @@ fn give_up_later(peer: &Arc<PeerState>, plan: &Arc<Plan>, attempt: u32) {
     tokio::spawn(async move {
         let deadline = Instant::now() + SETTLE_WITHIN;
         let notices = plan.participants.iter().enumerate().map(|(at, participant)| {
-            let want = plan.ask(at, TxRequest::Settle { attempt, commit: None }, Outcome::Aborted);
+            let request = plan.ask(at, TxRequest::Settle { attempt, commit: None }, Outcome::Aborted);
             let (peer, anchor) = (&peer, plan.anchor);
             async move {
                 if at != anchor && !participant.ops.is_empty() {
-                    let _ = peer.router.ask(&participant.place, want, None, deadline, None).await;
+                    let _ = peer.router.ask(&participant.place, request, None, deadline, None).await;
                 }
             }
         });
@@ -480,28 +481,28 @@ pub(crate) struct Settle {
 pub(crate) async fn settle_all(peer: &PeerState, settle: &Settle, deadline: Instant) -> bool {
     let router = &peer.router;
     let question = TxRequest::Settle { attempt: settle.attempt, commit: Some(settle.time) };
-    let want = |about| RowRequest::Ask {
+    let request = |about| RowRequest::TxQuery {
         id: settle.id.clone(),
         fingerprint: settle.fingerprint,
         question: question.clone(),
         outcome: Outcome::Aborted,
         about,
     };
-    let recorded = router.ask(&settle.anchor, want(settle.id.anchor()), None, deadline, None).await;
+    let recorded = router.ask(&settle.anchor, request(settle.id.anchor()), None, deadline, None).await;
     let committed = TxState::Decided(Outcome::Committed(settle.time));
     if !matches!(recorded, Ok(RowResponse::TxState(state)) if state == committed) {
         return false;
     }
     pass(peer, Step::Recorded).await;
     let others = settle.others.iter();
-    let others = others.map(|(place, about)| router.ask(place, want(*about), None, deadline, None));
+    let others = others.map(|(place, about)| router.ask(place, request(*about), None, deadline, None));
     let is_done = |response| matches!(&response, Ok(RowResponse::TxState(state)) if knows_outcome(state));
     if !join_all(others).await.into_iter().all(is_done) {
         return false;
     }
     pass(peer, Step::Informed).await;
-    let want = RowRequest::Settled { id: settle.id.clone(), at_once: settle.at_once };
-    router.ask(&settle.anchor, want, None, deadline, None).await.is_ok()
+    let request = RowRequest::Settled { id: settle.id.clone(), at_once: settle.at_once };
+    router.ask(&settle.anchor, request, None, deadline, None).await.is_ok()
 }
 
 /// The place of the cohort with this hash.

@@ -85,8 +85,8 @@ async fn until_drained(cell: &Cell) {
     }
 }
 
-fn further(drives: &MemDrives, path: &str) -> MemDrives {
-    drives.further().entry(path.into()).or_default().clone()
+fn additional(drives: &MemDrives, path: &str) -> MemDrives {
+    drives.additional().entry(path.into()).or_default().clone()
 }
 
 #[tokio::test(start_paused = true)]
@@ -95,11 +95,11 @@ async fn a_crash_at_any_sync_of_a_move_loses_no_write_and_no_vote() {
     let cell = start(&drives).await;
     let (group, first) = cell.replicas().remove(0);
     let (written, images) = (Arc::new(AtomicUsize::new(0)), Arc::new(Mutex::new(Vec::new())));
-    for drive in [drives.clone(), further(&drives, "/b"), further(&drives, "/c")] {
+    for drive in [drives.clone(), additional(&drives, "/b"), additional(&drives, "/c")] {
         for (disk, is_log) in [(drive.log(), true), (drive.files(), false)] {
             let (all, written, images) = (drives.clone(), written.clone(), images.clone());
             disk.on_sync(move |_| {
-                let machine = [vec![all.clone()], all.further().values().cloned().collect()].concat();
+                let machine = [vec![all.clone()], all.additional().values().cloned().collect()].concat();
                 let copies = machine.iter().filter(|it| it.engine(group).is_some()).count();
                 if is_log && copies == 1 {
                     return;
@@ -125,15 +125,15 @@ async fn a_crash_at_any_sync_of_a_move_loses_no_write_and_no_vote() {
         done.store(true, SeqCst);
     };
     tokio::join!(writer, operator);
-    assert!(drives.further().is_empty(), "drained drives are erased");
+    assert!(drives.additional().is_empty(), "drained drives are erased");
     stop(cell).await;
 
     let images = std::mem::take(&mut *images.lock().unwrap());
     assert!(50 < images.len(), "{}", images.len());
     for (image, written) in images {
         let table = DriveTable::read(image.files()).unwrap().unwrap_or_default();
-        let path = table.further().into_iter().find(|(id, _)| *id == table.drive_of(group));
-        let holder = path.map_or(image.clone(), |(_, path)| image.further()[&path].clone());
+        let path = table.additional().into_iter().find(|(id, _)| *id == table.drive_of(group));
+        let holder = path.map_or(image.clone(), |(_, path)| image.additional()[&path].clone());
         let options = LogOptions { segment_bytes: SEGMENT_BYTES, ..LogOptions::default() };
         let (log, _driver) = Log::open_with_manual_driver(Arc::new(holder.log().killed()), options).unwrap();
         assert!(log.group(group.0).state().vote.is_some());
@@ -143,7 +143,8 @@ async fn a_crash_at_any_sync_of_a_move_loses_no_write_and_no_vote() {
         sleep(Duration::from_millis(600)).await;
         assert_rows(&cell, written).await;
         assert_eq!(cell.replicas()[0].1.replica_id(), first.replica_id());
-        let copies = image.further().values().chain([&image]).filter(|it| it.engine(group).is_some()).count();
+        let copies =
+            image.additional().values().chain([&image]).filter(|it| it.engine(group).is_some()).count();
         assert_eq!((copies, cell.alerts()), (1, vec![]));
         stop(cell).await;
     }
@@ -156,7 +157,7 @@ async fn a_move_that_meets_a_failing_sync_leaves_the_replica_running() {
         let cell = start(&drives).await;
         put(&cell, 0).await.unwrap();
         change(&cell, &["/b"], &["/a"]).await.unwrap();
-        let target = further(&drives, "/b");
+        let target = additional(&drives, "/b");
         [target.log(), target.files(), drives.files()][disk].fail_sync_after(syncs);
         sleep(Duration::from_secs(10)).await;
         let is_written = put(&cell, 1).await.is_ok();
@@ -216,18 +217,18 @@ async fn a_drive_that_is_missing_old_or_foreign_starts_no_replica_and_swapped_on
     }
     let drives = drives.killed();
     stop(cell).await;
-    let without_log = further(&drives, "/b").killed();
+    let without_log = additional(&drives, "/b").killed();
     without_log.log().list().unwrap().iter().for_each(|name| without_log.log().remove(name).unwrap());
     for (instead, why) in [
         (None, "missing"),
         (Some(MemDrives::new()), "has no skein.drive"),
-        (Some(further(&old, "/b")), "it is an older copy"),
-        (Some(further(&other, "/b")), "in its place"),
+        (Some(additional(&old, "/b")), "it is an older copy"),
+        (Some(additional(&other, "/b")), "in its place"),
         (Some(without_log), "log is missing"),
     ] {
         let image = drives.killed();
-        image.further().remove(Path::new("/b"));
-        image.further().extend(instead.map(|it| ("/b".into(), it)));
+        image.additional().remove(Path::new("/b"));
+        image.additional().extend(instead.map(|it| ("/b".into(), it)));
         let cell = start(&image).await;
         assert!((1..20).contains(&writable(&cell).await));
         assert_eq!(cell.replicas().len(), 1);
@@ -237,8 +238,8 @@ async fn a_drive_that_is_missing_old_or_foreign_starts_no_replica_and_swapped_on
         stop(cell).await;
     }
 
-    let swapped = [("/b".into(), further(&drives, "/c")), ("/c".into(), further(&drives, "/b"))];
-    drives.further().extend(swapped);
+    let swapped = [("/b".into(), additional(&drives, "/c")), ("/c".into(), additional(&drives, "/b"))];
+    drives.additional().extend(swapped);
     let cell = start(&drives).await;
     assert_rows(&cell, 20).await;
     stop(cell).await;
@@ -248,7 +249,7 @@ async fn a_drive_that_is_missing_old_or_foreign_starts_no_replica_and_swapped_on
 async fn a_full_drive_refuses_only_its_own_writes_and_can_be_drained() {
     let drives = MemDrives::new();
     let cell = spread(&drives).await;
-    further(&drives, "/b").set_full(true);
+    additional(&drives, "/b").set_full(true);
     sleep(Duration::from_secs(5)).await;
     assert!((1..20).contains(&writable(&cell).await));
     assert_eq!(cell.drives().await[1].state, DriveState::Full);
@@ -267,7 +268,7 @@ async fn creates_key(cell: &Cell, key: &str) -> bool {
 /// The drives after the data directory has died, and a new one was made from `/b`.
 fn recover(old: &MemDrives, dead: &[&str]) -> Result<MemDrives, String> {
     let new = MemDrives::new();
-    new.further().clone_from(&old.further());
+    new.additional().clone_from(&old.additional());
     let dead: Vec<PathBuf> = dead.iter().map(PathBuf::from).collect();
     let found = DirectoryRecovery::find(Path::new("/b"), &dead, |path| Mounts::files(&new, path))?;
     found.write(&new, Path::new("/a")).map(|()| new)
@@ -295,9 +296,9 @@ async fn a_dead_data_directory_costs_only_its_own_replicas() {
     stop(cell).await;
 
     assert!(recover(&image, &["/c"]).err().unwrap().contains("not a lost drive"));
-    further(&image, "/c").files().flip_bit("recovery", 300).unwrap();
+    additional(&image, "/c").files().flip_bit("recovery", 300).unwrap();
     assert!(recover(&image.killed(), &[]).is_ok(), "one readable copy is enough");
-    image.further().remove(Path::new("/c"));
+    image.additional().remove(Path::new("/c"));
     assert!(recover(&image, &[]).err().unwrap().contains("--without /c"));
     let cell = start(&recover(&image, &["/c"]).unwrap()).await;
     assert!((1..20).contains(&writable(&cell).await));
@@ -315,7 +316,7 @@ async fn a_data_directory_that_dies_at_any_sync_of_a_move_is_recovered_with_the_
     change(&cell, &["/b"], &[]).await.unwrap();
     sleep(Duration::from_secs(2)).await;
     let (written, images) = (Arc::new(AtomicUsize::new(0)), Arc::new(Mutex::new(Vec::new())));
-    let (to, from) = (further(&drives, "/b"), further(&drives, "/c"));
+    let (to, from) = (additional(&drives, "/b"), additional(&drives, "/c"));
     for disk in [drives.files(), to.files(), to.log(), from.files()] {
         let (all, written, images) = (drives.clone(), written.clone(), images.clone());
         disk.on_sync(move |_| images.lock().unwrap().push((all.crash(7), written.load(SeqCst))));

@@ -338,7 +338,7 @@ impl Cohort {
             let leader = || self.inner.shared.leader_state().leader;
             return match tokio::time::timeout_at(deadline, answer).await {
                 Ok(Ok(Reply::OwnershipChanged)) => Ok(()),
-                Ok(Ok(Reply::LookAgain)) => continue,
+                Ok(Ok(Reply::Reread)) => continue,
                 // This request is no transaction with a status to look up. The caller checks the
                 // ownership again.
                 Ok(Ok(Reply::Failed(RequestError::Unknown { .. }))) => {

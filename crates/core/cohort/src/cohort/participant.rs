@@ -296,7 +296,7 @@ impl Cohort {
         match self.answer(submitted, deadline, id).await? {
             Reply::Stands(standing) => Ok(Some(standing)),
             Reply::Done(outcome) => Ok(Some(TxState::Decided(outcome))),
-            Reply::LookAgain => Ok(None),
+            Reply::Reread => Ok(None),
             Reply::Failed(error) => Err(error),
             Reply::OwnershipChanged => Err(RequestError::Closing),
         }

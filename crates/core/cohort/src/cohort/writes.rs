@@ -66,7 +66,7 @@ impl Cohort {
                 Reply::Done(outcome) => return Ok(outcome),
                 // The look-up took a while. Meanwhile a duplicate may have been submitted and
                 // completed.
-                Reply::LookAgain => again = true,
+                Reply::Reread => again = true,
                 Reply::Stands(_) | Reply::OwnershipChanged => return Err(RequestError::Closing),
                 // The request waited until its deadline.
                 Reply::Failed(RequestError::RowsLocked) => {

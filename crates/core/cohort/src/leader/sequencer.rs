@@ -125,10 +125,10 @@ pub enum Verdict {
         sequence: u64,
     },
     /// The look-up is too old. Repeat it and submit the request again.
-    LookAgain,
+    Reread,
     /// The value of a row is needed, and is in the store once entry `sequence` is applied. Repeat
     /// the look-up then.
-    LookAfter {
+    RereadAfter {
         /// The entry with the value.
         sequence: u64,
     },
@@ -142,7 +142,7 @@ pub enum Verdict {
     /// The same transaction is being run as one over several cohorts.
     Undecided,
     /// The state of a transaction over several cohorts, valid once entry `sequence` is applied.
-    Stands {
+    TxState {
         /// The state to return.
         standing: TxState,
         /// The entry that establishes the state.
@@ -350,12 +350,12 @@ impl Sequencer {
             return Verdict::Blocked;
         }
         if observed.sequence < self.table_event {
-            return Verdict::LookAfter { sequence: self.table_event };
+            return Verdict::RereadAfter { sequence: self.table_event };
         }
         let depends = depends_on_rows(tx) || !observed.indexed.is_empty() || observed.over_budget.is_some();
         let recorded = again || tx.id_from_client;
         if (depends || recorded) && observed.sequence < self.forgotten {
-            return Verdict::LookAgain;
+            return Verdict::Reread;
         }
         let sequence = self.sequence;
         let mut issue = |after| issue(sequence, after);
@@ -436,9 +436,9 @@ impl Sequencer {
     /// Has a request repeat its look-up once this entry is applied.
     fn look_after(&self, entry: u64) -> Stop {
         Stop::Look(if entry <= self.applied {
-            Verdict::LookAgain
+            Verdict::Reread
         } else {
-            Verdict::LookAfter { sequence: entry }
+            Verdict::RereadAfter { sequence: entry }
         })
     }
 

@@ -60,7 +60,7 @@ pub(crate) enum Reply {
     /// The ownership has durably changed.
     OwnershipChanged,
     /// The look-up was too old. Repeat it and submit the request again.
-    LookAgain,
+    Reread,
     /// The request failed.
     Failed(RequestError),
 }

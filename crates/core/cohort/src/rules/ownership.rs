@@ -226,7 +226,7 @@ impl Ownership {
     /// Carries out a step if it is valid in the current state, and returns whether it was.
     /// `ceiling` is the replicated ceiling, including that of the step's entry.
     pub fn apply(&mut self, step: &OwnershipStep, ceiling: TxClock) -> bool {
-        let done = self.carry_out(step, ceiling);
+        let done = self.execute(step, ceiling);
         if done {
             let frozen = self.exports.iter().filter(|it| matches!(it.state, ExportState::Frozen(_)));
             self.owned.frozen = frozen.map(|it| it.slice).collect();
@@ -234,7 +234,7 @@ impl Ownership {
         done
     }
 
-    fn carry_out(&mut self, step: &OwnershipStep, ceiling: TxClock) -> bool {
+    fn execute(&mut self, step: &OwnershipStep, ceiling: TxClock) -> bool {
         match step {
             OwnershipStep::StartImport { slice, from, epoch } => self.start_import(*slice, *from, *epoch),
             OwnershipStep::ImportRows { epoch, settled, next, rows, chunk } => {

@@ -226,7 +226,7 @@ impl Plan<'_> {
         self.load[site] -= self.cohorts[cohort].bytes;
     }
 
-    fn carry_out(&mut self, exchange: Exchange) {
+    fn execute(&mut self, exchange: Exchange) {
         self.take(exchange.cohort, exchange.out);
         self.put(exchange.cohort, exchange.into);
     }
@@ -276,7 +276,7 @@ impl Plan<'_> {
                 else {
                     break;
                 };
-                self.carry_out(best);
+                self.execute(best);
             }
         }
     }
@@ -292,9 +292,9 @@ impl Plan<'_> {
             let allowed = |it: &Exchange| self.helps(self.change(*it)) && self.after(*it) <= self.least;
             let steps = (0..self.cohorts.len()).flat_map(|at| self.exchanges(at)).filter(allowed);
             match least_by(steps, |it| (self.copies(*it), self.change(*it))) {
-                Some(best) => self.carry_out(best),
+                Some(best) => self.execute(best),
                 None => match self.best_trade() {
-                    Some(trade) => trade.into_iter().for_each(|exchange| self.carry_out(exchange)),
+                    Some(trade) => trade.into_iter().for_each(|exchange| self.execute(exchange)),
                     None => return,
                 },
             }

@@ -166,7 +166,7 @@ impl Engine {
             let mut state = locked(&self.state);
             let now = Instant::now();
             let result = update(&mut state, now, &mut later);
-            self.carry_out(&mut state, now, &mut later);
+            self.execute(&mut state, now, &mut later);
             result
         };
         // A callback may call this replica again, so the lock must be free.
@@ -178,10 +178,10 @@ impl Engine {
         result
     }
 
-    fn carry_out(self: &Arc<Engine>, state: &mut EngineState, now: Instant, later: &mut Later) {
+    fn execute(self: &Arc<Engine>, state: &mut EngineState, now: Instant, later: &mut Later) {
         while self.health.failure().is_none() && later.failure.is_none() {
             let done = match state.core.next_effect() {
-                Some(effect) => self.carry_out_one(state, effect, later),
+                Some(effect) => self.execute_one(state, effect, later),
                 None => match state.core.next_replicate(now) {
                     Some(feed) => self.feed(state, feed, now),
                     None => break,
@@ -209,7 +209,7 @@ impl Engine {
         }
     }
 
-    fn carry_out_one(
+    fn execute_one(
         self: &Arc<Engine>,
         state: &mut EngineState,
         effect: Effect,

@@ -22,8 +22,8 @@ pub struct MemDrives {
     stores: Arc<Mutex<BTreeMap<RaftGroupId, MemStores>>>,
     /// The stores refuse all writes.
     full: Arc<AtomicBool>,
-    /// The further drives of the same machine, which crash together with these.
-    further: Arc<Mutex<BTreeMap<PathBuf, MemDrives>>>,
+    /// The additional drives of the same machine, which crash together with these.
+    additional: Arc<Mutex<BTreeMap<PathBuf, MemDrives>>>,
 }
 
 #[derive(Default)]
@@ -92,13 +92,14 @@ impl MemDrives {
         self.image(0, || (self.log.killed(), self.files.killed())).with_further(self, MemDrives::killed)
     }
 
-    /// The further drives by path. Tests remove, swap and replace them.
-    pub fn further(&self) -> MutexGuard<'_, BTreeMap<PathBuf, MemDrives>> {
-        locked(&self.further)
+    /// The additional drives by path. Tests remove, swap and replace them.
+    pub fn additional(&self) -> MutexGuard<'_, BTreeMap<PathBuf, MemDrives>> {
+        locked(&self.additional)
     }
 
     fn with_further(self, of: &MemDrives, image: impl Fn(&MemDrives) -> MemDrives) -> MemDrives {
-        *self.further() = of.further().iter().map(|(path, drives)| (path.clone(), image(drives))).collect();
+        *self.additional() =
+            of.additional().iter().map(|(path, drives)| (path.clone(), image(drives))).collect();
         self
     }
 
@@ -215,11 +216,11 @@ impl Drives for MemDrives {
 
 impl Mounts for MemDrives {
     fn files(&self, path: &Path) -> io::Result<Arc<dyn Disk>> {
-        Ok(self.further().get(path).ok_or(io::ErrorKind::NotFound)?.small_files())
+        Ok(self.additional().get(path).ok_or(io::ErrorKind::NotFound)?.small_files())
     }
 
     fn check_empty(&self, path: &Path) -> io::Result<()> {
-        match self.further().get(path) {
+        match self.additional().get(path) {
             Some(drives) if !drives.log.list()?.is_empty() => Err(io::ErrorKind::DirectoryNotEmpty.into()),
             _ => Ok(()),
         }
@@ -230,11 +231,11 @@ impl Mounts for MemDrives {
     }
 
     fn mount(&self, path: &Path) -> io::Result<Arc<dyn Drives>> {
-        Ok(Arc::new(self.further().entry(path.to_owned()).or_default().clone()))
+        Ok(Arc::new(self.additional().entry(path.to_owned()).or_default().clone()))
     }
 
     fn erase(&self, path: &Path) -> io::Result<()> {
-        self.further().remove(path);
+        self.additional().remove(path);
         Ok(())
     }
 }

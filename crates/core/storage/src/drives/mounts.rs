@@ -1,4 +1,4 @@
-//! The further drives of a peer, which it finds by their paths.
+//! The additional drives of a peer, which it finds by their paths.
 
 use super::{Drives, RealDrives};
 use crate::disk::{Disk, HeldDir, RealDisk};
@@ -9,7 +9,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The small file that tells to which peer a further drive belongs.
+/// The small file that tells to which peer an additional drive belongs.
 pub const LABEL_FILE: &str = "skein.drive";
 /// The small file that tells to which peer a data directory belongs.
 pub const IDENTITY_FILE: &str = "skein.id";

@@ -4,7 +4,7 @@
 //! tells all cohorts of the triggers, and creates the first ticks of new schedules.
 
 use super::pools::code_key;
-use super::{Apps, soon};
+use super::{Apps, step_deadline};
 use crate::rules::error::AppError;
 use crate::rules::manifest::AppDocument;
 use crate::rules::rows::digest;
@@ -71,7 +71,7 @@ impl Apps {
                 );
                 return Err(AppError::Invalid(why).into());
             }
-            self.refresh(soon()).await?;
+            self.refresh(step_deadline()).await?;
             let before = self.known_app(name).ok();
             let number = if_number.unwrap_or(before.as_ref().map_or(0, |it| it.version.number));
             let (code, worker, manifest) = match &upload {
@@ -96,8 +96,9 @@ impl Apps {
                 return self.settled(cell).await.map(|()| app.clone());
             }
             if let (Some(code), Upload::Code(bytes)) = (&code, upload) {
-                let stored =
-                    self.commit(vec![RowOp::new(CODE, code_key(code), binary(bytes))], None, soon()).await?;
+                let stored = self
+                    .commit(vec![RowOp::new(CODE, code_key(code), binary(bytes))], None, step_deadline())
+                    .await?;
                 stored
                     .map_err(|_| AppError::TimedOut("the code could not be stored; try again".to_owned()))?;
             }
@@ -124,7 +125,7 @@ impl Apps {
         to: Option<u64>,
     ) -> BoxFuture<'a, Result<Arc<App>, AdminError>> {
         Box::pin(async move {
-            self.refresh(soon()).await?;
+            self.refresh(step_deadline()).await?;
             let app = self.known_app(name)?;
             let Some(old) = app.earlier.iter().rfind(|it| to.is_none_or(|to| it.number == to)).cloned()
             else {
@@ -140,10 +141,10 @@ impl Apps {
     /// Removes an app. Its waiting events are dropped.
     pub fn remove<'a>(&'a self, cell: &'a Cell, name: &'a str) -> BoxFuture<'a, Result<(), AdminError>> {
         Box::pin(async move {
-            self.refresh(soon()).await?;
+            self.refresh(step_deadline()).await?;
             let app = self.known_app(name)?;
-            cell.change_apps(AppChange::Remove(name.to_owned()), soon()).await?;
-            self.refresh(soon()).await.map_err(unconfirmed)?;
+            cell.change_apps(AppChange::Remove(name.to_owned()), step_deadline()).await?;
+            self.refresh(step_deadline()).await.map_err(unconfirmed)?;
             self.settled(cell).await?;
             self.delete_code(app.versions().filter_map(|it| it.code.as_ref())).await;
             Ok(())
@@ -154,7 +155,7 @@ impl Apps {
     pub fn code<'a>(&'a self, app: &'a App) -> BoxFuture<'a, Result<Option<Bytes>, AppError>> {
         Box::pin(async move {
             let Some(code) = &app.version.code else { return Ok(None) };
-            Ok(self.read(CODE, code_key(code), None, soon()).await?.value.map(|value| value.bytes))
+            Ok(self.read(CODE, code_key(code), None, step_deadline()).await?.value.map(|value| value.bytes))
         })
     }
 
@@ -168,8 +169,8 @@ impl Apps {
         manifest: Manifest,
     ) -> Result<Arc<App>, AdminError> {
         let version = AppVersion { number, code, manifest, time: self.now() };
-        let put = cell.change_apps(AppChange::Put(name.to_owned(), version.clone()), soon()).await;
-        let refreshed = self.refresh(soon()).await;
+        let put = cell.change_apps(AppChange::Put(name.to_owned(), version.clone()), step_deadline()).await;
+        let refreshed = self.refresh(step_deadline()).await;
         // Several external workers may upload the same manifest when they start.
         let is_there = |app: Arc<App>| {
             code.is_none() && app.version.code.is_none() && app.version.manifest == version.manifest
@@ -192,7 +193,7 @@ impl Apps {
         let ops: Vec<RowOp> = keys.into_iter().map(|key| RowOp::new(CODE, key, WriteOp::Delete)).collect();
         Box::pin(async move {
             if !ops.is_empty()
-                && let Err(error) = self.commit(ops, None, soon()).await
+                && let Err(error) = self.commit(ops, None, step_deadline()).await
             {
                 tracing::warn!(%error, "code that no app needs any more stays on disk");
             }
@@ -201,7 +202,7 @@ impl Apps {
 
     /// Settles the present state, and tries again for a while.
     async fn settled(&self, cell: &Cell) -> Result<(), AdminError> {
-        let (wanted, until) = (self.state().apps.version, soon());
+        let (wanted, until) = (self.state().apps.version, step_deadline());
         loop {
             let why = match self.settle(cell).await {
                 _ if wanted <= self.state().apps.settled => return Ok(()),
@@ -239,7 +240,7 @@ impl Apps {
             return Ok(());
         }
         // The copy tells which schedules have their ticks. Its condition lets one peer create them.
-        let read = self.read(CODE, STATE_KEY.into(), None, soon()).await?;
+        let read = self.read(CODE, STATE_KEY.into(), None, step_deadline()).await?;
         let copy: Option<AppState> =
             read.value.as_ref().and_then(|value| postcard::from_bytes(&value.bytes).ok());
         let copied = copy.map_or(0, |copy| copy.version);
@@ -254,13 +255,13 @@ impl Apps {
                     new.filter_map(|(handler, since)| self.next_tick(app, handler, *since, self.now())),
                 );
             }
-            ops.extend(state.markers(&self.0.cell.slices(soon()).await?));
-            if self.commit(ops, None, soon()).await?.is_err() {
+            ops.extend(state.markers(&self.0.cell.slices(step_deadline()).await?));
+            if self.commit(ops, None, step_deadline()).await?.is_err() {
                 return Ok(());
             }
         }
-        cell.change_apps(AppChange::Settled(state.version), soon()).await?;
-        Ok(self.refresh(soon()).await?)
+        cell.change_apps(AppChange::Settled(state.version), step_deadline()).await?;
+        Ok(self.refresh(step_deadline()).await?)
     }
 }
 

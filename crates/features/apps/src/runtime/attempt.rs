@@ -10,7 +10,7 @@ use crate::rules::protocol::{
     clipped, parse_delay,
 };
 use crate::rules::rows::{Due, number_of};
-use crate::workers::{Habit, Lease, WorkerError};
+use crate::workers::{Lease, UsualReads, WorkerError};
 use base64::Engine as _;
 use bytes::Bytes;
 use skein_cell::catalog::CatalogState;
@@ -176,7 +176,7 @@ pub(super) struct Attempt<'a> {
     key: Option<Bytes>,
     seed: u128,
     /// What the handler has asked for.
-    asked: Habit,
+    asked: UsualReads,
     /// The number of keys that it has drawn.
     pub(super) drawn: u64,
 }
@@ -194,11 +194,11 @@ impl<'a> Attempt<'a> {
     /// Runs a handler that is one transaction.
     pub(super) async fn run(&mut self, lease: Lease, mut call: Call) -> Result<(), Stop> {
         let pool = lease.pool().clone();
-        let habit = pool.habit(&call.handler);
+        let usual_reads = pool.usual_reads(&call.handler);
         (self.key, self.seed) = (call.key.clone(), call.seed);
-        call.ahead = self.answer_ahead(&habit).await?;
+        call.ahead = self.answer_ahead(&usual_reads).await?;
         let ran = self.begin(lease, call).await;
-        if self.asked != habit && self.scope.version.code.is_some() {
+        if self.asked != usual_reads && self.scope.version.code.is_some() {
             pool.set_habit(&self.handler, self.asked.clone());
         }
         if ran?.is_some() {
@@ -210,12 +210,12 @@ impl<'a> Attempt<'a> {
 
     /// Answers what the handler has asked in earlier calls, which saves round trips to the worker.
     /// The row counts as read even if this call ignores it. That can only cause a conflict.
-    async fn answer_ahead(&mut self, habit: &Habit) -> Result<Option<Bytes>, Stop> {
-        if *habit == Habit::default() {
+    async fn answer_ahead(&mut self, usual_reads: &UsualReads) -> Result<Option<Bytes>, Stop> {
+        if *usual_reads == UsualReads::default() {
             return Ok(None);
         }
         let (mut ahead, version) = (Object::new(), self.scope.version.clone());
-        if habit.reads_own_row
+        if usual_reads.reads_own_row
             && let (Some(name), Some(key)) = (&version.manifest.table, self.key.clone())
             && let Ok(table) = self.scope.table(name)
             && !self.scope.state.schema.audits_reads(table)
@@ -227,7 +227,7 @@ impl<'a> Attempt<'a> {
                 Err(stop) => return Err(stop),
             }
         }
-        if let Some(table) = habit.draws_for.as_ref().filter(|_| self.scope.home.is_some())
+        if let Some(table) = usual_reads.draws_for.as_ref().filter(|_| self.scope.home.is_some())
             && let Ok(key) = self.draw_key(table)
         {
             ahead = ahead.with("idTable", table).raw("id", &key);

@@ -1,6 +1,6 @@
 //! Lists, retries and drops dead events, and sends old rows to a trigger.
 
-use super::{Apps, soon, with_prefix};
+use super::{Apps, step_deadline, with_prefix};
 use crate::rules::error::AppError;
 use crate::rules::rows::{Event, decode};
 use crate::rules::status::DeadEvent;
@@ -37,7 +37,9 @@ impl Apps {
         Box::pin(async move {
             let mut dead = Vec::new();
             for (handler, queue) in &app.queues {
-                for row in self.scan(with_prefix(DEAD, &queue.0.to_be_bytes()), PAGE, soon()).await?.0 {
+                for row in
+                    self.scan(with_prefix(DEAD, &queue.0.to_be_bytes()), PAGE, step_deadline()).await?.0
+                {
                     let Event { key, error, .. } = event_of(&row)?;
                     let key = key.map(|key| {
                         String::from_utf8(key.to_vec()).unwrap_or_else(|_| key.escape_ascii().to_string())
@@ -68,7 +70,7 @@ impl Apps {
             for queue in app.queues.values() {
                 let mut request = with_prefix(DEAD, &queue.0.to_be_bytes());
                 loop {
-                    let (rows, time) = self.scan(request.clone(), PAGE, soon()).await?;
+                    let (rows, time) = self.scan(request.clone(), PAGE, step_deadline()).await?;
                     // This peer's clock may be behind the timestamps of the rows.
                     let began = *began.get_or_insert(time);
                     let Some(last) = rows.last() else { break };
@@ -89,7 +91,7 @@ impl Apps {
                             EventKey::of_row(DEAD, &row.key).filter(|_| retries).map(|key| event.op(key)),
                         );
                     }
-                    if !ops.is_empty() && self.commit(ops, None, soon()).await?.is_err() {
+                    if !ops.is_empty() && self.commit(ops, None, step_deadline()).await?.is_err() {
                         return Err(AppError::Unknown(format!(
                             "the list changed after {cleared} events; repeat the request"
                         )));
@@ -132,7 +134,7 @@ impl Apps {
             };
             let mut request = ScanRequest { keys_only: false, ..ScanRequest::keys(table, from, None) };
             request.window.since = since;
-            let (rows, due) = self.scan(request, PAGE, soon()).await?;
+            let (rows, due) = self.scan(request, PAGE, step_deadline()).await?;
             let next = rows.last().map(|row| [&row.key[..], &[0]].concat().into());
             let event = |ScanRow { key, time, value, .. }| {
                 let (id, hash) = (self.0.cell.random_u64(), row_hash(table, &key));
@@ -145,7 +147,7 @@ impl Apps {
             };
             let ops: Vec<RowOp> = rows.into_iter().map(event).collect();
             let rows = ops.len();
-            if 0 < rows && self.commit(ops, None, soon()).await?.is_err() {
+            if 0 < rows && self.commit(ops, None, step_deadline()).await?.is_err() {
                 return Err(AppError::TimedOut("not all cohorts took part in time".to_owned()));
             }
             Ok(Replayed { rows, next })

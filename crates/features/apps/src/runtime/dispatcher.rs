@@ -4,7 +4,7 @@
 //! from its replica. It keeps nothing durable. Two dispatchers of one slice do no harm.
 
 use super::stats::Depth;
-use super::{Apps, soon, with_prefix};
+use super::{Apps, step_deadline, with_prefix};
 use crate::rules::queue::{Handled, Queue};
 use crate::rules::rows::{between, later};
 use crate::rules::stranded::{Step, Stranded, TOLERANCE};
@@ -113,7 +113,7 @@ impl Dispatcher {
             let (apps, request) = (self.apps.clone(), self.request(first, Some(first.queue)));
             self.spawn(Box::pin(async move {
                 loop {
-                    match apps.count(request.clone(), soon()).await {
+                    match apps.count(request.clone(), step_deadline()).await {
                         Ok(events) => return Done::Counted(first.queue, events),
                         Err(error) => tracing::debug!(%error, "cannot count waiting events; retrying"),
                     }
@@ -172,7 +172,7 @@ impl Dispatcher {
         queue: Option<QueueId>,
         most: usize,
     ) -> Result<Vec<EventKey>, RequestError> {
-        let (rows, time) = self.apps.scan(self.request(from, queue), (most, 0), soon()).await?;
+        let (rows, time) = self.apps.scan(self.request(from, queue), (most, 0), step_deadline()).await?;
         self.written = self.written.max(time);
         Ok(event_keys(&rows))
     }
@@ -227,7 +227,7 @@ impl Dispatcher {
         self.spawn(Box::pin(async move {
             let done = match step {
                 Step::Search(_) => {
-                    let page = apps.scan(request, (KEYS_AT_ONCE, 0), soon()).await;
+                    let page = apps.scan(request, (KEYS_AT_ONCE, 0), step_deadline()).await;
                     page.map(|(rows, _)| Some(Done::Searched(event_keys(&rows)))).map_err(Into::into)
                 }
                 Step::Release(key) => {

@@ -4,7 +4,7 @@
 use super::attempt::{Attempt, Scope, Stop};
 use super::draft::{Draft, Emitted};
 use super::workflow::Fetches;
-use super::{Apps, soon};
+use super::{Apps, step_deadline};
 use crate::rules::error::AppError;
 use crate::rules::protocol::{Call, Object, array, clipped, json};
 use crate::rules::queue::Handled;
@@ -67,15 +67,15 @@ fn deletion(key: EventKey) -> RowOp {
 }
 
 /// What a commit makes of an event.
-pub(super) enum Fate {
+pub(super) enum EventOutcome {
     /// It is stored again.
-    Stays,
+    Requeue,
     /// It is stored again, to run after this delay. That frees its lane.
-    Sleeps(Duration),
+    Delay(Duration),
     /// It is over.
-    Ends(Ending),
+    Complete(Ending),
     /// It has failed for good.
-    Dies(AppError),
+    DeadLetter(AppError),
 }
 
 /// The handler of an event.
@@ -146,7 +146,7 @@ impl Apps {
 
     async fn read_event(&self, key: EventKey, written: TxClock) -> Result<Option<StoredEvent>, AppError> {
         loop {
-            let read = self.read(EVENTS, key.in_table(EVENTS), None, soon()).await?;
+            let read = self.read(EVENTS, key.in_table(EVENTS), None, step_deadline()).await?;
             match read.value {
                 Some(value) => {
                     return Ok(Some(StoredEvent {
@@ -179,7 +179,7 @@ impl Apps {
         };
         let event = Event { not_before: TxClock::ZERO, ..stored.event.clone() };
         let replacement = replacement.unwrap_or_else(|| event.op(self.new_key(key, now, Duration::ZERO)));
-        Ok(self.commit(vec![stored.deletion(), replacement], None, soon()).await?.is_ok())
+        Ok(self.commit(vec![stored.deletion(), replacement], None, step_deadline()).await?.is_ok())
     }
 
     /// The handler that has a queue. `None` if its app was removed.
@@ -191,14 +191,14 @@ impl Apps {
                 .map(|(app, name)| Owner { app: app.clone(), name: name.to_owned() })
         };
         if known().is_none() {
-            self.refresh(soon()).await?;
+            self.refresh(step_deadline()).await?;
         }
         Ok(known())
     }
 
     /// The scope of an event. A workflow keeps its version as long as the app has it.
     fn scope_of(&self, owner: &Owner, event: &Event) -> Result<Scope, AppError> {
-        let mut scope = Scope::new(self.state(), owner.app.clone(), soon())?;
+        let mut scope = Scope::new(self.state(), owner.app.clone(), step_deadline())?;
         let began_with = owner.app.versions().find(|it| Some(it.number) == event.flow.version);
         scope.version = began_with.unwrap_or(&owner.app.version).clone();
         (scope.home, scope.depth) = (Some(event.first.hash), event.depth);
@@ -216,7 +216,7 @@ impl Apps {
     ) -> Result<Handled, Stop> {
         let held = carried.lease.take();
         let Some(owner) = self.owner(key.queue).await? else {
-            self.commit(vec![deletion(key)], None, soon()).await?.map_err(|_| Stop::Again)?;
+            self.commit(vec![deletion(key)], None, step_deadline()).await?.map_err(|_| Stop::Again)?;
             return Ok(Handled::Gone);
         };
         let Some(mut stored) = self.read_event(key, written).await? else { return Ok(Handled::Gone) };
@@ -229,7 +229,7 @@ impl Apps {
             return Ok(Handled::Later(not_before));
         }
         if self.is_obsolete(&owner, &mut stored.event).await? {
-            self.commit(vec![stored.deletion()], None, soon()).await?.map_err(|_| Stop::Again)?;
+            self.commit(vec![stored.deletion()], None, step_deadline()).await?.map_err(|_| Stop::Again)?;
             return Ok(Handled::Gone);
         }
         if stored.event.flow.awaits.is_some() {
@@ -246,7 +246,7 @@ impl Apps {
                 return Ok(Err(pool));
             };
             if std::mem::take(&mut carried.wants_snapshot) {
-                scope.snapshot = self.snapshot(soon()).await;
+                scope.snapshot = self.snapshot(step_deadline()).await;
             }
             let call = self.call_for(&owner, &scope, std::slice::from_ref(&stored)).await?;
             (began, scope.deadline) = (Instant::now(), Instant::now() + time_allowed(&scope));
@@ -272,7 +272,7 @@ impl Apps {
                         &owner,
                         &mut stored,
                         Some((draft, &scope)),
-                        Fate::Ends(Ok(replies.concat())),
+                        EventOutcome::Complete(Ok(replies.concat())),
                     )
                     .await?;
                     self.0.stats.ended(self, &owner.app, &owner.name, began.elapsed(), None);
@@ -282,7 +282,7 @@ impl Apps {
                 Err(Stop::Error(error))
                     if !error.passes()
                         && attempt.scope.snapshot.is_none()
-                        && !self.is_consistent(&attempt.draft, soon()).await? =>
+                        && !self.is_consistent(&attempt.draft, step_deadline()).await? =>
                 {
                     Err(Stop::Again)
                 }
@@ -332,7 +332,7 @@ impl Apps {
             if owner.app.schedules.get(&owner.name).is_some_and(|it| *it == since) {
                 return Ok(false);
             }
-            self.refresh(soon()).await?;
+            self.refresh(step_deadline()).await?;
             let is_current =
                 self.known_app(&owner.app.name).is_ok_and(|it| it.schedules.get(&owner.name) == Some(&since));
             return if is_current { Err(Stop::Again) } else { Ok(true) };
@@ -355,18 +355,23 @@ impl Apps {
         let (not_before, name) = (event.not_before, format!("{}@{}", owner.app.name, owner.name));
         let place = event.place.as_ref().filter(|place| place.has_caller);
         let is_first = place.map(|place| place.path.len() == 1 && !event.flow.has_effects);
-        let fate = match (&error, is_first) {
-            (AppError::Refused { .. }, Some(true)) => Fate::Ends(Err(error)),
-            (AppError::Refused { status, detail }, Some(false)) => {
-                Fate::Ends(Err(AppError::RunFailed(format!("{name} has refused with {status}: {detail}"))))
-            }
+        let event_outcome = match (&error, is_first) {
+            (AppError::Refused { .. }, Some(true)) => EventOutcome::Complete(Err(error)),
+            (AppError::Refused { status, detail }, Some(false)) => EventOutcome::Complete(Err(
+                AppError::RunFailed(format!("{name} has refused with {status}: {detail}")),
+            )),
             // No repetition helps with these.
-            (AppError::Refused { .. } | AppError::TooLarge(_) | AppError::Invalid(_), _) => Fate::Dies(error),
-            _ if ATTEMPTS_MAX <= event.attempts => Fate::Dies(error),
-            _ => Fate::Stays,
+            (AppError::Refused { .. } | AppError::TooLarge(_) | AppError::Invalid(_), _) => {
+                EventOutcome::DeadLetter(error)
+            }
+            _ if ATTEMPTS_MAX <= event.attempts => EventOutcome::DeadLetter(error),
+            _ => EventOutcome::Requeue,
         };
-        let (stays, dies) = (matches!(fate, Fate::Stays), matches!(fate, Fate::Dies(_)));
-        self.commit_event(owner, stored, None, fate).await?;
+        let (stays, dies) = (
+            matches!(event_outcome, EventOutcome::Requeue),
+            matches!(event_outcome, EventOutcome::DeadLetter(_)),
+        );
+        self.commit_event(owner, stored, None, event_outcome).await?;
         if dies {
             self.0.stats.log(
                 self,
@@ -381,7 +386,8 @@ impl Apps {
     /// Runs changes as one list. `false` if they have to run one at a time.
     async fn run_batch(&self, keys: &[EventKey], written: TxClock) -> Result<bool, Stop> {
         let Some(owner) = self.owner(keys[0].queue).await? else {
-            let dropped = self.commit(keys.iter().copied().map(deletion).collect(), None, soon()).await?;
+            let dropped =
+                self.commit(keys.iter().copied().map(deletion).collect(), None, step_deadline()).await?;
             return Ok(dropped.is_ok());
         };
         let pool = self.pool(&owner.app.name, Some(&owner.app.version));
@@ -411,12 +417,12 @@ impl Apps {
             &owner,
             &mut events[0],
             Some((draft, &scope)),
-            Fate::Ends(Ok(Vec::new())),
+            EventOutcome::Complete(Ok(Vec::new())),
             others,
         )
         .await?;
         self.0.stats.handler(&owner.app, &owner.name).record(began.elapsed(), events.len() as u64);
-        self.0.cell.give_way(0, events.len() / 8).await;
+        self.0.cell.throttle(0, events.len() / 8).await;
         Ok(true)
     }
 
@@ -449,8 +455,10 @@ impl Apps {
             ChangedValue::Deleted => shown.with("deleted", &true),
             ChangedValue::Expired => shown.with("deleted", &true).with("expired", &true),
             ChangedValue::Large => {
-                let read = match self.read(*table, key.clone(), Some(time), soon()).await {
-                    Err(RequestError::Gone { .. }) => self.read(*table, key.clone(), None, soon()).await?,
+                let read = match self.read(*table, key.clone(), Some(time), step_deadline()).await {
+                    Err(RequestError::Gone { .. }) => {
+                        self.read(*table, key.clone(), None, step_deadline()).await?
+                    }
                     read => read?,
                 };
                 match read.value.filter(|_| read.time == time) {
@@ -468,9 +476,9 @@ impl Apps {
         owner: &Owner,
         stored: &mut StoredEvent,
         effects: Option<(Draft, &Scope)>,
-        fate: Fate,
+        event_outcome: EventOutcome,
     ) -> Result<(), Stop> {
-        self.commit_event_with(owner, stored, effects, fate, Vec::new()).await
+        self.commit_event_with(owner, stored, effects, event_outcome, Vec::new()).await
     }
 
     /// Like [`Apps::commit_event`], with further operations. After an error `stored` is unchanged.
@@ -479,7 +487,7 @@ impl Apps {
         owner: &Owner,
         stored: &mut StoredEvent,
         effects: Option<(Draft, &Scope)>,
-        fate: Fate,
+        event_outcome: EventOutcome,
         mut ops: Vec<RowOp>,
     ) -> Result<(), Stop> {
         let (mut event, now) = (stored.event.clone(), self.now());
@@ -499,15 +507,15 @@ impl Apps {
             ops.extend(self.children(owner, &mut event, emits));
             ops.extend(draft.into_ops());
         }
-        let ending = match &fate {
-            Fate::Stays => None,
-            Fate::Sleeps(delay) => {
+        let ending = match &event_outcome {
+            EventOutcome::Requeue => None,
+            EventOutcome::Delay(delay) => {
                 event.not_before = later(now, *delay);
                 ops.push(event.op(self.new_key(stored.key, now, *delay)));
                 None
             }
-            Fate::Ends(ending) => Some(ending.clone()),
-            Fate::Dies(error) => {
+            EventOutcome::Complete(ending) => Some(ending.clone()),
+            EventOutcome::DeadLetter(error) => {
                 let key = self.new_key(stored.key, now, Duration::ZERO).in_table(DEAD);
                 ops.push(RowOp {
                     lifetime: Some(DEAD_KEPT),
@@ -524,14 +532,18 @@ impl Apps {
         // With the event's row first, its cohort is the anchor, and no client seems to wait.
         ops.insert(
             0,
-            if let Fate::Stays = fate { stored.guarded(event.op(stored.key)) } else { stored.deletion() },
+            if let EventOutcome::Requeue = event_outcome {
+                stored.guarded(event.op(stored.key))
+            } else {
+                stored.deletion()
+            },
         );
-        let deadline = soon() + COMMIT_TIME_PER_ROW * ops.len() as u32;
+        let deadline = step_deadline() + COMMIT_TIME_PER_ROW * ops.len() as u32;
         match (self.commit(ops, author, deadline).await?, &event.place) {
             (Ok(time), place) => {
                 place.iter().for_each(|place| self.0.watchers.notify(place.run));
                 (stored.time, stored.event) = (time, event);
-                self.0.cell.give_way(0, 1).await;
+                self.0.cell.throttle(0, 1).await;
                 Ok(())
             }
             (Err(Some(Refusal::Change { .. })), Some(place)) => {

@@ -2,7 +2,7 @@
 
 use super::calls::{Called, RoutedCall};
 use super::stats::PeerFigures;
-use super::{Apps, soon};
+use super::{Apps, step_deadline};
 use crate::rules::error::AppError;
 use crate::rules::protocol::ToWorker;
 use crate::rules::status::LogLine;
@@ -45,9 +45,9 @@ enum PeerRequest {
 
 /// The workers that other peers have borrowed, each with the moment of its last use.
 #[derive(Default)]
-pub(super) struct Loans(Mutex<BTreeMap<u64, (Lease, Instant)>>);
+pub(super) struct BorrowedWorkers(Mutex<BTreeMap<u64, (Lease, Instant)>>);
 
-impl Loans {
+impl BorrowedWorkers {
     /// Takes back the workers whose borrowers have gone.
     pub(super) fn tidy(&self) {
         locked(&self.0).retain(|_, (_, used)| used.elapsed() < LOAN_LASTS);
@@ -65,8 +65,8 @@ pub(super) async fn answer(apps: Option<Apps>, request: Bytes) -> Bytes {
     if *apps.0.stopping.borrow() {
         return Bytes::new();
     }
-    let loans = &apps.0.loans.0;
-    let lend = |id, lease| locked(loans).insert(id, (lease, Instant::now()));
+    let borrowed_workers = &apps.0.borrowed_workers.0;
+    let lend = |id, lease| locked(borrowed_workers).insert(id, (lease, Instant::now()));
     match request {
         PeerRequest::Call(call, within) => encode(&apps.call_here(*call, Instant::now() + within).await),
         PeerRequest::Announce(app, host) => {
@@ -82,13 +82,13 @@ pub(super) async fn answer(apps: Option<Apps>, request: Bytes) -> Bytes {
             encode(&lease.map(|lease| lend(id, lease)).map(|_| id))
         }
         PeerRequest::Exchange(id, message, within) => {
-            let Some((mut lease, _)) = locked(loans).remove(&id) else { return Bytes::new() };
+            let Some((mut lease, _)) = locked(borrowed_workers).remove(&id) else { return Bytes::new() };
             let report = timeout(within, lease.exchange(message)).await;
             lend(id, lease);
             encode(&report.unwrap_or_else(|_| Err(WorkerError::Died("it did not answer".to_owned()))))
         }
         PeerRequest::Return(id) => {
-            let lease = locked(loans).remove(&id);
+            let lease = locked(borrowed_workers).remove(&id);
             drop(lease);
             Bytes::new()
         }
@@ -118,7 +118,9 @@ impl Apps {
     /// Sends a request whose answer does not matter.
     fn tell(&self, host: HostId, request: PeerRequest) {
         let apps = self.clone();
-        self.spawn(Box::pin(async move { drop(apps.0.cell.ask_apps(host, encode(&request), soon()).await) }));
+        self.spawn(Box::pin(async move {
+            drop(apps.0.cell.ask_apps(host, encode(&request), step_deadline()).await)
+        }));
     }
 
     /// Has a leader run a call. The outer error tells whether it may have done so.
@@ -142,7 +144,8 @@ impl Apps {
     }
 
     pub(super) async fn borrow(&self, host: HostId, app: &str) -> Option<Box<dyn Worker>> {
-        let loan: Option<u64> = self.ask(host, &PeerRequest::Borrow(app.to_owned()), soon()).await.ok()?;
+        let loan: Option<u64> =
+            self.ask(host, &PeerRequest::Borrow(app.to_owned()), step_deadline()).await.ok()?;
         let within = Duration::from_secs(
             self.known_app(app).map_or(0, |it| it.version.manifest.limits.worker_seconds.into()),
         );
@@ -167,7 +170,7 @@ impl Apps {
     /// latest thousand.
     pub fn log<'a>(&'a self, app: &'a str, after: u64) -> BoxFuture<'a, Result<Vec<LogLine>, AppError>> {
         Box::pin(async move {
-            self.app(app, soon()).await?;
+            self.app(app, step_deadline()).await?;
             let answers = self.ask_all::<Vec<LogLine>>(PeerRequest::Log(app.to_owned(), after)).await;
             let mut lines: Vec<LogLine> =
                 answers.into_iter().filter_map(|(_, lines)| lines).flatten().collect();

@@ -1,6 +1,6 @@
 //! Keeps each pool supplied: starts built-in workers, borrows external ones, and ends idle ones.
 
-use super::{Apps, soon};
+use super::{Apps, step_deadline};
 use crate::workers::{Pool, WorkerKind};
 use bytes::Bytes;
 use skein_model::apps::{AppLimits, AppVersion, CODE, Code};
@@ -111,7 +111,7 @@ impl Apps {
     }
 
     async fn launch(&self, app: &str, pool: &Arc<Pool>, code: Code, limits: AppLimits) -> Result<(), String> {
-        let Ok(read) = self.read(CODE, code_key(&code), None, soon()).await else {
+        let Ok(read) = self.read(CODE, code_key(&code), None, step_deadline()).await else {
             // Without the cohort of the code, the waiters wait until their own deadlines.
             sleep(LAUNCH_PAUSE).await;
             return Ok(());

@@ -71,7 +71,7 @@ impl Apps {
 
     pub(super) async fn stop_run(&self, run: RunId, why: &str) -> Result<(), AppError> {
         let stop = RowOp { expect: vec![Expect::Live], or_skip: true, ..run.stop(why) };
-        let stopped = self.commit(vec![stop], None, super::soon()).await?;
+        let stopped = self.commit(vec![stop], None, super::step_deadline()).await?;
         self.0.watchers.notify(run);
         stopped
             .map(drop)
@@ -80,7 +80,7 @@ impl Apps {
 
     /// The head of a run, and what is left of its TTL.
     pub(super) async fn head(&self, run: RunId) -> Result<Option<(RunHead, Duration)>, AppError> {
-        let read = self.read(RUNS, run.key(&[]), None, super::soon()).await?;
+        let read = self.read(RUNS, run.key(&[]), None, super::step_deadline()).await?;
         let ttl = read.info.ends(read.time).map_or(RunPlace::KEPT, |ends| between(read.read_time, ends));
         read.value.as_ref().map(|value| Ok((RunHead::decode(value)?, ttl))).transpose()
     }
@@ -124,10 +124,12 @@ impl Apps {
         // The smallest slice that has the rows, so that only their cohort is asked.
         let slice = Slice::try_from((run.hash() % SLICES, SLICES)).unwrap_or(Slice::ALL);
         let request = ScanRequest { slice, ..with_prefix(RUNS, &run.0.to_be_bytes()) };
-        if FEW_EVENTS < head.events && self.count(request.clone(), super::soon()).await? <= head.events {
+        if FEW_EVENTS < head.events
+            && self.count(request.clone(), super::step_deadline()).await? <= head.events
+        {
             return Ok(None);
         }
-        let (rows, _) = self.scan(request, (usize::MAX, BATCH_BYTES_MAX), super::soon()).await?;
+        let (rows, _) = self.scan(request, (usize::MAX, BATCH_BYTES_MAX), super::step_deadline()).await?;
         if BATCH_BYTES_MAX < value_bytes(&rows) {
             let why =
                 format!("the replies have more than {BATCH_BYTES_MAX} bytes; write large results to rows");

@@ -2,7 +2,7 @@
 
 use super::attempt::Stop;
 use super::draft::Emitted;
-use super::{Apps, soon, with_prefix};
+use super::{Apps, step_deadline, with_prefix};
 use crate::rules::error::AppError;
 use crate::rules::manifest::sources;
 use crate::rules::protocol::clipped;
@@ -260,11 +260,11 @@ impl Apps {
     /// The present state of an app on all peers.
     pub fn status<'a>(&'a self, app: &'a str) -> BoxFuture<'a, Result<AppStatus, AppError>> {
         Box::pin(async move {
-            let (app, state) = (self.app(app, soon()).await?, self.state());
+            let (app, state) = (self.app(app, step_deadline()).await?, self.state());
             let dead = app
                 .queues
                 .values()
-                .map(|queue| self.count(with_prefix(DEAD, &queue.0.to_be_bytes()), soon()));
+                .map(|queue| self.count(with_prefix(DEAD, &queue.0.to_be_bytes()), step_deadline()));
             let (dead, figures) = (try_join_all(dead).await?, self.all_figures(&app.name).await);
             let peers = || figures.iter().filter_map(|(_, it)| it.as_ref());
             let mut handlers = BTreeMap::new();
@@ -305,7 +305,7 @@ impl Apps {
         let (mut of_cell, mut gauges) = (BTreeMap::new(), Vec::<metrics::Gauge>::new());
         for round in 0u32.. {
             sleep(Duration::from_secs(1)).await;
-            self.0.loans.tidy();
+            self.0.borrowed_workers.tidy();
             self.0.watchers.tidy();
             if round % DEAD_EVERY == 0 {
                 of_cell = self.alerts_of_cell().await.unwrap_or(of_cell);
@@ -349,7 +349,7 @@ impl Apps {
         }
         loop {
             let request = ScanRequest::keys(DEAD, from.0.to_be_bytes().to_vec().into(), None);
-            let Some(row) = self.scan(request, (1, 0), soon()).await?.0.pop() else { break };
+            let Some(row) = self.scan(request, (1, 0), step_deadline()).await?.0.pop() else { break };
             let Some(EventKey { queue, .. }) = EventKey::of_row(DEAD, &row.key) else { break };
             if let Some((app, name)) = state.apps.owner(queue) {
                 let detail = format!(

@@ -4,7 +4,7 @@
 use super::Apps;
 use super::attempt::{Attempt, Stop, failed};
 use super::draft::Emitted;
-use super::events::{Fate, Owner, StoredEvent, time_allowed};
+use super::events::{EventOutcome, Owner, StoredEvent, time_allowed};
 use crate::rules::error::AppError;
 use crate::rules::protocol::{Call, Fetch, FlowQuestion, Item, Object, array, parse_delay};
 use crate::rules::queue::Handled;
@@ -68,7 +68,7 @@ impl Apps {
     ) -> Result<Option<Handled>, Stop> {
         let (mut position, mut question) = (Position::default(), attempt.begin(lease, call).await?);
         while let Some(asked) = question {
-            match self.carry_out(owner, attempt, asked, &mut position, stored, fetches).await {
+            match self.execute(owner, attempt, asked, &mut position, stored, fetches).await {
                 Ok(Next::Answer(json)) => question = attempt.answer(json).await?,
                 Ok(Next::Wait(handled)) => return Ok(Some(handled)),
                 Err(stop) => {
@@ -83,7 +83,7 @@ impl Apps {
         Ok(None)
     }
 
-    async fn carry_out(
+    async fn execute(
         &self,
         owner: &Owner,
         attempt: &mut Attempt<'_>,
@@ -123,7 +123,7 @@ impl Apps {
             .into());
         }
         let mut next = stored.clone();
-        let (event, mut ops, mut fate) = (&mut next.event, Vec::new(), Fate::Stays);
+        let (event, mut ops, mut event_outcome) = (&mut next.event, Vec::new(), EventOutcome::Requeue);
         event.flow.replies.append(&mut attempt.replies);
         match question {
             FlowQuestion::Step(_) => {
@@ -144,7 +144,7 @@ impl Apps {
                     .push((name, Object::new().with("done", &true).value(item.value()?.as_ref()).end()));
             }
             FlowQuestion::Sleep(delay) => {
-                fate = Fate::Sleeps(parse_delay(&delay).map_err(failed)?);
+                event_outcome = EventOutcome::Delay(parse_delay(&delay).map_err(failed)?);
                 event.flow.steps.push((name, NOTHING));
             }
             FlowQuestion::Call(mut item) => {
@@ -171,12 +171,12 @@ impl Apps {
         {
             return Err(Stop::Again);
         }
-        let (sleeps, awaits) = (matches!(fate, Fate::Sleeps(_)), event.flow.awaits.is_some());
+        let (sleeps, awaits) = (matches!(event_outcome, EventOutcome::Delay(_)), event.flow.awaits.is_some());
         if sleeps || awaits {
             attempt.dismiss().await;
         }
         let effects = (std::mem::take(&mut attempt.draft), &attempt.scope);
-        self.commit_event_with(owner, &mut next, Some(effects), fate, ops).await?;
+        self.commit_event_with(owner, &mut next, Some(effects), event_outcome, ops).await?;
         stored.event.place.iter().for_each(|place| self.0.watchers.notify(place.run));
         (*stored, *position) = (next, Position { passed: position.passed + 1, open: None });
         (attempt.scope.deadline, attempt.scope.snapshot) =
@@ -242,7 +242,7 @@ impl Apps {
         else {
             let delay = (waited / 4).clamp(LOOK.start / 4, LOOK.end);
             return self
-                .commit_event(owner, &mut stored, None, Fate::Sleeps(delay))
+                .commit_event(owner, &mut stored, None, EventOutcome::Delay(delay))
                 .await
                 .map(|()| Handled::Gone);
         };
@@ -260,7 +260,7 @@ impl Apps {
         {
             *answer = failure(error);
         }
-        self.commit_event(owner, &mut stored, None, Fate::Stays).await?;
+        self.commit_event(owner, &mut stored, None, EventOutcome::Requeue).await?;
         Err(Stop::Again)
     }
 }

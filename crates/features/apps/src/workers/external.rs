@@ -32,11 +32,11 @@ type Inbox = oneshot::Sender<(Bytes, oneshot::Sender<ToWorker>)>;
 
 /// The attempts that wait for a report, by app and ID.
 #[derive(Clone, Default)]
-pub(crate) struct Desk(Arc<Mutex<Inboxes>>);
+pub(crate) struct PendingAttempts(Arc<Mutex<Inboxes>>);
 
 type Inboxes = BTreeMap<(Arc<str>, CallId), Inbox>;
 
-impl Desk {
+impl PendingAttempts {
     /// Offers a worker to a pool, and waits for its call.
     pub(crate) async fn offer(
         &self,
@@ -47,7 +47,7 @@ impl Desk {
     ) -> Option<Call> {
         let (request, mut call) = oneshot::channel();
         let worker = ExternalWorker {
-            desk: self.clone(),
+            pending_attempts: self.clone(),
             name: (app.into(), id),
             request: Some(request),
             has_begun: false,
@@ -84,7 +84,7 @@ impl Desk {
 }
 
 struct ExternalWorker {
-    desk: Desk,
+    pending_attempts: PendingAttempts,
     name: (Arc<str>, CallId),
     /// The worker's open request.
     request: Option<oneshot::Sender<ToWorker>>,
@@ -96,7 +96,7 @@ impl Worker for ExternalWorker {
         Box::pin(async move {
             let died = || WorkerError::Died("its connection was closed".to_owned());
             let (inbox, report) = oneshot::channel();
-            locked(&self.desk.0).insert(self.name.clone(), inbox);
+            locked(&self.pending_attempts.0).insert(self.name.clone(), inbox);
             let had_begun = std::mem::replace(&mut self.has_begun, true);
             if self.request.take().is_none_or(|request| request.send(message).is_err()) {
                 return Err(if had_begun { died() } else { WorkerError::Gone });
@@ -114,6 +114,6 @@ impl Worker for ExternalWorker {
 
 impl Drop for ExternalWorker {
     fn drop(&mut self) {
-        locked(&self.desk.0).remove(&self.name);
+        locked(&self.pending_attempts.0).remove(&self.name);
     }
 }

@@ -38,7 +38,7 @@ const TURNS: [Waiter; 5] = [Waiter::Call, Waiter::Event, Waiter::Call, Waiter::P
 
 /// The questions that a handler usually asks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Habit {
+pub(crate) struct UsualReads {
     /// Whether it reads the row that the call's key names.
     pub(crate) reads_own_row: bool,
     /// The table for which it draws its first key.
@@ -86,16 +86,16 @@ struct PoolState {
 pub(crate) struct Pool {
     state: Mutex<PoolState>,
     counts: Arc<Counts>,
-    habits: Mutex<BTreeMap<String, Habit>>,
+    usual_reads_by_handler: Mutex<BTreeMap<String, UsualReads>>,
 }
 
 impl Pool {
-    pub(crate) fn habit(&self, handler: &str) -> Habit {
-        locked(&self.habits).get(handler).cloned().unwrap_or_default()
+    pub(crate) fn usual_reads(&self, handler: &str) -> UsualReads {
+        locked(&self.usual_reads_by_handler).get(handler).cloned().unwrap_or_default()
     }
 
-    pub(crate) fn set_habit(&self, handler: &str, habit: Habit) {
-        locked(&self.habits).insert(handler.to_owned(), habit);
+    pub(crate) fn set_habit(&self, handler: &str, usual_reads: UsualReads) {
+        locked(&self.usual_reads_by_handler).insert(handler.to_owned(), usual_reads);
     }
 
     /// Adds a new worker.

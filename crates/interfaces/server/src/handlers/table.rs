@@ -12,7 +12,7 @@ use crate::http::reply::{JSON, whole};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::state::view::View;
 use http::{Response, StatusCode};
-use skein_cell::{DroppedTable, PutSchemaError, TableError, TablePut, TableWish};
+use skein_cell::{DroppedTable, PutSchemaError, TableError, TablePut, TableSpec};
 use skein_model::{TableId, TableSettings, TxClock};
 use std::collections::BTreeMap;
 
@@ -28,9 +28,9 @@ enum Setting {
 }
 
 /// Parses the body of a PUT. An empty one wishes nothing.
-fn wish(body: &[u8]) -> Answer<TableWish> {
+fn spec(body: &[u8]) -> Answer<TableSpec> {
     if body.is_empty() {
-        return Ok(TableWish::default());
+        return Ok(TableSpec::default());
     }
     let given: BTreeMap<String, Setting> = serde_json::from_slice(body).map_err(|why| {
         Problem::bad_request(format!(
@@ -53,7 +53,7 @@ fn wish(body: &[u8]) -> Answer<TableWish> {
     };
     let id = settings.remove("id").flatten().map(id).transpose()?;
     let name = settings.remove("name").flatten();
-    Ok(TableWish { id, name, settings, exists: None })
+    Ok(TableSpec { id, name, settings, exists: None })
 }
 
 /// Creates the table, or changes its settings if the schema has one of this name. With
@@ -68,7 +68,7 @@ pub(crate) async fn put(
     refuse_conditions_of_rows(headers)?;
     let name = name(table)?;
     let limit = BodyLimit { what: "The body", bytes_max: BODY_BYTES_MAX };
-    let wish = wish(&read_body(view.config(), body, limit, headers.expects_continue).await?)?;
+    let spec = spec(&read_body(view.config(), body, limit, headers.expects_continue).await?)?;
     let exists = match (&headers.if_match[..], &headers.if_none_match[..]) {
         ([], []) => must_exist.then_some(true),
         ([any], []) if *any == "*" => Some(true),
@@ -79,8 +79,8 @@ pub(crate) async fn put(
             return Err(Problem::bad_request(what));
         }
     };
-    let shown = wish.name.clone().unwrap_or_else(|| name.clone());
-    let TablePut { id, created } = view.put_table(&name, &TableWish { exists, ..wish }).await??;
+    let shown = spec.name.clone().unwrap_or_else(|| name.clone());
+    let TablePut { id, created } = view.put_table(&name, &TableSpec { exists, ..spec }).await??;
     let text = serde_json::json!({ "id": id.to_string(), "name": shown, "created": created });
     let mut response: Response<Body> = whole(JSON, format!("{text}\n"));
     if created {
@@ -205,13 +205,13 @@ mod tests {
 
     #[test]
     fn a_body_has_an_id_a_name_and_settings_or_nothing() {
-        assert_eq!(wish(b"").unwrap(), TableWish::default());
-        assert_eq!(wish(b"{}").unwrap(), TableWish::default());
-        let all = wish(b"{\"id\":\"0x77\",\"name\":\"b\",\"retain\":null}").unwrap();
+        assert_eq!(spec(b"").unwrap(), TableSpec::default());
+        assert_eq!(spec(b"{}").unwrap(), TableSpec::default());
+        let all = spec(b"{\"id\":\"0x77\",\"name\":\"b\",\"retain\":null}").unwrap();
         assert_eq!((all.id, all.name.as_deref()), (Some(TableId(0x77)), Some("b")));
         assert_eq!(all.settings, TableSettings::from([("retain".to_owned(), None)]));
         for bad in ["[]", "{\"id\":7}", "{\"id\":\"seven\"}", "{"] {
-            let problem = wish(bad.as_bytes()).unwrap_err();
+            let problem = spec(bad.as_bytes()).unwrap_err();
             assert!(problem.detail.contains("Nothing changed"), "{}", problem.detail);
         }
     }

@@ -23,7 +23,7 @@ const WITHIN: Duration = Duration::from_secs(10);
 /// The name under which `skein audit` lists the changes. No user can have it.
 const USER: &str = "(balance schedule)";
 
-fn soon() -> Instant {
+fn step_deadline() -> Instant {
     Instant::now() + WITHIN
 }
 
@@ -92,9 +92,9 @@ impl State {
     /// Returns the time until the next run, if there is a schedule.
     async fn balance_if_due(&self) -> Result<Option<Duration>, RequestError> {
         // The time is that of the row's leader, so this server's own clock does not matter.
-        let (mut balancing, now) = self.read_balancing(soon()).await?;
+        let (mut balancing, now) = self.read_balancing(step_deadline()).await?;
         if let Some(turn) = balancing.take_turn(self.cell.host(), now)
-            && self.write_balancing(&balancing, now, soon()).await?
+            && self.write_balancing(&balancing, now, step_deadline()).await?
         {
             let outcome = match turn {
                 Ok(schedule) => self.balance(schedule).await,
@@ -110,7 +110,7 @@ impl State {
                     last.outcome.clone_from(&outcome);
                 }
             };
-            if let Err(error) = self.change_balancing(record, soon()).await {
+            if let Err(error) = self.change_balancing(record, step_deadline()).await {
                 tracing::warn!(%error, "cannot record the outcome of balancing");
             }
         }
@@ -120,12 +120,12 @@ impl State {
     /// Makes one run. Returns what it did, or why it did nothing.
     async fn balance(&self, schedule: BalanceSchedule) -> Result<String, String> {
         let nothing = |why: &dyn std::fmt::Display| format!("nothing moves, because {why}");
-        self.cell.refresh(soon()).await.map_err(|error| nothing(&error))?;
-        let (mut status, patience) = (self.cell.status(soon()).await, soon());
+        self.cell.refresh(step_deadline()).await.map_err(|error| nothing(&error))?;
+        let (mut status, patience) = (self.cell.status(step_deadline()).await, step_deadline());
         // A cohort that is changing its leader reports no size for a moment.
         while status.cohorts.iter().any(|cohort| cohort.bytes.is_none()) && Instant::now() < patience {
             sleep(Duration::from_secs(1)).await;
-            status = self.cell.status(soon()).await;
+            status = self.cell.status(step_deadline()).await;
         }
         let version = status.atlas_version;
         let plan = move || operating::balance(&status, &schedule.spread, schedule.move_max);
@@ -133,7 +133,7 @@ impl State {
         let Balanced { targets, summary } = planned.map_err(|error| nothing(&error))?;
         if let Some(targets) = targets {
             let cohorts = targets.into_iter().map(|hosts| Cohort::Settled { hosts }).collect();
-            let put = self.cell.on_behalf_of(USER).put_atlas(cohorts, Some(version), soon()).await;
+            let put = self.cell.on_behalf_of(USER).put_atlas(cohorts, Some(version), step_deadline()).await;
             put.map_err(|error| format!("the new atlas is not confirmed: {error}; see skein atlas show"))?;
         }
         Ok(summary)

@@ -22,7 +22,7 @@ use skein_cell::catalog::{AccessChange, AuditRecord, Freshness, KeyEntry, KeyExp
 use skein_cell::{
     AccessChanged, Alert, Cell, CellStatus, DroppedTable, HostWeight, PeerReclaim, PutAtlasError,
     PutSchemaError, ReadReply, Readiness, RequestError, Scan, ScanRequest, TableError, TableInfo, TablePut,
-    TableWish, TxOutcome, TxStatus, Watch, WatchRequest,
+    TableSpec, TxOutcome, TxStatus, Watch, WatchRequest,
 };
 use skein_cell::{DriveChange, DriveChangeError, DriveStatus, MemoryBudget, RequestPhase};
 use skein_model::access::{AccessState, Action, FIRST_ADMIN, Forbidden, NewToken, Principal, TableRef};
@@ -437,10 +437,10 @@ impl View<'_> {
     pub(crate) async fn put_table(
         &self,
         name: &str,
-        wish: &TableWish,
+        spec: &TableSpec,
     ) -> Answer<Result<TablePut, TableError>> {
         self.check(&Action::Schema)?;
-        self.changing_schema(self.cell_for_user().put_table(name, wish, self.deadline())).await
+        self.changing_schema(self.cell_for_user().put_table(name, spec, self.deadline())).await
     }
 
     /// The cell, for a command that deletes all rows of a table.

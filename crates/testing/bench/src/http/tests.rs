@@ -184,7 +184,7 @@ async fn urls_need_no_http_and_those_that_cannot_be_used_are_refused_with_an_exa
     }
     for url in ["http://127.0.0.1:7070/", "127.0.0.1:7070"] {
         let target = HttpTarget::resolve(&[url.to_owned()], "0x1").await.unwrap();
-        assert_eq!(target.doors[0].address, "127.0.0.1:7070");
+        assert_eq!(target.endpoints[0].address, "127.0.0.1:7070");
     }
 }
 
@@ -194,7 +194,7 @@ async fn clients_are_dealt_out_and_leave_a_server_that_is_gone() {
     let (second, server) = scripted(vec![vec![FIVE], vec![FIVE]]).await;
     let target = HttpTarget {
         connector: Connector::default(),
-        doors: [first.doors[0].clone(), second.doors[0].clone()].into(),
+        endpoints: [first.endpoints[0].clone(), second.endpoints[0].clone()].into(),
         shared: None,
         fill: first.fill,
     };

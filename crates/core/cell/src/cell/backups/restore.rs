@@ -5,7 +5,7 @@
 
 use crate::catalog::KeyExpect;
 use crate::catalog::backups::{BackupChange, Restored};
-use crate::cell::{Cell, soon};
+use crate::cell::{Cell, step_deadline};
 use crate::peer::options::CellOptions;
 use crate::rules::api::ScanRequest;
 use crate::rules::geo::state::GeoChange;
@@ -110,7 +110,7 @@ async fn fill(
     let cell = open(options).await?;
     let marked = async {
         if !cell.apps().triggers.is_empty() {
-            cell.commit(cell.apps().markers(&cell.slices(soon()).await?)).await?;
+            cell.commit(cell.apps().markers(&cell.slices(step_deadline()).await?)).await?;
         }
         if has_unique {
             cell.build_indexes().await?;
@@ -222,13 +222,14 @@ async fn found(
     cohorts: usize,
     start: TxClock,
 ) -> Result<Vec<(RaftGroupId, Rows)>, RestoreError> {
-    let (cut, soon) = (snapshot.cut(), || Instant::now() + WITHIN);
-    cell.put_atlas(vec![Cohort::Settled { hosts: [cell.host()].into() }; cohorts], None, soon()).await?;
+    let (cut, step_deadline) = (snapshot.cut(), || Instant::now() + WITHIN);
+    cell.put_atlas(vec![Cohort::Settled { hosts: [cell.host()].into() }; cohorts], None, step_deadline())
+        .await?;
     let restored = Restored { from: cut.cell.clone(), at: snapshot.at, start };
-    cell.change_backups(BackupChange::Restored(restored, cut.authors.clone()), soon()).await?;
-    cell.put_schema(snapshot.schema()?.text(), None, soon()).await?;
+    cell.change_backups(BackupChange::Restored(restored, cut.authors.clone()), step_deadline()).await?;
+    cell.put_schema(snapshot.schema()?.text(), None, step_deadline()).await?;
     for (name, tables) in &cut.groups {
-        cell.change_group(name, GeoChange::Restored(tables.clone()), soon()).await?;
+        cell.change_group(name, GeoChange::Restored(tables.clone()), step_deadline()).await?;
     }
     let mut keys = snapshot.read(CATALOG_KEYS, KeyRange::ALL);
     while let Some(rows) = keys.next().await? {
@@ -236,7 +237,9 @@ async fn found(
             let keys =
                 rows.iter().filter_map(|row| Some((std::str::from_utf8(&row.key).ok()?, row.value.clone()?)));
             try_join_all(
-                keys.map(|(key, value)| cell.catalog().put_key(key, value, KeyExpect::Absent, soon())),
+                keys.map(|(key, value)| {
+                    cell.catalog().put_key(key, value, KeyExpect::Absent, step_deadline())
+                }),
             )
             .await?;
         }
@@ -244,12 +247,15 @@ async fn found(
     if snapshot.tables().contains(&CODE) {
         let rows = snapshot.read(CODE, KeyRange::of_prefix(STATE_KEY)).next().await?.unwrap_or_default();
         if let Some(value) = rows.first().and_then(|row| row.value.as_ref()) {
-            cell.change_apps(AppChange::Restored(wire::decode("list of apps", &value.bytes)?), soon())
-                .await?;
+            cell.change_apps(
+                AppChange::Restored(wire::decode("list of apps", &value.bytes)?),
+                step_deadline(),
+            )
+            .await?;
         }
     }
     // Every cohort has to lead, and to apply an entry, before it can answer this.
-    cell.scan(ScanRequest::keys(super::BACKUPS, Bytes::new(), None), soon()).await?;
+    cell.scan(ScanRequest::keys(super::BACKUPS, Bytes::new(), None), step_deadline()).await?;
     let mut stores = Vec::new();
     for group in cell.peer.catalog_state().cohorts.iter().map(|facts| facts.group) {
         let cohort = cell.peer.groups.get(group).ok_or("a cohort did not start")?;

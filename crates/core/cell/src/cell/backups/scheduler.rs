@@ -3,7 +3,7 @@
 //! Several peers may have the same target. The one that holds its lease works, and another one
 //! takes over when the lease is no longer renewed. If two work at once, both write valid backups.
 
-use super::{BACKUPS, PIN_LASTS_MAX, soon};
+use super::{BACKUPS, PIN_LASTS_MAX, step_deadline};
 use crate::catalog::backups::BackupSchedule;
 use crate::cell::Cell;
 use crate::peer::stopping::stopped;
@@ -151,7 +151,7 @@ impl Scheduler<'_> {
 
     /// Returns whether this peer has the lease. When it `takes` it, it continues the last report.
     async fn renew_lease(&self, takes: bool) -> Result<bool, RequestError> {
-        let read = self.cell.read(BACKUPS, self.lease.clone(), None, soon()).await?;
+        let read = self.cell.read(BACKUPS, self.lease.clone(), None, step_deadline()).await?;
         let (before, host) = (status_in(read.value), self.cell.host().to_string());
         let is_fresh = Duration::from_micros(read.read_time.0.saturating_sub(read.time.0)) < LEASE;
         if before.as_ref().is_some_and(|status| status.host != host && is_fresh) {

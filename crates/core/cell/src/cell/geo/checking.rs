@@ -3,7 +3,7 @@
 use super::link::AHEAD_MAX;
 use super::progress::ProgressKey;
 use super::source::{CHUNK_BYTES, GeoCut, malformed};
-use super::{GeoError, copied_scan, soon};
+use super::{GeoError, copied_scan, step_deadline};
 use crate::cell::Cell;
 use crate::rules::geo::compare::{
     BUCKETS_MAX, BothMarks, CheckAnswer, CheckQuestion, DifferenceKind, KeySpan, RowHashing, RowVerdict,
@@ -90,7 +90,7 @@ impl Cell {
         request: CheckRequest,
         repairs: bool,
     ) -> Result<CheckStep, GeoError> {
-        self.refresh(soon()).await?;
+        self.refresh(step_deadline()).await?;
         let (group, with) = (self.group(name)?, &request.with);
         let Some(other) = group.document.cells.get(with).filter(|_| *with != group.me) else {
             let others = group.others().cloned().collect::<Vec<_>>().join(", ");
@@ -108,7 +108,7 @@ impl Cell {
         if repairs
             && request.progress.is_none()
             && let Some((stored, deep, progress)) =
-                self.noted::<StoredRepair>(&group, repair_key, None).await?.value
+                self.progress_row::<StoredRepair>(&group, repair_key, None).await?.value
             && deep == request.deep
             && Duration::from_micros(wall.saturating_sub(stored)) < RESUMED_WITHIN
             && progress.next.as_ref().is_some_and(|row| group.named_row(row).is_some())
@@ -123,7 +123,7 @@ impl Cell {
         }
         if next.is_none() && (postponed.is_empty() || 0 < differing) {
             let key = ProgressKey::Check(other.cell);
-            let last: Option<CheckResult> = self.noted(&group, key, None).await?.value;
+            let last: Option<CheckResult> = self.progress_row(&group, key, None).await?.value;
             // Only a deep check can tell that damage is gone.
             let damaged = last.filter(|_| !request.deep).map_or(damaged, |last| last.damaged.max(damaged));
             let (ended, differing) = (self.peer.wall(), differing.max(damaged));
@@ -350,8 +350,9 @@ impl Cell {
     ) -> Result<KeySpan, RequestError> {
         let SpanWanted { keys, at, rows_max, hashing, .. } = wanted;
         let ends = Instant::now() + SPAN_TIME * allowance;
-        let mut scan =
-            self.scan(copied_scan(share.table, keys.clone(), Some(at), !hashing.deep), soon()).await?;
+        let mut scan = self
+            .scan(copied_scan(share.table, keys.clone(), Some(at), !hashing.deep), step_deadline())
+            .await?;
         let (mut span, home) = (KeySpan::default(), self.home());
         while let chunk = scan.next(rows_max - span.size().0, CHUNK_BYTES).await?
             && let Some(last) = chunk.last()
@@ -362,7 +363,7 @@ impl Cell {
                 span.push(&row.key, hashing.see(&row.key, origin, row.value.as_ref(), row.info.lifetime));
                 bytes += row.key.len() + row.value.as_ref().map_or(0, |value| value.bytes.len());
             }
-            self.give_way(bytes, 0).await;
+            self.throttle(bytes, 0).await;
             let (rows, key_bytes) = span.size();
             if rows_max <= rows || SPAN_BYTES * allowance as usize <= key_bytes || ends <= Instant::now() {
                 span.stop =
@@ -382,7 +383,7 @@ impl Cell {
         }
         let keys = KeyRange { start: Bytes::new(), end: Some(Bytes::from_static(&[0])) };
         let scan = copied_scan(range.share.table, keys, Some(since), true);
-        let rows = async { self.scan(scan, soon()).await?.collect().await };
+        let rows = async { self.scan(scan, step_deadline()).await?.collect().await };
         match rows.await {
             Err(RequestError::Gone { .. }) => Ok(false),
             rows => Ok(rows.map(|_| true)?),
@@ -677,7 +678,7 @@ impl Comparison<'_> {
             if BYTES_MAX <= bytes || at + 1 == count {
                 let rows = ops.len();
                 self.cell.commit_copies(&self.group, self.with, std::mem::take(&mut ops)).await?;
-                self.cell.give_way(std::mem::take(&mut bytes), rows).await;
+                self.cell.throttle(std::mem::take(&mut bytes), rows).await;
             }
         }
         // Behind the horizon, a row without a version counts as changed, so it was skipped.

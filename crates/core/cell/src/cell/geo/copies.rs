@@ -1,7 +1,7 @@
 //! Waits until other cells have a write of this one, or until this cell has a write of another.
 
 use super::GeoError;
-use super::progress::{Noted, ProgressKey, SiteProgress};
+use super::progress::{ProgressKey, ProgressRow, SiteProgress};
 use super::source::GeoCut;
 use crate::cell::Cell;
 use crate::peer::receipts::{ReceiptBook, ReceiptKey, ReceiptStep};
@@ -197,10 +197,10 @@ impl Cell {
 
     /// Only the peer that runs the links knows for how long a cell has been away.
     async fn mark_beyond_retention(&self, group: &GeoGroup, report: &mut CopiesReport) {
-        let read = timeout(LOOK.end, self.noted(group, ProgressKey::Report, None)).await;
-        let noted: Option<Noted<(u64, Vec<LinkStatus>)>> = read.ok().and_then(Result::ok);
+        let read = timeout(LOOK.end, self.progress_row(group, ProgressKey::Report, None)).await;
+        let progress_row: Option<ProgressRow<(u64, Vec<LinkStatus>)>> = read.ok().and_then(Result::ok);
         for link in
-            noted.and_then(|it| it.value).unwrap_or_default().1.iter().filter(|it| it.beyond_retention)
+            progress_row.and_then(|it| it.value).unwrap_or_default().1.iter().filter(|it| it.beyond_retention)
         {
             if let Some(state) = report.cells.get_mut(&link.from).filter(|it| **it == CopyState::Unreachable)
             {
@@ -213,7 +213,8 @@ impl Cell {
     pub(super) async fn hold_for(&self, name: &str, write: Origin) -> Result<(), GeoError> {
         let (group, began) = (self.group(name)?, Instant::now());
         loop {
-            let progress: SiteProgress = self.noted(&group, ProgressKey::Site(write.site), None).await?;
+            let progress: SiteProgress =
+                self.progress_row(&group, ProgressKey::Site(write.site), None).await?;
             let has_arrived = group.ranges.iter().any(|range| write.time <= progress.of(range.id).watermark);
             if has_arrived || !pause(began, began + HOLD).await {
                 return Ok(());
@@ -296,7 +297,8 @@ impl Cell {
         }
         let is_own = write.site == self.home().site;
         if !is_own {
-            let progress: SiteProgress = self.noted(group, ProgressKey::Site(write.site), None).await?;
+            let progress: SiteProgress =
+                self.progress_row(group, ProgressKey::Site(write.site), None).await?;
             if ranges().any(|range| progress.of(range.id).watermark < write.time) {
                 return Ok(Arrival::Behind);
             }

@@ -1,9 +1,9 @@
 //! Runs the full sync of a range, page by page. `rules/geo/merge.rs` has the rules.
 
 use super::link::{GeoLink, TURN};
-use super::progress::{Noted, ProgressKey};
+use super::progress::{ProgressKey, ProgressRow};
 use super::source::CHUNK_BYTES;
-use super::{GeoError, copied_scan, soon};
+use super::{GeoError, copied_scan, step_deadline};
 use crate::rules::geo::full_sync::{DivergentWriteRecord, RangeSync, RowHead, SyncAction};
 use crate::rules::geo::group::{GeoGroup, GeoRange};
 use crate::rules::geo::intervals::{BYTES_MAX, ROWS_MAX};
@@ -59,7 +59,8 @@ impl GeoLink<'_> {
             self.run.end_full_sync(self.source, position);
             return Ok(None);
         }
-        let mut noted: Noted<RangeSync> = self.cell.noted(group, ProgressKey::Merge(range.id), None).await?;
+        let mut progress_row: ProgressRow<RangeSync> =
+            self.cell.progress_row(group, ProgressKey::Merge(range.id), None).await?;
         let progress = self.cell.progress(group, None).await?;
         let have = progress.marks(range.id);
         let is_anti_entropy_due = (progress.0.get(&state.site))
@@ -68,9 +69,9 @@ impl GeoLink<'_> {
         // before.
         let own = if have.has_any() { TxClock::MAX } else { TxClock::ZERO };
         let have = have.with(self.run.home.site, own);
-        let earlier = noted.value.clone();
+        let earlier = progress_row.value.clone();
         // Two merges at once could each pass a row before the other one writes it.
-        let mut full_sync = match noted.value.take().filter(|it| it.cleans == range.cleaning) {
+        let mut full_sync = match progress_row.value.take().filter(|it| it.cleans == range.cleaning) {
             Some(full_sync) if full_sync.site == state.site => full_sync,
             other
                 // A cleaning from a former writer would never continue.
@@ -108,7 +109,7 @@ impl GeoLink<'_> {
         }
         let replaced = earlier.filter(|it| (it.site, it.at) != (full_sync.site, full_sync.at));
         let abandon = |full_sync| progress.abandon(group, range.id, self.run.home.site, &full_sync);
-        self.store(&mut noted, &full_sync, replaced.map(abandon).unwrap_or_default()).await?;
+        self.store(&mut progress_row, &full_sync, replaced.map(abandon).unwrap_or_default()).await?;
         let mut work =
             FullSync { link: self, group, range, have, ops: Vec::new(), bytes: 0, lacking: Vec::new() };
         let (at, have, turn_ends) = (full_sync.at, work.have.clone(), Instant::now() + TURN);
@@ -119,7 +120,7 @@ impl GeoLink<'_> {
                 // The other cell no longer has that time, so the full sync begins again.
                 let progress = self.cell.progress(group, None).await?;
                 let mut ops = progress.abandon(group, range.id, self.run.home.site, &full_sync);
-                ops.push(noted.without_value().op());
+                ops.push(progress_row.without_value().op());
                 self.cell.commit(ops).await?;
                 return Err(GeoError::Changed);
             };
@@ -127,13 +128,13 @@ impl GeoLink<'_> {
             let (applied, following) =
                 join(work.page(&mut full_sync, rows, next), OptionFuture::from(following)).await;
             applied?;
-            self.store(&mut noted, &full_sync, Vec::new()).await?;
+            self.store(&mut progress_row, &full_sync, Vec::new()).await?;
             page = following.transpose()?;
         }
         if full_sync.next.is_some() || (!full_sync.deletes && 0 < full_sync.deletions) {
             return Ok(Some(false));
         }
-        self.finish(group, range, &full_sync, noted).await?;
+        self.finish(group, range, &full_sync, progress_row).await?;
         self.run.end_full_sync(self.source, position);
         Ok(Some(!full_sync.is_anti_entropy))
     }
@@ -141,13 +142,13 @@ impl GeoLink<'_> {
     /// Stores the full sync's row in one transaction with `ops`.
     async fn store(
         &self,
-        noted: &mut Noted<RangeSync>,
+        progress_row: &mut ProgressRow<RangeSync>,
         full_sync: &RangeSync,
         mut ops: Vec<RowOp>,
     ) -> Result<(), GeoError> {
-        noted.value = Some(full_sync.clone());
-        ops.push(noted.op());
-        noted.time = Some(self.cell.commit(ops).await?);
+        progress_row.value = Some(full_sync.clone());
+        ops.push(progress_row.op());
+        progress_row.time = Some(self.cell.commit(ops).await?);
         Ok(())
     }
 
@@ -183,13 +184,13 @@ impl GeoLink<'_> {
         group: &GeoGroup,
         range: &GeoRange,
         full_sync: &RangeSync,
-        noted: Noted<RangeSync>,
+        progress_row: ProgressRow<RangeSync>,
     ) -> Result<(), GeoError> {
         let home = self.run.home;
         // A restored cell vouches for the rows of its backup only now: some may have been deleted.
         let former = home.former.into_iter().filter(|(site, _)| full_sync.marks.of(*site) != TxClock::ZERO);
         let marks = former.fold(full_sync.marks.clone(), |marks, (site, time)| marks.with(site, time));
-        let mut ops = vec![noted.without_value().op()];
+        let mut ops = vec![progress_row.without_value().op()];
         let (progress, now) = (self.cell.progress(group, None).await?, self.cell.present_cut().await?);
         let is_beyond_retention = !full_sync.is_anti_entropy
             && full_sync.cleans.is_none()
@@ -221,7 +222,7 @@ impl GeoLink<'_> {
         tracing::info!(group = group.name, from = self.source, rows, deletions, "merged {}", range.share);
         if full_sync.cleans.is_some() || range.may_delete {
             let change = GeoChange::Synced { range: range.id, cleaned: full_sync.cleans };
-            self.cell.change_group(&group.name, change, soon()).await?;
+            self.cell.change_group(&group.name, change, step_deadline()).await?;
         }
         self.run.changed.notify_one();
         Ok(())
@@ -240,17 +241,18 @@ impl FullSync<'_> {
         let divergent_writes = self.range.divergent_spans();
         if theirs.iter().any(|row| self.group.is_divergent(&divergent_writes, row.origin)) {
             // Its time is fixed, so this full sync would never end.
-            let mut noted: Noted<RangeSync> =
-                cell.noted(self.group, ProgressKey::Merge(self.range.id), None).await?;
-            noted.value = noted.value.map(|full_sync| RangeSync { site: Default::default(), ..full_sync });
-            cell.commit(vec![noted.op()]).await?;
+            let mut progress_row: ProgressRow<RangeSync> =
+                cell.progress_row(self.group, ProgressKey::Merge(self.range.id), None).await?;
+            progress_row.value =
+                progress_row.value.map(|full_sync| RangeSync { site: Default::default(), ..full_sync });
+            cell.commit(vec![progress_row.op()]).await?;
             return Err(GeoError::link(self.link.source, format!("it still has stray writes of {share}")));
         }
         let keys = KeyRange {
             start: full_sync.next.clone().unwrap_or_default(),
             end: next.clone().or(share.keys.end.clone()),
         };
-        let mut scan = cell.scan(copied_scan(share.table, keys, None, true), soon()).await?;
+        let mut scan = cell.scan(copied_scan(share.table, keys, None, true), step_deadline()).await?;
         let (mut owns, mut theirs, mut has_more) = (VecDeque::new(), VecDeque::from(theirs), true);
         loop {
             if owns.is_empty() && has_more {
@@ -320,7 +322,7 @@ impl FullSync<'_> {
             self.range.share.table,
             self.link.run.home.origin(divergent_write.info.origin, divergent_write.time),
         );
-        let now = self.link.cell.read(table, key.clone(), None, soon()).await?;
+        let now = self.link.cell.read(table, key.clone(), None, step_deadline()).await?;
         let value = now.value.filter(|_| now.time == divergent_write.time);
         if let Some(value) = &value {
             self.link.cell.keep_chunks(table, &key, value, DIVERGENT_WRITES_KEPT.seconds).await?;

@@ -2,7 +2,7 @@
 //! replicas of one cell. They have the same rows at a time that is closed in all of them.
 
 use super::source::CHUNK_BYTES;
-use super::{GeoError, soon};
+use super::{GeoError, step_deadline};
 use crate::cell::Cell;
 use crate::rules::geo::compare::RowHashing;
 use crate::rules::geo::document::Share;
@@ -27,14 +27,14 @@ impl Cell {
         at: Option<TxClock>,
     ) -> BoxFuture<'a, Result<PeerSums, GeoError>> {
         Box::pin(async move {
-            self.refresh(soon()).await?;
+            self.refresh(step_deadline()).await?;
             let (group, state) = (self.group(name)?, self.peer.catalog_state());
-            let routes = self.peer.router.routes(soon()).await?;
+            let routes = self.peer.router.routes(step_deadline()).await?;
             if state.resharding.is_some() {
                 return Err(GeoError::Refused("The cell is being resharded. Try again afterwards".into()));
             }
             let time = match at {
-                Some(at) => self.await_timestamp(at, soon()).await.map(|_| at)?,
+                Some(at) => self.await_timestamp(at, step_deadline()).await.map(|_| at)?,
                 None => self.present_cut().await?,
             };
             let (cell, host) = (self.cell(), self.peer.me().host);
@@ -56,7 +56,7 @@ impl Cell {
     }
 
     async fn await_closed(&self, id: RaftGroupId, replica: &Cohort, at: TxClock) -> Result<(), GeoError> {
-        let deadline = soon();
+        let deadline = step_deadline();
         while replica.closed() < at {
             if deadline <= Instant::now() {
                 return Err(GeoError::Unfinished(format!(
@@ -104,7 +104,7 @@ impl Cell {
                 }
                 bytes += row.key.len() + row.value.map_or(0, |value| value.bytes.len());
             }
-            self.give_way(bytes, 0).await;
+            self.throttle(bytes, 0).await;
             next = rest;
         }
         Ok(total)

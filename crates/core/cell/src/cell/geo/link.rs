@@ -2,7 +2,7 @@
 
 use super::progress::{Arrived, ProgressKey, SiteProgress};
 use super::runner::GeoRun;
-use super::{GeoError, soon};
+use super::{GeoError, step_deadline};
 use crate::cell::Cell;
 use crate::peer::stopping::stopped;
 use crate::rules::geo::group::{GeoGroup, GeoRange};
@@ -79,7 +79,7 @@ impl GeoLink<'_> {
     }
 
     async fn round(&self, memory: &mut LinkMemory) -> Result<(), GeoError> {
-        let group = self.cell.settled_group(&self.run.name, soon()).await?;
+        let group = self.cell.settled_group(&self.run.name, step_deadline()).await?;
         let site =
             match self.run.with(self.source, |it| it.state.as_ref().filter(|_| it.answers).map(|it| it.site))
             {
@@ -96,7 +96,7 @@ impl GeoLink<'_> {
         // had at a cut up to which its own writes have arrived here.
         let has_own = !memory.is_busy;
         for site in group.sites.keys().filter(|_| has_own).filter(is_silent) {
-            let progress = self.cell.noted(&group, ProgressKey::Site(*site), None).await?;
+            let progress = self.cell.progress_row(&group, ProgressKey::Site(*site), None).await?;
             let marks = state.marks.iter().map(|it| it.of(*site)).zip(self.after(&group, &progress));
             if let Some(until) = marks.filter(|(mark, after)| after < mark).map(|(mark, _)| mark).min() {
                 full_syncs.extend(self.pull(&group, *site, until, false, memory).await?.1);
@@ -108,7 +108,7 @@ impl GeoLink<'_> {
             .extend(group.ranges.iter().enumerate().filter(|(_, it)| cleans_here(it)).map(|(at, _)| at));
         let needed = full_syncs.clone();
         full_syncs.extend(self.run.syncs_from(self.source));
-        let progress: SiteProgress = self.cell.noted(&group, ProgressKey::Site(site), None).await?;
+        let progress: SiteProgress = self.cell.progress_row(&group, ProgressKey::Site(site), None).await?;
         let is_due = |(range, marks): (&GeoRange, _)| progress.of(range.id).is_anti_entropy_due(marks);
         full_syncs.extend(
             group.ranges.iter().zip(&state.marks).enumerate().filter(|(_, it)| is_due(*it)).map(|(at, _)| at),
@@ -228,7 +228,7 @@ impl GeoLink<'_> {
         waits: bool,
         memory: &mut LinkMemory,
     ) -> Result<(SourceState, BTreeSet<usize>), GeoError> {
-        let mut progress: SiteProgress = self.cell.noted(group, ProgressKey::Site(site), None).await?;
+        let mut progress: SiteProgress = self.cell.progress_row(group, ProgressKey::Site(site), None).await?;
         let (mut state, mut changes) =
             self.fetch(group, site, self.after(group, &progress), until, waits).await?;
         let turn_ends = Instant::now() + TURN;

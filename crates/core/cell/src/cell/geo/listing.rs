@@ -3,7 +3,7 @@
 
 use super::full_sync::DIVERGENT_WRITES_KEPT;
 use super::source::CHUNK_BYTES;
-use super::{GeoError, soon};
+use super::{GeoError, step_deadline};
 use crate::cell::Cell;
 use crate::rules::api::ScanRequest;
 use crate::rules::geo::compare::{CheckAnswer, CheckQuestion};
@@ -44,7 +44,7 @@ impl Cell {
         from: Option<&'a str>,
     ) -> BoxFuture<'a, Result<GeoListing<ListedConflict>, GeoError>> {
         Box::pin(async move {
-            self.refresh(soon()).await?;
+            self.refresh(step_deadline()).await?;
             let (group, from) = (self.group(name)?, unescape(from.unwrap_or_default()));
             let own = self.own_conflicts(&group, &from).await?;
             let page = |answer| if let CheckAnswer::Conflicts(page) = answer { Some(page) } else { None };
@@ -63,7 +63,7 @@ impl Cell {
         from: Option<&'a str>,
     ) -> BoxFuture<'a, Result<GeoListing<ListedDivergentWrite>, GeoError>> {
         Box::pin(async move {
-            self.refresh(soon()).await?;
+            self.refresh(step_deadline()).await?;
             let (group, keys) =
                 (self.group(name)?, KeyRange { start: unescape(from.unwrap_or_default()), end: None });
             let (ListPage { entries, next }, missing) = self.all_divergent_writes(&group, keys, true).await?;
@@ -85,7 +85,7 @@ impl Cell {
     ) -> BoxFuture<'a, Result<GeoListing<DecidedDivergentWrite>, GeoError>> {
         Box::pin(async move {
             // If this cell writes now, the notes of all earlier writers are complete.
-            self.refresh(soon()).await?;
+            self.refresh(step_deadline()).await?;
             let group = self.group(name)?;
             let only = decision.row.as_ref().map(|row| {
                 let (position, key) = group.named_row(row).ok_or_else(|| {
@@ -240,9 +240,9 @@ impl Cell {
         question: &CheckQuestion,
     ) -> Result<CheckAnswer, GeoError> {
         let question = || Question::Check(question.clone());
-        let reply = match self.ask_cell(group, cell, question(), 0, soon()).await {
+        let reply = match self.ask_cell(group, cell, question(), 0, step_deadline()).await {
             Err(GeoError::Changed) => {
-                self.ask_cell(&*self.group(&group.name)?, cell, question(), 0, soon()).await
+                self.ask_cell(&*self.group(&group.name)?, cell, question(), 0, step_deadline()).await
             }
             reply => reply,
         };
@@ -259,7 +259,8 @@ impl Cell {
         from: &Bytes,
     ) -> Result<ListPage<Conflict>, RequestError> {
         let request = ScanRequest { keys_only: false, ..ScanRequest::keys(CONFLICTS, from.clone(), None) };
-        let (mut scan, mut entries, mut examined) = (self.scan(request, soon()).await?, Vec::new(), 0);
+        let (mut scan, mut entries, mut examined) =
+            (self.scan(request, step_deadline()).await?, Vec::new(), 0);
         while let chunk = scan.next(PAGE_ROWS + 1, CHUNK_BYTES).await?
             && !chunk.is_empty()
         {
@@ -288,7 +289,7 @@ impl Cell {
     ) -> Result<u64, RequestError> {
         let from = Bytes::copy_from_slice(&since.0.to_be_bytes());
         let request = ScanRequest { keys_only: false, ..ScanRequest::keys(CONFLICTS, from, None) };
-        let (mut scan, mut count) = (self.scan(request, soon()).await?, 0);
+        let (mut scan, mut count) = (self.scan(request, step_deadline()).await?, 0);
         while let chunk = scan.next(usize::MAX, CHUNK_BYTES).await?
             && !chunk.is_empty()
         {
@@ -326,7 +327,7 @@ impl Cell {
             keys_only: false,
             ..ScanRequest::keys(DIVERGENT_WRITES, key(0, &keys.start), Some(end))
         };
-        let mut scan = self.scan(request, soon()).await?;
+        let mut scan = self.scan(request, step_deadline()).await?;
         let mut page = ListPage::<DivergentWriteEntry> { entries: Vec::new(), next: None };
         let (mut examined, mut bytes, mut last_row) = (0, 0, Bytes::new());
         'scan: while let chunk = scan.next(PAGE_ROWS, CHUNK_BYTES).await?

@@ -3,7 +3,7 @@
 //! A link changes its row in the same transaction as the copies, and only if the row is as it was
 //! read. So watermarks and rows always agree, and two peers that run the same link do no harm.
 
-use super::{GeoError, soon};
+use super::{GeoError, step_deadline};
 use crate::cell::Cell;
 use crate::rules::geo::full_sync::RangeSync;
 use crate::rules::geo::group::GeoGroup;
@@ -55,17 +55,17 @@ impl ProgressKey {
 
 /// A row of [`PROGRESS`] as it was read.
 #[derive(Debug, Clone)]
-pub(super) struct Noted<T> {
+pub(super) struct ProgressRow<T> {
     key: Bytes,
     /// The time of its version, if it has a value.
     pub(super) time: Option<TxClock>,
     pub(super) value: Option<T>,
 }
 
-impl<T: Serialize> Noted<T> {
+impl<T: Serialize> ProgressRow<T> {
     /// The same row, to be deleted.
-    pub(super) fn without_value(self) -> Noted<T> {
-        Noted { value: None, ..self }
+    pub(super) fn without_value(self) -> ProgressRow<T> {
+        ProgressRow { value: None, ..self }
     }
 
     /// The operation that stores `value`, unless the row has changed since it was read.
@@ -97,7 +97,7 @@ impl Arrived {
 }
 
 /// What has arrived of one site, by the ID of the range.
-pub(super) type SiteProgress = Noted<BTreeMap<u64, Arrived>>;
+pub(super) type SiteProgress = ProgressRow<BTreeMap<u64, Arrived>>;
 
 impl SiteProgress {
     pub(super) fn of(&self, range: u64) -> Arrived {
@@ -155,17 +155,17 @@ impl GeoProgress {
 
 impl Cell {
     /// Reads a row of a group. `None` stands for the present.
-    pub(super) async fn noted<T: DeserializeOwned>(
+    pub(super) async fn progress_row<T: DeserializeOwned>(
         &self,
         group: &GeoGroup,
         key: ProgressKey,
         at: Option<TxClock>,
-    ) -> Result<Noted<T>, RequestError> {
+    ) -> Result<ProgressRow<T>, RequestError> {
         let key = key.of(group);
-        let read = self.read(PROGRESS, key.clone(), at, soon()).await?;
+        let read = self.read(PROGRESS, key.clone(), at, step_deadline()).await?;
         let value = read.value.map(|value| wire::decode("progress of a link", &value.bytes)).transpose();
         let value = value.map_err(|error| RequestError::Damaged { detail: error.to_string() })?;
-        Ok(Noted { key, time: value.is_some().then_some(read.time), value })
+        Ok(ProgressRow { key, time: value.is_some().then_some(read.time), value })
     }
 
     /// Writes or deletes a row of a group, whatever it was before.
@@ -185,8 +185,9 @@ impl Cell {
         group: &GeoGroup,
         at: Option<TxClock>,
     ) -> Result<GeoProgress, RequestError> {
-        let sites =
-            try_join_all(group.sites.keys().map(|site| self.noted(group, ProgressKey::Site(*site), at)));
+        let sites = try_join_all(
+            group.sites.keys().map(|site| self.progress_row(group, ProgressKey::Site(*site), at)),
+        );
         Ok(GeoProgress(group.sites.keys().copied().zip(sites.await?).collect()))
     }
 
@@ -196,7 +197,8 @@ impl Cell {
         group: &GeoGroup,
         at: Option<TxClock>,
     ) -> Result<Vec<Option<RangeSync>>, RequestError> {
-        let full_syncs = group.ranges.iter().map(|range| self.noted(group, ProgressKey::Merge(range.id), at));
+        let full_syncs =
+            group.ranges.iter().map(|range| self.progress_row(group, ProgressKey::Merge(range.id), at));
         Ok(try_join_all(full_syncs).await?.into_iter().map(|full_sync| full_sync.value).collect())
     }
 

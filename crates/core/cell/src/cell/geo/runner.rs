@@ -2,9 +2,9 @@
 //! also completes the group's changes, keeps history for the other cells, and reports.
 
 use super::link::GeoLink;
-use super::progress::{GeoProgress, Noted, ProgressKey};
+use super::progress::{GeoProgress, ProgressKey, ProgressRow};
 use super::scheduled_check::ScheduledCheck;
-use super::{GeoError, soon};
+use super::{GeoError, step_deadline};
 use crate::cell::Cell;
 use crate::peer::state::PeerState;
 use crate::peer::stopping::stopped;
@@ -222,11 +222,11 @@ impl GeoRun {
             }
         }
         if !filled.is_empty() {
-            cell.change_group(&self.name, GeoChange::Filled(filled), soon()).await?;
+            cell.change_group(&self.name, GeoChange::Filled(filled), step_deadline()).await?;
         }
         if !opened.is_empty() {
             let start = cell.present_cut().await?;
-            cell.change_group(&self.name, GeoChange::Open { ranges: opened, start }, soon()).await?;
+            cell.change_group(&self.name, GeoChange::Open { ranges: opened, start }, step_deadline()).await?;
             tracing::info!(group = self.name, %start, "this cell has become the writer");
         }
         Ok(())
@@ -235,7 +235,7 @@ impl GeoRun {
     /// Sets the group's fence in all cohorts, and records when.
     async fn settle(&self, group: &GeoGroup) -> Result<(), GeoError> {
         let (cell, fence) = (&self.cell, group.fence);
-        let slices = cell.peer.router.routes(soon()).await?.len() as i64;
+        let slices = cell.peer.router.routes(step_deadline()).await?.len() as i64;
         let tables = group.tables();
         let slices = (0..).map_while(|slice| Slice::new(slice, slices).ok());
         let markers = slices.flat_map(|slice| {
@@ -249,8 +249,12 @@ impl GeoRun {
         let progress = group.ranges.iter().zip(full_syncs).map(|(it, full_sync)| {
             (progress.marks(it.id), full_sync.is_some() || progress.has_uncovered_rows(it.id))
         });
-        cell.change_group(&self.name, GeoChange::Settle { fence, time, progress: progress.collect() }, soon())
-            .await
+        cell.change_group(
+            &self.name,
+            GeoChange::Settle { fence, time, progress: progress.collect() },
+            step_deadline(),
+        )
+        .await
     }
 
     async fn report_often(&self) {
@@ -315,7 +319,7 @@ impl GeoRun {
         let low = self.low_watermark(&group, &progress, &links);
         let every = PIN_EVERY.min(group.document.kept_for() / 16);
         if low < group.pinned || (group.pinned < low && pinned.is_none_or(|at| every <= at.elapsed())) {
-            cell.change_group(&self.name, GeoChange::Pin(low), soon()).await?;
+            cell.change_group(&self.name, GeoChange::Pin(low), step_deadline()).await?;
             *pinned = Some(Instant::now());
         }
         cell.put_progress(&group, ProgressKey::Report, Some(&(cell.peer.wall(), links))).await
@@ -409,9 +413,10 @@ impl Cell {
         Box::pin(async move {
             self.refresh(deadline).await?;
             let group = self.group(name)?;
-            let noted: Noted<(u64, Vec<LinkStatus>)> = self.noted(&group, ProgressKey::Report, None).await?;
+            let progress_row: ProgressRow<(u64, Vec<LinkStatus>)> =
+                self.progress_row(&group, ProgressKey::Report, None).await?;
             let findings = self.findings(&group).await?;
-            let (reported, links) = noted.value.unwrap_or_default();
+            let (reported, links) = progress_row.value.unwrap_or_default();
             let age = Duration::from_micros(self.peer.wall().saturating_sub(reported));
             let link = |from: &String| match links.iter().find(|link| link.from == *from) {
                 Some(link) if age < REPORT_LASTS => link.clone(),

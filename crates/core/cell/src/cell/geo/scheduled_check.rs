@@ -2,7 +2,7 @@
 //! document's schedule, reports differences, and counts conflicts and divergent writes.
 
 use super::progress::ProgressKey;
-use super::{GeoError, soon};
+use super::{GeoError, step_deadline};
 use crate::cell::Cell;
 use crate::peer::stopping::stopped;
 use crate::rules::alerts::AlertKind;
@@ -97,7 +97,7 @@ impl ScheduledCheck {
 
     async fn report(&self) -> Result<(), GeoError> {
         let (cell, name) = (&self.cell, &self.group.name);
-        let group = cell.settled_group(name, soon()).await?;
+        let group = cell.settled_group(name, step_deadline()).await?;
         let stored = cell.findings(&group).await?;
         for check in &stored.checks {
             self.show_differing(&check.with, check.differing, 0 < check.damaged);
@@ -144,13 +144,13 @@ impl Drop for ScheduledCheck {
 
 impl Cell {
     async fn last_check(&self, group: &GeoGroup, with: CellId) -> Result<Option<CheckResult>, RequestError> {
-        Ok(self.noted(group, ProgressKey::Check(with), None).await?.value)
+        Ok(self.progress_row(group, ProgressKey::Check(with), None).await?.value)
     }
 
     /// The stored counts and results of checks.
     pub(super) async fn findings(&self, group: &GeoGroup) -> Result<GeoFindings, RequestError> {
         let (conflicts_today, open_divergent_writes) =
-            self.noted(group, ProgressKey::Counts, None).await?.value.unwrap_or_default();
+            self.progress_row(group, ProgressKey::Counts, None).await?.value.unwrap_or_default();
         let mut checks = Vec::new();
         for (name, member) in group.document.cells.iter().filter(|(name, _)| **name != group.me) {
             let last = self.last_check(group, member.cell).await?;

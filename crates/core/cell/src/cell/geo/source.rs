@@ -1,7 +1,7 @@
 //! Answers the other cells of a group. Any peer can, and none keeps anything between requests.
 
 use super::progress::GeoProgress;
-use super::{GeoError, copied_scan, soon};
+use super::{GeoError, copied_scan, step_deadline};
 use crate::cell::Cell;
 use crate::rules::api::{ScanRequest, ScanWindow};
 use crate::rules::geo::group::{GeoGroup, digest};
@@ -64,7 +64,7 @@ impl Cell {
                 true => TxClock(self.peer.wall()),
                 false => self.present_cut().await?,
             };
-            self.refresh(soon()).await?;
+            self.refresh(step_deadline()).await?;
             let group = self.settled_group(name, Instant::now() + 2 * HOLD).await?;
             if Some(cut) < group.fenced_at {
                 sleep(LOOK.start).await;
@@ -125,7 +125,9 @@ impl Cell {
         match question {
             Question::State => Ok(LinkAnswer::State),
             Question::Receipts(write) => Ok(LinkAnswer::Receipts(now.receipts(write.site))),
-            Question::Routes => self.own_routes(&now.group.name, soon()).await.map(LinkAnswer::Routes),
+            Question::Routes => {
+                self.own_routes(&now.group.name, step_deadline()).await.map(LinkAnswer::Routes)
+            }
             Question::Check(question) => self.answer_check(now, question).await.map(LinkAnswer::Check),
             Question::Changes(wanted) => self.changes(now, wanted).await.map(LinkAnswer::Changes),
             Question::Rows { range, at, from, have } => {
@@ -195,7 +197,7 @@ impl Cell {
         let request =
             ScanRequest { window, keys_only: false, ..ScanRequest::keys(ORIGINS, first, Some(last)) };
         let (mut scan, mut builder, home) =
-            (self.scan(request, soon()).await?, IntervalBuilder::default(), self.home());
+            (self.scan(request, step_deadline()).await?, IntervalBuilder::default(), self.home());
         while let rows = scan.next(usize::MAX, CHUNK_BYTES).await?
             && !rows.is_empty()
         {
@@ -241,7 +243,7 @@ impl Cell {
         }
         let (table, keys) =
             (range.share.table, KeyRange { start: from.clone(), end: range.share.keys.end.clone() });
-        let mut scan = self.scan(copied_scan(table, keys, Some(at), false), soon()).await?;
+        let mut scan = self.scan(copied_scan(table, keys, Some(at), false), step_deadline()).await?;
         let (mut rows, mut bytes, home) = (Vec::new(), 0, self.home());
         while let chunk = scan.next(usize::MAX, CHUNK_BYTES).await?
             && !chunk.is_empty()
@@ -294,8 +296,9 @@ impl Cell {
         let keys = KeyRange { start: key.clone(), end: Some([&key[..], &[0]].concat().into()) };
         // Only the row's cohort is asked.
         let slice = Slice::around(row_hash(table, key));
-        let mut scan =
-            self.scan(ScanRequest { slice, ..copied_scan(table, keys, Some(at), false) }, soon()).await?;
+        let mut scan = self
+            .scan(ScanRequest { slice, ..copied_scan(table, keys, Some(at), false) }, step_deadline())
+            .await?;
         Ok(scan.next(1, CHUNK_BYTES).await?.pop().map(|row| Copied::of(self.home(), table, row)))
     }
 }

@@ -1,7 +1,7 @@
 //! What operators do with a group: they change its writers, and allow large deletions.
 
-use super::progress::{Noted, ProgressKey};
-use super::{GeoError, copied_scan, soon};
+use super::progress::{ProgressKey, ProgressRow};
+use super::{GeoError, copied_scan, step_deadline};
 use crate::cell::Cell;
 use crate::rules::geo::full_sync::RangeSync;
 use crate::rules::geo::group::{GeoGroup, GeoRange, WriterChange};
@@ -199,7 +199,8 @@ impl Cell {
     ) -> Result<(), GeoError> {
         let (share, divergent_writes, home, mut adopted) =
             (&range.share, range.divergent_spans(), self.home(), 0);
-        let mut scan = self.scan(copied_scan(share.table, share.keys.clone(), None, false), soon()).await?;
+        let mut scan =
+            self.scan(copied_scan(share.table, share.keys.clone(), None, false), step_deadline()).await?;
         while let mut rows = scan.next(ROWS_MAX, BYTES_MAX).await?
             && !rows.is_empty()
         {
@@ -221,7 +222,8 @@ impl Cell {
                 self.commit(rows.into_iter().map(again).collect()).await?;
             }
         }
-        let full_sync: Noted<RangeSync> = self.noted(group, ProgressKey::Merge(range.id), None).await?;
+        let full_sync: ProgressRow<RangeSync> =
+            self.progress_row(group, ProgressKey::Merge(range.id), None).await?;
         self.commit(vec![full_sync.without_value().op()]).await?;
         if 0 < adopted {
             tracing::warn!(
@@ -230,8 +232,12 @@ impl Cell {
                 "the writer of {share} has kept stray writes that it had"
             );
         }
-        self.change_group(&group.name, GeoChange::Synced { range: range.id, cleaned: range.cleaning }, soon())
-            .await
+        self.change_group(
+            &group.name,
+            GeoChange::Synced { range: range.id, cleaned: range.cleaning },
+            step_deadline(),
+        )
+        .await
     }
 
     /// Allows the full syncs that wait for consent to delete their rows. Returns the number of

@@ -4,7 +4,7 @@
 //! read, so any other peer may take steps, too.
 
 use super::{IndexQuery, KEY_BYTES_AT_ONCE};
-use crate::cell::{Cell, soon};
+use crate::cell::{Cell, step_deadline};
 use crate::peer::state::PeerState;
 use crate::rules::alerts::AlertKind;
 use crate::rules::api::ScanRequest;
@@ -112,7 +112,7 @@ impl Cell {
     /// The tables that have a configuration, or shall get one.
     async fn tables_to_configure(&self) -> Result<BTreeSet<TableId>, RequestError> {
         let rows = self
-            .boxed_scan(ScanRequest::keys(INDEX_STATES, Bytes::new(), None), soon())
+            .boxed_scan(ScanRequest::keys(INDEX_STATES, Bytes::new(), None), step_deadline())
             .await?
             .collect()
             .await?;
@@ -126,14 +126,14 @@ impl Cell {
         &self,
         table: TableId,
     ) -> Result<Option<(Option<TxClock>, TableIndexes)>, RequestError> {
-        let (version, mut indexes) = self.table_indexes(table, None, soon()).await?;
+        let (version, mut indexes) = self.table_indexes(table, None, step_deadline()).await?;
         // Read afterwards, the schema is at least as new as the one that the state follows.
-        self.refresh(soon()).await?;
+        self.refresh(step_deadline()).await?;
         let wanted = self.schema().configs().get(&table).cloned().unwrap_or_default();
         if indexes.config() == wanted {
             return Ok(Some((version, indexes)));
         }
-        let slices = self.slices(soon()).await?;
+        let slices = self.slices(step_deadline()).await?;
         let purged = indexes.follow(&wanted, Slice::new(0, slices.len() as i64).unwrap_or(Slice::ALL));
         let stored =
             self.store_indexes(table, version, &indexes, indexes.markers(table, &purged, &slices)).await?;
@@ -148,7 +148,7 @@ impl Cell {
         mut markers: Vec<RowOp>,
     ) -> Result<Option<TxClock>, RequestError> {
         markers.insert(0, RowOp { expect: vec![Expect::unchanged(version)], ..indexes.op(table) });
-        self.write_own(markers, soon()).await
+        self.write_own(markers, step_deadline()).await
     }
 
     /// Takes each index that is not ready one step further.
@@ -184,7 +184,7 @@ impl Cell {
                     None => {
                         // The markers give the step a time after all rows of the build. They also
                         // end the reservations that have searched the incomplete index.
-                        markers = indexes.markers(table, &[], &self.slices(soon()).await?);
+                        markers = indexes.markers(table, &[], &self.slices(step_deadline()).await?);
                         if index.is_unique { IndexState::Checking(Vec::new()) } else { IndexState::Ready }
                     }
                 },
@@ -223,7 +223,7 @@ impl Cell {
     ) -> Result<Option<IndexBuild>, RequestError> {
         if build.rows.is_none() {
             let all = ScanRequest::keys(table, Bytes::new(), None);
-            build.rows = Some(self.boxed_scan(all, soon()).await?.count().await?);
+            build.rows = Some(self.boxed_scan(all, step_deadline()).await?.count().await?);
         }
         let turn_ends = Instant::now() + TURN;
         loop {
@@ -232,7 +232,7 @@ impl Cell {
                 keys_only: false,
                 ..ScanRequest::keys(table, build.next.clone(), None)
             };
-            let mut scan = self.boxed_scan(request, soon()).await?;
+            let mut scan = self.boxed_scan(request, step_deadline()).await?;
             build.stuck_at = None;
             while let rows @ [_, ..] = &scan.next(ROWS_AT_ONCE, BYTES_AT_ONCE).await?[..] {
                 let (mut keys, mut bytes) = (Vec::new(), 0);
@@ -276,10 +276,10 @@ impl Cell {
             .map(|key| RowOp::new(index.rows, key, WriteOp::Update(Marker::value())))
             .collect();
         let rows = ops.len();
-        if rows != 0 && self.write_own(ops, soon()).await?.is_none() {
+        if rows != 0 && self.write_own(ops, step_deadline()).await?.is_none() {
             return Err(RequestError::Unreachable { detail: "not all cohorts took part in time".into() });
         }
-        self.give_way(bytes, rows).await;
+        self.throttle(bytes, rows).await;
         Ok(())
     }
 
@@ -293,7 +293,7 @@ impl Cell {
             order: Order::Ascending,
             at,
         };
-        let mut all = self.search(query(KeyRange::ALL, None), soon()).await?.scan;
+        let mut all = self.search(query(KeyRange::ALL, None), step_deadline()).await?.scan;
         // The last index key, and the number of its index rows so far.
         let (mut duplicates, mut last) = (Vec::new(), (None, 0));
         while let rows @ [_, ..] = &all.next(usize::MAX, KEY_BYTES_AT_ONCE).await?[..] {
@@ -303,7 +303,8 @@ impl Cell {
                     if last.0.as_ref() == Some(&index_key) { last.1 + 1 } else { 1 },
                 );
                 if last.1 == 2 {
-                    let mut scan = self.search(query(index_key.keys(), Some(all.until())), soon()).await?;
+                    let mut scan =
+                        self.search(query(index_key.keys(), Some(all.until())), step_deadline()).await?;
                     let keys: Vec<_> =
                         scan.next(2, usize::MAX).await?.into_iter().map(|(_, row)| row.key).collect();
                     duplicates.extend((keys.len() == 2).then_some(keys));
@@ -312,7 +313,7 @@ impl Cell {
                     }
                 }
             }
-            self.give_way(KEY_BYTES_AT_ONCE, 0).await;
+            self.throttle(KEY_BYTES_AT_ONCE, 0).await;
         }
         Ok(duplicates)
     }

@@ -4,7 +4,7 @@
 //! its chunks in the history, and retention frees both at about the same time.
 
 use super::{Upload, UploadError};
-use crate::cell::{Cell, soon};
+use crate::cell::{Cell, step_deadline};
 use crate::peer::state::PeerState;
 use crate::rules::api::ScanRequest;
 use crate::rules::uploads::{LargeRow, UploadRecord, record_keys, upload_of};
@@ -59,7 +59,7 @@ impl Cell {
         };
         let request = ScanRequest { slice, keys_only: false, ..ScanRequest::keys(chunks, start, end) };
         // This peer's replica answers without a new entry in the log, and each deletion checks.
-        let mut scan = self.scan_recent(request, PERIOD, soon()).await?;
+        let mut scan = self.scan_recent(request, PERIOD, step_deadline()).await?;
         while let rows @ [_, ..] = &scan.next(256, 64 << 10).await?[..] {
             *records += rows.len() as u32;
             for stored in rows {
@@ -88,7 +88,7 @@ impl Cell {
 
     async fn delete_unused(&self, mut upload: Upload) -> Result<(), UploadError> {
         let row = upload.row.clone();
-        let read = self.boxed_read(row.table, row.key.clone(), None, soon()).await?;
+        let read = self.boxed_read(row.table, row.key.clone(), None, step_deadline()).await?;
         let used = used_chunks(read.value.as_ref().and_then(LargeManifest::of), upload.id);
         let unused: Vec<u32> = upload.record.chunks().filter(|number| !used.contains(number)).collect();
         if unused.is_empty() && !used.is_empty() {
@@ -105,7 +105,7 @@ impl Cell {
                 |number: &u32| RowOp::new(row.chunks, row.chunk_key(upload.id, *number), WriteOp::Delete);
             upload.commit(record, numbers.iter().map(delete).chain([unchanged.clone()]).collect()).await?;
             metrics::counter!("skein_parts_deleted_total").increment(numbers.len() as u64);
-            self.give_way(numbers.len() * CHUNK_BYTES, 0).await;
+            self.throttle(numbers.len() * CHUNK_BYTES, 0).await;
         }
         Ok(())
     }

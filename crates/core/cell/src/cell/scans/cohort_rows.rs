@@ -115,12 +115,12 @@ impl CohortRows {
         let (wanted, position) = ((&spec).into(), (&from).into());
         let rows = u32::try_from(budget.rows).unwrap_or(u32::MAX);
         let bytes = u32::try_from(budget.bytes).unwrap_or(u32::MAX);
-        let want = match self.all {
+        let request = match self.all {
             true => RowRequest::History { spec: wanted, position, rows, bytes },
             false => RowRequest::Chunk { spec: wanted, position, rows, bytes },
         };
         let asked = Instant::now();
-        let response = self.router.ask(place, want, None, asked + timeout, None).await;
+        let response = self.router.ask(place, request, None, asked + timeout, None).await;
         *self.kept() = Some(asked);
         match response {
             Ok(RowResponse::Chunk { rows, next }) => {
@@ -187,8 +187,8 @@ pub(crate) fn count(
                 };
                 return Ok(sum + try_join_all(places.iter().map(of)).await?.iter().sum::<u64>());
             };
-            let want = RowRequest::Count { spec: (&spec).into(), position: (&from).into() };
-            match router.ask(place, want, None, until, None).await {
+            let request = RowRequest::Count { spec: (&spec).into(), position: (&from).into() };
+            match router.ask(place, request, None, until, None).await {
                 Ok(RowResponse::Counted { rows, next: None }) => return Ok(sum + rows),
                 Ok(RowResponse::Counted { rows, next: Some(next) }) => {
                     (sum, from, until) = (sum + rows, next.into(), Instant::now() + CHUNK_TIMEOUT)

@@ -78,14 +78,14 @@ impl Pull {
             }
         }
         let place = self.router.place_again(&place)?;
-        let want = RowRequest::Changes {
+        let request = RowRequest::Changes {
             watched,
             at,
             rows: CHUNK_ROWS as u32,
             bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
             hold: hold.min(HOLD_MAX),
         };
-        match self.router.ask(&place, want, None, Instant::now() + hold + TIMEOUT, None).await? {
+        match self.router.ask(&place, request, None, Instant::now() + hold + TIMEOUT, None).await? {
             RowResponse::Changed { rows, upto } => {
                 Ok(Changes::Written { rows: rows.into_iter().map(Into::into).collect(), upto })
             }

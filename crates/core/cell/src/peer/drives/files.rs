@@ -16,7 +16,7 @@ use std::sync::Arc;
 const TABLE_FILE: &str = "drives";
 const TABLE: Kind = Kind { name: "skein-drives", format: 2, bytes_max: 4 << 20 };
 const LABEL: Kind = Kind { name: "skein-drive", format: 1, bytes_max: 8192 };
-/// Exists while the table lists further drives, so that the loss of the table is noticed.
+/// Exists while the table lists additional drives, so that the loss of the table is noticed.
 const WITNESS_FILE: &str = "has-drives";
 const WITNESS: Kind = Kind { name: "skein-has-drives", format: 1, bytes_max: 0 };
 pub(super) const RECOVERY_FILE: &str = "recovery";
@@ -40,7 +40,7 @@ fn write(disk: &dyn Disk, name: &str, kind: Kind, value: &impl Serialize) -> Res
 }
 
 impl DriveLabel {
-    /// The label of a directory, if it is a further drive of a peer.
+    /// The label of a directory, if it is an additional drive of a peer.
     pub fn read(disk: &dyn Disk) -> Result<Option<DriveLabel>, FileError> {
         read(disk, LABEL_FILE, LABEL)
     }
@@ -61,7 +61,7 @@ impl RecoveryCopy {
 }
 
 impl DriveTable {
-    /// The table in a data directory. `None` if the peer has never had a further drive.
+    /// The table in a data directory. `None` if the peer has never had an additional drive.
     pub fn read(disk: &dyn Disk) -> Result<Option<DriveTable>, FileError> {
         match read(disk, TABLE_FILE, TABLE)? {
             None => match disk.open(WITNESS_FILE) {
@@ -87,8 +87,8 @@ impl DriveTable {
         Ok(())
     }
 
-    /// The ID and the last known path of each further drive.
-    pub fn further(&self) -> Vec<(u64, PathBuf)> {
+    /// The ID and the last known path of each additional drive.
+    pub fn additional(&self) -> Vec<(u64, PathBuf)> {
         self.drives.iter().filter(|(id, _)| **id != PRIMARY).map(|(id, it)| (*id, it.path.clone())).collect()
     }
 

@@ -1,7 +1,7 @@
 //! Chooses the drive of a new replica, and finds that of an existing one.
 //!
-//! While a replica runs on a further drive, the data directory records it as removed. So the data
-//! directory never starts a replica under that ID, whatever happens to the drive or the table.
+//! While a replica runs on an additional drive, the data directory records it as removed. So the
+//! data directory never starts a replica under that ID, whatever happens to the drive or the table.
 
 use super::{DEAD_AFTER, Drive, DriveSet, in_words};
 use crate::peer::state::PeerState;

@@ -1,4 +1,4 @@
-//! Copies of the data directory's small files on each further drive, from which a new data
+//! Copies of the data directory's small files on each additional drive, from which a new data
 //! directory is made when its disk has died.
 //!
 //! A copy is written before a replica opens, so it names the drive on which each replica has run
@@ -25,7 +25,7 @@ use std::time::Duration;
 /// A replica does not wait longer than this for the copy on a drive that hangs.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(2);
 
-/// The content of the file `recovery` on a further drive.
+/// The content of the file `recovery` on an additional drive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RecoveryCopy {
     host: HostId,
@@ -93,7 +93,7 @@ impl PeerState {
     }
 }
 
-/// A further drive that was found.
+/// An additional drive that was found.
 struct FoundDrive {
     path: PathBuf,
     disk: Arc<dyn Disk>,
@@ -146,7 +146,7 @@ impl DirectoryRecovery {
                 || format!("{} has no readable file {RECOVERY_FILE}; name another drive", path.display());
             let newest = newest.ok_or_else(none)?;
             // Another drive may be mounted at the path of a dead one, so all paths are tried.
-            let mut paths = newest.0.table.further().into_iter().map(|(_, path)| path);
+            let mut paths = newest.0.table.additional().into_iter().map(|(_, path)| path);
             let Some(next) = paths.find(|it| !found.contains_key(it)) else { break newest.clone() };
             let drive = FoundDrive::at(&next, &files).and_then(|it| match it.label.store == store {
                 true => Ok(it),
@@ -158,7 +158,7 @@ impl DirectoryRecovery {
             return Err(format!("{} is a former drive", path.display()));
         }
         let (mut drives, mut dead) = (Vec::new(), dead.to_vec());
-        for (id, listed) in copy.table.further() {
+        for (id, listed) in copy.table.additional() {
             let at = found.values().flatten().find(|it| it.label.drive == id).map(|it| it.path.clone());
             let entry = copy.table.drives.entry(id).or_default();
             let why = match at.and_then(|it| found.remove(&it)?.ok()) {

@@ -177,7 +177,7 @@ impl Router {
     pub(crate) async fn ask(
         &self,
         place: &Place,
-        want: RowRequest,
+        request: RowRequest,
         id: Option<&TxId>,
         deadline: Instant,
         mut ambiguous: Option<String>,
@@ -185,11 +185,11 @@ impl Router {
         let mut place = std::borrow::Cow::Borrowed(place);
         let mut pause = Backoff::for_rows();
         loop {
-            match self.ask_there_or_here(&place, &want, id, deadline, ambiguous.take()).await {
+            match self.ask_there_or_here(&place, &request, id, deadline, ambiguous.take()).await {
                 Err(RequestError::Moved { ambiguous: why }) => ambiguous = why,
                 answer => return answer,
             }
-            let now = self.routes.borrow().place_for(&want, place.slice).map(|place| self.near(place));
+            let now = self.routes.borrow().place_for(&request, place.slice).map(|place| self.near(place));
             let Some(now) = now else { return Err(RequestError::Moved { ambiguous }) };
             let is_news = (now.group, now.slice) != (place.group, place.slice) && !place.ahead;
             if is_news {
@@ -220,22 +220,22 @@ impl Router {
     async fn ask_there_or_here(
         &self,
         place: &Place,
-        want: &RowRequest,
+        request: &RowRequest,
         id: Option<&TxId>,
         deadline: Instant,
         ambiguous: Option<String>,
     ) -> Result<RowResponse, RequestError> {
         let first = AtomicBool::new(ambiguous.is_none());
         let (only_once, may_be_done) =
-            (matches!(want, RowRequest::WriteInMemory(_)), &AtomicBool::new(ambiguous.is_some()));
+            (matches!(request, RowRequest::WriteInMemory(_)), &AtomicBool::new(ambiguous.is_some()));
         let news = || self.replica(place.group).map(|replica| replica.leader());
-        let request =
+        let routed =
             RoutedRequest { group: place.group, hosts: &place.hosts, id, deadline, ambiguous, news: &news };
         // A dropped future may have done its work, so every later attempt counts as a repetition.
         let again = || !first.swap(false, Ordering::Relaxed);
         self.leaders
-            .ask(request, |host, until| {
-                let want = want.clone();
+            .ask(routed, |host, until| {
+                let request = request.clone();
                 let again = again();
                 async move {
                     if !place.ahead && !self.routes.borrow().is_at(place) {
@@ -249,10 +249,10 @@ impl Router {
                         if !RequestPhase::Replica.is_current() {
                             RequestPhase::Replica.enter(Instant::now());
                         }
-                        self.ask_here(place, want, again, until).await
+                        self.ask_here(place, request, again, until).await
                     } else {
                         self.forwards.increment(1);
-                        self.ask_there(host, place, want, until).await
+                        self.ask_there(host, place, request, until).await
                     };
                     if !matches!(attempt, Attempt::Done(_) | Attempt::Final(_)) {
                         RequestPhase::FindLeader.enter(Instant::now());
@@ -267,7 +267,7 @@ impl Router {
     async fn ask_here(
         &self,
         place: &Place,
-        want: RowRequest,
+        request: RowRequest,
         again: bool,
         deadline: Instant,
     ) -> Attempt<RowResponse> {
@@ -275,7 +275,7 @@ impl Router {
         if place.ahead && !cohort.owned().limited {
             return Attempt::Moved;
         }
-        match carry_out(&cohort, self, want, again, deadline).await {
+        match execute(&cohort, self, request, again, deadline).await {
             Ok(response) => Attempt::Done(response),
             Err(RequestError::Moved { .. }) => Attempt::Moved,
             // The replica closes because its rows belong to another cohort now.
@@ -295,7 +295,7 @@ impl Router {
         &self,
         host: HostId,
         place: &Place,
-        want: RowRequest,
+        request: RowRequest,
         deadline: Instant,
     ) -> Attempt<RowResponse> {
         let now = Instant::now();
@@ -307,7 +307,7 @@ impl Router {
             timeout,
             access: self.access(),
             ahead: place.ahead,
-            want,
+            request,
         }) {
             Ok(body) => body,
             Err(error) => return Attempt::NotDone(error.to_string()),
@@ -340,13 +340,13 @@ impl Router {
         &self,
         host: HostId,
         place: &Place,
-        want: RowRequest,
+        request: RowRequest,
         deadline: Instant,
     ) -> Option<RowResponse> {
         let asked = async {
             match host == self.me {
-                true => self.ask_here(place, want, false, deadline).await,
-                false => self.ask_there(host, place, want, deadline).await,
+                true => self.ask_here(place, request, false, deadline).await,
+                false => self.ask_there(host, place, request, deadline).await,
             }
         };
         match tokio::time::timeout_at(deadline, asked).await {
@@ -376,19 +376,19 @@ impl Router {
             return Err(RequestError::Moved { ambiguous: None });
         }
         // The request may be a repetition, be repeated later, or be late.
-        carry_out(&cohort, self, ask.want, true, deadline).await
+        execute(&cohort, self, ask.request, true, deadline).await
     }
 }
 
 /// Runs a request on a replica.
-async fn carry_out(
+async fn execute(
     cohort: &Cohort,
     router: &Router,
-    want: RowRequest,
+    request: RowRequest,
     again: bool,
     deadline: Instant,
 ) -> Result<RowResponse, RequestError> {
-    Ok(match want {
+    Ok(match request {
         RowRequest::Handoff(request) => {
             RowResponse::Handoff(hand_over(cohort, router.me, request, deadline).await?)
         }
@@ -422,7 +422,7 @@ async fn carry_out(
         RowRequest::Begin { begin, timeout } => {
             RowResponse::TxState(cohort.begin(begin, timeout, deadline).await?)
         }
-        RowRequest::Ask { id, fingerprint, question, outcome, about } => {
+        RowRequest::TxQuery { id, fingerprint, question, outcome, about } => {
             let asked = TxQuery { id, fingerprint, question, outcome, about };
             RowResponse::TxState(cohort.ask(asked, deadline).await?)
         }

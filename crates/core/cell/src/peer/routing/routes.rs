@@ -143,15 +143,15 @@ impl Routes {
 
     /// The current place for a request that was sent to a place with this slice. `None` if the
     /// caller has to plan the request again.
-    pub(crate) fn place_for(&self, want: &RowRequest, slice: Slice) -> Option<Place> {
-        match want {
+    pub(crate) fn place_for(&self, request: &RowRequest, slice: Slice) -> Option<Place> {
+        match request {
             RowRequest::Write(tx) => self.place(self.slice_of(tx)?).ok(),
             RowRequest::WriteInMemory(write) => self.place_at(row_hash(write.op.table, &write.op.key)).ok(),
             RowRequest::ReadInMemory { table, key } | RowRequest::Read { table, key, .. } => {
                 self.place_at(row_hash(*table, key)).ok()
             }
             RowRequest::TxStatus(id) | RowRequest::Settled { id, .. } => self.place_at(id.anchor()).ok(),
-            RowRequest::Ask { about, .. } => self.place_at(*about).ok(),
+            RowRequest::TxQuery { about, .. } => self.place_at(*about).ok(),
             RowRequest::Chunk { .. } | RowRequest::Count { .. } | RowRequest::History { .. } => {
                 self.place_of(slice)
             }

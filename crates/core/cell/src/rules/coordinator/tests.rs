@@ -120,7 +120,7 @@ impl World {
 
     /// Carries out a request, with all possible results. `outcome` is the one to record, if the
     /// request asks for that.
-    fn carry_out(&self, to: usize, question: &TxRequest, outcome: &Outcome) -> Vec<(World, SiteReply<u8>)> {
+    fn execute(&self, to: usize, question: &TxRequest, outcome: &Outcome) -> Vec<(World, SiteReply<u8>)> {
         let mut world = self.clone();
         let known = &mut world.known[to];
         let standing = match rule(known, question) {
@@ -197,7 +197,7 @@ impl World {
                 if staged {
                     let question = TxRequest::Settle { attempt, commit: None };
                     let anchor = anchor_of(&self.sites);
-                    let (world, reply) = self.carry_out(anchor, &question, &Outcome::Aborted).remove(0);
+                    let (world, reply) = self.execute(anchor, &question, &Outcome::Aborted).remove(0);
                     *self = world;
                     if let SiteReply::TxState(TxState::Decided(outcome)) = reply {
                         return self.next(at, NextStep::End(End::Decided(outcome)));
@@ -242,7 +242,7 @@ impl World {
             let question = &self.questions[usize::from(request.ticket)];
             let ending = self.running[request.from].as_ref().and_then(|it| it.core.ending().cloned());
             let outcome = ending.unwrap_or(Outcome::Aborted);
-            let mut carried_out = self.carry_out(request.to, question, &outcome);
+            let mut carried_out = self.execute(request.to, question, &outcome);
             if self.faults.moved != 0 && matches!(question, TxRequest::Begin { .. }) {
                 // The request may have been carried out, and is repeated because there was no
                 // reply.
@@ -324,7 +324,7 @@ impl World {
         let (attempt, prevent) = (look.attempt, look.prevent);
         if let Some(commit) = look.commit {
             let question = TxRequest::Settle { attempt, commit };
-            let (mut world, _) = self.carry_out(rows[look.informed], &question, &Outcome::Aborted).remove(0);
+            let (mut world, _) = self.execute(rows[look.informed], &question, &Outcome::Aborted).remove(0);
             let look = world.look.as_mut().unwrap();
             look.informed += 1;
             if look.informed == rows.len() {
@@ -334,7 +334,7 @@ impl World {
         } else if look.answers.len() < rows.len() {
             let question = TxRequest::Prepared { attempt, prevent, division: 0 };
             let (mut world, reply) =
-                self.carry_out(rows[look.answers.len()], &question, &Outcome::Aborted).remove(0);
+                self.execute(rows[look.answers.len()], &question, &Outcome::Aborted).remove(0);
             let SiteReply::TxState(standing) = reply else { unreachable!() };
             world.look.as_mut().unwrap().answers.push(Some(standing));
             all.push(world);
@@ -350,7 +350,7 @@ impl World {
                 Conclusion::Committed(time) => Some(time),
             };
             let question = TxRequest::Settle { attempt, commit };
-            let (world, reply) = self.carry_out(anchor, &question, &Outcome::Aborted).remove(0);
+            let (world, reply) = self.execute(anchor, &question, &Outcome::Aborted).remove(0);
             world.record(reply, all);
         }
     }
@@ -358,7 +358,7 @@ impl World {
     fn ask_anchor(&self, anchor: usize, all: &mut Vec<World>) {
         let look = self.look.as_ref().unwrap();
         let question = TxRequest::Staged { attempt: look.attempt, prevent: look.prevent };
-        let (world, reply) = self.carry_out(anchor, &question, &Outcome::Aborted).remove(0);
+        let (world, reply) = self.execute(anchor, &question, &Outcome::Aborted).remove(0);
         if matches!(reply, SiteReply::TxState(TxState::Staged { .. })) {
             all.push(world);
         } else {
@@ -418,7 +418,7 @@ impl World {
         let attempt = committed.unwrap() as u32;
         for (to, _) in self.sites.iter().enumerate().filter(|(_, site)| site.rows && !site.anchor) {
             let question = TxRequest::Settle { attempt, commit: Some(time) };
-            let (after, reply) = self.carry_out(to, &question, &Outcome::Aborted).remove(0);
+            let (after, reply) = self.execute(to, &question, &Outcome::Aborted).remove(0);
             let SiteReply::TxState(standing) = reply else { unreachable!() };
             assert!(knows_outcome(&standing), "{standing:?} keeps the home from forgetting: {self:#?}");
             assert_eq!(after.written[to], Some(time), "a part is missing, and nobody tells it: {self:#?}");
@@ -495,7 +495,7 @@ fn without_trouble_a_transaction_commits_at_the_latest_of_the_times() {
     let mut world = World::new(vec![site(true, true), site(true, false)], 1, NO_FAULTS);
     while let Some(request) = world.requests.iter().next().cloned() {
         let question = world.questions[usize::from(request.ticket)].clone();
-        let (mut next, reply) = world.carry_out(request.to, &question, &Outcome::Aborted).remove(0);
+        let (mut next, reply) = world.execute(request.to, &question, &Outcome::Aborted).remove(0);
         next.requests.remove(&request);
         next.hear(&request, reply);
         world = next;

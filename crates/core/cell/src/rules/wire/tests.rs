@@ -77,8 +77,8 @@ fn what_follows_a_message_makes_it_none() {
 
 #[test]
 fn what_a_client_asked_for_under_older_rights_is_refused_and_other_work_goes_on() {
-    let checked = |want, access| {
-        let call = RowCall { group: RaftGroupId(1), timeout: Duration::ZERO, access, ahead: false, want };
+    let checked = |request, access| {
+        let call = RowCall { group: RaftGroupId(1), timeout: Duration::ZERO, access, ahead: false, request };
         call.check_access(5)
     };
     let read = || RowRequest::Read { table: TableId(1), key: Bytes::new(), at: None };
@@ -124,8 +124,8 @@ fn wants() -> impl Strategy<Value = RowRequest> {
 
 proptest! {
     #[test]
-    fn a_request_comes_back_as_it_was_sent(want in wants(), group: u64, millis in 0u64..100_000) {
-        let ask = RowCall { group: RaftGroupId(group), timeout: Duration::from_millis(millis), access: 7, ahead: false, want };
+    fn a_request_comes_back_as_it_was_sent(request in wants(), group: u64, millis in 0u64..100_000) {
+        let ask = RowCall { group: RaftGroupId(group), timeout: Duration::from_millis(millis), access: 7, ahead: false, request };
         prop_assert_eq!(round(&ask), ask);
     }
 
@@ -143,8 +143,8 @@ proptest! {
     }
 
     #[test]
-    fn a_message_that_is_cut_short_is_refused(want in wants(), keep: prop::sample::Index) {
-        let ask = RowCall { group: RaftGroupId(1), timeout: Duration::ZERO, access: 0, ahead: false, want };
+    fn a_message_that_is_cut_short_is_refused(request in wants(), keep: prop::sample::Index) {
+        let ask = RowCall { group: RaftGroupId(1), timeout: Duration::ZERO, access: 0, ahead: false, request };
         let bytes = encode(&ask).unwrap();
         prop_assert!(decode::<RowCall>("request", &bytes[..keep.index(bytes.len())]).is_err());
     }

@@ -272,7 +272,7 @@ impl Proposer {
                     building,
                 );
             }
-            Verdict::Stands { standing, sequence } => {
+            Verdict::TxState { standing, sequence } => {
                 self.promise(
                     sequencer,
                     sequence,
@@ -307,11 +307,11 @@ impl Proposer {
             Verdict::Unreserved(index_keys) => {
                 let _ = reply.send(Reply::Failed(RequestError::Unreserved { index_keys }));
             }
-            Verdict::LookAgain => {
-                let _ = reply.send(Reply::LookAgain);
+            Verdict::Reread => {
+                let _ = reply.send(Reply::Reread);
             }
-            Verdict::LookAfter { sequence } => {
-                self.promise(sequencer, sequence, Waiter { id, answer: Reply::LookAgain, reply }, building);
+            Verdict::RereadAfter { sequence } => {
+                self.promise(sequencer, sequence, Waiter { id, answer: Reply::Reread, reply }, building);
             }
             Verdict::IdReused => {
                 let _ = reply.send(Reply::Failed(RequestError::IdReused { id }));

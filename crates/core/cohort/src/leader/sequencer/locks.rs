@@ -129,7 +129,7 @@ impl Sequencer {
                 return Verdict::Blocked;
             }
             if observed.sequence < self.table_event {
-                return Verdict::LookAfter { sequence: self.table_event };
+                return Verdict::RereadAfter { sequence: self.table_event };
             }
             // The transaction may commit a little later than this cohort prepares it.
             plan = match self.plan(&mut issue, tx, observed, false) {
@@ -137,7 +137,7 @@ impl Sequencer {
                 Err(Stop::Look(verdict)) => return verdict,
                 Err(Stop::Refused { refusal, newest_entry }) => {
                     let standing = TxState::Refused(refusal);
-                    return Verdict::Stands { standing, sequence: newest_entry };
+                    return Verdict::TxState { standing, sequence: newest_entry };
                 }
             };
         }
@@ -191,7 +191,7 @@ impl Sequencer {
         self.unlocked |= self.locks.get(&tx.id).is_some_and(|intent| !intent.rows.is_empty());
         self.locks.insert(Arc::new(PreparedTx::of(&held, self.bytes().saturating_sub(before))));
         let time = prepared.unwrap_or(TxClock::ZERO);
-        Verdict::Stands { standing: TxState::Prepared { time, latest }, sequence }
+        Verdict::TxState { standing: TxState::Prepared { time, latest }, sequence }
     }
 
     /// Answers all requests other than [`TxRequest::Begin`].
@@ -216,10 +216,10 @@ impl Sequencer {
             // A different transaction is staged under this ID, so the requested one can never be.
             TxRequest::Staged { attempt, .. } if other => {
                 let sequence = self.transactions.get(id).map_or(0, |tx| tx.sequence);
-                return Verdict::Stands { standing: TxState::GivenUp(*attempt), sequence };
+                return Verdict::TxState { standing: TxState::GivenUp(*attempt), sequence };
             }
             TxRequest::Settle { .. } if other => {
-                return Verdict::Stands { standing: TxState::Nothing { given_up }, sequence: 0 };
+                return Verdict::TxState { standing: TxState::Nothing { given_up }, sequence: 0 };
             }
             _ => {}
         }
@@ -247,7 +247,7 @@ impl Sequencer {
                 self.unlock(id);
                 let step = Step::GivenUp { id: id.clone(), fingerprint, attempt };
                 let sequence = self.step(id, fingerprint, ProposedState::GivenUp(attempt), &step);
-                Verdict::Stands { standing: TxState::GivenUp(attempt), sequence }
+                Verdict::TxState { standing: TxState::GivenUp(attempt), sequence }
             }
             TxDecision::Record => self.end_with(id, fingerprint, outcome.clone()),
             decision => self.answer(id, decision),
@@ -261,7 +261,7 @@ impl Sequencer {
         }
         match self.record(id, fingerprint, outcome) {
             Verdict::Decided { outcome, sequence } => {
-                Verdict::Stands { standing: TxState::Decided(outcome), sequence }
+                Verdict::TxState { standing: TxState::Decided(outcome), sequence }
             }
             other => other,
         }
@@ -313,7 +313,7 @@ impl Sequencer {
             return Err(Verdict::IdReused);
         }
         if observed.sequence < self.forgotten && known.decided.is_none() {
-            return Err(Verdict::LookAgain);
+            return Err(Verdict::Reread);
         }
         Ok(rule(&known, question))
     }
@@ -331,12 +331,12 @@ impl Sequencer {
             },
             (_, None) => TxState::Nothing { given_up: 0 },
         };
-        Verdict::Stands { standing, sequence }
+        Verdict::TxState { standing, sequence }
     }
 
     fn commit(&mut self, id: &TxId, time: TxClock) -> Verdict {
         let Some(intent) = self.unlock(id) else {
-            return Verdict::Stands { standing: TxState::Nothing { given_up: 0 }, sequence: 0 };
+            return Verdict::TxState { standing: TxState::Nothing { given_up: 0 }, sequence: 0 };
         };
         let (fingerprint, attempt) = (intent.fingerprint, intent.attempt.number);
         let outcome = Outcome::Committed(time);
@@ -352,7 +352,7 @@ impl Sequencer {
             // The record remains without its rows until all participants know the outcome.
             self.locks.insert(Arc::new(intent.as_committed(time)));
         }
-        Verdict::Stands { standing: TxState::Decided(outcome), sequence }
+        Verdict::TxState { standing: TxState::Decided(outcome), sequence }
     }
 
     fn unlock(&mut self, id: &TxId) -> Option<Arc<PreparedTx>> {
@@ -377,7 +377,7 @@ impl Sequencer {
         let about = id.anchor();
         let asked = TxQuery { id: id.clone(), fingerprint: 0, question, outcome: Outcome::Aborted, about };
         match self.ask(|_| (), &asked, 0, observed) {
-            Verdict::Stands { standing: TxState::Decided(outcome), sequence } => {
+            Verdict::TxState { standing: TxState::Decided(outcome), sequence } => {
                 Verdict::Decided { outcome, sequence }
             }
             other => other,

@@ -156,7 +156,7 @@ impl Sequencer {
         // state, not with each other, and the ceiling of a freeze is determined only when it is
         // applied.
         if self.changed_at == self.sequence {
-            return Verdict::LookAgain;
+            return Verdict::Reread;
         }
         if !self.ownership.apply(step, TxClock::ZERO) {
             return Verdict::StaleHandoff;

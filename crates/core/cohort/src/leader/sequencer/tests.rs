@@ -206,7 +206,7 @@ fn a_look_up_older_than_the_memory_is_done_again() {
     b.sequencer.applied(MEMORY + 1);
     let create = b.tx(vec![row("a", WriteOp::Create(value("2")))]);
     let old = Observed { sequence: 0, rows: vec![Latest::default()], ..Observed::default() };
-    assert_eq!(b.write(&create, &old), Verdict::LookAgain);
+    assert_eq!(b.write(&create, &old), Verdict::Reread);
     let fresh = Observed { sequence: 1, rows: vec![Latest::default()], ..Observed::default() };
     assert_eq!(refused(&b.write(&create, &fresh)), Refusal::Collision { op: 0 });
     let unconditional = b.tx(vec![row("a", WriteOp::Update(value("3")))]);
@@ -323,7 +323,7 @@ fn what_was_looked_up_for_an_earlier_leader_is_looked_up_again() {
     b.sequencer = Sequencer::new(EntryLeadership { term: 4, first: 12 }, 7);
     let tx = b.tx(vec![row("a", WriteOp::Create(value("1")))]);
     let seen = |sequence| Observed { sequence, rows: vec![Latest::default()], ..Observed::default() };
-    assert_eq!(b.write(&tx, &seen(10)), Verdict::LookAgain);
+    assert_eq!(b.write(&tx, &seen(10)), Verdict::Reread);
     committed(&b.write(&tx, &seen(11)));
     let entry = b.take();
     assert_eq!(
@@ -359,7 +359,7 @@ fn a_change_never_starts_from_a_result_that_a_put_in_the_same_entry_has_replaced
         let tx = bench.tx(vec![row("a", op)]);
         bench.write(&tx, &Observed::default())
     });
-    assert_eq!(verdicts[2], Verdict::LookAfter { sequence: 1 });
+    assert_eq!(verdicts[2], Verdict::RereadAfter { sequence: 1 });
 }
 
 #[test]
@@ -371,7 +371,7 @@ fn an_expensive_change_of_a_proposed_value_is_left_to_the_next_look_up() {
         let tx = bench.tx(vec![row("a", WriteOp::Change(patch))]);
         bench.write(&tx, &Observed::default())
     });
-    assert_eq!(verdicts[1], Verdict::LookAfter { sequence: 1 });
+    assert_eq!(verdicts[1], Verdict::RereadAfter { sequence: 1 });
 }
 
 #[test]
@@ -382,7 +382,7 @@ fn a_look_up_from_before_an_event_of_a_table_is_repeated() {
     let event = bench.tx(vec![RowOp::new(MARKERS, marker.key(), WriteOp::Update(Marker::value()))]);
     committed(&bench.write(&event, &Observed::default()));
     let put = bench.tx(vec![row("a", WriteOp::Update(value("1")))]);
-    assert_eq!(bench.write(&put, &Observed::default()), Verdict::LookAfter { sequence: 1 });
+    assert_eq!(bench.write(&put, &Observed::default()), Verdict::RereadAfter { sequence: 1 });
     bench.take();
     committed(&bench.write(&put, &Observed { sequence: 1, ..Observed::default() }));
 }

@@ -167,7 +167,7 @@ impl Cluster {
                         self.kill(node);
                         return Some(result);
                     }
-                    _ => self.carry_out(node, effect),
+                    _ => self.execute(node, effect),
                 }
             }
             let start = core.ids().start();
@@ -199,7 +199,7 @@ impl Cluster {
         }
     }
 
-    fn carry_out(&mut self, node: u64, effect: Effect) {
+    fn execute(&mut self, node: u64, effect: Effect) {
         use super::disk::Write;
         let log = self.logs.get_mut(&node).unwrap();
         let disk = self.disks.get_mut(&node).unwrap();

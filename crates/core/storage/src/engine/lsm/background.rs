@@ -2,7 +2,7 @@
 
 use super::pool::Core;
 use super::{LsmShared, checkpoint, lock};
-use crate::blocking::{Urgency, give_way};
+use crate::blocking::{Urgency, throttle};
 use crate::disk::shown;
 use crate::engine::{EngineStats, Keyspace};
 use lsm_tree::AbstractTree;
@@ -71,7 +71,7 @@ pub(super) fn compactions_of_history(core: &Core) {
 
 fn compact(core: &Core, of_these: impl Fn(Keyspace) -> bool) {
     // If compactions fall behind at this priority, writers are slowed down.
-    give_way(Urgency::Whenever);
+    throttle(Urgency::Whenever);
     while let Some((shared, keyspace)) = core.next_compaction(&of_these) {
         let mut retry = None;
         match compact_until_in_shape(&shared, keyspace) {

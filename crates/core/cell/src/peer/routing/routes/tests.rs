@@ -67,7 +67,7 @@ fn rows_of_one_slice_are_in_one_place_or_in_several() {
     assert_eq!(after.place_of(slice(6, 8)).map(|place| place.group), Some(RaftGroupId(5)));
     assert_eq!(after.slice_indexes(slice(0, 2)), [0, 2]);
     assert_eq!(after.slice_indexes(slice(6, 8)), [2]);
-    let read = |hash| RowRequest::Ask {
+    let read = |hash| RowRequest::TxQuery {
         id: TxId::from_be_bytes(&[1]),
         fingerprint: 0,
         question: skein_cohort::two_phase::TxRequest::Decide { owner: None },

@@ -81,14 +81,14 @@ impl Bench {
 
 fn prepared(verdict: &Verdict) -> TxClock {
     match verdict {
-        Verdict::Stands { standing: TxState::Prepared { time, .. }, .. } => *time,
+        Verdict::TxState { standing: TxState::Prepared { time, .. }, .. } => *time,
         other => panic!("should be prepared: {other:?}"),
     }
 }
 
 fn standing(verdict: Verdict) -> TxState {
     match verdict {
-        Verdict::Stands { standing, .. } => standing,
+        Verdict::TxState { standing, .. } => standing,
         other => panic!("should say how it stands: {other:?}"),
     }
 }
@@ -241,5 +241,5 @@ fn what_is_proposed_about_one_that_waits_is_not_forgotten() {
     b.sequencer.awaited_no_more(&waits.id);
     let begin = Begin { attempt: 2, ..begin };
     let verdict = b.sequencer.begin(|_, after| after, &begin, 0, &observed);
-    assert_ne!(verdict, Verdict::LookAgain, "nobody waits any more, and nothing is kept for ever");
+    assert_ne!(verdict, Verdict::Reread, "nobody waits any more, and nothing is kept for ever");
 }

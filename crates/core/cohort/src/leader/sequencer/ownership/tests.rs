@@ -100,7 +100,7 @@ fn nothing_that_comes_after_a_seal_has_to_do_with_the_slice() {
     assert_eq!(bench.give_up(id_in(half(1))), Verdict::Moved);
     assert!(matches!(bench.write(&tx(0, &[0])), Verdict::Decided { .. }));
     // If the anchor is another cohort, this cohort need not own the outcome.
-    assert!(matches!(bench.begin(tx(1, &[0]), false), Verdict::Stands { .. }));
+    assert!(matches!(bench.begin(tx(1, &[0]), false), Verdict::TxState { .. }));
     let entry = bench.entry().unwrap();
     assert_eq!((entry.ownership_steps.len(), entry.decisions.len()), (1, 2));
     // A repeated request gets the same freeze. A request for another epoch is refused.
@@ -114,16 +114,16 @@ fn a_seal_waits_for_what_is_undecided_and_has_to_do_with_it_and_no_more_begins()
     let mut bench = Bench::new();
     bench.step(OwnershipStep::StartExport { slice: half(1), to: TO, epoch: 1 });
     let held = tx(0, &[1]);
-    assert!(matches!(bench.begin(held.clone(), true), Verdict::Stands { .. }));
+    assert!(matches!(bench.begin(held.clone(), true), Verdict::TxState { .. }));
     assert_eq!(bench.change(sealing()), Verdict::TransactionsPending { held: 1 });
     let another = Transaction { id: TxId::from_be_bytes(&[0, 200]), ..tx(0, &[1]) };
     assert_eq!(bench.begin(another, false), Verdict::Moved);
     let stays = Transaction { id: TxId::from_be_bytes(&[0, 201]), ..tx(0, &[0]) };
-    assert!(matches!(bench.begin(stays, false), Verdict::Stands { .. }));
+    assert!(matches!(bench.begin(stays, false), Verdict::TxState { .. }));
     // Other writes continue, because only this row is locked.
     assert_eq!(bench.write(&tx(1, &[1])), Verdict::Blocked);
     assert!(matches!(bench.write(&tx(1, &[])), Verdict::Decided { .. }));
-    assert!(matches!(bench.give_up(held.id), Verdict::Stands { .. }));
+    assert!(matches!(bench.give_up(held.id), Verdict::TxState { .. }));
     assert!(matches!(bench.change(sealing()), Verdict::OwnershipChanged { .. }));
 }
 
@@ -132,7 +132,7 @@ fn a_seal_does_not_wait_for_what_all_participants_know() {
     let mut bench = Bench::new();
     bench.step(OwnershipStep::StartExport { slice: half(1), to: TO, epoch: 1 });
     let held = tx(1, &[1]);
-    assert!(matches!(bench.begin(held.clone(), true), Verdict::Stands { .. }));
+    assert!(matches!(bench.begin(held.clone(), true), Verdict::TxState { .. }));
     let question = TxRequest::Settle { attempt: 1, commit: Some(TxClock(500)) };
     let (id, about) = (held.id.clone(), held.id.anchor());
     let asked = TxQuery { id, fingerprint: 0, question, outcome: Outcome::Aborted, about };
@@ -154,7 +154,7 @@ fn who_is_done_with_waiting_lets_transactions_begin_again() {
     );
     assert_eq!(bench.begin(tx(1, &[0]), true), Verdict::Moved);
     bench.0.reopen();
-    assert!(matches!(bench.begin(tx(1, &[0]), true), Verdict::Stands { .. }));
+    assert!(matches!(bench.begin(tx(1, &[0]), true), Verdict::TxState { .. }));
 }
 
 #[test]
@@ -172,14 +172,14 @@ fn opening_waits_for_everything_undecided_and_goes_above_the_ceiling_and_the_hor
     assert_eq!(passed.get(), TxClock(70));
     assert_eq!(bench.entry().unwrap().horizons, vec![(None, TxClock(70))]);
     bench.step(OwnershipStep::StartImport { slice: half(1), from: TO, epoch: 2 });
-    assert!(matches!(bench.begin(tx(0, &[0]), true), Verdict::Stands { .. }));
+    assert!(matches!(bench.begin(tx(0, &[0]), true), Verdict::TxState { .. }));
     let second = OwnershipCommand::Open {
         step: OwnershipStep::Open { epoch: 2 },
         ceiling: TxClock(50),
         horizons: Vec::new(),
     };
     assert_eq!(bench.change(second.clone()), Verdict::TransactionsPending { held: 1 });
-    assert!(matches!(bench.give_up(id_in(half(0))), Verdict::Stands { .. }));
+    assert!(matches!(bench.give_up(id_in(half(0))), Verdict::TxState { .. }));
     bench.entry();
     assert!(matches!(bench.change(second), Verdict::OwnershipChanged { .. }));
     assert!(matches!(bench.write(&tx(0, &[1])), Verdict::Decided { .. }));
@@ -199,7 +199,7 @@ fn what_came_to_nothing_elsewhere_is_not_noted_before_it_has_ended_here() {
     // The anchor is still another cohort, and has aborted the transaction.
     let id = id_in(half(1));
     let part = Transaction { id: id.clone(), ..tx(0, &[0]) };
-    assert!(matches!(bench.begin(part.clone(), false), Verdict::Stands { .. }));
+    assert!(matches!(bench.begin(part.clone(), false), Verdict::TxState { .. }));
     bench.entry();
     let told = |outcome| {
         let record = TxRecord { outcome, fingerprint: 0, decided_at: TxClock(5) };
@@ -220,7 +220,7 @@ fn what_came_to_nothing_elsewhere_is_not_noted_before_it_has_ended_here() {
     assert!(matches!(bench.change(told(TxOutcome::Aborted)), Verdict::OwnershipChanged { .. }));
     bench.entry();
     // A late duplicate finds that the transaction was aborted.
-    let Verdict::Stands { standing, .. } = bench.begin(part, false) else { panic!("it is known") };
+    let Verdict::TxState { standing, .. } = bench.begin(part, false) else { panic!("it is known") };
     assert_eq!(standing, crate::rules::two_phase::TxState::Decided(Outcome::Aborted));
 }
 
@@ -240,7 +240,7 @@ fn what_chunks_tell_of_transactions_is_known_before_it_is_applied() {
     let command = OwnershipCommand::Step { step, records };
     assert!(matches!(bench.change(command.clone()), Verdict::OwnershipChanged { .. }));
     // A second step has to wait for the next entry.
-    assert_eq!(bench.change(command), Verdict::LookAgain);
-    let Verdict::Stands { standing, .. } = bench.begin(tx(0, &[0]), true) else { panic!("it was given up") };
+    assert_eq!(bench.change(command), Verdict::Reread);
+    let Verdict::TxState { standing, .. } = bench.begin(tx(0, &[0]), true) else { panic!("it was given up") };
     assert_eq!(standing, crate::rules::two_phase::TxState::GivenUp(1));
 }

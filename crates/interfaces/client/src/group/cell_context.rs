@@ -19,37 +19,39 @@ use tokio::time::Instant;
 pub(super) const IN_GROUP: &str = "in-group";
 
 /// The work of a group's client in one cell.
-pub(crate) struct Visit {
+pub(crate) struct CellContext {
     pub(super) cells: Arc<Cells>,
     /// The position of the cell.
     pub(super) cell: usize,
-    pub(super) purpose: Purpose,
+    pub(super) failover: Failover,
     /// Why the cell has not served a read. The body of a transaction may hide that.
     pub(super) trouble: Mutex<Option<Error>>,
 }
 
+/// When a request may move on to another cell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum Failover {
     /// The application has chosen the cell.
-    Chosen,
-    /// The client has chosen it, and may go on to another one.
-    Routed,
-    /// The same, even if a write may have happened.
-    Repeatable,
+    Never,
+    /// The client has chosen the cell, and may try another one unless a write may have been
+    /// applied.
+    IfNotApplied,
+    /// The request is idempotent, so it may move on even if a write may have been applied.
+    Always,
     /// A read that compares all cells, and so waits for no write.
-    Compared,
+    NeverAndNoWait,
 }
 
-impl Visit {
+impl CellContext {
     /// Whether the request is right only if a group has its rows. A table of the same name is
     /// another table otherwise.
     fn needs_group(&self) -> bool {
-        self.cell != 0 && self.purpose != Purpose::Chosen
+        self.cell != 0 && self.failover != Failover::Never
     }
 
     /// When the request gives the cell up.
     fn leaves(&self, after: Duration, deadline: Instant) -> Instant {
-        if self.purpose == Purpose::Chosen { deadline } else { deadline.min(Instant::now() + after) }
+        if self.failover == Failover::Never { deadline } else { deadline.min(Instant::now() + after) }
     }
 
     /// Reads a row.
@@ -65,7 +67,7 @@ impl Visit {
         request.deadline = self.leaves(patience, request.deadline);
         request.call = client.inner.pool.in_cell(request.call);
         let plain = request.call.clone();
-        if let Some(write) = awaited.filter(|_| self.purpose != Purpose::Compared) {
+        if let Some(write) = awaited.filter(|_| self.failover != Failover::NeverAndNoWait) {
             // The answer that the cell is behind has to arrive before the client gives it up.
             let within = request.deadline.saturating_duration_since(Instant::now()).min(patience) / 2;
             let within = within.min(client.inner.config.attempt / 2);
@@ -119,7 +121,7 @@ impl Visit {
         let leaves = self.leaves(self.cells.config.switch_writes_after + waits, deadline);
         let mut result = inner.write_and_answer(&call, scope, given, leaves).await;
         if let Err(Error::Unknown { id, .. }) = &result
-            && self.purpose == Purpose::Routed
+            && self.failover == Failover::IfNotApplied
             && Instant::now() < deadline
         {
             // Further requests need not wait for this one.

@@ -68,29 +68,29 @@ impl From<Exit> for ExitCode {
 
 /// An error message for the user: what failed, why, and what to do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Trouble {
+pub struct CliError {
     exit: Exit,
     what: String,
     because: Vec<String>,
     next: Option<String>,
 }
 
-impl Trouble {
+impl CliError {
     /// Creates an error that ends the process with `exit`. `what` is one clause, such as `cannot
     /// open DIR`.
-    pub fn new(exit: Exit, what: impl Into<String>) -> Trouble {
-        Trouble { exit, what: what.into(), because: Vec::new(), next: None }
+    pub fn new(exit: Exit, what: impl Into<String>) -> CliError {
+        CliError { exit, what: what.into(), because: Vec::new(), next: None }
     }
 
     /// Adds a cause, one level below the previous one.
-    pub fn because(mut self, reason: impl fmt::Display) -> Trouble {
+    pub fn because(mut self, reason: impl fmt::Display) -> CliError {
         self.because.push(reason.to_string());
         self
     }
 
     /// Adds an error and its chain of sources. Skips a source whose text already ends the previous
     /// one.
-    pub fn because_of(mut self, error: &(dyn Error + 'static)) -> Trouble {
+    pub fn because_of(mut self, error: &(dyn Error + 'static)) -> CliError {
         let mut next = Some(error);
         while let Some(error) = next {
             let text = error.to_string();
@@ -103,7 +103,7 @@ impl Trouble {
     }
 
     /// Adds advice on what to do next.
-    pub fn next(mut self, advice: impl Into<String>) -> Trouble {
+    pub fn next(mut self, advice: impl Into<String>) -> CliError {
         self.next = Some(advice.into());
         self
     }
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn trouble_tells_what_happened_because_of_what_and_what_to_do() {
         let cause = Outer(io::Error::other("no such disk"));
-        let trouble = Trouble::new(Exit::Failed, "cannot serve /data").because_of(&cause).next("plug it in");
+        let trouble = CliError::new(Exit::Failed, "cannot serve /data").because_of(&cause).next("plug it in");
         assert_eq!(
             trouble.render(),
             "skein: cannot serve /data\n  because: open the log\n           no such disk\n  next:    plug it in\n"
@@ -156,7 +156,7 @@ mod tests {
     fn a_cause_that_its_parent_already_quotes_is_not_said_twice() {
         let inner = io::Error::other("no such disk");
         let outer = io::Error::other(format!("read /data: {inner}"));
-        let trouble = Trouble::new(Exit::Failed, "stopped").because_of(&outer).because_of(&inner);
+        let trouble = CliError::new(Exit::Failed, "stopped").because_of(&outer).because_of(&inner);
         assert_eq!(trouble.render(), "skein: stopped\n  because: read /data: no such disk\n");
     }
 

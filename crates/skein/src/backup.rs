@@ -10,12 +10,12 @@ use crate::units::{CopyRate, Span, date_and_time};
 use http::Method;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::{Value, json};
-use skein_backup::source::{self, CATALOG_KEYS, OUTCOMES, Request, Response, Source, SourceError};
+use skein_backup::source::{self, Request, Response, Source, SourceError};
 use skein_backup::{
     BackupError, Depth, Job, Keep, Key, Manifest, Plan, Repository, Target, Timeline, moment,
 };
 use skein_cell::{BackupSchedule, BackupStatus};
-use skein_model::apps::{CODE, DEAD, EVENTS, RUNS};
+use skein_model::system_tables::{APP_CODE, APP_EVENTS, APP_RUNS, CATALOG_KEYS, DEAD_LETTERS, OUTCOMES};
 use skein_model::{Schema, TableId, TxClock, locked};
 use skein_server::operating::size;
 use std::os::unix::fs::MetadataExt;
@@ -245,10 +245,10 @@ fn versions(backup: &Manifest) -> u64 {
 fn name_of(schema: &Schema, table: TableId) -> String {
     match table {
         CATALOG_KEYS => "/catalog".to_owned(),
-        EVENTS => "/events".to_owned(),
-        RUNS => "/runs".to_owned(),
-        DEAD => "/dead-events".to_owned(),
-        CODE => "/apps".to_owned(),
+        APP_EVENTS => "/events".to_owned(),
+        APP_RUNS => "/runs".to_owned(),
+        DEAD_LETTERS => "/dead-events".to_owned(),
+        APP_CODE => "/apps".to_owned(),
         OUTCOMES => "/tx-status".to_owned(),
         _ => schema.name_of(table).map_or_else(|| table.to_string(), str::to_owned),
     }

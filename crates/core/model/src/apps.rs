@@ -4,23 +4,15 @@ mod event;
 
 pub use event::{ChangedValue, EventKey, RowChange};
 
-use crate::table_events::MARKERS;
+use crate::system_tables::{APP_CODE, APP_EVENTS, APP_RUNS, DEAD_LETTERS, MARKERS};
 use crate::{Marker, RowOp, Schema, Slice, TableId, TxClock, WriteOp};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The events that wait for their handlers, by [`EventKey`].
-pub const EVENTS: TableId = TableId(MARKERS.0 + 11);
-/// The records of runs, with their replies.
-pub const RUNS: TableId = TableId(MARKERS.0 + 12);
-/// The events that have failed for good.
-pub const DEAD: TableId = TableId(MARKERS.0 + 13);
-/// The code of apps, and a copy of the [`AppState`] for backups.
-pub const CODE: TableId = TableId(MARKERS.0 + 14);
 /// All tables of apps, in ascending order.
-pub const APP_TABLES: [TableId; 4] = [EVENTS, RUNS, DEAD, CODE];
-/// The key in [`CODE`] of the copy of the [`AppState`].
+pub const APP_TABLES: [TableId; 4] = [APP_EVENTS, APP_RUNS, DEAD_LETTERS, APP_CODE];
+/// The key in [`APP_CODE`] of the copy of the [`AppState`].
 pub const STATE_KEY: &[u8] = b"apps";
 
 /// The most apps of a cell.
@@ -93,7 +85,8 @@ impl Default for AppLimits {
 /// Uploaded code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Code {
-    /// Names its row in [`CODE`]. Each upload has a new ID, so deleting old code harms no upload.
+    /// Names its row in [`APP_CODE`]. Each upload has a new ID, so deleting old code harms no
+    /// upload.
     pub id: u64,
     /// The SHA-256 of the code.
     pub digest: [u8; 32],

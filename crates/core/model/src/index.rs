@@ -3,7 +3,7 @@
 
 use crate::anchor::place;
 use crate::patch::reader::{STRING_WORK, Unescaped, for_each_element, get};
-use crate::table_events::MARKERS;
+use crate::system_tables::FIRST_INDEX;
 use crate::{Budget, ContentType, Cost, KeyRange, OverBudget, PatchFault, TableId, TxClock, Value, row_hash};
 use bytes::{BufMut, Bytes};
 use serde::{Deserialize, Serialize};
@@ -19,13 +19,6 @@ pub const INDEX_KEYS_MAX: usize = 1000;
 pub const ORDERED_BYTES_MAX: usize = 256;
 /// The most bytes that the key of an index row has besides the key of its row.
 pub const KEY_OVERHEAD_MAX: usize = 2 * ORDERED_BYTES_MAX + 64;
-
-/// The table that has the state of each table's indexes.
-pub const INDEX_STATES: TableId = TableId(MARKERS.0 + 15);
-/// The table with the [reservations](UniqueReservation) on index keys of unique indexes.
-pub const RESERVATIONS: TableId = TableId(MARKERS.0 + 16);
-/// The first hidden table of indexes. They reach to the last reserved ID.
-const FIRST_HIDDEN: u64 = MARKERS.0 + (1 << 31);
 
 /// The first byte of an index key.
 const BOOLEAN: u8 = 1;
@@ -46,8 +39,8 @@ pub struct Index {
 impl Index {
     /// The index of a table on a member.
     pub fn new(table: TableId, pointer: String, is_unique: bool) -> Index {
-        let number = u64::from(row_hash(table, pointer.as_bytes())) % (u64::MAX - FIRST_HIDDEN);
-        Index { rows: TableId(FIRST_HIDDEN + number), pointer, is_unique }
+        let number = u64::from(row_hash(table, pointer.as_bytes())) % (u64::MAX - FIRST_INDEX.0);
+        Index { rows: TableId(FIRST_INDEX.0 + number), pointer, is_unique }
     }
 
     /// The distinct index keys of a value, in ascending order. `None` if there are more than

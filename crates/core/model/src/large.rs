@@ -1,7 +1,7 @@
 //! Large values: a manifest in the row, and chunks in a hidden table.
 //! `docs/internals/large-values.md` has the whole picture.
 
-use crate::table_events::MARKERS;
+use crate::system_tables::FIRST_CHUNKS;
 use crate::{ContentType, TableId, Value};
 use bytes::{Buf, BufMut};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,8 +14,6 @@ pub const CHUNK_BYTES: usize = 1 << 20;
 pub const LARGE_BYTES_MAX: u64 = 16 << 30;
 /// Only tables with lower IDs can have large values.
 pub const TABLE_IDS_END: u64 = 1 << 30;
-/// The hidden table with the chunks of table 0. Those of the other tables follow.
-pub const FIRST_CHUNKS: TableId = TableId(MARKERS.0 + TABLE_IDS_END);
 
 impl TableId {
     /// The hidden table with the chunks of this table's large values, if it can have any.
@@ -122,6 +120,7 @@ impl Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::system_tables::MARKERS;
     use proptest::prelude::*;
 
     #[test]

@@ -3,8 +3,8 @@
 //!
 //! Nothing here opens a file, reads a clock or generates random numbers. The caller passes all of
 //! these as arguments. Read in this order: [`ids`], [`clock`], [`row`], [`tx`], [`anchor`],
-//! [`window`], [`schema`], [`atlas`], [`access`], [`table_events`], [`origin`], [`apps`],
-//! [`index`], [`budget`], [`large`], [`frames`].
+//! [`window`], [`schema`], [`atlas`], [`access`], [`system_tables`], [`table_events`], [`origin`],
+//! [`apps`], [`index`], [`budget`], [`large`], [`frames`].
 #![forbid(unsafe_code)]
 
 #[macro_use]
@@ -32,6 +32,7 @@ pub mod planted;
 pub mod probe;
 pub mod row;
 pub mod schema;
+pub mod system_tables;
 pub mod table_events;
 pub mod tx;
 pub mod window;

@@ -4,15 +4,12 @@
 //! with the greater origin wins everywhere. `docs/internals/groups.md` has the whole picture.
 
 use crate::anchor::place;
-use crate::table_events::MARKERS;
+use crate::system_tables::CONFLICTS;
 use crate::{ContentType, Lifetime, SiteId, TableId, TxClock, Value, row_hash};
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
-
-/// The table that lists the writes that have lost a [`Conflict`] to a write in this cell.
-pub const CONFLICTS: TableId = TableId(MARKERS.0 + 6);
 
 /// The time and the cell of a client's write. The order decides conflicts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

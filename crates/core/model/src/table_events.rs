@@ -7,22 +7,11 @@
 
 use crate::apps::{QueueId, Trigger};
 use crate::index::Index;
+use crate::system_tables::MARKERS;
 use crate::{ContentType, Slice, TableId, TxClock, Value};
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-
-/// The table to which markers are written.
-pub const MARKERS: TableId = TableId(0xFFFF_FFFF_0000_0000);
-/// The table that keeps the name and the settings of each dropped table, by its ID.
-pub const DROPPED: TableId = TableId(MARKERS.0 + 1);
-
-impl TableId {
-    /// Whether the ID belongs to the server. The very highest ID does not.
-    pub fn is_reserved(self) -> bool {
-        MARKERS <= self && self.0 != u64::MAX
-    }
-}
 
 named! {
     /// What happens to a table. The order is part of the format of markers.

@@ -25,7 +25,8 @@ use futures_util::future::BoxFuture;
 use skein_cell::catalog::CatalogState;
 use skein_cell::{Cell, ReadReply, RequestError, ScanRequest, ScanRow, TxOutcome};
 use skein_model::access::UserNumber;
-use skein_model::apps::{App, CODE};
+use skein_model::apps::App;
+use skein_model::system_tables::APP_CODE;
 use skein_model::{PatchFault, Refusal, RowOp, TableId, Transaction, TxClock, WriteOp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -188,7 +189,7 @@ impl Apps {
 
     /// A time at which reads see all that has been committed. `None` if a cohort does not answer.
     async fn snapshot(&self, deadline: Instant) -> Option<TxClock> {
-        self.scan(with_prefix(CODE, b"none"), (0, 0), deadline).await.ok().map(|(_, time)| time)
+        self.scan(with_prefix(APP_CODE, b"none"), (0, 0), deadline).await.ok().map(|(_, time)| time)
     }
 
     fn count(&self, request: ScanRequest, deadline: Instant) -> BoxFuture<'_, Result<u64, RequestError>> {

@@ -1,12 +1,13 @@
 //! Writes backups.
 
 use crate::manifest::Segment;
-use crate::source::{CATALOG_KEYS, Cut, OUTCOMES, Page, Request, Response, Source, SourceError};
+use crate::source::{Cut, Page, Request, Response, Source, SourceError};
 use crate::target::patiently;
 use crate::{BackupError, BackupId, Coverage, Kind, Manifest, Repository, TableBackup, Target, Timeline};
 use bytes::Bytes;
 use futures_util::future::join;
 use skein_model::planted::{self, Bug};
+use skein_model::system_tables::{CATALOG_KEYS, OUTCOMES};
 use skein_model::{Pick, TableId, TxClock, Window};
 use std::time::Duration;
 

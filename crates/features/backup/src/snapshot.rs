@@ -3,11 +3,12 @@
 use crate::block::{self, Digest};
 use crate::frame::Framing;
 use crate::manifest::Segment;
-use crate::source::{CATALOG_KEYS, Cut};
+use crate::source::Cut;
 use crate::target::patiently;
 use crate::{BackupError, BackupId, Coverage, Kind, Manifest, Repository, TableBackup};
 use bytes::Bytes;
 use skein_model::apps::APP_TABLES;
+use skein_model::system_tables::CATALOG_KEYS;
 use skein_model::{KeyRange, Schema, TableId, TxClock};
 use skein_storage::rows::ScanRow;
 use std::cmp::Reverse;

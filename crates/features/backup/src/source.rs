@@ -6,15 +6,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use skein_model::table_events::MARKERS;
 use skein_model::{TableId, TxClock, Window};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-
-pub use skein_storage::rows::OUTCOMES;
-
-/// In backups, the users' keys of the catalog are the rows of this table.
-pub const CATALOG_KEYS: TableId = TableId(MARKERS.0 + 3);
 
 /// A cell that can be backed up.
 pub trait Source: Sync {

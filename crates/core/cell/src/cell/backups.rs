@@ -15,18 +15,16 @@ use crate::rules::wire::{RowRequest, RowResponse};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join, try_join_all};
 use skein_backup::block;
-use skein_backup::source::{CATALOG_KEYS, Cut, Page, Request, Response, Source, SourceError};
+use skein_backup::source::{Cut, Page, Request, Response, Source, SourceError};
 use skein_cohort::RequestError;
 use skein_model::apps::APP_TABLES;
-use skein_model::table_events::MARKERS;
+use skein_model::system_tables::{BACKUPS, CATALOG_KEYS, OUTCOMES};
 use skein_model::{Marker, Pick, RowOp, Slice, TableId, Transaction, TxClock, Window, WriteOp};
-use skein_storage::rows::{OUTCOMES, ScanRow};
+use skein_storage::rows::ScanRow;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The table in which the cell notes the backups that it wrote, and the state of each target.
-const BACKUPS: TableId = TableId(MARKERS.0 + 2);
 /// A page ends when it has this many bytes before compression.
 const PAGE_BYTES: u64 = 8 << 20;
 /// A page of outcomes ends after this time. Its scan may pass many records that backups leave out.

@@ -33,6 +33,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_cohort::RequestError;
 use skein_model::large::{CHUNK_BYTES, UploadId};
+use skein_model::system_tables::GEO_PROGRESS;
 use skein_model::{KeyRange, Pick, Refusal, RowOp, TableId, TxClock};
 use skein_storage::blocking;
 use std::sync::Arc;
@@ -229,10 +230,7 @@ impl Cell {
 
     /// A consistent cut of the present.
     async fn present_cut(&self) -> Result<TxClock, RequestError> {
-        Ok(self
-            .scan(ScanRequest::keys(progress::PROGRESS, Bytes::new(), None), step_deadline())
-            .await?
-            .until())
+        Ok(self.scan(ScanRequest::keys(GEO_PROGRESS, Bytes::new(), None), step_deadline()).await?.until())
     }
 
     /// Like [`Cell::commit`], for versions of another cell. First fetches their chunks.

@@ -11,7 +11,7 @@ use crate::rules::table_events::DroppedTable;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use skein_cohort::RequestError;
-use skein_model::table_events::DROPPED;
+use skein_model::system_tables::DROPPED_TABLES;
 use skein_model::{RowOp, Slice, TableEvent, TableId, Transaction, TxClock, TxId, WriteOp, is_table_name};
 use tokio::time::Instant;
 
@@ -141,8 +141,11 @@ impl Cell {
             let slices = self.peer.router.routes(deadline).await?.len() as i64;
             // Each cohort is read by itself, because a common time needs room on the disk.
             let read = |slice| async move {
-                let request =
-                    ScanRequest { slice, keys_only: false, ..ScanRequest::keys(DROPPED, Bytes::new(), None) };
+                let request = ScanRequest {
+                    slice,
+                    keys_only: false,
+                    ..ScanRequest::keys(DROPPED_TABLES, Bytes::new(), None)
+                };
                 self.scan(request, deadline).await?.collect().await
             };
             let mut rows = try_join_all((0..).map_while(|slice| Slice::new(slice, slices).ok()).map(read))
@@ -173,7 +176,7 @@ impl Cell {
         table: TableId,
         deadline: Instant,
     ) -> Result<Option<DroppedTable>, RequestError> {
-        let read = self.read(DROPPED, DroppedTable::key(table), None, deadline).await?;
+        let read = self.read(DROPPED_TABLES, DroppedTable::key(table), None, deadline).await?;
         read.value.map(|value| DroppedTable::decode(read.time, &value)).transpose()
     }
 
@@ -190,7 +193,7 @@ impl Cell {
         deadline: Instant,
     ) -> Result<Option<TxClock>, RequestError> {
         let slices = self.peer.router.routes(deadline).await?.len();
-        let id = self.draw_tx_id(&[RowOp::new(DROPPED, DroppedTable::key(table.id), WriteOp::Hold)]);
+        let id = self.draw_tx_id(&[RowOp::new(DROPPED_TABLES, DroppedTable::key(table.id), WriteOp::Hold)]);
         match self.write(table.transaction(id, event, slices), deadline).await? {
             TxOutcome::Committed(time) => {
                 tracing::info!(target: "audit", user = self.user.as_deref(), table = %table.id, %time, "a table was {}", event.name());

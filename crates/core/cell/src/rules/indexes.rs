@@ -3,8 +3,8 @@
 use crate::rules::wire;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use skein_model::index::{INDEX_STATES, Index};
-use skein_model::table_events::MARKERS;
+use skein_model::index::Index;
+use skein_model::system_tables::{INDEX_STATES, MARKERS};
 use skein_model::{Marker, RowOp, Slice, TableConfig, TableEvent, TableId, WriteOp};
 use std::collections::BTreeMap;
 

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skein_cohort::RequestError;
 use skein_model::planted::{self, Bug};
-use skein_model::table_events::{DROPPED, MARKERS};
+use skein_model::system_tables::{DROPPED_TABLES, MARKERS};
 use skein_model::{
     Expect, Marker, Retain, RowOp, Schema, Slice, TableEvent, TableId, Transaction, TxClock, TxId, Value,
     WriteOp,
@@ -24,7 +24,7 @@ pub struct DroppedTable {
     pub settings: BTreeMap<String, String>,
     /// For how long it can be restored.
     pub kept: Retain,
-    /// When it was dropped: the time of its row in [`DROPPED`].
+    /// When it was dropped: the time of its row in [`DROPPED_TABLES`].
     #[serde(skip)]
     pub time: TxClock,
 }
@@ -41,7 +41,7 @@ impl DroppedTable {
         DroppedTable { id, name: name.map(str::to_owned), settings, kept, time: TxClock::ZERO }
     }
 
-    /// The key of a table's row in [`DROPPED`].
+    /// The key of a table's row in [`DROPPED_TABLES`].
     pub(crate) fn key(id: TableId) -> Bytes {
         Bytes::copy_from_slice(&id.0.to_be_bytes())
     }
@@ -62,7 +62,7 @@ impl DroppedTable {
             _ => WriteOp::Hold,
         };
         let expect = vec![if is_dropped { Expect::VersionIn(vec![self.time]) } else { Expect::Absent }];
-        let mut ops = vec![RowOp { expect, ..RowOp::new(DROPPED, DroppedTable::key(self.id), op) }];
+        let mut ops = vec![RowOp { expect, ..RowOp::new(DROPPED_TABLES, DroppedTable::key(self.id), op) }];
         let first = i64::from(planted::is(Bug::SurvivingRow) && event == TableEvent::Emptied);
         for slice in (first..).map_while(|slice| Slice::new(slice, slices as i64).ok()) {
             let marker = Marker::new(self.id, event, slice);

@@ -7,16 +7,14 @@ use crate::peer::drives::Drive;
 use crate::peer::state::PeerState;
 use crate::rules::alerts::AlertKind;
 use crate::rules::api::TxOutcome;
-use crate::rules::geo::status::PROGRESS;
 use crate::rules::retention::Ages;
 use crate::rules::table_events::DroppedTable;
 use crate::tasks::periodic::Periodic;
 use crate::tasks::transactions;
 use skein_cohort::{Cohort, RequestError};
 use skein_model::apps::APP_TABLES;
-use skein_model::index::INDEX_STATES;
 use skein_model::planted::{self, Bug};
-use skein_model::table_events::DROPPED;
+use skein_model::system_tables::{DROPPED_TABLES, GEO_PROGRESS, INDEX_STATES};
 use skein_model::{RaftGroupId, Retain, TableEvent, TableId, TxClock, TxId, row_hash};
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -44,7 +42,7 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: wat
         let state = peer.catalog_state();
         let mut tables: BTreeMap<TableId, Retain> =
             state.schema.tables().map(|(_, table)| (table.id, table.retain)).collect();
-        tables.extend((state.geo.version != 0).then_some((PROGRESS, PROGRESS_RETAIN)));
+        tables.extend((state.geo.version != 0).then_some((GEO_PROGRESS, PROGRESS_RETAIN)));
         tables
             .extend(APP_TABLES.iter().filter(|_| state.apps.version != 0).map(|table| (*table, APPS_RETAIN)));
         for (table, config) in state.schema.configs() {
@@ -84,7 +82,8 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: wat
                 let deadline = Instant::now() + RAISE_WITHIN;
                 let unless_pinned = |table: Option<TableId>, retain| {
                     let table = table.map(|table| table.owner_of_chunks().unwrap_or(table));
-                    let is_backed_up = table.is_none_or(|it| it != PROGRESS && state.schema.is_backed_up(it));
+                    let is_backed_up =
+                        table.is_none_or(|it| it != GEO_PROGRESS && state.schema.is_backed_up(it));
                     // The default horizon is that of the index by origin.
                     let groups = state.geo.of_table(table).filter(|_| keeps_for_groups).map(|group| {
                         group.pinned.max(oldest(Retain::Micros(group.document.kept_for().as_micros() as u64)))
@@ -150,7 +149,8 @@ async fn purge_old_tables(
     let rows = cohort.rows();
     for (id, _) in rows.table_states().into_iter().filter(|(_, state)| state.dropped().is_some()) {
         let key = DroppedTable::key(id);
-        let record = rows.newest(DROPPED, &key)?.and_then(|version| Some((version.time, version.value?)));
+        let record =
+            rows.newest(DROPPED_TABLES, &key)?.and_then(|version| Some((version.time, version.value?)));
         let (Some((time, value)), Some(peer)) = (record, peer.upgrade()) else { continue };
         let table = DroppedTable::decode(time, &value)?;
         // A table with a name is about to be restored, or waits for the administrator's decision.
@@ -158,7 +158,7 @@ async fn purge_old_tables(
             continue;
         }
         let routes = peer.router.routes(deadline).await?;
-        let tx = TxId::draw_at(peer.wall(), peer.random.random_bytes(), row_hash(DROPPED, &key));
+        let tx = TxId::draw_at(peer.wall(), peer.random.random_bytes(), row_hash(DROPPED_TABLES, &key));
         let tx = table.transaction(tx, TableEvent::Purged, routes.len());
         if let TxOutcome::Committed(_) = transactions::run(peer, routes, tx, None, deadline).await? {
             tracing::info!(table = %id, name = table.name, "purged a dropped table at the end of its retention");

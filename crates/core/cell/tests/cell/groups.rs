@@ -5,7 +5,7 @@ mod copies;
 mod world;
 
 use skein_cell::RequestError;
-use skein_model::origin::CONFLICTS;
+use skein_model::system_tables::CONFLICTS;
 use skein_model::{Conflict, Lifetime, RowOp, WriteOp};
 use skein_storage::rows::Rows;
 use world::{CARTS, ORDERS, World, eventually, json, rows, soon};

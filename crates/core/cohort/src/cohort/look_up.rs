@@ -12,7 +12,7 @@ use crate::leader::sequencer::{Changed, Fired, Indexed, Latest, Observed, depend
 use crate::replica::shared::Leadership;
 use crate::rules::error::RequestError;
 use skein_model::planted::{self, Bug};
-use skein_model::table_events::MARKERS;
+use skein_model::system_tables::MARKERS;
 use skein_model::{
     Budget, Cost, Expect, Marker, Origin, OverBudget, RaftGroupId, RowOp, TableState, Transaction, TxClock,
     TxId, WriteOp, locked,

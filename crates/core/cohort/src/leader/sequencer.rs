@@ -19,7 +19,7 @@ use hashbrown::HashMap;
 use indexes::IndexKeys;
 use skein_model::index::Unreserved;
 use skein_model::planted::{self, Bug};
-use skein_model::table_events::MARKERS;
+use skein_model::system_tables::MARKERS;
 use skein_model::{
     Budget, Cost, OverBudget, Patch, PatchFault, Refusal, RowOp, Slice, TableId, Transaction, TxClock, TxId,
     Value, WriteOp,

@@ -1,7 +1,8 @@
 //! Tells the dispatchers on this peer of new events, so that they need not search for them.
 
 use crate::rules::entry::Write;
-use skein_model::apps::{EVENTS, EventKey};
+use skein_model::apps::EventKey;
+use skein_model::system_tables::APP_EVENTS;
 use skein_model::{Slice, TxClock, locked};
 use std::sync::Mutex;
 use tokio::sync::mpsc;
@@ -36,8 +37,8 @@ impl Arrivals {
         }
         let mut events = Vec::new();
         for (time, writes) in commits {
-            let written = writes.iter().filter(|it| it.table == EVENTS && it.value.is_some());
-            events.extend(written.filter_map(|it| Some((EventKey::of_row(EVENTS, &it.key)?, time))));
+            let written = writes.iter().filter(|it| it.table == APP_EVENTS && it.value.is_some());
+            events.extend(written.filter_map(|it| Some((EventKey::of_row(APP_EVENTS, &it.key)?, time))));
         }
         events.sort_by_key(|(_, time)| *time);
         listeners.retain(|(slice, listener)| {

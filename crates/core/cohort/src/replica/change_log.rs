@@ -22,10 +22,9 @@ use crate::rules::entry::{EntryError, Reader, Write, decode_write, encode_write}
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use skein_model::limits::TX_ID_DIGITS_MAX;
-use skein_model::locked;
 use skein_model::probe::{self, Probe};
-use skein_model::table_events::MARKERS;
-use skein_model::{RaftGroupId, Slice, TxClock, TxId};
+use skein_model::system_tables::MARKERS;
+use skein_model::{RaftGroupId, Slice, TxClock, TxId, locked};
 use skein_storage::rows::{ExtractPosition, Rows, TxOutcome, TxRecord};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;

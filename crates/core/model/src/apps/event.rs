@@ -1,7 +1,8 @@
 //! The rows of events, as far as a cohort has to know them.
 
-use super::{EVENTS, QueueId};
+use super::QueueId;
 use crate::anchor::place;
+use crate::system_tables::APP_EVENTS;
 use crate::{ContentType, TableId, TxClock, Value, row_hash};
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
@@ -87,14 +88,14 @@ impl RowChange {
     /// The first byte of an event that a cohort has written. Other events have another one.
     const TAG: u8 = 0;
 
-    /// The key and the value of the event in [`EVENTS`]. `position` is that of the write in its
+    /// The key and the value of the event in [`APP_EVENTS`]. `position` is that of the write in its
     /// transaction. `time` is after all earlier writes of the row, and not after this one.
     pub fn event(&self, queue: QueueId, time: TxClock, position: usize) -> (Bytes, Value) {
         let hash = row_hash(self.table, &self.key);
         let key = EventKey { queue, due: time, id: position as u64, hash, since: TxClock::ZERO };
         // Writing to memory does not fail.
         let bytes = postcard::to_extend(self, vec![RowChange::TAG]).unwrap_or_default().into();
-        (key.in_table(EVENTS), Value { content_type: ContentType::binary(), bytes })
+        (key.in_table(APP_EVENTS), Value { content_type: ContentType::binary(), bytes })
     }
 
     /// The change in the value of an event, if a cohort has written that.
@@ -113,9 +114,9 @@ mod tests {
         let (key, value) = change.event(QueueId(3), TxClock(99), 2);
         let hash = row_hash(TableId(7), b"apples");
         let expected = EventKey { queue: QueueId(3), due: TxClock(99), id: 2, hash, since: TxClock::ZERO };
-        assert_eq!(EventKey::of_row(EVENTS, &key), Some(expected));
+        assert_eq!(EventKey::of_row(APP_EVENTS, &key), Some(expected));
         assert_eq!(RowChange::of_event(&value.bytes), Some(change));
         let delayed = EventKey { since: TxClock(90), ..expected };
-        assert_eq!(EventKey::of_row(EVENTS, &delayed.in_table(EVENTS)), Some(delayed));
+        assert_eq!(EventKey::of_row(APP_EVENTS, &delayed.in_table(APP_EVENTS)), Some(delayed));
     }
 }

@@ -10,23 +10,19 @@
 use super::{Rows, RowsError};
 use crate::engine::Keyspace;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use skein_model::table_events::MARKERS;
 use skein_model::{Origin, SiteId, TableId, TxClock};
 use std::ops::Bound;
-
-/// The table. A row's key is an [`IndexEntry`], and the rest is the version that the entry names.
-/// If retention has dropped that version, the row's time is zero.
-///
-/// A scan is ascending, and picks [`Between`](skein_model::Pick::Between). It fails if entries
-/// after the start of its window may be gone.
-pub const ORIGINS: TableId = TableId(MARKERS.0 + 5);
 
 /// The first byte of the stored keys.
 pub(super) const INDEX: u8 = 3;
 /// The value of each entry. An empty one would be a deletion.
 pub(super) const PRESENT: Bytes = Bytes::from_static(&[0]);
 
-/// The key of a row of [`ORIGINS`].
+/// The key of a row of [`ORIGINS`](skein_model::system_tables::ORIGINS). The rest of the row is the
+/// version that the entry names. If retention has dropped that version, the row's time is zero.
+///
+/// A scan is ascending, and picks [`Between`](skein_model::Pick::Between). It fails if entries
+/// after the start of its window may be gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IndexEntry<'a> {
     /// The version's origin.

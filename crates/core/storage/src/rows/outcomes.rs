@@ -6,11 +6,7 @@
 //! finds the versions, and may find it several times.
 
 use super::{TxOutcome, TxRecord, Version};
-use skein_model::table_events::MARKERS;
-use skein_model::{ContentType, TableId, TxClock, Value};
-
-/// The table. A scan of it ignores its slice, and is ascending.
-pub const OUTCOMES: TableId = TableId(MARKERS.0 + 4);
+use skein_model::{ContentType, TxClock, Value};
 
 impl TxRecord {
     /// The time of the commit, if backups keep this record.

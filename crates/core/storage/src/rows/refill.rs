@@ -45,7 +45,8 @@ impl Refill {
         })
     }
 
-    /// Adds a row of [`OUTCOMES`](super::OUTCOMES). It is kept as long as an outcome of the start.
+    /// Adds a row of [`OUTCOMES`](skein_model::system_tables::OUTCOMES). It is kept as long as an
+    /// outcome of the start.
     pub fn add_outcome(&mut self, row: &ScanRow) -> Result<(), RowsError> {
         self.turn_to(Keyspace::Tx)?;
         let key = codec::put_tx_key(&TxId::from_be_bytes(&row.key), &mut self.out);

@@ -5,13 +5,12 @@
 //! closed time, no version at or before it is added, and none is dropped while retention covers it.
 
 use super::codec::{self, DecodeError};
-use super::origins::{INDEX, IndexEntry, ORIGINS};
+use super::origins::{INDEX, IndexEntry};
 use super::retention::is_forgotten_tombstone;
-use super::{
-    OUTCOMES, Rows, RowsError, TxRecord, Version, decode_head, decode_past, head_at, past_at, version_at,
-};
+use super::{Rows, RowsError, TxRecord, Version, decode_head, decode_past, head_at, past_at, version_at};
 use crate::engine::{BLOCK_BYTES_MAX, Keyspace, Range, View};
 use bytes::{Bytes, BytesMut};
+use skein_model::system_tables::{ORIGINS, OUTCOMES};
 use skein_model::{
     ContentType, Order, Pick, Slice, TableId, TableState, TxClock, TxId, Value, VersionInfo, Window,
 };

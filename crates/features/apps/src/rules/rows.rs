@@ -7,7 +7,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skein_cell::RequestError;
 use skein_model::anchor::place;
-use skein_model::apps::{EVENTS, EventKey, RUNS, RowChange};
+use skein_model::apps::{EventKey, RowChange};
+use skein_model::system_tables::{APP_EVENTS, APP_RUNS};
 use skein_model::{ContentType, Lifetime, Patch, RowOp, TxClock, Value, WriteOp};
 use std::time::Duration;
 
@@ -150,7 +151,7 @@ impl Event {
 
     /// The operation that stores the event.
     pub(crate) fn op(&self, key: EventKey) -> RowOp {
-        RowOp::new(EVENTS, key.in_table(EVENTS), WriteOp::Update(encode(self)))
+        RowOp::new(APP_EVENTS, key.in_table(APP_EVENTS), WriteOp::Update(encode(self)))
     }
 
     pub(crate) fn seed(&self) -> u128 {
@@ -176,14 +177,14 @@ impl RunId {
     /// The keys of a run are in the order in which its events were emitted, depth first.
     pub(crate) fn key(self, path: &[u32]) -> Bytes {
         let path = path.iter().chain(&[0]).flat_map(|position| position.to_be_bytes());
-        place(RUNS, self.0.to_be_bytes().into_iter().chain(path).collect(), self.hash())
+        place(APP_RUNS, self.0.to_be_bytes().into_iter().chain(path).collect(), self.hash())
     }
 
     /// Has the remaining events dropped. The head then stays, because they may be due in years.
     pub(crate) fn stop(self, why: &str) -> RowOp {
         let patch = Patch::Merge(serde_json::json!({ "stopped": why }).to_string().into());
         let lifetime = Some(Lifetime { seconds: Lifetime::SECONDS_MAX, idle: false });
-        RowOp { lifetime, ..RowOp::new(RUNS, self.key(&[]), WriteOp::Change(patch)) }
+        RowOp { lifetime, ..RowOp::new(APP_RUNS, self.key(&[]), WriteOp::Change(patch)) }
     }
 
     /// Reads the text of an ID.
@@ -271,7 +272,7 @@ impl RunPlace {
         let seconds = (self.ttl.as_secs() + spare).min(Lifetime::SECONDS_MAX.into());
         RowOp {
             lifetime: Some(Lifetime { seconds: seconds as u32, idle: false }),
-            ..RowOp::new(RUNS, self.run.key(path), op)
+            ..RowOp::new(APP_RUNS, self.run.key(path), op)
         }
     }
 
@@ -316,7 +317,7 @@ mod tests {
     fn the_rows_of_a_run_lie_together_in_the_order_of_its_tree() {
         let run = RunId::at(u128::MAX / 3, 77);
         let keys = [&[][..], &[1], &[1, 1], &[1, 1, 5], &[1, 2], &[1, 256], &[2]].map(|path| run.key(path));
-        assert!(keys.is_sorted() && keys.iter().all(|key| row_hash(RUNS, key) == 77));
+        assert!(keys.is_sorted() && keys.iter().all(|key| row_hash(APP_RUNS, key) == 77));
         assert_eq!(RunId::parse(&run.to_string()), Some(run));
     }
 }

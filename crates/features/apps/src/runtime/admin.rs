@@ -13,7 +13,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_cell::catalog::{CatalogError, Refusal};
 use skein_cell::{Cell, RequestError};
-use skein_model::apps::{App, AppChange, AppLimits, AppState, AppVersion, CODE, Code, Manifest, STATE_KEY};
+use skein_model::apps::{App, AppChange, AppLimits, AppState, AppVersion, Code, Manifest, STATE_KEY};
+use skein_model::system_tables::APP_CODE;
 use skein_model::{ContentType, Expect, RowOp, Value, WriteOp, is_table_name};
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,7 +98,7 @@ impl Apps {
             }
             if let (Some(code), Upload::Code(bytes)) = (&code, upload) {
                 let stored = self
-                    .commit(vec![RowOp::new(CODE, code_key(code), binary(bytes))], None, step_deadline())
+                    .commit(vec![RowOp::new(APP_CODE, code_key(code), binary(bytes))], None, step_deadline())
                     .await?;
                 stored
                     .map_err(|_| AppError::TimedOut("the code could not be stored; try again".to_owned()))?;
@@ -155,7 +156,11 @@ impl Apps {
     pub fn code<'a>(&'a self, app: &'a App) -> BoxFuture<'a, Result<Option<Bytes>, AppError>> {
         Box::pin(async move {
             let Some(code) = &app.version.code else { return Ok(None) };
-            Ok(self.read(CODE, code_key(code), None, step_deadline()).await?.value.map(|value| value.bytes))
+            Ok(self
+                .read(APP_CODE, code_key(code), None, step_deadline())
+                .await?
+                .value
+                .map(|value| value.bytes))
         })
     }
 
@@ -190,7 +195,8 @@ impl Apps {
 
     fn delete_code<'a>(&self, code: impl Iterator<Item = &'a Code>) -> BoxFuture<'_, ()> {
         let keys: std::collections::BTreeSet<Bytes> = code.map(code_key).collect();
-        let ops: Vec<RowOp> = keys.into_iter().map(|key| RowOp::new(CODE, key, WriteOp::Delete)).collect();
+        let ops: Vec<RowOp> =
+            keys.into_iter().map(|key| RowOp::new(APP_CODE, key, WriteOp::Delete)).collect();
         Box::pin(async move {
             if !ops.is_empty()
                 && let Err(error) = self.commit(ops, None, step_deadline()).await
@@ -240,7 +246,7 @@ impl Apps {
             return Ok(());
         }
         // The copy tells which schedules have their ticks. Its condition lets one peer create them.
-        let read = self.read(CODE, STATE_KEY.into(), None, step_deadline()).await?;
+        let read = self.read(APP_CODE, STATE_KEY.into(), None, step_deadline()).await?;
         let copy: Option<AppState> =
             read.value.as_ref().and_then(|value| postcard::from_bytes(&value.bytes).ok());
         let copied = copy.map_or(0, |copy| copy.version);
@@ -248,7 +254,7 @@ impl Apps {
             let expect =
                 vec![if read.value.is_some() { Expect::VersionIn(vec![read.time]) } else { Expect::Absent }];
             let copy = binary(postcard::to_stdvec(&*state).unwrap_or_default().into());
-            let mut ops = vec![RowOp { expect, ..RowOp::new(CODE, STATE_KEY.into(), copy) }];
+            let mut ops = vec![RowOp { expect, ..RowOp::new(APP_CODE, STATE_KEY.into(), copy) }];
             for app in state.apps.values() {
                 let new = app.schedules.iter().filter(|(_, since)| copied < **since);
                 ops.extend(

@@ -16,8 +16,9 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use skein_cell::RequestError;
 use skein_model::access::UserNumber;
-use skein_model::apps::{App, RUNS};
+use skein_model::apps::App;
 use skein_model::planted::{self, Bug};
+use skein_model::system_tables::APP_RUNS;
 use skein_model::{Expect, RowOp, TxClock, TxId, Value, locked};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -288,7 +289,7 @@ impl Apps {
                 return Ok(if has_record { Called::Began(run) } else { Called::Queued });
             }
         }
-        match (self.read(RUNS, run.key(&[]), None, deadline).await?.value, full) {
+        match (self.read(APP_RUNS, run.key(&[]), None, deadline).await?.value, full) {
             (Some(head), _) => call.repeats(&head),
             (None, Some(limit)) => Err(AppError::QueueFull(format!(
                 "{limit} events of {}@{name} wait in this cohort, which is the app's limit",
@@ -371,7 +372,7 @@ impl Apps {
             return Ok(true);
         }
         // Without effects, only the record of the answer is written.
-        let is_needed = |op: &RowOp| has_effects || op.table == RUNS;
+        let is_needed = |op: &RowOp| has_effects || op.table == APP_RUNS;
         let ops = draft.into_ops().into_iter().filter(is_needed).chain(own_ops).collect();
         Ok(self.commit(ops, author, deadline).await?.is_ok())
     }
@@ -432,7 +433,7 @@ impl Apps {
         scope.snapshot = if let CallMode::Read(Some(time)) = mode { Some(*time) } else { snapshot };
         let mut attempt = Attempt::new(self, scope, &turn.draft);
         if call.is_guarded()
-            && let Some(head) = attempt.read(&(RUNS, call.run.key(&[]))).await?
+            && let Some(head) = attempt.read(&(APP_RUNS, call.run.key(&[]))).await?
         {
             return Ok(call.repeats(&head));
         }

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use skein_cell::{ScanRequest, ScanRow};
-use skein_model::apps::{App, ChangedValue, DEAD, EventKey, RowChange};
+use skein_model::apps::{App, ChangedValue, EventKey, RowChange};
+use skein_model::system_tables::DEAD_LETTERS;
 use skein_model::{Expect, RowOp, TxClock, WriteOp, row_hash};
 
 /// The rows and bytes that are read at once.
@@ -37,8 +38,10 @@ impl Apps {
         Box::pin(async move {
             let mut dead = Vec::new();
             for (handler, queue) in &app.queues {
-                for row in
-                    self.scan(with_prefix(DEAD, &queue.0.to_be_bytes()), PAGE, step_deadline()).await?.0
+                for row in self
+                    .scan(with_prefix(DEAD_LETTERS, &queue.0.to_be_bytes()), PAGE, step_deadline())
+                    .await?
+                    .0
                 {
                     let Event { key, error, .. } = event_of(&row)?;
                     let key = key.map(|key| {
@@ -68,7 +71,7 @@ impl Apps {
         Box::pin(async move {
             let (mut cleared, mut began) = (0, None);
             for queue in app.queues.values() {
-                let mut request = with_prefix(DEAD, &queue.0.to_be_bytes());
+                let mut request = with_prefix(DEAD_LETTERS, &queue.0.to_be_bytes());
                 loop {
                     let (rows, time) = self.scan(request.clone(), PAGE, step_deadline()).await?;
                     // This peer's clock may be behind the timestamps of the rows.
@@ -82,13 +85,15 @@ impl Apps {
                         .filter(|row| id.map_or(row.time <= began, |id| id == id_of(row)))
                         .collect();
                     for row in &rows {
-                        let deletion = RowOp::new(DEAD, row.key.clone(), WriteOp::Delete);
+                        let deletion = RowOp::new(DEAD_LETTERS, row.key.clone(), WriteOp::Delete);
                         ops.push(RowOp { expect: vec![Expect::VersionIn(vec![row.time])], ..deletion });
                         let mut event =
                             Event { place: None, attempts: 0, not_before: TxClock::ZERO, ..event_of(row)? };
                         event.flow.version = None;
                         ops.extend(
-                            EventKey::of_row(DEAD, &row.key).filter(|_| retries).map(|key| event.op(key)),
+                            EventKey::of_row(DEAD_LETTERS, &row.key)
+                                .filter(|_| retries)
+                                .map(|key| event.op(key)),
                         );
                     }
                     if !ops.is_empty() && self.commit(ops, None, step_deadline()).await?.is_err() {

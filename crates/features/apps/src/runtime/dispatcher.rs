@@ -10,7 +10,8 @@ use crate::rules::rows::{between, later};
 use crate::rules::stranded::{Step, Stranded, TOLERANCE};
 use futures_util::future::{BoxFuture, join3};
 use skein_cell::{EventArrivals, LedSlice, RequestError, ScanRequest, ScanRow};
-use skein_model::apps::{EVENTS, EventKey, QueueId};
+use skein_model::apps::{EventKey, QueueId};
+use skein_model::system_tables::APP_EVENTS;
 use skein_model::{Slice, TxClock};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -99,7 +100,7 @@ impl Apps {
 }
 
 fn event_keys(rows: &[ScanRow]) -> Vec<EventKey> {
-    rows.iter().filter_map(|row| EventKey::of_row(EVENTS, &row.key)).collect()
+    rows.iter().filter_map(|row| EventKey::of_row(APP_EVENTS, &row.key)).collect()
 }
 
 impl Dispatcher {
@@ -162,8 +163,8 @@ impl Dispatcher {
 
     /// A scan of the keys from one on, in one queue or in all.
     fn request(&self, from: EventKey, queue: Option<QueueId>) -> ScanRequest {
-        let end = queue.and_then(|queue| with_prefix(EVENTS, &queue.0.to_be_bytes()).end);
-        ScanRequest { slice: self.slice, ..ScanRequest::keys(EVENTS, from.prefix().into(), end) }
+        let end = queue.and_then(|queue| with_prefix(APP_EVENTS, &queue.0.to_be_bytes()).end);
+        ScanRequest { slice: self.slice, ..ScanRequest::keys(APP_EVENTS, from.prefix().into(), end) }
     }
 
     async fn keys(

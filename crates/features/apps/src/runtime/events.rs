@@ -15,8 +15,9 @@ use crate::workers::{Lease, Pool, Waiter};
 use bytes::Bytes;
 use skein_cell::RequestError;
 use skein_model::access::{Action, TableRef};
-use skein_model::apps::{App, ChangedValue, DEAD, EVENTS, EventKey, QueueId, RowChange};
+use skein_model::apps::{App, ChangedValue, EventKey, QueueId, RowChange};
 use skein_model::planted::{self, Bug};
+use skein_model::system_tables::{APP_EVENTS, DEAD_LETTERS};
 use skein_model::{Expect, Lifetime, Refusal, RowOp, TxClock, WriteOp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,7 +64,7 @@ impl StoredEvent {
 }
 
 fn deletion(key: EventKey) -> RowOp {
-    RowOp::new(EVENTS, key.in_table(EVENTS), WriteOp::Delete)
+    RowOp::new(APP_EVENTS, key.in_table(APP_EVENTS), WriteOp::Delete)
 }
 
 /// What a commit makes of an event.
@@ -146,7 +147,7 @@ impl Apps {
 
     async fn read_event(&self, key: EventKey, written: TxClock) -> Result<Option<StoredEvent>, AppError> {
         loop {
-            let read = self.read(EVENTS, key.in_table(EVENTS), None, step_deadline()).await?;
+            let read = self.read(APP_EVENTS, key.in_table(APP_EVENTS), None, step_deadline()).await?;
             match read.value {
                 Some(value) => {
                     return Ok(Some(StoredEvent {
@@ -516,10 +517,10 @@ impl Apps {
             }
             EventOutcome::Complete(ending) => Some(ending.clone()),
             EventOutcome::DeadLetter(error) => {
-                let key = self.new_key(stored.key, now, Duration::ZERO).in_table(DEAD);
+                let key = self.new_key(stored.key, now, Duration::ZERO).in_table(DEAD_LETTERS);
                 ops.push(RowOp {
                     lifetime: Some(DEAD_KEPT),
-                    ..RowOp::new(DEAD, key, WriteOp::Update(encode(&event)))
+                    ..RowOp::new(DEAD_LETTERS, key, WriteOp::Update(encode(&event)))
                 });
                 let (app, name) = (&owner.app.name, &owner.name);
                 Some(Err(AppError::RunFailed(format!(

@@ -3,7 +3,8 @@
 use super::{Apps, step_deadline};
 use crate::workers::{Pool, WorkerKind};
 use bytes::Bytes;
-use skein_model::apps::{AppLimits, AppVersion, CODE, Code};
+use skein_model::apps::{AppLimits, AppVersion, Code};
+use skein_model::system_tables::APP_CODE;
 use skein_model::{HostId, locked};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -41,7 +42,7 @@ impl Pools {
     }
 }
 
-/// The key of code in [`CODE`].
+/// The key of code in [`APP_CODE`].
 pub(super) fn code_key(code: &Code) -> Bytes {
     format!("code/{:016x}", code.id).into()
 }
@@ -111,7 +112,7 @@ impl Apps {
     }
 
     async fn launch(&self, app: &str, pool: &Arc<Pool>, code: Code, limits: AppLimits) -> Result<(), String> {
-        let Ok(read) = self.read(CODE, code_key(&code), None, step_deadline()).await else {
+        let Ok(read) = self.read(APP_CODE, code_key(&code), None, step_deadline()).await else {
             // Without the cohort of the code, the waiters wait until their own deadlines.
             sleep(LAUNCH_PAUSE).await;
             return Ok(());

@@ -5,8 +5,8 @@ use crate::rules::error::AppError;
 use crate::rules::rows::{Ending, RunHead, RunId, RunPlace, between, decode};
 use futures_util::future::BoxFuture;
 use skein_cell::ScanRequest;
-use skein_model::apps::RUNS;
 use skein_model::limits::BATCH_BYTES_MAX;
+use skein_model::system_tables::APP_RUNS;
 use skein_model::{Expect, RowOp, Slice, Value, locked};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -80,7 +80,7 @@ impl Apps {
 
     /// The head of a run, and what is left of its TTL.
     pub(super) async fn head(&self, run: RunId) -> Result<Option<(RunHead, Duration)>, AppError> {
-        let read = self.read(RUNS, run.key(&[]), None, super::step_deadline()).await?;
+        let read = self.read(APP_RUNS, run.key(&[]), None, super::step_deadline()).await?;
         let ttl = read.info.ends(read.time).map_or(RunPlace::KEPT, |ends| between(read.read_time, ends));
         read.value.as_ref().map(|value| Ok((RunHead::decode(value)?, ttl))).transpose()
     }
@@ -123,7 +123,7 @@ impl Apps {
         }
         // The smallest slice that has the rows, so that only their cohort is asked.
         let slice = Slice::try_from((run.hash() % SLICES, SLICES)).unwrap_or(Slice::ALL);
-        let request = ScanRequest { slice, ..with_prefix(RUNS, &run.0.to_be_bytes()) };
+        let request = ScanRequest { slice, ..with_prefix(APP_RUNS, &run.0.to_be_bytes()) };
         if FEW_EVENTS < head.events
             && self.count(request.clone(), super::step_deadline()).await? <= head.events
         {

@@ -11,7 +11,8 @@ use futures_util::future::{BoxFuture, try_join_all};
 use metrics::{Counter, counter, gauge};
 use serde::{Deserialize, Serialize};
 use skein_cell::ScanRequest;
-use skein_model::apps::{App, DEAD, EventKey, QueueId};
+use skein_model::apps::{App, EventKey, QueueId};
+use skein_model::system_tables::DEAD_LETTERS;
 use skein_model::{Slice, TxClock, locked};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -264,7 +265,7 @@ impl Apps {
             let dead = app
                 .queues
                 .values()
-                .map(|queue| self.count(with_prefix(DEAD, &queue.0.to_be_bytes()), step_deadline()));
+                .map(|queue| self.count(with_prefix(DEAD_LETTERS, &queue.0.to_be_bytes()), step_deadline()));
             let (dead, figures) = (try_join_all(dead).await?, self.all_figures(&app.name).await);
             let peers = || figures.iter().filter_map(|(_, it)| it.as_ref());
             let mut handlers = BTreeMap::new();
@@ -348,9 +349,9 @@ impl Apps {
             return Ok(alerts);
         }
         loop {
-            let request = ScanRequest::keys(DEAD, from.0.to_be_bytes().to_vec().into(), None);
+            let request = ScanRequest::keys(DEAD_LETTERS, from.0.to_be_bytes().to_vec().into(), None);
             let Some(row) = self.scan(request, (1, 0), step_deadline()).await?.0.pop() else { break };
-            let Some(EventKey { queue, .. }) = EventKey::of_row(DEAD, &row.key) else { break };
+            let Some(EventKey { queue, .. }) = EventKey::of_row(DEAD_LETTERS, &row.key) else { break };
             if let Some((app, name)) = state.apps.owner(queue) {
                 let detail = format!(
                     "events have failed for good; retry or drop them with skein app dead {}",

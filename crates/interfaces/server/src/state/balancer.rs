@@ -7,13 +7,12 @@ use crate::operating::{self, BalanceSchedule, Balanced, Balancing};
 use crate::state::State;
 use bytes::Bytes;
 use skein_cell::{RequestError, TxOutcome};
-use skein_model::table_events::MARKERS;
-use skein_model::{Cohort, ContentType, RowOp, TableId, Transaction, TxClock, Value, WriteOp};
+use skein_model::system_tables::BALANCE_SCHEDULE;
+use skein_model::{Cohort, ContentType, RowOp, Transaction, TxClock, Value, WriteOp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-const TABLE: TableId = TableId(MARKERS.0 + 10);
 const KEY: Bytes = Bytes::from_static(b"balance");
 /// The interval at which a server looks for a schedule that was set through another one.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
@@ -33,7 +32,7 @@ impl State {
         &self,
         deadline: Instant,
     ) -> Result<(Balancing, TxClock), RequestError> {
-        let read = self.cell.read(TABLE, KEY, None, deadline).await?;
+        let read = self.cell.read(BALANCE_SCHEDULE, KEY, None, deadline).await?;
         let stored = read.value.map_or(Ok(Balancing::default()), |it| serde_json::from_slice(&it.bytes));
         let balancing = stored.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read the schedule of balancing; set it again with skein atlas balance");
@@ -51,7 +50,7 @@ impl State {
     ) -> Result<bool, RequestError> {
         let value =
             Value { content_type: ContentType::Json, bytes: serde_json::json!(balancing).to_string().into() };
-        let ops = vec![RowOp::new(TABLE, KEY, WriteOp::Update(value))];
+        let ops = vec![RowOp::new(BALANCE_SCHEDULE, KEY, WriteOp::Update(value))];
         let id = self.cell.draw_tx_id(&ops);
         let tx = Transaction { id, id_from_client: false, condition: Some(read), author: None, ops };
         Ok(matches!(self.cell.write(tx, deadline).await?, TxOutcome::Committed(_)))

@@ -17,15 +17,15 @@ use crate::http::problem::{Answer, Kind, Problem};
 use crate::state::State;
 use crate::state::users::{Authors, LongRead};
 use bytes::Bytes;
-use skein_backup::source::OUTCOMES;
 use skein_cell::catalog::{AccessChange, AuditRecord, Freshness, KeyEntry, KeyExpect, Outcome};
 use skein_cell::{
-    AccessChanged, Alert, Cell, CellStatus, DroppedTable, HostWeight, PeerReclaim, PutAtlasError,
-    PutSchemaError, ReadReply, Readiness, RequestError, Scan, ScanRequest, TableError, TableInfo, TablePut,
-    TableSpec, TxOutcome, TxStatus, Watch, WatchRequest,
+    AccessChanged, Alert, Cell, CellStatus, DriveChange, DriveChangeError, DriveStatus, DroppedTable,
+    HostWeight, MemoryBudget, PeerReclaim, PutAtlasError, PutSchemaError, ReadReply, Readiness, RequestError,
+    RequestPhase, Scan, ScanRequest, TableError, TableInfo, TablePut, TableSpec, TxOutcome, TxStatus, Watch,
+    WatchRequest,
 };
-use skein_cell::{DriveChange, DriveChangeError, DriveStatus, MemoryBudget, RequestPhase};
 use skein_model::access::{AccessState, Action, FIRST_ADMIN, Forbidden, NewToken, Principal, TableRef};
+use skein_model::system_tables::OUTCOMES;
 use skein_model::{
     Atlas, Cohort, Expect, HostId, KeyRange, Lifetime, RowOp, Schema, Slice, TableId, Transaction, TxClock,
     TxId, Value, VersionInfo, WriteOp,

@@ -8,7 +8,8 @@ use crate::shared::Phase;
 use serde_json::json;
 use skein_apps::{AppError, CallMode, Called, Upload};
 use skein_cell::{RequestError, ScanRequest, ScanRow};
-use skein_model::apps::{EVENTS, EventKey};
+use skein_model::apps::EventKey;
+use skein_model::system_tables::APP_EVENTS;
 use skein_model::{Pick, TableId};
 use std::fmt::Display;
 
@@ -96,12 +97,13 @@ impl Site {
     async fn drain(&self) {
         let (mut before, mut idle) = (Vec::new(), 0);
         loop {
-            let events = self.insist("the events", async || self.scan(EVENTS, Pick::Latest).await).await;
+            let events = self.insist("the events", async || self.scan(APP_EVENTS, Pick::Latest).await).await;
             let events: Vec<_> = events.into_iter().map(|row| (row.key, row.time)).collect();
             if events.is_empty() {
                 return;
             }
-            let keys: Vec<_> = events.iter().filter_map(|(key, _)| EventKey::of_row(EVENTS, key)).collect();
+            let keys: Vec<_> =
+                events.iter().filter_map(|(key, _)| EventKey::of_row(APP_EVENTS, key)).collect();
             let (now, first) = (self.apps.now(), &keys[..keys.len().min(10)]);
             self.wait_for(format!("{} events at {now:?}: {first:?}", events.len())).await;
             // A delay that began while the clocks were ahead is measured on the monotonic clock.

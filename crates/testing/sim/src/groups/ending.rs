@@ -6,13 +6,10 @@ use bytes::{Buf, Bytes};
 use skein_cell::geo::{GeoError, GeoGroup};
 use skein_cell::{Cell, RequestError, TxStatus};
 use skein_check::{Answer, Asked, Row};
-use skein_model::origin::CONFLICTS;
-use skein_model::table_events::MARKERS;
-use skein_model::{Conflict, Origin, Pick, SiteId, TableId, TxClock};
+use skein_model::system_tables::{CONFLICTS, DIVERGENT_WRITES};
+use skein_model::{Conflict, Origin, Pick, SiteId, TxClock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-
-const DIVERGENT_WRITES: TableId = TableId(MARKERS.0 + 8);
 
 /// A version of a row in one cell.
 #[derive(Debug, Clone, PartialEq, Eq)]

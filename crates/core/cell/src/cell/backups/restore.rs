@@ -13,13 +13,13 @@ use crate::rules::wire;
 use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, join, try_join_all};
 use skein_backup::block::Digest;
-use skein_backup::source::CATALOG_KEYS;
 use skein_backup::{BackupError, Progress, Snapshot};
 use skein_cohort::clock::CEILING_LEAD_MICROS;
-use skein_model::apps::{AppChange, CODE, STATE_KEY};
+use skein_model::apps::{AppChange, STATE_KEY};
+use skein_model::system_tables::{APP_CODE, CATALOG_KEYS, OUTCOMES};
 use skein_model::{Cohort, KeyRange, RaftGroupId, TableId, TxClock, TxId, row_hash};
 use skein_storage::blocking;
-use skein_storage::rows::{Horizons, OUTCOMES, Refill, Rows, RowsError, ScanRow};
+use skein_storage::rows::{Horizons, Refill, Rows, RowsError, ScanRow};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -244,8 +244,8 @@ async fn found(
             .await?;
         }
     }
-    if snapshot.tables().contains(&CODE) {
-        let rows = snapshot.read(CODE, KeyRange::of_prefix(STATE_KEY)).next().await?.unwrap_or_default();
+    if snapshot.tables().contains(&APP_CODE) {
+        let rows = snapshot.read(APP_CODE, KeyRange::of_prefix(STATE_KEY)).next().await?.unwrap_or_default();
         if let Some(value) = rows.first().and_then(|row| row.value.as_ref()) {
             cell.change_apps(
                 AppChange::Restored(wire::decode("list of apps", &value.bytes)?),

@@ -3,7 +3,7 @@
 //! Several peers may have the same target. The one that holds its lease works, and another one
 //! takes over when the lease is no longer renewed. If two work at once, both write valid backups.
 
-use super::{BACKUPS, PIN_LASTS_MAX, step_deadline};
+use super::{PIN_LASTS_MAX, step_deadline};
 use crate::catalog::backups::BackupSchedule;
 use crate::cell::Cell;
 use crate::peer::stopping::stopped;
@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use skein_backup::source::{Request, Source};
 use skein_backup::{BackupError, Depth, Job, Manifest, Target, moment};
 use skein_cohort::RequestError;
+use skein_model::system_tables::BACKUPS;
 use skein_model::{ContentType, KeyRange, TxClock, Value, WriteOp, locked};
 use std::collections::VecDeque;
 use std::sync::Mutex;

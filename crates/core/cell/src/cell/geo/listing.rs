@@ -16,15 +16,13 @@ use crate::rules::geo::listings::{
     ListedDivergentWrite, open_divergent_writes,
 };
 use crate::rules::geo::messages::{LinkAnswer, Question};
-use crate::rules::geo::status::DIVERGENT_WRITES;
 use crate::rules::uploads::LargeRow;
 use crate::rules::wire;
 use crate::rules::wire::to_value;
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use skein_cohort::RequestError;
-use skein_model::origin::CONFLICTS;
+use skein_model::system_tables::{CONFLICTS, DIVERGENT_WRITES};
 use skein_model::{Conflict, KeyRange, Lifetime, Refusal, RowOp, TxClock, WriteOp};
 use std::collections::BTreeMap;
 

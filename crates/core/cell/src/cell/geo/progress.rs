@@ -16,12 +16,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skein_cohort::RequestError;
 use skein_model::anchor::place;
+use skein_model::system_tables::GEO_PROGRESS;
 use skein_model::{CellId, Expect, Origin, RowOp, SiteId, TxClock, WriteOp};
 use std::collections::BTreeMap;
 
-pub(super) use crate::rules::geo::status::PROGRESS;
-
-/// Names a row of a group in [`PROGRESS`].
+/// Names a row of a group in [`GEO_PROGRESS`].
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ProgressKey {
     /// What has arrived of a site.
@@ -49,11 +48,11 @@ impl ProgressKey {
             ProgressKey::Check(cell) => [4, cell.0],
             ProgressKey::Repair(cell) => [5, cell.0],
         };
-        place(PROGRESS, [group.id, kind, number].map(u64::to_be_bytes).concat(), group.hash())
+        place(GEO_PROGRESS, [group.id, kind, number].map(u64::to_be_bytes).concat(), group.hash())
     }
 }
 
-/// A row of [`PROGRESS`] as it was read.
+/// A row of [`GEO_PROGRESS`] as it was read.
 #[derive(Debug, Clone)]
 pub(super) struct ProgressRow<T> {
     key: Bytes,
@@ -72,7 +71,7 @@ impl<T: Serialize> ProgressRow<T> {
     pub(super) fn op(&self) -> RowOp {
         let expect = vec![self.time.map_or(Expect::Absent, |time| Expect::VersionIn(vec![time]))];
         let op = self.value.as_ref().map_or(WriteOp::Delete, |value| WriteOp::Update(to_value(value)));
-        RowOp { expect, ..RowOp::new(PROGRESS, self.key.clone(), op) }
+        RowOp { expect, ..RowOp::new(GEO_PROGRESS, self.key.clone(), op) }
     }
 }
 
@@ -162,7 +161,7 @@ impl Cell {
         at: Option<TxClock>,
     ) -> Result<ProgressRow<T>, RequestError> {
         let key = key.of(group);
-        let read = self.read(PROGRESS, key.clone(), at, step_deadline()).await?;
+        let read = self.read(GEO_PROGRESS, key.clone(), at, step_deadline()).await?;
         let value = read.value.map(|value| wire::decode("progress of a link", &value.bytes)).transpose();
         let value = value.map_err(|error| RequestError::Damaged { detail: error.to_string() })?;
         Ok(ProgressRow { key, time: value.is_some().then_some(read.time), value })
@@ -176,7 +175,7 @@ impl Cell {
         value: Option<&impl Serialize>,
     ) -> Result<(), GeoError> {
         let op = value.map_or(WriteOp::Delete, |value| WriteOp::Update(to_value(value)));
-        self.commit(vec![RowOp::new(PROGRESS, key.of(group), op)]).await.map(drop)
+        self.commit(vec![RowOp::new(GEO_PROGRESS, key.of(group), op)]).await.map(drop)
     }
 
     /// Reads what has arrived of all sites.
@@ -222,7 +221,7 @@ impl Cell {
         let cells = group.document.cells.values();
         let keys =
             keys.chain(cells.flat_map(|it| [ProgressKey::Check(it.cell), ProgressKey::Repair(it.cell)]));
-        let delete = |key: ProgressKey| RowOp::new(PROGRESS, key.of(group), WriteOp::Delete);
+        let delete = |key: ProgressKey| RowOp::new(GEO_PROGRESS, key.of(group), WriteOp::Delete);
         self.commit(keys.chain([ProgressKey::Report, ProgressKey::Counts]).map(delete).collect())
             .await
             .map(drop)

@@ -18,7 +18,7 @@ use crate::rules::geo::status::{FullSyncStatus, GeoStatus, LinkStatus, RangeStat
 use crate::rules::geo::watermarks::{Home, Watermarks};
 use futures_util::future::{BoxFuture, join, join_all, join3};
 use metrics::gauge;
-use skein_model::table_events::MARKERS;
+use skein_model::system_tables::MARKERS;
 use skein_model::{Marker, RowOp, SiteId, Slice, TableEvent, TxClock, WriteOp, locked};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, Weak};

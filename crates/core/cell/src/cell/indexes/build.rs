@@ -13,7 +13,8 @@ use crate::tasks::periodic::Periodic;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_cohort::{Cohort, RequestError};
-use skein_model::index::{INDEX_STATES, Index, split_key};
+use skein_model::index::{Index, split_key};
+use skein_model::system_tables::INDEX_STATES;
 use skein_model::{
     Expect, KeyRange, Marker, Order, RowOp, Slice, TableConfig, TableId, TxClock, WriteOp, row_hash,
 };

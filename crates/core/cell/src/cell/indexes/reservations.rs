@@ -1,16 +1,17 @@
 //! Keeps unique indexes unique.
 //!
 //! A transaction that adds an index key first writes its ID into the index key's row in
-//! [`RESERVATIONS`], and then searches the index. The reservation passes to another transaction
-//! only when this one is decided. So each search sees all earlier additions of the index key, and
-//! no later one can come first.
+//! [`UNIQUE_RESERVATIONS`], and then searches the index. The reservation passes to another
+//! transaction only when this one is decided. So each search sees all earlier additions of the
+//! index key, and no later one can come first.
 
 use super::{IndexQuery, index_keys_of};
 use crate::cell::Cell;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use skein_cohort::RequestError;
-use skein_model::index::{RESERVATIONS, UniqueReservation, Unreserved};
+use skein_model::index::{UniqueReservation, Unreserved};
+use skein_model::system_tables::UNIQUE_RESERVATIONS;
 use skein_model::{ContentType, Expect, Lifetime, Order, RowOp, Transaction, TxId, Value, WriteOp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -122,13 +123,15 @@ impl Cell {
             index_keys.iter().map(|it| it.index_key.reservation_key(&it.index)).collect();
         let value = Value { content_type: ContentType::binary(), bytes: id.clone().into() };
         while Instant::now() < deadline {
-            let reads: Vec<_> =
-                keys.iter().map(|key| self.boxed_read(RESERVATIONS, key.clone(), None, deadline)).collect();
+            let reads: Vec<_> = keys
+                .iter()
+                .map(|key| self.boxed_read(UNIQUE_RESERVATIONS, key.clone(), None, deadline))
+                .collect();
             let (mut ops, mut holders) = (Vec::new(), BTreeSet::new());
             for (key, read) in keys.iter().zip(try_join_all(reads).await?) {
                 let holder = read.value.map(|value| TxId::from_be_bytes(&value.bytes));
                 if holder.as_ref() != Some(id) {
-                    let op = RowOp::new(RESERVATIONS, key.clone(), WriteOp::Update(value.clone()));
+                    let op = RowOp::new(UNIQUE_RESERVATIONS, key.clone(), WriteOp::Update(value.clone()));
                     let expect = vec![Expect::unchanged(holder.as_ref().map(|_| read.time))];
                     ops.push(RowOp { expect, lifetime: Some(RESERVATION_KEPT), ..op });
                     holders.extend(holder);

@@ -2,13 +2,6 @@
 
 use super::findings::GeoFindings;
 use serde::{Deserialize, Serialize};
-use skein_model::TableId;
-use skein_model::table_events::MARKERS;
-
-/// The table with the watermarks, the running full syncs and the reports of all groups.
-pub(crate) const PROGRESS: TableId = TableId(MARKERS.0 + 7);
-/// The table with the divergent writes that merges have replaced.
-pub(crate) const DIVERGENT_WRITES: TableId = TableId(MARKERS.0 + 8);
 
 /// A group, as one of its cells sees it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

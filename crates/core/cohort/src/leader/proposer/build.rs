@@ -392,7 +392,7 @@ fn enqueue(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skein_model::origin::CONFLICTS;
+    use skein_model::system_tables::CONFLICTS;
     use skein_model::{RowOp, SiteId, TableId, WriteOp};
 
     #[test]

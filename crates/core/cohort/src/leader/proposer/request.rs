@@ -5,7 +5,7 @@ use crate::leader::sequencer::{Observed, OwnershipCommand, Sequencer};
 use crate::replica::shared::Reply;
 use crate::rules::ownership::OwnershipStep;
 use crate::rules::two_phase::{Begin, TxQuery, TxRequest};
-use skein_model::table_events::MARKERS;
+use skein_model::system_tables::MARKERS;
 use skein_model::{Marker, RowOp, TableId, Transaction, TxClock, TxId, WriteOp};
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Checks the conditions of an operation against the newest version of its row.
 
 use crate::rules::entry::Write;
-use skein_model::origin::CONFLICTS;
+use skein_model::system_tables::CONFLICTS;
 use skein_model::{Conflict, Expect, Origin, Precedes, RowOp, TxClock, VersionInfo, WriteOp};
 
 /// The newest version of a row in the store.

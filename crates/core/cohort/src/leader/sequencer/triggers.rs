@@ -1,7 +1,8 @@
 //! Adds the events of triggers to the writes that fire them.
 
 use crate::rules::entry::Write;
-use skein_model::apps::{ChangedValue, EVENTS, QueueId, RowChange};
+use skein_model::apps::{ChangedValue, QueueId, RowChange};
+use skein_model::system_tables::APP_EVENTS;
 use skein_model::{Expect, Origin, RowOp, TableState, TxClock, Value, VersionInfo, WriteOp};
 
 /// An operation whose table has a trigger.
@@ -51,6 +52,6 @@ pub(super) fn events<'a>(
         };
         let (key, value) =
             RowChange { table: op.table, key: op.key.clone(), value }.event(*queue, time, *position);
-        Some(Write { table: EVENTS, key, value: Some(value), info: VersionInfo::default() })
+        Some(Write { table: APP_EVENTS, key, value: Some(value), info: VersionInfo::default() })
     })
 }

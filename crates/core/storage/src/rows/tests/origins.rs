@@ -1,4 +1,5 @@
 use super::*;
+use skein_model::system_tables::ORIGINS;
 use skein_model::{Origin, SiteId};
 
 const SITE: SiteId = SiteId(5);

@@ -1,5 +1,5 @@
 use super::*;
-use skein_model::table_events::MARKERS;
+use skein_model::system_tables::MARKERS;
 use skein_model::{Marker, TableEvent};
 
 fn event(rows: &Rows, position: u64, event: TableEvent, time: TxClock) {

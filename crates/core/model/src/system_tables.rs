@@ -1,0 +1,71 @@
+//! The system tables: all table IDs that the server reserves for itself.
+//!
+//! `docs/FORMAT.md` describes their rows. The IDs are stored on disk and in backups, so they never
+//! change and are never reused.
+
+use crate::TableId;
+
+/// The lowest reserved ID.
+const FIRST: u64 = 0xFFFF_FFFF_0000_0000;
+
+/// Declares a constant for each table from its offset. Two tables with one offset do not compile.
+macro_rules! system_tables {
+    ($($(#[$doc:meta])* $name:ident = $offset:literal,)*) => {
+        #[repr(u64)]
+        #[allow(non_camel_case_types, clippy::upper_case_acronyms)]
+        enum Offset {
+            $($name = $offset,)*
+        }
+
+        $($(#[$doc])* pub const $name: TableId = TableId(FIRST + Offset::$name as u64);)*
+    };
+}
+
+system_tables! {
+    /// Table events, such as a truncation, as [markers](crate::Marker) in log entries.
+    MARKERS = 0,
+    /// The name and the settings of each dropped table, by its ID.
+    DROPPED_TABLES = 1,
+    /// The backups that the cell wrote, and the state of each target.
+    BACKUPS = 2,
+    /// The users' keys of the catalog. They are rows only in backups.
+    CATALOG_KEYS = 3,
+    /// The recorded outcomes of transactions, for scans only. A scan is ascending, and ignores its
+    /// slice.
+    OUTCOMES = 4,
+    /// The index of versions by origin, for scans only. The storage crate's `IndexEntry` describes
+    /// its rows.
+    ORIGINS = 5,
+    /// The writes that have lost a [conflict](crate::Conflict) to a write in this cell.
+    CONFLICTS = 6,
+    /// The watermarks, running full syncs and reports of replication between cells.
+    GEO_PROGRESS = 7,
+    /// The divergent writes that full syncs have replaced.
+    DIVERGENT_WRITES = 8,
+    // 9 is unused.
+    /// The schedule for balancing the atlas, and its last outcome.
+    BALANCE_SCHEDULE = 10,
+    /// The events that wait for their handlers, by [`EventKey`](crate::apps::EventKey).
+    APP_EVENTS = 11,
+    /// The records of runs, with their replies.
+    APP_RUNS = 12,
+    /// The events that have failed permanently.
+    DEAD_LETTERS = 13,
+    /// The code of apps, and a copy of the [`AppState`](crate::apps::AppState) for backups.
+    APP_CODE = 14,
+    /// The state of each table's indexes.
+    INDEX_STATES = 15,
+    /// The [reservations](crate::index::UniqueReservation) of keys in unique indexes.
+    UNIQUE_RESERVATIONS = 16,
+    /// The chunks of the large values of table 0. Those of the other tables follow.
+    FIRST_CHUNKS = 0x4000_0000,
+    /// The first table of index entries. They reach to the last reserved ID.
+    FIRST_INDEX = 0x8000_0000,
+}
+
+impl TableId {
+    /// Whether the ID belongs to the server. The very highest ID does not.
+    pub fn is_reserved(self) -> bool {
+        FIRST <= self.0 && self.0 != u64::MAX
+    }
+}

@@ -11,10 +11,9 @@ use http::Method;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::{Value, json};
 use skein_backup::source::{self, Request, Response, Source, SourceError};
-use skein_backup::{
-    BackupError, Depth, Job, Keep, Key, Manifest, Plan, Repository, Target, Timeline, moment,
-};
+use skein_backup::{BackupError, Depth, Job, Key, Manifest, Plan, Repository, Target, Timeline, moment};
 use skein_cell::{BackupSchedule, BackupStatus};
+use skein_model::schedule::Keep;
 use skein_model::system_tables::{APP_CODE, APP_EVENTS, APP_RUNS, CATALOG_KEYS, DEAD_LETTERS, OUTCOMES};
 use skein_model::{Schema, TableId, TxClock, locked};
 use skein_server::operating::size;

@@ -26,9 +26,7 @@ mod tasks;
 
 /// Groups, which copy tables between cells.
 pub mod geo {
-    pub use crate::cell::geo::CopiesPlan;
-    pub use crate::cell::geo::GeoError;
-    pub use crate::cell::geo::NewWriter;
+    pub use crate::cell::geo::{CopiesPlan, GeoError, NewWriter};
     pub use crate::rules::geo::compare::DifferenceKind;
     pub use crate::rules::geo::copies::{Arrival, CopiesReport, CopiesWanted, CopyState};
     pub use crate::rules::geo::document::{ALL_CELLS, GeoDocument, GeoMember, Layout, Share, SharedTable};
@@ -76,7 +74,6 @@ pub use rules::status::{
     PeerReclaim, PeerStatus, ReplicaStatus, ReportedAlert, ReshardStatus,
 };
 pub use rules::table_events::DroppedTable;
-pub use rules::time_of_day::TimeOfDay;
 pub use skein_cohort::{EventArrivals, RequestError};
 pub use skein_gossip::query;
 pub use skein_raft::CopyRate;

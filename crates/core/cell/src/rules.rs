@@ -13,6 +13,5 @@ pub(crate) mod recovery;
 pub(crate) mod retention;
 pub(crate) mod status;
 pub(crate) mod table_events;
-pub(crate) mod time_of_day;
 pub(crate) mod uploads;
 pub(crate) mod wire;

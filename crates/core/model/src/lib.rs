@@ -31,6 +31,7 @@ pub mod patch;
 pub mod planted;
 pub mod probe;
 pub mod row;
+pub mod schedule;
 pub mod schema;
 pub mod system_tables;
 pub mod table_events;

@@ -26,5 +26,5 @@ pub use prune::Pruned;
 pub use snapshot::{Snapshot, TableReader};
 pub use target::http::public_tls;
 pub use target::{Repository, Target};
-pub use timeline::{Keep, Timeline};
+pub use timeline::Timeline;
 pub use verify::{Depth, Verified};

@@ -4,10 +4,11 @@
 //! unneeded. So it needs no lock against backups, restores or other prunes that run meanwhile.
 
 use crate::target::AT_ONCE;
-use crate::{BackupError, Keep, Repository};
+use crate::{BackupError, Repository};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use skein_model::TxClock;
+use skein_model::schedule::Keep;
 use std::collections::BTreeSet;
 
 const GRACE_MICROS: u64 = 86_400_000_000;

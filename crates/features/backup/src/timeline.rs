@@ -2,70 +2,13 @@
 
 use crate::BackupError;
 use crate::manifest::{BackupId, Coverage, Kind, moment};
-use serde::{Deserialize, Serialize};
 use skein_model::TxClock;
+use skein_model::schedule::Keep;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::str::FromStr;
 
 const DAY_MICROS: u64 = 86_400_000_000;
 /// This many of the newest backups stay in any case.
 const KEPT_MIN: usize = 3;
-
-/// How long backups are kept. Only days, weeks and months that have backups count, so neither a
-/// pause nor a wrong clock makes them all old.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(into = "String", try_from = "String")]
-pub struct Keep {
-    /// Every moment of so many days before the newest one.
-    days: u16,
-    /// The last backup of so many weeks, and of so many months.
-    weeks: u16,
-    months: u16,
-}
-
-impl Default for Keep {
-    fn default() -> Keep {
-        Keep { days: 7, weeks: 5, months: 12 }
-    }
-}
-
-impl fmt::Display for Keep {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}d,{}w,{}m", self.days, self.weeks, self.months)
-    }
-}
-
-impl FromStr for Keep {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Keep, String> {
-        let wrong = || format!("{text:?} is not a number of days, weeks and months, such as 7d,5w,12m");
-        let mut keep = Keep { days: 0, weeks: 0, months: 0 };
-        for part in text.split(',').map(str::trim) {
-            let field = match part.chars().last() {
-                Some('d') => &mut keep.days,
-                Some('w') => &mut keep.weeks,
-                Some('m') => &mut keep.months,
-                _ => return Err(wrong()),
-            };
-            *field = part[..part.len() - 1].parse().map_err(|_| wrong())?;
-        }
-        Ok(keep)
-    }
-}
-
-impl From<Keep> for String {
-    fn from(keep: Keep) -> String {
-        keep.to_string()
-    }
-}
-
-impl TryFrom<String> for Keep {
-    type Error = String;
-    fn try_from(text: String) -> Result<Keep, String> {
-        text.parse()
-    }
-}
 
 /// The backups of one cell.
 #[derive(Debug, Clone, Default)]

@@ -15,7 +15,7 @@ pub use cancel::{Cancellation, cancel};
 pub use plan::{leaders_after, needs_consent, plan};
 pub use reshard::progress;
 pub use schedule::{BalanceRun, BalanceSchedule, Balancing};
-pub use skein_cell::TimeOfDay;
+pub use skein_model::schedule::TimeOfDay;
 pub use spread::{Over, Proposal, SpreadRequest, propose};
 pub use verdict::{CellProblem, Diagnosis, diagnose, explain};
 

@@ -3,8 +3,8 @@
 use super::{AdminArgs, parse_time};
 use crate::units::{CopyRate, Span};
 use clap::{Args, Subcommand};
-use skein_backup::Keep;
 use skein_model::TxClock;
+use skein_model::schedule::Keep;
 use std::path::PathBuf;
 
 pub(super) const BACKUP_HELP: &str = "\

@@ -3,10 +3,10 @@
 
 use super::state::CatalogState;
 use serde::{Deserialize, Serialize};
-use skein_backup::Keep;
 use skein_model::TxClock;
 use skein_model::access::AccessState;
 use skein_model::limits::SKEW_MAX_MICROS;
+use skein_model::schedule::Keep;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

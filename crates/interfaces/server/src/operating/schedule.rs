@@ -3,7 +3,8 @@
 use super::PlanError;
 use super::balance::{MoveLimit, peers_of};
 use serde::{Deserialize, Serialize};
-use skein_cell::{CellStatus, TimeOfDay};
+use skein_cell::CellStatus;
+use skein_model::schedule::TimeOfDay;
 use skein_model::{HostId, TxClock};
 
 /// In microseconds, as the times of the cell are.

@@ -1,8 +1,8 @@
 //! The document that names the cells and the tables of a group.
 
-use crate::rules::time_of_day::TimeOfDay;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use skein_model::schedule::TimeOfDay;
 use skein_model::{CellId, KeyRange, Lifetime, Schema, TableId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

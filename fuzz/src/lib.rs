@@ -24,7 +24,7 @@ pub use log::log;
 use bytes::Bytes;
 use bytes_of::Take;
 use cost::{bounded, expand};
-use skein_cell::catalog::{Request, file};
+use skein_catalog::{Request, file};
 use skein_cohort::Outcome;
 use skein_cohort::entry::{EntryBuilder, WriteEntry};
 use skein_model::access::{AccessList, AccessState, AccessToken};

@@ -7,14 +7,12 @@
 
 use crate::args::DoctorArgs;
 use crate::data_dir::{self, DataDirError, Lock};
-use crate::drive;
 use crate::error::{CliError, Exit};
-use crate::init;
-use crate::output;
 use crate::serve::{engine_exit, log_exit};
 use crate::units::Bytes;
+use crate::{drive, init, output};
+use skein_catalog::file::{self, FileError};
 use skein_cell::DriveTable;
-use skein_cell::catalog::file::{self, FileError};
 use skein_cohort::rows_rest_on;
 use skein_model::{HostId, RaftGroupId, StoreId};
 use skein_raft::{RestsOn, place_rests_on};

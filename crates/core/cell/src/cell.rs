@@ -34,17 +34,17 @@ pub use scans::meter::MemoryMeter;
 pub use tables::{TableError, TablePut, TableSpec};
 pub use watch::{Watch, WatchEvent, WatchRequest};
 
-use crate::catalog::{Catalog, Requester};
 use crate::peer::phases::RequestPhase;
 use crate::peer::routing::find_leader::Attempt;
 use crate::peer::routing::router::{Backoff, attempt, unexpected};
 use crate::peer::state::PeerState;
 use crate::rules::api::{ReadReply, ScanRequest, TxOutcome, TxStatus};
-use crate::rules::geo::state::Admission;
 use crate::rules::wire::{RowRequest, RowResponse};
 use crate::tasks::transactions;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use skein_catalog::geo::state::Admission;
+use skein_catalog::{Catalog, Requester};
 use skein_cohort::{Cohort as CohortHandle, MemoryWrite, RequestError};
 use skein_model::{
     Atlas, CellId, Cost, HostId, PatchFault, RaftGroupId, Refusal, RowOp, Schema, TableId, Transaction,

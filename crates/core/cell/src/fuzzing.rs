@@ -1,7 +1,6 @@
 //! Functions for fuzz targets that decode messages between peers, and the file with gossip state.
 //! Not part of the interface.
 
-use crate::catalog::{self, Summary};
 use crate::peer::gossip;
 use crate::peer::recovery::{PeerSurvey, RecoveryStep};
 use crate::rules::status::ReplicaStatus;
@@ -9,6 +8,7 @@ use crate::rules::wire::{self, Envelope, HostReport, RowCall, RowResponse};
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use skein_catalog::Summary;
 use skein_cohort::RequestError;
 use std::fmt::Debug;
 
@@ -43,7 +43,7 @@ fn again<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) {
 
 /// Decodes any bytes as messages between catalogs, and as the summary that gossip spreads.
 pub fn catalog_messages(bytes: &[u8]) {
-    catalog::fuzz_messages(bytes);
+    skein_catalog::fuzz_messages(bytes);
     if let Some(summary) = Summary::decode(bytes) {
         assert_eq!(Summary::decode(&summary.encode()), Some(summary));
     }

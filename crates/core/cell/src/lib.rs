@@ -1,8 +1,8 @@
 //! A cell: the strongly consistent database that one or more peers form together.
 //!
-//! Requests go by the atlas to the cohort that owns the row. The [`catalog`] holds the cell's facts
-//! about itself: atlas, schema, members. [`Cell`] is the handle on the cell that one of its peers
-//! has.
+//! Requests go by the atlas to the cohort that owns the row. The [catalog](skein_catalog) holds the
+//! cell's facts about itself: atlas, schema, members. [`Cell`] is the handle on the cell that one
+//! of its peers has.
 //!
 //! The folders are floors. A module imports only from its own floor and those below it; from the
 //! top:
@@ -10,14 +10,12 @@
 //! * `cell`: the handle: reads, writes, scans, watches, administration, startup and shutdown;
 //! * `tasks`: what a peer does in the background, and transactions over several cohorts;
 //! * `peer`: the state that these share, gossip, connections to other peers, and routing;
-//! * [`catalog`]: the replicated catalog, and the supervisor that moves cohorts on;
 //! * `rules`: decisions, errors and messages, without IO.
 //!
 //! A request for a row begins in `cell.rs`, finds its cohort in `peer/routing`, and reaches another
 //! peer through `peer/client.rs` and `peer/server.rs`.
 #![forbid(unsafe_code)]
 
-pub mod catalog;
 mod cell;
 pub mod fuzzing;
 mod peer;
@@ -29,25 +27,18 @@ pub mod geo {
     pub use crate::cell::geo::{CopiesPlan, GeoError, NewWriter};
     pub use crate::rules::geo::compare::DifferenceKind;
     pub use crate::rules::geo::copies::{Arrival, CopiesReport, CopiesWanted, CopyState};
-    pub use crate::rules::geo::document::{ALL_CELLS, GeoDocument, GeoMember, Layout, Share, SharedTable};
-    pub use crate::rules::geo::epochs::{DivergentSpan, EpochId, Epochs};
     pub use crate::rules::geo::findings::{
         CheckProgress, CheckRequest, CheckResult, CheckStep, GeoFindings, PeerSums, ReplicaSum, RowDifference,
     };
-    pub use crate::rules::geo::group::{GeoGroup, GeoRange, Lineage, WriterChange};
     pub use crate::rules::geo::listings::{
         DecidedDivergentWrite, DivergentWriteDecision, GeoListing, ListedConflict, ListedDivergentWrite,
         ListedWrite,
     };
     pub use crate::rules::geo::messages::{ANSWER_BYTES_MAX, Links, QUESTION_BYTES_MAX, is_refusal};
-    pub use crate::rules::geo::state::{GeoChange, GeoState};
     pub use crate::rules::geo::status::{FullSyncStatus, GeoStatus, LinkStatus, RangeStatus};
     pub use crate::rules::geo::survey::{CellRoutes, CohortRoute, GeoPlan, MemberPlan, RangePlan};
-    pub use crate::rules::geo::watermarks::{Home, Watermarks};
 }
 
-pub use catalog::backups::BackupSchedule;
-pub use catalog::supervisor;
 pub use cell::{
     AccessChanged, BackupStatus, Cell, Displaced, Download, IndexQuery, IndexScan, LedSlice, MemoryMeter,
     PutAtlasError, PutSchemaError, RecoveryError, RestoreError, RestoreOptions, Scan, TableError, TablePut,

@@ -22,7 +22,7 @@ use crate::rules::protocol::Call;
 use crate::workers::{CallId, PendingAttempts, Platform, Reported};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use skein_cell::catalog::CatalogState;
+use skein_catalog::CatalogState;
 use skein_cell::{Cell, ReadReply, RequestError, ScanRequest, ScanRow, TxOutcome};
 use skein_model::access::UserNumber;
 use skein_model::apps::App;

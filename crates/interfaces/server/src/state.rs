@@ -21,7 +21,7 @@ use metrics::{MetricsHandle, RequestMetrics};
 use rates::RateLimits;
 use request_ids::RequestIds;
 use skein_apps::Apps;
-use skein_cell::catalog::CatalogState;
+use skein_catalog::CatalogState;
 use skein_cell::{Cell, MemoryBudget};
 use skein_model::TxClock;
 use skein_model::access::Principal;

@@ -7,7 +7,8 @@ use crate::output;
 use crate::status::columns;
 use bytes::Bytes;
 use http::Method;
-use skein_cell::geo::{GeoDocument, GeoPlan, RangePlan};
+use skein_catalog::geo::document::GeoDocument;
+use skein_cell::geo::{GeoPlan, RangePlan};
 use skein_server::groups::GeoLine;
 use skein_server::operating::size;
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 const FLOORS: &[(&str, &[&str])] = &[
     ("core/raft", &["core", "shell", "group"]),
     ("core/cohort", &["rules", "replica", "leader", "cohort"]),
-    ("core/cell", &["rules", "catalog", "peer", "tasks", "cell"]),
+    ("core/cell", &["rules", "peer", "tasks", "cell"]),
     ("features/apps", &["rules", "workers", "runtime"]),
     ("interfaces/server", &["http", "connection", "state", "handlers", "dispatch", "server"]),
 ];

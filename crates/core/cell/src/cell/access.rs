@@ -1,8 +1,8 @@
 //! Users, their rights and their tokens.
 
-use crate::catalog::{AccessChange, CatalogError, Command};
 use crate::cell::Cell;
 use futures_util::future::BoxFuture;
+use skein_catalog::{AccessChange, CatalogError, Command};
 use skein_model::HostId;
 use skein_model::access::AccessState;
 use std::collections::BTreeSet;

@@ -1,10 +1,10 @@
 //! The administrator's operations: changing the schema and the atlas, draining a peer, and
 //! forgetting a host's directory.
 
-use crate::catalog::{CatalogError, Command, Outcome, Refusal};
 use crate::cell::Cell;
 use crate::rules::api::HostWeight;
 use futures_util::future::BoxFuture;
+use skein_catalog::{CatalogError, Command, Outcome, Refusal};
 use skein_model::{AtlasError, Cohort, HostId, Schema, SchemaError, Slice};
 use std::collections::BTreeMap;
 use tokio::time::Instant;

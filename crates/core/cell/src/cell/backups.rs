@@ -6,8 +6,6 @@ mod scheduler;
 pub use restore::{RestoreError, RestoreOptions, compare_restored, restore};
 pub use scheduler::BackupStatus;
 
-use crate::catalog::backups::{BackupChange, BackupSchedule};
-use crate::catalog::{CatalogError, Command, Freshness};
 use crate::cell::{Cell, step_deadline};
 use crate::peer::routing::router::unexpected;
 use crate::rules::api::{ScanRequest, ScanWindow, TxOutcome};
@@ -16,6 +14,8 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, join, try_join_all};
 use skein_backup::block;
 use skein_backup::source::{Cut, Page, Request, Response, Source, SourceError};
+use skein_catalog::backups::{BackupChange, BackupSchedule};
+use skein_catalog::{CatalogError, Command, Freshness};
 use skein_cohort::RequestError;
 use skein_model::apps::APP_TABLES;
 use skein_model::system_tables::{BACKUPS, CATALOG_KEYS, OUTCOMES};

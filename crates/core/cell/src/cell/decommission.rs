@@ -5,11 +5,11 @@
 //! that is filled, which may take an hour. Until then the cohort still counts on the lost
 //! directory. Only the cohort's leader knows which directories vote.
 //!
-//! [`Refusal::LastCopies`]: crate::catalog::Refusal::LastCopies
+//! [`Refusal::LastCopies`]: skein_catalog::Refusal::LastCopies
 
-use crate::catalog::{CatalogError, CatalogState};
 use crate::peer::state::PeerState;
 use crate::rules::wire::LedStatus;
+use skein_catalog::{CatalogError, CatalogState};
 use skein_model::{HostId, RaftGroupId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -101,8 +101,8 @@ fn needed(state: &CatalogState, host: HostId, led: &BTreeMap<RaftGroupId, LedSta
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::content::tests::state_of;
     use crate::rules::status::ReplicaStatus;
+    use skein_catalog::fixtures::state_of;
     use skein_model::StoreId;
 
     fn led(group: RaftGroupId, voters: &[(u64, u64)]) -> (RaftGroupId, LedStatus) {

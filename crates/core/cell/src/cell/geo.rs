@@ -17,20 +17,20 @@ pub use copies::CopiesPlan;
 pub(super) use runner::run;
 pub use writers::NewWriter;
 
-use crate::catalog::{CatalogError, Command};
 use crate::cell::large::{FETCHED_AT_ONCE, UploadError};
 use crate::cell::{Cell, step_deadline};
 use crate::rules::api::{ScanRequest, ScanWindow, TxOutcome};
-use crate::rules::geo::document::GeoDocument;
-use crate::rules::geo::group::{GeoGroup, digest};
 use crate::rules::geo::messages::{
     ANSWER_BYTES_MAX, LinkAnswer, LinkReply, LinkRequest, Question, pack, unpack,
 };
-use crate::rules::geo::state::GeoChange;
-use crate::rules::geo::watermarks::Home;
 use crate::rules::uploads::LargeRow;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use skein_catalog::geo::document::GeoDocument;
+use skein_catalog::geo::group::{GeoGroup, digest};
+use skein_catalog::geo::state::GeoChange;
+use skein_catalog::geo::watermarks::Home;
+use skein_catalog::{CatalogError, Command};
 use skein_cohort::RequestError;
 use skein_model::large::{CHUNK_BYTES, UploadId};
 use skein_model::system_tables::GEO_PROGRESS;

@@ -3,7 +3,6 @@
 //!
 //! Every step is durable on its own. After a crash, a new plan contains what is left to do.
 
-use crate::catalog::{CatalogLink as _, CatalogState, Command, ForcedCatalog, RecoveryRecord, Requester};
 use crate::cell::Cell;
 use crate::peer::recovery::{PeerSurvey, RecoveryStep, SurveyedReplica};
 use crate::rules::recovery::{
@@ -14,6 +13,7 @@ use crate::rules::wire::{self, service};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
+use skein_catalog::{CatalogLink as _, CatalogState, Command, ForcedCatalog, RecoveryRecord, Requester};
 use skein_model::{HostId, RaftGroupId};
 use skein_transport::CallError;
 use std::collections::{BTreeMap, BTreeSet};
@@ -342,8 +342,8 @@ struct StepError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::CohortFacts;
     use crate::rules::recovery::tests::{COHORT, OLD, reports};
+    use skein_catalog::CohortFacts;
     use skein_model::Atlas;
 
     #[test]

@@ -1,6 +1,5 @@
 //! How a peer starts: drives, log, catalog and replicas, and then the connections to other peers.
 
-use crate::catalog::{Catalog, CatalogOptions, file};
 use crate::cell::Cell;
 use crate::peer::alerts::Alerts;
 use crate::peer::catalog_refresh::CatalogRefresh;
@@ -27,10 +26,10 @@ use crate::rules::alerts::AlertKind;
 use crate::tasks::hail_file::HailFile;
 use crate::tasks::{self, advertised_addr};
 use futures_util::future::BoxFuture;
+use skein_catalog::{Catalog, CatalogOptions, file};
 use skein_cohort::{record_replica, remove_replica};
 use skein_gossip::Peer;
-use skein_model::locked;
-use skein_model::{Cohort, RaftGroupId, ReplicaId};
+use skein_model::{Cohort, RaftGroupId, ReplicaId, locked};
 use skein_raft::{CopyThrottle, GroupOptions, ReplicaAddr};
 use skein_storage::blocking;
 use skein_storage::drives::{Drives, RealDrives, ReplicaRecord};

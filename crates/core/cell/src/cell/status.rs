@@ -1,6 +1,5 @@
 //! The status of the whole cell, from the state of this peer and the reports of leaders.
 
-use crate::catalog::reshard::ReshardPhase;
 use crate::cell::Cell;
 use crate::rules::alerts::Alert;
 use crate::rules::progress::{of_import, of_move};
@@ -9,6 +8,7 @@ use crate::rules::status::{
 };
 use crate::rules::wire::LedStatus;
 use futures_util::future::BoxFuture;
+use skein_catalog::reshard::ReshardPhase;
 use skein_model::{Cohort, HostId, RaftGroupId, TableId, row_hash};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,12 +1,12 @@
 //! Adds tables to the schema, assigns their IDs, and changes or removes them.
 
-use crate::catalog::table_ids::TableIds;
-use crate::catalog::{CatalogError, Outcome, Refusal};
 use crate::cell::Cell;
 use crate::cell::administration::PutSchemaError;
 use crate::rules::api::{ScanRequest, ScanWindow};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use skein_catalog::table_ids::TableIds;
+use skein_catalog::{CatalogError, Outcome, Refusal};
 use skein_cohort::RequestError;
 use skein_model::{Order, Pick, Schema, Slice, TableId, TableSettings, TxClock, is_table_name};
 use tokio::time::Instant;

@@ -6,8 +6,8 @@
 //! before it began share its answer. So a flood of wrong names costs the leader at most one
 //! question every [`EVERY`].
 
-use crate::catalog::{Catalog, CatalogError, Refusal};
 use crate::peer::routing::router::Router;
+use skein_catalog::{Catalog, CatalogError, Refusal};
 use skein_cohort::RequestError;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};

@@ -1,12 +1,12 @@
 //! Sends requests and messages to other peers.
 
-use crate::catalog::{CatalogLink, LinkError};
 use crate::peer::gossip::Gossip;
 use crate::rules::wire::{Envelope, failure, service};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
+use skein_catalog::{CatalogLink, LinkError};
 use skein_model::{HostId, RaftGroupId, locked};
 use skein_raft::{MessageOrder, PeerError, Peers, ReplicaAddr};
 use skein_transport::{CallError, PeerInfo, SendError, Transport};

@@ -1,9 +1,9 @@
 //! The options of a cell, and why a cell might not open.
 
-use crate::catalog::OpenCatalogError;
-use crate::catalog::file::FileError;
 use crate::peer::memory::MemoryBudget;
 use crate::rules::geo::messages::Links;
+use skein_catalog::OpenCatalogError;
+use skein_catalog::file::FileError;
 use skein_cohort::RequestError;
 use skein_model::{CellId, HostId, StoreId};
 use skein_raft::{CopyRate, Failure, GroupError, SuspendClock, Timing};

@@ -1,13 +1,13 @@
 //! One peer's part in a forced recovery: it reports its replicas, and carries out the orders of the
 //! peer that the operator asked (`cell/recovery.rs`).
 
-use crate::catalog::{CatalogState, ForcedCatalog};
 use crate::peer::marks::Distrust;
 use crate::peer::state::PeerState;
 use crate::rules::recovery::{ReplicaCondition, ReplicaReport, TERM_GAP};
 use crate::rules::wire;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use skein_catalog::{CatalogState, ForcedCatalog};
 use skein_model::{HostId, RaftGroupId, ReplicaId};
 use skein_raft::{Failure, ReplicaSummary};
 use skein_storage::blocking;

@@ -1,6 +1,5 @@
 //! The state that all parts of a peer share.
 
-use crate::catalog::{Catalog, CatalogState};
 use crate::peer::alerts::Alerts;
 use crate::peer::catalog_refresh::CatalogRefresh;
 use crate::peer::check_results::CheckResults;
@@ -24,9 +23,9 @@ use crate::peer::routing::router::Router;
 use crate::peer::routing::routes::Routes;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use skein_catalog::{Catalog, CatalogState};
 use skein_cohort::{Cohort, LookUpPool};
-use skein_model::locked;
-use skein_model::{HostId, HybridClock, RaftGroupId, TxClock};
+use skein_model::{HostId, HybridClock, RaftGroupId, TxClock, locked};
 use skein_raft::{CopyThrottle, ReplicaAddr, Speed};
 use skein_storage::drives::Drives;
 use skein_storage::log::Log;

@@ -3,17 +3,12 @@
 
 pub(crate) mod compare;
 pub(crate) mod copies;
-pub(crate) mod document;
-pub(crate) mod epochs;
 pub(crate) mod findings;
 pub(crate) mod full_sync;
-pub(crate) mod group;
 pub(crate) mod intervals;
 pub(crate) mod listings;
 pub(crate) mod messages;
-pub(crate) mod state;
 pub(crate) mod status;
 pub(crate) mod survey;
 #[cfg(test)]
 mod tests;
-pub(crate) mod watermarks;

@@ -3,7 +3,6 @@
 use crate::rules::status::{CopyStatus, MoveStatus, ReplicaStatus};
 use crate::rules::wire::LedStatus;
 use skein_model::{Cohort, HostId, Slice};
-use skein_raft::Reconcile;
 
 /// The progress of a cohort's move. `None` if it is settled. `led` is the report of its leader, if
 /// there is one.
@@ -107,28 +106,6 @@ fn follows(replica: &ReplicaStatus, led: &LedStatus) -> bool {
 fn seconds_left(copy: &CopyStatus) -> Option<u64> {
     let pace = copy.bytes_per_second.filter(|pace| 0 < *pace)?;
     Some((copy.bytes_total - copy.bytes).div_ceil(pace))
-}
-
-/// What a step of a membership change waits for. `None` if it waits for nothing.
-pub(crate) fn describe(step: &Reconcile) -> Option<String> {
-    let names = |hosts: Vec<HostId>| hosts.iter().map(HostId::to_string).collect::<Vec<_>>().join(", ");
-    match step {
-        Reconcile::Done => None,
-        Reconcile::Added(replicas) => {
-            Some(format!("{} to begin", names(replicas.iter().map(|it| it.host).collect())))
-        }
-        Reconcile::CatchingUp(members) => {
-            Some(format!("{} to catch up", names(members.iter().map(|it| it.replica.host).collect())))
-        }
-        Reconcile::Changing { silent } if silent.is_empty() => {
-            Some("a change of voters to be committed".into())
-        }
-        Reconcile::Changing { silent } => {
-            Some(format!("an answer of {}", names(silent.iter().map(|it| it.host).collect())))
-        }
-        Reconcile::HandedOver(to) => Some(format!("{} to continue it", to.host)),
-        Reconcile::Waiting(why) => Some(why.clone()),
-    }
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Spreads the catalog by gossip, fetches a newer one that another peer has, and joins the cell.
 
-use crate::catalog::{CatalogState, Command, Summary};
 use crate::peer::state::PeerState;
 use crate::peer::stopping::stopped;
+use skein_catalog::{CatalogState, Command, Summary};
 use skein_model::HostId;
 use std::collections::BTreeSet;
 use std::sync::Weak;

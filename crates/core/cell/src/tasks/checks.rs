@@ -3,13 +3,13 @@
 //! [`faults`] decides, and the other functions collect its input. A fault is reported after it has
 //! lasted for [`GRACE`], so that elections and quick restarts cause no alert.
 
-use crate::catalog::link::CatalogLink as _;
-use crate::catalog::state::{CatalogState, decide};
 use crate::peer::state::PeerState;
 use crate::rules::alerts::AlertKind;
 use crate::rules::wire::{self, HostReport, service};
 use crate::tasks::periodic::Periodic;
 use bytes::Bytes;
+use skein_catalog::link::CatalogLink as _;
+use skein_catalog::state::{CatalogState, decide};
 use skein_model::{HostId, RaftGroupId};
 use skein_transport::CallError;
 use std::collections::{BTreeMap, BTreeSet};
@@ -327,8 +327,8 @@ impl PeerState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::CohortFacts;
-    use crate::catalog::content::tests::state_of;
+    use skein_catalog::CohortFacts;
+    use skein_catalog::fixtures::state_of;
     use skein_model::{Atlas, Cohort, StoreId};
 
     /// What a peer of a cell with these cohorts finds while all is well.

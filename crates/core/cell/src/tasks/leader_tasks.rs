@@ -1,10 +1,9 @@
 //! What the leader of a cohort does besides serving requests: it brings the members in line with
 //! the atlas, reports progress to the catalog, and hands leadership to the preferred leader.
 
-use crate::catalog::supervisor::Report;
 use crate::peer::state::PeerState;
-use crate::rules::progress::describe;
 use crate::tasks::periodic::Periodic;
+use skein_catalog::supervisor::{Report, describe_wait};
 use skein_cohort::Cohort;
 use skein_model::{HostId, RaftGroupId};
 use skein_raft::Reconcile;
@@ -55,7 +54,7 @@ impl PeerState {
         let state = self.catalog_state();
         let Some(position) = state.position(group) else { return false };
         let wanted = state.wanted_replicas(position);
-        let hosts = crate::catalog::state::wanted(&state.atlas.cohorts[position]);
+        let hosts = skein_catalog::state::wanted(&state.atlas.cohorts[position]);
         if hosts.len() != wanted.len() {
             self.waits(group, Some("a host of the cohort has to join first".into()));
             // After a forced recovery, the surviving hosts need not wait for the excluded ones.
@@ -86,7 +85,7 @@ impl PeerState {
             Ok(Err(error)) => return waits(error.to_string()),
             Err(_) => return waits("a quorum of the cohort".into()),
         };
-        self.waits(group, describe(&step));
+        self.waits(group, describe_wait(&step));
         let settled = state.atlas.cohorts[position].is_settled();
         if matches!(step, Reconcile::Done) && (!settled || !facts.opened) {
             let report = Report::of(group, term, state.version, Some(&wanted));

@@ -14,12 +14,12 @@
 //! leader. If a resharding has replaced the group, that leader first saves their lineage in the
 //! catalog. A replica with other entries is kept as diverged.
 
-use crate::catalog::{CatalogState, Command};
 use crate::peer::drives::Drive;
 use crate::peer::marks::Distrust;
 use crate::peer::state::PeerState;
 use crate::peer::stopping::stopped;
 use crate::rules::recovery::ReplicaCondition;
+use skein_catalog::{CatalogState, Command};
 use skein_cohort::{Cohort, CohortOptions, RequestError};
 use skein_model::{Atlas, RaftGroupId, ReplicaId};
 use skein_raft::{Lineage, Peers, ReplicaAddr, may_remove};

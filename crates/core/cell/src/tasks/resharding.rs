@@ -16,9 +16,6 @@
 //! hours. So the change log is copied during all that time, even for rows that have not arrived
 //! yet. The versions of a row are a set, so their order of arrival does not matter.
 
-use crate::catalog::CatalogState;
-use crate::catalog::reshard::{ReshardPhase, Resharding, SliceMove};
-use crate::catalog::supervisor::Report;
 use crate::peer::routing::router::unexpected;
 use crate::peer::routing::routes::Place;
 use crate::peer::state::PeerState;
@@ -27,6 +24,9 @@ use crate::tasks::periodic::Periodic;
 use backlog::Backlog;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use skein_catalog::CatalogState;
+use skein_catalog::reshard::{ReshardPhase, Resharding, SliceMove};
+use skein_catalog::supervisor::Report;
 use skein_cohort::change_log::{ChangeLogChunk, ChangeLogScope};
 use skein_cohort::{Attempt, Cohort, ExportStart, RequestError, last_epoch};
 use skein_model::failpoint::{self, Step};

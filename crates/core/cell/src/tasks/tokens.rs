@@ -1,9 +1,9 @@
 //! Removes expired tokens from the catalog. A peer without replicas knows only its own clock, so a
 //! token that is gone stays invalid there, even if that clock is set back.
 
-use crate::catalog::{AccessChange, Command};
 use crate::peer::state::PeerState;
 use crate::tasks::periodic::Periodic;
+use skein_catalog::{AccessChange, Command};
 use std::sync::Weak;
 use std::time::Duration;
 use tokio::sync::watch;

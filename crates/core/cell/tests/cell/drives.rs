@@ -2,7 +2,7 @@
 //! were. Everything runs on one thread, so an image shows all drives at one moment.
 
 use crate::peers::{Peers, TABLE, hosts, key, soon, value, whole_table};
-use skein_cell::catalog::KeyExpect;
+use skein_catalog::KeyExpect;
 use skein_cell::{
     AlertKind, Cell, CellOptions, DirectoryRecovery, DriveChange, DriveChangeError, DriveState, DriveTable,
     Readiness, RequestError,

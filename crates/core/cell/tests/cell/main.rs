@@ -3,7 +3,6 @@
 #![allow(clippy::unwrap_used, reason = "a helper of a test that cannot go on says where")]
 
 mod batches;
-mod catalog;
 mod drives;
 mod groups;
 mod long_watch;

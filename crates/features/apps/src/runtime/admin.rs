@@ -11,7 +11,7 @@ use crate::rules::rows::digest;
 use crate::workers::WorkerKind;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use skein_cell::catalog::{CatalogError, Refusal};
+use skein_catalog::{CatalogError, Refusal};
 use skein_cell::{Cell, RequestError};
 use skein_model::apps::{App, AppChange, AppLimits, AppState, AppVersion, Code, Manifest, STATE_KEY};
 use skein_model::system_tables::APP_CODE;

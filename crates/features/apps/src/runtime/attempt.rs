@@ -13,7 +13,7 @@ use crate::rules::rows::{Due, number_of};
 use crate::workers::{Lease, UsualReads, WorkerError};
 use base64::Engine as _;
 use bytes::Bytes;
-use skein_cell::catalog::CatalogState;
+use skein_catalog::CatalogState;
 use skein_cell::{RequestError, ScanRequest};
 use skein_model::access::{Action, Principal, TableRef};
 use skein_model::apps::{App, AppVersion};

@@ -9,7 +9,7 @@ use crate::rules::manifest::Listener;
 use crate::rules::rows::{Due, Event, Input, RunPlace};
 use bytes::Bytes;
 use futures_util::future::{TryFutureExt as _, try_join_all};
-use skein_cell::catalog::CatalogState;
+use skein_catalog::CatalogState;
 use skein_model::apps::EventKey;
 use skein_model::planted::{self, Bug};
 use skein_model::{Expect, RowOp, TableId, TxClock, Value, WriteOp, row_hash};

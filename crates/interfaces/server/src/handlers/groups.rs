@@ -13,7 +13,9 @@ use crate::http::route::{GeoRoute, Verb};
 use crate::http::versions::{FACT_BYTES_MAX, unless_known, version_wanted};
 use crate::state::view::View;
 use serde::{Deserialize, Serialize};
-use skein_cell::geo::{GeoDocument, GeoGroup, QUESTION_BYTES_MAX};
+use skein_catalog::geo::document::GeoDocument;
+use skein_catalog::geo::group::GeoGroup;
+use skein_cell::geo::QUESTION_BYTES_MAX;
 use skein_model::TableId;
 use skein_model::access::Action;
 

@@ -10,7 +10,7 @@ use crate::state::view::View;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use http::StatusCode;
-use skein_cell::catalog::{CatalogError, Refusal};
+use skein_catalog::{CatalogError, Refusal};
 use skein_cell::{PutSchemaError, ScanRequest};
 use skein_model::access::Action;
 use skein_model::{Schema, SchemaError, TableId};

@@ -3,10 +3,8 @@
 use crate::http::problem::{Kind, Problem};
 use crate::http::reply::version_tag;
 use http::header::ETAG;
-use skein_cell::catalog::command::{
-    KEY_BYTES_MAX, KEYS_BYTES_MAX, KEYS_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX,
-};
-use skein_cell::catalog::{CatalogError, Refusal};
+use skein_catalog::command::{KEY_BYTES_MAX, KEYS_BYTES_MAX, KEYS_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX};
+use skein_catalog::{CatalogError, Refusal};
 use skein_cell::geo::GeoError;
 use skein_model::access::AccessRefusal;
 use skein_model::limits::CONTENT_TYPE_BYTES_MAX;
@@ -115,7 +113,7 @@ impl From<GeoError> for Box<Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skein_cell::catalog::Subject;
+    use skein_catalog::Subject;
     use skein_model::HostId;
 
     #[test]

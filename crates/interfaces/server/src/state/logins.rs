@@ -12,7 +12,7 @@ use ring::signature::{
     VerificationAlgorithm,
 };
 use serde::Deserialize;
-use skein_cell::catalog::CatalogState;
+use skein_catalog::CatalogState;
 use skein_model::access::{AccessState, Login, Principal};
 use skein_model::{TxClock, read_locked, write_locked};
 use std::collections::BTreeMap;

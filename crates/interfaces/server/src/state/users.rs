@@ -7,7 +7,7 @@ use crate::http::problem::{Answer, Kind, Problem};
 use crate::state::State;
 use crate::state::logins::{Issuers, Rejection};
 use http::header::{HeaderValue, WWW_AUTHENTICATE};
-use skein_cell::catalog::CatalogState;
+use skein_catalog::CatalogState;
 use skein_model::access::{AccessState, AccessToken, Action, Principal, SecretHash, TableRef};
 use skein_model::{TableId, TxClock, VersionInfo};
 use std::borrow::Cow;

@@ -17,7 +17,7 @@ use crate::http::problem::{Answer, Kind, Problem};
 use crate::state::State;
 use crate::state::users::{Authors, LongRead};
 use bytes::Bytes;
-use skein_cell::catalog::{AccessChange, AuditRecord, Freshness, KeyEntry, KeyExpect, Outcome};
+use skein_catalog::{AccessChange, AuditRecord, Freshness, KeyEntry, KeyExpect, Outcome};
 use skein_cell::{
     AccessChanged, Alert, Cell, CellStatus, DriveChange, DriveChangeError, DriveStatus, DroppedTable,
     HostWeight, MemoryBudget, PeerReclaim, PutAtlasError, PutSchemaError, ReadReply, Readiness, RequestError,

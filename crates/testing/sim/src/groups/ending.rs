@@ -3,7 +3,8 @@
 use super::clients::scan;
 use super::stage::{GROUP, OFFERS, Stage, TABLES, soon};
 use bytes::{Buf, Bytes};
-use skein_cell::geo::{GeoError, GeoGroup};
+use skein_catalog::geo::group::GeoGroup;
+use skein_cell::geo::GeoError;
 use skein_cell::{Cell, RequestError, TxStatus};
 use skein_check::{Answer, Asked, Row};
 use skein_model::system_tables::{CONFLICTS, DIVERGENT_WRITES};

@@ -3,17 +3,17 @@
 //! The cell is founded as usual, and stopped. Then a store with the restored rows takes the place
 //! of each empty one. So the rows never pass through a log.
 
-use crate::catalog::KeyExpect;
-use crate::catalog::backups::{BackupChange, Restored};
 use crate::cell::{Cell, step_deadline};
 use crate::peer::options::CellOptions;
 use crate::rules::api::ScanRequest;
-use crate::rules::geo::state::GeoChange;
 use crate::rules::wire;
 use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, join, try_join_all};
 use skein_backup::block::Digest;
 use skein_backup::{BackupError, Progress, Snapshot};
+use skein_catalog::KeyExpect;
+use skein_catalog::backups::{BackupChange, Restored};
+use skein_catalog::geo::state::GeoChange;
 use skein_cohort::clock::CEILING_LEAD_MICROS;
 use skein_model::apps::{AppChange, STATE_KEY};
 use skein_model::system_tables::{APP_CODE, CATALOG_KEYS, OUTCOMES};

@@ -4,7 +4,6 @@
 //! takes over when the lease is no longer renewed. If two work at once, both write valid backups.
 
 use super::{PIN_LASTS_MAX, step_deadline};
-use crate::catalog::backups::BackupSchedule;
 use crate::cell::Cell;
 use crate::peer::stopping::stopped;
 use crate::rules::alerts::AlertKind;
@@ -17,6 +16,7 @@ use metrics::{counter, gauge};
 use serde::{Deserialize, Serialize};
 use skein_backup::source::{Request, Source};
 use skein_backup::{BackupError, Depth, Job, Manifest, Target, moment};
+use skein_catalog::backups::BackupSchedule;
 use skein_cohort::RequestError;
 use skein_model::system_tables::BACKUPS;
 use skein_model::{ContentType, KeyRange, TxClock, Value, WriteOp, locked};

@@ -9,13 +9,15 @@ use crate::rules::geo::compare::{
     BUCKETS_MAX, BothMarks, CheckAnswer, CheckQuestion, DifferenceKind, KeySpan, RowHashing, RowVerdict,
     SPAN_ROWS, SeenVersion, SpanExtent, SpanWanted, SuspectRow, unsent_after,
 };
-use crate::rules::geo::document::Share;
-use crate::rules::geo::findings::{CheckProgress, CheckRequest, CheckResult, CheckStep, RowDifference};
-use crate::rules::geo::group::GeoGroup;
+use crate::rules::geo::findings::{
+    CheckProgress, CheckRequest, CheckResult, CheckStep, RowDifference, named_row, row_name,
+};
 use crate::rules::geo::intervals::BYTES_MAX;
 use crate::rules::geo::messages::{Copied, LinkAnswer, Question};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, OptionFuture, join, try_join_all};
+use skein_catalog::geo::document::Share;
+use skein_catalog::geo::group::GeoGroup;
 use skein_cohort::RequestError;
 use skein_model::{Expect, KeyRange, Precedes, RowOp, TxClock};
 use std::collections::BTreeMap;
@@ -111,7 +113,7 @@ impl Cell {
                 self.progress_row::<StoredRepair>(&group, repair_key, None).await?.value
             && deep == request.deep
             && Duration::from_micros(wall.saturating_sub(stored)) < RESUMED_WITHIN
-            && progress.next.as_ref().is_some_and(|row| group.named_row(row).is_some())
+            && progress.next.as_ref().is_some_and(|row| named_row(&group, row).is_some())
         {
             (step.resumed_at, step.progress) = (progress.next.clone(), progress);
         }
@@ -146,9 +148,9 @@ impl Cell {
         step: &mut CheckStep,
     ) -> Result<(), GeoError> {
         let start_of =
-            |at: usize| group.ranges.get(at).map(|it| group.row_name(it.share.table, &it.share.keys.start));
+            |at: usize| group.ranges.get(at).map(|it| row_name(group, it.share.table, &it.share.keys.start));
         let first = step.progress.next.clone().or_else(|| start_of(0)).unwrap_or_default();
-        let (position, from) = group.named_row(&first).ok_or_else(|| {
+        let (position, from) = named_row(group, &first).ok_or_else(|| {
             GeoError::Refused(format!("{first} is not in group {}; begin again", group.name))
         })?;
         let mut attempt = 0;
@@ -178,7 +180,7 @@ impl Cell {
             }
             let table = group.ranges[position].share.table;
             step.progress.next =
-                reached.map(|key| group.row_name(table, &key)).or_else(|| start_of(position + 1));
+                reached.map(|key| row_name(group, table, &key)).or_else(|| start_of(position + 1));
             return Ok(());
         }
     }
@@ -194,7 +196,7 @@ impl Cell {
     ) -> Result<(), GeoError> {
         let mut ranges: BTreeMap<usize, Vec<Bytes>> = BTreeMap::new();
         for row in rows {
-            match group.named_row(row) {
+            match named_row(group, row) {
                 Some((position, key)) => ranges.entry(position).or_default().push(key),
                 None => step.unknown.push(row.clone()),
             }
@@ -220,7 +222,7 @@ impl Cell {
                     Err(error) => return Err(error),
                 }
             }
-            step.remaining.extend(keys.iter().map(|key| group.row_name(share.table, key)));
+            step.remaining.extend(keys.iter().map(|key| row_name(group, share.table, key)));
         }
         Ok(())
     }
@@ -544,7 +546,7 @@ impl Comparison<'_> {
             !has_value(row) && fetched.get(&row.key).and_then(|it| self.see(it.as_ref()?).hash).is_none()
         };
         let unknown: Vec<_> =
-            suspects.iter().filter(is_unknown).map(|row| self.group.row_name(table, &row.key)).collect();
+            suspects.iter().filter(is_unknown).map(|row| row_name(&self.group, table, &row.key)).collect();
         self.decide(&suspects, fetched).await?;
         self.step.progress.rows += suspects.iter().filter(|row| has_value(row)).count() as u64;
         self.step.unknown.extend(unknown);
@@ -616,7 +618,7 @@ impl Comparison<'_> {
                 RowVerdict::Differs(kind) => {
                     let copy = copy.filter(|_| self.repairs && kind.is_repaired_here());
                     let [here, there] = [*own, theirs].map(|it| it.map(|it| it.origin.to_string()));
-                    let row = self.group.row_name(table, key);
+                    let row = row_name(&self.group, table, key);
                     differences.push(RowDifference { row, kind, here, there, repaired: copy.is_some() });
                     // A value that has expired arrives as the deletion that it is about to become.
                     copies.extend(copy.map(|it| {

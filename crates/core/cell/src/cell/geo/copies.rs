@@ -7,12 +7,12 @@ use crate::cell::Cell;
 use crate::peer::receipts::{ReceiptBook, ReceiptKey, ReceiptStep};
 use crate::peer::stopping::stopped;
 use crate::rules::api::ReadReply;
-use crate::rules::geo::copies::{Arrival, CopiesReport, CopiesWanted, CopyState, Receipt};
-use crate::rules::geo::group::{GeoGroup, GeoRange};
+use crate::rules::geo::copies::{Arrival, CopiesReport, CopiesWanted, CopyState, Receipt, has_left_out};
 use crate::rules::geo::messages::{LinkAnswer, Question};
 use crate::rules::geo::status::LinkStatus;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, select_all};
+use skein_catalog::geo::group::{GeoGroup, GeoRange};
 use skein_model::{KeyRange, Origin, RowOp, SiteId, TableId, TxClock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -91,7 +91,7 @@ impl Cell {
                     break plan.wanted.report(unconfirmed(&group, CopyState::Written));
                 };
                 group = present;
-                if positions.iter().any(|position| group.has_left_out(&group.ranges[*position], write)) {
+                if positions.iter().any(|position| has_left_out(&group, &group.ranges[*position], write)) {
                     // After a repeat, this peer may not know yet that its cell writes again.
                     if !std::mem::replace(&mut is_refreshed, true) && self.refresh(deadline).await.is_ok() {
                         continue;
@@ -311,7 +311,7 @@ impl Cell {
         let present = self.group(&group.name)?;
         let is_steady =
             (present.id, present.number) == (group.id, group.number) && present.fenced_at.is_some();
-        let of_range = |range: &GeoRange| match present.has_left_out(range, write) {
+        let of_range = |range: &GeoRange| match has_left_out(&present, range, write) {
             true => Arrival::Divergent,
             false if is_steady && range.cleaning.is_none() => Arrival::Here,
             false => Arrival::Behind,

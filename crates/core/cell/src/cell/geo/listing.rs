@@ -7,13 +7,12 @@ use super::{GeoError, step_deadline};
 use crate::cell::Cell;
 use crate::rules::api::ScanRequest;
 use crate::rules::geo::compare::{CheckAnswer, CheckQuestion};
-use crate::rules::geo::findings::{escape, unescape};
+use crate::rules::geo::findings::{escape, named_row, row_name, unescape};
 use crate::rules::geo::full_sync::DivergentWriteRecord;
-use crate::rules::geo::group::GeoGroup;
 use crate::rules::geo::intervals::BYTES_MAX;
 use crate::rules::geo::listings::{
     DecidedDivergentWrite, DivergentWriteDecision, DivergentWriteEntry, GeoListing, ListPage, ListedConflict,
-    ListedDivergentWrite, open_divergent_writes,
+    ListedDivergentWrite, listed_conflict, listed_divergent_write, open_divergent_writes,
 };
 use crate::rules::geo::messages::{LinkAnswer, Question};
 use crate::rules::uploads::LargeRow;
@@ -21,6 +20,7 @@ use crate::rules::wire;
 use crate::rules::wire::to_value;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
+use skein_catalog::geo::group::GeoGroup;
 use skein_cohort::RequestError;
 use skein_model::system_tables::{CONFLICTS, DIVERGENT_WRITES};
 use skein_model::{Conflict, KeyRange, Lifetime, Refusal, RowOp, TxClock, WriteOp};
@@ -49,7 +49,7 @@ impl Cell {
             let (mut pages, missing) = self.ask_others(&group, CheckQuestion::Conflicts(from), page).await;
             pages.push(own);
             let ListPage { entries, next } = ListPage::join(pages);
-            let entries = entries.iter().map(|(_, conflict)| group.listed_conflict(conflict)).collect();
+            let entries = entries.iter().map(|(_, conflict)| listed_conflict(&group, conflict)).collect();
             Ok(GeoListing { entries, next: next.as_deref().map(escape), missing })
         })
     }
@@ -68,7 +68,7 @@ impl Cell {
             let entries = open_divergent_writes(entries)
                 .iter()
                 .flatten()
-                .map(|entry| group.listed_divergent_write(entry))
+                .map(|entry| listed_divergent_write(&group, entry))
                 .collect();
             Ok(GeoListing { entries, next: next.as_deref().map(escape), missing })
         })
@@ -86,7 +86,7 @@ impl Cell {
             self.refresh(step_deadline()).await?;
             let group = self.group(name)?;
             let only = decision.row.as_ref().map(|row| {
-                let (position, key) = group.named_row(row).ok_or_else(|| {
+                let (position, key) = named_row(&group, row).ok_or_else(|| {
                     GeoError::Refused(format!(
                         "group {name} has no row {row}; name it as TABLE/KEY, as the list does"
                     ))
@@ -127,8 +127,10 @@ impl Cell {
                     );
                     pending.extend(decision.take.then_some((decided.len(), RowOp { lifetime, ..write })));
                 }
-                decided
-                    .push(DecidedDivergentWrite { row: group.row_name(record.table, &record.key), refused });
+                decided.push(DecidedDivergentWrite {
+                    row: row_name(&group, record.table, &record.key),
+                    refused,
+                });
                 if BYTES_MAX <= bytes || 2 * PAGE_ROWS <= pending.len() {
                     bytes = 0;
                     self.commit_divergent_writes(&group, std::mem::take(&mut pending), &mut decided).await?;

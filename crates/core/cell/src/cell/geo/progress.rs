@@ -6,14 +6,14 @@
 use super::{GeoError, step_deadline};
 use crate::cell::Cell;
 use crate::rules::geo::full_sync::RangeSync;
-use crate::rules::geo::group::GeoGroup;
-use crate::rules::geo::watermarks::Watermarks;
 use crate::rules::wire;
 use crate::rules::wire::to_value;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use skein_catalog::geo::group::GeoGroup;
+use skein_catalog::geo::watermarks::Watermarks;
 use skein_cohort::RequestError;
 use skein_model::anchor::place;
 use skein_model::system_tables::GEO_PROGRESS;

@@ -4,16 +4,16 @@ use super::progress::GeoProgress;
 use super::{GeoError, copied_scan, step_deadline};
 use crate::cell::Cell;
 use crate::rules::api::{ScanRequest, ScanWindow};
-use crate::rules::geo::group::{GeoGroup, digest};
 use crate::rules::geo::intervals::IntervalBuilder;
 use crate::rules::geo::messages::{
     ChangesWanted, Copied, LinkAnswer, LinkReply, LinkRequest, PAGE_BYTES, QUESTION_BYTES_MAX, Question,
     SiteChanges, SourceState, pack, unpack,
 };
-use crate::rules::geo::watermarks::Watermarks;
 use crate::rules::uploads::LargeRow;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, select_all, try_join_all};
+use skein_catalog::geo::group::{GeoGroup, digest};
+use skein_catalog::geo::watermarks::Watermarks;
 use skein_cohort::RequestError;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::ORIGINS;

@@ -2,17 +2,17 @@
 
 use super::GeoError;
 use super::source::{CHUNK_BYTES, LEADS_ELSEWHERE};
-use crate::catalog::{CatalogError, Refusal};
 use crate::cell::Cell;
 use crate::rules::api::ScanRequest;
-use crate::rules::geo::document::{GeoDocument, GeoMember, Share};
-use crate::rules::geo::group::{GeoGroup, digest};
 use crate::rules::geo::messages::{
     ANSWER_BYTES_MAX, LinkAnswer, LinkReply, LinkRequest, Question, pack, unpack,
 };
-use crate::rules::geo::state::GeoChange;
 use crate::rules::geo::survey::{CellRoutes, CohortRoute, GeoPlan, MemberPlan, RangePlan};
 use futures_util::future::{BoxFuture, join, join_all};
+use skein_catalog::geo::document::{GeoDocument, GeoMember, Share};
+use skein_catalog::geo::group::{GeoGroup, digest};
+use skein_catalog::geo::state::GeoChange;
+use skein_catalog::{CatalogError, Refusal};
 use skein_cohort::RequestError;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};

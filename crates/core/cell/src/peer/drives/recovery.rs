@@ -7,11 +7,11 @@
 
 use super::files::{RECOVERY_CATALOG, RECOVERY_FILE};
 use super::{Drive, in_words};
-use crate::catalog::file::{self, FileError, Saved};
 use crate::peer::marks::SavedMarks;
 use crate::peer::state::PeerState;
 use crate::rules::drives::{DriveLabel, DriveTable, PRIMARY};
 use serde::{Deserialize, Serialize};
+use skein_catalog::file::{self, FileError, Saved};
 use skein_model::{CellId, HostId, RaftGroupId, ReplicaId, StoreId};
 use skein_storage::blocking;
 use skein_storage::disk::Disk;

@@ -1,6 +1,5 @@
 //! Sends each request about rows to the leader of their cohort, which is this peer or another one.
 
-use crate::catalog::{CatalogLink as _, CatalogState};
 use crate::peer::client::PeerClient;
 use crate::peer::phases::RequestPhase;
 use crate::peer::routing::find_leader::{Attempt, Leaders, RoutedRequest};
@@ -9,6 +8,7 @@ use crate::rules::api::TxStatus;
 use crate::rules::wire::{
     self, HandoffRequest, HandoffResponse, RowCall, RowRequest, RowResponse, failure, service,
 };
+use skein_catalog::{CatalogLink as _, CatalogState};
 use skein_cohort::two_phase::TxQuery;
 use skein_cohort::{Cohort, MemoryTables, Outcome, Read, RequestError};
 use skein_model::probe::{self, Probe};

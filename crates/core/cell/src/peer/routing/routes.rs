@@ -7,8 +7,8 @@
 //! catalog known here may be late, so a request that meets rows which have moved also tries the new
 //! cohort; see [`Routes::place_ahead`].
 
-use crate::catalog::CatalogState;
 use crate::rules::wire::RowRequest;
+use skein_catalog::CatalogState;
 use skein_cohort::{Cohort, RequestError};
 use skein_model::{HostId, RaftGroupId, Slice, TableId, Transaction, row_hash};
 use std::collections::BTreeMap;
@@ -55,7 +55,7 @@ impl Routes {
         let slices = match &state.resharding {
             None => (0..count).map(old).collect(),
             Some(change) => {
-                let route = |slice_move: crate::catalog::reshard::SliceMove| match slice_move.opened {
+                let route = |slice_move: skein_catalog::reshard::SliceMove| match slice_move.opened {
                     true => {
                         let new = &change.cohorts[slice_move.number as usize % change.cohorts.len()];
                         (new.group, new.hosts.iter().copied().collect())

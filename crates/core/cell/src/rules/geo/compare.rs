@@ -3,9 +3,9 @@
 
 use super::listings::{DivergentWriteEntry, ListPage};
 use super::messages::at_most;
-use super::watermarks::Watermarks;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use skein_catalog::geo::watermarks::Watermarks;
 use skein_model::{Conflict, ContentType, KeyRange, Lifetime, Origin, TxClock, Value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;

@@ -1,8 +1,8 @@
 //! Which cells have a write, and whether they are enough.
 
-use super::group::{GeoGroup, GeoRange, WriterChange};
-use super::watermarks::Watermarks;
 use serde::{Deserialize, Serialize};
+use skein_catalog::geo::group::{GeoGroup, GeoRange, WriterChange};
+use skein_catalog::geo::watermarks::Watermarks;
 use skein_model::{Origin, SiteId, TxClock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -135,15 +135,13 @@ impl Arrival {
     }
 }
 
-impl GeoGroup {
-    /// Whether a take-over of a range has left this write out. The spans that hand-overs leave
-    /// have no writes in them.
-    pub(crate) fn has_left_out(&self, range: &GeoRange, write: Origin) -> bool {
-        range
-            .epochs
-            .as_ref()
-            .is_some_and(|it| it.was_taken_over() && self.is_divergent(&it.divergent_spans(), write))
-    }
+/// Whether a take-over of a range has left this write out. The spans that hand-overs leave
+/// have no writes in them.
+pub(crate) fn has_left_out(group: &GeoGroup, range: &GeoRange, write: Origin) -> bool {
+    range
+        .epochs
+        .as_ref()
+        .is_some_and(|it| it.was_taken_over() && group.is_divergent(&it.divergent_spans(), write))
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 //! What checks and repairs take and report. Times are microseconds since 1970.
 
 use super::compare::DifferenceKind;
-use super::group::GeoGroup;
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use serde::{Deserialize, Serialize};
+use skein_catalog::geo::group::GeoGroup;
 use skein_model::{CellId, HostId, RaftGroupId, TableId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,19 +20,17 @@ pub(crate) fn unescape(text: &str) -> Bytes {
     percent_decode_str(text).collect()
 }
 
-impl GeoGroup {
-    /// `TABLE/KEY`, with the escapes of URLs in the key.
-    pub(crate) fn row_name(&self, table: TableId, key: &[u8]) -> String {
-        let range = self.ranges.iter().find(|range| range.share.table == table);
-        format!("{}/{}", range.map_or("", |range| &range.share.name), escape(key))
-    }
+/// `TABLE/KEY`, with the escapes of URLs in the key.
+pub(crate) fn row_name(group: &GeoGroup, table: TableId, key: &[u8]) -> String {
+    let range = group.ranges.iter().find(|range| range.share.table == table);
+    format!("{}/{}", range.map_or("", |range| &range.share.name), escape(key))
+}
 
-    /// The position of the range and the key of a row with such a name, if it is in the group.
-    pub(crate) fn named_row(&self, name: &str) -> Option<(usize, Bytes)> {
-        let (table, key) = name.split_once('/')?;
-        let (range, key) = (self.ranges.iter().find(|range| range.share.name == table)?, unescape(key));
-        Some((self.position(range.share.table, &key)?, key))
-    }
+/// The position of the range and the key of a row with such a name, if it is in the group.
+pub(crate) fn named_row(group: &GeoGroup, name: &str) -> Option<(usize, Bytes)> {
+    let (table, key) = name.split_once('/')?;
+    let (range, key) = (group.ranges.iter().find(|range| range.share.name == table)?, unescape(key));
+    Some((group.position(range.share.table, &key)?, key))
 }
 
 /// Asks for the next step of a check or a repair.

@@ -5,9 +5,9 @@
 //! deleted: if a cell has applied a write and lacks its row, the row was deleted. Source: Bieniusa
 //! et al., "An optimized conflict-free replicated set" (2012).
 
-use super::watermarks::Watermarks;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use skein_catalog::geo::watermarks::Watermarks;
 use skein_model::planted::{self, Bug};
 use skein_model::{Lifetime, Origin, SiteId, TableId, TxClock};
 
@@ -44,7 +44,7 @@ pub(crate) struct RangeSync {
     /// The time at which its rows are read, and its watermarks at that time.
     pub(crate) at: TxClock,
     pub(crate) marks: Watermarks,
-    /// The [cleaning](super::group::GeoRange::cleaning) that this full sync does.
+    /// The [cleaning](skein_catalog::geo::group::GeoRange::cleaning) that this full sync does.
     pub(crate) cleans: Option<u64>,
     /// Whether it only looks for deletions that this cell has missed. After a cell was beyond
     /// retention, an old write may have met a cell that had forgotten a later deletion, while a

@@ -1,9 +1,10 @@
 //! Lists of conflicts and of divergent writes. Each cell has a part of them.
 
+use super::findings::row_name;
 use super::full_sync::DivergentWriteRecord;
-use super::group::GeoGroup;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use skein_catalog::geo::group::GeoGroup;
 use skein_model::{Conflict, Origin, TableId, Value};
 use std::collections::BTreeMap;
 
@@ -124,33 +125,31 @@ pub struct DecidedDivergentWrite {
     pub refused: Option<String>,
 }
 
-impl GeoGroup {
-    fn listed_write(&self, origin: Origin) -> ListedWrite {
-        let cell = self.sites.get(&origin.site).cloned().unwrap_or_default();
-        ListedWrite { cell, time: origin.time.0, origin: origin.to_string() }
-    }
+fn listed_write(group: &GeoGroup, origin: Origin) -> ListedWrite {
+    let cell = group.sites.get(&origin.site).cloned().unwrap_or_default();
+    ListedWrite { cell, time: origin.time.0, origin: origin.to_string() }
+}
 
-    /// A conflict, for an operator.
-    pub(crate) fn listed_conflict(&self, conflict: &Conflict) -> ListedConflict {
-        let [winner, loser] = [conflict.winner, conflict.loser].map(|origin| self.listed_write(origin));
-        ListedConflict { row: self.row_name(conflict.table, &conflict.key), winner, loser }
-    }
+/// A conflict, for an operator.
+pub(crate) fn listed_conflict(group: &GeoGroup, conflict: &Conflict) -> ListedConflict {
+    let [winner, loser] = [conflict.winner, conflict.loser].map(|origin| listed_write(group, origin));
+    ListedConflict { row: row_name(group, conflict.table, &conflict.key), winner, loser }
+}
 
-    /// A divergent write, for an operator.
-    pub(crate) fn listed_divergent_write(
-        &self,
-        DivergentWriteEntry { record, value, .. }: &DivergentWriteEntry,
-    ) -> ListedDivergentWrite {
-        let whole = value.as_ref().filter(|it| it.large_size().is_none());
-        let text = whole.and_then(|it| str::from_utf8(&it.bytes).ok());
-        let binary = whole.filter(|_| text.is_none());
-        ListedDivergentWrite {
-            row: self.row_name(record.table, &record.key),
-            written: self.listed_write(record.origin),
-            content_type: value.as_ref().map(|it| it.content_type.name().to_owned()),
-            value: text.map(str::to_owned),
-            escaped_value: binary.map(|it| super::findings::escape(&it.bytes)),
-        }
+/// A divergent write, for an operator.
+pub(crate) fn listed_divergent_write(
+    group: &GeoGroup,
+    DivergentWriteEntry { record, value, .. }: &DivergentWriteEntry,
+) -> ListedDivergentWrite {
+    let whole = value.as_ref().filter(|it| it.large_size().is_none());
+    let text = whole.and_then(|it| str::from_utf8(&it.bytes).ok());
+    let binary = whole.filter(|_| text.is_none());
+    ListedDivergentWrite {
+        row: row_name(group, record.table, &record.key),
+        written: listed_write(group, record.origin),
+        content_type: value.as_ref().map(|it| it.content_type.name().to_owned()),
+        value: text.map(str::to_owned),
+        escaped_value: binary.map(|it| super::findings::escape(&it.bytes)),
     }
 }
 

@@ -7,15 +7,15 @@
 
 use super::compare::{CheckAnswer, CheckQuestion};
 use super::copies::Receipt;
-use super::document::{GeoMember, Layout};
-use super::group::Lineage;
 use super::survey::CellRoutes;
-use super::watermarks::{Home, Watermarks};
 use crate::rules::wire;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use skein_catalog::geo::document::{GeoMember, Layout};
+use skein_catalog::geo::group::Lineage;
+use skein_catalog::geo::watermarks::{Home, Watermarks};
 use skein_model::large::{LargeManifest, UploadId};
 use skein_model::limits::{CONTENT_TYPE_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use skein_model::{CellId, ContentType, Lifetime, Origin, RowOp, SiteId, TableId, TxClock, Value, WriteOp};

@@ -1,12 +1,12 @@
 use super::copies::{Arrival, Receipt};
-use super::document::{GeoDocument, GeoMember, SharedTable};
 use super::full_sync::{RangeSync, RowHead, SyncAction};
-use super::group::{GeoGroup, WriterChange};
 use super::intervals::{IntervalBuilder, ROWS_MAX};
 use super::messages::{Copied, LinkAnswer, LinkRequest, pack, unpack};
-use super::state::{Admission, GeoChange, GeoState};
-use super::watermarks::{Home, Watermarks};
 use proptest::prelude::*;
+use skein_catalog::geo::document::{GeoDocument, GeoMember, SharedTable};
+use skein_catalog::geo::group::{GeoGroup, WriterChange};
+use skein_catalog::geo::state::{Admission, GeoChange, GeoState};
+use skein_catalog::geo::watermarks::{Home, Watermarks};
 use skein_cohort::RequestError;
 use skein_model::{CellId, Origin, RowOp, Schema, SiteId, TableId, TxClock, WriteOp};
 

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use skein_cell::geo::{GeoDocument, GeoMember, Links, SharedTable};
+use skein_catalog::geo::document::{GeoDocument, GeoMember, SharedTable};
+use skein_cell::geo::Links;
 use skein_cell::{Cell, CellOptions, RequestError, ScanRequest, TxOutcome};
 use skein_model::{
     CellId, Cohort, ContentType, HostId, RowOp, TableId, Transaction, TxClock, Value, WriteOp,

@@ -3,7 +3,8 @@
 use super::View;
 use crate::http::problem::{Answer, Kind, Problem};
 use skein_backup::source::{Request, Response, Source, SourceError};
-use skein_cell::{BackupSchedule, BackupStatus};
+use skein_catalog::backups::BackupSchedule;
+use skein_cell::BackupStatus;
 use skein_model::access::Action;
 use skein_model::{Expect, Transaction, TxClock};
 

@@ -1,8 +1,8 @@
 use super::*;
-use crate::catalog::command::{Bootstrap, Request};
-use crate::catalog::content::Content;
-use crate::catalog::reshard::ReshardStep;
-use crate::catalog::{BootstrapId, Command};
+use skein_catalog::command::{Bootstrap, Request};
+use skein_catalog::content::Content;
+use skein_catalog::reshard::ReshardStep;
+use skein_catalog::{BootstrapId, Command};
 use skein_model::{Cohort as Placed, StoreId, TableId, TxId};
 
 fn targets(cohorts: &[u64]) -> Vec<Placed> {

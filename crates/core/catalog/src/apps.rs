@@ -1,0 +1,29 @@
+//! Connects the rules of apps to the catalog.
+
+use crate::command::{Refusal, Subject};
+use crate::content::check_version;
+use crate::state::CatalogState;
+use skein_model::apps::AppChange;
+use std::sync::Arc;
+
+/// The state after a change of the apps; `None` if it is the same.
+pub(crate) fn change(before: &CatalogState, change: &AppChange) -> Result<Option<CatalogState>, Refusal> {
+    if let AppChange::Put(name, version) = change {
+        let current = before.apps.apps.get(name).map_or(0, |app| app.version.number);
+        check_version(Subject::App(name.clone()), current, Some(version.number.saturating_sub(1)))?;
+    }
+    let mut state = before.clone();
+    Arc::make_mut(&mut state.apps)
+        .change(change, &before.schema)
+        .map_err(|detail| Refusal::BadApp { detail })?;
+    Ok((state.apps != before.apps).then_some(state))
+}
+
+/// Says what a user has changed, for the audit.
+pub(crate) fn describe(change: &AppChange) -> Option<String> {
+    match change {
+        AppChange::Put(name, version) => Some(format!("app {name}: version {}", version.number)),
+        AppChange::Remove(name) => Some(format!("app {name}: removed")),
+        AppChange::Settled(_) | AppChange::Restored(_) => None,
+    }
+}

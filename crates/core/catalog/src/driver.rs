@@ -1,0 +1,182 @@
+//! The background tasks of a peer's catalog.
+
+use crate::command::Refusal;
+use crate::handle::Inner;
+use crate::link::CatalogReply;
+use crate::supervisor::{self, Report};
+use skein_model::RaftGroupId;
+use skein_raft::{GroupError, MemberStatus, Reconcile, Role};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+/// The delay before a retry, and between checks for missed changes.
+const PAUSE: Duration = Duration::from_secs(1);
+/// The timeout of a command of the supervisor.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The delay between two steps of a membership change.
+const STEP: Duration = Duration::from_millis(250);
+/// The delay between two checks of members that are as wanted.
+const LOOK_AGAIN: Duration = Duration::from_secs(10);
+
+pub(crate) fn start(inner: &Arc<Inner>) -> Vec<JoinHandle<()>> {
+    vec![
+        tokio::spawn(follow(inner.clone())),
+        tokio::spawn(keep(inner.clone())),
+        tokio::spawn(supervise(inner.clone())),
+        tokio::spawn(finish_bootstrap(inner.clone())),
+        tokio::spawn(gather_members(inner.clone())),
+    ]
+}
+
+/// Publishes the state that this peer's replica has reached.
+async fn follow(inner: Arc<Inner>) {
+    let mut state = inner.machine.state();
+    loop {
+        let reached = state.borrow_and_update().clone();
+        // A conflict with another bootstrap was reported when it was found. The replica continues
+        // in its own cell.
+        let _ = inner.known.learn(reached).await;
+        if state.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Saves the newest known state to disk.
+async fn keep(inner: Arc<Inner>) {
+    let mut known = inner.known.watch();
+    loop {
+        known.borrow_and_update();
+        if let Err(error) = inner.known.keep().await {
+            tracing::warn!(%error, "cannot save the catalog received from other peers; retrying");
+            tokio::time::sleep(PAUSE).await;
+        } else if known.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Lets moving cohorts reach their next state, while this peer leads the catalog.
+async fn supervise(inner: Arc<Inner>) {
+    let mut role = inner.group().role();
+    let mut state = inner.machine.state();
+    loop {
+        let leading = role.borrow_and_update().leading;
+        let reached = state.borrow_and_update().clone();
+        let command = if leading {
+            let mut observed = inner.observed();
+            observed.keep_only_known(&reached);
+            // The leader itself uses the newest version.
+            observed.saw(inner.me.host, reached.version);
+            supervisor::next_command(&reached, &observed)
+        } else {
+            // A later leadership starts without observations; peers repeat their reports.
+            *inner.observed() = supervisor::Observed::default();
+            None
+        };
+        if let Some(command) = command {
+            let request = inner.request(command);
+            match inner.propose(request, Instant::now() + TIMEOUT).await {
+                // There may be another step at once.
+                CatalogReply::Changed(Ok(_)) | CatalogReply::Changed(Err(Refusal::NothingToAdvance)) => {
+                    continue;
+                }
+                CatalogReply::Elsewhere { .. } => {}
+                other => {
+                    tracing::warn!(?other, "cannot continue moving cohorts; retrying");
+                    tokio::time::sleep(PAUSE).await;
+                }
+            }
+        }
+        tokio::select! {
+            biased;
+            changed = role.changed() => if changed.is_err() { return },
+            changed = state.changed() => if changed.is_err() { return },
+            () = inner.news.notified() => {}
+        }
+    }
+}
+
+/// Brings the members of the catalog's group in line with cohort 0, while this peer leads the
+/// group.
+async fn gather_members(inner: Arc<Inner>) {
+    let mut role = inner.group().role();
+    let mut state = inner.machine.state();
+    let mut reported = None;
+    loop {
+        let Role { leading, term, .. } = *role.borrow_and_update();
+        let (wanted, version) = {
+            let state = state.borrow_and_update();
+            (state.catalog_replicas(), state.version)
+        };
+        let mut settled = true;
+        if leading && !wanted.is_empty() {
+            let step = tokio::time::timeout(TIMEOUT, inner.group().reconcile(&wanted)).await;
+            settled = matches!(step, Ok(Ok(Reconcile::Done)));
+            if settled {
+                inner.observed().report(Report::of(RaftGroupId::CATALOG, term, version, Some(&wanted)));
+                inner.news.notify_one();
+            }
+            // This is repeated often while a peer is away, and logged once.
+            let current = match &step {
+                Ok(Ok(step)) => format!("{:?}", std::mem::discriminant(step)),
+                other => format!("{other:?}"),
+            };
+            if reported.as_ref() != Some(&current) {
+                match &step {
+                    Ok(Ok(step)) => match crate::supervisor::describe_wait(step) {
+                        Some(waits_for) => {
+                            tracing::info!("the members of the catalog are changing; waiting for {waits_for}")
+                        }
+                        None => tracing::info!("the catalog has moved to its new members"),
+                    },
+                    // The new leader continues.
+                    Ok(Err(GroupError::NotLeader { .. })) => {}
+                    Ok(Err(error)) => {
+                        tracing::warn!(%error, "cannot change the members of the catalog; retrying")
+                    }
+                    Err(_) => {
+                        tracing::warn!("changing the members of the catalog timed out; retrying")
+                    }
+                }
+                reported = Some(current);
+            }
+        }
+        // A silent member may return with another replica.
+        let is_silent = |member: &MemberStatus| member.silent.is_none_or(|silent| PAUSE < silent);
+        let pause = match settled {
+            false => STEP,
+            true if leading && inner.group().status().members.iter().any(is_silent) => PAUSE,
+            true => LOOK_AGAIN,
+        };
+        tokio::select! {
+            biased;
+            changed = role.changed() => if changed.is_err() { return },
+            changed = state.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(pause) => {}
+        }
+    }
+}
+
+/// Finishes a bootstrap that this process, or an earlier one, began.
+async fn finish_bootstrap(inner: Arc<Inner>) {
+    let mut known = inner.known.watch();
+    loop {
+        if let Some(bootstrap) = inner.bootstrap.intent() {
+            let _one_at_a_time = inner.bootstrap.busy.lock().await;
+            // Another task may have finished it while this one waited for the lock.
+            if inner.bootstrap.intent().is_some()
+                && let Err(error) = inner.resume(bootstrap, Instant::now() + TIMEOUT).await
+            {
+                tracing::warn!(%error, "cannot create the cell; retrying");
+            }
+        }
+        if inner.bootstrap.intent().is_none() && known.borrow_and_update().is_bootstrapped() {
+            return;
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}

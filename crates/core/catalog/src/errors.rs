@@ -1,0 +1,101 @@
+//! Why the catalog could not be opened, read or changed.
+
+use crate::command::Refusal;
+use crate::file::FileError;
+use crate::known::TwoBootstraps;
+use skein_cohort::RequestError;
+use skein_model::HostId;
+use skein_raft::GroupError;
+
+/// Why the catalog was not read or changed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum CatalogError {
+    /// The catalog refused the command. Nothing changed.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// The catalog's leader was not reached in time. Nothing changed.
+    #[error("the catalog's leader did not respond in time: {why}")]
+    NotLed {
+        /// The last obstacle.
+        why: String,
+    },
+    /// The time ran out after the command was sent. It may have taken effect, or may do so later.
+    /// Read the subject again to find out.
+    #[error("it is unknown whether the catalog was changed: {why}")]
+    Unknown {
+        /// Why the wait ended.
+        why: String,
+    },
+    /// The cell is not founded yet, and the host that has to found it cannot. Nothing changed.
+    #[error("only {host}, the first host of cohort 0, can create the cell, and it {why}")]
+    NoFounder {
+        /// The host.
+        host: HostId,
+        /// Why not.
+        why: String,
+    },
+    /// There is a cell with this ID, or there may be one, and this peer does not belong to it. So
+    /// it founds none. Nothing changed.
+    #[error("this peer does not create a cell, because a cell with the same ID may exist: {why}")]
+    NotAdmitted {
+        /// The evidence.
+        why: String,
+    },
+    /// The leaders of cohorts still need the directory of this host. Nothing changed.
+    #[error("host {host} cannot be forgotten now: {why}")]
+    StillNeeded {
+        /// The host.
+        host: HostId,
+        /// The reason, and what to do.
+        why: String,
+    },
+    /// Another host is bootstrapping the cell at this moment. Nothing was done here; try again.
+    #[error("host {host} is creating the cell; try again in a few seconds")]
+    BeingFounded {
+        /// The host.
+        host: HostId,
+    },
+    /// This peer has met another cell with the same ID.
+    #[error(transparent)]
+    TwoBootstraps(#[from] TwoBootstraps),
+    /// This peer's disk could not save the catalog.
+    #[error("cannot save the catalog: {detail}")]
+    Disk {
+        /// The file, and the system's message.
+        detail: String,
+    },
+}
+
+impl From<FileError> for CatalogError {
+    fn from(error: FileError) -> CatalogError {
+        CatalogError::Disk { detail: error.to_string() }
+    }
+}
+
+/// Why the catalog did not open.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum OpenCatalogError {
+    /// One of its files.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// Its Raft group.
+    #[error("open the catalog's replica")]
+    Group(#[from] GroupError),
+    /// The log and the file belong to different bootstraps. One of them was copied from elsewhere.
+    #[error(transparent)]
+    TwoBootstraps(#[from] TwoBootstraps),
+}
+
+/// The error that a client receives.
+impl From<CatalogError> for RequestError {
+    fn from(error: CatalogError) -> RequestError {
+        let detail = error.to_string();
+        match error {
+            CatalogError::Refused(Refusal::NotBootstrapped) => RequestError::NoAtlas,
+            CatalogError::Disk { .. } => RequestError::DiskFailed { detail },
+            _ => RequestError::Catalog { detail },
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The files of the catalog: a first line that people can read, then the content in binary.
+//!
+//! ```text
+//! skein-catalog 13 CRC32C BYTES\n     see [`small_file`]
+//! | body: Saved, in postcard's encoding |
+//! ```
+
+use crate::command::Bootstrap;
+use crate::content::Content;
+use serde::{Deserialize, Serialize};
+use skein_storage::disk::Disk;
+use skein_storage::small_file::{self, Kind};
+use std::io;
+use std::sync::Arc;
+
+pub use skein_storage::small_file::FileError;
+
+/// The format that this build writes and reads.
+pub const CATALOG_FORMAT: u32 = 13;
+/// The longest file that is read. The largest allowed atlas, schema, members and keys take less
+/// than half of it.
+pub const FILE_BYTES_MAX: u64 = 64 << 20;
+
+/// The state of this peer's replica, as of one log entry.
+pub const REPLICA: &str = "catalog";
+/// The newest state that this peer has learned from other peers.
+pub const LEARNED: &str = "catalog.learned";
+/// a bootstrap that has begun.
+pub const INTENT: &str = "catalog.founding";
+
+const KIND: Kind = Kind { name: "skein-catalog", format: CATALOG_FORMAT, bytes_max: FILE_BYTES_MAX };
+
+/// The content of a file, and its position in the log of the catalog's group.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Saved {
+    /// The position in the form that the Raft group uses; `None` for a learned state.
+    pub place: Option<bytes::Bytes>,
+    /// The number of log entries that the content includes.
+    pub position: u64,
+    /// The content; a learned one has no keys.
+    pub content: Content,
+}
+
+/// Reads a file of the catalog. `None` if there is none. Blocks.
+pub fn read(disk: &dyn Disk, name: &str) -> Result<Option<Saved>, FileError> {
+    let body = small_file::read(disk, name, KIND)?;
+    body.map(|body| decode(&body, &disk.describe(name))).transpose()
+}
+
+/// Decodes the bytes of a file. Accepts any bytes, and returns an error for invalid ones. `file`
+/// names the file in errors.
+pub fn parse(bytes: &[u8], file: &str) -> Result<Saved, FileError> {
+    decode(KIND.body(bytes, file)?, file)
+}
+
+/// Replaces a file durably. After an error the old file is still there. Blocks.
+pub fn write(disk: &dyn Disk, name: &str, saved: &Saved) -> Result<(), FileError> {
+    small_file::replace(disk, name, KIND, &encode(saved))
+}
+
+/// Whether there is any file of a catalog. A peer that holds rows has one, unless its files are
+/// lost. Blocks.
+pub fn is_there(disk: &dyn Disk) -> Result<bool, FileError> {
+    let list = |source| FileError::Io { verb: "look for", file: disk.describe(REPLICA), source };
+    let names = disk.list().map_err(list)?;
+    Ok([REPLICA, LEARNED, INTENT].iter().any(|name| names.iter().any(|found| found == name)))
+}
+
+/// Reads the bootstrap that has begun here. `None` if there is none. Blocks.
+pub(crate) fn read_intent(disk: &dyn Disk) -> Result<Option<Bootstrap>, FileError> {
+    let body = small_file::read(disk, INTENT, KIND)?;
+    body.map(|body| decode(&body, &disk.describe(INTENT))).transpose()
+}
+
+/// Saves the bootstrap that is about to begin, durably. Blocks.
+pub(crate) fn write_intent(disk: &dyn Disk, bootstrap: &Bootstrap) -> Result<(), FileError> {
+    small_file::replace(disk, INTENT, KIND, &encode(bootstrap))
+}
+
+/// Removes the bootstrap that has begun. Blocks.
+pub(crate) fn remove_intent(disk: &dyn Disk) -> Result<(), FileError> {
+    match disk.remove(INTENT) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(FileError::Io { verb: "remove", file: disk.describe(INTENT), source: error })
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
+    // Fails only for types whose length postcard cannot compute, and there are none here.
+    postcard::to_stdvec(value).unwrap_or_default()
+}
+
+fn decode<T: for<'a> Deserialize<'a>>(body: &[u8], file: &str) -> Result<T, FileError> {
+    let damaged = |detail: String| FileError::Damaged { file: file.to_owned(), detail };
+    match postcard::take_from_bytes(body) {
+        Ok((value, [])) => Ok(value),
+        Ok((_, rest)) => Err(damaged(format!("{} bytes follow its content", rest.len()))),
+        Err(error) => Err(damaged(format!("its content: {error}"))),
+    }
+}
+
+/// A whole file with this body, for tests of the decoder.
+pub fn with_body(body: &[u8]) -> Vec<u8> {
+    KIND.file(body)
+}
+
+/// The form in which a learned state is saved: without keys and without a position.
+pub(crate) fn learned(state: &Arc<crate::CatalogState>) -> Saved {
+    Saved { place: None, position: 0, content: Content::of_state(state.clone()) }
+}
+
+#[cfg(test)]
+mod tests;

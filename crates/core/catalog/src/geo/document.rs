@@ -1,0 +1,214 @@
+//! The document that names the cells and the tables of a group.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use skein_model::schedule::TimeOfDay;
+use skein_model::{CellId, KeyRange, Lifetime, Schema, TableId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// The value of [`SharedTable::writer`] that lets every cell write.
+pub const ALL_CELLS: &str = "all";
+const CELLS_MAX: usize = 16;
+pub(super) const RANGES_MAX: usize = 256;
+const NAME_BYTES_MAX: usize = 64;
+const KEEP_DEFAULT: Duration = Duration::from_secs(7 * 86_400);
+
+/// A group as an administrator writes it. Every cell of the group gets the same document.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct GeoDocument {
+    /// The cells, by their names in the group.
+    pub cells: BTreeMap<String, GeoMember>,
+    /// The tables, or ranges of their keys.
+    pub tables: Vec<SharedTable>,
+    /// For how long history is kept for a cell that is away, such as `7d`.
+    pub keep: Option<String>,
+    /// When the cells compare their rows, such as `daily 03:00`.
+    pub check: Option<String>,
+    /// The most bytes of rows that one link copies in a second.
+    pub bytes_per_second: Option<std::num::NonZeroU64>,
+}
+
+/// A cell of a group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GeoMember {
+    /// Its ID.
+    pub cell: CellId,
+    /// URLs of the data ports of some of its peers.
+    pub at: Vec<String>,
+}
+
+/// A table in a group, or a range of its keys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SharedTable {
+    /// The table's name.
+    pub table: String,
+    /// The first key.
+    pub key: Option<String>,
+    /// The first key after the range.
+    pub end: Option<String>,
+    /// The cell that accepts writes at first, or [`ALL_CELLS`].
+    pub writer: String,
+}
+
+/// A range of a document, with the ID that its table has in one cell.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Share {
+    /// The table.
+    pub table: TableId,
+    /// The keys.
+    pub keys: KeyRange,
+    /// The table's name.
+    pub name: String,
+    /// The writer that the document names; `None` for all cells.
+    pub writer: Option<String>,
+}
+
+impl Share {
+    /// Whether some row is in both.
+    pub fn overlaps(&self, other: &Share) -> bool {
+        self.table == other.table && self.keys.overlaps(&other.keys)
+    }
+}
+
+impl std::fmt::Display for Share {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.keys == KeyRange::ALL {
+            true => f.write_str(&self.name),
+            false => write!(f, "{} {}", self.name, self.keys),
+        }
+    }
+}
+
+/// Refuses a text that cannot name a group or a cell. Such names appear in paths and headers.
+pub fn check_name(name: &str) -> Result<(), String> {
+    let is_word = name.starts_with(|c: char| c.is_ascii_alphabetic())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    match is_word && name.len() <= NAME_BYTES_MAX && ![ALL_CELLS, "quorum"].contains(&name) {
+        true => Ok(()),
+        false => Err(format!(
+            "{name:?} cannot be a name; use up to {NAME_BYTES_MAX} letters, digits and _, a letter first, \
+             and neither \"all\" nor \"quorum\""
+        )),
+    }
+}
+
+impl GeoDocument {
+    /// For how long history is kept for a cell that is away.
+    pub fn kept_for(&self) -> Duration {
+        self.keep.as_deref().and_then(parse_keep).unwrap_or(KEEP_DEFAULT)
+    }
+
+    /// The time of the daily check, if there is one.
+    pub fn checked_at(&self) -> Result<Option<TimeOfDay>, String> {
+        let parse = |text: &String| {
+            let time = text.strip_prefix("daily ").and_then(|time| time.parse().ok());
+            time.ok_or_else(|| format!("\"check\" is a time in UTC such as \"daily 03:00\", not {text:?}"))
+        };
+        self.check.as_ref().map(parse).transpose()
+    }
+
+    /// The name of a cell in the group.
+    pub fn name_of(&self, cell: CellId) -> Result<&str, String> {
+        let found = self.cells.iter().find(|(_, member)| member.cell == cell);
+        found.map(|(name, _)| &name[..]).ok_or_else(|| format!("the document does not name the cell {cell}"))
+    }
+
+    /// Checks the document, and returns its ranges in ascending order.
+    pub fn shares(&self, schema: &Schema) -> Result<Vec<Share>, String> {
+        self.check_cells()?;
+        self.checked_at()?;
+        if let Some(keep) = self.keep.as_deref().filter(|keep| parse_keep(keep).is_none()) {
+            return Err(format!("\"keep\" is a duration such as \"7d\" or \"12h\", not {keep:?}"));
+        }
+        if !(1..=RANGES_MAX).contains(&self.tables.len()) {
+            return Err(format!("a group has 1 to {RANGES_MAX} tables or ranges, not {}", self.tables.len()));
+        }
+        let mut shares =
+            self.tables.iter().map(|it| self.share(it, schema)).collect::<Result<Vec<_>, _>>()?;
+        shares.sort();
+        match shares.windows(2).find(|pair| pair[0].overlaps(&pair[1])) {
+            Some(pair) => Err(format!("{} and {} have rows in common; name each row once", pair[0], pair[1])),
+            None => Ok(shares),
+        }
+    }
+
+    fn check_cells(&self) -> Result<(), String> {
+        if !(2..=CELLS_MAX).contains(&self.cells.len()) {
+            return Err(format!("a group has 2 to {CELLS_MAX} cells, not {}", self.cells.len()));
+        }
+        let mut ids = BTreeSet::new();
+        for (name, member) in &self.cells {
+            check_name(name)?;
+            if !ids.insert(member.cell) {
+                return Err(format!("the cell {} has two names; each cell needs its own ID", member.cell));
+            }
+            if member.at.is_empty() {
+                return Err(format!("\"at\" of {name} is empty; list URLs of its data ports"));
+            }
+        }
+        Ok(())
+    }
+
+    fn share(&self, entry: &SharedTable, schema: &Schema) -> Result<Share, String> {
+        let SharedTable { table: name, key, end, writer } = entry;
+        let table = schema.table(name).ok_or_else(|| {
+            format!("this cell has no table {name}; create it with the same ID as in the other cells")
+        })?;
+        if table.memory.is_some() {
+            return Err(format!("table {name} is kept in memory only, so it has no changes to copy"));
+        }
+        if table.expire.is_some_and(|lifetime| lifetime.idle) {
+            return Err(format!("rows of table {name} expire when idle; {NO_IDLE}"));
+        }
+        if writer != ALL_CELLS && !self.cells.contains_key(writer) {
+            return Err(format!("the writer of {name} is {writer:?}; name one of the cells, or \"all\""));
+        }
+        let bytes = |text: &String| Bytes::from(text.clone());
+        let keys =
+            KeyRange { start: key.as_ref().map(bytes).unwrap_or_default(), end: end.as_ref().map(bytes) };
+        if !keys.contains(&keys.start) {
+            return Err(format!("{name} {keys} has no keys; \"end\" has to come after \"key\""));
+        }
+        let writer = Some(writer.clone()).filter(|writer| writer != ALL_CELLS);
+        Ok(Share { table: table.id, keys, name: name.clone(), writer })
+    }
+}
+
+/// Why rows in groups cannot expire when idle.
+pub(super) const NO_IDLE: &str = "a read would renew a row in one cell only, so groups need a fixed lifetime";
+
+fn parse_keep(text: &str) -> Option<Duration> {
+    let lifetime = Lifetime::parse(text)?.filter(|it| !it.idle)?;
+    Some(Duration::from_secs(lifetime.seconds.into()))
+}
+
+/// What the documents of two cells have to agree on before rows travel between them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Layout {
+    pub(super) cells: BTreeMap<String, CellId>,
+    pub(super) shares: Vec<Share>,
+}
+
+impl Layout {
+    /// Tells how the layout of another cell differs from this one.
+    pub fn difference(&self, other: &Layout, cell: &str) -> String {
+        self.other_id(other, cell).unwrap_or_else(|| {
+            let what = if self.cells == other.cells { "tables" } else { "cells" };
+            format!("the document of {cell} names other {what}; apply the same one to all cells")
+        })
+    }
+
+    /// Tells of a table that has another ID in another cell.
+    pub fn other_id(&self, other: &Layout, cell: &str) -> Option<String> {
+        let mut pairs = self.shares.iter().flat_map(|own| other.shares.iter().map(move |it| (own, it)));
+        let (own, it) = pairs.find(|(own, it)| own.name == it.name && own.table != it.table)?;
+        Some(format!(
+            "table {} has the ID {} here and {} in {cell}; create it with the same ID in all cells",
+            own.name, own.table, it.table
+        ))
+    }
+}

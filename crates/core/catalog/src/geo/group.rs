@@ -1,0 +1,269 @@
+//! What the catalog of one cell knows about one group.
+
+use super::document::{GeoDocument, Layout, Share};
+use super::epochs::{DivergentSpan, Epochs};
+use super::watermarks::Watermarks;
+use serde::{Deserialize, Serialize};
+use skein_model::{KeyRange, Origin, SiteId, TableId, TxClock};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A group, as one of its cells sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GeoGroup {
+    /// Its name.
+    pub name: String,
+    /// Tells it from earlier groups of the same name.
+    pub id: u64,
+    /// Its document.
+    pub document: GeoDocument,
+    /// How many documents it has had in this cell.
+    pub number: u64,
+    /// The name of this cell in it.
+    pub me: String,
+    /// Its ranges, in ascending order. Cells with the same [`Layout`] have them in the same order.
+    pub ranges: Vec<GeoRange>,
+    /// All known sites with the names of their cells. A name is empty until the site tells it.
+    pub sites: BTreeMap<SiteId, String>,
+    /// The last epochs of ranges that later documents have cut differently. A writer that was away
+    /// meanwhile learns from them that it was replaced.
+    pub(super) reshaped: Vec<RangeEpochs>,
+    /// The version of the cell's groups with the last change that needs a fence.
+    pub fence: u64,
+    /// When all cohorts set that fence. Until then the group is *unsettled*, and its links wait.
+    pub fenced_at: Option<TxClock>,
+    /// Other cells may need the history after this time.
+    pub pinned: TxClock,
+}
+
+/// A range of keys in a group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GeoRange {
+    /// Names it in this cell for as long as it is in the group.
+    pub id: u64,
+    /// The ID of the earlier range whose watermarks it gets with the next fence.
+    pub piece_of: Option<u64>,
+    /// Its table and keys.
+    pub share: Share,
+    /// The versions after this time are in the index by origin. `None` until the first fence is
+    /// set.
+    pub indexed_after: Option<TxClock>,
+    /// Whether the first copy is complete, or reads need not wait for it.
+    pub filled: bool,
+    /// Its writers; `None` if all cells write it.
+    pub epochs: Option<Epochs>,
+    /// A change of the writer that takes effect with the next fence.
+    pub pending: Option<WriterChange>,
+    /// The fence at which this cell found that it may have divergent writes, until they are
+    /// replaced.
+    pub cleaning: Option<u64>,
+    /// The starts of the spans of divergent writes that were known at the last fence.
+    pub(super) known_divergent_writes: BTreeSet<(String, TxClock)>,
+    /// Whether an operator has allowed the running full sync to delete many rows.
+    pub may_delete: bool,
+}
+
+/// A change of the writer that an operator has asked for.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WriterChange {
+    /// This cell hands the range over to another one.
+    HandOver {
+        /// That cell.
+        to: String,
+    },
+    /// This cell takes the range over.
+    TakeOver {
+        /// The cells of which no further writes count. One of them is the writer.
+        lost: BTreeSet<String>,
+    },
+}
+
+/// The sites and the epochs that a cell knows. Links spread them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lineage {
+    sites: BTreeMap<SiteId, String>,
+    epochs: Vec<RangeEpochs>,
+}
+
+pub(super) type RangeEpochs = (TableId, KeyRange, Epochs);
+
+impl Lineage {
+    /// Whether the catalog can keep it. No real group comes near these limits.
+    pub fn is_bounded(&self) -> bool {
+        self.sites.len() <= 256 && postcard::to_stdvec(self).is_ok_and(|bytes| bytes.len() <= 1 << 20)
+    }
+}
+
+impl WriterChange {
+    /// Whether it changes the writer of a range, if the cell `me` makes it.
+    pub fn concerns(&self, range: &GeoRange, me: &str) -> bool {
+        match self {
+            WriterChange::HandOver { .. } => range.writer() == Some(me),
+            WriterChange::TakeOver { lost } => {
+                // The old writer may be lost in the middle of a hand-over.
+                let awaited = range.epochs.iter().filter(|_| range.is_opening(me)).flat_map(Epochs::needed);
+                range
+                    .writer()
+                    .into_iter()
+                    .chain(awaited.map(|(cell, _)| cell))
+                    .any(|cell| lost.contains(cell))
+            }
+        }
+    }
+}
+
+impl GeoRange {
+    /// The cell that accepts writes, or soon will; `None` for all cells.
+    pub fn writer(&self) -> Option<&str> {
+        match &self.pending {
+            Some(WriterChange::HandOver { to }) => Some(to),
+            _ => self.epochs.as_ref().map(Epochs::writer),
+        }
+    }
+
+    /// Whether this cell is the writer, and still has to catch up before it accepts writes.
+    pub fn is_opening(&self, me: &str) -> bool {
+        self.epochs.as_ref().is_some_and(|epochs| epochs.writer() == me && !epochs.is_open())
+    }
+
+    /// Whether this cell may have divergent writes, and has to replace them with the writer's rows.
+    pub fn awaits_cleaning(&self, me: &str) -> bool {
+        self.cleaning.is_some() && !self.adopts_divergent_writes(me)
+    }
+
+    /// Whether the full sync that replaces this cell's divergent writes has to come from `source`.
+    pub fn is_cleaned_from(&self, source: &str, me: &str) -> bool {
+        self.awaits_cleaning(me) && self.epochs.as_ref().is_some_and(|it| it.last_open() == source)
+    }
+
+    /// Whether this cell may have divergent writes although its own rows are the valid ones. No
+    /// other cell can replace them then, so it writes them again.
+    pub fn adopts_divergent_writes(&self, me: &str) -> bool {
+        let is_valid = |it: &Epochs| it.writer() == me && (it.is_open() || it.present().forced);
+        self.cleaning.is_some() && self.epochs.as_ref().is_some_and(is_valid)
+    }
+
+    /// The spans of all divergent writes.
+    pub fn divergent_spans(&self) -> Vec<DivergentSpan> {
+        self.epochs.as_ref().map(Epochs::divergent_spans).unwrap_or_default()
+    }
+}
+
+impl GeoGroup {
+    /// The position of the range that has a row.
+    pub fn position(&self, table: TableId, key: &[u8]) -> Option<usize> {
+        let is_before = |it: &GeoRange| (it.share.table, &it.share.keys.start[..]) <= (table, key);
+        let position = self.ranges.partition_point(is_before).checked_sub(1)?;
+        let share = &self.ranges[position].share;
+        (share.table == table && share.keys.contains(key)).then_some(position)
+    }
+
+    /// The tables of which it has rows.
+    pub fn tables(&self) -> BTreeSet<TableId> {
+        self.ranges.iter().map(|range| range.share.table).collect()
+    }
+
+    /// The names of the other cells.
+    pub fn others(&self) -> impl Iterator<Item = &String> {
+        self.document.cells.keys().filter(|name| **name != self.me)
+    }
+
+    /// The hash of the cohort that keeps the group's progress, and whose leader runs its links.
+    pub fn hash(&self) -> u32 {
+        crc32c::crc32c(self.name.as_bytes())
+    }
+
+    /// The time up to which these watermarks have the writes of a cell.
+    pub fn reached(&self, marks: &Watermarks, cell: &str) -> TxClock {
+        // A restored cell has several sites, of which the newest has the latest times.
+        let sites = self.sites.iter().filter(|(_, name)| *name == cell);
+        sites.map(|(site, _)| marks.of(*site)).max().unwrap_or_default()
+    }
+
+    /// Whether a write lies in one of the spans.
+    pub fn is_divergent(&self, spans: &[DivergentSpan], origin: Origin) -> bool {
+        spans.iter().any(|span| {
+            span.after < origin.time
+                && origin.time <= span.until
+                && self.sites.get(&origin.site) == Some(&span.cell)
+        })
+    }
+
+    /// Whether this cell, which [is opening](GeoRange::is_opening) a range, has all that it
+    /// needs.
+    pub fn may_open(&self, range: &GeoRange, marks: &Watermarks) -> bool {
+        let needed = range.epochs.iter().flat_map(Epochs::needed);
+        let has_all =
+            needed.filter(|(cell, _)| *cell != self.me).all(|(cell, end)| end <= self.reached(marks, cell));
+        has_all && !range.awaits_cleaning(&self.me)
+    }
+
+    /// What the documents of the cells have to agree on.
+    pub fn layout(&self) -> Layout {
+        Layout {
+            cells: self.document.cells.iter().map(|(name, member)| (name.clone(), member.cell)).collect(),
+            shares: self.ranges.iter().map(|range| range.share.clone()).collect(),
+        }
+    }
+
+    /// The sites and the epochs that this cell knows.
+    pub fn lineage(&self) -> Lineage {
+        Lineage { sites: self.sites.clone(), epochs: self.all_epochs().collect() }
+    }
+
+    pub(super) fn all_epochs(&self) -> impl Iterator<Item = RangeEpochs> {
+        let epochs = |it: &GeoRange| Some((it.share.table, it.share.keys.clone(), it.epochs.clone()?));
+        self.ranges.iter().filter_map(epochs).chain(self.reshaped.iter().cloned())
+    }
+
+    /// Adds what another cell knows. Returns whether other writes are divergent now, so that the
+    /// group needs a new fence.
+    pub fn learn(&mut self, lineage: &Lineage) -> bool {
+        for (site, name) in &lineage.sites {
+            let known = self.sites.entry(*site).or_default();
+            if known.is_empty() {
+                known.clone_from(name);
+            }
+        }
+        let mut needs_fence = false;
+        for (table, keys, theirs) in &lineage.epochs {
+            let range = self.ranges.iter_mut().find(|it| it.share.table == *table && it.share.keys == *keys);
+            if let Some(epochs) = range.and_then(|range| range.epochs.as_mut()) {
+                let before = (epochs.divergent_spans(), epochs.writer() == self.me);
+                epochs.merge(theirs);
+                needs_fence |= before != (epochs.divergent_spans(), epochs.writer() == self.me);
+            }
+        }
+        needs_fence
+    }
+
+    /// The time after which other cells may still need this cell's history.
+    ///
+    /// `own` are this cell's watermarks by range. `theirs` has what each cell that is within
+    /// retention has last reported; `None` if it has not reported yet.
+    pub fn low_watermark(
+        &self,
+        own: &[Watermarks],
+        theirs: &BTreeMap<&str, Option<&[Watermarks]>>,
+    ) -> TxClock {
+        let mut low = TxClock::MAX;
+        for (cell, reported) in theirs {
+            let Some(reported) = reported else {
+                low = low.min(self.pinned);
+                continue;
+            };
+            for (own, reported) in own.iter().zip(*reported) {
+                // An older write may still arrive, and has to lose to deletions.
+                low = low.min(self.reached(own, cell));
+                let lacking = own.0.iter().filter(|(site, time)| reported.of(**site) < **time);
+                low = lacking.map(|(site, _)| reported.of(*site)).fold(low, TxClock::min);
+            }
+        }
+        low
+    }
+}
+
+/// A hash that tells whether two cells have the same layout, or the same lineage.
+pub fn digest(value: &impl Serialize) -> u64 {
+    // These types have nothing that cannot be encoded.
+    xxhash_rust::xxh3::xxh3_64(&postcard::to_stdvec(value).unwrap_or_default())
+}

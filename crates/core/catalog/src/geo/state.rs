@@ -1,0 +1,496 @@
+//! The groups of a cell: how they change, and which writes they allow.
+//!
+//! Each peer decides with the catalog that it knows, which may be old. So each write names the
+//! version of the groups that has allowed it. After a change, a marker raises the *fence* of the
+//! group's tables in all cohorts, which then refuse older writes. The change is *settled* from the
+//! time of that marker on.
+
+use super::document::{GeoDocument, NO_IDLE, RANGES_MAX, Share, check_name};
+use super::epochs::{EpochId, Epochs};
+use super::group::{GeoGroup, GeoRange, Lineage, RangeEpochs, WriterChange};
+use super::watermarks::{Home, Watermarks};
+use serde::{Deserialize, Serialize};
+use skein_cohort::RequestError;
+use skein_model::{CellId, KeyRange, Marker, Origin, RowOp, Schema, SiteId, TableEvent, TableId, TxClock};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+const GROUPS_MAX: usize = 64;
+
+/// The groups of a cell.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GeoState {
+    /// Rises with each change that needs a fence. Zero if the cell never had a group.
+    pub version: u64,
+    /// The groups by name.
+    pub groups: BTreeMap<String, Arc<GeoGroup>>,
+    /// The groups of the cell from whose backup this one was restored, with their tables. A write
+    /// to these would be based on old rows, and win over the newer ones in the other cells.
+    pub former: BTreeMap<String, BTreeSet<TableId>>,
+    /// The next unused ID of a group or range.
+    next_id: u64,
+}
+
+/// A change of one group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum GeoChange {
+    /// Adds the group, or replaces its document.
+    Put {
+        /// The document.
+        document: GeoDocument,
+        /// The ID of this cell.
+        cell: CellId,
+        /// The expected [number](GeoGroup::number); zero for a new group.
+        if_number: Option<u64>,
+    },
+    /// This cell leaves the group. Its rows stay.
+    Remove,
+    /// Changes the writer of the ranges that the cell writes, or that the lost cells write.
+    Writer {
+        /// The change.
+        change: WriterChange,
+        /// Only for the ranges of this table.
+        table: Option<TableId>,
+    },
+    /// Adds what another cell knows.
+    Learn(Lineage),
+    /// All cohorts have set a fence.
+    Settle {
+        /// The fence.
+        fence: u64,
+        /// The time of its marker.
+        time: TxClock,
+        /// For each range, its watermarks at that time, and whether a full sync was running.
+        progress: Vec<(Watermarks, bool)>,
+    },
+    /// This cell begins to accept writes.
+    Open {
+        /// The IDs of the ranges, with the epochs that open.
+        ranges: Vec<(u64, EpochId)>,
+        /// All later writes get later times.
+        start: TxClock,
+    },
+    /// The first copies of the ranges with these IDs are complete.
+    Filled(Vec<u64>),
+    /// A full sync has ended.
+    Synced {
+        /// The ID of its range.
+        range: u64,
+        /// The [cleaning](GeoRange::cleaning) that it has done.
+        cleaned: Option<u64>,
+    },
+    /// The full syncs of the ranges with these IDs may delete many rows.
+    AllowDeletions(Vec<u64>),
+    /// Other cells need only the history after this time.
+    Pin(TxClock),
+    /// The cell of the restored backup was in the group with these tables.
+    Restored(BTreeSet<TableId>),
+}
+
+/// What the groups of a cell say about a transaction.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Admission {
+    /// It is allowed. If a fence stops it, a newer catalog has to decide again.
+    Allowed,
+    /// The writer is changing, so the answer may be another one in a moment.
+    Soon(RequestError),
+    /// A cohort has to say whether it has carried the transaction out before. If not, a fence stops
+    /// it, and this is the answer.
+    Refused(RequestError),
+    /// A link has made it, and set its fences.
+    Copy,
+}
+
+impl Admission {
+    /// Whether to try again after a fence has stopped the transaction. Otherwise its error.
+    pub fn after_fence(&self) -> Result<(), RequestError> {
+        match self {
+            Admission::Allowed => Ok(()),
+            Admission::Soon(error) | Admission::Refused(error) => Err(error.clone()),
+            Admission::Copy => Err(RequestError::Fenced),
+        }
+    }
+}
+
+impl GeoState {
+    /// The group and the range that have a row.
+    pub fn range_of(&self, table: TableId, key: &[u8]) -> Option<(&Arc<GeoGroup>, &GeoRange)> {
+        self.groups.values().find_map(|group| Some((group, &group.ranges[group.position(table, key)?])))
+    }
+
+    /// The groups that have rows of a table; all groups for `None`.
+    pub fn of_table(&self, table: Option<TableId>) -> impl Iterator<Item = &Arc<GeoGroup>> {
+        let has = move |group: &&Arc<GeoGroup>| {
+            table.is_none_or(|it| group.ranges.iter().any(|r| r.share.table == it))
+        };
+        self.groups.values().filter(has)
+    }
+
+    /// The tables of each present and [former](GeoState::former) group.
+    pub fn tables(&self) -> BTreeMap<String, BTreeSet<TableId>> {
+        let present = self.groups.iter().map(|(name, group)| (name.clone(), group.tables()));
+        self.former.clone().into_iter().chain(present).collect()
+    }
+
+    fn former_group_of(&self, table: TableId) -> Option<&String> {
+        self.former.iter().find(|(_, tables)| tables.contains(&table)).map(|(name, _)| name)
+    }
+
+    /// A range that has some of these keys, and whose first copy is not complete.
+    pub fn filling(&self, table: TableId, keys: &KeyRange) -> Option<(&Arc<GeoGroup>, &GeoRange)> {
+        let is_it = |it: &&GeoRange| !it.filled && it.share.table == table && it.share.keys.overlaps(keys);
+        self.groups.values().find_map(|group| Some((group, group.ranges.iter().find(is_it)?)))
+    }
+
+    /// Refuses a schema that does not fit the groups.
+    pub(crate) fn check_schema(&self, schema: &Schema) -> Result<(), String> {
+        for group in self.groups.values() {
+            for Share { table, name, .. } in group.ranges.iter().map(|range| &range.share) {
+                let why = match schema.table(name).filter(|it| it.id == *table) {
+                    None => "the other cells know it by its name and its ID",
+                    Some(it) if it.memory.is_some() => "a table in memory has no changes to copy",
+                    Some(it) if it.expire.is_some_and(|lifetime| lifetime.idle) => NO_IDLE,
+                    Some(_) => continue,
+                };
+                return Err(format!(
+                    "Table {name} is in group {}: {why}. Apply a document without the table first.",
+                    group.name
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Decides about the operations of a transaction, and gives them their fences and origins.
+    pub fn admit(&self, site: SiteId, ops: &mut [RowOp]) -> Admission {
+        if ops.iter().any(|op| !Origin::is_local(op.origin)) {
+            for op in ops {
+                // Another group may have raised the fence of the same table.
+                if self.range_of(op.table, &op.key).is_some_and(|(group, _)| group.fence <= op.fence) {
+                    op.fence = self.version;
+                }
+            }
+            return Admission::Copy;
+        }
+        let mut admission = Admission::Allowed;
+        for op in ops.iter_mut().filter(|op| op.op.writes()) {
+            let range = self.range_of(op.table, &op.key);
+            let of_op = match (Marker::of(op.table, &op.key), range) {
+                (Some(marker), _) => self.admit_marker(marker),
+                (None, Some((group, range))) => admit_write(group, range, op),
+                (None, None) => self.former_group_of(op.table).map_or(Admission::Allowed, |group| {
+                    let detail = format!(
+                        "this cell was restored, and the other cells of group {group} may have newer rows of table {}; \
+                         apply the group's document, or run skein group remove {group} to use this cell alone",
+                        op.table
+                    );
+                    Admission::Soon(RequestError::Filling { detail })
+                }),
+            };
+            op.origin = range.map(|_| Origin::here(site));
+            op.fence = if of_op == Admission::Allowed { self.version } else { 0 };
+            if of_op != Admission::Allowed && !matches!(admission, Admission::Refused(_)) {
+                admission = of_op;
+            }
+        }
+        admission
+    }
+
+    fn admit_marker(&self, marker: Marker) -> Admission {
+        let removes_rows = !matches!(
+            marker.event,
+            TableEvent::Fenced | TableEvent::Triggered | TableEvent::Configured | TableEvent::Restored
+        );
+        match self.of_table(Some(marker.table)).next().filter(|_| removes_rows) {
+            None => Admission::Allowed,
+            Some(group) => Admission::Refused(RequestError::InGroup {
+                detail: format!(
+                    "table {} is in group {}, whose other cells have to learn of each deletion; delete its rows \
+                     by range, or take the table out of the group first",
+                    marker.table, group.name
+                ),
+            }),
+        }
+    }
+
+    /// Applies a change of a group. The error is for an administrator; the state is then of no use.
+    pub fn change(
+        &mut self,
+        name: &str,
+        change: &GeoChange,
+        home: Home,
+        schema: &Schema,
+    ) -> Result<(), String> {
+        if let GeoChange::Put { document, cell, .. } = change {
+            return self.put(name, document, *cell, home, schema);
+        } else if let GeoChange::Restored(tables) = change {
+            self.former.insert(name.to_owned(), tables.clone());
+            return Ok(());
+        } else if *change == GeoChange::Remove && self.former.remove(name).is_some() {
+            return Ok(());
+        }
+        let group = self.groups.get_mut(name).ok_or_else(|| format!("this cell is in no group {name}"))?;
+        let group = Arc::make_mut(group);
+        let mut needs_fence = false;
+        let among = |ids: &[u64], range: &GeoRange| ids.contains(&range.id);
+        match change {
+            GeoChange::Put { .. } | GeoChange::Restored(_) => {}
+            GeoChange::Remove => {
+                self.groups.remove(name);
+                return Ok(());
+            }
+            GeoChange::Writer { change, table } => needs_fence = change_writer(group, change, *table)?,
+            GeoChange::Learn(lineage) => needs_fence = group.learn(lineage),
+            GeoChange::Settle { fence, time, progress } => {
+                if group.fence == *fence && group.fenced_at.is_none() {
+                    settle(group, home.site, *time, progress);
+                }
+            }
+            GeoChange::Open { ranges, start } => {
+                for range in group.ranges.iter_mut().filter(|_| group.fenced_at.is_some()) {
+                    let (id, is_clean) = (range.id, !range.awaits_cleaning(&group.me));
+                    let opens = |epochs: &&mut Epochs| is_clean && ranges.contains(&(id, epochs.present()));
+                    if let Some(epochs) = range.epochs.as_mut().filter(opens) {
+                        epochs.open(*start);
+                        range.filled = true;
+                    }
+                }
+            }
+            GeoChange::Filled(ids) => group.ranges.iter_mut().for_each(|it| it.filled |= among(ids, it)),
+            GeoChange::Synced { range, cleaned } => {
+                for range in group.ranges.iter_mut().filter(|it| it.id == *range) {
+                    range.may_delete = false;
+                    range.cleaning.take_if(|fence| Some(*fence) == *cleaned);
+                }
+            }
+            GeoChange::AllowDeletions(ids) => {
+                group.ranges.iter_mut().for_each(|it| it.may_delete |= among(ids, it))
+            }
+            GeoChange::Pin(time) => group.pinned = *time,
+        }
+        if needs_fence {
+            self.version += 1;
+            (group.fence, group.fenced_at) = (self.version, None);
+        }
+        Ok(())
+    }
+
+    fn put(
+        &mut self,
+        name: &str,
+        document: &GeoDocument,
+        cell: CellId,
+        home: Home,
+        schema: &Schema,
+    ) -> Result<(), String> {
+        check_name(name)?;
+        let (shares, me) = (document.shares(schema)?, document.name_of(cell)?.to_owned());
+        let before = self.groups.remove(name);
+        if GROUPS_MAX <= self.groups.len() {
+            return Err(format!("a cell can be in {GROUPS_MAX} groups at most; remove one first"));
+        }
+        if let Some(before) = before.as_ref().filter(|before| before.me != me) {
+            return Err(format!("this cell is {} in group {name}, and cannot be renamed to {me}", before.me));
+        }
+        let is_new = |name: &String| before.as_ref().is_none_or(|it| !it.document.cells.contains_key(name));
+        for (cell, member) in document.cells.iter().filter(|(name, _)| is_new(name)) {
+            let is_other =
+                |it: &&Arc<GeoGroup>| it.document.cells.get(cell).is_some_and(|it| it.cell != member.cell);
+            if let Some(other) = self.groups.values().find(is_other) {
+                return Err(format!(
+                    "{cell} is another cell in group {}, and credentials go by that name; choose another one",
+                    other.name
+                ));
+            }
+        }
+        let old = before.as_ref().map_or(&[][..], |before| &before.ranges);
+        let ranges =
+            shares.into_iter().map(|share| self.range(share, &me, old)).collect::<Result<Vec<_>, _>>()?;
+        if let Some(same) = before.as_ref().filter(|it| it.document == *document && it.ranges == ranges) {
+            self.groups.insert(name.to_owned(), same.clone());
+            return Ok(());
+        }
+        self.version += 1;
+        self.former.remove(name);
+        let mut sites = before.as_ref().map(|before| before.sites.clone()).unwrap_or_default();
+        sites.insert(home.site, me.clone());
+        if let Some((former, _)) = home.former {
+            sites.entry(former).or_default();
+        }
+        let is_reshaped = |(table, keys, epochs): &RangeEpochs| {
+            let of_table = || ranges.iter().map(|it| &it.share).filter(|it| it.table == *table);
+            let is_shared = of_table().any(|it| it.keys.overlaps(keys));
+            is_shared && 0 < epochs.present().number && of_table().all(|it| it.keys != *keys)
+        };
+        let reshaped =
+            before.iter().flat_map(|it| it.all_epochs()).filter(is_reshaped).take(RANGES_MAX).collect();
+        let group = GeoGroup {
+            reshaped,
+            name: name.to_owned(),
+            id: before.as_ref().map_or_else(|| self.draw_id(), |before| before.id),
+            document: document.clone(),
+            number: before.as_ref().map_or(0, |before| before.number) + 1,
+            me,
+            ranges,
+            sites,
+            fence: self.version,
+            fenced_at: None,
+            // The new document may name cells that have nothing yet.
+            pinned: TxClock::ZERO,
+        };
+        self.groups.insert(name.to_owned(), Arc::new(group));
+        Ok(())
+    }
+
+    /// The range for a share of a new document. `old` are the ranges of the previous document.
+    fn range(&mut self, share: Share, me: &str, old: &[GeoRange]) -> Result<GeoRange, String> {
+        if let Some(other) =
+            self.groups.values().find(|it| it.ranges.iter().any(|it| it.share.overlaps(&share)))
+        {
+            return Err(format!("rows of {share} are in group {} already; a row has one group", other.name));
+        }
+        let overlapping: Vec<&GeoRange> = old.iter().filter(|it| it.share.overlaps(&share)).collect();
+        let is_same =
+            |it: &GeoRange| it.share.keys == share.keys && it.epochs.is_some() == share.writer.is_some();
+        for range in &overlapping {
+            if let (Some(present), Some(named)) = (range.writer(), &share.writer)
+                && present != named
+                && !(is_same(range) && range.share.writer == share.writer)
+            {
+                return Err(format!(
+                    "{present} writes {}, not {named}; a document cannot change that: use skein group hand-over",
+                    range.share
+                ));
+            }
+        }
+        if let Some(same) = overlapping.iter().find(|it| is_same(it)) {
+            return Ok(GeoRange { share, ..(*same).clone() });
+        }
+        if let Some(busy) = overlapping.iter().find(|it| it.pending.is_some() || it.cleaning.is_some()) {
+            return Err(format!("the writer of {} is changing; wait until that is over", busy.share));
+        }
+        // A piece of a range keeps its watermarks and its epochs.
+        let whole = overlapping.iter().find(|it| it.share.keys.covers(&share.keys));
+        let inherited = whole.filter(|_| share.writer.is_some());
+        let epochs =
+            inherited.and_then(|it| it.epochs.clone()).or(share.writer.as_deref().map(Epochs::first));
+        let writes = |writer: Option<&str>| writer.is_none_or(|it| it == me);
+        let is_outdated = self.former_group_of(share.table).is_some()
+            || overlapping.iter().any(|it| !it.filled && writes(it.writer()));
+        Ok(GeoRange {
+            id: self.draw_id(),
+            piece_of: whole.map(|it| it.piece_of.unwrap_or(it.id)),
+            indexed_after: whole.and_then(|it| it.indexed_after),
+            filled: (writes(share.writer.as_deref()) && !is_outdated) || whole.is_some_and(|it| it.filled),
+            epochs,
+            pending: None,
+            cleaning: None,
+            known_divergent_writes: inherited.map(|it| it.known_divergent_writes.clone()).unwrap_or_default(),
+            may_delete: false,
+            share,
+        })
+    }
+
+    fn draw_id(&mut self) -> u64 {
+        self.next_id += 1;
+        self.next_id
+    }
+}
+
+fn admit_write(group: &GeoGroup, range: &GeoRange, op: &RowOp) -> Admission {
+    if op.lifetime.is_some_and(|lifetime| lifetime.idle) {
+        let detail = format!("table {} is in group {}: {NO_IDLE}", range.share.name, group.name);
+        return Admission::Refused(RequestError::InGroup { detail });
+    }
+    match range.writer() {
+        Some(writer) if writer != group.me => {
+            let error =
+                RequestError::WrittenElsewhere { group: group.name.clone(), writer: writer.to_owned() };
+            // Until the new fence is set, an earlier attempt of the same transaction may commit.
+            if group.fenced_at.is_some() { Admission::Refused(error) } else { Admission::Soon(error) }
+        }
+        _ if range.is_opening(&group.me) => Admission::Soon(RequestError::overloaded(format!(
+            "this cell accepts writes of {} once it has those of the last writer; see skein group status {}",
+            range.share, group.name
+        ))),
+        _ if !range.filled => Admission::Soon(RequestError::Filling {
+            detail: format!(
+                "this cell accepts writes of {} once it has got the newer rows of another cell; see skein group status {}",
+                range.share, group.name
+            ),
+        }),
+        _ => Admission::Allowed,
+    }
+}
+
+/// Returns whether anything changed.
+fn change_writer(
+    group: &mut GeoGroup,
+    change: &WriterChange,
+    table: Option<TableId>,
+) -> Result<bool, String> {
+    let named: BTreeSet<&String> = match change {
+        WriterChange::HandOver { to } => [to].into(),
+        WriterChange::TakeOver { lost } => lost.iter().collect(),
+    };
+    if let Some(wrong) = named.iter().find(|name| !group.others().any(|other| other == **name)) {
+        let others: Vec<&str> = group.others().map(String::as_str).collect();
+        return Err(format!(
+            "{wrong} is not among the other cells of group {}: {}",
+            group.name,
+            others.join(", ")
+        ));
+    }
+    let mut changed = false;
+    for range in group.ranges.iter_mut().filter(|it| table.is_none_or(|table| it.share.table == table)) {
+        if !change.concerns(range, &group.me) {
+            continue;
+        }
+        let is_busy = range.is_opening(&group.me) || range.cleaning.is_some();
+        if range.pending.is_some() || (is_busy && matches!(change, WriterChange::HandOver { .. })) {
+            return Err(format!("the writer of {} is changing; wait until that is over", range.share));
+        }
+        (range.pending, changed) = (Some(change.clone()), true);
+    }
+    Ok(changed)
+}
+
+/// Completes what has waited for a fence. No write that it forbids has a time after `time`.
+fn settle(group: &mut GeoGroup, site: SiteId, time: TxClock, progress: &[(Watermarks, bool)]) {
+    let known = group.clone();
+    group.fenced_at = Some(time);
+    for (range, (marks, is_syncing)) in group.ranges.iter_mut().zip(progress) {
+        range.indexed_after.get_or_insert(time);
+        range.piece_of = None;
+        // Another cell may have changed the writer meanwhile.
+        let pending = range.pending.take().filter(|change| change.concerns(range, &known.me));
+        let Some(epochs) = &mut range.epochs else { continue };
+        let starts =
+            |epochs: &Epochs| epochs.divergent_spans().into_iter().map(|it| (it.cell, it.after)).collect();
+        let divergent_writes: BTreeSet<(String, TxClock)> = starts(epochs);
+        let may_have = |(cell, after): &(String, TxClock)| {
+            *cell == known.me || *is_syncing || *after < known.reached(marks, cell)
+        };
+        // A span that is gone has made links skip writes that count after all.
+        if divergent_writes.difference(&range.known_divergent_writes).any(may_have)
+            || !range.known_divergent_writes.is_subset(&divergent_writes)
+        {
+            range.cleaning = Some(known.fence);
+        }
+        match pending {
+            Some(WriterChange::HandOver { to }) if range.cleaning.is_none() => {
+                epochs.add(site, false, &to, [(known.me.clone(), time)].into());
+            }
+            // Without a first copy, all that the writer has ever written would be a divergent
+            // write.
+            Some(WriterChange::TakeOver { lost }) if marks.has_any() => {
+                let ends = lost.iter().map(|cell| (cell.clone(), known.reached(marks, cell))).collect();
+                epochs.add(site, true, &known.me, ends);
+                // A full sync has brought rows from beyond the watermarks.
+                range.cleaning = range.cleaning.or(is_syncing.then_some(known.fence));
+            }
+            _ => {}
+        }
+        range.known_divergent_writes = starts(epochs);
+    }
+}

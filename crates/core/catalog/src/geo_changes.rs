@@ -1,0 +1,74 @@
+//! Connects the rules of groups to the catalog.
+
+use crate::command::{Refusal, Subject};
+use crate::geo::group::WriterChange;
+use crate::geo::state::{Admission, GeoChange};
+use crate::geo::watermarks::Home;
+use crate::state::CatalogState;
+use skein_model::{RowOp, SiteId};
+
+impl CatalogState {
+    fn site(&self) -> SiteId {
+        self.bootstrap_id.map_or(SiteId::UNKNOWN, |id| SiteId(id.0))
+    }
+
+    /// The sites that this cell has and had.
+    pub fn home(&self) -> Home {
+        // The name of a cell in a backup ends with its bootstrap ID.
+        let former = self.backups.restored.as_ref().and_then(|restored| {
+            let site = u64::from_str_radix(restored.from.rsplit('-').next()?, 16).ok()?;
+            Some((SiteId(site), restored.at))
+        });
+        Home { site: self.site(), former }
+    }
+
+    /// Decides whether the cell's groups allow a transaction, and prepares its operations.
+    #[inline]
+    pub fn admit(&self, ops: &mut [RowOp]) -> Admission {
+        let has_groups = self.geo.version != 0 || !self.geo.former.is_empty();
+        if has_groups { self.geo.admit(self.site(), ops) } else { Admission::Allowed }
+    }
+}
+
+/// The state after a change of a group; `None` if it is the same.
+pub(crate) fn change(
+    before: &CatalogState,
+    group: &str,
+    change: &GeoChange,
+) -> Result<Option<CatalogState>, Refusal> {
+    let current = before.geo.groups.get(group).map_or(0, |group| group.number);
+    if let GeoChange::Put { if_number: Some(expected), .. } = change
+        && *expected != current
+    {
+        return Err(Refusal::Stale {
+            subject: Subject::Group(group.to_owned()),
+            current,
+            expected: *expected,
+        });
+    }
+    let mut state = before.clone();
+    state
+        .geo
+        .change(group, change, before.home(), &before.schema)
+        .map_err(|detail| Refusal::BadGroup { detail })?;
+    Ok((state.geo != before.geo).then_some(state))
+}
+
+/// Says what a user has changed, for the audit.
+pub(crate) fn describe(group: &str, change: &GeoChange) -> Option<String> {
+    let list = |names: Vec<&str>| names.join(", ");
+    let change = match change {
+        GeoChange::Put { document, .. } => {
+            let tables = list(document.tables.iter().map(|it| &it.table[..]).collect());
+            format!("{tables} in {}", list(document.cells.keys().map(String::as_str).collect()))
+        }
+        GeoChange::Remove => "left".to_owned(),
+        GeoChange::Writer { change: WriterChange::HandOver { to }, .. } => format!("handed over to {to}"),
+        GeoChange::Writer { change: WriterChange::TakeOver { lost }, .. } => {
+            format!("took over from {}", list(lost.iter().map(String::as_str).collect()))
+        }
+        GeoChange::AllowDeletions(_) => "allowed a merge to delete rows".to_owned(),
+        _ => return None,
+    };
+    Some(format!("group {group}: {change}"))
+}

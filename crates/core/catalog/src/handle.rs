@@ -1,0 +1,526 @@
+//! The catalog as one peer sees it: the newest known state, this peer's replica of the catalog's
+//! group, and the way to the leader.
+
+use crate::command::{Command, Outcome, Request, Requester, barred};
+use crate::errors::{CatalogError, OpenCatalogError};
+use crate::file::{self, REPLICA};
+use crate::known::{Known, TwoBootstraps};
+use crate::link::CatalogLink;
+use crate::machine::CatalogMachine;
+use crate::recovery::ForcedCatalog;
+use crate::state::{BootstrapId, CatalogState};
+use crate::supervisor::{Observed, Report};
+use crate::{bootstrap, driver};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use serde::{Deserialize, Serialize};
+use skein_cohort::{RequestError, record_replica, remove_replica};
+use skein_model::{HostId, PeerKey, RaftGroupId, ReplicaId, StoreId, locked, read_locked, write_locked};
+use skein_raft::{Failure, Group, GroupError, GroupOptions, PeerError, ReplicaAddr, Role};
+use skein_storage::disk::Disk;
+use skein_storage::drives::Drives;
+use skein_storage::log::GroupLog;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, RwLock};
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+/// The timeout for applying the log during a forced recovery.
+const APPLIED_WITHIN: Duration = Duration::from_secs(20);
+
+/// A source of random numbers. No two peers, and no two processes of one peer, may use the same
+/// sequence, because the numbers identify requests.
+pub type RandomSource = Arc<dyn Fn() -> u64 + Send + Sync>;
+
+/// What a peer's catalog needs.
+pub struct CatalogOptions {
+    /// The disk with its files.
+    pub files: Arc<dyn Disk>,
+    /// The log of group [`skein_model::RaftGroupId::CATALOG`].
+    pub log: GroupLog,
+    /// The options of its replica; `me` is this peer.
+    pub group: GroupOptions,
+    /// Connects to the catalogs of other peers.
+    pub link: Arc<dyn CatalogLink>,
+    /// Random numbers for the IDs of requests and bootstraps, and for delays.
+    pub random: RandomSource,
+}
+
+/// The catalog of this peer. Clones share it.
+#[derive(Clone)]
+pub struct Catalog {
+    pub(crate) inner: Arc<Inner>,
+    tasks: Arc<Tasks>,
+}
+
+pub(crate) struct Inner {
+    pub(crate) me: ReplicaAddr,
+    pub(crate) files: Arc<dyn Disk>,
+    pub(crate) link: Arc<dyn CatalogLink>,
+    pub(crate) random: RandomSource,
+    pub(crate) known: Known,
+    pub(crate) machine: Arc<CatalogMachine>,
+    /// Replaced when the replica is [renewed](Catalog::renew).
+    replica: RwLock<Group<CatalogMachine>>,
+    options: GroupOptions,
+    log: GroupLog,
+    pub(crate) bootstrap: bootstrap::BootstrapState,
+    pub(crate) observed: Mutex<Observed>,
+    /// Notified when there is a new observation.
+    pub(crate) news: Notify,
+    /// The last known leader.
+    pub(crate) leader: Mutex<Option<HostId>>,
+}
+
+/// The background tasks. They end with the last handle.
+struct Tasks(Mutex<Vec<JoinHandle<()>>>);
+
+impl Tasks {
+    fn stop(&self) {
+        locked(&self.0).drain(..).for_each(|task| task.abort());
+    }
+}
+
+impl Drop for Tasks {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+/// A summary of the catalog that a peer knows, of a few dozen bytes. Peers spread it by gossip.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Summary {
+    /// The bootstrap of the cell.
+    pub bootstrap_id: Option<BootstrapId>,
+    /// The version of the catalog; 0 for none.
+    pub version: u64,
+    /// The version of the atlas in it.
+    pub atlas_version: u64,
+    /// The version of the schema in it.
+    pub schema_version: u64,
+    /// The hosts that keep it.
+    pub members: BTreeSet<HostId>,
+}
+
+impl Summary {
+    /// The summary of a state.
+    pub fn of(state: &CatalogState) -> Summary {
+        Summary {
+            bootstrap_id: state.bootstrap_id,
+            version: state.version,
+            atlas_version: state.atlas.version,
+            schema_version: state.schema_version,
+            members: state.catalog_hosts(),
+        }
+    }
+
+    /// Encodes the summary.
+    pub fn encode(&self) -> Bytes {
+        crate::link::encode(self)
+    }
+
+    /// Decodes what [`Summary::encode`] wrote. `None` for anything else.
+    pub fn decode(bytes: &[u8]) -> Option<Summary> {
+        crate::link::decode(bytes).ok()
+    }
+}
+
+/// The catalog's group, as this peer sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CatalogInfo {
+    /// The version of the newest known state; 0 before the bootstrap.
+    pub version: u64,
+    /// The newest known term; 0 if this peer is no member.
+    pub term: u64,
+    /// The leader, if known.
+    pub leader: Option<HostId>,
+    /// Whether this peer leads.
+    pub leading: bool,
+    /// The number of log entries applied here.
+    pub applied: u64,
+    /// The number of log entries known here to be committed.
+    pub committed: u64,
+    /// The hosts that should keep the catalog.
+    pub members: BTreeSet<HostId>,
+    /// The voters that this peer's replica knows; empty if the peer is no member.
+    pub voters: BTreeSet<ReplicaAddr>,
+    /// Why this peer's replica stopped, if it did.
+    pub failure: Option<String>,
+}
+
+impl Catalog {
+    /// Opens the newest state that this peer has learned, and its replica of the catalog's group.
+    /// The replica of a peer that is no member waits until it becomes one.
+    ///
+    /// a bootstrap that a crash interrupted is finished in the background. Wait for it with
+    /// [`Catalog::state`].
+    pub fn open(options: CatalogOptions) -> BoxFuture<'static, Result<Catalog, OpenCatalogError>> {
+        Box::pin(async move {
+            let files = options.files.clone();
+            let read = move || -> Result<_, file::FileError> {
+                let saved = file::read(&*files, REPLICA)?.unwrap_or_default();
+                let intent = file::read_intent(&*files)?;
+                Ok((saved, intent, Known::open(files)?))
+            };
+            let read = skein_storage::blocking(read).await.map_err(|unfinished| file::FileError::Io {
+                verb: "read",
+                file: options.files.describe(REPLICA),
+                source: unfinished.into(),
+            })?;
+            let (saved, intent, known) = read?;
+            let me = options.group.me;
+            known.learn(saved.content.state.clone()).await?;
+            let machine = Arc::new(CatalogMachine::new(options.files.clone(), saved));
+            let (log, options_of_group) = (options.log, options.group);
+            let opened = Group::open(log.clone(), machine.clone(), options_of_group.clone()).await;
+            let group = match opened {
+                // Other hosts have the catalog, too. So this peer starts, and renews its replica.
+                Err(GroupError::Stopped(failure @ Failure::Damaged(_)))
+                    if known.state().catalog_hosts().iter().any(|host| *host != me.host) =>
+                {
+                    Group::stopped(log.clone(), machine.clone(), options_of_group.clone(), failure)
+                }
+                opened => opened?,
+            };
+            let inner = Arc::new(Inner {
+                me,
+                files: options.files,
+                link: options.link,
+                random: options.random,
+                known,
+                machine,
+                replica: RwLock::new(group),
+                options: options_of_group,
+                log,
+                bootstrap: bootstrap::BootstrapState::new(intent),
+                observed: Mutex::default(),
+                news: Notify::new(),
+                leader: Mutex::new(None),
+            });
+            let tasks = driver::start(&inner);
+            Ok(Catalog { inner, tasks: Arc::new(Tasks(Mutex::new(tasks))) })
+        })
+    }
+
+    /// The newest known state. The receiver can wait for changes.
+    pub fn state(&self) -> watch::Receiver<Arc<CatalogState>> {
+        self.inner.known.watch()
+    }
+
+    /// The other bootstrap, if this peer has met another cell with the same ID. The transport keeps
+    /// the two cells apart.
+    pub fn conflict(&self) -> watch::Receiver<Option<TwoBootstraps>> {
+        self.inner.known.conflict()
+    }
+
+    /// The summary to spread by gossip.
+    pub fn summary(&self) -> Summary {
+        Summary::of(&self.inner.known.state())
+    }
+
+    /// Learns a state of another peer if it is newer than the known one, and returns whether it
+    /// was. The state is saved before anything uses it, unless the disk cannot save it.
+    ///
+    /// Errors: [`TwoBootstraps`] if the state belongs to another cell. It is ignored then.
+    pub async fn learn(&self, state: Arc<CatalogState>) -> Result<bool, TwoBootstraps> {
+        self.inner.known.learn(state).await
+    }
+
+    /// Fetches the state that a summary describes from the first of these hosts that has it.
+    /// Returns whether it was new.
+    ///
+    /// Errors: [`CatalogError::TwoBootstraps`] if the summary is of another cell;
+    /// [`CatalogError::NotLed`] if no host answered before the deadline.
+    pub async fn catch_up(
+        &self,
+        summary: &Summary,
+        hosts: &[HostId],
+        deadline: Instant,
+    ) -> Result<bool, CatalogError> {
+        self.inner.catch_up(summary, hosts, deadline).await
+    }
+
+    /// Whether to accept a connection from a peer with this host ID, directory and catalog version.
+    /// The error is for that peer's operator.
+    ///
+    /// A peer with a newer catalog is always accepted, because its directory may have been replaced
+    /// while this peer was off. If that holds for all other peers, this one can only learn it from
+    /// them.
+    pub fn admit(
+        &self,
+        host: HostId,
+        store: StoreId,
+        key: Option<PeerKey>,
+        version: u64,
+    ) -> Result<(), String> {
+        let state = self.inner.known.state();
+        if state.excludes(host, store, version) {
+            return Err(crate::Refusal::Excluded { host, store }.to_string());
+        }
+        if key.is_some_and(|key| state.peer_keys.is_barred(key)) {
+            return Err(barred(host));
+        }
+        match state.members.get(&host) {
+            Some(known) if *known != store && version <= state.version => {
+                let refusal = crate::Refusal::OtherStore { host, known: *known, joining: store };
+                Err(refusal.to_string())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Sends a change to the leader, and retries until the deadline. The change takes effect at
+    /// most once.
+    ///
+    /// Errors: after [`CatalogError::Unknown`] the change may have taken effect. After any other
+    /// error it has not, and will not.
+    pub fn change(
+        &self,
+        command: Command,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Outcome, CatalogError>> {
+        Box::pin(async move { self.change_for(None, command, deadline).await })
+    }
+
+    /// Like [`Catalog::change`], for a user. [`Catalog::audit`] shows the change.
+    pub async fn change_for(
+        &self,
+        by: Option<Requester>,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<Outcome, CatalogError> {
+        self.inner.change(by, command, deadline).await
+    }
+
+    /// Puts cohorts in force. If there is no cell yet, founds one with them; otherwise changes the
+    /// atlas.
+    ///
+    /// The first host of cohort 0 bootstraps the cell. All hosts that it can reach become members.
+    /// Errors: those of [`Catalog::change`], and those of a bootstrap.
+    pub fn put_atlas(
+        &self,
+        by: Option<Requester>,
+        targets: Vec<skein_model::Cohort>,
+        if_version: Option<u64>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Outcome, CatalogError>> {
+        Box::pin(async move { self.inner.put_atlas(by, targets, if_version, deadline).await })
+    }
+
+    /// Returns a state that includes every change acknowledged before this call.
+    pub async fn read_linearizable(&self, deadline: Instant) -> Result<Arc<CatalogState>, CatalogError> {
+        self.inner.read_state(deadline).await
+    }
+
+    /// Sends the state known here to the connected peers, so that an acknowledged change is in
+    /// force there. Waits for them half a second at most.
+    pub async fn spread(&self, deadline: Instant) {
+        self.inner.spread(deadline).await;
+    }
+
+    /// Records that a host uses this catalog version; the supervisor's decisions depend on it.
+    /// Cheap. To be called repeatedly for every host of the atlas, including this one.
+    pub fn saw(&self, host: HostId, version: u64) {
+        let mut observed = self.inner.observed();
+        if observed.seen(host) < version {
+            observed.saw(host, version);
+            drop(observed);
+            self.inner.news.notify_one();
+        }
+    }
+
+    /// Reports the state of a cohort's group to the catalog's leader. To be repeated about once a
+    /// second until the catalog shows it.
+    pub fn report(&self, report: Report, deadline: Instant) -> BoxFuture<'_, Result<(), CatalogError>> {
+        Box::pin(async move { self.inner.report(report, deadline).await })
+    }
+
+    /// Answers a request that another host's catalog sent with [`CatalogLink::ask`].
+    pub fn answer(&self, from: HostId, body: Bytes, deadline: Instant) -> BoxFuture<'_, Bytes> {
+        Box::pin(async move { self.inner.answer(from, body, deadline).await })
+    }
+
+    /// Handles a request of another replica of the catalog's group.
+    pub async fn handle_request(&self, from: ReplicaAddr, body: Bytes) -> Result<Bytes, GroupError> {
+        self.inner.group().handle_request(from, body).await
+    }
+
+    /// Sends a stream to another replica of the catalog's group.
+    pub fn handle_fetch(
+        &self,
+        from: ReplicaAddr,
+        body: Bytes,
+    ) -> BoxStream<'static, Result<Bytes, PeerError>> {
+        self.inner.group().handle_fetch(from, body)
+    }
+
+    /// The leader of the catalog's group, as this peer's replica knows it.
+    pub fn role(&self) -> watch::Receiver<Role> {
+        self.inner.group().role()
+    }
+
+    /// On a peer that is no member, asks other peers for the catalog's leader. If none answers
+    /// before the deadline, the last known leader is forgotten. Members know the leader from Raft.
+    pub async fn look_for_leader(&self, deadline: Instant) {
+        self.inner.look_for_leader(deadline).await;
+    }
+
+    /// The catalog's group, as this peer sees it.
+    pub fn info(&self) -> CatalogInfo {
+        let inner = &self.inner;
+        let state = inner.known.state();
+        let group = inner.group().status();
+        CatalogInfo {
+            version: state.version,
+            term: group.term,
+            leader: group.leader.map(|leader| leader.host).or(inner.last_leader()),
+            leading: group.leading,
+            applied: group.applied_end,
+            committed: group.committed_end,
+            members: state.catalog_hosts(),
+            voters: group.committed_voters.into_iter().collect(),
+            failure: group.failure.map(|failure| failure.to_string()),
+        }
+    }
+
+    /// The whole content of this peer's replica. Replicas that have applied the same number of
+    /// entries return the same bytes. `None` if this peer keeps no replica.
+    pub fn held(&self) -> Option<Vec<u8>> {
+        let machine = &self.inner.machine;
+        let kept = self.inner.known.state().catalog_replicas().contains(&self.inner.me);
+        kept.then(|| machine.look(crate::file::encode))
+    }
+
+    /// The state of this peer's own replica, whatever it has learned from others.
+    pub fn applied_state(&self) -> Arc<CatalogState> {
+        self.inner.machine.look(|content| content.state.clone())
+    }
+
+    /// Whether this peer's replica is the only one.
+    fn is_only_replica(&self) -> bool {
+        matches!(&self.inner.group().status().members[..], [only] if only.replica == self.inner.me)
+    }
+
+    /// What a new data directory needs: the whole replica if it is the only one, and otherwise the
+    /// newest known state.
+    pub fn copy(&self) -> file::Saved {
+        match self.is_only_replica() {
+            true => self.inner.machine.saved(),
+            false => file::learned(&self.inner.known.state()),
+        }
+    }
+
+    /// The version and the log position of [`Catalog::copy`]. `None` while the only replica applies
+    /// its log again after a start, because an earlier copy is newer then.
+    pub fn copy_position(&self) -> Option<(u64, u64)> {
+        let (known, machine) = (self.inner.known.state().version, &self.inner.machine);
+        if !self.is_only_replica() {
+            return Some((known, 0));
+        }
+        let version = machine.state().borrow().version;
+        (known <= version).then(|| (version, *machine.position().borrow()))
+    }
+
+    /// This peer's replica of the catalog's group.
+    pub fn group(&self) -> Group<CatalogMachine> {
+        self.inner.group()
+    }
+
+    /// Replaces this peer's replica by an empty one with a new ID.
+    ///
+    /// Errors: what failed. Call it again then.
+    pub fn renew(
+        &self,
+        drives: Arc<dyn Drives>,
+        drawn: ReplicaId,
+    ) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move {
+            let inner = &self.inner;
+            self.tasks.stop();
+            inner.group().close().await;
+            remove_replica(drives.clone(), RaftGroupId::CATALOG, &inner.log).await?;
+            inner.machine.clear().await.map_err(Failure::from)?;
+            record_replica(drives, RaftGroupId::CATALOG, drawn).await?;
+            self.resume(inner.open_replica(drawn).await?);
+            Ok(())
+        })
+    }
+
+    /// Makes this peer's replica the only member of the catalog's group, and records the recovery.
+    /// Changes that only other replicas have are lost.
+    ///
+    /// Errors: what failed. The replica has stopped then, and the call may be repeated.
+    pub async fn force(&self, forced: ForcedCatalog) -> Result<(), RequestError> {
+        let inner = &self.inner;
+        let replica_id = inner.group().replica_id();
+        self.tasks.stop();
+        inner.group().force_single_member(forced.term).await?;
+        // This replica only applies the rest of the log. No request can reach it.
+        let applying = inner.open_replica(replica_id).await?;
+        let mut role = applying.role();
+        let led = tokio::time::timeout(APPLIED_WITHIN, role.wait_for(|role| role.leading)).await;
+        let led = led.is_ok_and(|led| led.is_ok());
+        let failure = applying.failure();
+        applying.close().await;
+        if !led {
+            let detail = "the catalog's log was not applied in time".to_owned();
+            return Err(failure.map_or(RequestError::DiskFailed { detail }, RequestError::from));
+        }
+        let saved = forced.apply(inner.machine.saved(), inner.draw_id()).map_err(Failure::from)?;
+        inner.machine.replace(saved).await.map_err(Failure::from)?;
+        self.resume(inner.open_replica(replica_id).await?);
+        Ok(())
+    }
+
+    /// Puts a newly opened replica to use.
+    fn resume(&self, replica: Group<CatalogMachine>) {
+        *write_locked(&self.inner.replica) = replica;
+        *locked(&self.tasks.0) = driver::start(&self.inner);
+    }
+
+    /// Stops the background tasks and this peer's replica. The log stays open. A second call does
+    /// nothing.
+    pub fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.tasks.stop();
+            // With an old file the next start only takes longer, because the log has everything.
+            if let Err(error) = self.inner.group().checkpoint().await {
+                tracing::debug!(%error, "cannot write the catalog's file during shutdown");
+            }
+            if let Err(error) = self.inner.known.keep().await {
+                tracing::warn!(%error, "cannot save the catalog for the next start");
+            }
+            self.inner.group().close().await;
+        })
+    }
+}
+
+impl Inner {
+    pub(crate) fn group(&self) -> Group<CatalogMachine> {
+        read_locked(&self.replica).clone()
+    }
+
+    async fn open_replica(&self, replica_id: ReplicaId) -> Result<Group<CatalogMachine>, RequestError> {
+        let options = GroupOptions { replica_id, ..self.options.clone() };
+        let opened = Group::open(self.log.clone(), self.machine.clone(), options).await;
+        opened.map_err(|error| RequestError::Damaged { detail: error.to_string() })
+    }
+
+    pub(crate) fn observed(&self) -> std::sync::MutexGuard<'_, Observed> {
+        locked(&self.observed)
+    }
+
+    /// Creates a request that was never sent before.
+    pub(crate) fn request(&self, command: Command) -> Request {
+        // The entries known here are committed.
+        let after = self.known.state().version.max((*self.machine.position().borrow()).saturating_sub(1));
+        Request { id: self.draw_id(), after, again: false, by: None, command }
+    }
+
+    pub(crate) fn draw_id(&self) -> u128 {
+        u128::from((self.random)()) << 64 | u128::from((self.random)())
+    }
+}

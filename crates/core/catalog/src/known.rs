@@ -1,0 +1,179 @@
+//! The newest state that this peer knows, from whichever source, and its file.
+//!
+//! A peer that is no member of the catalog's group learns states from other peers. A member's own
+//! replica may be behind what the peer learned before a restart. In both cases the newest state
+//! counts, and an older one never replaces it. A state of another bootstrap belongs to another
+//! database. It is refused, and the conflict is remembered so that it can be reported.
+
+use crate::file::{self, FileError, LEARNED};
+use crate::state::{BootstrapId, CatalogState};
+use skein_storage::disk::Disk;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// This peer and another one belong to different databases with the same cell ID.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "two cells have the same cell ID: this peer's cell has bootstrap ID {ours}, and another peer's has {theirs}; keep the cell that has your rows, and start the peers of the other one in new directories (skein init)"
+)]
+pub struct TwoBootstraps {
+    /// The bootstrap of this peer's cell.
+    pub ours: BootstrapId,
+    /// The bootstrap of the other cell.
+    pub theirs: BootstrapId,
+}
+
+pub(crate) struct Known {
+    disk: Arc<dyn Disk>,
+    newest: watch::Sender<Arc<CatalogState>>,
+    /// The version in the file.
+    kept: tokio::sync::Mutex<u64>,
+    conflict: watch::Sender<Option<TwoBootstraps>>,
+}
+
+impl Known {
+    /// Reads the file. Without one, no state is known. Blocks.
+    pub(crate) fn open(disk: Arc<dyn Disk>) -> Result<Known, FileError> {
+        let state = file::read(&*disk, LEARNED)?.map(|saved| saved.content.state).unwrap_or_default();
+        Ok(Known {
+            disk,
+            kept: tokio::sync::Mutex::new(state.version),
+            newest: watch::Sender::new(state),
+            conflict: watch::Sender::new(None),
+        })
+    }
+
+    pub(crate) fn watch(&self) -> watch::Receiver<Arc<CatalogState>> {
+        self.newest.subscribe()
+    }
+
+    pub(crate) fn state(&self) -> Arc<CatalogState> {
+        self.newest.borrow().clone()
+    }
+
+    pub(crate) fn conflict(&self) -> watch::Receiver<Option<TwoBootstraps>> {
+        self.conflict.subscribe()
+    }
+
+    /// Checks that a bootstrap is this peer's own, if both are known. Remembers a conflict.
+    pub(crate) fn check(&self, theirs: Option<BootstrapId>) -> Result<(), TwoBootstraps> {
+        let ours = self.newest.borrow().bootstrap_id;
+        match (ours, theirs) {
+            (Some(ours), Some(theirs)) if ours != theirs => {
+                let conflict = TwoBootstraps { ours, theirs };
+                if self.conflict.send_if_modified(|known| known.replace(conflict) != Some(conflict)) {
+                    tracing::error!(%conflict, "two cells with one ID");
+                }
+                Err(conflict)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Learns a state if it is newer, and returns whether it was.
+    ///
+    /// The state is saved before anything uses it, so that a peer with replicas of cohorts knows a
+    /// catalog at every start. If the disk cannot save it, it is used anyway: on a full disk a peer
+    /// has to learn where its rows may go. [`Known::keep`] tries again to save it.
+    pub(crate) async fn learn(&self, state: Arc<CatalogState>) -> Result<bool, TwoBootstraps> {
+        self.check(state.bootstrap_id)?;
+        if state.version <= self.state().version {
+            return Ok(false);
+        }
+        let mut kept = self.kept.lock().await;
+        // Of two states that arrive together, the other one may be known by now, and must not be
+        // overwritten.
+        self.check(state.bootstrap_id)?;
+        if let Err(error) = self.write(&mut kept, &state).await {
+            tracing::warn!(%error, "cannot save the catalog received from other peers; retrying");
+        }
+        Ok(self.newest.send_if_modified(|newest| {
+            // Compared again under the lock, because another state may have arrived while this one
+            // was saved.
+            let newer = newest.version < state.version
+                && newest.bootstrap_id.is_none_or(|ours| state.bootstrap_id == Some(ours));
+            if newer {
+                *newest = state;
+            }
+            newer
+        }))
+    }
+
+    /// Saves the newest state if it is not yet on disk.
+    pub(crate) async fn keep(&self) -> Result<(), FileError> {
+        let mut kept = self.kept.lock().await;
+        let state = self.state();
+        self.write(&mut kept, &state).await
+    }
+
+    async fn write(&self, kept: &mut u64, state: &Arc<CatalogState>) -> Result<(), FileError> {
+        if state.version <= *kept {
+            return Ok(());
+        }
+        let version = state.version;
+        let (disk, state) = (self.disk.clone(), state.clone());
+        let write = move || file::write(&*disk, LEARNED, &file::learned(&state));
+        skein_storage::blocking(write).await.map_err(|unfinished| FileError::Io {
+            verb: "write",
+            file: self.disk.describe(LEARNED),
+            source: unfinished.into(),
+        })??;
+        *kept = version;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skein_storage::disk::MemDisk;
+
+    fn state(bootstrap_id: u64, version: u64) -> Arc<CatalogState> {
+        let content = crate::content::tests::bootstrapped(bootstrap_id);
+        Arc::new(CatalogState { version, ..CatalogState::clone(&content.state) })
+    }
+
+    #[tokio::test]
+    async fn the_newest_state_counts_and_survives_a_restart() {
+        let disk = MemDisk::new();
+        let known = Known::open(Arc::new(disk.clone())).unwrap();
+        assert!(known.learn(state(1, 5)).await.unwrap());
+        assert!(!known.learn(state(1, 4)).await.unwrap());
+        assert!(!known.learn(Arc::default()).await.unwrap(), "a peer that knows nothing says nothing");
+        let again = Known::open(Arc::new(disk.crash_losing_all())).unwrap();
+        assert_eq!(again.state(), state(1, 5));
+        assert!(!again.learn(state(1, 3)).await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn a_full_disk_does_not_keep_a_peer_from_learning_and_it_is_kept_once_there_is_room() {
+        let disk = MemDisk::new();
+        let known = Known::open(Arc::new(disk.clone())).unwrap();
+        disk.set_capacity(8);
+        assert!(known.learn(state(1, 5)).await.unwrap());
+        assert_eq!(known.state(), state(1, 5));
+        assert!(known.keep().await.unwrap_err().is_full());
+        disk.set_capacity(1 << 20);
+        known.keep().await.unwrap();
+        assert_eq!(Known::open(Arc::new(disk.crash_losing_all())).unwrap().state(), state(1, 5));
+    }
+
+    #[tokio::test]
+    async fn a_state_of_another_bootstrap_is_refused_whatever_its_version() {
+        let known = Known::open(Arc::new(MemDisk::new())).unwrap();
+        known.learn(state(1, 5)).await.unwrap();
+        let conflict = TwoBootstraps { ours: BootstrapId(1), theirs: BootstrapId(2) };
+        assert_eq!(known.learn(state(2, 9)).await, Err(conflict));
+        assert_eq!(*known.conflict().borrow(), Some(conflict));
+        assert_eq!(known.state(), state(1, 5));
+        assert!(conflict.to_string().contains("skein init"));
+    }
+
+    #[test]
+    fn damage_of_the_learned_file_is_told() {
+        let disk = MemDisk::new();
+        file::write(&disk, LEARNED, &file::learned(&state(1, 5))).unwrap();
+        disk.flip_bit(LEARNED, 400).unwrap();
+        assert!(matches!(Known::open(Arc::new(disk)), Err(FileError::Damaged { .. })));
+    }
+}

@@ -1,0 +1,254 @@
+//! The messages between the catalogs of different peers, and the trait that carries them.
+//!
+//! ```text
+//! | version u8 = 4 | CatalogCall or CatalogReply, in postcard's encoding |
+//! ```
+
+use crate::audit::AuditRecord;
+use crate::command::{Outcome, Refusal, Request, Requester};
+use crate::keys::KeyEntry;
+use crate::state::{BootstrapId, CatalogState};
+use crate::supervisor::Report;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use skein_model::{Cohort, HostId, StoreId};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The version that this build uses.
+const VERSION: u8 = 5;
+/// The longest message. It has room for the largest state, list or request.
+pub const MESSAGE_BYTES_MAX: usize = 32 << 20;
+/// The largest number of keys in one list.
+pub const LIST_MAX: usize = 1000;
+/// The largest size of the values in one list, in bytes. Its first value may be larger.
+pub const LIST_BYTES_MAX: usize = 1 << 20;
+/// The longest time for which a host holds a watch. The client repeats it then.
+pub const WATCH_MAX: Duration = Duration::from_secs(60);
+
+/// Why a host did not answer.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum LinkError {
+    /// The request certainly did not reach the host.
+    #[error("cannot be reached: {0}")]
+    NotSent(String),
+    /// The host may have received the request, and may yet carry it out.
+    #[error("did not answer: {0}")]
+    NoAnswer(String),
+}
+
+/// Sends requests to the catalog of another host, where [`crate::Catalog::answer`] handles them.
+pub trait CatalogLink: Send + Sync + 'static {
+    /// Sends a request, and waits for the reply until the deadline.
+    fn ask(&self, to: HostId, body: Bytes, deadline: Instant)
+    -> BoxFuture<'static, Result<Bytes, LinkError>>;
+
+    /// The hosts that are connected now. This host may be among them.
+    fn reachable(&self) -> Vec<HostId>;
+
+    /// Why there may be a cell with this ID that this peer does not belong to, if there are signs
+    /// of one.
+    fn turned_away(&self) -> Option<String> {
+        None
+    }
+
+    /// The hosts that an operator told this peer to join. They may have founded the cell long ago.
+    fn hailed(&self) -> BTreeSet<HostId> {
+        BTreeSet::new()
+    }
+
+    /// Whether a hailed name stands for hosts whose IDs are not known yet.
+    fn hails_unknown_hosts(&self) -> bool {
+        false
+    }
+}
+
+/// A request to a peer's catalog.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum CatalogCall {
+    /// Asks whether the host knows of a bootstrap. If not, it promises to begin none for a while,
+    /// and to give no other founder its promise.
+    Promise {
+        /// The host that is about to bootstrap the cell.
+        founder: HostId,
+    },
+    /// The founder has given up, so the promise ends.
+    Release {
+        /// The founder.
+        founder: HostId,
+    },
+    /// Asks the host to bootstrap the cell with this first atlas.
+    Bootstrap {
+        /// The cohorts.
+        targets: Vec<Cohort>,
+        /// The expected atlas version; 0 for none.
+        if_version: Option<u64>,
+        /// The user that asks for it.
+        by: Option<Requester>,
+    },
+    /// A change, for the leader.
+    Change(Request),
+    /// Asks for the newest state, if it is newer than `have`.
+    State {
+        /// The version that the sender has.
+        have: u64,
+    },
+    /// Reads one key.
+    Get {
+        /// The key.
+        key: String,
+        /// Whether the result has to include every change acknowledged before.
+        fresh: bool,
+    },
+    /// Lists keys.
+    List {
+        /// The prefix of the keys.
+        prefix: String,
+        /// The list begins after this key.
+        after: Option<String>,
+        /// The largest number of keys.
+        max: usize,
+        /// Whether the result has to include every change acknowledged before.
+        fresh: bool,
+    },
+    /// Waits until a key has another version.
+    Watch {
+        /// The key.
+        key: String,
+        /// The version that the sender has; 0 for no value.
+        version: u64,
+        /// How long to wait.
+        wait: Duration,
+    },
+    /// The report of a cohort's leader.
+    Report(Report),
+    /// Asks for a state that includes every change acknowledged before, if it is newer than `have`.
+    FreshState {
+        /// The version that the sender has.
+        have: u64,
+    },
+    /// Announces a state of this version. A peer that has an older one fetches it from the sender.
+    Learn {
+        /// The version that the sender has.
+        version: u64,
+    },
+    /// Asks for the latest changes by users.
+    Audit,
+}
+
+/// The reply to a [`CatalogCall`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum CatalogReply {
+    /// To [`CatalogCall::Promise`].
+    Promised {
+        /// The directory of the host that replies.
+        store: StoreId,
+        /// The bootstrap that it knows.
+        bootstrap_id: Option<BootstrapId>,
+        /// The host that has its promise.
+        to: HostId,
+    },
+    /// To [`CatalogCall::Change`] and [`CatalogCall::Bootstrap`].
+    Changed(Result<Outcome, Refusal>),
+    /// The newer state. `None` if there is none.
+    State(Option<Arc<CatalogState>>),
+    /// To [`CatalogCall::Get`] and [`CatalogCall::Watch`].
+    Key(Option<KeyEntry>),
+    /// To [`CatalogCall::List`].
+    Keys(Vec<(String, KeyEntry)>),
+    /// To a report or a release. To [`CatalogCall::Learn`] once the state is known.
+    Done,
+    /// This host does not lead the catalog. Nothing was done.
+    Elsewhere {
+        /// The leader that it knows.
+        leader: Option<HostId>,
+    },
+    /// Nothing was done, for this reason.
+    Failed(String),
+    /// The change may have taken effect, or may do so later.
+    Unknown(String),
+    /// To [`CatalogCall::Audit`]: the changes, the oldest first.
+    Audit(Vec<AuditRecord>),
+}
+
+/// The bytes are not a valid message.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("a catalog message is invalid: {0}")]
+pub(crate) struct Malformed(String);
+
+/// Encodes a [`CatalogCall`] or a [`CatalogReply`].
+pub(crate) fn encode<T: Serialize>(message: &T) -> Bytes {
+    // Fails only for types whose length postcard cannot compute, and there are none here.
+    postcard::to_extend(message, vec![VERSION]).unwrap_or_default().into()
+}
+
+/// Decodes what [`encode`] wrote. Accepts any bytes, and returns an error for invalid ones.
+pub(crate) fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, Malformed> {
+    if MESSAGE_BYTES_MAX < bytes.len() {
+        return Err(Malformed(format!("it has {} bytes", bytes.len())));
+    }
+    match bytes.split_first() {
+        Some((&VERSION, body)) => match postcard::take_from_bytes(body) {
+            Ok((message, [])) => Ok(message),
+            Ok((_, rest)) => Err(Malformed(format!("{} bytes follow it", rest.len()))),
+            Err(error) => Err(Malformed(error.to_string())),
+        },
+        Some((version, _)) => Err(Malformed(format!("version {version}; this release speaks {VERSION}"))),
+        None => Err(Malformed("it is empty".into())),
+    }
+}
+
+/// Decodes any bytes as a message in either direction. A valid message is unchanged after encoding
+/// and decoding.
+pub fn fuzz(bytes: &[u8]) {
+    match decode::<CatalogCall>(bytes) {
+        Ok(ask) => assert_eq!(decode(&encode(&ask)), Ok(ask)),
+        Err(error) => assert!(!error.to_string().is_empty()),
+    }
+    match decode::<CatalogReply>(bytes) {
+        Ok(reply) => assert_eq!(decode(&encode(&reply)), Ok(reply)),
+        Err(error) => assert!(!error.to_string().is_empty()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::content::tests::any_command;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn messages_come_back_and_cut_ones_are_refused(
+            id: u128, command in any_command(), cut in any::<prop::sample::Index>(),
+        ) {
+            let ask = CatalogCall::Change(Request { id, after: 5, again: true, by: None, command });
+            let bytes = encode(&ask);
+            prop_assert_eq!(decode::<CatalogCall>(&bytes).unwrap(), ask);
+            prop_assert!(decode::<CatalogCall>(&bytes[..cut.index(bytes.len())]).is_err());
+        }
+
+        #[test]
+        fn any_bytes_are_a_message_or_refused(mut bytes in prop::collection::vec(any::<u8>(), 1..200)) {
+            bytes[0] = VERSION;
+            let _ = (decode::<CatalogCall>(&bytes), decode::<CatalogReply>(&bytes));
+        }
+    }
+
+    #[test]
+    fn replies_come_back() {
+        let refusal = Refusal::UnknownHosts { hosts: [HostId(1)].into() };
+        let replies = [
+            CatalogReply::Changed(Err(refusal)),
+            CatalogReply::State(Some(Arc::default())),
+            CatalogReply::Elsewhere { leader: Some(HostId(2)) },
+            CatalogReply::Promised { store: StoreId(1), bootstrap_id: Some(BootstrapId(2)), to: HostId(3) },
+        ];
+        for reply in replies {
+            assert_eq!(decode::<CatalogReply>(&encode(&reply)).unwrap(), reply);
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! The latest requests, so that a repeated one takes effect once.
+//!
+//! The number of remembered requests is limited. A request names a log index that was committed
+//! before it was sent for the first time. If requests after that index have been forgotten, this
+//! one may have been among them. It is then refused, so that it cannot take effect twice.
+
+use crate::command::{Outcome, Refusal};
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+
+/// The number of remembered requests.
+pub(crate) const REMEMBERED_MAX: usize = 1024;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Recent {
+    /// In log order: the request's ID, the index of its entry, and its outcome. `None` if it was
+    /// refused for good.
+    done: VecDeque<(u128, u64, Option<Outcome>)>,
+    /// The index of the newest forgotten request; 0 for none.
+    forgotten: u64,
+}
+
+impl Recent {
+    /// The outcome of a request, if it is remembered. The inner `None` means that it was refused
+    /// for good.
+    pub(crate) fn outcome(&self, id: u128) -> Option<Option<Outcome>> {
+        self.done.iter().rev().find(|(done, ..)| *done == id).map(|(.., outcome)| *outcome)
+    }
+
+    /// Refuses a request that may have been applied and forgotten since.
+    pub(crate) fn check_reaches(&self, after: u64) -> Result<(), Refusal> {
+        if after < self.forgotten { Err(Refusal::TooOld { after, since: self.forgotten }) } else { Ok(()) }
+    }
+
+    pub(crate) fn remember(&mut self, id: u128, index: u64, outcome: Option<Outcome>) {
+        self.done.push_back((id, index, outcome));
+        while REMEMBERED_MAX < self.done.len() {
+            if let Some((_, oldest, _)) = self.done.pop_front() {
+                self.forgotten = oldest;
+            }
+        }
+    }
+}

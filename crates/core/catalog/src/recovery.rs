@@ -1,0 +1,132 @@
+//! What a forced recovery changes in the catalog. These rules are pure.
+
+use crate::command::{Command, RecoveryRecord, Request, Requester};
+use crate::file::Saved;
+use crate::state::CatalogState;
+use serde::{Deserialize, Serialize};
+use skein_raft::{MachineError, place_skipping_to};
+use std::sync::Arc;
+
+/// The number of log indexes that a forced catalog skips. Versions of the catalog and of its keys
+/// are log indexes, and those that only lost replicas have seen must not be used again.
+const INDEX_GAP: u64 = 1_000_000;
+
+/// The order to make one replica the only member of the catalog's group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForcedCatalog {
+    /// The term of the forced membership.
+    pub term: u64,
+    /// The newest state that any reachable peer has learned.
+    pub newest: Arc<CatalogState>,
+    /// Whether `newest` is known to continue the replica's state. It may not after a conflict.
+    pub continues: bool,
+    /// The user who ordered the recovery.
+    pub by: Requester,
+    /// What the audit trail and the catalog record of it.
+    pub record: RecoveryRecord,
+}
+
+impl ForcedCatalog {
+    /// The replica's content after the recovery. `saved` includes its whole log. The new version
+    /// is above all that any peer knows, so every peer adopts it.
+    pub(crate) fn apply(self, mut saved: Saved, request_id: u128) -> Result<Saved, MachineError> {
+        let ForcedCatalog { newest, continues, by, record, .. } = self;
+        let own = &saved.content.state;
+        let mut state =
+            CatalogState::clone(if continues && own.version < newest.version { &newest } else { own });
+        // Stores and rows may exist under the IDs that the discarded side has handed out.
+        state.next_group = state.next_group.max(newest.next_group);
+        if !continues {
+            state.table_ids.skip_past(&newest.table_ids);
+        }
+        // Clients and peers keep the atlas and the schema with the greatest version.
+        state.schema_version = state.schema_version.max(newest.schema_version) + 1;
+        Arc::make_mut(&mut state.atlas).version = state.atlas.version.max(newest.atlas.version) + 1;
+        let index = saved.position.max(newest.version) + INDEX_GAP;
+        state.forced_at = index;
+        saved.content.state = Arc::new(state);
+        let command = Command::Recover(record);
+        let request = Request { id: request_id, after: index, again: false, by: Some(by), command };
+        saved.content.apply(index, &request).map_err(|refusal| MachineError::Refused(refusal.to_string()))?;
+        saved.place = saved.place.map(|place| place_skipping_to(place, index)).transpose()?;
+        saved.position = index + 1;
+        Ok(saved)
+    }
+}
+
+/// The state in which the excluded directories are no members, and can never become members again.
+pub(crate) fn exclude(before: &CatalogState, record: &RecoveryRecord) -> CatalogState {
+    let mut state = before.clone();
+    for (store, host) in &record.excluded {
+        state.excluded.insert(*store, *host);
+        // The host may have joined with a new directory in the meantime.
+        if state.members.get(host) == Some(store) {
+            state.members.remove(host);
+            state.peer_keys.bar(*host);
+            state.cohorts.iter_mut().for_each(|facts| _ = facts.lingering_voters.remove(host));
+        }
+    }
+    state
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::state_of;
+    use crate::{Content, Refusal};
+    use skein_model::{HostId, StoreId, TableId, TxClock};
+
+    /// Recovers a replica with version 5 while another peer has learned version 9, with a table.
+    fn recovered(continues: bool) -> Saved {
+        let own = CatalogState { version: 5, ..state_of(&[&[1, 2, 3]]) };
+        let mut newest = CatalogState { version: 9, cohorts_wanted: 7, ..own.clone() };
+        newest.table_ids.add(TableId(0x1000));
+        let forced = ForcedCatalog {
+            term: 1,
+            newest: Arc::new(newest),
+            continues,
+            by: Requester { user: "ann".into(), time: TxClock(1) },
+            record: RecoveryRecord {
+                excluded: [(StoreId(103), HostId(3))].into(),
+                description: "why".into(),
+            },
+        };
+        let place = Some(skein_raft::place_after(5, 1, 1));
+        forced.apply(Saved { place, position: 6, content: Content::of_state(Arc::new(own)) }, 1).unwrap()
+    }
+
+    #[test]
+    fn the_recovered_state_supersedes_all_known_ones_and_reuses_no_table_id() {
+        for continues in [true, false] {
+            let Saved { place, position, content } = recovered(continues);
+            assert_eq!((content.state.version, content.state.check()), (9 + INDEX_GAP, Ok(())));
+            assert_eq!(skein_raft::position_at(place.unwrap()).unwrap(), position);
+            assert_eq!(content.state.cohorts_wanted == 7, continues);
+            assert_eq!(content.state.table_ids.unused_from(TableId(0)), Some(TableId(0x1001)));
+            assert_eq!(content.audit.records().map(|it| &*it.change).collect::<Vec<_>>(), ["why"]);
+        }
+    }
+
+    #[test]
+    fn a_directory_that_only_the_lost_catalog_knew_is_excluded() {
+        let state = recovered(true).content.state;
+        assert!(state.excludes(HostId(99), StoreId(199), 12));
+        assert!(!state.excludes(HostId(2), StoreId(102), 5), "a member that is behind");
+        for version in [0, state.version] {
+            assert!(!state.excludes(HostId(99), StoreId(299), version), "a new directory");
+        }
+    }
+
+    #[test]
+    fn an_excluded_host_joins_only_with_a_new_directory() {
+        let Saved { position, mut content, .. } = recovered(true);
+        assert_eq!(content.state.excluded_hosts(), [HostId(3)].into());
+        let mut join = |id, store| {
+            let command = Command::Join { host: HostId(3), store };
+            content.apply(position, &Request { id, after: position, again: false, by: None, command })
+        };
+        assert_eq!(join(2, StoreId(103)), Err(Refusal::Excluded { host: HostId(3), store: StoreId(103) }));
+        assert!(join(3, StoreId(203)).is_ok());
+        assert!(content.state.excluded_hosts().is_empty());
+    }
+}

@@ -1,0 +1,444 @@
+//! Resharding, which changes the number of cohorts: what the catalog records, and the rules for
+//! each step.
+//!
+//! While the number changes from n to m, the rows are divided into numbered *slices*, as
+//! many as the larger of the two numbers. Each slice moves by itself from an old cohort to a new
+//! one. [`skein_cohort::ownership`] explains why two cohorts never answer for the same row. The old
+//! cohorts stay in the atlas, settled, until all slices have moved. Then the new cohorts replace
+//! them, all at once. The hosts of the new cohorts begin their groups when the resharding begins.
+//!
+//! * *issuing*: a majority of every old and new cohort learns where rows may soon be.
+//! * *moving*: rows are imported.
+//! * *cancelled*: an administrator set another target. The new cohorts import nothing more, and
+//!   the old ones answer again for what was frozen. If no new cohort has taken over a slice, the
+//!   resharding ends without effect. Otherwise it has to be completed, because those rows have
+//!   moved. The last target is carried out afterwards.
+
+use crate::command::{Refusal, Subject};
+use crate::content::{check_cohorts, check_version};
+use crate::state::{CatalogState, CohortFacts, StateFault, decide};
+use serde::{Deserialize, Serialize};
+use skein_model::{Atlas, Cohort, HostId, RaftGroupId, Slice, StoreId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The phases of a resharding.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReshardPhase {
+    /// Peers learn of it.
+    Issuing,
+    /// Rows are imported.
+    Moving,
+    /// It was cancelled. The old cohorts keep the slices that have not moved.
+    Cancelled,
+}
+
+/// A cohort that a resharding creates.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewCohort {
+    /// Its group.
+    pub group: RaftGroupId,
+    /// The hosts that will hold its rows.
+    pub hosts: BTreeSet<HostId>,
+    /// The replicas that begin the group. Empty if a majority of their directories was lost after
+    /// the resharding was cancelled.
+    pub founders: BTreeMap<HostId, StoreId>,
+    /// Whether the group has begun.
+    pub begun: bool,
+}
+
+impl NewCohort {
+    /// Whether the group has lost its majority for good. Then the leader of an old cohort has to
+    /// return what was frozen for it.
+    pub fn is_lost(&self) -> bool {
+        self.founders.is_empty()
+    }
+
+    /// Uses a new group, which has not begun. Reports about the previous group no longer count.
+    fn begin_anew(&mut self, next_group: &mut RaftGroupId) {
+        self.group = *next_group;
+        self.begun = false;
+        next_group.0 += 1;
+    }
+}
+
+/// A change of the number of cohorts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resharding {
+    /// The catalog version at which this phase began.
+    pub since: u64,
+    /// The phase.
+    pub phase: ReshardPhase,
+    /// The new cohorts, in the order of the new atlas.
+    pub cohorts: Vec<NewCohort>,
+    /// The slices that their new cohorts have taken over.
+    pub opened: BTreeSet<u32>,
+    /// After a cancellation: the groups that import nothing more and have returned everything.
+    pub dropped: BTreeSet<RaftGroupId>,
+}
+
+impl Resharding {
+    /// The number of slices, while a cell in this state is resharded.
+    fn slice_count(&self, state: &CatalogState) -> u32 {
+        state.cohorts.len().max(self.cohorts.len()) as u32
+    }
+}
+
+/// One slice of the rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SliceMove {
+    /// Its number.
+    pub number: u32,
+    /// Its rows.
+    pub slice: Slice,
+    /// All rows of the cohort that it comes from.
+    pub of: Slice,
+    /// The group that it comes from.
+    pub from: RaftGroupId,
+    /// The group that it moves to.
+    pub to: RaftGroupId,
+    /// Whether the new group has taken it over.
+    pub opened: bool,
+}
+
+impl CatalogState {
+    /// The slices of the present resharding, in order. Empty if there is none.
+    pub fn slice_moves(&self) -> Vec<SliceMove> {
+        let Some(change) = &self.resharding else { return Vec::new() };
+        let (old, new, all) = (self.cohorts.len(), change.cohorts.len(), change.slice_count(self) as usize);
+        let slice = |number: usize, count: usize| {
+            Slice::new((number % count) as i64, count as i64).unwrap_or(Slice::ALL)
+        };
+        let slice_move = |number: usize| SliceMove {
+            number: number as u32,
+            slice: slice(number, all),
+            of: slice(number, old),
+            from: self.cohorts[number % old].group,
+            to: change.cohorts[number % new].group,
+            opened: change.opened.contains(&(number as u32)),
+        };
+        (0..all).map(slice_move).collect()
+    }
+
+    /// The new cohort that has this group, during a resharding.
+    pub fn new_cohort(&self, group: RaftGroupId) -> Option<&NewCohort> {
+        self.resharding.as_ref()?.cohorts.iter().find(|it| it.group == group)
+    }
+
+    /// The atlas in the form that users see. During a resharding it has one cohort for each slice,
+    /// which is settled once the slice has moved.
+    pub fn shown_atlas(&self) -> Arc<Atlas> {
+        let Some(change) = &self.resharding else { return self.atlas.clone() };
+        let shown = |slice_move: SliceMove| {
+            let number = slice_move.number as usize;
+            let origin = self.atlas.cohorts[number % self.cohorts.len()].origin();
+            let target = &change.cohorts[number % change.cohorts.len()].hosts;
+            if slice_move.opened {
+                return Cohort::Settled { hosts: target.clone() };
+            }
+            let (origin, target) = (origin.clone(), target.clone());
+            match change.phase {
+                ReshardPhase::Issuing => Cohort::Issuing { origin, target },
+                ReshardPhase::Moving => Cohort::Moving { origin, target },
+                ReshardPhase::Cancelled => Cohort::Returning { hosts: origin, from: target },
+            }
+        };
+        let cohorts = self.slice_moves().into_iter().map(shown).collect();
+        Arc::new(Atlas { version: self.atlas.version, cohorts })
+    }
+}
+
+/// Begins a resharding, or changes the target while one is under way. `None` if nothing changes.
+///
+/// If the number of cohorts stays the same and no resharding is under way, the caller uses
+/// [`Atlas::next`] instead.
+pub(crate) fn put(
+    before: &CatalogState,
+    index: u64,
+    targets: &[Cohort],
+    if_version: Option<u64>,
+) -> Result<Option<CatalogState>, Refusal> {
+    check_version(Subject::Atlas, before.atlas.version, if_version)?;
+    check_cohorts(targets)?;
+    let known = |host: &HostId| {
+        before.members.contains_key(host)
+            || before.atlas.cohorts.iter().any(|it| it.hosts().any(|h| h == *host))
+    };
+    let unknown: BTreeSet<HostId> =
+        targets.iter().flat_map(Cohort::target).copied().filter(|host| !known(host)).collect();
+    if !unknown.is_empty() {
+        return Err(Refusal::UnknownHosts { hosts: unknown });
+    }
+    let Some(change) = &before.resharding else {
+        if before.atlas.is_settled() {
+            return begin(before, index, targets).map(Some);
+        }
+        // First, moves of hosts are cancelled.
+        let stay = before.atlas.cohorts.iter().map(|it| Cohort::Settled { hosts: it.origin().clone() });
+        let stay: Vec<Cohort> = stay.collect();
+        let calmed = crate::content::put_hosts(before, index, &stay)?.unwrap_or_else(|| before.clone());
+        let then = Some(targets.to_vec());
+        let next = CatalogState { then, ..calmed };
+        return Ok((next != *before).then_some(next));
+    };
+    let goes_there = change.cohorts.iter().map(|it| &it.hosts).eq(targets.iter().map(Cohort::target));
+    let came_from = before.atlas.cohorts.iter().map(Cohort::origin).eq(targets.iter().map(Cohort::target));
+    let mut next = change.clone();
+    // A new cohort that has dropped its rows does not import them again in this resharding. A new
+    // one begins after all have dropped them.
+    let then = match change.phase {
+        ReshardPhase::Cancelled => (!came_from).then(|| targets.to_vec()),
+        _ if goes_there => None,
+        _ if came_from && change.opened.is_empty() => None,
+        _ => Some(targets.to_vec()),
+    };
+    if next.phase == ReshardPhase::Issuing && !goes_there {
+        // No cohort has imported anything yet.
+        let mut state = CatalogState { then, ..before.clone() };
+        state.resharding = None;
+        state.cohorts_wanted = u32::try_from(state.cohorts.len()).unwrap_or(u32::MAX);
+        return Ok(Some(go_on(touched(state), index)));
+    }
+    if next.phase != ReshardPhase::Cancelled && !goes_there && next.opened.is_empty() {
+        next.phase = ReshardPhase::Cancelled;
+        next.since = index;
+    }
+    if next == *change && then == before.then {
+        return Ok(None);
+    }
+    let mut state = CatalogState { then, ..before.clone() };
+    state.cohorts_wanted = u32::try_from(targets.len()).unwrap_or(u32::MAX);
+    state.resharding = Some(next);
+    Ok(Some(touched(state)))
+}
+
+fn begin(before: &CatalogState, index: u64, targets: &[Cohort]) -> Result<CatalogState, Refusal> {
+    let mut state = before.clone();
+    let mut cohorts = Vec::with_capacity(targets.len());
+    for target in targets {
+        let hosts = target.target().clone();
+        let founders: BTreeMap<HostId, StoreId> =
+            hosts.iter().filter_map(|host| Some((*host, *before.members.get(host)?))).collect();
+        let lost: BTreeSet<HostId> =
+            hosts.iter().copied().filter(|host| !founders.contains_key(host)).collect();
+        if !lost.is_empty() {
+            return Err(Refusal::UnknownHosts { hosts: lost });
+        }
+        cohorts.push(NewCohort { group: state.next_group, hosts, founders, begun: false });
+        state.next_group = RaftGroupId(state.next_group.0 + 1);
+    }
+    state.cohorts_wanted = u32::try_from(targets.len()).unwrap_or(u32::MAX);
+    state.resharding = Some(Resharding {
+        since: index,
+        phase: ReshardPhase::Issuing,
+        cohorts,
+        opened: BTreeSet::new(),
+        dropped: BTreeSet::new(),
+    });
+    state.then = None;
+    Ok(touched(state))
+}
+
+/// Records that the directory of a host is lost, which is no longer a member. A new cohort may lose
+/// its majority by that. If it has no other host and no rows move yet, it gets a new group, which
+/// begins when the host joins with another directory. If the resharding was cancelled, the cohort
+/// counts as lost, and the old cohorts serve their rows again. Writes to a slice that it had taken
+/// over without a report are lost with the directory; `skein forget` warns of that. Otherwise the
+/// directory is needed, and the error is the cohort's position.
+pub(crate) fn loses(state: &mut CatalogState, host: HostId) -> Result<(), usize> {
+    let left: BTreeSet<HostId> = state.members.keys().copied().collect();
+    let Some(change) = &mut state.resharding else { return Ok(()) };
+    for (number, new) in change.cohorts.iter_mut().enumerate() {
+        if !new.hosts.contains(&host) || decide(&new.hosts, &left) {
+            continue;
+        }
+        match change.phase {
+            ReshardPhase::Issuing if new.hosts.len() == 1 => new.begin_anew(&mut state.next_group),
+            ReshardPhase::Cancelled => new.founders.clear(),
+            ReshardPhase::Issuing | ReshardPhase::Moving => return Err(number),
+        }
+    }
+    Ok(())
+}
+
+/// Records a host's new directory. If this host alone begins a new cohort, it does so in that
+/// directory.
+pub(crate) fn joins(state: &mut CatalogState, host: HostId, store: StoreId) {
+    let Some(change) = state.resharding.as_mut().filter(|change| change.phase == ReshardPhase::Issuing)
+    else {
+        return;
+    };
+    for new in change.cohorts.iter_mut().filter(|new| new.hosts.iter().eq([&host])) {
+        new.founders = BTreeMap::from([(host, store)]);
+        new.begin_anew(&mut state.next_group);
+    }
+}
+
+/// Increases the atlas version, because users see a different atlas now.
+fn touched(mut state: CatalogState) -> CatalogState {
+    let mut atlas = Atlas::clone(&state.atlas);
+    atlas.version += 1;
+    state.atlas = Arc::new(atlas);
+    state
+}
+
+/// Progress of a resharding.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReshardStep {
+    /// The version at which the phase began to which this step belongs.
+    pub since: u64,
+    /// Groups that have begun.
+    pub begun: Vec<RaftGroupId>,
+    /// Whether a majority of every cohort knows of the resharding.
+    pub known: bool,
+    /// Slices that their new cohorts have taken over.
+    pub opened: Vec<u32>,
+    /// Groups that import nothing more.
+    pub dropped: Vec<RaftGroupId>,
+}
+
+/// Continues the resharding as far as this progress allows.
+pub(crate) fn advance(
+    before: &CatalogState,
+    index: u64,
+    step: &ReshardStep,
+) -> Result<CatalogState, Refusal> {
+    let Some(change) = &before.resharding else { return Err(Refusal::NothingToAdvance) };
+    let mut next = change.clone();
+    for cohort in &mut next.cohorts {
+        cohort.begun |= step.begun.contains(&cohort.group);
+    }
+    // A slice that was taken over stays so, whichever phase the step was meant for. But no slice is
+    // taken over while peers are still learning of the resharding. Such a step belongs to the
+    // previous one, which has just ended.
+    let slice_count = change.slice_count(before);
+    let is_new = |slice: u32| !change.cohorts[slice as usize % change.cohorts.len()].is_lost();
+    if change.phase != ReshardPhase::Issuing {
+        next.opened
+            .extend(step.opened.iter().copied().filter(|slice| *slice < slice_count && is_new(*slice)));
+    }
+    if step.since == change.since {
+        match change.phase {
+            ReshardPhase::Issuing if step.known && next.cohorts.iter().all(|it| it.begun) => {
+                next.phase = ReshardPhase::Moving;
+                next.since = index;
+            }
+            ReshardPhase::Cancelled => {
+                let groups = next.cohorts.iter().map(|it| it.group);
+                next.dropped.extend(groups.filter(|group| step.dropped.contains(group)));
+            }
+            ReshardPhase::Issuing | ReshardPhase::Moving => {}
+        }
+    }
+    if next.phase == ReshardPhase::Cancelled && !next.opened.is_empty() {
+        // Some rows have moved, so the resharding has to be completed.
+        next.phase = ReshardPhase::Moving;
+        next.since = index;
+        next.dropped = BTreeSet::new();
+    }
+    if next == *change {
+        return Err(Refusal::NothingToAdvance);
+    }
+    let mut state = before.clone();
+    if change.phase == ReshardPhase::Cancelled && next.phase == ReshardPhase::Moving && state.then.is_none() {
+        // The last target was the old cohorts. Another resharding is needed now to return to them.
+        state.then = Some(before.atlas.cohorts.clone());
+    }
+    if next.opened != change.opened {
+        state.division = index;
+    }
+    let done = next.opened.len() == slice_count as usize;
+    let given_up = next.phase == ReshardPhase::Cancelled && next.dropped.len() == next.cohorts.len();
+    if done {
+        let settled = |it: &NewCohort| Cohort::Settled { hosts: it.hosts.clone() };
+        let mut cohorts: Vec<Cohort> = next.cohorts.iter().map(settled).collect();
+        // The catalog's group follows the first cohort, and has yet to move there.
+        if let (Some(first), Some(old)) = (cohorts.first_mut(), before.atlas.cohorts.first())
+            && first.target() != old.origin()
+        {
+            *first = Cohort::Moving { origin: old.origin().clone(), target: first.target().clone() };
+        }
+        state.atlas = Arc::new(Atlas { version: before.atlas.version, cohorts });
+        let facts = |it: NewCohort| CohortFacts {
+            group: it.group,
+            since: index,
+            founders: it.founders,
+            opened: true,
+            lingering_voters: BTreeSet::new(),
+        };
+        state.cohorts = next.cohorts.into_iter().map(facts).collect();
+        while EARLIER_GROUPS_MAX < state.ended.len() {
+            state.ended.pop_first();
+        }
+        state.ended.extend(before.cohorts.iter().map(|it| (it.group, None)));
+        state.resharding = None;
+    } else if given_up {
+        state.resharding = None;
+    } else {
+        let differs = (next.phase, &next.opened) != (change.phase, &change.opened);
+        state.resharding = Some(next);
+        return Ok(if differs { touched(state) } else { state });
+    }
+    state.cohorts_wanted = u32::try_from(state.cohorts.len()).unwrap_or(u32::MAX);
+    state = touched(state);
+    Ok(go_on(state, index))
+}
+
+/// The number of groups of earlier reshardings that [`CatalogState::ended`] keeps.
+const EARLIER_GROUPS_MAX: usize = 256;
+
+/// Records the first lineage that is reported for each replaced group. `None` if nothing changes.
+pub(crate) fn record_lineages(
+    before: &CatalogState,
+    lineages: &std::collections::BTreeMap<RaftGroupId, skein_raft::Lineage>,
+) -> Option<CatalogState> {
+    let mut state = before.clone();
+    for (group, recorded) in state.ended.iter_mut().filter(|(_, recorded)| recorded.is_none()) {
+        *recorded = lineages.get(group).cloned();
+    }
+    (state.ended != before.ended).then_some(state)
+}
+
+/// Begins the next target once nothing else is under way, unless a host that it names was forgotten
+/// meanwhile.
+pub(crate) fn go_on(mut state: CatalogState, index: u64) -> CatalogState {
+    if !state.atlas.is_settled() || state.resharding.is_some() {
+        return state;
+    }
+    let Some(targets) = state.then.take() else { return state };
+    let begun = match targets.len() == state.atlas.cohorts.len() {
+        true => crate::content::put_hosts(&state, index, &targets),
+        false => begin(&state, index, &targets).map(Some),
+    };
+    begun.ok().flatten().unwrap_or(state)
+}
+
+/// Checks the rules of a resharding, for states that come from a disk or another peer.
+pub(crate) fn check(state: &CatalogState, change: &Resharding) -> Result<(), StateFault> {
+    let new = change.cohorts.len();
+    if !new.is_power_of_two() || !state.atlas.is_settled() {
+        return Err(StateFault("the number of cohorts that are to be"));
+    }
+    let groups: BTreeSet<RaftGroupId> = change.cohorts.iter().map(|it| it.group).collect();
+    let is_new = |group: &RaftGroupId| {
+        RaftGroupId::FIRST <= *group && *group < state.next_group && state.position(*group).is_none()
+    };
+    if groups.len() != new || !groups.iter().all(is_new) || !change.dropped.is_subset(&groups) {
+        return Err(StateFault("the groups of cohorts that are to be"));
+    }
+    let may_be_lost = change.phase != ReshardPhase::Issuing;
+    let bootstrapped = |it: &NewCohort| it.founders.keys().eq(it.hosts.iter()) || may_be_lost && it.is_lost();
+    let sound = |it: &NewCohort| it.hosts.len() % 2 == 1 && bootstrapped(it);
+    if !change.cohorts.iter().all(sound) || state.version < change.since {
+        return Err(StateFault("a cohort that is to be"));
+    }
+    let slice_count = change.slice_count(state);
+    if change.opened.iter().any(|slice| slice_count <= *slice) || slice_count as usize <= change.opened.len()
+    {
+        return Err(StateFault("the parts that have arrived"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,430 @@
+//! What every peer knows of the cell: the atlas, the schema and the members.
+
+use crate::backups::BackupState;
+use crate::geo::state::GeoState;
+use crate::peer_keys::PeerKeys;
+use crate::reshard::Resharding;
+use crate::table_ids::TableIds;
+use serde::{Deserialize, Serialize};
+use skein_model::access::AccessState;
+use skein_model::apps::AppState;
+use skein_model::{Atlas, Cohort, HostId, RaftGroupId, Schema, StoreId};
+use skein_raft::{Lineage, ReplicaAddr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+/// The largest number of voters of the catalog's group. More would make every change slower and not
+/// safer.
+pub const CATALOG_HOSTS_MAX: usize = 5;
+
+/// The ID of a bootstrap, a random number. Peers with different bootstraps belong to different
+/// databases, even if their cell IDs are the same.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct BootstrapId(pub u64);
+
+impl fmt::Display for BootstrapId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+impl fmt::Debug for BootstrapId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Founding({self})")
+    }
+}
+
+/// What the catalog records of a cohort besides its entry in the atlas.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CohortFacts {
+    /// Its Raft group.
+    pub group: RaftGroupId,
+    /// The catalog version at which the cohort entered its present state. Reports of peers with an
+    /// older catalog do not count for that state.
+    pub since: u64,
+    /// The replicas that begin the group. Together they are its first membership.
+    pub founders: BTreeMap<HostId, StoreId>,
+    /// Whether the group has begun. It must never begin again, even if a disk has lost it.
+    pub opened: bool,
+    /// Hosts that may still vote in the group although the atlas no longer names them: those of all
+    /// moves that were cancelled since the cohort was last settled. None of them may be forgotten
+    /// until the cohort is settled again.
+    pub lingering_voters: BTreeSet<HostId>,
+}
+
+/// A group that exists or is about to begin.
+#[derive(Debug, Clone)]
+pub struct KnownGroup<'a> {
+    /// Its number.
+    pub group: RaftGroupId,
+    /// The hosts that keep its replicas.
+    pub hosts: BTreeSet<HostId>,
+    /// The replicas that begin it.
+    pub founders: &'a BTreeMap<HostId, StoreId>,
+    /// Whether the group has begun.
+    pub begun: bool,
+}
+
+/// The catalog without the users' keys, as of one version. The default is the state of a peer that
+/// has learned nothing yet.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "Body", into = "Body")]
+pub struct CatalogState {
+    /// The bootstrap of the cell. `None` before there is one.
+    pub bootstrap_id: Option<BootstrapId>,
+    /// The log index of the last change; 0 before the bootstrap.
+    pub version: u64,
+    /// The atlas in force.
+    pub atlas: Arc<Atlas>,
+    /// The facts of each cohort, in the order of the atlas.
+    pub cohorts: Vec<CohortFacts>,
+    /// The number of cohorts that the administrator last asked for.
+    pub cohorts_wanted: u32,
+    /// The next unused group ID.
+    pub next_group: RaftGroupId,
+    /// The number of changes of the schema.
+    pub schema_version: u64,
+    /// The schema in force.
+    pub schema: Arc<Schema>,
+    /// The users, their rights and their tokens.
+    pub access: Arc<AccessState>,
+    /// The IDs of the schema's tables, and of all tables that it ever had.
+    pub table_ids: TableIds,
+    /// The peers that joined, and the known directory of each.
+    pub members: BTreeMap<HostId, StoreId>,
+    /// The keys in the certificates of members, and those of forgotten hosts.
+    pub peer_keys: PeerKeys,
+    /// The directories that a forced recovery has given up, and their hosts. They can never rejoin.
+    pub excluded: BTreeMap<StoreId, HostId>,
+    /// The version at which the catalog's own group was last forced; 0 if never.
+    pub forced_at: u64,
+    /// The groups that the latest reshardings have replaced, with the lineage of their committed
+    /// entries once their leader has reported it. A replica is compared with it before its removal.
+    pub ended: BTreeMap<RaftGroupId, Option<Lineage>>,
+    /// The resharding that is under way.
+    pub resharding: Option<Resharding>,
+    /// The target cohorts that follow once the present change is complete.
+    pub then: Option<Vec<Cohort>>,
+    /// The log index of the last change of which rows belong to which cohort; 0 before the first
+    /// one. See [`Begin::division`](skein_cohort::two_phase::Begin::division).
+    pub division: u64,
+    /// The schedule of backups, and the history that they need.
+    pub backups: BackupState,
+    /// The groups that copy tables between this cell and others.
+    pub geo: GeoState,
+    /// The apps.
+    pub apps: Arc<AppState>,
+}
+
+impl Default for CatalogState {
+    fn default() -> CatalogState {
+        CatalogState {
+            bootstrap_id: None,
+            version: 0,
+            atlas: Arc::new(Atlas::empty()),
+            cohorts: Vec::new(),
+            cohorts_wanted: 1,
+            next_group: RaftGroupId::FIRST,
+            schema_version: 0,
+            schema: Arc::new(Schema::default()),
+            access: Arc::default(),
+            table_ids: TableIds::default(),
+            members: BTreeMap::new(),
+            peer_keys: PeerKeys::default(),
+            excluded: BTreeMap::new(),
+            forced_at: 0,
+            ended: BTreeMap::new(),
+            resharding: None,
+            then: None,
+            division: 0,
+            backups: BackupState::default(),
+            geo: GeoState::default(),
+            apps: Arc::default(),
+        }
+    }
+}
+
+impl fmt::Debug for CatalogState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CatalogState")
+            .field("founding", &self.bootstrap_id)
+            .field("version", &self.version)
+            .field("atlas", &self.atlas)
+            .field("cohorts", &self.cohorts)
+            .field("schema_version", &self.schema_version)
+            .field("members", &self.members)
+            .field("resharding", &self.resharding)
+            .field("then", &self.then)
+            .field("division", &self.division)
+            .finish_non_exhaustive()
+    }
+}
+
+impl CatalogState {
+    /// Whether the cell has been founded.
+    pub fn is_bootstrapped(&self) -> bool {
+        self.bootstrap_id.is_some()
+    }
+
+    /// The replica on a host. `None` if the host has not joined or was forgotten.
+    pub fn replica(&self, host: HostId) -> Option<ReplicaAddr> {
+        self.members.get(&host).map(|store| ReplicaAddr { store: *store, host })
+    }
+
+    /// The hosts that a forced recovery has excluded, and that have not joined with a new directory
+    /// since. The atlas may still name them.
+    pub fn excluded_hosts(&self) -> BTreeSet<HostId> {
+        self.excluded.values().copied().filter(|host| !self.members.contains_key(host)).collect()
+    }
+
+    /// Whether a forced recovery has given up this directory, whose catalog has this version. A
+    /// catalog that was forced back to an older state does not know the directories that had joined
+    /// since, so it cannot list them.
+    pub(crate) fn excludes(&self, host: HostId, store: StoreId, version: u64) -> bool {
+        let is_unknown = self.members.get(&host) != Some(&store);
+        self.excluded.contains_key(&store) || is_unknown && (1..self.forced_at).contains(&version)
+    }
+
+    /// Whether the group of a cohort has existed, and no longer does. Group IDs are never reused.
+    pub fn has_ended(&self, group: RaftGroupId) -> bool {
+        (RaftGroupId::FIRST..self.next_group).contains(&group)
+            && self.known_groups().all(|it| it.group != group)
+    }
+
+    /// The replicas on these hosts. Hosts without a known directory are left out.
+    pub fn replicas<'a>(&self, hosts: impl IntoIterator<Item = &'a HostId>) -> BTreeSet<ReplicaAddr> {
+        hosts.into_iter().filter_map(|host| self.replica(*host)).collect()
+    }
+
+    /// The replicas that the group of the cohort at this position should have now: those on the
+    /// target hosts while it is moving, those on the origin hosts while it is issuing. Empty if
+    /// there is no such position.
+    pub fn wanted_replicas(&self, position: usize) -> BTreeSet<ReplicaAddr> {
+        self.atlas.cohorts.get(position).map_or_else(BTreeSet::new, |cohort| self.replicas(wanted(cohort)))
+    }
+
+    /// All groups of cohorts, including those that a resharding creates.
+    pub fn known_groups(&self) -> impl Iterator<Item = KnownGroup<'_>> {
+        let old = self.atlas.cohorts.iter().zip(&self.cohorts).map(|(cohort, facts)| KnownGroup {
+            group: facts.group,
+            hosts: cohort.hosts().collect(),
+            founders: &facts.founders,
+            begun: facts.opened,
+        });
+        let new = self.resharding.iter().flat_map(|change| &change.cohorts).map(|it| KnownGroup {
+            group: it.group,
+            hosts: it.hosts.clone(),
+            founders: &it.founders,
+            begun: it.begun,
+        });
+        old.chain(new)
+    }
+
+    /// All hosts that may lead a cohort. After a move got another target, a host that the atlas no
+    /// longer names may still have a vote, and lead.
+    pub fn hosts_that_may_lead(&self) -> BTreeSet<HostId> {
+        let lingering = self.cohorts.iter().flat_map(|facts| &facts.lingering_voters);
+        self.known_groups().flat_map(|known| known.hosts).chain(lingering.copied()).collect()
+    }
+
+    /// The groups that have begun, including the catalog's, with the hosts that keep them.
+    pub fn begun_groups(&self) -> Vec<(RaftGroupId, BTreeSet<HostId>)> {
+        let groups = self.known_groups().filter(|known| known.begun).map(|known| (known.group, known.hosts));
+        let catalog = self.is_bootstrapped().then(|| (RaftGroupId::CATALOG, self.catalog_hosts()));
+        groups.chain(catalog).collect()
+    }
+
+    /// The name of a group in alerts.
+    pub fn group_name(&self, group: RaftGroupId) -> String {
+        match self.position(group) {
+            _ if group == RaftGroupId::CATALOG => "catalog".to_owned(),
+            Some(position) => format!("cohort {position}"),
+            None if self.new_cohort(group).is_some() => format!("new cohort of group {group}"),
+            None => format!("former cohort of group {group}"),
+        }
+    }
+
+    /// The position of the group's cohort in the atlas. `None` for the catalog's group and for
+    /// groups that have ended.
+    pub fn position(&self, group: RaftGroupId) -> Option<usize> {
+        self.cohorts.iter().position(|cohort| cohort.group == group)
+    }
+
+    /// The hosts that should keep the catalog: an odd number of the first hosts of cohort 0, at
+    /// most [`CATALOG_HOSTS_MAX`]. Empty before the bootstrap.
+    pub fn catalog_hosts(&self) -> BTreeSet<HostId> {
+        catalog_hosts(&self.atlas)
+    }
+
+    /// The replicas that should keep the catalog.
+    pub fn catalog_replicas(&self) -> BTreeSet<ReplicaAddr> {
+        self.replicas(&self.catalog_hosts())
+    }
+
+    /// Checks the rules of a state that comes from a disk or another peer.
+    pub fn check(&self) -> Result<(), StateFault> {
+        if self.bootstrap_id.is_some() != (0 < self.version) {
+            return Err(StateFault("bootstrap ID and version contradict each other"));
+        }
+        if self.atlas.is_empty() {
+            let blank = self.atlas.version == 0
+                && self.atlas.cohorts.len() == 1
+                && self.cohorts.is_empty()
+                && self.resharding.is_none()
+                && self.then.is_none();
+            return if blank { Ok(()) } else { Err(StateFault("an empty atlas has cohorts")) };
+        }
+        if self.bootstrap_id.is_none() || self.atlas.version == 0 {
+            return Err(StateFault("there is an atlas but no bootstrap ID"));
+        }
+        if !self.atlas.cohorts.len().is_power_of_two() || self.atlas.cohorts.len() != self.cohorts.len() {
+            return Err(StateFault("the number of cohorts"));
+        }
+        if self.atlas.cohorts.iter().any(|cohort| cohort.check().is_err()) {
+            return Err(StateFault("a cohort of the atlas"));
+        }
+        let groups: BTreeSet<RaftGroupId> = self.cohorts.iter().map(|cohort| cohort.group).collect();
+        let in_range = |group: &RaftGroupId| RaftGroupId::FIRST <= *group && *group < self.next_group;
+        if groups.len() != self.cohorts.len() || !groups.iter().all(in_range) {
+            return Err(StateFault("the groups of the cohorts"));
+        }
+        if self.cohorts.iter().any(|cohort| self.version < cohort.since || cohort.founders.is_empty()) {
+            return Err(StateFault("the facts of a cohort"));
+        }
+        if self.version < self.division {
+            return Err(StateFault("the division of the rows"));
+        }
+        let settled = self.atlas.cohorts.iter().map(Cohort::is_settled);
+        if settled.zip(&self.cohorts).any(|(settled, facts)| settled && !facts.lingering_voters.is_empty()) {
+            return Err(StateFault("a settled cohort has lingering voters"));
+        }
+        let stores: BTreeSet<&StoreId> = self.members.values().collect();
+        if stores.len() != self.members.len() {
+            return Err(StateFault("two members have the same store"));
+        }
+        match &self.resharding {
+            Some(change) => crate::reshard::check(self, change),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The hosts that should keep the catalog of a cell with this atlas; see
+/// [`CatalogState::catalog_hosts`].
+pub fn catalog_hosts(atlas: &Atlas) -> BTreeSet<HostId> {
+    atlas.cohorts.first().map_or_else(BTreeSet::new, |cohort| kept_by(wanted(cohort)))
+}
+
+/// The hosts of cohort 0 that keep the catalog.
+pub(crate) fn kept_by(hosts: &BTreeSet<HostId>) -> BTreeSet<HostId> {
+    hosts.iter().copied().take(CATALOG_HOSTS_MAX).collect()
+}
+
+/// Whether the hosts `left` are a majority of `voters`.
+pub fn decide(voters: &BTreeSet<HostId>, left: &BTreeSet<HostId>) -> bool {
+    voters.len() < 2 * voters.intersection(left).count()
+}
+
+/// The hosts that should hold a cohort's rows now: the origin until the move has begun, then the
+/// target.
+pub fn wanted(cohort: &Cohort) -> &BTreeSet<HostId> {
+    match cohort {
+        Cohort::Moving { target, .. } => target,
+        Cohort::Empty | Cohort::Settled { .. } | Cohort::Issuing { .. } | Cohort::Returning { .. } => {
+            cohort.origin()
+        }
+    }
+}
+
+/// A catalog from a disk or another peer contradicts itself. Nothing was taken from it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the catalog contradicts itself: {0}")]
+pub struct StateFault(pub &'static str);
+
+/// The encoded form. It contains in full what is shared or parsed in memory.
+#[derive(Serialize, Deserialize)]
+struct Body {
+    bootstrap_id: Option<BootstrapId>,
+    version: u64,
+    atlas: Arc<Atlas>,
+    cohorts: Vec<CohortFacts>,
+    cohorts_wanted: u32,
+    next_group: RaftGroupId,
+    schema_version: u64,
+    schema: String,
+    access: Arc<AccessState>,
+    table_ids: TableIds,
+    members: BTreeMap<HostId, StoreId>,
+    peer_keys: PeerKeys,
+    excluded: BTreeMap<StoreId, HostId>,
+    forced_at: u64,
+    ended: BTreeMap<RaftGroupId, Option<Lineage>>,
+    resharding: Option<Resharding>,
+    then: Option<Vec<Cohort>>,
+    division: u64,
+    backups: BackupState,
+    geo: GeoState,
+    apps: Arc<AppState>,
+}
+
+impl From<CatalogState> for Body {
+    fn from(state: CatalogState) -> Body {
+        Body {
+            bootstrap_id: state.bootstrap_id,
+            version: state.version,
+            atlas: state.atlas,
+            cohorts: state.cohorts,
+            cohorts_wanted: state.cohorts_wanted,
+            next_group: state.next_group,
+            schema_version: state.schema_version,
+            schema: state.schema.text().to_owned(),
+            access: state.access,
+            table_ids: state.table_ids,
+            members: state.members,
+            peer_keys: state.peer_keys,
+            excluded: state.excluded,
+            forced_at: state.forced_at,
+            ended: state.ended,
+            resharding: state.resharding,
+            then: state.then,
+            division: state.division,
+            backups: state.backups,
+            geo: state.geo,
+            apps: state.apps,
+        }
+    }
+}
+
+impl TryFrom<Body> for CatalogState {
+    type Error = StateFault;
+
+    fn try_from(body: Body) -> Result<CatalogState, StateFault> {
+        let schema = Schema::parse(&body.schema).map_err(|_| StateFault("the schema cannot be read"))?;
+        let state = CatalogState {
+            bootstrap_id: body.bootstrap_id,
+            version: body.version,
+            atlas: body.atlas,
+            cohorts: body.cohorts,
+            cohorts_wanted: body.cohorts_wanted,
+            next_group: body.next_group,
+            schema_version: body.schema_version,
+            schema: Arc::new(schema),
+            access: body.access,
+            table_ids: body.table_ids,
+            members: body.members,
+            peer_keys: body.peer_keys,
+            excluded: body.excluded,
+            forced_at: body.forced_at,
+            ended: body.ended,
+            resharding: body.resharding,
+            then: body.then,
+            division: body.division,
+            backups: body.backups,
+            geo: body.geo,
+            apps: body.apps,
+        };
+        state.check()?;
+        Ok(state)
+    }
+}

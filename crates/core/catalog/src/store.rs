@@ -1,0 +1,262 @@
+//! The users' store as one peer offers it: reads from a member or from the leader, and watches.
+
+use crate::Catalog;
+use crate::audit::AuditRecord;
+use crate::command::{Command, KeyExpect, Outcome, Refusal};
+use crate::errors::CatalogError;
+use crate::handle::Inner;
+use crate::keys::{KeyEntry, check_key, check_value};
+use crate::link::{CatalogCall, CatalogReply, LIST_BYTES_MAX, LIST_MAX, WATCH_MAX};
+use skein_model::{HostId, Value};
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// The timeout of one member for a read that any member may answer.
+const TIMEOUT: Duration = Duration::from_millis(1500);
+/// The pause before all members are asked again.
+const PAUSE: Duration = Duration::from_millis(100);
+/// How long one member holds a watch before another one is asked.
+const WATCH_TURN: Duration = Duration::from_secs(5);
+
+/// How fresh a read has to be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Freshness {
+    /// Includes every change acknowledged before the read.
+    Linearizable,
+    /// The content of any member of the catalog, first of this peer if it is one. It may be behind,
+    /// and is available without a leader.
+    Local,
+}
+
+impl Catalog {
+    /// Reads a key. `None` if it has no value.
+    pub async fn get_key(
+        &self,
+        key: &str,
+        freshness: Freshness,
+        deadline: Instant,
+    ) -> Result<Option<KeyEntry>, CatalogError> {
+        check_key(key)?;
+        let ask = CatalogCall::Get { key: key.to_owned(), fresh: freshness == Freshness::Linearizable };
+        match self.inner.read_keys(ask, freshness, deadline).await? {
+            CatalogReply::Key(entry) => Ok(entry),
+            _ => Err(odd_answer()),
+        }
+    }
+
+    /// Lists up to `max` keys that begin with `prefix` and come after `after`, in the order of
+    /// their bytes. The list may be shorter although there are more keys; only an empty one is the
+    /// end.
+    pub async fn list_keys(
+        &self,
+        prefix: &str,
+        after: Option<&str>,
+        max: usize,
+        freshness: Freshness,
+        deadline: Instant,
+    ) -> Result<Vec<(String, KeyEntry)>, CatalogError> {
+        let ask = CatalogCall::List {
+            prefix: prefix.to_owned(),
+            after: after.map(str::to_owned),
+            max,
+            fresh: freshness == Freshness::Linearizable,
+        };
+        match self.inner.read_keys(ask, freshness, deadline).await? {
+            CatalogReply::Keys(keys) => Ok(keys),
+            _ => Err(odd_answer()),
+        }
+    }
+
+    /// Waits until the version of a key differs from `version`, and returns its value then. 0
+    /// stands for no value. If nothing changes within `wait`, returns the same version.
+    ///
+    /// A member that is behind `version` first waits until it has caught up. Several changes may
+    /// appear as one.
+    pub async fn watch_key(
+        &self,
+        key: &str,
+        version: u64,
+        wait: Duration,
+    ) -> Result<Option<KeyEntry>, CatalogError> {
+        check_key(key)?;
+        let until = Instant::now() + wait.min(WATCH_MAX);
+        for turn in 0.. {
+            let began = Instant::now();
+            let left = until.saturating_duration_since(began);
+            // Another member is asked after a while, because the first one may be cut off from the
+            // others without noticing.
+            let ask = CatalogCall::Watch { key: key.to_owned(), version, wait: left.min(WATCH_TURN) };
+            match self.inner.read_members(ask, turn, until + TIMEOUT).await? {
+                CatalogReply::Key(entry) => {
+                    let changed = entry.as_ref().map_or(0, |entry| entry.version) != version;
+                    if changed || until <= Instant::now() {
+                        return Ok(entry);
+                    }
+                    // The member answered early, because its replica is closing.
+                    if began.elapsed() < WATCH_TURN.min(left) {
+                        tokio::time::sleep(PAUSE).await;
+                    }
+                }
+                _ => return Err(odd_answer()),
+            }
+        }
+        Err(odd_answer())
+    }
+
+    /// The latest changes of the cell that users made, the oldest first.
+    pub async fn audit(&self, deadline: Instant) -> Result<Vec<AuditRecord>, CatalogError> {
+        match self.inner.read_keys(CatalogCall::Audit, Freshness::Linearizable, deadline).await? {
+            CatalogReply::Audit(records) => Ok(records),
+            _ => Err(odd_answer()),
+        }
+    }
+
+    /// Writes a key. The outcome has the key's new version.
+    pub async fn put_key(
+        &self,
+        key: &str,
+        value: Value,
+        expect: KeyExpect,
+        deadline: Instant,
+    ) -> Result<Outcome, CatalogError> {
+        check_key(key)?;
+        check_value(&value)?;
+        self.change(Command::PutKey { key: key.to_owned(), value, expect }, deadline).await
+    }
+
+    /// Removes a key. The outcome says whether it was there.
+    pub async fn delete_key(
+        &self,
+        key: &str,
+        expect: KeyExpect,
+        deadline: Instant,
+    ) -> Result<Outcome, CatalogError> {
+        check_key(key)?;
+        self.change(Command::DeleteKey { key: key.to_owned(), expect }, deadline).await
+    }
+}
+
+fn odd_answer() -> CatalogError {
+    CatalogError::NotLed { why: "the response is of the wrong kind".into() }
+}
+
+impl Inner {
+    async fn read_keys(
+        &self,
+        ask: CatalogCall,
+        freshness: Freshness,
+        deadline: Instant,
+    ) -> Result<CatalogReply, CatalogError> {
+        if !self.known.state().is_bootstrapped() && !self.look_around(deadline).await? {
+            return Err(Refusal::NotBootstrapped.into());
+        }
+        match freshness {
+            Freshness::Linearizable => self.ask_leader(ask, deadline).await,
+            Freshness::Local => self.read_members(ask, 0, deadline).await,
+        }
+    }
+
+    /// Asks the members of the catalog, this peer first if it is one. The order of the others
+    /// changes with `turn`.
+    async fn read_members(
+        &self,
+        ask: CatalogCall,
+        turn: usize,
+        deadline: Instant,
+    ) -> Result<CatalogReply, CatalogError> {
+        if !self.known.state().is_bootstrapped() && !self.look_around(deadline).await? {
+            return Err(Refusal::NotBootstrapped.into());
+        }
+        let mut why = "no member of the catalog is known".to_owned();
+        loop {
+            let members = self.known.state().catalog_hosts();
+            let here = members.get(&self.me.host).copied();
+            let others = members.iter().copied().filter(|host| *host != self.me.host);
+            let mut members: Vec<HostId> = here.into_iter().chain(others).collect();
+            let first = turn % members.len().max(1);
+            members.rotate_left(first);
+            for host in members {
+                match self.ask(host, ask.clone(), self.answer_by(&ask, deadline)).await {
+                    Ok(reply @ (CatalogReply::Key(_) | CatalogReply::Keys(_))) => return Ok(reply),
+                    Ok(CatalogReply::Failed(text)) => why = format!("host {host}: {text}"),
+                    Ok(_) => why = format!("host {host} has no replica of the catalog yet"),
+                    Err(error) => why = format!("host {host} {error}"),
+                }
+            }
+            if deadline <= Instant::now() + PAUSE {
+                return Err(CatalogError::NotLed { why });
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    fn answer_by(&self, ask: &CatalogCall, deadline: Instant) -> Instant {
+        let wait = if let CatalogCall::Watch { wait, .. } = ask { *wait } else { Duration::ZERO };
+        deadline.min(Instant::now() + wait + TIMEOUT)
+    }
+
+    /// Answers requests about keys on this peer.
+    pub(crate) async fn answer_keys(&self, ask: CatalogCall, deadline: Instant) -> CatalogReply {
+        let fresh =
+            matches!(ask, CatalogCall::Get { fresh: true, .. } | CatalogCall::List { fresh: true, .. });
+        if fresh {
+            if let Err(reply) = self.barrier(deadline).await {
+                return reply;
+            }
+        } else if !self.keeps_keys() {
+            return self.elsewhere();
+        }
+        match ask {
+            CatalogCall::Get { key, .. } => {
+                CatalogReply::Key(self.machine.look(|content| content.keys.get(&key).cloned()))
+            }
+            CatalogCall::List { prefix, after, max, .. } => {
+                CatalogReply::Keys(self.list(&prefix, after.as_deref(), max))
+            }
+            CatalogCall::Watch { key, version, wait } => {
+                let until = deadline.min(Instant::now() + wait.min(WATCH_MAX));
+                CatalogReply::Key(self.watch(&key, version, until).await)
+            }
+            _ => CatalogReply::Failed("that is not about keys".into()),
+        }
+    }
+
+    /// Whether this peer is a member whose replica has content.
+    fn keeps_keys(&self) -> bool {
+        let state = self.machine.state().borrow().clone();
+        let hosts: std::collections::BTreeSet<HostId> = self.known.state().catalog_hosts();
+        state.is_bootstrapped() && hosts.contains(&self.me.host) && self.group().failure().is_none()
+    }
+
+    fn list(&self, prefix: &str, after: Option<&str>, max: usize) -> Vec<(String, KeyEntry)> {
+        self.machine.look(|content| {
+            let mut bytes = 0;
+            let mut listed = Vec::new();
+            for (key, entry) in content.keys.list(prefix, after, max.min(LIST_MAX)) {
+                bytes += key.len() + entry.value.bytes.len();
+                if !listed.is_empty() && LIST_BYTES_MAX < bytes {
+                    break;
+                }
+                listed.push((key.to_owned(), entry.clone()));
+            }
+            listed
+        })
+    }
+
+    async fn watch(&self, key: &str, version: u64, until: Instant) -> Option<KeyEntry> {
+        let mut position = self.machine.position();
+        loop {
+            let applied = *position.borrow_and_update();
+            let entry = self.machine.look(|content| content.keys.get(key).cloned());
+            let current = entry.as_ref().map_or(0, |entry| entry.version);
+            // This replica has not applied the sender's version yet.
+            if current != version && version < applied {
+                return entry;
+            }
+            match timeout_at(until, position.changed()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(_)) | Err(_) => return entry,
+            }
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Decides when a moving cohort reaches its next state, from the reports of peers. Runs on the
+//! catalog's leader.
+//!
+//! The rules are pure. [`Observed`] collects the reports, and a newer one is never replaced by an
+//! older one. [`next_command`] compares them with the catalog. The resulting command names the
+//! states that it was decided for. So if an administrator changes the atlas at the same moment,
+//! exactly the affected steps are ignored. A new leader starts without observations, because peers
+//! repeat their reports until the catalog shows them.
+
+use crate::reshard::{ReshardPhase, ReshardStep, Resharding};
+use crate::state::{decide, kept_by};
+use crate::{CatalogState, Command, Step, StepFrom};
+use serde::{Deserialize, Serialize};
+use skein_model::{Cohort, HostId, RaftGroupId, StoreId};
+use skein_raft::{Reconcile, ReplicaAddr};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The report of a cohort's leader about its group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// The group.
+    pub group: RaftGroupId,
+    /// The term in which the sender leads it.
+    pub term: u64,
+    /// The catalog version that the sender used *before* it looked at the members.
+    pub catalog: u64,
+    /// The voters, if the membership is committed, not joint, and has no learners.
+    pub settled_at: Option<BTreeMap<HostId, StoreId>>,
+    /// For a cohort that a resharding creates: the parts that it has taken over.
+    pub opened: Vec<u32>,
+    /// For such a cohort: the version of the cancellation after which it imports nothing more.
+    pub dropped: Option<u64>,
+}
+
+impl Report {
+    /// A report of a group with exactly these voters.
+    pub fn of(group: RaftGroupId, term: u64, catalog: u64, voters: Option<&BTreeSet<ReplicaAddr>>) -> Report {
+        let settled_at = voters.map(|voters| voters.iter().map(|r| (r.host, r.store)).collect());
+        Report { group, term, catalog, settled_at, opened: Vec::new(), dropped: None }
+    }
+}
+
+/// What the catalog's leader knows from reports.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Observed {
+    seen: BTreeMap<HostId, u64>,
+    reports: BTreeMap<RaftGroupId, Report>,
+}
+
+impl Observed {
+    /// Records that a host uses this catalog version.
+    pub fn saw(&mut self, host: HostId, version: u64) {
+        let seen = self.seen.entry(host).or_default();
+        *seen = version.max(*seen);
+    }
+
+    /// The newest catalog version that a host is known to use; 0 if none is known.
+    pub fn seen(&self, host: HostId) -> u64 {
+        self.seen.get(&host).copied().unwrap_or(0)
+    }
+
+    /// The hosts that use this catalog version or a newer one. Hosts that a recovery has excluded
+    /// count as well: they can only return with a new directory, which learns the newest catalog.
+    fn who_knows(&self, state: &CatalogState, since: u64) -> BTreeSet<HostId> {
+        let seen = self.seen.iter().filter(|(_, seen)| since <= **seen).map(|(host, _)| *host);
+        seen.chain(state.excluded_hosts()).collect()
+    }
+
+    /// Records a report, unless a newer one of the same group is known.
+    pub fn report(&mut self, report: Report) {
+        let known = self.reports.get(&report.group).map(|known| (known.term, known.catalog));
+        if known.is_none_or(|known| known <= (report.term, report.catalog)) {
+            self.reports.insert(report.group, report);
+        }
+    }
+
+    /// Forgets hosts and groups that the catalog does not know, so that the memory stays bounded.
+    pub fn keep_only_known(&mut self, state: &CatalogState) {
+        let hosts: BTreeSet<HostId> = state.known_groups().flat_map(|known| known.hosts).collect();
+        self.seen.retain(|host, _| hosts.contains(host) || state.members.contains_key(host));
+        let groups = state.known_groups().map(|known| known.group);
+        let groups: BTreeSet<RaftGroupId> = groups.chain([RaftGroupId::CATALOG]).collect();
+        self.reports.retain(|group, _| groups.contains(group));
+    }
+}
+
+/// The next command for the catalog. `None` if there is no progress.
+///
+/// A move begins (issuing → moving) when a majority of *every* cohort uses a catalog that includes
+/// it, so that any peer knows where else to look for a row. It ends (moving → settled) when the
+/// group's leader, with such a catalog, has seen exactly the target's replicas as members. Cohort 0
+/// also takes the catalog's group along, whose leader reports as well. So in a settled cohort only
+/// its own hosts have a vote.
+pub fn next_command(state: &CatalogState, observed: &Observed) -> Option<Command> {
+    if state.atlas.is_empty() {
+        return None;
+    }
+    if let Some(change) = &state.resharding {
+        return reshard(state, change, observed).map(Command::Reshard);
+    }
+    let reported = |group: &RaftGroupId| observed.reports.get(group);
+    let opened: Vec<RaftGroupId> = state
+        .cohorts
+        .iter()
+        .filter(|facts| !facts.opened && reported(&facts.group).is_some())
+        .map(|facts| facts.group)
+        .collect();
+    let mut known_to_all = BTreeMap::new();
+    let mut steps = Vec::new();
+    for (position, (cohort, facts)) in state.atlas.cohorts.iter().zip(&state.cohorts).enumerate() {
+        let from = match cohort {
+            Cohort::Issuing { .. } => {
+                let known = known_to_all
+                    .entry(facts.since)
+                    .or_insert_with(|| is_known_everywhere(state, observed, facts.since));
+                if !*known {
+                    continue;
+                }
+                StepFrom::Issuing
+            }
+            Cohort::Moving { target, .. } | Cohort::Returning { hosts: target, .. } => {
+                let at = |group: &RaftGroupId, hosts: &BTreeSet<HostId>| {
+                    reported(group).is_some_and(|r| has_arrived(state, hosts, facts.since, r))
+                };
+                if !at(&facts.group, target) || position == 0 && !at(&RaftGroupId::CATALOG, &kept_by(target))
+                {
+                    continue;
+                }
+                StepFrom::Moving
+            }
+            Cohort::Empty | Cohort::Settled { .. } => continue,
+        };
+        steps.push(Step { group: facts.group, since: facts.since, from });
+    }
+    let idle = opened.is_empty() && steps.is_empty();
+    (!idle).then_some(Command::Advance { opened, steps })
+}
+
+/// The next step of a resharding. `None` if there is no progress.
+///
+/// Rows begin to move when a majority of every old and new cohort uses a catalog that includes the
+/// resharding.
+fn reshard(state: &CatalogState, change: &Resharding, observed: &Observed) -> Option<ReshardStep> {
+    let reports = || change.cohorts.iter().filter_map(|it| Some((it, observed.reports.get(&it.group)?)));
+    let begun = reports().filter(|(it, _)| !it.begun).map(|(it, _)| it.group).collect();
+    let known = observed.who_knows(state, change.since);
+    let issuing = change.phase == ReshardPhase::Issuing;
+    let step = ReshardStep {
+        since: change.since,
+        begun,
+        known: issuing
+            && reports().count() == change.cohorts.len()
+            && is_known_everywhere(state, observed, change.since)
+            && change.cohorts.iter().all(|it| decide(&it.hosts, &known)),
+        // A lost cohort has also lost the parts that it had taken over. The old cohorts have those
+        // rows in their earlier state.
+        opened: reports()
+            .filter(|(it, _)| !it.is_lost())
+            .flat_map(|(_, report)| report.opened.iter().copied())
+            .filter(|part| !change.opened.contains(part))
+            .collect(),
+        dropped: reports()
+            .filter(|(it, report)| {
+                report.dropped == Some(change.since) && !change.dropped.contains(&it.group)
+            })
+            .map(|(it, _)| it.group)
+            .collect(),
+    };
+    let idle = step.begun.is_empty() && !step.known && step.opened.is_empty() && step.dropped.is_empty();
+    (!idle).then_some(step)
+}
+
+fn is_known_everywhere(state: &CatalogState, observed: &Observed, since: u64) -> bool {
+    let known = observed.who_knows(state, since);
+    state.atlas.cohorts.iter().all(|cohort| cohort.has_quorum(&known))
+}
+
+fn has_arrived(state: &CatalogState, target: &BTreeSet<HostId>, since: u64, report: &Report) -> bool {
+    let wanted: Option<BTreeMap<HostId, StoreId>> =
+        target.iter().map(|host| Some((*host, *state.members.get(host)?))).collect();
+    since <= report.catalog && wanted.is_some() && report.settled_at == wanted
+}
+
+/// What a step of a membership change waits for. `None` if it waits for nothing.
+pub fn describe_wait(step: &Reconcile) -> Option<String> {
+    let names = |hosts: Vec<HostId>| hosts.iter().map(HostId::to_string).collect::<Vec<_>>().join(", ");
+    match step {
+        Reconcile::Done => None,
+        Reconcile::Added(replicas) => {
+            Some(format!("{} to begin", names(replicas.iter().map(|it| it.host).collect())))
+        }
+        Reconcile::CatchingUp(members) => {
+            Some(format!("{} to catch up", names(members.iter().map(|it| it.replica.host).collect())))
+        }
+        Reconcile::Changing { silent } if silent.is_empty() => {
+            Some("a change of voters to be committed".into())
+        }
+        Reconcile::Changing { silent } => {
+            Some(format!("an answer of {}", names(silent.iter().map(|it| it.host).collect())))
+        }
+        Reconcile::HandedOver(to) => Some(format!("{} to continue it", to.host)),
+        Reconcile::Waiting(why) => Some(why.clone()),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,122 @@
+//! The table IDs that the schema ever had. A new table must not get the ID, and with it the rows,
+//! of a dropped one.
+
+use serde::{Deserialize, Serialize};
+use skein_model::TableId;
+use std::collections::BTreeMap;
+
+/// The first ID for new tables. Users without a schema choose lower ones themselves.
+const FIRST: u64 = 0x1000;
+/// The server reserves the IDs from here on.
+const RESERVED: u64 = 0xFFFF_FFFF_0000_0000;
+/// The largest number of ranges. Beyond it the smallest gap is closed, and its IDs count as used.
+const RANGES_MAX: usize = 1000;
+
+/// A growing set of IDs, as ranges by their first ID. There is a gap between any two ranges.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableIds(BTreeMap<u64, u64>);
+
+impl TableIds {
+    /// Adds an ID.
+    pub fn add(&mut self, TableId(id): TableId) {
+        let (mut first, mut last) = (id, id);
+        if let Some((&from, &to)) = self.0.range(..=id).next_back()
+            && id <= to.saturating_add(1)
+        {
+            (first, last) = (from, to.max(id));
+        }
+        if let Some(next) = last.checked_add(1)
+            && let Some(to) = self.0.remove(&next)
+        {
+            last = to;
+        }
+        self.0.insert(first, last);
+        if RANGES_MAX < self.0.len() {
+            self.close_a_gap();
+        }
+    }
+
+    /// Marks all IDs from the first one for new tables up to the greatest one of `other` as used.
+    pub(crate) fn skip_past(&mut self, other: &TableIds) {
+        let Some((_, last)) = other.0.range(FIRST..RESERVED).next_back() else { return };
+        // Ranges that overlap or touch the new one become part of it.
+        let (mut first, mut last) = (FIRST, *last);
+        for (from, to) in std::mem::take(&mut self.0) {
+            if to.saturating_add(1) < first || last.saturating_add(1) < from {
+                self.0.insert(from, to);
+            } else {
+                (first, last) = (first.min(from), last.max(to));
+            }
+        }
+        self.0.insert(first, last);
+    }
+
+    fn close_a_gap(&mut self) {
+        let gaps = self.0.iter().zip(self.0.iter().skip(1)).map(|((from, to), (next, end))| {
+            // The ranges are disjoint and in order, unless a peer sent an invalid set, which must
+            // not cause a panic.
+            (next.saturating_sub(*to), *from, *next, *end)
+        });
+        if let Some((_, from, next, end)) = gaps.min() {
+            self.0.remove(&next);
+            self.0.insert(from, end);
+        }
+    }
+
+    /// Whether the ID counts as used.
+    pub fn has(&self, TableId(id): TableId) -> bool {
+        self.0.range(..=id).next_back().is_some_and(|(_, last)| id <= *last)
+    }
+
+    /// The lowest ID from `from` on that is free for a new table. `None` if there is none.
+    pub fn unused_from(&self, TableId(from): TableId) -> Option<TableId> {
+        let from = from.max(FIRST);
+        let id = match self.0.range(..=from).next_back() {
+            Some((_, &to)) if from <= to => to.checked_add(1)?,
+            _ => from,
+        };
+        (id < RESERVED).then_some(TableId(id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::collections::BTreeSet;
+
+    fn ids(of: impl IntoIterator<Item = u64>) -> TableIds {
+        let mut ids = TableIds::default();
+        of.into_iter().for_each(|id| ids.add(TableId(id)));
+        ids
+    }
+
+    #[test]
+    fn ids_are_drawn_in_order_and_pass_over_those_that_were_used() {
+        let next = |ids: &TableIds, from| ids.unused_from(TableId(from)).map(|id| id.0);
+        assert_eq!(next(&ids([]), 0), Some(0x1000));
+        assert_eq!(next(&ids([1, 0x1000, 0x1002, 0x1001]), 0), Some(0x1003));
+        assert_eq!(next(&ids([0x1000, 0x1002]), 0x1001), Some(0x1001));
+        assert_eq!(next(&ids([0x1000, u64::MAX]), 0), Some(0x1001), "an ID at the end blocks nothing");
+        assert_eq!(next(&ids([]), RESERVED), None);
+    }
+
+    #[test]
+    fn scattered_ids_take_bounded_room_and_are_never_forgotten() {
+        let scattered = || (0..5000).map(|n| 0x1000 + n * n);
+        let ids = ids(scattered());
+        assert_eq!(ids.0.len(), RANGES_MAX);
+        for id in scattered() {
+            assert_ne!(ids.unused_from(TableId(id)), Some(TableId(id)));
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn the_next_id_is_the_lowest_that_was_never_added(used in prop::collection::vec(0x0FF0u64..0x1040, 0..60), from in 0x0FF0u64..0x1040) {
+            let set: BTreeSet<u64> = used.iter().copied().collect();
+            let expected = (from.max(FIRST)..).find(|id| !set.contains(id)).map(TableId);
+            prop_assert_eq!(ids(used).unused_from(TableId(from)), expected);
+        }
+    }
+}

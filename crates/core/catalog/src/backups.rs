@@ -1,17 +1,11 @@
 //! What the catalog knows about backups: their schedule, the history that they need, and from which
 //! backup the cell was restored.
 
-use crate::state::CatalogState;
 use serde::{Deserialize, Serialize};
 use skein_model::TxClock;
-use skein_model::access::AccessState;
 use skein_model::limits::SKEW_MAX_MICROS;
 use skein_model::schedule::Keep;
 use std::collections::BTreeMap;
-use std::sync::Arc;
-
-/// Beyond this number of pins, the one that ends first goes.
-const PINS_MAX: usize = 64;
 
 /// What servers with a target for backups do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,7 +43,7 @@ pub struct BackupState {
     /// The schedule.
     pub schedule: BackupSchedule,
     /// For each holder: the oldest time that it needs, and when the pin ends.
-    pins: BTreeMap<u64, (TxClock, TxClock)>,
+    pub(crate) pins: BTreeMap<u64, (TxClock, TxClock)>,
     /// The restore with which the cell began.
     pub restored: Option<Restored>,
 }
@@ -96,24 +90,4 @@ impl BackupState {
     pub(crate) fn key_versions_from(&self) -> u64 {
         self.restored.as_ref().map_or(0, |restored| restored.start.0)
     }
-}
-
-/// The state after a change; `None` if it is the same.
-pub(crate) fn change(before: &CatalogState, change: &BackupChange) -> Option<CatalogState> {
-    let mut state = before.clone();
-    match change {
-        BackupChange::Schedule(schedule) => state.backups.schedule = *schedule,
-        BackupChange::Pin { holder, time, ends, now } => {
-            let pins = &mut state.backups.pins;
-            pins.insert(*holder, (*time, *ends));
-            let first_end = pins.values().map(|(_, ends)| *ends).min().filter(|_| PINS_MAX < pins.len());
-            pins.retain(|_, (_, ends)| *now < *ends && first_end != Some(*ends));
-        }
-        BackupChange::Restored(..) if before.access.version() != 0 => {}
-        BackupChange::Restored(restored, authors) => {
-            state.backups.restored = Some(restored.clone());
-            state.access = Arc::new(AccessState::with_authors(authors));
-        }
-    }
-    (state.backups != before.backups).then_some(state)
 }

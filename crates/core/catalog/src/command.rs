@@ -7,7 +7,6 @@
 //! | version u8 = 2 | Request, in postcard's encoding |
 //! ```
 
-use crate::reshard::ReshardStep;
 use crate::state::BootstrapId;
 use serde::{Deserialize, Serialize};
 use skein_model::access::{AccessRefusal, NewToken, TokenId};
@@ -113,8 +112,9 @@ pub enum Command {
         /// The condition.
         expect: KeyExpect,
     },
-    /// Sets target cohorts, by the rules of [`skein_model::Atlas::next`], or of [`crate::reshard`]
-    /// if their number changes. With `if_version`, only while the atlas has that version.
+    /// Sets target cohorts, by the rules of [`skein_model::Atlas::next`], or of a
+    /// [resharding](crate::state::resharding) if their number changes. With `if_version`, only
+    /// while the atlas has that version.
     PutCohorts {
         /// The cohorts, of which only the targets count.
         targets: Vec<Cohort>,
@@ -520,6 +520,21 @@ pub enum RequestFault {
     /// They cannot be decoded.
     #[error("an entry of the catalog's log is malformed: {0}")]
     Malformed(String),
+}
+
+/// Progress of a resharding.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReshardStep {
+    /// The version at which the phase began to which this step belongs.
+    pub since: u64,
+    /// Groups that have begun.
+    pub begun: Vec<RaftGroupId>,
+    /// Whether a majority of every cohort knows of the resharding.
+    pub known: bool,
+    /// Slices that their new cohorts have taken over.
+    pub opened: Vec<u32>,
+    /// Groups that import nothing more.
+    pub dropped: Vec<RaftGroupId>,
 }
 
 impl Request {

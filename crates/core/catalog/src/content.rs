@@ -4,14 +4,23 @@
 //! entries have the same content. A command takes effect as a whole, or it is refused and changes
 //! nothing.
 
-use crate::audit::AuditTrail;
-use crate::command::{AccessChange, Bootstrap, Command, Outcome, Refusal, Request, Step, StepFrom, Subject};
-use crate::keys::Keys;
-use crate::peer_keys::PeerKeys;
-use crate::recent::Recent;
-use crate::reshard;
+mod apps;
+pub mod audit;
+mod backups;
+mod geo;
+pub mod keys;
+mod recent;
+mod reshard;
+
+use crate::command::{
+    AccessChange, Bootstrap, Command, Outcome, RecoveryRecord, Refusal, Request, Step, StepFrom, Subject,
+};
+use crate::content::audit::AuditTrail;
+use crate::content::keys::Keys;
+use crate::content::recent::Recent;
+use crate::state::peer_keys::PeerKeys;
+use crate::state::table_ids::TableIds;
 use crate::state::{CatalogState, CohortFacts, decide, kept_by};
-use crate::table_ids::TableIds;
 use serde::{Deserialize, Serialize};
 use skein_model::access::{AccessRefusal, with_user};
 use skein_model::{Atlas, Cohort, HostId, PeerKey, RaftGroupId, Schema, StoreId, TxClock};
@@ -80,9 +89,9 @@ impl Content {
                     *expect,
                 );
             }
-            Command::Backups(change) => crate::backups::change(&self.state, change),
-            Command::Geo { group, change } => crate::geo_changes::change(&self.state, group, change)?,
-            Command::Apps(change) => crate::apps::change(&self.state, change)?,
+            Command::Backups(change) => backups::change(&self.state, change),
+            Command::Geo { group, change } => geo::change(&self.state, group, change)?,
+            Command::Apps(change) => apps::change(&self.state, change)?,
             Command::DeleteKey { key, expect } => return self.keys.delete(key, *expect),
             Command::Bootstrap(bootstrap) => Some(first_state(&self.state, index, bootstrap)?),
             Command::PutAtlas { targets, if_version } => put_atlas(&self.state, index, targets, *if_version)?,
@@ -96,7 +105,7 @@ impl Content {
             Command::PutSchema { text, if_version } => put_schema(&self.state, text, *if_version)?,
             Command::Join { host, store } => join(&self.state, *host, *store)?,
             Command::Forget { host } => forget(&self.state, *host)?,
-            Command::Recover(record) => Some(crate::recovery::exclude(&self.state, record)),
+            Command::Recover(record) => Some(exclude(&self.state, record)),
             Command::Ended(lineages) => reshard::record_lineages(&self.state, lineages),
             Command::Advance { opened, steps } => Some(advance(&self.state, index, opened, steps)?),
             Command::Reshard(step) => Some(reshard::advance(&self.state, index, step)?),
@@ -201,6 +210,21 @@ pub(crate) fn check_version(subject: Subject, current: u64, expected: Option<u64
         Some(expected) if expected != current => Err(Refusal::Stale { subject, current, expected }),
         _ => Ok(()),
     }
+}
+
+/// The state in which the excluded directories are no members, and can never become members again.
+fn exclude(before: &CatalogState, record: &RecoveryRecord) -> CatalogState {
+    let mut state = before.clone();
+    for (store, host) in &record.excluded {
+        state.excluded.insert(*store, *host);
+        // The host may have joined with a new directory in the meantime.
+        if state.members.get(host) == Some(store) {
+            state.members.remove(host);
+            state.peer_keys.bar(*host);
+            state.cohorts.iter_mut().for_each(|facts| _ = facts.lingering_voters.remove(host));
+        }
+    }
+    state
 }
 
 fn put_atlas(

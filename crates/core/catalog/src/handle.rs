@@ -1,6 +1,11 @@
 //! The catalog as one peer sees it: the newest known state, this peer's replica of the catalog's
 //! group, and the way to the leader.
 
+mod bootstrap;
+mod driver;
+mod leader;
+pub(crate) mod store;
+
 use crate::command::{Command, Outcome, Request, Requester, barred};
 use crate::errors::{CatalogError, OpenCatalogError};
 use crate::file::{self, REPLICA};
@@ -10,7 +15,6 @@ use crate::machine::CatalogMachine;
 use crate::recovery::ForcedCatalog;
 use crate::state::{BootstrapId, CatalogState};
 use crate::supervisor::{Observed, Report};
-use crate::{bootstrap, driver};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;

@@ -4,9 +4,9 @@
 //! | version u8 = 4 | CatalogCall or CatalogReply, in postcard's encoding |
 //! ```
 
-use crate::audit::AuditRecord;
 use crate::command::{Outcome, Refusal, Request, Requester};
-use crate::keys::KeyEntry;
+use crate::content::audit::AuditRecord;
+use crate::content::keys::KeyEntry;
 use crate::state::{BootstrapId, CatalogState};
 use crate::supervisor::Report;
 use bytes::Bytes;

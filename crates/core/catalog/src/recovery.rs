@@ -54,21 +54,6 @@ impl ForcedCatalog {
     }
 }
 
-/// The state in which the excluded directories are no members, and can never become members again.
-pub(crate) fn exclude(before: &CatalogState, record: &RecoveryRecord) -> CatalogState {
-    let mut state = before.clone();
-    for (store, host) in &record.excluded {
-        state.excluded.insert(*store, *host);
-        // The host may have joined with a new directory in the meantime.
-        if state.members.get(host) == Some(store) {
-            state.members.remove(host);
-            state.peer_keys.bar(*host);
-            state.cohorts.iter_mut().for_each(|facts| _ = facts.lingering_voters.remove(host));
-        }
-    }
-    state
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

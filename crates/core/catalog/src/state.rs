@@ -1,14 +1,19 @@
 //! What every peer knows of the cell: the atlas, the schema and the members.
 
+pub mod peer_keys;
+pub mod resharding;
+pub mod table_ids;
+
 use crate::backups::BackupState;
-use crate::geo::state::GeoState;
-use crate::peer_keys::PeerKeys;
-use crate::reshard::Resharding;
-use crate::table_ids::TableIds;
+use crate::geo::state::{Admission, GeoState};
+use crate::geo::watermarks::Home;
+use crate::state::peer_keys::PeerKeys;
+use crate::state::resharding::Resharding;
+use crate::state::table_ids::TableIds;
 use serde::{Deserialize, Serialize};
 use skein_model::access::AccessState;
 use skein_model::apps::AppState;
-use skein_model::{Atlas, Cohort, HostId, RaftGroupId, Schema, StoreId};
+use skein_model::{Atlas, Cohort, HostId, RaftGroupId, RowOp, Schema, SiteId, StoreId};
 use skein_raft::{Lineage, ReplicaAddr};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -162,6 +167,27 @@ impl fmt::Debug for CatalogState {
 }
 
 impl CatalogState {
+    fn site(&self) -> SiteId {
+        self.bootstrap_id.map_or(SiteId::UNKNOWN, |id| SiteId(id.0))
+    }
+
+    /// The sites that this cell has and had.
+    pub fn home(&self) -> Home {
+        // The name of a cell in a backup ends with its bootstrap ID.
+        let former = self.backups.restored.as_ref().and_then(|restored| {
+            let site = u64::from_str_radix(restored.from.rsplit('-').next()?, 16).ok()?;
+            Some((SiteId(site), restored.at))
+        });
+        Home { site: self.site(), former }
+    }
+
+    /// Decides whether the cell's groups allow a transaction, and prepares its operations.
+    #[inline]
+    pub fn admit(&self, ops: &mut [RowOp]) -> Admission {
+        let has_groups = self.geo.version != 0 || !self.geo.former.is_empty();
+        if has_groups { self.geo.admit(self.site(), ops) } else { Admission::Allowed }
+    }
+
     /// Whether the cell has been founded.
     pub fn is_bootstrapped(&self) -> bool {
         self.bootstrap_id.is_some()
@@ -304,7 +330,7 @@ impl CatalogState {
             return Err(StateFault("two members have the same store"));
         }
         match &self.resharding {
-            Some(change) => crate::reshard::check(self, change),
+            Some(change) => resharding::check(self, change),
             None => Ok(()),
         }
     }

@@ -7,7 +7,8 @@
 //! exactly the affected steps are ignored. A new leader starts without observations, because peers
 //! repeat their reports until the catalog shows them.
 
-use crate::reshard::{ReshardPhase, ReshardStep, Resharding};
+use crate::command::ReshardStep;
+use crate::state::resharding::{ReshardPhase, Resharding};
 use crate::state::{decide, kept_by};
 use crate::{CatalogState, Command, Step, StepFrom};
 use serde::{Deserialize, Serialize};

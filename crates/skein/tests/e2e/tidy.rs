@@ -9,6 +9,24 @@ use std::path::{Path, PathBuf};
 const FLOORS: &[(&str, &[&str])] = &[
     ("core/raft", &["core", "shell", "group"]),
     ("core/cohort", &["rules", "replica", "leader", "cohort"]),
+    (
+        "core/catalog",
+        &[
+            "geo",
+            "backups",
+            "state",
+            "command",
+            "content",
+            "supervisor",
+            "file",
+            "link",
+            "machine",
+            "known",
+            "errors",
+            "recovery",
+            "handle",
+        ],
+    ),
     ("core/cell", &["rules", "peer", "tasks", "cell"]),
     ("features/apps", &["rules", "workers", "runtime"]),
     ("interfaces/server", &["http", "connection", "state", "handlers", "dispatch", "server"]),
@@ -88,7 +106,8 @@ fn no_import_runs_upwards() {
             let module = inside.components().next().unwrap().as_os_str().to_string_lossy();
             let module = module.trim_end_matches(".rs");
             // These see the whole crate.
-            if ["lib", "fuzzing"].contains(&module) || inside.to_string_lossy().contains("tests") {
+            if ["lib", "fuzzing", "fixtures"].contains(&module) || inside.to_string_lossy().contains("tests")
+            {
                 continue;
             }
             let depth = inside.components().count() - usize::from(inside.ends_with("mod.rs"));

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::command::{KEY_BYTES_MAX, KEYS_BYTES_MAX, KeyExpect, VALUE_BYTES_MAX};
+use crate::content::recent::REMEMBERED_MAX;
 use crate::fixtures::{bootstrap, set, settled, state_of};
-use crate::recent::REMEMBERED_MAX;
 use crate::state::{BootstrapId, catalog_hosts};
 use bytes::Bytes;
 use proptest::prelude::*;

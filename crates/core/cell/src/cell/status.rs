@@ -8,7 +8,7 @@ use crate::rules::status::{
 };
 use crate::rules::wire::LedStatus;
 use futures_util::future::BoxFuture;
-use skein_catalog::reshard::ReshardPhase;
+use skein_catalog::state::resharding::ReshardPhase;
 use skein_model::{Cohort, HostId, RaftGroupId, TableId, row_hash};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -5,7 +5,7 @@ use crate::cell::administration::PutSchemaError;
 use crate::rules::api::{ScanRequest, ScanWindow};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use skein_catalog::table_ids::TableIds;
+use skein_catalog::state::table_ids::TableIds;
 use skein_catalog::{CatalogError, Outcome, Refusal};
 use skein_cohort::RequestError;
 use skein_model::{Order, Pick, Schema, Slice, TableId, TableSettings, TxClock, is_table_name};

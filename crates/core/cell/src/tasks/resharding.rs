@@ -25,7 +25,7 @@ use backlog::Backlog;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use skein_catalog::CatalogState;
-use skein_catalog::reshard::{ReshardPhase, Resharding, SliceMove};
+use skein_catalog::state::resharding::{ReshardPhase, Resharding, SliceMove};
 use skein_catalog::supervisor::Report;
 use skein_cohort::change_log::{ChangeLogChunk, ChangeLogScope};
 use skein_cohort::{Attempt, Cohort, ExportStart, RequestError, last_epoch};

@@ -55,7 +55,8 @@ impl Routes {
         let slices = match &state.resharding {
             None => (0..count).map(old).collect(),
             Some(change) => {
-                let route = |slice_move: skein_catalog::reshard::SliceMove| match slice_move.opened {
+                let route = |slice_move: skein_catalog::state::resharding::SliceMove| match slice_move.opened
+                {
                     true => {
                         let new = &change.cohorts[slice_move.number as usize % change.cohorts.len()];
                         (new.group, new.hosts.iter().copied().collect())

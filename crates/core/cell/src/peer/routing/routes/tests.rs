@@ -1,7 +1,6 @@
 use super::*;
-use skein_catalog::command::{Bootstrap, Request};
+use skein_catalog::command::{Bootstrap, Request, ReshardStep};
 use skein_catalog::content::Content;
-use skein_catalog::reshard::ReshardStep;
 use skein_catalog::{BootstrapId, Command};
 use skein_model::{Cohort as Placed, StoreId, TableId, TxId};
 

@@ -1,34 +1,9 @@
-//! Connects the rules of groups to the catalog.
+//! Applies changes of replication between cells, and describes them for the audit trail.
 
 use crate::command::{Refusal, Subject};
 use crate::geo::group::WriterChange;
-use crate::geo::state::{Admission, GeoChange};
-use crate::geo::watermarks::Home;
+use crate::geo::state::GeoChange;
 use crate::state::CatalogState;
-use skein_model::{RowOp, SiteId};
-
-impl CatalogState {
-    fn site(&self) -> SiteId {
-        self.bootstrap_id.map_or(SiteId::UNKNOWN, |id| SiteId(id.0))
-    }
-
-    /// The sites that this cell has and had.
-    pub fn home(&self) -> Home {
-        // The name of a cell in a backup ends with its bootstrap ID.
-        let former = self.backups.restored.as_ref().and_then(|restored| {
-            let site = u64::from_str_radix(restored.from.rsplit('-').next()?, 16).ok()?;
-            Some((SiteId(site), restored.at))
-        });
-        Home { site: self.site(), former }
-    }
-
-    /// Decides whether the cell's groups allow a transaction, and prepares its operations.
-    #[inline]
-    pub fn admit(&self, ops: &mut [RowOp]) -> Admission {
-        let has_groups = self.geo.version != 0 || !self.geo.former.is_empty();
-        if has_groups { self.geo.admit(self.site(), ops) } else { Admission::Allowed }
-    }
-}
 
 /// The state after a change of a group; `None` if it is the same.
 pub(crate) fn change(

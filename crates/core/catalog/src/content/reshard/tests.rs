@@ -2,7 +2,9 @@ use super::*;
 use crate::command::{Bootstrap, Command, Request, Step, StepFrom};
 use crate::content::Content;
 use crate::state::BootstrapId;
+use crate::state::resharding::SliceMove;
 use proptest::prelude::*;
+use skein_model::Slice;
 
 fn set(hosts: &[u64]) -> BTreeSet<HostId> {
     hosts.iter().copied().map(HostId).collect()

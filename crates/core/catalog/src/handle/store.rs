@@ -1,11 +1,11 @@
 //! The users' store as one peer offers it: reads from a member or from the leader, and watches.
 
 use crate::Catalog;
-use crate::audit::AuditRecord;
 use crate::command::{Command, KeyExpect, Outcome, Refusal};
+use crate::content::audit::AuditRecord;
+use crate::content::keys::{KeyEntry, check_key, check_value};
 use crate::errors::CatalogError;
 use crate::handle::Inner;
-use crate::keys::{KeyEntry, check_key, check_value};
 use crate::link::{CatalogCall, CatalogReply, LIST_BYTES_MAX, LIST_MAX, WATCH_MAX};
 use skein_model::{HostId, Value};
 use std::time::Duration;

@@ -1,152 +1,12 @@
-//! Resharding, which changes the number of cohorts: what the catalog records, and the rules for
-//! each step.
-//!
-//! While the number changes from n to m, the rows are divided into numbered *slices*, as
-//! many as the larger of the two numbers. Each slice moves by itself from an old cohort to a new
-//! one. [`skein_cohort::ownership`] explains why two cohorts never answer for the same row. The old
-//! cohorts stay in the atlas, settled, until all slices have moved. Then the new cohorts replace
-//! them, all at once. The hosts of the new cohorts begin their groups when the resharding begins.
-//!
-//! * *issuing*: a majority of every old and new cohort learns where rows may soon be.
-//! * *moving*: rows are imported.
-//! * *cancelled*: an administrator set another target. The new cohorts import nothing more, and
-//!   the old ones answer again for what was frozen. If no new cohort has taken over a slice, the
-//!   resharding ends without effect. Otherwise it has to be completed, because those rows have
-//!   moved. The last target is carried out afterwards.
+//! The transitions of a [resharding](crate::state::resharding): begin, advance and cancel.
 
-use crate::command::{Refusal, Subject};
+use crate::command::{Refusal, ReshardStep, Subject};
 use crate::content::{check_cohorts, check_version};
-use crate::state::{CatalogState, CohortFacts, StateFault, decide};
-use serde::{Deserialize, Serialize};
-use skein_model::{Atlas, Cohort, HostId, RaftGroupId, Slice, StoreId};
+use crate::state::resharding::{NewCohort, ReshardPhase, Resharding};
+use crate::state::{CatalogState, CohortFacts, decide};
+use skein_model::{Atlas, Cohort, HostId, RaftGroupId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-/// The phases of a resharding.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ReshardPhase {
-    /// Peers learn of it.
-    Issuing,
-    /// Rows are imported.
-    Moving,
-    /// It was cancelled. The old cohorts keep the slices that have not moved.
-    Cancelled,
-}
-
-/// A cohort that a resharding creates.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewCohort {
-    /// Its group.
-    pub group: RaftGroupId,
-    /// The hosts that will hold its rows.
-    pub hosts: BTreeSet<HostId>,
-    /// The replicas that begin the group. Empty if a majority of their directories was lost after
-    /// the resharding was cancelled.
-    pub founders: BTreeMap<HostId, StoreId>,
-    /// Whether the group has begun.
-    pub begun: bool,
-}
-
-impl NewCohort {
-    /// Whether the group has lost its majority for good. Then the leader of an old cohort has to
-    /// return what was frozen for it.
-    pub fn is_lost(&self) -> bool {
-        self.founders.is_empty()
-    }
-
-    /// Uses a new group, which has not begun. Reports about the previous group no longer count.
-    fn begin_anew(&mut self, next_group: &mut RaftGroupId) {
-        self.group = *next_group;
-        self.begun = false;
-        next_group.0 += 1;
-    }
-}
-
-/// A change of the number of cohorts.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Resharding {
-    /// The catalog version at which this phase began.
-    pub since: u64,
-    /// The phase.
-    pub phase: ReshardPhase,
-    /// The new cohorts, in the order of the new atlas.
-    pub cohorts: Vec<NewCohort>,
-    /// The slices that their new cohorts have taken over.
-    pub opened: BTreeSet<u32>,
-    /// After a cancellation: the groups that import nothing more and have returned everything.
-    pub dropped: BTreeSet<RaftGroupId>,
-}
-
-impl Resharding {
-    /// The number of slices, while a cell in this state is resharded.
-    fn slice_count(&self, state: &CatalogState) -> u32 {
-        state.cohorts.len().max(self.cohorts.len()) as u32
-    }
-}
-
-/// One slice of the rows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SliceMove {
-    /// Its number.
-    pub number: u32,
-    /// Its rows.
-    pub slice: Slice,
-    /// All rows of the cohort that it comes from.
-    pub of: Slice,
-    /// The group that it comes from.
-    pub from: RaftGroupId,
-    /// The group that it moves to.
-    pub to: RaftGroupId,
-    /// Whether the new group has taken it over.
-    pub opened: bool,
-}
-
-impl CatalogState {
-    /// The slices of the present resharding, in order. Empty if there is none.
-    pub fn slice_moves(&self) -> Vec<SliceMove> {
-        let Some(change) = &self.resharding else { return Vec::new() };
-        let (old, new, all) = (self.cohorts.len(), change.cohorts.len(), change.slice_count(self) as usize);
-        let slice = |number: usize, count: usize| {
-            Slice::new((number % count) as i64, count as i64).unwrap_or(Slice::ALL)
-        };
-        let slice_move = |number: usize| SliceMove {
-            number: number as u32,
-            slice: slice(number, all),
-            of: slice(number, old),
-            from: self.cohorts[number % old].group,
-            to: change.cohorts[number % new].group,
-            opened: change.opened.contains(&(number as u32)),
-        };
-        (0..all).map(slice_move).collect()
-    }
-
-    /// The new cohort that has this group, during a resharding.
-    pub fn new_cohort(&self, group: RaftGroupId) -> Option<&NewCohort> {
-        self.resharding.as_ref()?.cohorts.iter().find(|it| it.group == group)
-    }
-
-    /// The atlas in the form that users see. During a resharding it has one cohort for each slice,
-    /// which is settled once the slice has moved.
-    pub fn shown_atlas(&self) -> Arc<Atlas> {
-        let Some(change) = &self.resharding else { return self.atlas.clone() };
-        let shown = |slice_move: SliceMove| {
-            let number = slice_move.number as usize;
-            let origin = self.atlas.cohorts[number % self.cohorts.len()].origin();
-            let target = &change.cohorts[number % change.cohorts.len()].hosts;
-            if slice_move.opened {
-                return Cohort::Settled { hosts: target.clone() };
-            }
-            let (origin, target) = (origin.clone(), target.clone());
-            match change.phase {
-                ReshardPhase::Issuing => Cohort::Issuing { origin, target },
-                ReshardPhase::Moving => Cohort::Moving { origin, target },
-                ReshardPhase::Cancelled => Cohort::Returning { hosts: origin, from: target },
-            }
-        };
-        let cohorts = self.slice_moves().into_iter().map(shown).collect();
-        Arc::new(Atlas { version: self.atlas.version, cohorts })
-    }
-}
 
 /// Begins a resharding, or changes the target while one is under way. `None` if nothing changes.
 ///
@@ -282,21 +142,6 @@ fn touched(mut state: CatalogState) -> CatalogState {
     state
 }
 
-/// Progress of a resharding.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReshardStep {
-    /// The version at which the phase began to which this step belongs.
-    pub since: u64,
-    /// Groups that have begun.
-    pub begun: Vec<RaftGroupId>,
-    /// Whether a majority of every cohort knows of the resharding.
-    pub known: bool,
-    /// Slices that their new cohorts have taken over.
-    pub opened: Vec<u32>,
-    /// Groups that import nothing more.
-    pub dropped: Vec<RaftGroupId>,
-}
-
 /// Continues the resharding as far as this progress allows.
 pub(crate) fn advance(
     before: &CatalogState,
@@ -411,33 +256,6 @@ pub(crate) fn go_on(mut state: CatalogState, index: u64) -> CatalogState {
         false => begin(&state, index, &targets).map(Some),
     };
     begun.ok().flatten().unwrap_or(state)
-}
-
-/// Checks the rules of a resharding, for states that come from a disk or another peer.
-pub(crate) fn check(state: &CatalogState, change: &Resharding) -> Result<(), StateFault> {
-    let new = change.cohorts.len();
-    if !new.is_power_of_two() || !state.atlas.is_settled() {
-        return Err(StateFault("the number of cohorts that are to be"));
-    }
-    let groups: BTreeSet<RaftGroupId> = change.cohorts.iter().map(|it| it.group).collect();
-    let is_new = |group: &RaftGroupId| {
-        RaftGroupId::FIRST <= *group && *group < state.next_group && state.position(*group).is_none()
-    };
-    if groups.len() != new || !groups.iter().all(is_new) || !change.dropped.is_subset(&groups) {
-        return Err(StateFault("the groups of cohorts that are to be"));
-    }
-    let may_be_lost = change.phase != ReshardPhase::Issuing;
-    let bootstrapped = |it: &NewCohort| it.founders.keys().eq(it.hosts.iter()) || may_be_lost && it.is_lost();
-    let sound = |it: &NewCohort| it.hosts.len() % 2 == 1 && bootstrapped(it);
-    if !change.cohorts.iter().all(sound) || state.version < change.since {
-        return Err(StateFault("a cohort that is to be"));
-    }
-    let slice_count = change.slice_count(state);
-    if change.opened.iter().any(|slice| slice_count <= *slice) || slice_count as usize <= change.opened.len()
-    {
-        return Err(StateFault("the parts that have arrived"));
-    }
-    Ok(())
 }
 
 #[cfg(test)]

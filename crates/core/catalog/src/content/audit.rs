@@ -106,9 +106,9 @@ fn describe(command: &Command, before: &CatalogState) -> Option<(AuditSubject, S
         Command::Recover(record) => about(AuditSubject::Recovery, record.description.clone()),
         Command::ChangeAccess { change, .. } => about(AuditSubject::Access, describe_access(change, before)?),
         Command::Geo { group, change } => {
-            about(AuditSubject::Members, crate::geo_changes::describe(group, change)?)
+            about(AuditSubject::Members, crate::content::geo::describe(group, change)?)
         }
-        Command::Apps(change) => about(AuditSubject::Access, crate::apps::describe(change)?),
+        Command::Apps(change) => about(AuditSubject::Access, crate::content::apps::describe(change)?),
         Command::Join { .. }
         | Command::Present { .. }
         | Command::Backups(_)

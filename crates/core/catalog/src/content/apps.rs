@@ -1,4 +1,4 @@
-//! Connects the rules of apps to the catalog.
+//! Applies changes of apps, and describes them for the audit trail.
 
 use crate::command::{Refusal, Subject};
 use crate::content::check_version;

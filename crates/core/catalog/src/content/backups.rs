@@ -1,0 +1,29 @@
+//! Applies changes of the backup schedule, of history pins and of the restore record.
+
+use crate::backups::BackupChange;
+use crate::state::CatalogState;
+use skein_model::access::AccessState;
+use std::sync::Arc;
+
+/// Beyond this number of pins, the one that ends first goes.
+const PINS_MAX: usize = 64;
+
+/// The state after a change; `None` if it is the same.
+pub(super) fn change(before: &CatalogState, change: &BackupChange) -> Option<CatalogState> {
+    let mut state = before.clone();
+    match change {
+        BackupChange::Schedule(schedule) => state.backups.schedule = *schedule,
+        BackupChange::Pin { holder, time, ends, now } => {
+            let pins = &mut state.backups.pins;
+            pins.insert(*holder, (*time, *ends));
+            let first_end = pins.values().map(|(_, ends)| *ends).min().filter(|_| PINS_MAX < pins.len());
+            pins.retain(|_, (_, ends)| *now < *ends && first_end != Some(*ends));
+        }
+        BackupChange::Restored(..) if before.access.version() != 0 => {}
+        BackupChange::Restored(restored, authors) => {
+            state.backups.restored = Some(restored.clone());
+            state.access = Arc::new(AccessState::with_authors(authors));
+        }
+    }
+    (state.backups != before.backups).then_some(state)
+}

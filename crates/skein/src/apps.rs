@@ -13,8 +13,7 @@ use crate::status::{columns, connection, parse, request};
 use crate::units::date_and_time;
 use http::Method;
 use serde::de::DeserializeOwned;
-use skein_apps::DeadEvent;
-use skein_server::apps::{AppInfo, Cleared, ReplayPage};
+use skein_api::apps::{AppInfo, Cleared, DeadEvent, ReplayPage};
 use std::path::Path;
 
 const NO_APPS: &str = "there are no apps; skein app put FILE uploads one";

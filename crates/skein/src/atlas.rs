@@ -11,11 +11,12 @@ use crate::status::{connection, fetch, named, progress_text, unreachable, withou
 use http::Method;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use serde_json::json;
-use skein_cell::{CellStatus, CohortState};
-use skein_model::{Atlas, Cohort, HostId};
-use skein_server::operating::{
-    self, Cancellation, PlanError, Proposal, SpreadRequest, atlas_json, cancel, list, needs_consent, plan,
+use skein_api::format::list;
+use skein_api::operating::{
+    self, Cancellation, PlanError, Proposal, SpreadRequest, atlas_json, cancel, needs_consent, plan,
 };
+use skein_api::status::{CellStatus, CohortState};
+use skein_model::{Atlas, Cohort, HostId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal as _, Read as _};

@@ -7,7 +7,7 @@ use crate::output;
 use crate::status::{connection, parse, request};
 use crate::units::date_and_time;
 use http::Method;
-use skein_server::audit::ChangeBody;
+use skein_api::audit::ChangeBody;
 
 /// Runs `skein audit`.
 pub async fn run(args: AuditArgs) -> Result<Exit, CliError> {

@@ -17,7 +17,7 @@ use crate::output;
 use crate::status::{connection, parse, unreachable};
 use http::Method;
 use serde::de::DeserializeOwned;
-use skein_server::groups::GeoLine;
+use skein_api::geo::status::GeoLine;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// Runs `skein group`.

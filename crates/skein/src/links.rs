@@ -7,7 +7,7 @@ use crate::client::{Answer, Call, ClientError, Connection};
 use crate::config::is_this_machine;
 use bytes::Bytes;
 use http::{Method, StatusCode};
-use skein_catalog::geo::document::GeoMember;
+use skein_api::geo::document::GeoMember;
 use skein_cell::geo::{ANSWER_BYTES_MAX, Links, is_refusal};
 use skein_client::{Address, Connector, Token};
 use skein_model::locked;

@@ -32,7 +32,7 @@ impl LocalKey {
         }
         let text = token.reveal();
         skein_files::create(&path, 0o600, format!("{text}\n").as_bytes())?;
-        Ok(LocalKey { path, text, known: (token.id, skein_server::hash(&token)) })
+        Ok(LocalKey { path, text, known: (token.id, skein_api::access::hash(&token)) })
     }
 }
 

@@ -1,7 +1,7 @@
 //! Output for people. Unlike `println!`, these functions ignore write errors: a closed pipe or a
 //! full disk behind a redirection must not stop the command.
 
-pub use skein_server::operating::count;
+pub use skein_api::format::count;
 use std::fmt::Display;
 use std::io::Write as _;
 

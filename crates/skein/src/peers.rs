@@ -9,7 +9,7 @@ use crate::output;
 use crate::signals::Stops;
 use crate::status::{connection, fetch, unreachable};
 use http::{Method, StatusCode};
-use skein_cell::{CellStatus, CohortStatus};
+use skein_api::status::{CellStatus, CohortStatus};
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -8,7 +8,7 @@ use crate::output;
 use crate::status::{columns, connection, parse, request};
 use crate::units::date_and_time;
 use http::Method;
-use skein_cell::{GroupRecovery, PlannedReplica, RecoveryAction, RecoveryPlan};
+use skein_api::recovery::{GroupRecovery, PlannedReplica, RecoveryAction, RecoveryPlan};
 use skein_model::{HostId, RaftGroupId};
 use std::collections::BTreeMap;
 

@@ -6,9 +6,10 @@ use crate::error::{CliError, Exit};
 use crate::output;
 use http::Method;
 use serde::de::DeserializeOwned;
-use skein_cell::{CellStatus, CohortState, CohortStatus, MoveStatus, PeerStatus};
+use skein_api::format::{list, size};
+use skein_api::operating::{self, diagnose};
+use skein_api::status::{CellStatus, CohortState, CohortStatus, MoveStatus, PeerStatus};
 use skein_model::HostId;
-use skein_server::operating::{self, diagnose, list, size};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
@@ -272,7 +273,8 @@ pub fn columns(rows: &[impl AsRef<[String]>]) -> String {
 mod tests {
     use super::*;
     use serde_json::json;
-    use skein_cell::{Alert, AlertKind, ReportedAlert};
+    use skein_api::alerts::{Alert, AlertKind};
+    use skein_api::status::ReportedAlert;
 
     fn status() -> CellStatus {
         serde_json::from_value(json!({

@@ -11,8 +11,8 @@ use crate::units::date_and_time;
 use http::Method;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use skein_server::operating::size;
-use skein_server::tables::{ReclaimBody, TableEventBody, TableLine};
+use skein_api::format::size;
+use skein_api::tables::{ReclaimBody, TableEventBody, TableLine};
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
@@ -291,7 +291,7 @@ fn outcome(table: &str, body: &ReclaimBody, now: SystemTime) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skein_server::tables::PeerReclaimBody;
+    use skein_api::tables::PeerReclaimBody;
 
     #[test]
     fn the_outcome_says_what_was_freed_what_was_not_and_why() {

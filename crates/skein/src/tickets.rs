@@ -173,7 +173,7 @@ fn begin(what: &str) -> Result<(CellPlan, Pem, Option<AccessToken>), CliError> {
     let ca = make_ca().map_err(|error| failed(&error))?;
     let cell = CellId(random().map_err(|error| failed(&error))?);
     let token = draw().map_err(|error| failed(&error))?;
-    let first_admin = format!("{} {}", token.id, skein_server::hash(&token).to_hex());
+    let first_admin = format!("{} {}", token.id, skein_api::access::hash(&token).to_hex());
     Ok((CellPlan { cell: cell.to_string(), peers: Vec::new(), first_admin }, ca, Some(token)))
 }
 

@@ -3,12 +3,11 @@
 use crate::args::{AdminArgs, UserArgs, UserVerb};
 use crate::client::{Answer, Call, Connection, path_segment};
 use crate::error::{CliError, Exit};
-use crate::local_key;
-use crate::output;
 use crate::status::{connection, parse, request};
 use crate::units::{Span, date_and_time};
+use crate::{local_key, output};
 use http::Method;
-use skein_server::access::{NewTokenBody, UserBody};
+use skein_api::access::{NewTokenBody, UserBody};
 use std::io::Read as _;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -125,7 +124,7 @@ impl Session {
             user,
             may,
             id: token.id.to_string(),
-            sha256: skein_server::hash(&token).to_hex(),
+            sha256: skein_api::access::hash(&token).to_hex(),
             ends: ends.map(after),
             replaces,
             until,

@@ -3,11 +3,11 @@
 
 use crate::peer::gossip;
 use crate::peer::recovery::{PeerSurvey, RecoveryStep};
-use crate::rules::status::ReplicaStatus;
 use crate::rules::wire::{self, Envelope, HostReport, RowCall, RowResponse};
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use skein_api::status::ReplicaStatus;
 use skein_catalog::Summary;
 use skein_cohort::RequestError;
 use std::fmt::Debug;

@@ -24,19 +24,9 @@ mod tasks;
 
 /// Groups, which copy tables between cells.
 pub mod geo {
-    pub use crate::cell::geo::{CopiesPlan, GeoError, NewWriter};
-    pub use crate::rules::geo::compare::DifferenceKind;
+    pub use crate::cell::geo::{CopiesPlan, GeoError};
     pub use crate::rules::geo::copies::{Arrival, CopiesReport, CopiesWanted, CopyState};
-    pub use crate::rules::geo::findings::{
-        CheckProgress, CheckRequest, CheckResult, CheckStep, GeoFindings, PeerSums, ReplicaSum, RowDifference,
-    };
-    pub use crate::rules::geo::listings::{
-        DecidedDivergentWrite, DivergentWriteDecision, GeoListing, ListedConflict, ListedDivergentWrite,
-        ListedWrite,
-    };
     pub use crate::rules::geo::messages::{ANSWER_BYTES_MAX, Links, QUESTION_BYTES_MAX, is_refusal};
-    pub use crate::rules::geo::status::{FullSyncStatus, GeoStatus, LinkStatus, RangeStatus};
-    pub use crate::rules::geo::survey::{CellRoutes, CohortRoute, GeoPlan, MemberPlan, RangePlan};
 }
 
 pub use cell::{
@@ -49,21 +39,14 @@ pub use peer::drives::DirectoryRecovery;
 pub use peer::memory::{MemoryBudget, Permit, ShareKind};
 pub use peer::options::{CellOptions, LogOpener, OpenError, OwnerCheck};
 pub use peer::phases::{PhaseTimes, RequestPhase};
-pub use rules::alerts::{Alert, AlertKind};
 pub use rules::api::{
     HostWeight, ReadReply, Readiness, ScanRequest, ScanWindow, TableInfo, TxOutcome, TxStatus,
 };
 pub use rules::drives::{
     DriveChange, DriveChangeError, DriveLabel, DriveState, DriveStatus, DriveTable, Geometry,
 };
-pub use rules::facts::{FactError, FactValue};
+pub use rules::facts::FactError;
 pub use rules::indexes::IndexState;
-pub use rules::leaders;
-pub use rules::recovery::{GroupRecovery, PlannedReplica, RecoveryAction, RecoveryPlan, ReplicaCondition};
-pub use rules::status::{
-    CatalogMember, CatalogStatus, CellStatus, CohortState, CohortStatus, CopyStatus, Health, MoveStatus,
-    PeerReclaim, PeerStatus, ReplicaStatus, ReportedAlert, ReshardStatus,
-};
 pub use rules::table_events::DroppedTable;
 pub use skein_cohort::{EventArrivals, RequestError};
 pub use skein_gossip::query;

@@ -1,17 +1,14 @@
 //! Decisions, errors and messages: no clock, no randomness, no IO.
 
-pub(crate) mod alerts;
 pub(crate) mod api;
 pub(crate) mod coordinator;
 pub(crate) mod drives;
 pub(crate) mod facts;
 pub(crate) mod geo;
 pub(crate) mod indexes;
-pub mod leaders;
 pub(crate) mod progress;
 pub(crate) mod recovery;
 pub(crate) mod retention;
-pub(crate) mod status;
 pub(crate) mod table_events;
 pub(crate) mod uploads;
 pub(crate) mod wire;

@@ -6,5 +6,4 @@ pub(crate) mod protocol;
 pub(crate) mod queue;
 pub(crate) mod rows;
 pub(crate) mod schedule;
-pub(crate) mod status;
 pub(crate) mod stranded;

@@ -21,7 +21,7 @@ mod verify;
 pub use create::{Job, Plan, Progress};
 pub use error::BackupError;
 pub use frame::Key;
-pub use manifest::{BackupId, Coverage, Kind, Manifest, TableBackup, moment};
+pub use manifest::{BackupId, Coverage, Kind, Manifest, TableBackup};
 pub use prune::Pruned;
 pub use snapshot::{Snapshot, TableReader};
 pub use target::http::public_tls;

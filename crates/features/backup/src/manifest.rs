@@ -7,9 +7,10 @@ use crate::frame::{Framing, Key};
 use crate::source::Cut;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use skein_api::format::moment;
 use skein_model::{TableId, TxClock};
 use std::fmt;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 /// The format of manifests, and of the files that they name.
 const FORMAT: u32 = 1;
@@ -55,13 +56,6 @@ pub struct BackupId {
     pub coverage: Coverage,
     /// A random number, which also names its runs.
     pub number: u64,
-}
-
-/// A time as people read it, to the microsecond.
-pub fn moment(time: TxClock) -> String {
-    /// The end of the year 9999.
-    const MICROS_MAX: u64 = 253_402_300_799_999_999;
-    humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(time.0.min(MICROS_MAX))).to_string()
 }
 
 impl fmt::Display for BackupId {

@@ -97,7 +97,7 @@ impl Snapshot {
             self.schemas()?.map(|schema| schema.table(name).map(|table| table.id).or(name.parse().ok()));
         let mut tables = self.tables();
         tables.retain(|id| named.contains(&Some(*id)));
-        let at = crate::moment(self.at);
+        let at = skein_api::format::moment(self.at);
         Err(BackupError::NoSuchMoment(match tables[..] {
             [table] => return Ok(table),
             [] => format!("the backups have no table {name} at {at}; choose another moment with --at"),

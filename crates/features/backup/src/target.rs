@@ -230,7 +230,7 @@ impl Repository {
         time: skein_model::TxClock,
     ) -> Result<Vec<BackupId>, BackupError> {
         let folder = format!("{}/backups", self.cell);
-        let offset = format!("{folder}/{}", crate::moment(time.next()).replace(':', "-"));
+        let offset = format!("{folder}/{}", skein_api::format::moment(time.next()).replace(':', "-"));
         let files: Vec<_> = self
             .target
             .store

@@ -1,7 +1,8 @@
 //! Which backups restore a moment, and which ones are still needed. Pure: it sees only names.
 
 use crate::BackupError;
-use crate::manifest::{BackupId, Coverage, Kind, moment};
+use crate::manifest::{BackupId, Coverage, Kind};
+use skein_api::format::moment;
 use skein_model::TxClock;
 use skein_model::schedule::Keep;
 use std::collections::{BTreeMap, BTreeSet};

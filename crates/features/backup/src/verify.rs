@@ -2,7 +2,8 @@
 
 use crate::block::Digest;
 use crate::snapshot::TableBackupReader;
-use crate::{BackupError, BackupId, Kind, Manifest, Progress, Repository, Snapshot, Timeline, moment};
+use crate::{BackupError, BackupId, Kind, Manifest, Progress, Repository, Snapshot, Timeline};
+use skein_api::format::moment;
 use skein_model::KeyRange;
 use std::collections::{BTreeMap, BTreeSet};
 

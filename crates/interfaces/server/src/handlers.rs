@@ -2,11 +2,11 @@
 //! [`View`](crate::state::view::View) of the server, asks the cell through it, and gives an answer
 //! or a problem.
 
-pub mod access;
+pub(crate) mod access;
 pub(crate) mod admin;
-pub mod apps;
+pub(crate) mod apps;
 pub(crate) mod atlas;
-pub mod audit;
+pub(crate) mod audit;
 pub(crate) mod backups;
 pub(crate) mod batch;
 pub(crate) mod batch_read;
@@ -14,7 +14,7 @@ pub(crate) mod catalog_keys;
 pub(crate) mod console;
 pub(crate) mod delete_range;
 pub(crate) mod drives;
-pub mod groups;
+pub(crate) mod groups;
 pub(crate) mod health;
 pub(crate) mod large;
 pub(crate) mod monitor;
@@ -30,7 +30,7 @@ pub(crate) mod slow;
 pub(crate) mod status;
 pub(crate) mod table;
 pub(crate) mod table_names;
-pub mod tables;
+pub(crate) mod tables;
 pub(crate) mod topology;
 pub(crate) mod tx_status;
 pub(crate) mod watch;

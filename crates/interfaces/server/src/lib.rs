@@ -10,7 +10,6 @@
 //! 6. `http`: headers, conditions, parameters, bodies, problems, JSON and the table of routes.
 //!
 //! `platform` starts the workers of apps, and sends their requests.
-//! [`operating`] has pure functions that the commands of `skein` use, too.
 //!
 //! `docs/HTTP.md` defines the interface. The table that routes requests also builds
 //! `/openapi.json`.
@@ -29,15 +28,12 @@ mod dispatch;
 pub mod fuzzing;
 mod handlers;
 mod http;
-pub mod operating;
 mod platform;
 mod recent_log;
 mod server;
 mod state;
 
 pub use config::{Access, ServerConfig};
-pub use handlers::{access, apps, audit, groups, tables};
 pub use recent_log::RecentLog;
 pub use server::{BindError, Server};
 pub use state::metrics::{MetricsHandle, install_metrics};
-pub use state::users::hash;

@@ -6,7 +6,7 @@ use crate::error::{CliError, Exit};
 use crate::output;
 use crate::units::date_and_time;
 use http::Method;
-use skein_apps::{AppStatus, LogLine};
+use skein_api::apps::{AppStatus, LogLine};
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::path::Path;

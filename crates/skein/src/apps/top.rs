@@ -5,8 +5,7 @@ use crate::error::{CliError, Exit};
 use crate::output;
 use crate::status::columns;
 use http::Method;
-use skein_apps::{AppStatus, HandlerStatus};
-use skein_server::apps::AppInfo;
+use skein_api::apps::{AppInfo, AppStatus, HandlerStatus};
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 

@@ -2,8 +2,9 @@
 
 use super::AdminArgs;
 use clap::{Args, Subcommand};
+use skein_api::operating::{MoveLimit, Over};
 use skein_model::HostId;
-use skein_server::operating::{MoveLimit, Over, TimeOfDay};
+use skein_model::schedule::TimeOfDay;
 use std::path::PathBuf;
 
 pub(super) const ATLAS_HELP: &str = "\

@@ -8,9 +8,9 @@ use crate::output;
 use crate::status::{fetch, parse, request};
 use http::Method;
 use serde_json::json;
-use skein_backup::moment;
+use skein_api::format::moment;
+use skein_api::operating::{BalanceRun, BalanceSchedule, Balanced, Balancing, Proposal, balance};
 use skein_model::TxClock;
-use skein_server::operating::{BalanceRun, BalanceSchedule, Balanced, Balancing, Proposal, balance};
 
 const PATH: &str = "/admin/atlas/balance";
 

@@ -7,10 +7,10 @@ use crate::output;
 use crate::status::columns;
 use bytes::Bytes;
 use http::Method;
-use skein_catalog::geo::document::GeoDocument;
-use skein_cell::geo::{GeoPlan, RangePlan};
-use skein_server::groups::GeoLine;
-use skein_server::operating::size;
+use skein_api::format::size;
+use skein_api::geo::document::GeoDocument;
+use skein_api::geo::status::GeoLine;
+use skein_api::geo::survey::{GeoPlan, RangePlan};
 
 /// The pace of a first copy that the plan assumes. Only its order of magnitude matters.
 const ROWS_PER_SECOND: u64 = 50_000;

@@ -5,9 +5,9 @@ use crate::args::{AdminArgs, GeoArgs};
 use crate::error::{CliError, Exit};
 use crate::output;
 use http::Method;
-use skein_cell::geo::{PeerSums, ReplicaSum};
+use skein_api::format::list;
+use skein_api::geo::checks::{PeerSums, ReplicaSum};
 use skein_model::HostId;
-use skein_server::operating::list;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::task::JoinSet;
 

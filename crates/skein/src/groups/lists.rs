@@ -8,7 +8,7 @@ use crate::output;
 use http::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use skein_cell::geo::{
+use skein_api::geo::listings::{
     DecidedDivergentWrite, DivergentWriteDecision, GeoListing, ListedConflict, ListedDivergentWrite,
 };
 use std::collections::BTreeMap;

@@ -7,10 +7,10 @@ use crate::output;
 use crate::status::columns;
 use crate::units::date_and_time;
 use http::Method;
-use skein_catalog::geo::document::ALL_CELLS;
-use skein_cell::geo::{CellRoutes, GeoStatus, LinkStatus, RangeStatus};
-use skein_server::groups::GeoLine;
-use skein_server::operating::list;
+use skein_api::format::list;
+use skein_api::geo::document::ALL_CELLS;
+use skein_api::geo::status::{GeoLine, GeoStatus, LinkStatus, RangeStatus};
+use skein_api::geo::survey::CellRoutes;
 use std::fmt::Write as _;
 
 fn list_call() -> Call {

@@ -8,7 +8,7 @@ use crate::client::path_segment;
 use crate::error::{CliError, Exit};
 use crate::output;
 use http::Method;
-use skein_cell::geo::{GeoStatus, NewWriter};
+use skein_api::geo::status::{GeoStatus, NewWriter};
 
 fn only(table: Option<&str>) -> String {
     table.map(|table| format!("&table={}", path_segment(table))).unwrap_or_default()

@@ -12,10 +12,11 @@ use super::workload::{TABLE, has_its_author};
 use super::world::{Failure, Outcome, run};
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
+use skein_api::alerts::AlertKind;
 use skein_catalog::{CatalogError, Command, Freshness, KeyExpect, Refusal as CatalogRefusal};
 use skein_cell::{
-    AlertKind, Cell, CellOptions, PutAtlasError, PutSchemaError, RequestError, Scan, ScanRequest, ScanWindow,
-    TxOutcome, TxStatus, Watch, WatchEvent, WatchRequest,
+    Cell, CellOptions, PutAtlasError, PutSchemaError, RequestError, Scan, ScanRequest, ScanWindow, TxOutcome,
+    TxStatus, Watch, WatchEvent, WatchRequest,
 };
 use skein_check::{Answer, Row, When};
 use skein_model::{

@@ -1,9 +1,9 @@
 //! What the catalog of one cell knows about one group.
 
-use super::document::{GeoDocument, Layout, Share};
 use super::epochs::{DivergentSpan, Epochs};
 use super::watermarks::Watermarks;
 use serde::{Deserialize, Serialize};
+use skein_api::geo::document::{GeoDocument, Layout, Share};
 use skein_model::{KeyRange, Origin, SiteId, TableId, TxClock};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -5,11 +5,11 @@
 //! group's tables in all cohorts, which then refuse older writes. The change is *settled* from the
 //! time of that marker on.
 
-use super::document::{GeoDocument, NO_IDLE, RANGES_MAX, Share, check_name};
 use super::epochs::{EpochId, Epochs};
 use super::group::{GeoGroup, GeoRange, Lineage, RangeEpochs, WriterChange};
 use super::watermarks::{Home, Watermarks};
 use serde::{Deserialize, Serialize};
+use skein_api::geo::document::{GeoDocument, NO_IDLE, RANGES_MAX, Share, check_name};
 use skein_cohort::RequestError;
 use skein_model::{CellId, KeyRange, Marker, Origin, RowOp, Schema, SiteId, TableEvent, TableId, TxClock};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,10 +1,10 @@
 //! What the runtime of apps needs from a peer, besides rows. The crate `skein-apps` has the rest.
 
 use crate::cell::Cell;
-use crate::rules::alerts::AlertKind;
 use crate::rules::wire::service;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use skein_api::alerts::AlertKind;
 use skein_catalog::{CatalogError, Command};
 use skein_cohort::{EventArrivals, RequestError};
 use skein_model::apps::{AppChange, AppState};

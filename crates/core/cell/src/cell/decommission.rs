@@ -101,7 +101,7 @@ fn needed(state: &CatalogState, host: HostId, led: &BTreeMap<RaftGroupId, LedSta
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rules::status::ReplicaStatus;
+    use skein_api::status::ReplicaStatus;
     use skein_catalog::fixtures::state_of;
     use skein_model::StoreId;
 

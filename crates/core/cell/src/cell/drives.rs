@@ -3,11 +3,11 @@
 use crate::cell::Cell;
 use crate::peer::drives::Drive;
 use crate::peer::state::PeerState;
-use crate::rules::alerts::AlertKind;
 use crate::rules::drives::{
     DriveChange, DriveChangeError, DriveEntry, DriveState, DriveStatus, Geometry, PRIMARY,
 };
 use futures_util::future::BoxFuture;
+use skein_api::alerts::AlertKind;
 use skein_storage::blocking;
 use skein_storage::drives::absolute;
 use std::collections::{BTreeMap, BTreeSet};

@@ -15,7 +15,6 @@ mod writers;
 
 pub use copies::CopiesPlan;
 pub(super) use runner::run;
-pub use writers::NewWriter;
 
 use crate::cell::large::{FETCHED_AT_ONCE, UploadError};
 use crate::cell::{Cell, step_deadline};
@@ -26,7 +25,7 @@ use crate::rules::geo::messages::{
 use crate::rules::uploads::LargeRow;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use skein_catalog::geo::document::GeoDocument;
+use skein_api::geo::document::GeoDocument;
 use skein_catalog::geo::group::{GeoGroup, digest};
 use skein_catalog::geo::state::GeoChange;
 use skein_catalog::geo::watermarks::Home;

@@ -2,10 +2,10 @@
 //! when they are read.
 
 use crate::cell::Cell;
-use crate::rules::alerts::{Alert, AlertKind};
 use crate::rules::api::{Readiness, TableInfo};
-use crate::rules::status::CopyStatus;
 use futures_util::future::BoxFuture;
+use skein_api::alerts::{Alert, AlertKind};
+use skein_api::status::CopyStatus;
 use skein_cohort::{Cohort, RequestError};
 use skein_model::{HostId, TxClock};
 use skein_storage::blocking;

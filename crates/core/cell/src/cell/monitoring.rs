@@ -2,10 +2,11 @@
 //! the HTTP servers of peers.
 
 use crate::cell::Cell;
-use crate::rules::facts::{FactError, FactValue, fact};
+use crate::rules::facts::{FactError, fact};
 use crate::rules::wire::service;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use skein_api::status::FactValue;
 use skein_gossip::query::{Answer, Coverage, Question, Tally, Value};
 use skein_model::HostId;
 use skein_transport::CallError;

@@ -2,9 +2,9 @@
 
 use crate::cell::Cell;
 use crate::peer::state::PeerState;
-use crate::rules::status::PeerReclaim;
 use crate::rules::wire::{self, AskReclaim, service};
 use futures_util::future::{BoxFuture, join_all};
+use skein_api::status::PeerReclaim;
 use skein_model::{HostId, TableId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

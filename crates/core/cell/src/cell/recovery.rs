@@ -5,14 +5,12 @@
 
 use crate::cell::Cell;
 use crate::peer::recovery::{PeerSurvey, RecoveryStep, SurveyedReplica};
-use crate::rules::recovery::{
-    ExpectedGroup, GroupRecovery, RecoveryAction, RecoveryPlan, ReplicaCondition, ReplicaReports,
-    conflicting_with, kept_catalog, plan,
-};
+use crate::rules::recovery::{ExpectedGroup, ReplicaReports, conflicting_with, kept_catalog, plan};
 use crate::rules::wire::{self, service};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
+use skein_api::recovery::{GroupRecovery, RecoveryAction, RecoveryPlan, ReplicaCondition};
 use skein_catalog::{CatalogLink as _, CatalogState, Command, ForcedCatalog, RecoveryRecord, Requester};
 use skein_model::{HostId, RaftGroupId};
 use skein_transport::CallError;

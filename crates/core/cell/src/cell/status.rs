@@ -1,13 +1,13 @@
 //! The status of the whole cell, from the state of this peer and the reports of leaders.
 
 use crate::cell::Cell;
-use crate::rules::alerts::Alert;
 use crate::rules::progress::{of_import, of_move};
-use crate::rules::status::{
-    CatalogMember, CatalogStatus, CellStatus, CohortStatus, Health, PeerStatus, ReportedAlert, ReshardStatus,
-};
 use crate::rules::wire::LedStatus;
 use futures_util::future::BoxFuture;
+use skein_api::alerts::Alert;
+use skein_api::status::{
+    CatalogMember, CatalogStatus, CellStatus, CohortStatus, Health, PeerStatus, ReportedAlert, ReshardStatus,
+};
 use skein_catalog::state::resharding::ReshardPhase;
 use skein_model::{Cohort, HostId, RaftGroupId, TableId, row_hash};
 use std::collections::{BTreeMap, BTreeSet};

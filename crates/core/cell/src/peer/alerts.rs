@@ -4,7 +4,7 @@
 //! A component raises an alert when it finds a fault and clears it when the fault is gone. Raising
 //! it again updates the text.
 
-use crate::rules::alerts::{Alert, AlertKind};
+use skein_api::alerts::{Alert, AlertKind};
 use skein_model::locked;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};

@@ -1,8 +1,9 @@
 //! The facts that other programs have published on this peer. They are kept in memory only.
 
 use crate::peer::state::PeerState;
-use crate::rules::facts::{FactError, FactValue, check_name, check_room};
+use crate::rules::facts::{FactError, check_name, check_room, decode_fact, encode_fact};
 use bytes::Bytes;
+use skein_api::status::FactValue;
 use skein_model::locked;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -22,7 +23,7 @@ impl PeerState {
         lasts: Option<Duration>,
     ) -> Result<(), FactError> {
         check_name(name)?;
-        let value = value.encode()?;
+        let value = encode_fact(value)?;
         let mut facts = locked(&self.facts.0);
         let others = facts.iter().filter(|(other, _)| *other != name);
         check_room(others.map(|(name, (value, _))| (name.as_str(), value)).chain([(name, &value)]))?;
@@ -56,9 +57,6 @@ impl PeerState {
     /// The present facts, by name.
     pub(crate) fn published_facts(&self) -> BTreeMap<String, FactValue> {
         let facts = locked(&self.facts.0);
-        facts
-            .iter()
-            .filter_map(|(name, (value, _))| Some((name.clone(), FactValue::decode(value)?)))
-            .collect()
+        facts.iter().filter_map(|(name, (value, _))| Some((name.clone(), decode_fact(value)?))).collect()
     }
 }

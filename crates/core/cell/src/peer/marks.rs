@@ -10,11 +10,10 @@
 //! stale replicas. A replica that returns with the missing entries stops as diverged and keeps them
 //! (`skein_raft::Lineage`).
 
-use crate::rules::recovery::ReplicaCondition;
 use crate::rules::wire::{self};
 use serde::{Deserialize, Serialize};
-use skein_model::locked;
-use skein_model::{HostId, RaftGroupId, StoreId};
+use skein_api::recovery::ReplicaCondition;
+use skein_model::{HostId, RaftGroupId, StoreId, locked};
 use skein_storage::blocking;
 use skein_storage::disk::Disk;
 use skein_storage::small_file::{self, FileError, Kind};

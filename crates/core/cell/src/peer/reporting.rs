@@ -2,9 +2,9 @@
 
 use crate::peer::reports::Reports;
 use crate::peer::state::PeerState;
-use crate::rules::status::{CopyStatus, ReplicaStatus};
 use crate::rules::wire::{self, HostReport, ImportStatus, LedStatus, service};
 use bytes::Bytes;
+use skein_api::status::{CopyStatus, ReplicaStatus};
 use skein_cohort::ownership::SliceImport;
 use skein_model::{HostId, RaftGroupId};
 use skein_raft::{MemberStatus, RaftGroupStatus, SnapshotProgress};

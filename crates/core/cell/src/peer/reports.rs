@@ -1,7 +1,7 @@
 //! The collected reports of several peers.
 
-use crate::rules::alerts::AlertKind;
 use crate::rules::wire::LedStatus;
+use skein_api::alerts::AlertKind;
 use skein_model::{HostId, RaftGroupId};
 use std::collections::BTreeMap;
 use std::sync::Arc;

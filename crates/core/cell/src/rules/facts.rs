@@ -1,9 +1,8 @@
 //! Facts that other programs publish about a host, and their limits.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use skein_api::status::FactValue;
 use skein_gossip::query::{Number, Value};
-use std::collections::BTreeMap;
 
 /// The most facts of one host.
 const FACTS_MAX: usize = 32;
@@ -45,44 +44,28 @@ pub(crate) mod fact {
     }
 }
 
-/// The value of a fact.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(untagged)]
-pub enum FactValue {
-    /// A whole number.
-    Int(i64),
-    /// Another finite number.
-    Float(f64),
-    /// One line of text.
-    Text(String),
-    /// A count for each label.
-    Counters(BTreeMap<String, u64>),
+/// Decodes a fact from gossip. `None` for an unknown format.
+pub(crate) fn decode_fact(bytes: &[u8]) -> Option<FactValue> {
+    match Value::from_fact(bytes) {
+        Value::Number(Number::Int(number)) => Some(FactValue::Int(number)),
+        Value::Number(Number::Float(number)) => Some(FactValue::Float(number)),
+        Value::Text(text) => Some(FactValue::Text(text)),
+        Value::Counters(counts) => Some(FactValue::Counters(counts.into_iter().collect())),
+        Value::Opaque(_) => None,
+    }
 }
 
-impl FactValue {
-    /// Decodes a fact from gossip. `None` for an unknown format.
-    pub(crate) fn decode(bytes: &[u8]) -> Option<FactValue> {
-        match Value::from_fact(bytes) {
-            Value::Number(Number::Int(number)) => Some(FactValue::Int(number)),
-            Value::Number(Number::Float(number)) => Some(FactValue::Float(number)),
-            Value::Text(text) => Some(FactValue::Text(text)),
-            Value::Counters(counts) => Some(FactValue::Counters(counts.into_iter().collect())),
-            Value::Opaque(_) => None,
-        }
-    }
-
-    /// The bytes for gossip.
-    pub(crate) fn encode(self) -> Result<Bytes, FactError> {
-        let is_line = |text: &String| !text.contains(char::is_control);
-        let value = match self {
-            FactValue::Int(number) => Some(Value::int(number)),
-            FactValue::Float(number) => Number::float(number).map(Value::Number),
-            FactValue::Text(text) => is_line(&text).then_some(Value::Text(text)),
-            FactValue::Counters(counts) if counts.keys().all(is_line) => Value::counters(counts),
-            FactValue::Counters(_) => None,
-        };
-        value.map(|value| value.to_bytes()).ok_or(FactError::Value)
-    }
+/// The bytes for gossip.
+pub(crate) fn encode_fact(value: FactValue) -> Result<Bytes, FactError> {
+    let is_line = |text: &String| !text.contains(char::is_control);
+    let value = match value {
+        FactValue::Int(number) => Some(Value::int(number)),
+        FactValue::Float(number) => Number::float(number).map(Value::Number),
+        FactValue::Text(text) => is_line(&text).then_some(Value::Text(text)),
+        FactValue::Counters(counts) if counts.keys().all(is_line) => Value::counters(counts),
+        FactValue::Counters(_) => None,
+    };
+    value.map(|value| value.to_bytes()).ok_or(FactError::Value)
 }
 
 /// Why a fact was not published.

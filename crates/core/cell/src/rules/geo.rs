@@ -8,7 +8,5 @@ pub(crate) mod full_sync;
 pub(crate) mod intervals;
 pub(crate) mod listings;
 pub(crate) mod messages;
-pub(crate) mod status;
-pub(crate) mod survey;
 #[cfg(test)]
 mod tests;

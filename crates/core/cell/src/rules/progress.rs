@@ -1,7 +1,7 @@
 //! Progress of moves, computed from the reports of cohorts' leaders.
 
-use crate::rules::status::{CopyStatus, MoveStatus, ReplicaStatus};
 use crate::rules::wire::LedStatus;
+use skein_api::status::{CopyStatus, MoveStatus, ReplicaStatus};
 use skein_model::{Cohort, HostId, Slice};
 
 /// The progress of a cohort's move. `None` if it is settled. `led` is the report of its leader, if

@@ -5,44 +5,11 @@
 //! describes how a plan is carried out.
 
 use serde::{Deserialize, Serialize};
+use skein_api::recovery::{GroupRecovery, PlannedReplica, RecoveryAction, RecoveryPlan, ReplicaCondition};
 use skein_model::{HostId, RaftGroupId, TxClock};
 use skein_raft::ReplicaSummary;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use xxhash_rust::xxh3::xxh3_64;
-
-/// The distance between the greatest reported term and that of a forced membership. It covers the
-/// elections that only unreachable replicas know of.
-pub(crate) const TERM_GAP: u64 = 1000;
-
-/// The condition of a replica. When a replica is given a second one, the greater one stays.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum ReplicaCondition {
-    /// It runs, and nothing is known against it.
-    Sound,
-    /// It lacks entries that it had acknowledged, because it is an older copy or its log is torn.
-    RolledBack,
-    /// Its data fails a check, or its disk has failed.
-    Damaged,
-    /// It has committed entries that its group's leader lacks. Only an operator may discard it.
-    Diverged,
-    /// An operator has given up its data.
-    Discarded,
-}
-
-impl ReplicaCondition {
-    /// The name in reports.
-    pub fn name(self) -> &'static str {
-        match self {
-            ReplicaCondition::Sound => "sound",
-            ReplicaCondition::RolledBack => "rolled back",
-            ReplicaCondition::Damaged => "damaged",
-            ReplicaCondition::Diverged => "diverged",
-            ReplicaCondition::Discarded => "discarded",
-        }
-    }
-}
 
 /// A peer's report of one of its replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,137 +30,6 @@ pub(crate) struct ExpectedGroup {
     pub(crate) name: String,
     /// Empty if the catalog no longer has the group, but a peer still has a replica.
     pub(crate) hosts: BTreeSet<HostId>,
-}
-
-/// What `skein recover` would do. It is the body of `/admin/recovery`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct RecoveryPlan {
-    /// Identifies the decisions of this plan. Only a plan with the confirmed ID is carried out.
-    pub id: String,
-    /// The groups that need an operator. Empty if there is nothing to recover.
-    pub groups: Vec<GroupRecovery>,
-    /// The unreachable hosts whose directories can never rejoin the cell.
-    pub excluded: BTreeSet<HostId>,
-}
-
-/// The part of a [`RecoveryPlan`] for one cohort, or for the catalog.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct GroupRecovery {
-    /// The Raft group.
-    pub group: RaftGroupId,
-    /// Its name, such as `cohort 3` or `catalog`.
-    pub name: String,
-    /// What happens to it.
-    pub action: RecoveryAction,
-    /// Its reachable replicas.
-    pub replicas: Vec<PlannedReplica>,
-    /// Its hosts that cannot be reached. They may have writes that all others lack.
-    pub unreachable: BTreeSet<HostId>,
-}
-
-/// What a recovery does with a group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "kind", rename_all = "kebab-case")]
-pub enum RecoveryAction {
-    /// One replica becomes the only member, and then refills the others.
-    Force {
-        /// The host of that replica.
-        source: HostId,
-    },
-    /// The group keeps its majority, and only diverged replicas are discarded.
-    Discard,
-    /// The replicas have conflicting writes, and the operator has not said which to keep. A plan
-    /// with this action cannot be carried out.
-    Undecided,
-    /// A resharding has replaced the cohort, so its diverged replicas can only be discarded, and
-    /// the operator has not agreed to that. A plan with this action cannot be carried out.
-    Replaced,
-    /// No reachable peer has a readable replica. The group stays unavailable.
-    NoCopy,
-}
-
-/// A reachable replica in a [`GroupRecovery`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct PlannedReplica {
-    /// Its host.
-    pub host: HostId,
-    /// Its condition.
-    pub condition: ReplicaCondition,
-    /// The latest term that it knows. `None`, as the next two fields, if it cannot be opened.
-    pub term: Option<u64>,
-    /// The number of entries that its log has ever had.
-    pub entries: Option<u64>,
-    /// No write that it has applied has a later timestamp. `None` for the catalog.
-    pub ceiling: Option<TxClock>,
-    /// Whether it is deleted although it may have acknowledged writes that the others lack.
-    pub discard: bool,
-}
-
-impl GroupRecovery {
-    /// The term in which the source becomes the only member.
-    pub(crate) fn forced_term(&self) -> u64 {
-        self.replicas.iter().filter_map(|it| it.term).max().unwrap_or(0).saturating_add(TERM_GAP)
-    }
-
-    /// The hosts whose replicas are discarded.
-    pub fn discarded(&self) -> impl Iterator<Item = HostId> + '_ {
-        self.replicas.iter().filter(|it| it.discard).map(|it| it.host)
-    }
-}
-
-impl RecoveryPlan {
-    /// Why the plan cannot be carried out, and what to do, if so.
-    pub fn obstacle(&self) -> Option<&'static str> {
-        let has_no_copy = |it: &&GroupRecovery| it.action == RecoveryAction::NoCopy;
-        let (without_copy, all) = (self.groups.iter().filter(has_no_copy), self.groups.len());
-        if self.groups.iter().any(|it| it.action == RecoveryAction::Undecided) {
-            Some("replicas have conflicting writes; name the hosts whose data to keep with --keep")
-        } else if self.groups.iter().any(|it| it.action == RecoveryAction::Replaced) {
-            Some(
-                "a resharding has replaced a cohort with conflicting writes, so they cannot be kept; copy \
-                 the directory that has them, and name another host with --keep",
-            )
-        } else if without_copy.clone().any(|it| it.group == RaftGroupId::CATALOG) {
-            Some("no reachable peer has a readable catalog; start a peer that has one, or restore a backup")
-        } else if 0 < all && without_copy.count() == all {
-            Some("no reachable peer has a readable replica; start a peer that has one, or restore a backup")
-        } else {
-            None
-        }
-    }
-
-    /// The text for the audit trail. Without `positions`, it has only the decisions.
-    pub(crate) fn describe(&self, positions: bool) -> String {
-        let mut text = "forced recovery; acknowledged writes may be lost".to_owned();
-        for group in &self.groups {
-            let _ = match group.action {
-                RecoveryAction::Force { source } => write!(text, "\n{} continues from {source}", group.name),
-                RecoveryAction::Discard => write!(text, "\n{} is not forced", group.name),
-                RecoveryAction::Undecided | RecoveryAction::Replaced => {
-                    write!(text, "\n{} has conflicting writes", group.name)
-                }
-                RecoveryAction::NoCopy => write!(text, "\n{} has no replica", group.name),
-            };
-            for PlannedReplica { host, entries, ceiling, discard, .. } in &group.replicas {
-                if let Some(entries) = entries.filter(|_| positions) {
-                    let _ = write!(text, "; {host} had {entries} entries");
-                    if let Some(ceiling) = ceiling {
-                        let _ = write!(text, " and writes up to {}", skein_backup::moment(*ceiling));
-                    }
-                }
-                if *discard {
-                    let _ = write!(text, "; {host} is discarded");
-                }
-            }
-        }
-        for host in &self.excluded {
-            let _ = write!(text, "\nthe directory of {host} is excluded");
-        }
-        text
-    }
 }
 
 /// The replicas of a group that are not discarded, although their committed entries conflict with

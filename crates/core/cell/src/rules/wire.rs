@@ -16,12 +16,12 @@
 //! service APPS     request and answer: what the crate skein-apps defines
 //! ```
 
-use crate::rules::alerts::Alert;
 use crate::rules::api::{TxOutcome, TxStatus};
-use crate::rules::status::ReplicaStatus;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use skein_api::alerts::Alert;
+use skein_api::status::ReplicaStatus;
 use skein_cohort::change_log::{ChangeLogChunk, ChangeLogScope};
 use skein_cohort::two_phase::{Begin, TxRequest, TxState};
 use skein_cohort::{

@@ -5,8 +5,8 @@
 //! address of its own packets to another peer, because that peer can answer to it.
 
 use crate::peer::state::PeerState;
-use crate::rules::alerts::AlertKind;
 use crate::tasks::periodic::Periodic;
+use skein_api::alerts::AlertKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Weak;
 use std::time::Duration;

@@ -4,10 +4,10 @@
 //! lasted for [`GRACE`], so that elections and quick restarts cause no alert.
 
 use crate::peer::state::PeerState;
-use crate::rules::alerts::AlertKind;
 use crate::rules::wire::{self, HostReport, service};
 use crate::tasks::periodic::Periodic;
 use bytes::Bytes;
+use skein_api::alerts::AlertKind;
 use skein_catalog::link::CatalogLink as _;
 use skein_catalog::state::{CatalogState, decide};
 use skein_model::{HostId, RaftGroupId};

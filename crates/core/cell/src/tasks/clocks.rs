@@ -2,8 +2,8 @@
 
 use crate::peer::gossip::fact;
 use crate::peer::state::PeerState;
-use crate::rules::alerts::AlertKind;
 use crate::tasks::periodic::Periodic;
+use skein_api::alerts::AlertKind;
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;

@@ -10,9 +10,9 @@
 
 use crate::peer::gossip::fact;
 use crate::peer::state::PeerState;
-use crate::rules::alerts::AlertKind;
 use crate::tasks::handover::transfer_to_first;
 use crate::tasks::periodic::Periodic;
+use skein_api::alerts::AlertKind;
 use skein_model::{HostId, RaftGroupId};
 use skein_raft::{CommitWait, RaftGroupStatus, ReplicaAddr};
 use skein_storage::log::DiskPace;

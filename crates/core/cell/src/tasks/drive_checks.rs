@@ -3,8 +3,8 @@
 
 use crate::peer::drives::{DEAD_AFTER, Drive, in_words};
 use crate::peer::state::PeerState;
-use crate::rules::alerts::AlertKind;
 use crate::tasks::periodic::Periodic;
+use skein_api::alerts::AlertKind;
 use skein_cohort::RequestError;
 use skein_model::RaftGroupId;
 use std::collections::BTreeMap;

@@ -6,9 +6,9 @@
 
 use crate::peer::drives::{Drive, in_words};
 use crate::peer::state::PeerState;
-use crate::rules::alerts::AlertKind;
 use crate::rules::drives::PRIMARY;
 use crate::tasks::periodic::Periodic;
+use skein_api::alerts::AlertKind;
 use skein_cohort::{Cohort, ReplicaCopy, record_replica};
 use skein_model::failpoint::{self, Step};
 use skein_model::probe::{self, Probe};

@@ -2,7 +2,7 @@
 //! stops, or has a bad disk or clock.
 
 use crate::peer::state::PeerState;
-use crate::rules::leaders::preferred_leaders;
+use skein_api::leaders::preferred_leaders;
 use skein_cohort::Cohort;
 use skein_model::{HostId, StoreId};
 use skein_raft::{MemberStatus, RaftGroupStatus, ReplicaAddr};

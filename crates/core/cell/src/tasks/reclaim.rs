@@ -9,8 +9,8 @@
 use crate::peer::disk_space::DiskSpace;
 use crate::peer::state::PeerState;
 use crate::peer::stopping::stopped;
-use crate::rules::alerts::AlertKind;
 use crate::tasks::periodic::Periodic;
+use skein_api::alerts::AlertKind;
 use skein_cohort::Cohort;
 use skein_model::RaftGroupId;
 use skein_storage::engine::{EngineStats, Keyspace};

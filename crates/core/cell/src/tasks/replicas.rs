@@ -18,7 +18,7 @@ use crate::peer::drives::Drive;
 use crate::peer::marks::Distrust;
 use crate::peer::state::PeerState;
 use crate::peer::stopping::stopped;
-use crate::rules::recovery::ReplicaCondition;
+use skein_api::recovery::ReplicaCondition;
 use skein_catalog::{CatalogState, Command};
 use skein_cohort::{Cohort, CohortOptions, RequestError};
 use skein_model::{Atlas, RaftGroupId, ReplicaId};

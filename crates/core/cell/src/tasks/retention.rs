@@ -5,12 +5,12 @@
 
 use crate::peer::drives::Drive;
 use crate::peer::state::PeerState;
-use crate::rules::alerts::AlertKind;
 use crate::rules::api::TxOutcome;
 use crate::rules::retention::Ages;
 use crate::rules::table_events::DroppedTable;
 use crate::tasks::periodic::Periodic;
 use crate::tasks::transactions;
+use skein_api::alerts::AlertKind;
 use skein_cohort::{Cohort, RequestError};
 use skein_model::apps::APP_TABLES;
 use skein_model::planted::{self, Bug};

@@ -2,10 +2,11 @@
 //! were. Everything runs on one thread, so an image shows all drives at one moment.
 
 use crate::peers::{Peers, TABLE, hosts, key, soon, value, whole_table};
+use skein_api::alerts::AlertKind;
 use skein_catalog::KeyExpect;
 use skein_cell::{
-    AlertKind, Cell, CellOptions, DirectoryRecovery, DriveChange, DriveChangeError, DriveState, DriveTable,
-    Readiness, RequestError,
+    Cell, CellOptions, DirectoryRecovery, DriveChange, DriveChangeError, DriveState, DriveTable, Readiness,
+    RequestError,
 };
 use skein_model::{CellId, HostId};
 use skein_storage::disk::Disk;

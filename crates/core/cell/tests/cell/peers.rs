@@ -1,8 +1,9 @@
 //! Peers for tests, and functions to start, stop and query them.
 
 use bytes::Bytes;
+use skein_api::status::Health;
 use skein_cell::{
-    Cell, CellOptions, CopyRate, Health, MemoryBudget, RequestError, ScanRequest, ScanWindow, TxOutcome,
+    Cell, CellOptions, CopyRate, MemoryBudget, RequestError, ScanRequest, ScanWindow, TxOutcome,
 };
 use skein_model::{
     CellId, Cohort, ContentType, HostId, Order, Pick, RowOp, Slice, StoreId, TableId, Transaction, TxClock,
@@ -220,7 +221,7 @@ impl Peers {
         self.until("the peers have met", |peers| {
             peers.cells.values().all(|cell| {
                 let known = cell.peers();
-                let up = |peer: &&skein_cell::PeerStatus| {
+                let up = |peer: &&skein_api::status::PeerStatus| {
                     peer.health == Health::Healthy && peer.http_addr.is_some() && peer.connected
                 };
                 count <= known.iter().filter(up).count()

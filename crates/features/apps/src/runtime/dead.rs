@@ -3,10 +3,10 @@
 use super::{Apps, step_deadline, with_prefix};
 use crate::rules::error::AppError;
 use crate::rules::rows::{Event, decode};
-use crate::rules::status::DeadEvent;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
+use skein_api::apps::DeadEvent;
 use skein_cell::{ScanRequest, ScanRow};
 use skein_model::apps::{App, ChangedValue, EventKey, RowChange};
 use skein_model::system_tables::DEAD_LETTERS;

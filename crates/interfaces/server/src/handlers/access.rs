@@ -9,7 +9,7 @@ use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::versions::{unless_known, version_wanted};
 use crate::state::view::View;
 use http::Response;
-use serde::{Deserialize, Serialize};
+use skein_api::access::{NewTokenBody, TokenBody, UserBody};
 use skein_catalog::AccessChange;
 use skein_cell::AccessChanged;
 use skein_model::TxClock;
@@ -47,26 +47,6 @@ fn told(changed: &AccessChanged) -> Response<Body> {
     response
 }
 
-/// A user and its tokens.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct UserBody {
-    /// The user's name.
-    pub user: String,
-    /// Its tokens.
-    pub tokens: Vec<TokenBody>,
-}
-
-/// A token, without its secret. Times are in microseconds since 1970.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct TokenBody {
-    /// Its ID.
-    pub id: String,
-    /// When it was added.
-    pub created: u64,
-    /// When it expires, if ever.
-    pub ends: Option<u64>,
-}
-
 /// GET of the users and their tokens.
 pub(crate) fn tokens(view: &View<'_>) -> Answer {
     let access = view.access();
@@ -85,30 +65,6 @@ pub(crate) fn tokens(view: &View<'_>) -> Answer {
     // Strings, numbers and lists of them always have a JSON form.
     let bytes = serde_json::to_vec(&users).map_err(|why| Problem::new(Kind::Internal, why.to_string()))?;
     Ok(whole(JSON, bytes))
-}
-
-/// The body of a POST: a token to add. The client draws the secret, so it never leaves the client.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct NewTokenBody {
-    /// The name of its user.
-    pub user: String,
-    /// What the access list shall say about the user, if it is new.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub may: Option<String>,
-    /// The ID of the token.
-    pub id: String,
-    /// The SHA-256 of its secret, in hexadecimal digits.
-    pub sha256: String,
-    /// When it expires, if ever, in microseconds since 1970.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ends: Option<u64>,
-    /// The ID of the token that it replaces.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub replaces: Option<String>,
-    /// When that one expires at the latest, in microseconds since 1970.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub until: Option<u64>,
 }
 
 /// POST of a token.

@@ -4,8 +4,6 @@ mod admin;
 mod calls;
 mod work;
 
-pub use admin::{AppInfo, Cleared, ReplayPage, VersionInfo};
-
 use crate::http::headers::RequestHeaders;
 use crate::http::problem::Answer;
 use crate::http::request_body::RequestBody;

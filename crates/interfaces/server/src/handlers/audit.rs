@@ -3,18 +3,7 @@
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::http::reply::{JSON, whole};
 use crate::state::view::View;
-use serde::{Deserialize, Serialize};
-
-/// A change of the atlas, the schema, the users or the members.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct ChangeBody {
-    /// When it was made, in microseconds since 1970.
-    pub time: u64,
-    /// The user that made it.
-    pub user: String,
-    /// What has changed. Texts are shown by the fields that were removed and added.
-    pub change: String,
-}
+use skein_api::audit::ChangeBody;
 
 /// GET of the changes, the oldest first.
 pub(crate) async fn get(view: &View<'_>) -> Answer {

@@ -12,8 +12,8 @@ use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::route::{GeoRoute, Verb};
 use crate::http::versions::{FACT_BYTES_MAX, unless_known, version_wanted};
 use crate::state::view::View;
-use serde::{Deserialize, Serialize};
-use skein_catalog::geo::document::GeoDocument;
+use skein_api::geo::document::GeoDocument;
+use skein_api::geo::status::GeoLine;
 use skein_catalog::geo::group::GeoGroup;
 use skein_cell::geo::QUESTION_BYTES_MAX;
 use skein_model::TableId;
@@ -22,24 +22,9 @@ use skein_model::access::Action;
 /// What a request of a link counts for in the memory budget until the size of its answer is known.
 const LINK_RESERVED_BYTES: usize = 256 << 10;
 
-/// A group in the list.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GeoLine {
-    /// Its name.
-    pub name: String,
-    /// The name of this cell in it.
-    pub cell: String,
-    /// The names of the other cells.
-    pub others: Vec<String>,
-    /// How many documents it has had in this cell.
-    pub version: u64,
-}
-
-impl GeoLine {
-    fn of(group: &GeoGroup) -> GeoLine {
-        let others = group.others().cloned().collect();
-        GeoLine { name: group.name.clone(), cell: group.me.clone(), others, version: group.number }
-    }
+fn geo_line(group: &GeoGroup) -> GeoLine {
+    let others = group.others().cloned().collect();
+    GeoLine { name: group.name.clone(), cell: group.me.clone(), others, version: group.number }
 }
 
 pub(crate) async fn answer(
@@ -52,7 +37,7 @@ pub(crate) async fn answer(
 ) -> Answer {
     match (route, verb) {
         (GeoRoute::Link, _) => link(view, name, headers, body).await,
-        (GeoRoute::List, _) => json(&view.groups().iter().map(|it| GeoLine::of(it)).collect::<Vec<_>>()),
+        (GeoRoute::List, _) => json(&view.groups().iter().map(|it| geo_line(it)).collect::<Vec<_>>()),
         (GeoRoute::Document, Verb::Put) => put(view, name, headers, body).await,
         (GeoRoute::Document, Verb::Delete) => remove(view, name, headers).await,
         (GeoRoute::Document, _) => {
@@ -107,7 +92,7 @@ async fn document(
 async fn put(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer {
     let if_version = version_wanted(headers, "the group", view.group(name).map_or(0, |it| it.number))?;
     let group = view.put_group(name, document(view, headers, body).await?, if_version).await?;
-    let mut response = json(&GeoLine::of(&group))?;
+    let mut response = json(&geo_line(&group))?;
     put_version_tag(&mut response, group.number);
     Ok(response)
 }
@@ -118,7 +103,7 @@ async fn remove(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>) -> An
         return Err(Problem::bad_request("A DELETE of a group takes no condition. Nothing changed."));
     }
     json(&match view.remove_group(name).await? {
-        Some(group) => GeoLine::of(&group),
+        Some(group) => geo_line(&group),
         None => GeoLine {
             name: name.to_owned(),
             cell: "the restored cell".to_owned(),

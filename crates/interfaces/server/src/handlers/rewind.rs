@@ -3,7 +3,7 @@
 
 use crate::handlers::backups::{message, not_from_skein};
 use crate::handlers::row::{RowName, aborted, unchanged};
-use crate::handlers::tables::{RewindBody, answer};
+use crate::handlers::tables::answer;
 use crate::http::headers::RequestHeaders;
 use crate::http::params::{Place, encode, key_bytes, pairs, time, unknown_parameter};
 use crate::http::problem::{Answer, Problem};
@@ -12,6 +12,7 @@ use crate::http::value::{checked_value, content_type_of};
 use crate::state::view::View;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use skein_api::tables::RewindBody;
 use skein_backup::block;
 use skein_backup::source::Replacement;
 use skein_cell::{ScanRequest, ScanRow, ScanWindow, TxOutcome};

@@ -3,9 +3,9 @@
 
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::http::reply::{JSON, whole};
-use crate::operating::{Diagnosis, diagnose};
 use crate::state::view::View;
-use skein_cell::CellStatus;
+use skein_api::operating::{Diagnosis, diagnose};
+use skein_api::status::CellStatus;
 
 #[derive(serde::Serialize)]
 struct StatusBody {
@@ -25,9 +25,10 @@ pub(crate) async fn status(view: &View<'_>) -> Answer {
 
 #[cfg(test)]
 mod tests {
-    use skein_cell::{
-        Alert, AlertKind, CatalogStatus, CellStatus, CohortState, CohortStatus, MoveStatus, ReplicaStatus,
-        ReportedAlert, ReshardStatus,
+    use skein_api::alerts::{Alert, AlertKind};
+    use skein_api::status::{
+        CatalogStatus, CellStatus, CohortState, CohortStatus, MoveStatus, ReplicaStatus, ReportedAlert,
+        ReshardStatus,
     };
     use skein_model::{CellId, HostId, RaftGroupId, StoreId};
     use std::collections::BTreeSet;

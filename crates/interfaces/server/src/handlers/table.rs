@@ -2,7 +2,7 @@
 
 use crate::handlers::schema::invalid;
 use crate::handlers::table_names;
-use crate::handlers::tables::{TableEventBody, answer};
+use crate::handlers::tables::answer;
 use crate::http::body::Body;
 use crate::http::conditions::refuse_conditions_of_rows;
 use crate::http::headers::{RequestHeaders, clip};
@@ -12,6 +12,7 @@ use crate::http::reply::{JSON, whole};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::state::view::View;
 use http::{Response, StatusCode};
+use skein_api::tables::TableEventBody;
 use skein_cell::{DroppedTable, PutSchemaError, TableError, TablePut, TableSpec};
 use skein_model::{TableId, TableSettings, TxClock};
 use std::collections::BTreeMap;

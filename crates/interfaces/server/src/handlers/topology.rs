@@ -9,7 +9,7 @@ use crate::state::view::View;
 use http::StatusCode;
 use http::header::{CACHE_CONTROL, ETAG, HeaderValue};
 use serde::{Deserialize, Serialize};
-use skein_cell::{CatalogStatus, CellStatus};
+use skein_api::status::{CatalogStatus, CellStatus};
 use skein_model::access::{Principal, TableRef};
 use skein_model::{CellId, HostId, Schema, TableId, TxClock};
 use std::collections::{BTreeMap, BTreeSet};
@@ -130,7 +130,7 @@ pub(crate) async fn topology(view: &View<'_>, headers: &RequestHeaders<'_>) -> A
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skein_cell::CatalogMember;
+    use skein_api::status::CatalogMember;
 
     fn body() -> TopologyBody {
         let member = CatalogMember {

@@ -3,9 +3,9 @@
 //! One row holds the schedule and the time of the next run. Every server watches it. A server
 //! claims a run by advancing that time with a conditional write, so only one of them gets it.
 
-use crate::operating::{self, BalanceSchedule, Balanced, Balancing};
 use crate::state::State;
 use bytes::Bytes;
+use skein_api::operating::{self, BalanceSchedule, Balanced, Balancing};
 use skein_cell::{RequestError, TxOutcome};
 use skein_model::system_tables::BALANCE_SCHEDULE;
 use skein_model::{Cohort, ContentType, RowOp, Transaction, TxClock, Value, WriteOp};

@@ -7,8 +7,9 @@ use crate::http::problem::{Answer, Kind, Problem};
 use crate::state::State;
 use crate::state::logins::{Issuers, Rejection};
 use http::header::{HeaderValue, WWW_AUTHENTICATE};
+use skein_api::access::hash;
 use skein_catalog::CatalogState;
-use skein_model::access::{AccessState, AccessToken, Action, Principal, SecretHash, TableRef};
+use skein_model::access::{AccessState, AccessToken, Action, Principal, TableRef};
 use skein_model::{TableId, TxClock, VersionInfo};
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -17,14 +18,6 @@ use tokio::sync::watch;
 
 /// After so many tokens that are not valid, the server closes the connection.
 const REFUSALS_MAX: u32 = 10;
-
-/// The SHA-256 of a token's secret.
-pub fn hash(token: &AccessToken) -> SecretHash {
-    let digest = ring::digest::digest(&ring::digest::SHA256, token.secret.as_bytes());
-    let mut hash = [0; 32];
-    hash.copy_from_slice(digest.as_ref());
-    SecretHash(hash)
-}
 
 impl State {
     /// Whether every request needs a user.

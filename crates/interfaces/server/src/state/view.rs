@@ -17,12 +17,13 @@ use crate::http::problem::{Answer, Kind, Problem};
 use crate::state::State;
 use crate::state::users::{Authors, LongRead};
 use bytes::Bytes;
+use skein_api::alerts::Alert;
+use skein_api::status::{CellStatus, PeerReclaim};
 use skein_catalog::{AccessChange, AuditRecord, Freshness, KeyEntry, KeyExpect, Outcome};
 use skein_cell::{
-    AccessChanged, Alert, Cell, CellStatus, DriveChange, DriveChangeError, DriveStatus, DroppedTable,
-    HostWeight, MemoryBudget, PeerReclaim, PutAtlasError, PutSchemaError, ReadReply, Readiness, RequestError,
-    RequestPhase, Scan, ScanRequest, TableError, TableInfo, TablePut, TableSpec, TxOutcome, TxStatus, Watch,
-    WatchRequest,
+    AccessChanged, Cell, DriveChange, DriveChangeError, DriveStatus, DroppedTable, HostWeight, MemoryBudget,
+    PutAtlasError, PutSchemaError, ReadReply, Readiness, RequestError, RequestPhase, Scan, ScanRequest,
+    TableError, TableInfo, TablePut, TableSpec, TxOutcome, TxStatus, Watch, WatchRequest,
 };
 use skein_model::access::{AccessState, Action, FIRST_ADMIN, Forbidden, NewToken, Principal, TableRef};
 use skein_model::system_tables::OUTCOMES;
@@ -649,7 +650,7 @@ impl View<'_> {
         &self,
         keep: &[HostId],
         confirmed: Option<&str>,
-    ) -> Answer<Result<skein_cell::RecoveryPlan, skein_cell::RecoveryError>> {
+    ) -> Answer<Result<skein_api::recovery::RecoveryPlan, skein_cell::RecoveryError>> {
         self.check(&Action::Operate)?;
         let cell = self.cell_for_user();
         Ok(match confirmed {

@@ -5,7 +5,7 @@ use crate::support::shared::problem_saying;
 use crate::support::wire::{Connection, ask, head};
 use crate::support::{Server, within};
 use serde_json::{Value, json};
-use skein_cell::AlertKind;
+use skein_api::alerts::AlertKind;
 use std::time::Duration;
 
 #[test]
@@ -19,7 +19,7 @@ fn problems_are_explained_in_the_words_of_the_manual() {
         manual.split("| alert | meaning | what to do |\n").nth(1).unwrap().split("\n\n").next().unwrap();
     let mut found: Vec<&str> = table.lines().skip(1).collect();
     let mut wanted = AlertKind::ALL.map(|kind| {
-        let (meaning, action) = skein_server::operating::explain(kind);
+        let (meaning, action) = skein_api::operating::explain(kind);
         format!("| `{}` | {meaning} | {action} |", kind.name())
     });
     found.sort_unstable();

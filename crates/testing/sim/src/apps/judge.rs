@@ -3,7 +3,8 @@
 use super::{Asked, Json, Ledger, PAIR, STOCKS, number, parsed, text};
 use crate::tally::Tally;
 use serde_json::json;
-use skein_apps::{AppError, Called, DeadEvent, RunId};
+use skein_api::apps::DeadEvent;
+use skein_apps::{AppError, Called, RunId};
 use skein_model::{TxClock, Value};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,7 +3,7 @@
 use crate::rng::Rng;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use skein_catalog::geo::document::GeoMember;
+use skein_api::geo::document::GeoMember;
 use skein_cell::geo::Links;
 use skein_model::locked;
 use std::collections::{BTreeMap, BTreeSet};

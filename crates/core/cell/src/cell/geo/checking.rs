@@ -6,17 +6,18 @@ use super::source::{CHUNK_BYTES, GeoCut, malformed};
 use super::{GeoError, copied_scan, step_deadline};
 use crate::cell::Cell;
 use crate::rules::geo::compare::{
-    BUCKETS_MAX, BothMarks, CheckAnswer, CheckQuestion, DifferenceKind, KeySpan, RowHashing, RowVerdict,
-    SPAN_ROWS, SeenVersion, SpanExtent, SpanWanted, SuspectRow, unsent_after,
+    BUCKETS_MAX, BothMarks, CheckAnswer, CheckQuestion, KeySpan, RowHashing, RowVerdict, SPAN_ROWS,
+    SeenVersion, SpanExtent, SpanWanted, SuspectRow, unsent_after,
 };
-use crate::rules::geo::findings::{
-    CheckProgress, CheckRequest, CheckResult, CheckStep, RowDifference, named_row, row_name,
-};
+use crate::rules::geo::findings::{named_row, row_name};
 use crate::rules::geo::intervals::BYTES_MAX;
 use crate::rules::geo::messages::{Copied, LinkAnswer, Question};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, OptionFuture, join, try_join_all};
-use skein_catalog::geo::document::Share;
+use skein_api::geo::checks::{
+    CheckProgress, CheckRequest, CheckResult, CheckStep, DifferenceKind, RowDifference,
+};
+use skein_api::geo::document::Share;
 use skein_catalog::geo::group::GeoGroup;
 use skein_cohort::RequestError;
 use skein_model::{Expect, KeyRange, Precedes, RowOp, TxClock};

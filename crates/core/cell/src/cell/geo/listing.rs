@@ -11,8 +11,7 @@ use crate::rules::geo::findings::{escape, named_row, row_name, unescape};
 use crate::rules::geo::full_sync::DivergentWriteRecord;
 use crate::rules::geo::intervals::BYTES_MAX;
 use crate::rules::geo::listings::{
-    DecidedDivergentWrite, DivergentWriteDecision, DivergentWriteEntry, GeoListing, ListPage, ListedConflict,
-    ListedDivergentWrite, listed_conflict, listed_divergent_write, open_divergent_writes,
+    DivergentWriteEntry, ListPage, listed_conflict, listed_divergent_write, open_divergent_writes,
 };
 use crate::rules::geo::messages::{LinkAnswer, Question};
 use crate::rules::uploads::LargeRow;
@@ -20,6 +19,9 @@ use crate::rules::wire;
 use crate::rules::wire::to_value;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
+use skein_api::geo::listings::{
+    DecidedDivergentWrite, DivergentWriteDecision, GeoListing, ListedConflict, ListedDivergentWrite,
+};
 use skein_catalog::geo::group::GeoGroup;
 use skein_cohort::RequestError;
 use skein_model::system_tables::{CONFLICTS, DIVERGENT_WRITES};

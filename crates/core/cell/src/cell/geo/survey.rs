@@ -7,9 +7,9 @@ use crate::rules::api::ScanRequest;
 use crate::rules::geo::messages::{
     ANSWER_BYTES_MAX, LinkAnswer, LinkReply, LinkRequest, Question, pack, unpack,
 };
-use crate::rules::geo::survey::{CellRoutes, CohortRoute, GeoPlan, MemberPlan, RangePlan};
 use futures_util::future::{BoxFuture, join, join_all};
-use skein_catalog::geo::document::{GeoDocument, GeoMember, Share};
+use skein_api::geo::document::{GeoDocument, GeoMember, Share};
+use skein_api::geo::survey::{CellRoutes, CohortRoute, GeoPlan, MemberPlan, RangePlan};
 use skein_catalog::geo::group::{GeoGroup, digest};
 use skein_catalog::geo::state::GeoChange;
 use skein_catalog::{CatalogError, Refusal};

@@ -7,13 +7,13 @@ use crate::rules::geo::full_sync::RangeSync;
 use crate::rules::geo::intervals::{BYTES_MAX, ROWS_MAX};
 use crate::rules::geo::messages::Question;
 use futures_util::future::BoxFuture;
-use serde::{Deserialize, Serialize};
+use skein_api::geo::status::NewWriter;
 use skein_catalog::geo::group::{GeoGroup, GeoRange, WriterChange};
 use skein_catalog::geo::state::GeoChange;
 use skein_catalog::geo::watermarks::Watermarks;
 use skein_model::{Expect, RowOp, TableId, WriteOp};
 use skein_storage::rows::ScanRow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -24,18 +24,6 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 const LAG_MAX: Duration = Duration::from_secs(15);
 /// The interval at which a take-over checks whether it has all writes of the lost cells.
 const LOOK: Duration = Duration::from_millis(50);
-
-/// A range that has a new writer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct NewWriter {
-    /// The table, and the keys unless it is whole.
-    pub range: String,
-    /// The cell that accepts its writes now.
-    pub writer: String,
-    /// For each earlier writer, the time up to which the new one has its writes.
-    pub has_until: BTreeMap<String, u64>,
-}
 
 impl Cell {
     /// Makes another cell the writer of the ranges that this one writes, or of those of one table.

@@ -6,12 +6,12 @@
 use super::{IndexQuery, KEY_BYTES_AT_ONCE};
 use crate::cell::{Cell, step_deadline};
 use crate::peer::state::PeerState;
-use crate::rules::alerts::AlertKind;
 use crate::rules::api::ScanRequest;
 use crate::rules::indexes::{IndexBuild, IndexState, TableIndexes};
 use crate::tasks::periodic::Periodic;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use skein_api::alerts::AlertKind;
 use skein_cohort::{Cohort, RequestError};
 use skein_model::index::{Index, split_key};
 use skein_model::system_tables::INDEX_STATES;

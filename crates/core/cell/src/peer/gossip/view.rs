@@ -1,9 +1,9 @@
 //! What this peer knows about the others from gossip. All of it may be out of date, so nothing that
 //! must not be wrong may depend on it.
 
-use crate::rules::facts::{FactValue, fact};
-use crate::rules::status::Health;
+use crate::rules::facts::{decode_fact, fact};
 use bytes::Bytes;
+use skein_api::status::{FactValue, Health};
 use skein_gossip::GossipNode;
 use skein_gossip::health::State;
 use skein_model::HostId;
@@ -60,10 +60,7 @@ impl PeerFacts {
 
     /// The facts that other programs have published there.
     pub(crate) fn published(&self) -> BTreeMap<String, FactValue> {
-        self.published
-            .iter()
-            .filter_map(|(name, value)| Some((name.clone(), FactValue::decode(value)?)))
-            .collect()
+        self.published.iter().filter_map(|(name, value)| Some((name.clone(), decode_fact(value)?))).collect()
     }
 }
 
@@ -145,7 +142,7 @@ impl View {
             draining: text(fact::DRAIN) == Some("1"),
             leads_last: text(fact::LEADS_LAST) == Some("1"),
             seen: text(fact::SEEN).and_then(|text| text.parse().ok()),
-            disk_free: match record.get(fact::DISK_FREE).and_then(FactValue::decode) {
+            disk_free: match record.get(fact::DISK_FREE).and_then(decode_fact) {
                 Some(FactValue::Int(bytes)) => bytes.try_into().ok(),
                 _ => None,
             },

@@ -5,6 +5,7 @@ use super::listings::{DivergentWriteEntry, ListPage};
 use super::messages::at_most;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use skein_api::geo::checks::DifferenceKind;
 use skein_catalog::geo::watermarks::Watermarks;
 use skein_model::{Conflict, ContentType, KeyRange, Lifetime, Origin, TxClock, Value};
 use std::collections::{BTreeMap, BTreeSet};
@@ -281,29 +282,6 @@ impl KeySpan {
     }
 }
 
-/// How a row differs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum DifferenceKind {
-    /// This cell has no version of it.
-    MissingHere,
-    /// This cell has an older version.
-    OlderHere,
-    /// The other cell has no version of it.
-    MissingThere,
-    /// The other cell has an older version.
-    OlderThere,
-    /// The cells have different values from the same write.
-    Damaged,
-}
-
-impl DifferenceKind {
-    /// Whether a repair in this cell removes the difference.
-    pub fn is_repaired_here(self) -> bool {
-        matches!(self, DifferenceKind::MissingHere | DifferenceKind::OlderHere)
-    }
-}
-
 /// The result of comparing one row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RowVerdict {
@@ -346,10 +324,10 @@ pub(crate) fn unsent_after(ahead: &Watermarks, behind: &Watermarks) -> Option<Tx
 
 #[cfg(test)]
 mod tests {
-    use super::DifferenceKind::*;
     use super::*;
     use crate::rules::geo::messages::{QUESTION_BYTES_MAX, pack, unpack};
     use proptest::prelude::*;
+    use skein_api::geo::checks::DifferenceKind::*;
     use skein_model::SiteId;
 
     const HASHING: RowHashing = RowHashing { secret: [1, 2], deep: true, live_at: TxClock(5_000_000) };

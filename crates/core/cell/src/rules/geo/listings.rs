@@ -4,6 +4,7 @@ use super::findings::row_name;
 use super::full_sync::DivergentWriteRecord;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use skein_api::geo::listings::{ListedConflict, ListedDivergentWrite, ListedWrite};
 use skein_catalog::geo::group::GeoGroup;
 use skein_model::{Conflict, Origin, TableId, Value};
 use std::collections::BTreeMap;
@@ -52,77 +53,6 @@ pub(crate) fn open_divergent_writes(
         entries
     };
     rows.into_values().map(open).filter(|entries| !entries.is_empty()).collect()
-}
-
-/// A page of a list that all cells of a group contribute to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GeoListing<T> {
-    /// The entries. A page may be empty although more follow.
-    pub entries: Vec<T>,
-    /// Asks for the next page.
-    pub next: Option<String>,
-    /// The cells that did not answer, with the reasons.
-    pub missing: BTreeMap<String, String>,
-}
-
-/// A client's write.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ListedWrite {
-    /// The cell that accepted it.
-    pub cell: String,
-    /// Its time there, which as `Read-TxClock` reads its value.
-    pub time: u64,
-    /// Its origin, `TIME@SITE`.
-    pub origin: String,
-}
-
-/// Two writes of a row, of which neither client saw the other.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ListedConflict {
-    /// `TABLE/KEY`.
-    pub row: String,
-    /// The write that counts.
-    pub winner: ListedWrite,
-    /// The other one.
-    pub loser: ListedWrite,
-}
-
-/// A write that a cell accepted after another one had taken over.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ListedDivergentWrite {
-    /// `TABLE/KEY`.
-    pub row: String,
-    /// Where and when it was written.
-    pub written: ListedWrite,
-    /// The type of its value; `None` for a deletion.
-    pub content_type: Option<String>,
-    /// Its value, if that is UTF-8.
-    pub value: Option<String>,
-    /// Any other value, with the escapes of URLs.
-    pub escaped_value: Option<String>,
-}
-
-/// What to do with divergent writes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct DivergentWriteDecision {
-    /// Whether to write them again. Otherwise they are dropped.
-    pub take: bool,
-    /// Only those of this row, `TABLE/KEY`.
-    pub row: Option<String>,
-    /// The [next page](GeoListing::next).
-    pub from: Option<String>,
-}
-
-/// What has become of the divergent writes of a row.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct DecidedDivergentWrite {
-    /// `TABLE/KEY`.
-    pub row: String,
-    /// Why they are still open.
-    pub refused: Option<String>,
 }
 
 fn listed_write(group: &GeoGroup, origin: Origin) -> ListedWrite {

@@ -7,13 +7,13 @@
 
 use super::compare::{CheckAnswer, CheckQuestion};
 use super::copies::Receipt;
-use super::survey::CellRoutes;
 use crate::rules::wire;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use skein_catalog::geo::document::{GeoMember, Layout};
+use skein_api::geo::document::{GeoMember, Layout};
+use skein_api::geo::survey::CellRoutes;
 use skein_catalog::geo::group::Lineage;
 use skein_catalog::geo::watermarks::{Home, Watermarks};
 use skein_model::large::{LargeManifest, UploadId};

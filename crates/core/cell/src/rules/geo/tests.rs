@@ -3,7 +3,7 @@ use super::full_sync::{RangeSync, RowHead, SyncAction};
 use super::intervals::{IntervalBuilder, ROWS_MAX};
 use super::messages::{Copied, LinkAnswer, LinkRequest, pack, unpack};
 use proptest::prelude::*;
-use skein_catalog::geo::document::{GeoDocument, GeoMember, SharedTable};
+use skein_api::geo::document::{GeoDocument, GeoMember, SharedTable};
 use skein_catalog::geo::group::{GeoGroup, WriterChange};
 use skein_catalog::geo::state::{Admission, GeoChange, GeoState};
 use skein_catalog::geo::watermarks::{Home, Watermarks};

@@ -1,6 +1,7 @@
-use super::RecoveryAction::{Discard, Force, NoCopy, Undecided};
-use super::ReplicaCondition::{Damaged, Discarded, Diverged, RolledBack, Sound};
 use super::*;
+use skein_api::recovery::RecoveryAction::{Discard, Force, NoCopy, Undecided};
+use skein_api::recovery::ReplicaCondition::{Damaged, Discarded, Diverged, RolledBack, Sound};
+use skein_api::recovery::TERM_GAP;
 use skein_model::ReplicaId;
 use skein_raft::Lineage;
 

@@ -1,8 +1,10 @@
 //! Checks and repairs, and the lists of conflicts and strays.
 
 use super::world::{self, CARTS, ORDERS, World, eventually, json, rows, soon};
-use skein_cell::geo::{CheckProgress, CheckRequest, DifferenceKind, DivergentWriteDecision};
-use skein_cell::{AlertKind, Cell};
+use skein_api::alerts::AlertKind;
+use skein_api::geo::checks::{CheckProgress, CheckRequest, DifferenceKind};
+use skein_api::geo::listings::DivergentWriteDecision;
+use skein_cell::Cell;
 use skein_model::{Lifetime, Origin, RowOp, TableId, TxClock, WriteOp};
 use skein_storage::rows::Rows;
 use std::collections::BTreeMap;

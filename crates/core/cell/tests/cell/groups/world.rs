@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use skein_catalog::geo::document::{GeoDocument, GeoMember, SharedTable};
+use skein_api::geo::document::{GeoDocument, GeoMember, SharedTable};
 use skein_cell::geo::Links;
 use skein_cell::{Cell, CellOptions, RequestError, ScanRequest, TxOutcome};
 use skein_model::{

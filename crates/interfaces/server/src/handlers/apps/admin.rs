@@ -9,70 +9,25 @@ use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::route::{AppRoute, Verb};
 use crate::http::versions::version_wanted;
 use crate::state::view::View;
-use serde::{Deserialize, Serialize};
+use skein_api::apps::{AppInfo, Cleared, ReplayPage, VersionInfo};
 use skein_apps::{AppDocument, Upload, describe};
 use skein_model::access::Action;
 use skein_model::apps::App;
 use skein_model::limits::VALUE_BYTES_MAX;
 
-/// An app, as its administrator sees it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct AppInfo {
-    /// Its name.
-    pub name: String,
-    /// The version in force.
-    pub version: u64,
-    /// Its handlers in one line.
-    pub handlers: String,
-    /// Whether it has code that the peers run themselves.
-    pub built_in: bool,
-    /// What it says about itself.
-    pub manifest: AppDocument,
-    /// The versions that are kept, the oldest first.
-    pub versions: Vec<VersionInfo>,
-}
-
-/// A version of an app.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VersionInfo {
-    /// Its number.
-    pub version: u64,
-    /// When it was put in force, in microseconds since 1970.
-    pub time: u64,
-}
-
-/// The answer to a request to retry or drop dead events.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cleared {
-    /// Their number.
-    pub events: usize,
-}
-
-/// One step of a replay.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReplayPage {
-    /// The number of rows that have become events.
-    pub rows: usize,
-    /// The next value of the parameter `from`, with its escapes. `None` at the end.
-    pub next: Option<String>,
-}
-
-impl AppInfo {
-    fn of(app: &App) -> AppInfo {
-        AppInfo {
-            name: app.name.clone(),
-            version: app.version.number,
-            handlers: describe(&app.version),
-            built_in: app.version.code.is_some(),
-            manifest: AppDocument::of(&app.version.manifest),
-            versions: app.versions().map(|it| VersionInfo { version: it.number, time: it.time.0 }).collect(),
-        }
+fn app_info(app: &App) -> AppInfo<AppDocument> {
+    AppInfo {
+        name: app.name.clone(),
+        version: app.version.number,
+        handlers: describe(&app.version),
+        built_in: app.version.code.is_some(),
+        manifest: AppDocument::of(&app.version.manifest),
+        versions: app.versions().map(|it| VersionInfo { version: it.number, time: it.time.0 }).collect(),
     }
 }
 
 fn shown(app: &App) -> Answer {
-    let mut response = json(&AppInfo::of(app))?;
+    let mut response = json(&app_info(app))?;
     put_version_tag(&mut response, app.version.number);
     Ok(response)
 }
@@ -90,7 +45,7 @@ pub(super) async fn answer(
     }
     let apps = match (route, verb) {
         (AppRoute::List, _) => {
-            return json(&view.all_apps()?.iter().map(|it| AppInfo::of(it)).collect::<Vec<_>>());
+            return json(&view.all_apps()?.iter().map(|it| app_info(it)).collect::<Vec<_>>());
         }
         (AppRoute::Document, Verb::Put) => return put(view, name, headers, body).await,
         (AppRoute::Document | AppRoute::Status, Verb::Get | Verb::Head) => view.apps(&Action::Observe)?,

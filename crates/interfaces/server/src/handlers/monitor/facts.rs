@@ -7,7 +7,8 @@ use crate::http::reply::empty;
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::state::view::View;
 use http::StatusCode;
-use skein_cell::{FactError, FactValue};
+use skein_api::status::FactValue;
+use skein_cell::FactError;
 use std::time::Duration;
 
 pub(super) async fn put(

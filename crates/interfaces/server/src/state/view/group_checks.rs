@@ -3,9 +3,9 @@
 
 use super::View;
 use crate::http::problem::Answer;
-use skein_cell::geo::{
-    CheckRequest, CheckStep, DecidedDivergentWrite, DivergentWriteDecision, GeoListing, ListedConflict,
-    ListedDivergentWrite, PeerSums,
+use skein_api::geo::checks::{CheckRequest, CheckStep, PeerSums};
+use skein_api::geo::listings::{
+    DecidedDivergentWrite, DivergentWriteDecision, GeoListing, ListedConflict, ListedDivergentWrite,
 };
 use skein_model::TxClock;
 use skein_model::access::Action;

@@ -3,9 +3,10 @@
 use super::View;
 use crate::http::problem::Answer;
 use bytes::Bytes;
-use skein_catalog::geo::document::GeoDocument;
+use skein_api::geo::document::GeoDocument;
+use skein_api::geo::status::{GeoStatus, NewWriter};
+use skein_api::geo::survey::{CellRoutes, GeoPlan};
 use skein_catalog::geo::group::GeoGroup;
-use skein_cell::geo::{CellRoutes, GeoPlan, GeoStatus, NewWriter};
 use skein_model::TableId;
 use skein_model::access::Action;
 use std::collections::BTreeSet;

@@ -3,12 +3,13 @@
 
 use super::View;
 use crate::http::problem::{Answer, Kind, Problem};
-use crate::operating::{BalanceSchedule, Balancing};
 use crate::state::metrics::resident_bytes;
 use crate::state::monitor::Monitor;
 use bytes::Bytes;
 use metrics::gauge;
-use skein_cell::{FactError, FactValue, PeerStatus, query};
+use skein_api::operating::{BalanceSchedule, Balancing};
+use skein_api::status::{FactValue, PeerStatus};
+use skein_cell::{FactError, query};
 use skein_model::access::Action;
 use skein_model::{HostId, TableId};
 use skein_transport::CallError;

@@ -1,8 +1,9 @@
 //! Whether a cell is well, what to do if it is not, and how many peers may fail.
 
-use super::count;
+use crate::alerts::{Alert, AlertKind};
+use crate::format::count;
+use crate::status::{CellStatus, Health, ReportedAlert};
 use serde::Serialize;
-use skein_cell::{Alert, AlertKind, CellStatus, Health, ReportedAlert};
 use skein_model::HostId;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -123,7 +123,7 @@ impl AlertKind {
     }
 
     /// The interval at which a lasting alert is logged again.
-    pub(crate) fn remind_after(self) -> Duration {
+    pub fn remind_after(self) -> Duration {
         match self {
             // Only time solves this.
             AlertKind::TimesAhead => Duration::from_secs(3600),

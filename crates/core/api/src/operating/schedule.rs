@@ -2,8 +2,8 @@
 
 use super::PlanError;
 use super::balance::{MoveLimit, peers_of};
+use crate::status::CellStatus;
 use serde::{Deserialize, Serialize};
-use skein_cell::CellStatus;
 use skein_model::schedule::TimeOfDay;
 use skein_model::{HostId, TxClock};
 
@@ -55,18 +55,14 @@ pub struct Balancing {
 
 impl Balancing {
     /// Replaces the schedule.
-    pub(crate) fn reschedule(&mut self, schedule: Option<BalanceSchedule>, now: TxClock) {
+    pub fn reschedule(&mut self, schedule: Option<BalanceSchedule>, now: TxClock) {
         self.next = schedule.as_ref().map(|schedule| schedule.at.after(now));
         self.schedule = schedule;
     }
 
     /// Gives the run that is due to a peer, and returns its schedule or why it is left out. `None`
     /// if no run is due.
-    pub(crate) fn take_turn(
-        &mut self,
-        host: HostId,
-        now: TxClock,
-    ) -> Option<Result<BalanceSchedule, PlanError>> {
+    pub fn take_turn(&mut self, host: HostId, now: TxClock) -> Option<Result<BalanceSchedule, PlanError>> {
         let (schedule, late) = (self.schedule.clone()?, now.0.checked_sub(self.next?)?);
         self.next = Some(schedule.at.after(now));
         let outcome = "it began, and has recorded no outcome".to_owned();

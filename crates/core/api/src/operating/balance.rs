@@ -1,9 +1,10 @@
 //! `skein atlas balance`: a limited step towards the atlas that `--spread` proposes.
 
 use super::spread::{BYTES_MIN, shares, sites};
-use super::{Over, PlanError, Proposal, SpreadRequest, count, propose};
+use super::{Over, PlanError, Proposal, SpreadRequest, propose};
+use crate::format::count;
+use crate::status::{CellStatus, CohortState, Health};
 use serde::{Deserialize, Serialize};
-use skein_cell::{CellStatus, CohortState, Health};
 use skein_model::HostId;
 use skein_model::atlas::spread::Share;
 use std::collections::{BTreeMap, BTreeSet};

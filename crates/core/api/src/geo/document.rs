@@ -10,7 +10,8 @@ use std::time::Duration;
 /// The value of [`SharedTable::writer`] that lets every cell write.
 pub const ALL_CELLS: &str = "all";
 const CELLS_MAX: usize = 16;
-pub(super) const RANGES_MAX: usize = 256;
+/// The most ranges of one group.
+pub const RANGES_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 64;
 const KEEP_DEFAULT: Duration = Duration::from_secs(7 * 86_400);
 
@@ -179,7 +180,7 @@ impl GeoDocument {
 }
 
 /// Why rows in groups cannot expire when idle.
-pub(super) const NO_IDLE: &str = "a read would renew a row in one cell only, so groups need a fixed lifetime";
+pub const NO_IDLE: &str = "a read would renew a row in one cell only, so groups need a fixed lifetime";
 
 fn parse_keep(text: &str) -> Option<Duration> {
     let lifetime = Lifetime::parse(text)?.filter(|it| !it.idle)?;
@@ -189,8 +190,10 @@ fn parse_keep(text: &str) -> Option<Duration> {
 /// What the documents of two cells have to agree on before rows travel between them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
-    pub(super) cells: BTreeMap<String, CellId>,
-    pub(super) shares: Vec<Share>,
+    /// The IDs of the cells, by name.
+    pub cells: BTreeMap<String, CellId>,
+    /// The shared ranges of tables.
+    pub shares: Vec<Share>,
 }
 
 impl Layout {

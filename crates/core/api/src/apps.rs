@@ -1,4 +1,4 @@
-//! What operators see of an app. Times are microseconds since 1970.
+//! The documents of `/admin/apps`. Timestamps are microseconds since 1970.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -71,4 +71,47 @@ pub struct DeadEvent {
     pub time: u64,
     /// Why its last attempt has failed.
     pub error: String,
+}
+
+/// An app, as its administrator sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct AppInfo<Manifest = serde_json::Value> {
+    /// Its name.
+    pub name: String,
+    /// The version in force.
+    pub version: u64,
+    /// Its handlers in one line.
+    pub handlers: String,
+    /// Whether it has code that the peers run themselves.
+    pub built_in: bool,
+    /// What it says about itself.
+    pub manifest: Manifest,
+    /// The versions that are kept, the oldest first.
+    pub versions: Vec<VersionInfo>,
+}
+
+/// A version of an app.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VersionInfo {
+    /// Its number.
+    pub version: u64,
+    /// When it was put in force, in microseconds since 1970.
+    pub time: u64,
+}
+
+/// The answer to a request to retry or drop dead events.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cleared {
+    /// Their number.
+    pub events: usize,
+}
+
+/// One step of a replay.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplayPage {
+    /// The number of rows that have become events.
+    pub rows: usize,
+    /// The next value of the parameter `from`, with its escapes. `None` at the end.
+    pub next: Option<String>,
 }

@@ -1,8 +1,10 @@
 //! `skein atlas plan --spread`: proposes an atlas for the given peers, by their capacity and their
 //! failure domains.
 
-use super::{PlanError, size};
-use skein_cell::{AlertKind, CellStatus, CohortStatus, Health};
+use super::PlanError;
+use crate::alerts::AlertKind;
+use crate::format::size;
+use crate::status::{CellStatus, CohortStatus, Health};
 use skein_model::HostId;
 use skein_model::atlas::spread::{Share, Site, SpreadError, resized, spread};
 use skein_model::number::parse_bytes;

@@ -4,8 +4,7 @@
 //! The server writes these types as JSON, and the commands of `skein` read them back. Some of them
 //! also travel between peers, in a binary form.
 
-use crate::rules::alerts::Alert;
-use crate::rules::facts::FactValue;
+use crate::alerts::Alert;
 use serde::{Deserialize, Serialize};
 use skein_model::{CellId, Cohort, HostId, RaftGroupId, StoreId, TxClock};
 use std::collections::{BTreeMap, BTreeSet};
@@ -320,9 +319,24 @@ pub struct PeerReclaim {
 }
 
 impl PeerReclaim {
-    pub(crate) fn silent(why: impl std::fmt::Display) -> PeerReclaim {
+    /// The report for a peer that did not respond.
+    pub fn silent(why: impl std::fmt::Display) -> PeerReclaim {
         let trouble =
             format!("it does not respond, and will free the space by itself when it is back ({why})");
         PeerReclaim { trouble: Some(trouble), ..PeerReclaim::default() }
     }
+}
+
+/// The value of a fact.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum FactValue {
+    /// A whole number.
+    Int(i64),
+    /// Another finite number.
+    Float(f64),
+    /// One line of text.
+    Text(String),
+    /// A count for each label.
+    Counters(BTreeMap<String, u64>),
 }

@@ -1,9 +1,10 @@
 //! Resharding, as shown to users: what it would move, its progress, and whether it can be
 //! cancelled.
 
+use super::PlanError;
 use super::plan::{last_lines, led_by};
-use super::{PlanError, count, list, size};
-use skein_cell::{CellStatus, CohortState, CohortStatus, ReshardStatus};
+use crate::format::{count, list, size};
+use crate::status::{CellStatus, CohortState, CohortStatus, ReshardStatus};
 use skein_model::HostId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

@@ -1,7 +1,8 @@
 //! What a cell reports about a group. Times are microseconds since 1970.
 
-use super::findings::GeoFindings;
+use crate::geo::checks::GeoFindings;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// A group, as one of its cells sees it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -84,4 +85,29 @@ pub struct FullSyncStatus {
     pub first_deletions: Vec<String>,
     /// Whether these deletions wait for an operator.
     pub needs_consent: bool,
+}
+
+/// A range that has a new writer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NewWriter {
+    /// The table, and the keys unless it is whole.
+    pub range: String,
+    /// The cell that accepts its writes now.
+    pub writer: String,
+    /// For each earlier writer, the time up to which the new one has its writes.
+    pub has_until: BTreeMap<String, u64>,
+}
+
+/// A group in the list.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GeoLine {
+    /// Its name.
+    pub name: String,
+    /// The name of this cell in it.
+    pub cell: String,
+    /// The names of the other cells.
+    pub others: Vec<String>,
+    /// How many documents it has had in this cell.
+    pub version: u64,
 }

@@ -1,5 +1,5 @@
 //! What a status means to an operator, and what another atlas would change. These are pure
-//! functions of a [`CellStatus`](skein_cell::CellStatus). The HTTP interface and the commands of
+//! functions of a [`CellStatus`](crate::status::CellStatus). The HTTP interface and the commands of
 //! `skein` share them, so both give the same figures in the same words.
 
 mod balance;
@@ -15,7 +15,6 @@ pub use cancel::{Cancellation, cancel};
 pub use plan::{leaders_after, needs_consent, plan};
 pub use reshard::progress;
 pub use schedule::{BalanceRun, BalanceSchedule, Balancing};
-pub use skein_model::schedule::TimeOfDay;
 pub use spread::{Over, Proposal, SpreadRequest, propose};
 pub use verdict::{CellProblem, Diagnosis, diagnose, explain};
 
@@ -42,26 +41,4 @@ impl PlanError {
 /// The body of a `PUT /admin/atlas` with these hosts for each cohort.
 pub fn atlas_json(targets: &[BTreeSet<HostId>]) -> Value {
     targets.iter().map(|hosts| json!({ "hosts": hosts })).collect()
-}
-
-/// A number with its noun: `1 cohort`, `2 cohorts`.
-pub fn count(number: usize, what: &str) -> String {
-    format!("{number} {what}{}", if number == 1 { "" } else { "s" })
-}
-
-/// The hosts, separated by commas.
-pub fn list(hosts: &BTreeSet<HostId>) -> String {
-    hosts.iter().map(HostId::to_string).collect::<Vec<_>>().join(", ")
-}
-
-/// A number of bytes, rounded for people.
-pub fn size(bytes: u64) -> String {
-    let mut left = bytes as f64;
-    for unit in ["B", "KiB", "MiB", "GiB"] {
-        if left < 1024.0 {
-            return if unit == "B" { format!("{bytes}B") } else { format!("{left:.1}{unit}") };
-        }
-        left /= 1024.0;
-    }
-    format!("{left:.1}TiB")
 }

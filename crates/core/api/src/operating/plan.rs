@@ -1,9 +1,10 @@
 //! What a new atlas would move: rows and bytes of each cohort, and its leader before and after.
 
+use super::reshard;
 use super::spread::held_after;
-use super::{count, list, reshard, size};
-use skein_cell::leaders::preferred_leaders;
-use skein_cell::{CellStatus, CohortStatus, Health, PeerStatus};
+use crate::format::{count, list, size};
+use crate::leaders::preferred_leaders;
+use crate::status::{CellStatus, CohortStatus, Health, PeerStatus};
 use skein_model::{Atlas, Cohort, HostId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

@@ -1,7 +1,8 @@
 //! How to cancel the moves or the resharding that a status shows.
 
-use super::{PlanError, count, reshard};
-use skein_cell::{CellStatus, CohortState};
+use super::{PlanError, reshard};
+use crate::format::count;
+use crate::status::{CellStatus, CohortState};
 use skein_model::HostId;
 use std::collections::BTreeSet;
 

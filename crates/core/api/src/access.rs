@@ -1,0 +1,56 @@
+//! The documents of `/admin/access`, and the hash by which a server knows a token.
+
+use serde::{Deserialize, Serialize};
+use skein_model::access::{AccessToken, SecretHash};
+
+/// A user and its tokens.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct UserBody {
+    /// The user's name.
+    pub user: String,
+    /// Its tokens.
+    pub tokens: Vec<TokenBody>,
+}
+
+/// A token, without its secret. Times are in microseconds since 1970.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct TokenBody {
+    /// Its ID.
+    pub id: String,
+    /// When it was added.
+    pub created: u64,
+    /// When it expires, if ever.
+    pub ends: Option<u64>,
+}
+
+/// The body of a POST: a token to add. The client draws the secret, so it never leaves the client.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewTokenBody {
+    /// The name of its user.
+    pub user: String,
+    /// What the access list shall say about the user, if it is new.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub may: Option<String>,
+    /// The ID of the token.
+    pub id: String,
+    /// The SHA-256 of its secret, in hexadecimal digits.
+    pub sha256: String,
+    /// When it expires, if ever, in microseconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ends: Option<u64>,
+    /// The ID of the token that it replaces.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<String>,
+    /// When that one expires at the latest, in microseconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub until: Option<u64>,
+}
+
+/// The SHA-256 of a token's secret.
+pub fn hash(token: &AccessToken) -> SecretHash {
+    let digest = ring::digest::digest(&ring::digest::SHA256, token.secret.as_bytes());
+    let mut hash = [0; 32];
+    hash.copy_from_slice(digest.as_ref());
+    SecretHash(hash)
+}

@@ -1,0 +1,34 @@
+//! Numbers, hosts, sizes and timestamps as people read them.
+
+use skein_model::{HostId, TxClock};
+use std::collections::BTreeSet;
+use std::time::{Duration, UNIX_EPOCH};
+
+/// A number with its noun: `1 cohort`, `2 cohorts`.
+pub fn count(number: usize, what: &str) -> String {
+    format!("{number} {what}{}", if number == 1 { "" } else { "s" })
+}
+
+/// The hosts, separated by commas.
+pub fn list(hosts: &BTreeSet<HostId>) -> String {
+    hosts.iter().map(HostId::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// A number of bytes, rounded for people.
+pub fn size(bytes: u64) -> String {
+    let mut left = bytes as f64;
+    for unit in ["B", "KiB", "MiB", "GiB"] {
+        if left < 1024.0 {
+            return if unit == "B" { format!("{bytes}B") } else { format!("{left:.1}{unit}") };
+        }
+        left /= 1024.0;
+    }
+    format!("{left:.1}TiB")
+}
+
+/// A time as people read it, to the microsecond.
+pub fn moment(time: TxClock) -> String {
+    /// The end of the year 9999.
+    const MICROS_MAX: u64 = 253_402_300_799_999_999;
+    humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(time.0.min(MICROS_MAX))).to_string()
+}

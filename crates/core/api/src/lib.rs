@@ -1,0 +1,18 @@
+//! The documents of Skein's status and administration, as the server writes them in JSON and the
+//! commands read them. Some also travel between peers in a binary form, so the order of fields and
+//! variants is part of the wire format.
+//!
+//! [`operating`] has the pure functions that interpret a status. Nothing here does I/O.
+#![forbid(unsafe_code)]
+
+pub mod access;
+pub mod alerts;
+pub mod apps;
+pub mod audit;
+pub mod format;
+pub mod geo;
+pub mod leaders;
+pub mod operating;
+pub mod recovery;
+pub mod status;
+pub mod tables;

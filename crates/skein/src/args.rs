@@ -1,34 +1,18 @@
 //! The command line. Every setting is an `Option`, so that [`crate::config`] can tell a flag that
 //! was not given from a default.
 
-mod apps;
-mod atlas;
-pub mod backups;
-mod bulk;
-mod group_checks;
-mod groups;
-mod peers;
-mod rows;
-mod security;
 mod serve;
-mod table;
-mod tools;
 
-pub use apps::{AppArgs, AppFileArgs, AppVerb, DeadArgs, ReplayArgs};
-pub use atlas::{AtlasArgs, AtlasVerb, BalanceArgs, Wanted};
-pub use bulk::{ExportArgs, ImportArgs};
-pub use group_checks::{CompareArgs, DivergentWritesArgs};
-pub use groups::{GeoArgs, GeoFileArgs, GeoVerb, TakeOverArgs};
-pub use peers::{DrainArgs, ForgetArgs, RecoverArgs, RejoinArgs};
-pub use rows::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, WatchArgs};
-pub use security::{AuditArgs, CertArgs, CertVerb, TicketsArgs, UserArgs, UserVerb};
-pub use serve::{Find, InitArgs, Load, LogFormat, ServeArgs, Settings};
-pub use table::{TableArgs, TableDeletionArgs, TableSettingArgs, TableVerb};
-pub use tools::{CompletionsArgs, ConsoleArgs, DemoArgs, ManArgs, Shell};
+pub use serve::{Find, InitArgs, LogFormat, ServeArgs, Settings};
 
-use crate::error::EXIT_CODES;
 use clap::{Args, Parser, Subcommand};
-use skein_model::TxClock;
+use skein_cli::args::{
+    AppArgs, AtlasArgs, AuditArgs, CertArgs, CompletionsArgs, ConsoleArgs, DeleteArgs, DemoArgs, DrainArgs,
+    ExportArgs, ForgetArgs, GeoArgs, GetArgs, HistoryArgs, ImportArgs, ManArgs, PutArgs, RecoverArgs,
+    RejoinArgs, StatusArgs, TableArgs, TicketsArgs, UserArgs, WatchArgs, apps, atlas, backups, bulk, groups,
+    peers, rows, security, table, tools,
+};
+use skein_cli::error::EXIT_CODES;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
@@ -148,8 +132,8 @@ pub enum Command {
     )]
     Bench(skein_bench::BenchArgs),
     /// Ask all peers about their facts, such as their free disk space
-    #[command(after_help = crate::flock::HELP)]
-    Flock(crate::flock::FlockArgs),
+    #[command(after_help = skein_cli::flock::HELP)]
+    Flock(skein_cli::flock::FlockArgs),
     /// Simulate the gossip between peers on a web page, step by step
     #[command(after_help = FLOCK_LAB_HELP)]
     FlockLab(FlockLabArgs),
@@ -170,46 +154,6 @@ The page simulates the gossip of up to 1000 peers, with the same code that a ser
 add, kill, restart and slow down peers, broadcast, and step forwards or backwards. The page's address
 contains the seed and all actions, so you can share a simulation as a link. The page stores nothing
 and loads nothing from other sites.";
-
-fn parse_time(text: &str) -> Result<TxClock, String> {
-    if let Ok(time) = text.parse() {
-        return Ok(time);
-    }
-    let wrong =
-        || format!("{text:?} is neither microseconds since 1970 nor a time such as 2026-01-31T12:00:00Z");
-    let time = humantime::parse_rfc3339_weak(text).map_err(|_| wrong())?;
-    let since = time.duration_since(std::time::SystemTime::UNIX_EPOCH).map_err(|_| wrong())?;
-    u64::try_from(since.as_micros()).map(TxClock).map_err(|_| wrong())
-}
-
-/// The admin port to use.
-#[derive(Debug, Clone, Args)]
-pub struct AdminArgs {
-    /// Admin URL of a peer. Any peer of the cell will do, but drain, rejoin and drive act on this
-    /// one
-    #[arg(
-        long,
-        visible_alias = "url",
-        env = "SKEIN_ADMIN_URL",
-        default_value = "http://127.0.0.1:9990",
-        global = true
-    )]
-    pub admin_url: String,
-}
-
-/// Arguments of `skein status`.
-#[derive(Debug, Args)]
-pub struct StatusArgs {
-    /// The server to ask.
-    #[command(flatten)]
-    pub admin: AdminArgs,
-    /// Print JSON
-    #[arg(long)]
-    pub json: bool,
-    /// Exit with 1 unless the cell is healthy
-    #[arg(long)]
-    pub check: bool,
-}
 
 /// Arguments of `skein doctor`.
 #[derive(Debug, Args)]
@@ -280,7 +224,8 @@ mod tests {
     use super::serve::IdArgs;
     use super::*;
     use clap::CommandFactory as _;
-    use skein_model::{HostId, TableId};
+    use skein_cli::args::parse_time;
+    use skein_model::{HostId, TableId, TxClock};
 
     fn parse(line: &str) -> Result<Cli, clap::Error> {
         Cli::try_parse_from(modern_spelling(line.split(' ').map(OsString::from)))

@@ -1,12 +1,6 @@
 //! `skein backup`: creates, lists, verifies and prunes backups, and steers those of the servers.
 
-use crate::args::backups::{BackupArgs, BackupVerb, RepositoryArgs, TargetArgs};
-use crate::client::{Call, Connection};
 use crate::config::CheckedConfig;
-use crate::error::{CliError, Exit};
-use crate::output;
-use crate::status::{connection, parse, request};
-use crate::units::{CopyRate, Span, date_and_time};
 use http::Method;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::{Value, json};
@@ -15,6 +9,12 @@ use skein_backup::source::{self, Request, Response, Source, SourceError};
 use skein_backup::{BackupError, Depth, Job, Key, Manifest, Plan, Repository, Target, Timeline};
 use skein_catalog::backups::BackupSchedule;
 use skein_cell::BackupStatus;
+use skein_cli::args::backups::{BackupArgs, BackupVerb, RepositoryArgs, TargetArgs};
+use skein_cli::client::{Call, Connection};
+use skein_cli::error::{CliError, Exit};
+use skein_cli::output;
+use skein_cli::status::{connection, parse, request};
+use skein_cli::units::{CopyRate, Span, date_and_time};
 use skein_model::schedule::Keep;
 use skein_model::system_tables::{APP_CODE, APP_EVENTS, APP_RUNS, CATALOG_KEYS, DEAD_LETTERS, OUTCOMES};
 use skein_model::{Schema, TableId, TxClock, locked};
@@ -127,7 +127,7 @@ pub fn counter() -> ProgressBar {
 
 /// A cell behind its admin port.
 struct Remote {
-    target: crate::client::Target,
+    target: skein_cli::client::Target,
     /// A pin may be renewed while a page is on its way, so there may be several connections.
     idle: Mutex<Vec<Connection>>,
     rate: CopyRate,

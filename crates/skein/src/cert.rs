@@ -1,14 +1,13 @@
 //! `skein cert`: creates a CA for a cell and a certificate for each peer, for users without a CA of
 //! their own.
 
-use crate::args::{CertArgs, CertVerb};
-use crate::error::{CliError, Exit};
-use crate::output;
+use skein_cli::args::{CertArgs, CertVerb};
+use skein_cli::error::{CliError, Exit};
+use skein_cli::output;
 use skein_model::HostId;
 use skein_transport::cert::{Pem, make_ca, make_peer};
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 /// File name of the CA's certificate and key, without extension.
 pub const CA: &str = "ca";

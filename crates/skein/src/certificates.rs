@@ -3,7 +3,7 @@
 
 use crate::cert::{read_pem, replace_pem};
 use crate::config::{CheckedConfig, HttpsFiles, TlsFiles};
-use crate::error::{CliError, Exit};
+use skein_cli::error::{CliError, Exit};
 use skein_client::host_of;
 use skein_model::HostId;
 use skein_transport::cert::{make_ca, make_peer};

@@ -1,15 +1,16 @@
 //! Completion in shells. The script from `skein completions` calls this binary at each Tab, so it
 //! can offer the host IDs and the tables of the running cell.
 
-use crate::args::{Cli, CompletionsArgs, Shell};
-use crate::client::{Call, Connection};
-use crate::error::{CliError, Exit};
-use crate::output;
+use crate::args::Cli;
 use clap::{Command, CommandFactory as _};
 use clap_complete::env::{Bash, EnvCompleter, Fish, Zsh};
 use clap_complete::{ArgValueCandidates, CompleteEnv, CompletionCandidate};
 use http::Method;
 use serde_json::Value;
+use skein_cli::args::{CompletionsArgs, Shell};
+use skein_cli::client::{Call, Connection};
+use skein_cli::error::{CliError, Exit};
+use skein_cli::output;
 use std::time::Duration;
 
 /// The variable by which the script asks for completions.

@@ -5,9 +5,9 @@ use crate::args::{Find, LogFormat, Settings};
 use crate::certificates::TLS_DIR;
 use crate::memory::{Available, BUDGET_BYTES_MIN, Split};
 use crate::tickets::Joined;
-use crate::units::{Bytes, CopyRate, Memory, Span};
 use serde::Deserialize;
-use skein_client::host_of;
+use skein_cli::client::is_this_machine;
+use skein_cli::units::{Bytes, CopyRate, Memory, Span};
 use skein_model::HostId;
 use skein_model::access::{SecretHash, TokenId};
 use skein_server::Access;
@@ -588,13 +588,6 @@ fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
 
 fn is_loopback(ip: IpAddr) -> bool {
     ip.to_canonical().is_loopback()
-}
-
-/// Whether `host:port` certainly means this machine.
-pub fn is_this_machine(addr: &str) -> bool {
-    let host = host_of(addr);
-    let ip = host.parse();
-    host.eq_ignore_ascii_case("localhost") || ip.is_ok_and(is_loopback)
 }
 
 /// Parses a listen address. `:port` becomes `127.0.0.1` or, for `everywhere`, all addresses of this

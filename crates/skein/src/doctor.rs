@@ -7,12 +7,13 @@
 
 use crate::args::DoctorArgs;
 use crate::data_dir::{self, DataDirError, Lock};
-use crate::error::{CliError, Exit};
 use crate::serve::{engine_exit, log_exit};
-use crate::units::Bytes;
-use crate::{drive, init, output};
+use crate::{drive, init};
 use skein_catalog::file::{self, FileError};
 use skein_cell::DriveTable;
+use skein_cli::error::{CliError, Exit};
+use skein_cli::output;
+use skein_cli::units::Bytes;
 use skein_cohort::rows_rest_on;
 use skein_model::{HostId, RaftGroupId, StoreId};
 use skein_raft::{RestsOn, place_rests_on};

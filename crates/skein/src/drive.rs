@@ -3,17 +3,17 @@
 
 mod recover;
 
-use crate::args::AdminArgs;
-use crate::client::{Call, Connection};
 use crate::data_dir;
-use crate::error::{CliError, Exit};
-use crate::output;
-use crate::status::{connection, parse, request};
-use crate::units::Bytes;
 use clap::{Args, Subcommand};
 use http::Method;
 use serde_json::{Value, json};
 use skein_cell::{DriveLabel, DriveState, DriveStatus, DriveTable};
+use skein_cli::args::AdminArgs;
+use skein_cli::client::{Call, Connection};
+use skein_cli::error::{CliError, Exit};
+use skein_cli::output;
+use skein_cli::status::{connection, parse, request};
+use skein_cli::units::Bytes;
 use skein_model::StoreId;
 use skein_storage::disk::{Disk, HeldDir, RealDisk};
 use std::os::unix::fs::MetadataExt as _;

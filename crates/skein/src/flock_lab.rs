@@ -21,10 +21,6 @@
 mod assets;
 
 use crate::args::FlockLabArgs;
-use crate::error::{CliError, Exit};
-use crate::local_site::{names_this_machine, problem, with_body};
-use crate::output;
-use crate::signals::Stops;
 use bytes::Bytes;
 use http::header::{ALLOW, CONTENT_TYPE, HOST, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
@@ -33,6 +29,10 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use skein_cli::error::{CliError, Exit};
+use skein_cli::local_site::{names_this_machine, problem, with_body};
+use skein_cli::output;
+use skein_cli::signals::Stops;
 use skein_gossip_sim::lab::{LabError, Question, Sessions, TEXT_BYTES_MAX};
 use skein_model::locked;
 use std::convert::Infallible;

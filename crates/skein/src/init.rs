@@ -2,8 +2,8 @@
 
 use crate::args::InitArgs;
 use crate::data_dir::{self, DataDirError, Identity, Initialised, Lock};
-use crate::error::{CliError, Exit};
-use crate::output;
+use skein_cli::error::{CliError, Exit};
+use skein_cli::output;
 use skein_files::FileError;
 use std::path::Path;
 

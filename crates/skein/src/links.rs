@@ -3,12 +3,11 @@
 //! Each request goes to the address that has answered last, and then to the others. The credentials
 //! for a cell are two files, `CELL.token` and `CELL.pem`, which may change while the server runs.
 
-use crate::client::{Answer, Call, ClientError, Connection};
-use crate::config::is_this_machine;
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use skein_api::geo::document::GeoMember;
 use skein_cell::geo::{ANSWER_BYTES_MAX, Links, is_refusal};
+use skein_cli::client::{Answer, Call, ClientError, Connection, is_this_machine};
 use skein_client::{Address, Connector, Token};
 use skein_model::locked;
 use std::collections::BTreeMap;

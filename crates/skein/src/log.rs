@@ -2,7 +2,7 @@
 
 use crate::args::LogFormat;
 use crate::config::CheckedConfig;
-use crate::error::{CliError, Exit};
+use skein_cli::error::{CliError, Exit};
 use skein_server::RecentLog;
 use std::io;
 use std::sync::LazyLock;

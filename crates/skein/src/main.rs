@@ -2,58 +2,38 @@
 //! The database itself is in the `cell` crate and the crates below it. The `server` crate serves it
 //! over HTTP.
 //!
-//! Read [`args`] for the commands, then [`serve`] for a server from start to stop, [`import`] and
-//! [`export`] for bulk loading and dumps, [`status`], [`atlas`] and [`peers`] for the
-//! administration of a cell, [`rows`] for single rows, [`demo`] for a cell to play with,
-//! [`flock_lab`] for the gossip simulation, and [`error`] for error messages.
+//! Read [`args`] for the commands, and then [`serve`] for a server from start to stop. The commands
+//! that only talk to a running cell are in [`skein_cli`].
 #![forbid(unsafe_code)]
 
-mod apps;
 mod args;
-mod atlas;
-mod audit;
 mod backup;
 mod cert;
 mod certificates;
-mod client;
 mod completions;
 mod config;
 mod data_dir;
 mod demo;
 mod doctor;
 mod drive;
-mod error;
-mod export;
-mod flock;
 mod flock_lab;
-mod groups;
-mod import;
 mod init;
 mod links;
-mod local_key;
-mod local_site;
 mod log;
 mod man;
 mod memory;
-mod open_console;
-mod output;
-mod peers;
-mod recover;
 mod restore;
-mod rows;
 mod serve;
-mod signals;
-mod status;
 mod supervisor;
-mod table;
-mod tables;
 mod tickets;
-mod units;
-mod users;
 
 use args::{Cli, Command};
 use clap::Parser as _;
-use error::{CliError, Exit};
+use skein_cli::error::{CliError, Exit};
+use skein_cli::{
+    apps, atlas, audit, export, flock, groups, import, open_console, output, peers, recover, rows, status,
+    table, users,
+};
 use std::pin::Pin;
 use std::process::ExitCode;
 use tokio::runtime::{Builder, Runtime};

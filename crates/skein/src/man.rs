@@ -1,10 +1,11 @@
 //! `skein man`: writes the texts of `--help` as man pages, one for each command.
 
-use crate::args::{Cli, ManArgs};
-use crate::error::{CliError, Exit};
-use crate::output;
+use crate::args::Cli;
 use clap::{Command, CommandFactory as _};
 use clap_mangen::Man;
+use skein_cli::args::ManArgs;
+use skein_cli::error::{CliError, Exit};
+use skein_cli::output;
 use std::io::{self, Write as _};
 use std::path::Path;
 

@@ -5,7 +5,7 @@ mod machine;
 
 pub use keeper::keep;
 
-use crate::units::{Bytes, Memory};
+use skein_cli::units::{Bytes, Memory};
 use std::path::Path;
 
 /// Smallest budget. Below it, a full batch would not fit beside a useful cache.

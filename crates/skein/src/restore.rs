@@ -1,15 +1,9 @@
 //! `skein restore` and `skein rewind`.
 
-use crate::args::AdminArgs;
-use crate::args::backups::{RepositoryArgs, RestoreArgs, RewindArgs, TargetArgs};
 use crate::backup::{Report, cannot, counter, find};
-use crate::client::{Call, Connection};
 use crate::data_dir::{self, DataDirError, Identity, Lock};
-use crate::error::{CliError, Exit};
-use crate::status::{connection, parse, request, unreachable};
-use crate::table::{Wish, about, with_wish};
+use crate::init;
 use crate::tickets::Ticket;
-use crate::{init, output};
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use serde_json::json;
@@ -18,6 +12,13 @@ use skein_api::tables::RewindBody;
 use skein_backup::source::{self, Replacement, SavedChunk};
 use skein_backup::{BackupError, Snapshot, block};
 use skein_cell::{CellOptions, RestoreError, RestoreOptions};
+use skein_cli::args::AdminArgs;
+use skein_cli::args::backups::{RepositoryArgs, RestoreArgs, RewindArgs, TargetArgs};
+use skein_cli::client::{Call, Connection};
+use skein_cli::error::{CliError, Exit};
+use skein_cli::output;
+use skein_cli::status::{connection, parse, request, unreachable};
+use skein_cli::table::{Wish, about, with_wish};
 use skein_model::large::LargeManifest;
 use skein_model::{CellId, HostId, KeyRange, TxClock};
 use std::path::Path;

@@ -5,24 +5,25 @@
 //! starts an orderly shutdown: the server accepts no new requests, finishes those in flight, closes
 //! the cell and exits with 0. A second signal exits at once.
 
-use crate::args::backups::TargetArgs;
 use crate::args::{ServeArgs, Settings};
 use crate::certificates::{Certificates, TLS_DIR};
-use crate::client::Target;
 use crate::config::{CONFIG_FILE, CheckedConfig, Config};
 use crate::data_dir::{self, DataDirError, Identity, Initialised, Lock};
-use crate::error::{CliError, Exit};
 use crate::links::{CREDENTIALS_DIR, HttpLinks};
-use crate::local_key::{self, LocalKey};
 use crate::memory::{self, Available};
-use crate::signals::Stops;
 use crate::supervisor::{self, ReadyFile};
 use crate::tickets::{Joined, Ticket};
-use crate::units::{Bytes, CopyRate};
-use crate::{backup, import, init, output, restore};
+use crate::{backup, init, restore};
 use skein_catalog::OpenCatalogError;
 use skein_catalog::file::FileError;
 use skein_cell::{Cell, CellOptions, Displaced, MemoryBudget, OpenError, Readiness};
+use skein_cli::args::backups::TargetArgs;
+use skein_cli::client::Target;
+use skein_cli::error::{CliError, Exit};
+use skein_cli::local_key::{self, LocalKey};
+use skein_cli::signals::Stops;
+use skein_cli::units::{Bytes, CopyRate};
+use skein_cli::{import, output};
 use skein_client::Token;
 use skein_model::HostId;
 use skein_server::{Access, BindError, Server, ServerConfig, install_metrics};
@@ -571,7 +572,7 @@ fn first_hint(cell: &Cell, config: &CheckedConfig, addrs: &Addresses) -> String 
 
 /// Loads the files of `--import`, one after the other. Errors are printed; the server continues.
 async fn load(
-    loads: Vec<crate::args::Load>,
+    loads: Vec<import::once::Load>,
     host: HostId,
     addrs: Addresses,
     key: String,
@@ -595,7 +596,7 @@ async fn load(
 }
 
 /// This very server, for a client that has its local key.
-fn target(addr: SocketAddr, key: &str) -> Result<Target, crate::client::TargetError> {
+fn target(addr: SocketAddr, key: &str) -> Result<Target, skein_cli::client::TargetError> {
     let ip = match addr.ip() {
         ip if !ip.is_unspecified() => ip,
         std::net::IpAddr::V4(_) => std::net::Ipv4Addr::LOCALHOST.into(),

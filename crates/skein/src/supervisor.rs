@@ -1,8 +1,8 @@
 //! What a server tells the program that started it: a ready file, and notifications for systemd.
 
-use crate::error::{CliError, Exit};
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 use skein_cell::{Cell, Readiness};
+use skein_cli::error::{CliError, Exit};
 use std::io;
 use std::net::SocketAddr;
 use std::os::linux::net::SocketAddrExt as _;

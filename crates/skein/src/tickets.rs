@@ -2,15 +2,15 @@
 //! holds what one host needs to join: IDs, addresses and certificates. `skein serve --join` uses
 //! it.
 
-use crate::args::TicketsArgs;
 use crate::cert::{self, keep_pem, read_pem, replace_pem};
 use crate::certificates::{TLS_DIR, names};
 use crate::config::TlsFiles;
 use crate::data_dir::read_identity;
-use crate::error::{CliError, Exit};
-use crate::local_key::draw;
-use crate::output;
 use serde::{Deserialize, Serialize};
+use skein_cli::args::TicketsArgs;
+use skein_cli::error::{CliError, Exit};
+use skein_cli::local_key::draw;
+use skein_cli::output;
 use skein_model::access::{AccessToken, SecretHash, TokenId};
 use skein_model::{CellId, HostId};
 use skein_transport::cert::{Pem, make_ca, make_peer};

@@ -1,8 +1,9 @@
 //! The arguments of `skein init` and `skein serve`.
 
-use crate::units::{Bytes, CopyRate, Memory, Span};
 use clap::{Args, ValueEnum};
 use serde::Deserialize;
+use skein_cli::import::once::Load;
+use skein_cli::units::{Bytes, CopyRate, Memory, Span};
 use skein_model::{CellId, HostId};
 use std::num::NonZeroU8;
 use std::path::PathBuf;
@@ -217,17 +218,6 @@ pub enum LogFormat {
     Text,
     /// One JSON object per line
     Json,
-}
-
-/// A file to load after the start: `TABLE:KEY=FILE`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Load {
-    /// Table name or ID.
-    pub table: String,
-    /// JSON member or CSV column that is the row's key.
-    pub key: String,
-    /// The file.
-    pub file: PathBuf,
 }
 
 fn parse_load(text: &str) -> Result<Load, String> {

@@ -2,9 +2,9 @@
 
 use super::processes::{DemoPeer, ProcessState, Processes};
 use super::{Demo, patiently, this_binary};
-use crate::client::{Call, Connection, Target};
 use http::Method;
 use rustix::process::Signal;
+use skein_cli::client::{Call, Connection, Target};
 use skein_model::HostId;
 use std::process::Stdio;
 use std::sync::Arc;

@@ -5,8 +5,8 @@
 //! removes the directory.
 
 use super::{cannot_start, this_binary};
-use crate::error::{CliError, Exit};
-use crate::signals::Stops;
+use skein_cli::error::{CliError, Exit};
+use skein_cli::signals::Stops;
 use skein_model::locked;
 use std::ffi::OsString;
 use std::io::{self, BufRead as _, BufReader, PipeWriter, Write as _};

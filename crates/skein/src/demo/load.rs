@@ -3,8 +3,8 @@
 use super::actions::admin;
 use super::patiently;
 use super::processes::Processes;
-use crate::tables;
 use bytes::Bytes;
+use skein_cli::tables;
 use skein_client::{Batch, Client, Config, Error, Table};
 use skein_model::{ContentType, TxClock, Value};
 use std::fmt::Write as _;

@@ -14,7 +14,6 @@
 use super::Demo;
 use super::actions::{Action, NONE_RUNS};
 use super::processes::DemoPeer;
-use crate::local_site::{names_this_machine, problem, with_body};
 use bytes::Bytes;
 use http::header::{ALLOW, CONNECTION, EXPECT, HOST, HeaderValue, ORIGIN, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
@@ -22,6 +21,7 @@ use http_body_util::{BodyExt as _, Either, Full, Limited};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use skein_cli::local_site::{names_this_machine, problem, with_body};
 use std::convert::Infallible;
 use std::net::Shutdown;
 use std::sync::Arc;

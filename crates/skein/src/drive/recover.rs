@@ -2,11 +2,11 @@
 
 use super::{files, holds_store, is_same, table_in};
 use crate::data_dir::{self, DataDirError, Lock};
-use crate::error::{CliError, Exit};
 use crate::init;
-use crate::output;
 use clap::Args;
 use skein_cell::DirectoryRecovery;
+use skein_cli::error::{CliError, Exit};
+use skein_cli::output;
 use skein_storage::disk::{Disk, HeldDir, RealDisk};
 use skein_storage::drives::{LABEL_FILE, RealDrives, absolute};
 use skein_storage::engine::EngineOptions;

@@ -7,7 +7,8 @@ use skein_model::TxClock;
 use skein_model::schedule::Keep;
 use std::path::PathBuf;
 
-pub(super) const BACKUP_HELP: &str = "\
+/// The end of `skein backup --help`.
+pub const BACKUP_HELP: &str = "\
 Examples:
   skein backup create ./backups             full the first time, then an increment
   skein backup list s3://acme/skein         which moments can be restored
@@ -17,7 +18,8 @@ A server that starts with --backup-to TARGET backs up by itself, every five seco
 For s3://, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, and for other servers than
 Amazon's AWS_ENDPOINT_URL.";
 
-pub(super) const RESTORE_HELP: &str = "\
+/// The end of `skein restore --help`.
+pub const RESTORE_HELP: &str = "\
 Examples:
   skein restore ./backups ./new                              the whole cell; needs no server
   skein restore ./backups ./new --at '2026-12-24 01:59:00'   as it was then, in UTC

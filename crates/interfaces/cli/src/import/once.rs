@@ -6,7 +6,6 @@
 //! another peer takes over.
 
 use super::{Import, Notes, format_of, report};
-use crate::args::Load;
 use crate::client::{Call, Connection, Target};
 use crate::error::{CliError, Exit};
 use crate::output;
@@ -14,8 +13,20 @@ use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
 use skein_bulk::progress::{Progress, ProgressError};
 use skein_model::HostId;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
+
+/// A file to load after the start: `TABLE:KEY=FILE`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Load {
+    /// Table name or ID.
+    pub table: String,
+    /// JSON member or CSV column that is the row's key.
+    pub key: String,
+    /// The file.
+    pub file: PathBuf,
+}
 
 /// A peer that has not updated the key for this long counts as stopped. If it continues after all,
 /// its batches have the same transaction IDs and are applied once.

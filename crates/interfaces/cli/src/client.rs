@@ -2,7 +2,6 @@
 //! keeps one connection open and never repeats a request. Rows go through `skein-client`, which
 //! finds the leader of each row.
 
-use crate::config::is_this_machine;
 use crate::local_key;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
@@ -10,13 +9,13 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
-use skein_client::{Address, Connector, Token};
+use skein_client::{Address, Connector, Token, host_of};
 use skein_model::TxClock;
-use std::fmt;
-use std::io;
+use std::net::IpAddr;
 use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
+use std::{fmt, io};
 use tokio::time::timeout;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -335,6 +334,13 @@ pub fn path_segment(text: &str) -> String {
             _ => format!("%{byte:02X}"),
         })
         .collect()
+}
+
+/// Whether `host:port` certainly means this machine.
+pub fn is_this_machine(addr: &str) -> bool {
+    let host = host_of(addr);
+    let ip = host.parse();
+    host.eq_ignore_ascii_case("localhost") || ip.is_ok_and(|ip: IpAddr| ip.to_canonical().is_loopback())
 }
 
 #[cfg(test)]

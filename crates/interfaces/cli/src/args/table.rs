@@ -4,7 +4,8 @@ use super::AdminArgs;
 use clap::{Args, Subcommand};
 use skein_model::TableId;
 
-pub(super) const TABLE_HELP: &str = "\
+/// The end of `skein table --help`.
+pub const TABLE_HELP: &str = "\
 Example:
   skein table reclaim orders
 

@@ -6,7 +6,8 @@ use clap::{Args, Subcommand};
 use skein_model::HostId;
 use std::path::PathBuf;
 
-pub(super) const CERT_HELP: &str = "\
+/// The end of `skein cert --help`.
+pub const CERT_HELP: &str = "\
 Examples:
   skein cert ca ./tls                       create ca.pem for all peers, and ca.key for this command
   skein cert peer 0xF47F4AA7602F3857 --ca ./tls
@@ -15,7 +16,8 @@ Examples:
 With certificates, peers use mutual TLS among themselves. Either all peers of a cell have
 certificates, or none. `skein tickets` does all of this for a new cell.";
 
-pub(super) const TICKETS_HELP: &str = "\
+/// The end of `skein tickets --help`.
+pub const TICKETS_HELP: &str = "\
 Example:
   skein tickets ./acme db1.example db2.example db3.example
   skein serve --join db1.example.ticket /var/lib/skein      on each host, with its own ticket
@@ -26,7 +28,8 @@ A ticket holds the IDs, addresses and certificates with which one host joins the
 one can read and change all rows. The command needs no network. Keep ca.key where it is: it makes
 further tickets.";
 
-pub(super) const USER_HELP: &str = "\
+/// The end of `skein user --help`.
+pub const USER_HELP: &str = "\
 Examples:
   TOKEN=$(skein user add web --may 'read airports; write sessions')
   curl -H \"Authorization: Bearer $TOKEN\" localhost:7070/airports/OSL

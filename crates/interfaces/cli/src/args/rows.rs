@@ -5,7 +5,8 @@ use clap::Args;
 use skein_model::TxClock;
 use std::ffi::OsString;
 
-pub(super) const GET_HELP: &str = "\
+/// The end of `skein get --help`.
+pub const GET_HELP: &str = "\
 Examples:
   skein get airports OSL
   skein get airports OSL --at 2026-01-31T12:00:00Z
@@ -13,7 +14,8 @@ Examples:
 
 The exit code is 1 if the row has no value.";
 
-pub(super) const PUT_HELP: &str = "\
+/// The end of `skein put --help`.
+pub const PUT_HELP: &str = "\
 Examples:
   skein put airports OSL '{\"name\":\"Gardermoen\"}'
   skein put pictures cat --type image/png < cat.png
@@ -22,7 +24,8 @@ A value that is not JSON may have 16 GiB. Its upload goes on through another pee
 
 The command prints the time of the new version, which --if-unchanged-since and --at accept.";
 
-pub(super) const WATCH_HELP: &str = "\
+/// The end of `skein watch --help`.
+pub const WATCH_HELP: &str = "\
 Examples:
   skein watch airports
   skein watch airports OSL

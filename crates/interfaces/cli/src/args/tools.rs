@@ -4,7 +4,8 @@ use super::AdminArgs;
 use clap::{Args, ValueEnum};
 use std::path::PathBuf;
 
-pub(super) const DEMO_HELP: &str = "\
+/// The end of `skein demo --help`.
+pub const DEMO_HELP: &str = "\
 Examples:
   skein demo                                then open http://127.0.0.1:7090/
   skein demo --peers 5 --keep ./demo-data
@@ -23,7 +24,8 @@ The peers are real servers on this machine only. They take the ports from 7070 a
 these are free, so other commands find them without flags. No process and no file is left at the
 end, even if the demo is killed.";
 
-pub(super) const CONSOLE_HELP: &str = "\
+/// The end of `skein console --help`.
+pub const CONSOLE_HELP: &str = "\
 Examples:
   skein console
   skein console --admin-url https://db1.example:9990 --user ann
@@ -31,7 +33,8 @@ Examples:
 If the cell has users, the command makes a token that ends after one hour, and passes it to the
 page. This needs the right access. The variable BROWSER selects the browser.";
 
-pub(super) const COMPLETIONS_HELP: &str = "\
+/// The end of `skein completions --help`.
+pub const COMPLETIONS_HELP: &str = "\
 Examples:
   source <(skein completions bash)          in ~/.bashrc
   source <(skein completions zsh)           in ~/.zshrc, after compinit

@@ -5,7 +5,8 @@ use clap::{Args, Subcommand};
 use skein_model::TxClock;
 use std::path::PathBuf;
 
-pub(super) const APP_HELP: &str = "\
+/// The end of `skein app --help`.
+pub const APP_HELP: &str = "\
 Examples:
   echo 'export function hello(name) { return `Hello, ${name}` }' > greet.js
   skein app put greet.js

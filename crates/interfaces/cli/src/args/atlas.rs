@@ -7,7 +7,8 @@ use skein_model::HostId;
 use skein_model::schedule::TimeOfDay;
 use std::path::PathBuf;
 
-pub(super) const ATLAS_HELP: &str = "\
+/// The end of `skein atlas --help`.
+pub const ATLAS_HELP: &str = "\
 Examples:
   skein atlas show
   skein atlas plan --hosts 1,2,3            show what one cohort on three peers would move

@@ -7,7 +7,8 @@ use skein_bulk::source::Format;
 use skein_model::{TableId, TxClock};
 use std::path::PathBuf;
 
-pub(super) const IMPORT_HELP: &str = "\
+/// The end of `skein import --help`.
+pub const IMPORT_HELP: &str = "\
 Examples:
   skein import --table fruit --key name fruit.jsonl
   skein import --table 0x1 --key id --format csv --numbers people.csv
@@ -20,7 +21,8 @@ exit code is 6.
 To resume an interrupted import, run the same command again. The import starts over if the file has
 changed, or if the table lacks the rows that were written, for example in another database.";
 
-pub(super) const EXPORT_HELP: &str = "\
+/// The end of `skein export --help`.
+pub const EXPORT_HELP: &str = "\
 Examples:
   skein export --table fruit > fruit.jsonl
   skein export --table fruit --until 2026-01-31T12:00:00Z --out then.jsonl

@@ -5,7 +5,8 @@ use crate::error::{CliError, Exit};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
-pub(super) const GROUP_HELP: &str = "\
+/// The end of `skein group --help`.
+pub const GROUP_HELP: &str = "\
 Examples:
   skein group plan shop.json --admin-url https://ams:9990,https://osl:9990
   skein group apply shop.json --admin-url https://ams:9990,https://osl:9990

@@ -5,14 +5,16 @@ use crate::units::Span;
 use clap::Args;
 use skein_model::HostId;
 
-pub(super) const DRAIN_HELP: &str = "\
+/// The end of `skein drain --help`.
+pub const DRAIN_HELP: &str = "\
 Example:
   skein drain --wait --admin-url http://db2:9990 && ssh db2 systemctl restart skein
 
 The peer keeps its rows and continues to serve clients, but other peers lead its cohorts. It stays
 drained, even after a restart, until you run `skein rejoin`.";
 
-pub(super) const FORGET_HELP: &str = "\
+/// The end of `skein forget --help`.
+pub const FORGET_HELP: &str = "\
 Example:
   skein forget 0xF47F4AA7602F3857
 
@@ -21,7 +23,8 @@ acknowledged may be missing there. If the old directory is lost for good, this c
 return with an empty one, which is then filled from the other peers. The command fails if a cohort
 would have no majority without the lost directory.";
 
-pub(super) const RECOVER_HELP: &str = "\
+/// The end of `skein recover --help`.
+pub const RECOVER_HELP: &str = "\
 Examples:
   skein recover --dry-run
   skein recover --keep 0xF47F4AA7602F3857

@@ -1,0 +1,30 @@
+//! The commands of `skein` that talk to a running cell over HTTP. The binary has those that need
+//! the database itself or its files: `serve`, `init`, `doctor`, `backup`, `restore` and a few more.
+//!
+//! [`args`] has the arguments and the help texts. Each command has a module with a function `run`,
+//! which returns an [exit code or an error](error) and prints through [`output`].
+#![forbid(unsafe_code)]
+
+pub mod apps;
+pub mod args;
+pub mod atlas;
+pub mod audit;
+pub mod client;
+pub mod error;
+pub mod export;
+pub mod flock;
+pub mod groups;
+pub mod import;
+pub mod local_key;
+pub mod local_site;
+pub mod open_console;
+pub mod output;
+pub mod peers;
+pub mod recover;
+pub mod rows;
+pub mod signals;
+pub mod status;
+pub mod table;
+pub mod tables;
+pub mod units;
+pub mod users;

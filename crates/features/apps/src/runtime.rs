@@ -19,6 +19,7 @@ pub use dead::Replayed;
 
 use crate::rules::error::AppError;
 use crate::rules::protocol::Call;
+use crate::rules::rows::number_placeholders;
 use crate::workers::{CallId, PendingAttempts, Platform, Reported};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -200,10 +201,11 @@ impl Apps {
     /// index does not allow is an [`AppError::Refused`], because no repetition helps.
     fn commit(
         &self,
-        ops: Vec<RowOp>,
+        mut ops: Vec<RowOp>,
         author: Option<UserNumber>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Result<TxClock, Option<Refusal>>, AppError>> {
+        number_placeholders(&mut ops);
         let write = move |ops: Vec<RowOp>| {
             let id = self.0.cell.draw_tx_id(&ops);
             self.0

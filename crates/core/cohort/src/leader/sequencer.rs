@@ -375,6 +375,7 @@ impl Sequencer {
         };
         let time = plan.time.unwrap_or_else(|| issue(plan.after.max(tx.condition.unwrap_or_default())));
         plan.add_events(tx, observed, time);
+        plan.stamp_events(tx, time);
         let Plan { skipped, values, added, mut index_keys, .. } = plan;
         let outcome = Outcome::Committed(time);
         let written = || {
@@ -655,6 +656,16 @@ impl Plan {
             _ => Some(values.get(&position)),
         };
         self.added.extend(triggers::events(&observed.fired, &tx.ops, time, written));
+    }
+
+    /// Replaces the operations on placeholders with events that are due at `time`.
+    fn stamp_events(&mut self, tx: &Transaction, time: TxClock) {
+        for (position, op) in tx.ops.iter().enumerate() {
+            if let Some(event) = triggers::stamped(position, op, time) {
+                self.added.push(event);
+                self.skipped.insert(position);
+            }
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use super::QueueId;
 use crate::anchor::place;
 use crate::system_tables::APP_EVENTS;
-use crate::{ContentType, TableId, TxClock, Value, row_hash};
+use crate::{ContentType, RowOp, TableId, TxClock, Value, WriteOp, row_hash};
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +28,20 @@ impl EventKey {
     /// The least key of a queue.
     pub fn first_of(queue: QueueId) -> EventKey {
         EventKey { queue, ..EventKey::default() }
+    }
+
+    /// The key under which a transaction adds an event without a delay to this key's lane. The
+    /// cohort stores the event with the transaction's timestamp as its due time, so the events of a
+    /// lane are in commit order whatever the wall clocks say.
+    pub fn placeholder(&self) -> EventKey {
+        EventKey { queue: self.queue, hash: self.hash, ..EventKey::default() }
+    }
+
+    /// The [placeholder](EventKey::placeholder) and the value of the event that `op` adds, if it
+    /// adds one that way.
+    pub fn placeholder_of(op: &RowOp) -> Option<(EventKey, &Value)> {
+        let (APP_EVENTS, WriteOp::Update(value)) = (op.table, &op.op) else { return None };
+        EventKey::of_row(APP_EVENTS, &op.key).filter(|key| key.due == TxClock::ZERO).map(|key| (key, value))
     }
 
     /// The start of the row's key, from which a scan finds this event and all later ones.

@@ -10,6 +10,7 @@ use skein_model::anchor::place;
 use skein_model::apps::{EventKey, RowChange};
 use skein_model::system_tables::{APP_EVENTS, APP_RUNS};
 use skein_model::{ContentType, Lifetime, Patch, RowOp, TxClock, Value, WriteOp};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The first byte of a value in postcard's encoding. Zero stands for a [`RowChange`].
@@ -156,6 +157,17 @@ impl Event {
 
     pub(crate) fn seed(&self) -> u128 {
         number_of(&[&self.first.prefix(), &self.first.hash.to_le_bytes()])
+    }
+}
+
+/// Makes the [placeholders](EventKey::placeholder) of a transaction distinct. The first one of each
+/// lane keeps its key, which is the lock that orders transactions.
+pub(crate) fn number_placeholders(ops: &mut [RowOp]) {
+    let mut counts = BTreeMap::new();
+    for op in ops {
+        let Some((placeholder, _)) = EventKey::placeholder_of(op) else { continue };
+        let id = *counts.entry(placeholder).and_modify(|count| *count += 1).or_insert(0);
+        op.key = EventKey { id, ..placeholder }.in_table(APP_EVENTS);
     }
 }
 

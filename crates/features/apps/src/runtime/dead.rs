@@ -93,7 +93,7 @@ impl Apps {
                         ops.extend(
                             EventKey::of_row(DEAD_LETTERS, &row.key)
                                 .filter(|_| retries)
-                                .map(|key| event.op(key)),
+                                .map(|key| event.op(key.placeholder())),
                         );
                     }
                     if !ops.is_empty() && self.commit(ops, None, step_deadline()).await?.is_err() {

@@ -172,7 +172,8 @@ impl Apps {
             let not_before = if now < due { due } else { TxClock::ZERO };
             let first = EventKey { queue: to.queue, due, id: first_id + u64::from(number), hash, since };
             let place = parent.map(|(place, earlier)| place.child(earlier + number));
-            Event { place, depth, not_before, ..Event::new(first, Input::Data(data), key) }.op(first)
+            let event = Event { place, depth, not_before, ..Event::new(first, Input::Data(data), key) };
+            event.op(if now < due { first } else { first.placeholder() })
         };
         (0..).zip(emits).map(op).collect()
     }

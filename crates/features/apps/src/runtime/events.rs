@@ -179,7 +179,7 @@ impl Apps {
             _ => None,
         };
         let event = Event { not_before: TxClock::ZERO, ..stored.event.clone() };
-        let replacement = replacement.unwrap_or_else(|| event.op(self.new_key(key, now, Duration::ZERO)));
+        let replacement = replacement.unwrap_or_else(|| event.op(key.placeholder()));
         Ok(self.commit(vec![stored.deletion(), replacement], None, step_deadline()).await?.is_ok())
     }
 

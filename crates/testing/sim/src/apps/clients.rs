@@ -67,7 +67,9 @@ impl Site {
             }
             5..9 => ("raise", PAIR[either].into(), CallMode::Now, json!({ "row": PAIR[either] })),
             9..11 => ("look", lane, CallMode::Read(None), json!({})),
-            11..16 => ("count", lane, queued, json!({})),
+            11..14 => ("count", lane, queued, json!({})),
+            // Several of these wait at once, so their order is tested.
+            14..16 => ("count", PAIR[0].into(), CallMode::Queued { due: None, has_record: false }, json!({})),
             16 => (
                 "fan",
                 lane,

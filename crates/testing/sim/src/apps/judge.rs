@@ -4,7 +4,7 @@ use super::{Asked, Json, Ledger, PAIR, STOCKS, number, parsed, text};
 use crate::tally::Tally;
 use serde_json::json;
 use skein_api::apps::DeadEvent;
-use skein_apps::{AppError, Called, RunId};
+use skein_apps::{AppError, CallMode, CallRequest, Called, RunId};
 use skein_model::{TxClock, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -78,6 +78,7 @@ impl Evidence {
                 .map_err(|why| format!("request {position} {why}: {asked:?}"))?;
         }
         check_workflows(ledger, &effects)?;
+        check_event_order(ledger, &effects, tally)?;
         self.check_stocks(ledger, &effects)?;
         self.check_pair(ledger, &effects)?;
         self.check_triggers(tally)?;
@@ -227,6 +228,26 @@ impl Evidence {
         );
         Ok(())
     }
+}
+
+/// An event without a delay takes effect after those of its key that were acknowledged before it
+/// was sent.
+fn check_event_order(ledger: &Ledger, effects: &Effects, tally: &mut Tally) -> Result<(), String> {
+    let effect_time = |asked: &Asked| {
+        let CallRequest { name, key, mode, .. } = &asked.request;
+        let is_ordered =
+            name == "count" && key.is_some() && matches!(mode, CallMode::Queued { due: None, .. });
+        Some(effects.get(text(&asked.data()["id"])).filter(|_| is_ordered)?.time)
+    };
+    for (second, time) in ledger.asked.iter().filter_map(|it| Some((it, effect_time(it)?))) {
+        let earlier = ledger.acknowledged[..second.after].iter().map(|position| &ledger.asked[*position]);
+        for first in earlier.filter(|it| it.request.key == second.request.key) {
+            let Some(first_time) = effect_time(first) else { continue };
+            tally.add("pairs of events in order", 1);
+            require!(first_time < time, "an event has overtaken another one: {second:?} and {first:?}");
+        }
+    }
+    Ok(())
 }
 
 /// The steps of a workflow, and the events that it calls, take effect one after the other.

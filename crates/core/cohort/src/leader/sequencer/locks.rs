@@ -8,6 +8,7 @@ use super::{Latest, Observed, Plan, ProposedState, ProposedTx, Sequencer, Stop, 
 use crate::rules::entry::{Intent, Outcome, Step, Write};
 use crate::rules::lock_table::{Lock, PreparedTx};
 use crate::rules::two_phase::{Begin, TxDecision, TxKnowledge, TxQuery, TxRequest, TxState, rule};
+use skein_model::apps::EventKey;
 use skein_model::planted::{self, Bug};
 use skein_model::{Transaction, TxClock, TxId, WriteOp, row_hash};
 use std::sync::Arc;
@@ -149,6 +150,9 @@ impl Sequencer {
         if let Some(time) = prepared.filter(|_| !planted::is(Bug::LostTrigger)) {
             plan.add_events(tx, observed, time);
         }
+        if let Some(time) = prepared {
+            plan.stamp_events(tx, time);
+        }
         let Plan { after: latest, skipped, mut values, added, .. } = plan;
         // Whatever is already prepared or staged of this attempt stays.
         let present = self.locks.get(&tx.id).filter(|intent| intent.attempt.number == begin.attempt);
@@ -160,6 +164,8 @@ impl Sequencer {
         let (mut holds, mut writes) = (Vec::new(), added);
         for (position, op) in tx.ops.iter().enumerate().filter(|_| prepare) {
             if skipped.contains(&position) {
+                // Later events of the lane wait for this one, which may be acknowledged first.
+                holds.extend(EventKey::placeholder_of(op).map(|_| (op.table, op.key.clone())));
                 continue;
             }
             let value = match &op.op {

@@ -1,7 +1,7 @@
-//! Adds the events of triggers to the writes that fire them.
+//! Adds the events of triggers to the writes that fire them, and assigns due times to events.
 
 use crate::rules::entry::Write;
-use skein_model::apps::{ChangedValue, QueueId, RowChange};
+use skein_model::apps::{ChangedValue, EventKey, QueueId, RowChange};
 use skein_model::system_tables::APP_EVENTS;
 use skein_model::{Expect, Origin, RowOp, TableState, TxClock, Value, VersionInfo, WriteOp};
 
@@ -54,4 +54,12 @@ pub(super) fn events<'a>(
             RowChange { table: op.table, key: op.key.clone(), value }.event(*queue, time, *position);
         Some(Write { table: APP_EVENTS, key, value: Some(value), info: VersionInfo::default() })
     })
+}
+
+/// The row that replaces an operation, if that adds an event under a
+/// [placeholder](EventKey::placeholder).
+pub(super) fn stamped(position: usize, op: &RowOp, time: TxClock) -> Option<Write> {
+    let (placeholder, value) = EventKey::placeholder_of(op)?;
+    let key = EventKey { due: time, id: position as u64, ..placeholder }.in_table(APP_EVENTS);
+    Some(Write { table: APP_EVENTS, key, value: Some(value.clone()), info: VersionInfo::default() })
 }

@@ -16,7 +16,9 @@ use skein_cli::output;
 use skein_cli::status::{connection, parse, request};
 use skein_cli::units::{CopyRate, Span, date_and_time};
 use skein_model::schedule::Keep;
-use skein_model::system_tables::{APP_CODE, APP_EVENTS, APP_RUNS, CATALOG_KEYS, DEAD_LETTERS, OUTCOMES};
+use skein_model::system_tables::{
+    APP_CODE, APP_EVENTS, APP_RUN_EXPIRY, APP_RUNS, CATALOG_KEYS, DEAD_LETTERS, OUTCOMES,
+};
 use skein_model::{Schema, TableId, TxClock, locked};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -247,6 +249,7 @@ fn name_of(schema: &Schema, table: TableId) -> String {
         CATALOG_KEYS => "/catalog".to_owned(),
         APP_EVENTS => "/events".to_owned(),
         APP_RUNS => "/runs".to_owned(),
+        APP_RUN_EXPIRY => "/run-expiry".to_owned(),
         DEAD_LETTERS => "/dead-events".to_owned(),
         APP_CODE => "/apps".to_owned(),
         OUTCOMES => "/tx-status".to_owned(),

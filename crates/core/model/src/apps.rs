@@ -4,14 +4,14 @@ mod event;
 
 pub use event::{ChangedValue, EventKey, RowChange};
 
-use crate::system_tables::{APP_CODE, APP_EVENTS, APP_RUNS, DEAD_LETTERS, MARKERS};
+use crate::system_tables::{APP_CODE, APP_EVENTS, APP_RUN_EXPIRY, APP_RUNS, DEAD_LETTERS, MARKERS};
 use crate::{Marker, RowOp, Schema, Slice, TableId, TxClock, WriteOp};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// All tables of apps, in ascending order.
-pub const APP_TABLES: [TableId; 4] = [APP_EVENTS, APP_RUNS, DEAD_LETTERS, APP_CODE];
+pub const APP_TABLES: [TableId; 5] = [APP_EVENTS, APP_RUNS, APP_RUN_EXPIRY, DEAD_LETTERS, APP_CODE];
 /// The key in [`APP_CODE`] of the copy of the [`AppState`].
 pub const STATE_KEY: &[u8] = b"apps";
 

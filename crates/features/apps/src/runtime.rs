@@ -7,6 +7,7 @@ mod dead;
 mod dispatcher;
 mod draft;
 mod events;
+mod expiry;
 mod peers;
 mod pools;
 mod runs;

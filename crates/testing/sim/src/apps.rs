@@ -50,7 +50,6 @@ const WORKERS: u64 = 8;
 /// The plan of a seed. In every tenth one, the time of the whole cell is wrong for a while.
 pub fn plan(seed: u64) -> Plan {
     let mut plan = short_plan(seed);
-    plan.clock_errors = ClockErrors::LargeOnOnePeer;
     if seed % 10 == 5 {
         plan.faults.retain(|it| *it != Fault::ClockOff);
         plan.faults[0] = Fault::ClockOff;

@@ -441,12 +441,11 @@ impl<S: System> Nemesis<S> {
             }
             Fault::ClockOff => {
                 const HOUR: u64 = 3_600_000_000;
-                let (doublings, count) = match (self.shared.plan.clock_errors, victim) {
-                    (ClockErrors::Large, _) | (ClockErrors::LargeOnOnePeer, 1) => (14, 1),
-                    (ClockErrors::LargeOnOnePeer, _) => (7, 1),
-                    (ClockErrors::Common, _) => (7, self.peers() / 2 + 1),
+                let count = match self.shared.plan.clock_errors {
+                    ClockErrors::Single => 1,
+                    ClockErrors::Common => self.peers() / 2 + 1,
                 };
-                let micros = HOUR * (1 << self.rng.below(doublings));
+                let micros = HOUR * (1 << self.rng.below(14));
                 let micros = if self.rng.one_in(4) { -(micros as i64) } else { micros as i64 };
                 for victim in (victim..victim + count).map(|it| it % self.peers()).collect::<Vec<_>>() {
                     self.shared.machines.borrow()[victim].clock.jump(micros);

@@ -162,15 +162,12 @@ fn exposing(bug: Bug) -> Option<&'static [Fault]> {
     }
 }
 
-/// The reach of [`Fault::ClockOff`]. Rows with a TTL, such as the records of runs, expire if most
-/// clocks are ahead by more than the TTL, so a workload that relies on them limits the errors.
+/// The reach of [`Fault::ClockOff`], which sets clocks by up to a year.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClockErrors {
-    /// One peer at a time, by up to a year.
-    Large,
-    /// The same, but all peers except one err by three days at most.
-    LargeOnOnePeer,
-    /// Most peers at once, by up to three days, as if their source of time were wrong.
+    /// One peer at a time.
+    Single,
+    /// Most peers at once, as if their source of time were wrong.
     Common,
 }
 
@@ -256,7 +253,7 @@ impl Plan {
             faults,
             favoured,
             skew_millis: rng.pick(&[0, 30, 900]).copied().unwrap_or_default(),
-            clock_errors: ClockErrors::Large,
+            clock_errors: ClockErrors::Single,
             tick_millis: rng.between(2, 4),
             heal_millis: 180_000,
             rollback: None,

@@ -101,6 +101,7 @@ impl Cell {
             marks,
             rebuilds: Rebuilds::default(),
             clocks,
+            ages: Mutex::default(),
             catalog,
             catalog_refresh: CatalogRefresh::default(),
             drives,

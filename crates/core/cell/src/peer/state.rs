@@ -21,6 +21,7 @@ use crate::peer::reclaims::Reclaims;
 use crate::peer::reports::LeaderReports;
 use crate::peer::routing::router::Router;
 use crate::peer::routing::routes::Routes;
+use crate::rules::retention::Ages;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_catalog::{Catalog, CatalogState};
@@ -46,6 +47,8 @@ pub(crate) struct PeerState {
     pub(crate) check_results: CheckResults,
     /// The wall clocks of this machine and of other peers.
     pub(crate) clocks: Arc<Clocks>,
+    /// The age of each local replica's timestamps.
+    pub(crate) ages: Mutex<BTreeMap<RaftGroupId, Ages>>,
     pub(crate) catalog: Catalog,
     /// Limits how often this peer asks for a newer catalog.
     pub(crate) catalog_refresh: CatalogRefresh,

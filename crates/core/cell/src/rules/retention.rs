@@ -22,7 +22,7 @@ const PRECISION: u32 = 16;
 
 /// When certain times of a cohort had passed. Every write at or before such a time is at least that
 /// old.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Ages {
     passed: VecDeque<(Instant, TxClock)>,
 }

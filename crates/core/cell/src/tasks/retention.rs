@@ -15,7 +15,7 @@ use skein_cohort::{Cohort, RequestError};
 use skein_model::apps::APP_TABLES;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::{DROPPED_TABLES, GEO_PROGRESS, INDEX_STATES};
-use skein_model::{RaftGroupId, Retain, TableEvent, TableId, TxClock, TxId, row_hash};
+use skein_model::{RaftGroupId, Retain, TableEvent, TableId, TxClock, TxId, locked, row_hash};
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
@@ -35,7 +35,6 @@ const APPS_RETAIN: Retain = Retain::Micros(10_000_000);
 /// Runs until the peer stops.
 pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: watch::Receiver<bool>) {
     let mut rounds = Periodic::new(cell.clone(), interval, stopping);
-    let mut ages: BTreeMap<RaftGroupId, Ages> = BTreeMap::new();
     let mut warned: Option<Instant> = None;
     while let Some(peer) = rounds.next().await {
         let cohorts = peer.groups.all();
@@ -59,16 +58,13 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: wat
         let over = if state.resharding.is_none() { state.version } else { 0 };
         let (clock, now) = (peer.clocks.settled(), Instant::now());
         let (pinned, keeps_for_groups) = (peer.pinned_history(), peer.keeps_history_for_groups());
+        let ages = peer.record_ages(&cohorts, now);
         drop(peer);
-        ages.retain(|group, _| cohorts.iter().any(|(it, _)| it == group));
         for (group, cohort) in cohorts {
             if rounds.stopping() {
                 return;
             }
-            let ages = ages.entry(group).or_default();
-            if let Some(time) = cohort.close_at_once() {
-                ages.pass(time, now);
-            }
+            let ages = &ages[&group];
             if cohort.ownership().is_changing() || state.new_cohort(group).is_some() {
                 // A cohort that is importing rows does not know which history clients are reading
                 // in the old cohort.
@@ -107,6 +103,16 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: wat
 }
 
 impl PeerState {
+    /// Records the timestamp that each replica has reached. Returns all records.
+    fn record_ages(&self, cohorts: &[(RaftGroupId, Cohort)], now: Instant) -> BTreeMap<RaftGroupId, Ages> {
+        let mut ages = locked(&self.ages);
+        ages.retain(|group, _| cohorts.iter().any(|(it, _)| it == group));
+        for (group, cohort) in cohorts {
+            ages.entry(*group).or_default().pass(cohort.close_at_once().unwrap_or_default(), now);
+        }
+        ages.clone()
+    }
+
     /// The oldest time that backups need. Their pins do not count while disk space is short.
     fn pinned_history(&self) -> TxClock {
         let pinned = self.catalog_state().backups.pinned(self.now());

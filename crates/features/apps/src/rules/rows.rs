@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use skein_cell::RequestError;
 use skein_model::anchor::place;
 use skein_model::apps::{EventKey, RowChange};
-use skein_model::system_tables::{APP_EVENTS, APP_RUNS};
-use skein_model::{ContentType, Lifetime, Patch, RowOp, TxClock, Value, WriteOp};
+use skein_model::system_tables::{APP_EVENTS, APP_RUN_EXPIRY, APP_RUNS};
+use skein_model::{ContentType, Expect, Patch, RowOp, TxClock, Value, WriteOp};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -194,9 +194,36 @@ impl RunId {
 
     /// Has the remaining events dropped. The head then stays, because they may be due in years.
     pub(crate) fn stop(self, why: &str) -> RowOp {
-        let patch = Patch::Merge(serde_json::json!({ "stopped": why }).to_string().into());
-        let lifetime = Some(Lifetime { seconds: Lifetime::SECONDS_MAX, idle: false });
-        RowOp { lifetime, ..RowOp::new(APP_RUNS, self.key(&[]), WriteOp::Change(patch)) }
+        self.change_head(serde_json::json!({ "stopped": why }))
+    }
+
+    /// Detaches the remaining events, so that they no longer write rows of the run.
+    pub(crate) fn detach(self) -> RowOp {
+        self.change_head(serde_json::json!({ "ends": 0 }))
+    }
+
+    fn change_head(self, fields: serde_json::Value) -> RowOp {
+        self.if_kept(Patch::Merge(fields.to_string().into()))
+    }
+
+    /// Patches the head, unless it has been deleted.
+    fn if_kept(self, patch: Patch) -> RowOp {
+        let op = RowOp::new(APP_RUNS, self.key(&[]), WriteOp::Change(patch));
+        RowOp { expect: vec![Expect::Live], or_skip: true, ..op }
+    }
+
+    /// Schedules the deletion of the run's rows for when this write is `kept` old.
+    ///
+    /// `| now + kept u64 be | run u128 be | placement |` -> `kept`
+    pub(crate) fn expire(self, now: TxClock, kept: Duration) -> RowOp {
+        let key = [&later(now, kept).0.to_be_bytes()[..], &self.0.to_be_bytes()].concat();
+        RowOp::new(APP_RUN_EXPIRY, place(APP_RUN_EXPIRY, key, self.hash()), WriteOp::Update(encode(&kept)))
+    }
+
+    /// The run in the key of [`RunId::expire`].
+    pub(crate) fn of_expiry(key: &[u8]) -> Result<RunId, AppError> {
+        let run = key.get(8..).and_then(<[u8]>::first_chunk).ok_or_else(unreadable)?;
+        Ok(RunId(u128::from_be_bytes(*run)))
     }
 
     /// Reads the text of an ID.
@@ -218,12 +245,8 @@ pub(crate) type Ending = Result<Vec<Value>, AppError>;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RunPlace {
     pub(crate) run: RunId,
-    /// When the rows of the run expire, by the clock of the peer that began it. Also tells it from
-    /// a later run with the same ID.
+    /// Equals [`RunHead::ends`] for as long as the event belongs to the run.
     pub(crate) ends: TxClock,
-    /// The TTL for its rows. After a place has been read, [`RunPlace::resumed`] sets it.
-    #[serde(skip)]
-    ttl: Duration,
     /// The most events of the run.
     pub(crate) limit: u32,
     /// Its position among its siblings, from 1, after those of its ancestors.
@@ -243,6 +266,8 @@ pub(crate) struct RunHead {
     pub(crate) user: String,
     /// Tells a repeated call from another one with the same transaction ID.
     pub(crate) fingerprint: u64,
+    /// When the run expires, by the clock of the peer that began it. It tells the run from a later
+    /// one with the same ID. Zero once the run has expired.
     pub(crate) ends: u64,
     /// Why the remaining events are dropped.
     pub(crate) stopped: Option<String>,
@@ -259,18 +284,8 @@ impl RunPlace {
     pub(crate) const KEPT: Duration = Duration::from_secs(9 * 86_400);
 
     /// The place above the first events of a run.
-    pub(crate) fn root(run: RunId, now: TxClock, ends: TxClock, limit: u32) -> RunPlace {
-        RunPlace { run, ends, ttl: between(now, ends), limit, path: Vec::new(), has_caller: true }
-    }
-
-    /// This place in a run whose head has `ttl` left, or `None` if the head belongs to another run.
-    ///
-    /// The wall clock, `now`, only keeps rounding errors from adding up. If it is wrong, or was
-    /// wrong when the run began, the TTL of the head counts.
-    pub(crate) fn resumed(self, head: &RunHead, ttl: Duration, now: TxClock) -> Option<RunPlace> {
-        let by_clock = between(now, self.ends);
-        let ttl = if by_clock.abs_diff(ttl) < Duration::from_secs(60) { by_clock } else { ttl };
-        Some(RunPlace { ttl, ..self }).filter(|place| place.ends.0 == head.ends)
+    pub(crate) fn root(run: RunId, ends: TxClock, limit: u32) -> RunPlace {
+        RunPlace { run, ends, limit, path: Vec::new(), has_caller: true }
     }
 
     /// The place of the event that is emitted after `earlier` others.
@@ -278,32 +293,22 @@ impl RunPlace {
         RunPlace { path: [&self.path[..], &[earlier + 1]].concat(), ..*self }
     }
 
-    fn op(&self, path: &[u32], op: WriteOp) -> RowOp {
-        // The head goes first, so that no reader finds it without some of the replies.
-        let spare = if path.is_empty() { 1 } else { 600 };
-        let seconds = (self.ttl.as_secs() + spare).min(Lifetime::SECONDS_MAX.into());
-        RowOp {
-            lifetime: Some(Lifetime { seconds: seconds as u32, idle: false }),
-            ..RowOp::new(APP_RUNS, self.run.key(path), op)
-        }
-    }
-
-    /// Writes the head.
-    pub(crate) fn begin(&self, head: RunHead) -> RowOp {
+    /// The operations that write the head, and that schedule the deletion of the run.
+    pub(crate) fn begin(&self, head: RunHead, now: TxClock) -> [RowOp; 2] {
         let head = serde_json::to_vec(&RunHead { ends: self.ends.0, ..head }).unwrap_or_default();
-        self.op(&[], WriteOp::Update(json(head.into())))
+        let head = RowOp::new(APP_RUNS, self.run.key(&[]), WriteOp::Update(json(head.into())));
+        [head, self.run.expire(now, between(now, self.ends))]
     }
 
     /// Counts more events. It is refused beyond the limit.
     pub(crate) fn grow(&self, events: usize) -> RowOp {
-        let add =
-            Patch::Add { by: events as i64, min: None, max: Some(self.limit.into()), at: "/events".into() };
-        self.op(&[], WriteOp::Change(add))
+        let max = Some(self.limit.into());
+        self.run.if_kept(Patch::Add { by: events as i64, min: None, max, at: "/events".into() })
     }
 
     /// Writes what the event at this place has come to.
     pub(crate) fn end(&self, ending: &Ending) -> RowOp {
-        self.op(&self.path, WriteOp::Update(encode(ending)))
+        RowOp::new(APP_RUNS, self.run.key(&self.path), WriteOp::Update(encode(ending)))
     }
 }
 
@@ -311,19 +316,6 @@ impl RunPlace {
 mod tests {
     use super::*;
     use skein_model::row_hash;
-
-    #[test]
-    fn a_wrong_clock_neither_detaches_an_event_from_its_run_nor_changes_the_ttl() {
-        let day = |n: u64| TxClock(n * 86_400_000_000);
-        let place = RunPlace::root(RunId::at(1, 1), day(100), day(109), 10);
-        let place: RunPlace = decode(&encode(&place).bytes).unwrap();
-        let (head, left) = (RunHead { ends: day(109).0, ..RunHead::default() }, between(day(101), day(109)));
-        for now in [day(1), day(101), day(300)] {
-            let lifetime = place.clone().resumed(&head, left, now).unwrap().grow(1).lifetime;
-            assert_eq!(lifetime.unwrap().seconds, 8 * 86_400 + 1);
-        }
-        assert_eq!(place.resumed(&RunHead { ends: day(120).0, ..head }, left, day(111)), None);
-    }
 
     #[test]
     fn the_rows_of_a_run_lie_together_in_the_order_of_its_tree() {

@@ -278,10 +278,11 @@ impl Apps {
         if full.is_none() {
             let now = self.now();
             let ends = later(due.map_or(now, |due| due.time(now)), RunPlace::KEPT);
-            let root = Some(RunPlace::root(run, now, ends, app.version.manifest.limits.run_events))
-                .filter(|_| has_record);
-            let head = root.as_ref().map(|root| root.begin(call.head(listeners.len())));
-            let mut ops = Vec::from_iter(head.map(|head| RowOp { expect: vec![Expect::Absent], ..head }));
+            let root = has_record.then(|| RunPlace::root(run, ends, app.version.manifest.limits.run_events));
+            let mut ops = Vec::new();
+            if let Some([head, expiry]) = root.as_ref().map(|it| it.begin(call.head(listeners.len()), now)) {
+                ops.extend([RowOp { expect: vec![Expect::Absent], ..head }, expiry]);
+            }
             let emits =
                 listeners.into_iter().map(|to| Emitted { to, key: key.clone(), due, data: data.clone() });
             ops.extend(self.event_ops(emits.collect(), root.as_ref().map(|root| (root, 0)), 0, run.hash()));
@@ -508,11 +509,11 @@ impl Apps {
         if has_events || call.is_ambiguous || (has_id && is_final) || (call.is_forwarded && has_effects) {
             let (now, kept) =
                 (self.now(), if has_id || has_events { RunPlace::KEPT } else { FORWARDED_KEPT });
-            let root =
-                RunPlace::root(call.run, now, later(now, kept), scope.version.manifest.limits.run_events);
+            let root = RunPlace::root(call.run, later(now, kept), scope.version.manifest.limits.run_events);
             let (place, emits) = (root.child(0), std::mem::take(&mut draft.emits));
-            draft.write(root.begin(call.head(1 + emits.len())));
-            ops.push(place.end(&ending));
+            let [head, expiry] = root.begin(call.head(1 + emits.len()), now);
+            draft.write(head);
+            ops.extend([expiry, place.end(&ending)]);
             ops.extend(self.event_ops(emits, Some((&place, 0)), 1, call.run.hash()));
         }
         if has_events { Ok(Called::Began(call.run)) } else { ending.map(Called::Replied) }

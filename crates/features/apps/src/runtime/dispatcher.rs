@@ -8,7 +8,7 @@ use super::{Apps, step_deadline, with_prefix};
 use crate::rules::queue::{Handled, Queue};
 use crate::rules::rows::{between, later};
 use crate::rules::stranded::{Step, Stranded, TOLERANCE};
-use futures_util::future::{BoxFuture, join3};
+use futures_util::future::{BoxFuture, join4};
 use skein_cell::{EventArrivals, LedSlice, RequestError, ScanRequest, ScanRow};
 use skein_model::apps::{EventKey, QueueId};
 use skein_model::system_tables::APP_EVENTS;
@@ -62,7 +62,8 @@ impl Apps {
     /// Runs until the runtime stops.
     pub(super) async fn supervise(self) {
         if self.0.catalog.clone().wait_for(|state| state.apps.version != 0).await.is_ok() {
-            join3(self.keep_dispatchers(), self.keep_settled(), self.keep_watch()).await;
+            join4(self.keep_dispatchers(), self.keep_settled(), self.keep_watch(), self.keep_expiring())
+                .await;
         }
     }
 

@@ -18,7 +18,7 @@ use skein_model::access::{Action, TableRef};
 use skein_model::apps::{App, ChangedValue, EventKey, QueueId, RowChange};
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::{APP_EVENTS, DEAD_LETTERS};
-use skein_model::{Expect, Lifetime, Refusal, RowOp, TxClock, WriteOp};
+use skein_model::{Expect, Refusal, RowOp, TxClock, WriteOp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,6 @@ const CONFLICTS_MAX: u32 = 8;
 const WAIT_MAX: Duration = Duration::from_secs(5);
 /// A commit gets this much more time for each row, which may have unique values to claim.
 const COMMIT_TIME_PER_ROW: Duration = Duration::from_millis(3);
-const DEAD_KEPT: Lifetime = Lifetime { seconds: 14 * 86_400, idle: false };
 
 /// The pause after this many failed attempts.
 fn pause_after(attempts: u8) -> Duration {
@@ -340,8 +339,8 @@ impl Apps {
         }
         let Some(place) = &event.place else { return Ok(false) };
         let head = self.head(place.run).await?;
-        event.place = head.as_ref().and_then(|(head, ttl)| place.clone().resumed(head, *ttl, self.now()));
-        Ok(head.is_some_and(|(head, _)| head.stopped.is_some()))
+        event.place.take_if(|place| head.as_ref().is_none_or(|head| head.ends != place.ends.0));
+        Ok(head.is_some_and(|head| head.stopped.is_some()))
     }
 
     async fn fail_event(
@@ -518,10 +517,7 @@ impl Apps {
             EventOutcome::Complete(ending) => Some(ending.clone()),
             EventOutcome::DeadLetter(error) => {
                 let key = self.new_key(stored.key, now, Duration::ZERO).in_table(DEAD_LETTERS);
-                ops.push(RowOp {
-                    lifetime: Some(DEAD_KEPT),
-                    ..RowOp::new(DEAD_LETTERS, key, WriteOp::Update(encode(&event)))
-                });
+                ops.push(RowOp::new(DEAD_LETTERS, key, WriteOp::Update(encode(&event))));
                 let (app, name) = (&owner.app.name, &owner.name);
                 Some(Err(AppError::RunFailed(format!(
                     "{app}@{name} has failed: {error}; see skein app dead {app}"
@@ -606,11 +602,11 @@ impl Apps {
         let (run, now) = (RunId::at(self.random_u128(), hash), self.now());
         let last = emits.iter().filter_map(|it| Some(it.due?.time(now))).fold(now, TxClock::max);
         let mut root =
-            RunPlace::root(run, now, later(last, RunPlace::KEPT), app.version.manifest.limits.run_events);
+            RunPlace::root(run, later(last, RunPlace::KEPT), app.version.manifest.limits.run_events);
         root.has_caller = has_caller;
         let head = RunHead { events: emits.len() as u64, app: app.name.clone(), ..RunHead::default() };
         let mut ops = self.event_ops(emits, Some((&root, 0)), depth + 1, run.hash());
-        ops.push(root.begin(head));
+        ops.extend(root.begin(head, now));
         (run, ops)
     }
 

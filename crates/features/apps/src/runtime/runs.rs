@@ -2,12 +2,12 @@
 
 use super::{Apps, value_bytes, with_prefix};
 use crate::rules::error::AppError;
-use crate::rules::rows::{Ending, RunHead, RunId, RunPlace, between, decode};
+use crate::rules::rows::{Ending, RunHead, RunId, decode};
 use futures_util::future::BoxFuture;
 use skein_cell::ScanRequest;
 use skein_model::limits::BATCH_BYTES_MAX;
 use skein_model::system_tables::APP_RUNS;
-use skein_model::{Expect, RowOp, Slice, Value, locked};
+use skein_model::{Slice, Value, locked};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -70,25 +70,23 @@ impl Apps {
     }
 
     pub(super) async fn stop_run(&self, run: RunId, why: &str) -> Result<(), AppError> {
-        let stop = RowOp { expect: vec![Expect::Live], or_skip: true, ..run.stop(why) };
-        let stopped = self.commit(vec![stop], None, super::step_deadline()).await?;
+        let stopped = self.commit(vec![run.stop(why)], None, super::step_deadline()).await?;
         self.0.watchers.notify(run);
         stopped
             .map(drop)
             .map_err(|_| AppError::TimedOut("the run could not be stopped; try again".to_owned()))
     }
 
-    /// The head of a run, and what is left of its TTL.
-    pub(super) async fn head(&self, run: RunId) -> Result<Option<(RunHead, Duration)>, AppError> {
+    /// The head of a run.
+    pub(super) async fn head(&self, run: RunId) -> Result<Option<RunHead>, AppError> {
         let read = self.read(APP_RUNS, run.key(&[]), None, super::step_deadline()).await?;
-        let ttl = read.info.ends(read.time).map_or(RunPlace::KEPT, |ends| between(read.read_time, ends));
-        read.value.as_ref().map(|value| Ok((RunHead::decode(value)?, ttl))).transpose()
+        read.value.as_ref().map(RunHead::decode).transpose()
     }
 
     /// Fails unless the run exists, and belongs to the app and the user.
     async fn check_owner(&self, app: &str, run: RunId, user: Option<&str>) -> Result<(), AppError> {
         match self.head(run).await? {
-            Some((head, _)) if head.app == app && user.is_none_or(|user| head.user == user) => Ok(()),
+            Some(head) if head.app == app && user.is_none_or(|user| head.user == user) => Ok(()),
             _ => Err(unknown(run)),
         }
     }
@@ -116,14 +114,11 @@ impl Apps {
     }
 
     async fn ending_of(&self, run: RunId) -> Result<Option<Ending>, AppError> {
-        const SLICES: u32 = 1 << 31;
-        let Some((head, _)) = self.head(run).await? else { return Ok(Some(Err(unknown(run)))) };
+        let Some(head) = self.head(run).await? else { return Ok(Some(Err(unknown(run)))) };
         if let Some(why) = head.stopped {
             return Ok(Some(Err(AppError::RunFailed(why))));
         }
-        // The smallest slice that has the rows, so that only their cohort is asked.
-        let slice = Slice::try_from((run.hash() % SLICES, SLICES)).unwrap_or(Slice::ALL);
-        let request = ScanRequest { slice, ..with_prefix(APP_RUNS, &run.0.to_be_bytes()) };
+        let request = rows_of(run);
         if FEW_EVENTS < head.events
             && self.count(request.clone(), super::step_deadline()).await? <= head.events
         {
@@ -152,6 +147,13 @@ impl Apps {
             ending => ending.map(|replies| replies.concat()),
         }))
     }
+}
+
+/// A scan of the rows of a run. It names the smallest slice, so that only their cohort is asked.
+pub(super) fn rows_of(run: RunId) -> ScanRequest {
+    const SLICES: u32 = 1 << 31;
+    let slice = Slice::try_from((run.hash() % SLICES, SLICES)).unwrap_or(Slice::ALL);
+    ScanRequest { slice, ..with_prefix(APP_RUNS, &run.0.to_be_bytes()) }
 }
 
 fn unknown(run: RunId) -> AppError {

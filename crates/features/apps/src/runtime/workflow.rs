@@ -167,7 +167,7 @@ impl Apps {
         event.flow.has_effects |= has_fetched || event.flow.awaits.is_some() || attempt.draft.has_effects();
         check_size(event)?;
         if let Some(place) = &stored.event.place
-            && self.head(place.run).await?.is_some_and(|(head, _)| head.stopped.is_some())
+            && self.head(place.run).await?.is_some_and(|head| head.stopped.is_some())
         {
             return Err(Stop::Again);
         }

@@ -1,0 +1,113 @@
+//! Garbage collection of run records and dead letters, by their age.
+//!
+//! A TTL would not do, because it follows the wall clock. If that jumped ahead, the record of a
+//! call would expire, and a retry of the call would run it again. So the wall clock only selects
+//! candidates here, and [`Cell::older_than`](skein_cell::Cell::older_than) decides.
+
+use super::runs::rows_of;
+use super::{Apps, step_deadline};
+use crate::rules::error::AppError;
+use crate::rules::rows::{RunId, decode};
+use skein_cell::{LedSlice, ScanRequest, ScanRow};
+use skein_model::system_tables::{APP_RUN_EXPIRY, APP_RUNS, DEAD_LETTERS};
+use skein_model::{Expect, RowOp, TableId, WriteOp};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The shortest pause between two passes.
+const PERIOD: Duration = Duration::from_secs(60);
+const DEAD_LETTERS_KEPT: Duration = Duration::from_secs(14 * 86_400);
+/// How long an unfinished run stays after its events are detached. An attempt that began before
+/// may still write a row of the run, and a workflow of 1,000 steps is one attempt.
+const DETACHED_KEPT: Duration = Duration::from_secs(86_400);
+/// The number of rows that are read, or deleted, at once.
+const PAGE: usize = 1000;
+
+fn deletion(table: TableId, row: &ScanRow) -> RowOp {
+    let op = RowOp::new(table, row.key.clone(), WriteOp::Delete);
+    RowOp { expect: vec![Expect::VersionIn(vec![row.time])], ..op }
+}
+
+impl Apps {
+    pub(super) async fn keep_expiring(&self) {
+        let mut pause = PERIOD;
+        loop {
+            sleep(pause).await;
+            let began = Instant::now();
+            for led in self.0.cell.led_slices() {
+                if let Err(error) = self.delete_expired(led).await {
+                    tracing::debug!(%error, "cannot delete expired runs; retrying");
+                }
+            }
+            pause = PERIOD.max(began.elapsed());
+        }
+    }
+
+    /// One pass over a slice. The next pass repeats a transaction that has met a conflict.
+    async fn delete_expired(&self, led: LedSlice) -> Result<(), AppError> {
+        let cell = &self.0.cell;
+        let due = self.now().0.to_be_bytes().to_vec().into();
+        let runs = ScanRequest {
+            keys_only: false,
+            ..ScanRequest::keys(APP_RUN_EXPIRY, Default::default(), Some(due))
+        };
+        for mut request in [runs, ScanRequest::keys(DEAD_LETTERS, Default::default(), None)] {
+            request.slice = led.slice;
+            loop {
+                let (rows, _) = self.scan(request.clone(), (PAGE, usize::MAX), step_deadline()).await?;
+                let mut ops = Vec::new();
+                for row in &rows {
+                    let is_older_than = |age| row.time <= cell.older_than(led, age);
+                    if request.table == DEAD_LETTERS {
+                        ops.extend(is_older_than(DEAD_LETTERS_KEPT).then(|| deletion(DEAD_LETTERS, row)));
+                    } else if let Some(kept) = &row.value
+                        && is_older_than(decode(&kept.bytes)?)
+                    {
+                        ops.extend(self.expire_run(row).await?);
+                    }
+                    if PAGE <= ops.len() {
+                        self.commit_throttled(std::mem::take(&mut ops)).await?;
+                    }
+                }
+                self.commit_throttled(ops).await?;
+                let Some(last) = rows.get(PAGE - 1) else { break };
+                request.key = [&last.key[..], &[0]].concat().into();
+            }
+        }
+        Ok(())
+    }
+
+    /// The operations for a run whose row in [`APP_RUN_EXPIRY`] is old enough. They have to be in
+    /// one transaction.
+    async fn expire_run(&self, expiry: &ScanRow) -> Result<Vec<RowOp>, AppError> {
+        let (run, mut ops) = (RunId::of_expiry(&expiry.key)?, vec![deletion(APP_RUN_EXPIRY, expiry)]);
+        let request = ScanRequest { keys_only: true, ..rows_of(run) };
+        let Some(head) = self.head(run).await? else { return Ok(ops) };
+        if head.ends != 0 && self.count(request.clone(), step_deadline()).await? <= head.events {
+            ops.extend([run.detach(), run.expire(self.now(), DETACHED_KEPT)]);
+            return Ok(ops);
+        }
+        // The head goes last, so that a new run with the same ID finds no old replies.
+        loop {
+            let (rows, _) = self.scan(request.clone(), (PAGE, usize::MAX), step_deadline()).await?;
+            let deletions = |skipped| rows.iter().skip(skipped).map(|row| deletion(APP_RUNS, row));
+            if rows.len() < PAGE {
+                ops.extend(deletions(usize::from(head.stopped.is_some())));
+                return Ok(ops);
+            }
+            // The condition fails if another peer has deleted the run meanwhile.
+            let unchanged = RowOp { op: WriteOp::Hold, ..ops[0].clone() };
+            if !self.commit_throttled(deletions(1).chain([unchanged]).collect()).await? {
+                return Ok(Vec::new());
+            }
+        }
+    }
+
+    async fn commit_throttled(&self, ops: Vec<RowOp>) -> Result<bool, AppError> {
+        self.0.cell.throttle(0, ops.len()).await;
+        Ok(ops.is_empty() || self.commit(ops, None, step_deadline()).await?.is_ok())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,105 @@
+use super::*;
+use crate::rules::protocol::{Fetch, Fetched, json};
+use crate::rules::rows::{RunHead, RunPlace, later};
+use crate::workers::{Platform, Worker};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use skein_cell::{Cell, CellOptions};
+use skein_model::apps::AppLimits;
+use skein_model::{CellId, HostId, TxClock};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+const DAY: u64 = 86_400_000_000;
+
+struct NoWorkers;
+
+impl Platform for NoWorkers {
+    fn launch<'a>(
+        &'a self,
+        _: &'a str,
+        _: Bytes,
+        _: AppLimits,
+    ) -> BoxFuture<'a, Result<(Box<dyn Worker>, Bytes), String>> {
+        unreachable!("the test has no app")
+    }
+
+    fn has_room(&self, _: usize, _: AppLimits) -> bool {
+        false
+    }
+
+    fn fetch(&self, _: Fetch) -> BoxFuture<'_, Result<Fetched, String>> {
+        unreachable!("the test has no app")
+    }
+}
+
+/// Opens a cell of one peer, whose clock shows `day`.
+async fn open(dir: &Path, day: &Arc<AtomicU64>) -> Apps {
+    let (day, began) = (day.clone(), Instant::now());
+    let options = CellOptions {
+        solo: true,
+        disk_reserve_bytes: 0,
+        log_segment_bytes: 64 << 20,
+        horizon_interval: Duration::from_millis(10),
+        clock_settles_after: Duration::ZERO,
+        wall: Arc::new(move || day.load(Ordering::SeqCst) * DAY + began.elapsed().as_micros() as u64),
+        ..CellOptions::new(dir.to_owned(), HostId(1), CellId(1))
+    };
+    let apps = Apps::start(Cell::open(options).await.unwrap(), Box::new(NoWorkers));
+    let has_evidence = |led| apps.0.cell.older_than(led, RunPlace::KEPT) != TxClock::ZERO;
+    for _ in 0..6000 {
+        if apps.0.cell.led_slices().into_iter().any(has_evidence) {
+            return apps;
+        }
+        sleep(Duration::from_millis(10)).await;
+    }
+    panic!("retention has not run");
+}
+
+async fn write(apps: &Apps, ops: Vec<RowOp>) {
+    apps.commit(ops, None, Instant::now() + PERIOD).await.unwrap().unwrap();
+}
+
+/// Runs a pass, and counts the rows of runs, of their expiry, and the dead letters.
+async fn rows_after_pass(apps: &Apps) -> Vec<u64> {
+    apps.delete_expired(apps.0.cell.led_slices()[0]).await.unwrap();
+    let mut counts = Vec::new();
+    for table in [APP_RUNS, APP_RUN_EXPIRY, DEAD_LETTERS] {
+        let all = ScanRequest::keys(table, Bytes::new(), None);
+        counts.push(apps.count(all, step_deadline()).await.unwrap());
+    }
+    counts
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_run_expires_by_age_and_not_by_a_clock_that_jumps() {
+    let (dir, day) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(20_000)));
+    let mut apps = open(dir.path(), &day).await;
+    // The number of events, and of those that have ended.
+    for (run, events, ended) in [(1, 1, 1), (2, 1500, 1500), (3, 2, 1), (4, 1, 0)] {
+        let root = RunPlace::root(RunId::at(run << 32, 7), later(apps.now(), RunPlace::KEPT), 2000);
+        let mut ops = root.begin(RunHead { events, ..RunHead::default() }, apps.now()).to_vec();
+        ops.extend((0..ended).map(|earlier| root.child(earlier).end(&Ok(Vec::new()))));
+        write(&apps, ops).await;
+    }
+    let stopped = RunId::at(4 << 32, 7);
+    let dead = RowOp::new(DEAD_LETTERS, "dead".into(), WriteOp::Update(json("1".into())));
+    write(&apps, vec![stopped.stop("cancelled"), dead]).await;
+
+    let mut counts = Vec::new();
+    for days in [10, 2, 3] {
+        let before = rows_after_pass(&apps).await;
+        day.fetch_add(days, Ordering::SeqCst);
+        write(&apps, vec![RowOp::new(TableId(1), "row".into(), WriteOp::Delete)]).await;
+        assert_eq!(rows_after_pass(&apps).await, before, "a jump is no evidence of age");
+        // A process that starts has to trust the timestamps of the writes before it.
+        apps.stop();
+        apps.0.cell.shutdown(PERIOD).await;
+        drop(apps);
+        apps = open(dir.path(), &day).await;
+        counts.push(rows_after_pass(&apps).await);
+    }
+    assert_eq!(counts, [[3, 2, 1], [1, 0, 1], [1, 0, 0]]);
+    assert!(apps.head(stopped).await.unwrap().unwrap().stopped.is_some());
+}

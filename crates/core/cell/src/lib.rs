@@ -39,6 +39,8 @@ pub use peer::drives::DirectoryRecovery;
 pub use peer::memory::{MemoryBudget, Permit, ShareKind};
 pub use peer::options::{CellOptions, LogOpener, OpenError, OwnerCheck};
 pub use peer::phases::{PhaseTimes, RequestPhase};
+pub use peer::registry::PeerRequest;
+pub use rules::wire::Service;
 pub use rules::api::{
     HostWeight, ReadReply, Readiness, ScanRequest, ScanWindow, TableInfo, TxOutcome, TxStatus,
 };

@@ -25,6 +25,7 @@ pub(crate) mod rebuilds;
 pub(crate) mod receipts;
 pub(crate) mod reclaims;
 pub(crate) mod recovery;
+pub(crate) mod registry;
 pub(crate) mod reporting;
 pub(crate) mod reports;
 pub(crate) mod routing;

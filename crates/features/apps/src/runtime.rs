@@ -25,7 +25,7 @@ use crate::workers::{CallId, PendingAttempts, Platform, Reported};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_catalog::CatalogState;
-use skein_cell::{Cell, ReadReply, RequestError, ScanRequest, ScanRow, TxOutcome};
+use skein_cell::{Cell, ReadReply, RequestError, ScanRequest, ScanRow, Service, TxOutcome};
 use skein_model::access::UserNumber;
 use skein_model::apps::App;
 use skein_model::system_tables::APP_CODE;
@@ -78,7 +78,9 @@ impl Apps {
             stopping,
         }));
         let runtime = Arc::downgrade(&apps.0);
-        apps.0.cell.answer_apps(move |request| Box::pin(peers::answer(runtime.upgrade().map(Apps), request)));
+        apps.0.cell.serve(Service::Apps, move |request| {
+            Box::pin(peers::answer(runtime.upgrade().map(Apps), request.body))
+        });
         apps.spawn(Box::pin(apps.clone().supervise()));
         apps
     }

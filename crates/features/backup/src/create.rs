@@ -50,7 +50,7 @@ impl Job<'_> {
     pub async fn run(&self, full: bool) -> Result<Vec<Manifest>, BackupError> {
         let holder = (self.random)();
         // An increment needs whatever history there still is.
-        let pin = |lasting| self.source.ask(Request::Pin { holder, time: TxClock::ZERO, lasting });
+        let pin = |lasting| self.source.request(Request::Pin { holder, time: TxClock::ZERO, lasting });
         pin(PIN_LASTS).await?;
         let mut work = Box::pin(async { self.back_up(&self.cut().await?, full).await });
         let done = loop {
@@ -265,7 +265,7 @@ impl Job<'_> {
     }
 
     async fn ask(&self, request: Request) -> Result<Response, BackupError> {
-        patiently(self.patience, || async { Ok(self.source.ask(request.clone()).await?) }).await
+        patiently(self.patience, || async { Ok(self.source.request(request.clone()).await?) }).await
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 /// A cell that can be backed up.
 pub trait Source: Sync {
     /// Answers a request. Every request can be repeated.
-    fn ask(&self, request: Request) -> BoxFuture<'_, Result<Response, SourceError>>;
+    fn request(&self, request: Request) -> BoxFuture<'_, Result<Response, SourceError>>;
 }
 
 /// A request to a cell.

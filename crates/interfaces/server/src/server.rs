@@ -9,7 +9,7 @@ use crate::state::State;
 use crate::state::metrics::MetricsHandle;
 use futures_util::future::BoxFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use skein_cell::Cell;
+use skein_cell::{Cell, Service};
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -67,7 +67,7 @@ impl Server {
         (config.http_addr, config.admin_addr) = (http_addr, admin_addr);
         let state = Arc::new(State::new(config, cell.clone(), metrics));
         let weak = Arc::downgrade(&state);
-        cell.answer_servers(move |body| Box::pin(relay::answer(weak.clone(), body)));
+        cell.serve(Service::Relay, move |request| Box::pin(relay::answer(weak.clone(), request.body)));
         Ok(Server { state, data, admin, http_addr, admin_addr })
     }
 

@@ -1,15 +1,17 @@
 //! What the runtime of apps needs from a peer, besides rows. The crate `skein-apps` has the rest.
 
-use crate::cell::Cell;
-use crate::rules::wire::service;
+use crate::rules::wire::Service;
+use crate::peer::registry::PeerRequest;
+use futures_util::FutureExt;
 use bytes::Bytes;
+use skein_model::{HostId, RaftGroupId, Retain, Slice, TxClock, locked};
+use skein_transport::CallError;
+use crate::cell::Cell;
 use futures_util::future::BoxFuture;
 use skein_api::alerts::AlertKind;
 use skein_catalog::{CatalogError, Command};
 use skein_cohort::{EventArrivals, RequestError};
 use skein_model::apps::{AppChange, AppState};
-use skein_model::{HostId, RaftGroupId, Retain, Slice, TxClock, locked};
-use skein_transport::CallError;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,6 +79,27 @@ impl Cell {
         ages.get(&led.group).map_or(TxClock::ZERO, |ages| ages.oldest_readable(retain, clock, Instant::now()))
     }
 
+    /// Sets the function that answers [`Cell::ask`] on this peer. Only the first call for a service
+    /// counts. The function must not keep the cell alive.
+    pub fn serve(
+        &self,
+        service: Service,
+        handler: impl Fn(PeerRequest) -> BoxFuture<'static, Bytes> + Send + Sync + 'static,
+    ) {
+        self.peer.services.register(service, Box::new(move |request| Box::pin(handler(request).map(Ok))));
+    }
+
+    /// Sends a request to a service on another peer. The error tells whether it may have arrived.
+    pub fn ask(
+        &self,
+        service: Service,
+        host: HostId,
+        body: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Bytes, CallError>> {
+        Box::pin(self.peer.client.request(host, service, body, deadline))
+    }
+
     /// The wall clock. Unlike [`Cell::now`], which on a follower is seconds ahead, it suits timers.
     pub fn wall(&self) -> TxClock {
         TxClock(self.peer.wall())
@@ -92,18 +115,4 @@ impl Cell {
         self.peer.alerts.set(AlertKind::AppStalled, alerts);
     }
 
-    /// Like [`Cell::answer_servers`], for [`Cell::ask_apps`].
-    pub fn answer_apps(&self, answer: impl Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync + 'static) {
-        let _ = self.peer.apps.set(Box::new(answer));
-    }
-
-    /// Sends a request to the runtime of apps on another peer, which defines its form.
-    pub fn ask_apps(
-        &self,
-        host: HostId,
-        body: Bytes,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Bytes, CallError>> {
-        Box::pin(self.peer.client.request(host, service::APPS, body, deadline))
-    }
 }

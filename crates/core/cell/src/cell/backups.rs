@@ -35,7 +35,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 const PIN_LASTS_MAX: Duration = Duration::from_secs(3 * 86_400);
 
 impl Source for Cell {
-    fn ask(&self, request: Request) -> BoxFuture<'_, Result<Response, SourceError>> {
+    fn request(&self, request: Request) -> BoxFuture<'_, Result<Response, SourceError>> {
         Box::pin(async move {
             let until =
                 if let Request::Rows { window, .. } = &request { window.until } else { TxClock::ZERO };

@@ -3,16 +3,11 @@
 
 use crate::cell::Cell;
 use crate::rules::facts::{FactError, fact};
-use crate::rules::wire::service;
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_api::status::FactValue;
 use skein_gossip::query::{Answer, Coverage, Question, Tally, Value};
-use skein_model::HostId;
-use skein_transport::CallError;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::time::Instant;
 
 impl Cell {
     /// Publishes a fact about this host, until it has lasted so long, is retracted, or the process
@@ -75,22 +70,4 @@ impl Cell {
         paces.map(|pace| pace.waiting.max(pace.typical.unwrap_or_default())).max().unwrap_or_default()
     }
 
-    /// Sets the function that answers [`Cell::ask_server`] on this peer. Only the first call
-    /// counts. The function must not keep the cell alive.
-    pub fn answer_servers(
-        &self,
-        answer: impl Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync + 'static,
-    ) {
-        let _ = self.peer.server.set(Box::new(answer));
-    }
-
-    /// Sends a request to the HTTP server of another peer. The servers define its form.
-    pub fn ask_server(
-        &self,
-        host: HostId,
-        body: Bytes,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Bytes, CallError>> {
-        Box::pin(async move { self.peer.client.request(host, service::SERVER, body, deadline).await })
-    }
 }

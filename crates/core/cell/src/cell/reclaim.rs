@@ -2,7 +2,7 @@
 
 use crate::cell::Cell;
 use crate::peer::state::PeerState;
-use crate::rules::wire::{self, AskReclaim, service};
+use crate::rules::wire::{self, AskReclaim, Service};
 use futures_util::future::{BoxFuture, join_all};
 use skein_api::status::PeerReclaim;
 use skein_model::{HostId, TableId};
@@ -25,7 +25,7 @@ impl PeerState {
             Err(error) => return PeerReclaim::silent(error),
         };
         let deadline = Instant::now() + ANSWER_WITHIN;
-        match self.client.request(host, service::RECLAIM, body, deadline).await {
+        match self.client.request(host, Service::Reclaim, body, deadline).await {
             Ok(answer) => wire::decode("answer about space", &answer).unwrap_or_else(PeerReclaim::silent),
             Err(error) => PeerReclaim::silent(error),
         }

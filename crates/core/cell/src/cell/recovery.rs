@@ -6,7 +6,7 @@
 use crate::cell::Cell;
 use crate::peer::recovery::{PeerSurvey, RecoveryStep, SurveyedReplica};
 use crate::rules::recovery::{ExpectedGroup, ReplicaReports, conflicting_with, kept_catalog, plan};
-use crate::rules::wire::{self, service};
+use crate::rules::wire::{self, Service};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -270,7 +270,7 @@ impl Cell {
             let done = tokio::time::timeout_at(deadline, step).await.map_err(|e| failed(e.to_string()))?;
             return done.map_err(|e| failed(e.to_string()))?.map_err(failed);
         }
-        self.peer.client.request(host, service::RECOVERY, body, deadline).await.map_err(|error| match error {
+        self.peer.client.request(host, Service::Recovery, body, deadline).await.map_err(|error| match error {
             CallError::NotSent { why, .. } => StepError { is_running: false, why },
             CallError::NoAnswer { why, .. } => failed(why),
             CallError::Failed(failure) => failed(failure.text),

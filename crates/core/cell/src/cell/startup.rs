@@ -20,7 +20,6 @@ use crate::peer::reclaims::Reclaims;
 use crate::peer::routing::router::Router;
 use crate::peer::routing::routes::Routes;
 use crate::peer::server::PeerServer;
-use crate::peer::services::PeerServices;
 use crate::peer::state::PeerState;
 use crate::tasks::hail_file::HailFile;
 use crate::tasks::{self, advertised_addr};
@@ -118,8 +117,7 @@ impl Cell {
             reclaims: Reclaims::default(),
             gossip,
             facts: Default::default(),
-            server: Default::default(),
-            apps: Default::default(),
+            services: Default::default(),
             groups: Groups::default(),
             router,
             read_demand: FollowerReadDemand::default(),
@@ -140,13 +138,11 @@ impl Cell {
 
     async fn start(&self, inbox: Inbox) -> Result<(), OpenError> {
         let peer = &self.peer;
-        let door =
-            PeerServer::new(peer.me().store, peer.gossip.clone(), peer.clocks.clone(), peer.marks.clone());
         // The catalog and the opened replicas answer from the first connection on.
-        door.open(Arc::new(PeerServices(Arc::downgrade(peer))));
+        peer.register_services();
         let (mut gossip, mut lan) = (None, None);
         if let Some(listen) = peer.options.peer_addr {
-            let transport = self.start_transport(listen, door).await?;
+            let transport = self.start_transport(listen).await?;
             if let Some((secret, ttl)) = peer.options.multicast() {
                 lan = Some(Lan::open(peer.options.identity(), transport.local_addr(), secret.clone(), ttl)?);
             }
@@ -225,7 +221,6 @@ impl Cell {
     async fn start_transport(
         &self,
         listen: SocketAddr,
-        door: Arc<PeerServer>,
     ) -> Result<Transport, OpenError> {
         let options = &self.peer.options;
         let mut wanted = skein_transport::Options::new(options.identity(), listen, self.peer.random_u64());
@@ -272,7 +267,7 @@ impl Cell {
         wanted.tls.clone_from(&options.tls);
         wanted.secret.clone_from(&options.secret);
         wanted.build = options.build.as_str().into();
-        let transport = Transport::start(wanted, door).await?;
+        let transport = Transport::start(wanted, PeerServer::new(&self.peer)).await?;
         if let Some(guess) = guess {
             guess.log(transport.local_addr().port());
         }

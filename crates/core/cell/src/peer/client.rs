@@ -1,7 +1,7 @@
 //! Sends requests and messages to other peers.
 
 use crate::peer::gossip::Gossip;
-use crate::rules::wire::{Envelope, failure, service};
+use crate::rules::wire::{Envelope, failure, Service};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -61,7 +61,7 @@ impl PeerClient {
     pub(crate) async fn request(
         &self,
         to: HostId,
-        service: u8,
+        service: Service,
         body: Bytes,
         deadline: Instant,
     ) -> Result<Bytes, CallError> {
@@ -71,7 +71,7 @@ impl PeerClient {
                 why: "this peer was started without --peer-addr".into(),
             });
         };
-        let answer = transport.request(to, service, body, deadline).await;
+        let answer = transport.request(to, service as u8, body, deadline).await;
         self.gossip
             .reached(to, !matches!(answer, Err(CallError::NotSent { .. } | CallError::NoAnswer { .. })));
         answer
@@ -88,7 +88,7 @@ impl Peers for PeerClient {
         let Some(transport) = self.transport.get() else { return };
         let envelope = Envelope { group, from: self.me.store, to: to.store };
         let line = (order == MessageOrder::InOrder).then_some(group.0);
-        if transport.send(to.host, service::GROUP, envelope.seal(&body), line) == Err(SendError::Unreachable)
+        if transport.send(to.host, Service::Group as u8, envelope.seal(&body), line) == Err(SendError::Unreachable)
         {
             self.gossip.reached(to.host, false);
         }
@@ -104,7 +104,7 @@ impl Peers for PeerClient {
         let client = self.clone();
         Box::pin(async move {
             let envelope = Envelope { group, from: client.me.store, to: to.store };
-            let answer = client.request(to.host, service::GROUP, envelope.seal(&body), deadline).await;
+            let answer = client.request(to.host, Service::Group, envelope.seal(&body), deadline).await;
             answer.map_err(peer_error)
         })
     }
@@ -120,7 +120,7 @@ impl Peers for PeerClient {
             return futures_util::stream::iter([Err(error)]).boxed();
         };
         let envelope = Envelope { group, from: self.me.store, to: from.store };
-        let chunks = transport.stream(from.host, service::GROUP, envelope.seal(&body));
+        let chunks = transport.stream(from.host, Service::Group as u8, envelope.seal(&body));
         chunks.map(|chunk| chunk.map_err(peer_error)).boxed()
     }
 }
@@ -142,7 +142,7 @@ impl CatalogLink for PeerClient {
     ) -> BoxFuture<'static, Result<Bytes, LinkError>> {
         let client = self.clone();
         Box::pin(async move {
-            client.request(to, service::CATALOG, body, deadline).await.map_err(|error| match error {
+            client.request(to, Service::Catalog, body, deadline).await.map_err(|error| match error {
                 CallError::NotSent { why, .. } => LinkError::NotSent(why),
                 CallError::NoAnswer { why, .. } => LinkError::NoAnswer(why),
                 // The peer refused the request before it did anything.

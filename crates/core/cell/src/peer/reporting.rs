@@ -2,7 +2,7 @@
 
 use crate::peer::reports::Reports;
 use crate::peer::state::PeerState;
-use crate::rules::wire::{self, HostReport, ImportStatus, LedStatus, service};
+use crate::rules::wire::{self, HostReport, ImportStatus, LedStatus, Service};
 use bytes::Bytes;
 use skein_api::status::{CopyStatus, ReplicaStatus};
 use skein_cohort::ownership::SliceImport;
@@ -115,7 +115,7 @@ impl PeerState {
         let hosts = state.hosts_that_may_lead();
         let asked =
             hosts.intersection(&connected).filter(|host| **host != self.me().host).map(|host| async {
-                let answer = self.client.request(*host, service::STATUS, Bytes::new(), deadline);
+                let answer = self.client.request(*host, Service::Status, Bytes::new(), deadline);
                 let answer = tokio::time::timeout_at(deadline, answer).await.ok()?.ok()?;
                 Some((*host, wire::decode::<HostReport>("status", &answer).ok()?))
             });

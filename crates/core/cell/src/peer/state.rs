@@ -1,5 +1,6 @@
 //! The state that all parts of a peer share.
 
+use crate::peer::registry::Registry;
 use crate::peer::alerts::Alerts;
 use crate::peer::catalog_refresh::CatalogRefresh;
 use crate::peer::check_results::CheckResults;
@@ -22,8 +23,6 @@ use crate::peer::reports::LeaderReports;
 use crate::peer::routing::router::Router;
 use crate::peer::routing::routes::Routes;
 use crate::rules::retention::Ages;
-use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use skein_catalog::{Catalog, CatalogState};
 use skein_cohort::{Cohort, LookUpPool};
 use skein_model::{HostId, HybridClock, RaftGroupId, TxClock, locked};
@@ -31,13 +30,10 @@ use skein_raft::{CopyThrottle, ReplicaAddr, Speed};
 use skein_storage::drives::Drives;
 use skein_storage::log::Log;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-
-/// Answers a request of another peer's HTTP server.
-pub(crate) type ServerHandler = Box<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
 
 /// Everything that the parts of a peer share. `cell/startup.rs` creates it.
 pub(crate) struct PeerState {
@@ -75,10 +71,7 @@ pub(crate) struct PeerState {
     pub(crate) receipts: ReceiptBooks,
     pub(crate) gossip: Gossip,
     pub(crate) facts: PublishedFacts,
-    /// Set when the HTTP server starts.
-    pub(crate) server: OnceLock<ServerHandler>,
-    /// Set when the runtime of apps starts.
-    pub(crate) apps: OnceLock<ServerHandler>,
+    pub(crate) services: Registry,
     pub(crate) groups: Groups,
     pub(crate) router: Router,
     /// The cohorts of which clients read here although another peer leads.

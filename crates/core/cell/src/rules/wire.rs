@@ -36,28 +36,30 @@ use skein_storage::rows::{ScanPosition, ScanRow, ScanSpec};
 use skein_transport::Failure;
 use std::time::Duration;
 
-/// The numbers of the services. They are never used again for another service.
-pub(crate) mod service {
+/// The services that peers offer each other. The numbers are part of the protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Service {
     /// Messages and streams between the replicas of one Raft group.
-    pub(crate) const GROUP: u8 = 1;
+    Group = 1,
     /// Requests about rows, to the leader of their cohort.
-    pub(crate) const ROWS: u8 = 2;
+    Rows = 2,
     /// Requests about the catalog.
-    pub(crate) const CATALOG: u8 = 3;
+    Catalog = 3,
     /// The state of a peer and of the cohorts that it leads.
-    pub(crate) const STATUS: u8 = 4;
+    Status = 4,
     /// The closed times of cohorts that a peer leads.
-    pub(crate) const CLOSED: u8 = 7;
+    Closed = 7,
     /// The size of a table's deleted data, and requests to free it.
-    pub(crate) const RECLAIM: u8 = 8;
+    Reclaim = 8,
     /// The newest mark of a peer's directory. Has no answer.
-    pub(crate) const MARK: u8 = 9;
-    /// Requests that the HTTP server of a peer passes on to that of another one.
-    pub(crate) const SERVER: u8 = 10;
+    Mark = 9,
+    /// Administrative requests that one peer passes on to another one.
+    Relay = 10,
     /// Requests between the runtimes of apps.
-    pub(crate) const APPS: u8 = 11;
+    Apps = 11,
     /// The steps of `skein recover`.
-    pub(crate) const RECOVERY: u8 = 12;
+    Recovery = 12,
 }
 
 /// The largest number of rows in one chunk of a scan.
@@ -542,7 +544,7 @@ pub(crate) struct LedStatus {
 #[cfg(test)]
 mod tests;
 
-/// A request about a table's deleted data; see [`service::RECLAIM`].
+/// A request about a table's deleted data; see [`Service::Reclaim`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AskReclaim {
     pub(crate) table: TableId,

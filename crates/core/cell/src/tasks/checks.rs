@@ -4,7 +4,7 @@
 //! lasted for [`GRACE`], so that elections and quick restarts cause no alert.
 
 use crate::peer::state::PeerState;
-use crate::rules::wire::{self, HostReport, service};
+use crate::rules::wire::{self, HostReport, Service};
 use crate::tasks::periodic::Periodic;
 use bytes::Bytes;
 use skein_api::alerts::AlertKind;
@@ -311,7 +311,7 @@ impl PeerState {
     /// time leads nothing.
     async fn ask_whether_it_leads(&self, host: HostId) -> Result<bool, String> {
         let deadline = Instant::now() + ANSWER_WITHIN;
-        match self.client.request(host, service::STATUS, Bytes::new(), deadline).await {
+        match self.client.request(host, Service::Status, Bytes::new(), deadline).await {
             Ok(answer) => {
                 let report = wire::decode::<HostReport>("status", &answer);
                 Ok(report.is_ok_and(|report| report.led.iter().any(|led| led.group != RaftGroupId::CATALOG)))

@@ -8,7 +8,7 @@
 use crate::peer::follower_reads::{FollowerReadDemand, GROUPS_MAX, WITHIN};
 use crate::peer::state::PeerState;
 use crate::peer::stopping::stopped;
-use crate::rules::wire::{self, service};
+use crate::rules::wire::{self, Service};
 use futures_util::future::join_all;
 use skein_cohort::Closed;
 use skein_model::{HostId, RaftGroupId};
@@ -78,7 +78,7 @@ impl PeerState {
     async fn fetch_closed_times_from(&self, host: HostId, groups: Vec<RaftGroupId>) {
         let Ok(body) = wire::encode(&groups) else { return };
         let asked = Instant::now();
-        let answer = self.client.request(host, service::CLOSED, body, asked + WITHIN);
+        let answer = self.client.request(host, Service::Closed, body, asked + WITHIN);
         let Ok(Ok(answer)) = tokio::time::timeout_at(asked + WITHIN, answer).await else { return };
         let closed_times = match wire::decode::<Vec<Option<Closed>>>("closed times", &answer) {
             Ok(closed_times) => closed_times,

@@ -4,7 +4,7 @@
 use crate::peer::marks::Marks;
 use crate::peer::state::PeerState;
 use crate::peer::stopping::stopped;
-use crate::rules::wire::{self, service};
+use crate::rules::wire::{self, Service};
 use crate::tasks::checks::watched;
 use skein_model::HostId;
 use std::sync::{Arc, Weak};
@@ -69,7 +69,7 @@ impl PeerState {
         let Ok(body) = wire::encode(&(mark.number, mark.id)) else { return };
         for host in witnesses {
             // A peer that misses it gets the next one, or this one in the next handshake.
-            let _ = transport.send(*host, service::MARK, body.clone(), None);
+            let _ = transport.send(*host, Service::Mark as u8, body.clone(), None);
         }
     }
 }

@@ -11,7 +11,7 @@ use futures_util::future::{BoxFuture, join_all};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skein_api::apps::LogLine;
-use skein_cell::CallError;
+use skein_cell::{CallError, Service};
 use skein_model::{HostId, locked};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -107,7 +107,7 @@ impl Apps {
     ) -> Result<T, bool> {
         let answer = match host == self.0.cell.host() {
             true => Ok(boxed_answer(self.clone(), encode(request)).await),
-            false => self.0.cell.ask_apps(host, encode(request), deadline).await,
+            false => self.0.cell.ask(Service::Apps, host, encode(request), deadline).await,
         };
         match answer {
             Ok(answer) => postcard::from_bytes(&answer).map_err(|_| !answer.is_empty()),
@@ -119,7 +119,7 @@ impl Apps {
     fn tell(&self, host: HostId, request: PeerRequest) {
         let apps = self.clone();
         self.spawn(Box::pin(async move {
-            drop(apps.0.cell.ask_apps(host, encode(&request), step_deadline()).await)
+            drop(apps.0.cell.ask(Service::Apps, host, encode(&request), step_deadline()).await)
         }));
     }
 

@@ -189,7 +189,7 @@ impl Scheduler<'_> {
     async fn pin(&self, since: Option<u64>) -> Result<(), BackupError> {
         let (holder, time) =
             (skein_model::row_hash(BACKUPS, &self.lease).into(), TxClock(since.unwrap_or(0)));
-        Ok(self.cell.ask(Request::Pin { holder, time, lasting: PIN_LASTS_MAX }).await.map(drop)?)
+        Ok(self.cell.request(Request::Pin { holder, time, lasting: PIN_LASTS_MAX }).await.map(drop)?)
     }
 
     fn report(&self, status: &BackupStatus, lag: Duration) {
@@ -251,7 +251,7 @@ impl Scheduler<'_> {
         if REMEMBERED < remembered.len()
             && let Some(number) = remembered.pop_front()
         {
-            self.cell.ask(Request::Remember(number, false)).await?;
+            self.cell.request(Request::Remember(number, false)).await?;
         }
         Ok(())
     }

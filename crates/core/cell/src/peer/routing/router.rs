@@ -5,9 +5,7 @@ use crate::peer::phases::RequestPhase;
 use crate::peer::routing::find_leader::{Attempt, Leaders, RoutedRequest};
 use crate::peer::routing::routes::{Place, Routes};
 use crate::rules::api::TxStatus;
-use crate::rules::wire::{
-    self, HandoffRequest, HandoffResponse, RowCall, RowRequest, RowResponse, failure, service,
-};
+use crate::rules::wire::{self, HandoffRequest, HandoffResponse, RowCall, RowRequest, RowResponse, failure, Service};
 use skein_catalog::{CatalogLink as _, CatalogState};
 use skein_cohort::two_phase::TxQuery;
 use skein_cohort::{Cohort, MemoryTables, Outcome, Read, RequestError};
@@ -312,7 +310,7 @@ impl Router {
             Ok(body) => body,
             Err(error) => return Attempt::NotDone(error.to_string()),
         };
-        match self.client.request(host, service::ROWS, body, deadline).await {
+        match self.client.request(host, Service::Rows, body, deadline).await {
             Ok(answer) => {
                 match wire::decode::<Result<RowResponse, RequestError>>("answer about rows", &answer) {
                     Ok(Ok(response)) => Attempt::Done(response),

@@ -15,7 +15,7 @@ impl View<'_> {
         if let Request::Rows { table, from, .. } = &request {
             self.audit_read(*table, &from.0, Some(None));
         }
-        Ok(self.state.cell.ask(request).await)
+        Ok(self.state.cell.request(request).await)
     }
 
     /// What the servers report about their targets.

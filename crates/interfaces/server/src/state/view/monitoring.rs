@@ -9,7 +9,7 @@ use bytes::Bytes;
 use metrics::gauge;
 use skein_api::operating::{BalanceSchedule, Balancing};
 use skein_api::status::{FactValue, PeerStatus};
-use skein_cell::{FactError, query};
+use skein_cell::{FactError, Service, query};
 use skein_model::access::Action;
 use skein_model::{HostId, TableId};
 use skein_transport::CallError;
@@ -121,7 +121,8 @@ impl<'a> View<'a> {
     /// Sends a request to the server of another peer.
     pub(crate) async fn ask_server(&self, host: HostId, body: Bytes, deadline: Instant) -> Answer<Bytes> {
         let answer =
-            tokio::time::timeout_at(deadline, self.state.cell.ask_server(host, body, deadline)).await;
+            tokio::time::timeout_at(deadline, self.state.cell.ask(Service::Relay, host, body, deadline))
+                .await;
         let unknown = "If the request was for a change, the peer may have made it.";
         let detail = match answer {
             Ok(Ok(answer)) => return Ok(answer),

@@ -390,7 +390,7 @@ async fn serve(
     let notifying = tokio::spawn(supervisor::notify_ready(cell.clone(), config.solo));
     let keeping = tokio::spawn(memory::keep(config.memory, log_cache, cell.clone()));
     if let Some(target) = backups {
-        tokio::spawn(cell.clone().keep_backed_up(target));
+        cell.start_job(skein_cell::BackUp(target));
     }
     let reloading = hangup.map(|hangup| tokio::spawn(certificates.keep(hangup)));
     let loading =

@@ -59,11 +59,13 @@ pub enum AlertKind {
     IndexStuck,
     /// A replica on this peer has stopped, and only `skein recover` can resolve that.
     RecoveryNeeded,
+    /// A background job has crashed, or has been failing for five minutes.
+    JobFailing,
 }
 
 impl AlertKind {
     /// Every kind. Metrics report 0 for those without an alert.
-    pub const ALL: [AlertKind; 25] = [
+    pub const ALL: [AlertKind; 26] = [
         AlertKind::NotServing,
         AlertKind::NoMajority,
         AlertKind::PeerDown,
@@ -89,6 +91,7 @@ impl AlertKind {
         AlertKind::AppStalled,
         AlertKind::IndexStuck,
         AlertKind::RecoveryNeeded,
+        AlertKind::JobFailing,
     ];
 
     /// The name in metrics, in JSON and in alert rules.
@@ -114,6 +117,7 @@ impl AlertKind {
             AlertKind::CellBeyondRetention => "cell-lapsed",
             AlertKind::CellsDiffer => "cells-differ",
             AlertKind::AppStalled => "app-stalled",
+            AlertKind::JobFailing => "job-failing",
             AlertKind::IndexStuck => "index-stuck",
             AlertKind::ReplicaRebuilding => "replica-rebuilding",
             AlertKind::RecoveryNeeded => "recovery-needed",
@@ -155,6 +159,7 @@ impl AlertKind {
             | AlertKind::CellsDiffer
             | AlertKind::AppStalled
             | AlertKind::IndexStuck
+            | AlertKind::JobFailing
             | AlertKind::RecoveryNeeded
             | AlertKind::ReplicaRebuilding => false,
         }

@@ -11,6 +11,7 @@ pub mod apps;
 pub mod audit;
 pub mod format;
 pub mod geo;
+pub mod jobs;
 pub mod leaders;
 pub mod operating;
 pub mod recovery;

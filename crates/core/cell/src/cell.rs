@@ -21,10 +21,11 @@ mod status;
 mod table_events;
 mod tables;
 mod watch;
+pub use crate::peer::handle::Cell;
 pub use access::AccessChanged;
 pub use administration::{PutAtlasError, PutSchemaError};
 pub use apps::LedSlice;
-pub use backups::{BackupStatus, RestoreError, RestoreOptions, compare_restored, restore};
+pub use backups::{BackUp, BackupStatus, RestoreError, RestoreOptions, compare_restored, restore};
 pub use health::Displaced;
 pub use indexes::{IndexQuery, IndexScan};
 pub use large::{Download, Upload, UploadError, keys_of_chunks};
@@ -36,8 +37,7 @@ pub use watch::{Watch, WatchEvent, WatchRequest};
 
 use crate::peer::phases::RequestPhase;
 use crate::peer::routing::find_leader::Attempt;
-use crate::peer::routing::router::{Backoff, attempt, unexpected};
-use crate::peer::state::PeerState;
+use crate::peer::routing::router::{MOVED_BACKOFF, attempt, unexpected};
 use crate::rules::api::{ReadReply, ScanRequest, TxOutcome, TxStatus};
 use crate::rules::wire::{RowRequest, RowResponse};
 use crate::tasks::transactions;
@@ -47,8 +47,8 @@ use skein_catalog::geo::state::Admission;
 use skein_catalog::{Catalog, Requester};
 use skein_cohort::{Cohort as CohortHandle, MemoryWrite, RequestError};
 use skein_model::{
-    Atlas, CellId, Cost, HostId, PatchFault, RaftGroupId, Refusal, RowOp, Schema, TableId, Transaction,
-    TxClock, TxId, Value, row_hash,
+    Atlas, Backoff, CellId, Cost, HostId, PatchFault, RaftGroupId, Refusal, RowOp, Schema, TableId,
+    Transaction, TxClock, TxId, Value, row_hash,
 };
 use skein_raft::{Load, Throttle};
 use std::sync::Arc;
@@ -61,14 +61,6 @@ const OPENS_WITHIN: Duration = Duration::from_millis(500);
 /// The deadline of one step of background work.
 fn step_deadline() -> Instant {
     Instant::now() + Duration::from_secs(10)
-}
-
-/// A handle on a cell, as one of its peers sees it. Clones share it.
-#[derive(Clone)]
-pub struct Cell {
-    pub(crate) peer: Arc<PeerState>,
-    /// The user for whom this handle changes the cell.
-    user: Option<Arc<str>>,
 }
 
 impl Cell {
@@ -293,7 +285,7 @@ impl Cell {
             deadline = self.await_timestamp(condition, deadline).await?;
         }
         let router = &self.peer.router;
-        let (mut ambiguous, mut pause) = (None, Backoff::for_rows());
+        let (mut ambiguous, mut pause) = (None, MOVED_BACKOFF);
         loop {
             let routes = router.routes(deadline).await?;
             tx.ops.iter().try_for_each(|op| routes.check_on_disk(op.table))?;

@@ -30,17 +30,17 @@ pub mod geo {
 }
 
 pub use cell::{
-    AccessChanged, BackupStatus, Cell, Displaced, Download, IndexQuery, IndexScan, LedSlice, MemoryMeter,
-    PutAtlasError, PutSchemaError, RecoveryError, RestoreError, RestoreOptions, Scan, TableError, TablePut,
-    TableSpec, Upload, UploadError, Watch, WatchEvent, WatchRequest, compare_restored, keys_of_chunks,
-    restore,
+    AccessChanged, BackUp, BackupStatus, Cell, Displaced, Download, IndexQuery, IndexScan, LedSlice,
+    MemoryMeter, PutAtlasError, PutSchemaError, RecoveryError, RestoreError, RestoreOptions, Scan,
+    TableError, TablePut, TableSpec, Upload, UploadError, Watch, WatchEvent, WatchRequest, compare_restored,
+    keys_of_chunks, restore,
 };
 pub use peer::drives::DirectoryRecovery;
+pub use peer::jobs::JobReport;
 pub use peer::memory::{MemoryBudget, Permit, ShareKind};
 pub use peer::options::{CellOptions, LogOpener, OpenError, OwnerCheck};
 pub use peer::phases::{PhaseTimes, RequestPhase};
 pub use peer::registry::PeerRequest;
-pub use rules::wire::Service;
 pub use rules::api::{
     HostWeight, ReadReply, Readiness, ScanRequest, ScanWindow, TableInfo, TxOutcome, TxStatus,
 };
@@ -50,9 +50,11 @@ pub use rules::drives::{
 pub use rules::facts::FactError;
 pub use rules::indexes::IndexState;
 pub use rules::table_events::DroppedTable;
+pub use rules::wire::Service;
 pub use skein_cohort::{EventArrivals, RequestError};
 pub use skein_gossip::query;
 pub use skein_raft::CopyRate;
 pub use skein_storage::blocking_if_large;
 pub use skein_storage::rows::ScanRow;
 pub use skein_transport::CallError;
+pub use tasks::runner::{Job, JobResult, Next, Placement};

@@ -1,5 +1,4 @@
-//! What a peer does in the background. `cell/startup.rs` starts these tasks; each runs until the
-//! peer stops.
+//! The cell's own background jobs, and the [runner] of all jobs. `cell/startup.rs` starts them.
 
 pub(crate) mod advertised_addr;
 pub(crate) mod catalog_spread;
@@ -19,12 +18,12 @@ pub(crate) mod lan_search;
 pub(crate) mod leader_tasks;
 pub(crate) mod log_reclaim;
 pub(crate) mod marks;
-pub(crate) mod periodic;
 pub(crate) mod rebuild;
 pub(crate) mod reclaim;
 pub(crate) mod replicas;
 pub(crate) mod resharding;
 pub(crate) mod retention;
+pub(crate) mod runner;
 pub(crate) mod tokens;
 pub(crate) mod transaction_recovery;
 pub(crate) mod transactions;

@@ -14,6 +14,7 @@ pub mod access;
 pub mod anchor;
 pub mod apps;
 pub mod atlas;
+mod backoff;
 pub mod budget;
 pub mod clock;
 pub mod failpoint;
@@ -39,6 +40,7 @@ pub mod tx;
 pub mod window;
 
 pub use atlas::{Atlas, AtlasError, Cohort, CohortFault};
+pub use backoff::Backoff;
 pub use budget::{Budget, Cost, OverBudget};
 pub use clock::{FutureTime, HybridClock, TxClock};
 pub use ids::{CellId, HostId, PeerKey, RaftGroupId, ReplicaId, SiteId, StoreId, TableId};

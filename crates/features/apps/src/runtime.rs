@@ -25,14 +25,15 @@ use crate::workers::{CallId, PendingAttempts, Platform, Reported};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_catalog::CatalogState;
-use skein_cell::{Cell, ReadReply, RequestError, ScanRequest, ScanRow, Service, TxOutcome};
+use skein_cell::{Cell, Next, ReadReply, RequestError, ScanRequest, ScanRow, Service, TxOutcome};
 use skein_model::access::UserNumber;
 use skein_model::apps::App;
 use skein_model::system_tables::APP_CODE;
 use skein_model::{PatchFault, Refusal, RowOp, TableId, Transaction, TxClock, WriteOp};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 /// The deadline of one step of background work.
@@ -59,6 +60,17 @@ struct Runtime {
     stopping: watch::Sender<bool>,
 }
 
+/// The handle that jobs have. It does not keep the runtime alive.
+struct WeakApps(Weak<Runtime>);
+
+impl WeakApps {
+    /// The runtime, or what a job does once it has stopped, or while the cell has never had an app.
+    fn active(&self) -> Result<Apps, Next> {
+        let apps = self.0.upgrade().map(Apps).filter(|apps| !*apps.0.stopping.borrow()).ok_or(Next::Done)?;
+        if apps.state().apps.version == 0 { Err(Next::Idle(Duration::MAX)) } else { Ok(apps) }
+    }
+}
+
 impl Apps {
     /// Starts to hand out the events of the cohorts that this peer leads, until [`Apps::stop`].
     /// Needs a tokio runtime. In a cell without apps it only waits for the first one.
@@ -81,7 +93,11 @@ impl Apps {
         apps.0.cell.serve(Service::Apps, move |request| {
             Box::pin(peers::answer(runtime.upgrade().map(Apps), request.body))
         });
-        apps.spawn(Box::pin(apps.clone().supervise()));
+        let (cell, weak) = (&apps.0.cell, || WeakApps(Arc::downgrade(&apps.0)));
+        cell.start_job(dispatcher::DispatchEvents::new(weak()));
+        cell.start_job(admin::SettleDeployments(weak()));
+        cell.start_job(stats::WatchQueues::new(weak()));
+        cell.start_job(expiry::ExpireRuns(weak()));
         apps
     }
 
@@ -143,7 +159,7 @@ impl Apps {
     }
 
     /// Runs a task until it ends or the runtime stops.
-    fn spawn(&self, task: BoxFuture<'static, ()>) {
+    fn spawn(&self, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
         let mut stopping = self.0.stopping.subscribe();
         tokio::spawn(async move {
             tokio::select! {
@@ -151,7 +167,7 @@ impl Apps {
                 _ = stopping.wait_for(|stopping| *stopping) => {}
                 () = task => {}
             }
-        });
+        })
     }
 
     // The futures of the cell are large, so each of them is boxed in one place.

@@ -254,6 +254,10 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
             "a check has found rows in which two cells of a group differ",
             "`skein group check` names them; run `skein group repair` in both cells",
         ),
+        AlertKind::JobFailing => (
+            "a background job has crashed, or has been failing for five minutes",
+            "`skein job list` shows the error; a job that has crashed runs again when its peer restarts",
+        ),
         AlertKind::IndexStuck => (
             "an index is not ready, because rows have duplicate values or too many elements",
             "`skein table list` names the rows; change or delete them, or remove the index",

@@ -1,17 +1,18 @@
 //! What the runtime of apps needs from a peer, besides rows. The crate `skein-apps` has the rest.
 
-use crate::rules::wire::Service;
-use crate::peer::registry::PeerRequest;
-use futures_util::FutureExt;
-use bytes::Bytes;
-use skein_model::{HostId, RaftGroupId, Retain, Slice, TxClock, locked};
-use skein_transport::CallError;
 use crate::cell::Cell;
+use crate::peer::registry::PeerRequest;
+use crate::rules::wire::Service;
+use crate::tasks::runner::{Job, OnStop};
+use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use skein_api::alerts::AlertKind;
 use skein_catalog::{CatalogError, Command};
 use skein_cohort::{EventArrivals, RequestError};
 use skein_model::apps::{AppChange, AppState};
+use skein_model::{HostId, RaftGroupId, Retain, Slice, TxClock, locked};
+use skein_transport::CallError;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,6 +80,11 @@ impl Cell {
         ages.get(&led.group).map_or(TxClock::ZERO, |ages| ages.oldest_readable(retain, clock, Instant::now()))
     }
 
+    /// Runs a job in the background until the peer stops. All peers start the same jobs.
+    pub fn start_job(&self, job: impl Job) {
+        self.peer.start_job(job, OnStop::Cancel);
+    }
+
     /// Sets the function that answers [`Cell::ask`] on this peer. Only the first call for a service
     /// counts. The function must not keep the cell alive.
     pub fn serve(
@@ -114,5 +120,4 @@ impl Cell {
     pub fn set_app_alerts(&self, alerts: BTreeMap<String, String>) {
         self.peer.alerts.set(AlertKind::AppStalled, alerts);
     }
-
 }

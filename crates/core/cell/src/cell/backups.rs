@@ -4,7 +4,7 @@ mod restore;
 mod scheduler;
 
 pub use restore::{RestoreError, RestoreOptions, compare_restored, restore};
-pub use scheduler::BackupStatus;
+pub use scheduler::{BackUp, BackupStatus};
 
 use crate::cell::{Cell, step_deadline};
 use crate::peer::routing::router::unexpected;

@@ -14,7 +14,7 @@ mod survey;
 mod writers;
 
 pub use copies::CopiesPlan;
-pub(super) use runner::run;
+pub(super) use runner::Replicate;
 
 use crate::cell::large::{FETCHED_AT_ONCE, UploadError};
 use crate::cell::{Cell, step_deadline};

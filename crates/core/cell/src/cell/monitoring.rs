@@ -4,6 +4,7 @@
 use crate::cell::Cell;
 use crate::rules::facts::{FactError, fact};
 use futures_util::future::BoxFuture;
+use skein_api::jobs::JobStatus;
 use skein_api::status::FactValue;
 use skein_gossip::query::{Answer, Coverage, Question, Tally, Value};
 use std::collections::BTreeMap;
@@ -63,11 +64,15 @@ impl Cell {
         Answer { ticket: 0, question, tally, coverage, took: Duration::ZERO }
     }
 
+    /// The status of this peer's background jobs.
+    pub fn jobs(&self) -> Vec<JobStatus> {
+        self.peer.jobs.list()
+    }
+
     /// How long a durable write has lately taken on the slowest drive of this peer.
     pub fn disk_delay(&self) -> Duration {
         let drives = self.peer.drive_set.working();
         let paces = drives.iter().map(|drive| drive.log.pace());
         paces.map(|pace| pace.waiting.max(pace.typical.unwrap_or_default())).max().unwrap_or_default()
     }
-
 }

@@ -10,7 +10,7 @@ use crate::cell::scans::cohort_rows::CohortRows;
 use crate::cell::scans::merge::{Merge, RowSource};
 use crate::cell::scans::meter::MemoryMeter;
 use crate::peer::follower_reads::FollowerReadDemand;
-use crate::peer::routing::router::{Backoff, Router, unexpected};
+use crate::peer::routing::router::{MOVED_BACKOFF, Router, unexpected};
 use crate::peer::routing::routes::Place;
 use crate::rules::api::ScanRequest;
 use crate::rules::wire::{RowRequest, RowResponse};
@@ -52,7 +52,7 @@ impl Cell {
     pub async fn scan(&self, request: ScanRequest, deadline: Instant) -> Result<Scan, RequestError> {
         let deadline =
             self.await_timestamp(request.window.until.unwrap_or(request.window.since), deadline).await?;
-        let mut pause = Backoff::for_rows();
+        let mut pause = MOVED_BACKOFF;
         loop {
             match self.begin_scan(request.clone(), deadline).await {
                 // Rows may move while the cohorts are asked one after the other.
@@ -146,7 +146,7 @@ impl Cell {
         rows: &[(TableId, Bytes)],
         deadline: Instant,
     ) -> Result<TxClock, RequestError> {
-        let mut pause = Backoff::for_rows();
+        let mut pause = MOVED_BACKOFF;
         loop {
             match self.find_present_of(rows, deadline).await {
                 Err(RequestError::Moved { .. }) if Instant::now() < deadline => {

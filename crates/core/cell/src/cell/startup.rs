@@ -22,6 +22,7 @@ use crate::peer::routing::routes::Routes;
 use crate::peer::server::PeerServer;
 use crate::peer::state::PeerState;
 use crate::tasks::hail_file::HailFile;
+use crate::tasks::runner::OnStop;
 use crate::tasks::{self, advertised_addr};
 use futures_util::future::BoxFuture;
 use skein_api::alerts::AlertKind;
@@ -117,6 +118,7 @@ impl Cell {
             reclaims: Reclaims::default(),
             gossip,
             facts: Default::default(),
+            jobs: Default::default(),
             services: Default::default(),
             groups: Groups::default(),
             router,
@@ -132,7 +134,7 @@ impl Cell {
         });
         let cell = Cell { peer, user: None };
         cell.start(inbox).await?;
-        tokio::spawn(disk_space.watch());
+        cell.start_job(tasks::disk_space::MeasureDiskSpace(disk_space));
         Ok(cell)
     }
 
@@ -175,53 +177,42 @@ impl Cell {
             }
         }
         peer.open_first().await.map_err(OpenError::Cohort)?;
-        let weak = || Arc::downgrade(peer);
-        let stopping = || peer.stopping.subscribe();
-        let interval = peer.options.horizon_interval;
-        // One type for all tasks, so that the runtime's code for a task is compiled once.
-        let spawn = |task: BoxFuture<'static, ()>| tokio::spawn(task);
-        let mut started = vec![
-            spawn(Box::pin(tasks::replicas::run(weak(), stopping()))),
-            spawn(Box::pin(tasks::clocks::run(weak(), stopping()))),
-            spawn(Box::pin(tasks::marks::run(weak(), peer.marks.clone(), stopping()))),
-            spawn(Box::pin(tasks::leader_tasks::run(weak(), stopping()))),
-            spawn(Box::pin(tasks::disk_health::run(weak(), stopping()))),
-            spawn(Box::pin(tasks::drive_checks::run(weak(), stopping()))),
-            spawn(Box::pin(tasks::drive_moves::run(weak(), stopping()))),
-            spawn(Box::pin(tasks::log_reclaim::run(weak(), stopping()))),
-            spawn(Box::pin(tasks::retention::run(weak(), interval, stopping()))),
-            spawn(Box::pin(tasks::reclaim::run(weak(), interval, stopping()))),
-            spawn(Box::pin(tasks::resharding::run(weak(), stopping()))),
-            spawn(Box::pin(tasks::closed_times::run(weak(), peer.read_demand.clone(), stopping()))),
-            spawn(Box::pin(tasks::checks::run(weak(), stopping()))),
-            spawn(Box::pin(tasks::tokens::run(weak(), stopping()))),
-            spawn(Box::pin(tasks::expiry::run(weak(), stopping()))),
-            spawn(Box::pin(tasks::facts::run(weak(), stopping()))),
-            spawn(Box::pin(super::indexes::build::run(weak(), stopping()))),
-        ];
+        peer.start_job(tasks::replicas::ManageReplicas::default(), OnStop::Finish);
+        peer.start_job(tasks::clocks::CompareClocks::default(), OnStop::Finish);
+        peer.start_job(tasks::marks::MarkDirectory::default(), OnStop::Finish);
+        peer.start_job(tasks::leader_tasks::LeadCohorts, OnStop::Finish);
+        peer.start_job(tasks::disk_health::DetectSlowDisk::default(), OnStop::Finish);
+        peer.start_job(tasks::drive_checks::CheckDrives::default(), OnStop::Finish);
+        peer.start_job(tasks::drive_moves::MoveBetweenDrives, OnStop::Finish);
+        peer.start_job(tasks::log_reclaim::ReclaimLog::default(), OnStop::Finish);
+        peer.start_job(tasks::retention::ApplyRetention::default(), OnStop::Finish);
+        peer.start_job(tasks::reclaim::ReclaimSpace::default(), OnStop::Finish);
+        peer.start_job(tasks::expiry::ExpireRows::default(), OnStop::Finish);
+        self.start_job(tasks::resharding::Reshard::default());
+        self.start_job(tasks::closed_times::FetchClosedTimes);
+        self.start_job(tasks::checks::CheckHealth::default());
+        self.start_job(tasks::tokens::ExpireTokens);
+        self.start_job(tasks::facts::ExpireFacts);
+        self.start_job(super::indexes::build::BuildIndexes::default());
         if peer.options.deletes_chunks {
-            started.push(spawn(Box::pin(super::large::sweep::run(weak(), stopping()))));
+            self.start_job(super::large::sweep::DeleteChunks);
         }
         if peer.options.links.is_some() {
-            started.push(spawn(Box::pin(super::geo::run(weak(), stopping()))));
+            self.start_job(super::geo::Replicate::default());
         }
         if let Some(gossip) = gossip {
-            started.push(gossip);
-            started.extend(lan.map(|lan| spawn(Box::pin(tasks::lan_search::run(weak(), lan, stopping())))));
+            locked(&peer.tasks).push(gossip);
+            lan.into_iter().for_each(|lan| self.start_job(tasks::lan_search::SearchLan::new(lan)));
             if peer.options.hails_names() {
-                started.push(spawn(Box::pin(tasks::hailed_names::run(weak(), stopping()))));
+                self.start_job(tasks::hailed_names::ResolveSeeds::default());
             }
-            started.push(spawn(Box::pin(tasks::catalog_spread::run(weak(), stopping()))));
-            started.push(spawn(Box::pin(tasks::disk_space::run(weak(), stopping()))));
+            peer.start_job(tasks::catalog_spread::SpreadCatalog, OnStop::Finish);
+            self.start_job(tasks::disk_space::PublishDiskSpace);
         }
-        *locked(&peer.tasks) = started;
         Ok(())
     }
 
-    async fn start_transport(
-        &self,
-        listen: SocketAddr,
-    ) -> Result<Transport, OpenError> {
+    async fn start_transport(&self, listen: SocketAddr) -> Result<Transport, OpenError> {
         let options = &self.peer.options;
         let mut wanted = skein_transport::Options::new(options.identity(), listen, self.peer.random_u64());
         let named = match &options.share_peer_addr {
@@ -245,10 +236,7 @@ impl Cell {
                         addr,
                         advertised_addr::unresolved(&why),
                     );
-                    tokio::spawn(advertised_addr::look_again(
-                        Arc::downgrade(&self.peer),
-                        self.peer.stopping.subscribe(),
-                    ));
+                    self.start_job(advertised_addr::ResolveOwnAddress);
                 }
                 let hailed = options.hail.iter().map(|(_, name)| name).chain(&options.hail_names);
                 let mut hailed: Vec<String> = hailed.cloned().collect();

@@ -1,7 +1,7 @@
 //! Sends requests and messages to other peers.
 
 use crate::peer::gossip::Gossip;
-use crate::rules::wire::{Envelope, failure, Service};
+use crate::rules::wire::{Envelope, Service, failure};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -88,7 +88,8 @@ impl Peers for PeerClient {
         let Some(transport) = self.transport.get() else { return };
         let envelope = Envelope { group, from: self.me.store, to: to.store };
         let line = (order == MessageOrder::InOrder).then_some(group.0);
-        if transport.send(to.host, Service::Group as u8, envelope.seal(&body), line) == Err(SendError::Unreachable)
+        if transport.send(to.host, Service::Group as u8, envelope.seal(&body), line)
+            == Err(SendError::Unreachable)
         {
             self.gossip.reached(to.host, false);
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The interval between measurements.
-const PERIOD: Duration = Duration::from_millis(200);
+pub(crate) const PERIOD: Duration = Duration::from_millis(200);
 /// For this long a drive counts as full after it was full for a moment, because other peers learn
 /// of it and take over leaderships.
 const FULL_FOR: Duration = Duration::from_secs(10);
@@ -83,14 +83,5 @@ impl DiskSpace {
     pub(crate) fn has_room_to_free(&self, bytes: u64) -> bool {
         let free = self.free.load(Ordering::Relaxed);
         self.has_room_for(bytes) || free < self.reserve && bytes <= free / 2
-    }
-
-    /// Measures until the peer has stopped.
-    pub(crate) async fn watch(self: Arc<Self>) {
-        let mut tick = tokio::time::interval(PERIOD);
-        while 1 < Arc::strong_count(&self) {
-            tick.tick().await;
-            self.look_within(u64::MAX);
-        }
     }
 }

@@ -6,7 +6,7 @@ use crate::peer::marks::Marks;
 use crate::peer::registry::{PeerRequest, PeerResponse};
 use crate::peer::services::{refused, stopping};
 use crate::peer::state::PeerState;
-use crate::rules::wire::{self, Envelope, Service, failure};
+use crate::rules::wire::{self, Envelope, Service};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use skein_gossip::Peer;

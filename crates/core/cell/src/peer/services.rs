@@ -89,7 +89,7 @@ impl PeerState {
         }
         match memory.try_reserve_for_answer(answer.len()) {
             Some(permit) => Ok(permit.hold(answer)),
-            None if reads => encode(&Err(no_room())),
+            None if reads => encode(&Err::<RowResponse, _>(no_room())),
             // The peer that runs the scan has reserved memory for it.
             None => Ok(answer),
         }

@@ -1,6 +1,5 @@
 //! The state that all parts of a peer share.
 
-use crate::peer::registry::Registry;
 use crate::peer::alerts::Alerts;
 use crate::peer::catalog_refresh::CatalogRefresh;
 use crate::peer::check_results::CheckResults;
@@ -13,12 +12,14 @@ use crate::peer::follower_reads::FollowerReadDemand;
 use crate::peer::gossip::Gossip;
 use crate::peer::groups::Groups;
 use crate::peer::issued::IssuedTimestamps;
+use crate::peer::jobs::Jobs;
 use crate::peer::marks::Marks;
 use crate::peer::options::CellOptions;
 use crate::peer::random::Random;
 use crate::peer::rebuilds::Rebuilds;
 use crate::peer::receipts::ReceiptBooks;
 use crate::peer::reclaims::Reclaims;
+use crate::peer::registry::Registry;
 use crate::peer::reports::LeaderReports;
 use crate::peer::routing::router::Router;
 use crate::peer::routing::routes::Routes;
@@ -71,6 +72,7 @@ pub(crate) struct PeerState {
     pub(crate) receipts: ReceiptBooks,
     pub(crate) gossip: Gossip,
     pub(crate) facts: PublishedFacts,
+    pub(crate) jobs: Jobs,
     pub(crate) services: Registry,
     pub(crate) groups: Groups,
     pub(crate) router: Router,

@@ -4,13 +4,12 @@
 //! The machine cannot know which of its addresses other peers can reach. A good guess is the source
 //! address of its own packets to another peer, because that peer can answer to it.
 
-use crate::peer::state::PeerState;
-use crate::tasks::periodic::Periodic;
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
+use crate::tasks::runner::{Job, JobResult, Next};
 use skein_api::alerts::AlertKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::sync::Weak;
 use std::time::Duration;
-use tokio::sync::watch;
 
 /// The timeout for looking up a name. The peer does not start before.
 const LOOK_UP_WITHIN: Duration = Duration::from_secs(2);
@@ -58,23 +57,28 @@ pub(crate) fn unresolved(why: &str) -> String {
     )
 }
 
-/// Looks up this peer's own name until it has an address, and tells the other peers. A name may
-/// appear only after the server has started, as in a StatefulSet of Kubernetes.
-pub(crate) async fn look_again(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) {
-    let mut rounds = Periodic::new(cell, LOOK_AGAIN, stopping);
-    while let Some(peer) = rounds.next().await {
-        let Some(name) = &peer.options.share_peer_addr else { return };
+/// The job `resolve-own-address`.
+pub(crate) struct ResolveOwnAddress;
+
+impl Job for ResolveOwnAddress {
+    const NAME: &str = "resolve-own-address";
+
+    async fn step(&mut self, cell: &Cell, _: &JobReport) -> JobResult {
+        let peer = &cell.peer;
+        let Some(name) = &peer.options.share_peer_addr else { return Ok(Next::Done) };
         match (look_up(name).await, peer.client.transport()) {
             (Ok(addr), Some(transport)) => {
                 if transport.advertised_addr() != addr {
                     tracing::info!("{name} now resolves to {addr}, which this peer advertises from now on");
                     peer.gossip.moved(addr).await;
                 }
-                return peer.alerts.clear(AlertKind::AddressUnresolved, name);
+                peer.alerts.clear(AlertKind::AddressUnresolved, name);
+                return Ok(Next::Done);
             }
             (Ok(_), None) => {}
             (Err(why), _) => peer.alerts.raise(AlertKind::AddressUnresolved, name, unresolved(&why)),
         }
+        Ok(Next::Every(LOOK_AGAIN))
     }
 }
 

@@ -1,13 +1,13 @@
 //! Spreads the catalog by gossip, fetches a newer one that another peer has, and joins the cell.
 
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
-use crate::peer::stopping::stopped;
+use crate::tasks::runner::{Job, JobResult, Next, changed};
 use skein_catalog::{CatalogState, Command, Summary};
 use skein_model::HostId;
 use std::collections::BTreeSet;
-use std::sync::Weak;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The timeout for saving addresses.
@@ -15,23 +15,27 @@ const KEEP_WITHIN: Duration = Duration::from_secs(5);
 /// The timeout of one request, and the longest pause between two rounds.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// Runs until the peer stops.
-pub(crate) async fn run(cell: Weak<PeerState>, mut stopping: watch::Receiver<bool>) {
-    let Some((mut view, mut state)) = cell.upgrade().map(|peer| (peer.gossip.view(), peer.catalog.state()))
-    else {
-        return;
-    };
-    loop {
-        let Some(peer) = cell.upgrade() else { return };
+/// The job `spread-catalog`.
+pub(crate) struct SpreadCatalog;
+
+impl Job for SpreadCatalog {
+    const NAME: &str = "spread-catalog";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let peer = &cell.peer;
+        let (mut view, mut state) = (peer.gossip.view(), peer.catalog.state());
+        view.mark_unchanged();
+        state.mark_unchanged();
         peer.spread_catalog().await;
-        drop(peer);
-        tokio::select! {
-            biased;
-            () = stopped(&mut stopping) => return,
-            changed = state.changed() => if changed.is_err() { return },
-            changed = view.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(WITHIN) => {}
-        }
+        report.progress(format_args!("version {}", peer.catalog_state().version));
+        Ok(Next::When(Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = changed(&mut state) => {}
+                () = changed(&mut view) => {}
+                () = tokio::time::sleep(WITHIN) => {}
+            }
+        })))
     }
 }
 

@@ -3,9 +3,11 @@
 //! [`faults`] decides, and the other functions collect its input. A fault is reported after it has
 //! lasted for [`GRACE`], so that elections and quick restarts cause no alert.
 
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
 use crate::rules::wire::{self, HostReport, Service};
-use crate::tasks::periodic::Periodic;
+use crate::tasks::runner::{Job, JobResult, Next};
 use bytes::Bytes;
 use skein_api::alerts::AlertKind;
 use skein_catalog::link::CatalogLink as _;
@@ -13,9 +15,8 @@ use skein_catalog::state::{CatalogState, decide};
 use skein_model::{HostId, RaftGroupId};
 use skein_transport::CallError;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The interval between checks.
@@ -66,19 +67,28 @@ struct HealthInputs {
     full: Option<String>,
 }
 
-/// Runs until the peer stops.
-pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) {
-    let mut rounds = Periodic::new(cell, PERIOD, stopping);
-    let mut since = BTreeMap::new();
-    let (mut answered, mut served, mut round) = (BTreeSet::new(), false, 0);
-    while let Some(peer) = rounds.next().await {
-        let look = peer.collect(round, &mut answered).await;
-        round += 1;
-        if rounds.stopping() {
+/// The job `check-health`.
+#[derive(Default)]
+pub(crate) struct CheckHealth {
+    /// When each fault was first seen.
+    since: BTreeMap<(AlertKind, String), Instant>,
+    answered: BTreeSet<HostId>,
+    served: bool,
+    round: u64,
+}
+
+impl Job for CheckHealth {
+    const NAME: &str = "check-health";
+
+    async fn step(&mut self, cell: &Cell, _: &JobReport) -> JobResult {
+        let peer = &cell.peer;
+        let look = peer.collect(self.round, &mut self.answered).await;
+        self.round += 1;
+        if *peer.stopping.borrow() {
             // A peer that stops closes its connections, which is no fault.
-            return;
+            return Ok(Next::Done);
         }
-        if !std::mem::replace(&mut served, look.not_serving.is_none()) && served {
+        if !std::mem::replace(&mut self.served, look.not_serving.is_none()) && self.served {
             tracing::info!("rows are served");
         }
         let mut found = faults(&look);
@@ -91,11 +101,12 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
                 format!("finds no peer: {why}"),
             );
         }
-        let mut lasting = lasting(found, &mut since, Instant::now());
+        let mut lasting = lasting(found, &mut self.since, Instant::now());
         for kind in KINDS {
             let present = lasting.extract_if(.., |(it, _), _| *it == kind);
             peer.alerts.set(kind, present.map(|((_, subject), detail)| (subject, detail)).collect());
         }
+        Ok(Next::Every(PERIOD))
     }
 }
 

@@ -1,13 +1,13 @@
 //! Raises alerts about clocks that are wrong, and about rows with times in the future.
 
 use crate::peer::gossip::fact;
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
-use crate::tasks::periodic::Periodic;
+use crate::tasks::runner::{Job, JobResult, Next};
 use skein_api::alerts::AlertKind;
 use std::collections::BTreeMap;
-use std::sync::Weak;
 use std::time::Duration;
-use tokio::sync::watch;
 
 /// The interval between checks.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -15,15 +15,23 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// three seconds ahead.
 const AHEAD_MICROS: u64 = 30_000_000;
 
-/// Runs until the peer stops.
-pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) {
-    let mut rounds = Periodic::new(cell, PERIOD, stopping);
-    let mut reported = false;
-    while let Some(peer) = rounds.next().await {
+/// The job `compare-clocks`.
+#[derive(Default)]
+pub(crate) struct CompareClocks {
+    /// Whether gossip says that this clock is wrong.
+    reported: bool,
+}
+
+impl Job for CompareClocks {
+    const NAME: &str = "compare-clocks";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let peer = &cell.peer;
         let (offset, clocks) = peer.clocks.look();
         metrics::gauge!("skein_clock_offset_seconds").set(offset as f64 / 1e6);
+        report.progress(format_args!("{} ms from the median of {clocks} clocks", offset / 1000));
         let off = peer.clocks.is_off();
-        if std::mem::replace(&mut reported, off) != off {
+        if std::mem::replace(&mut self.reported, off) != off {
             peer.gossip.publish(fact::CLOCK_OFF, off.then(|| "1".to_owned()));
         }
         let mut wrong = BTreeMap::new();
@@ -36,6 +44,7 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
         }
         peer.alerts.set(AlertKind::ClockOff, wrong);
         peer.check_times();
+        Ok(Next::Every(PERIOD))
     }
 }
 

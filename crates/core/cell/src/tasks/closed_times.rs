@@ -5,48 +5,37 @@
 //! a second for all of its cohorts in one message, but only while clients read here. In a cell
 //! without such reads it sends nothing.
 
-use crate::peer::follower_reads::{FollowerReadDemand, GROUPS_MAX, WITHIN};
+use crate::peer::follower_reads::{GROUPS_MAX, WITHIN};
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
-use crate::peer::stopping::stopped;
 use crate::rules::wire::{self, Service};
+use crate::tasks::runner::{Job, JobResult, Next};
 use futures_util::future::join_all;
 use skein_cohort::Closed;
 use skein_model::{HostId, RaftGroupId};
 use std::collections::BTreeMap;
-use std::sync::Weak;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The interval between requests.
 const PERIOD: Duration = Duration::from_millis(200);
 
-/// Runs until the peer stops.
-pub(crate) async fn run(
-    cell: Weak<PeerState>,
-    read_demand: FollowerReadDemand,
-    mut stopping: watch::Receiver<bool>,
-) {
-    loop {
-        let groups = read_demand.groups();
-        let wait = if groups.is_empty() {
-            None
-        } else {
-            let Some(peer) = cell.upgrade() else { return };
-            peer.fetch_closed_times(groups).await;
-            Some(PERIOD)
-        };
-        let next = async {
-            match wait {
-                Some(period) => tokio::time::sleep(period).await,
-                None => read_demand.wait().await,
-            }
-        };
-        tokio::select! {
-            biased;
-            () = stopped(&mut stopping) => return,
-            () = next => {}
+/// The job `fetch-closed-times`.
+pub(crate) struct FetchClosedTimes;
+
+impl Job for FetchClosedTimes {
+    const NAME: &str = "fetch-closed-times";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let peer = &cell.peer;
+        let (demand, groups) = (peer.read_demand.clone(), peer.read_demand.groups());
+        report.progress(format_args!("{} cohorts with follower reads", groups.len()));
+        if groups.is_empty() {
+            return Ok(Next::When(Box::pin(async move { demand.wait().await })));
         }
+        peer.fetch_closed_times(groups).await;
+        Ok(Next::After(PERIOD))
     }
 }
 

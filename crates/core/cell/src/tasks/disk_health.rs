@@ -9,17 +9,17 @@
 //! the others has already written. [`SlowDiskDetector`] is pure.
 
 use crate::peer::gossip::fact;
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
 use crate::tasks::handover::transfer_to_first;
-use crate::tasks::periodic::Periodic;
+use crate::tasks::runner::{Job, JobResult, Next};
 use skein_api::alerts::AlertKind;
 use skein_model::{HostId, RaftGroupId};
 use skein_raft::{CommitWait, RaftGroupStatus, ReplicaAddr};
 use skein_storage::log::DiskPace;
 use std::collections::BTreeSet;
-use std::sync::Weak;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -64,6 +64,12 @@ struct SlowDiskDetector {
     /// How long the last trouble counted, and when it was over.
     rest: Duration,
     ended: Option<Instant>,
+}
+
+impl Default for SlowDiskDetector {
+    fn default() -> SlowDiskDetector {
+        SlowDiskDetector::new()
+    }
 }
 
 impl SlowDiskDetector {
@@ -125,24 +131,35 @@ impl SlowDiskDetector {
     }
 }
 
-/// Runs until the peer stops.
-pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) {
-    let mut rounds = Periodic::new(cell, PERIOD, stopping);
-    let (mut judge, mut reported) = (SlowDiskDetector::new(), false);
-    let (mut leaving, mut handovers, mut next) = (BTreeSet::new(), JoinSet::new(), Instant::now());
-    while let Some(peer) = rounds.next().await {
-        while let Some(done) = handovers.try_join_next() {
+/// The job `detect-slow-disk`.
+#[derive(Default)]
+pub(crate) struct DetectSlowDisk {
+    detector: SlowDiskDetector,
+    reported: bool,
+    leaving: BTreeSet<RaftGroupId>,
+    handovers: JoinSet<RaftGroupId>,
+    /// The earliest start of the next leadership transfers.
+    next: Option<Instant>,
+}
+
+impl Job for DetectSlowDisk {
+    const NAME: &str = "detect-slow-disk";
+
+    async fn step(&mut self, cell: &Cell, _: &JobReport) -> JobResult {
+        let peer = &cell.peer;
+        while let Some(done) = self.handovers.try_join_next() {
             match done {
-                Ok(group) => drop(leaving.remove(&group)),
+                Ok(group) => drop(self.leaving.remove(&group)),
                 // The failed group is not known, so all are tried again.
-                Err(_) => leaving.clear(),
+                Err(_) => self.leaving.clear(),
             }
         }
-        peer.check_disk(&mut judge, &mut reported);
-        if peer.disk_health.steps_aside() && next <= Instant::now() {
-            next = Instant::now() + AGAIN_AFTER;
-            peer.step_aside(&mut leaving, &mut handovers);
+        peer.check_disk(&mut self.detector, &mut self.reported);
+        if peer.disk_health.steps_aside() && self.next.is_none_or(|next| next <= Instant::now()) {
+            self.next = Some(Instant::now() + AGAIN_AFTER);
+            peer.step_aside(&mut self.leaving, &mut self.handovers);
         }
+        Ok(Next::Every(PERIOD))
     }
 }
 

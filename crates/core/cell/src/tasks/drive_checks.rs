@@ -2,15 +2,16 @@
 //! drive is checked by a task of its own, so a drive that hangs does not hide faults of the others.
 
 use crate::peer::drives::{DEAD_AFTER, Drive, in_words};
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
-use crate::tasks::periodic::Periodic;
+use crate::tasks::runner::{Job, JobResult, Next};
 use skein_api::alerts::AlertKind;
 use skein_cohort::RequestError;
 use skein_model::RaftGroupId;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -19,29 +20,42 @@ const PERIOD: Duration = Duration::from_millis(250);
 /// A drive gets a mark at every so many checks. An older copy is detected if it lacks a mark.
 const MARK_EVERY: u64 = 4;
 
-/// Runs until the peer stops.
-pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) {
-    let mut rounds = Periodic::new(cell, PERIOD, stopping);
-    let (mut checks, mut running, mut round) = (JoinSet::new(), BTreeMap::new(), 0u64);
-    while let Some(peer) = rounds.next().await {
-        round += 1;
-        while let Some(Ok(id)) = checks.try_join_next() {
-            running.remove(&id);
+/// The job `check-drives`.
+#[derive(Default)]
+pub(crate) struct CheckDrives {
+    checks: JoinSet<u64>,
+    /// When the running check of each drive began.
+    running: BTreeMap<u64, Instant>,
+    round: u64,
+}
+
+impl Job for CheckDrives {
+    const NAME: &str = "check-drives";
+
+    async fn step(&mut self, cell: &Cell, _: &JobReport) -> JobResult {
+        let peer = &cell.peer;
+        self.round += 1;
+        while let Some(Ok(id)) = self.checks.try_join_next() {
+            self.running.remove(&id);
         }
         for drive in peer.drive_set.working().into_iter().skip(1) {
-            let waiting = running.get(&drive.id).map(Instant::elapsed);
+            let waiting = self.running.get(&drive.id).map(Instant::elapsed);
             // A check may also wait for the data directory.
             let own = waiting.filter(|_| !peer.drive_set.is_writing()).unwrap_or_default();
             if DEAD_AFTER <= drive.log.pace().waiting.max(own) {
                 peer.drive_set.fail_hung(drive);
             } else if waiting.is_none() {
-                running.insert(drive.id, Instant::now());
-                checks.spawn(check(peer.clone(), drive, round.is_multiple_of(MARK_EVERY)));
+                self.running.insert(drive.id, Instant::now());
+                self.checks.spawn(check(peer.clone(), drive, self.round.is_multiple_of(MARK_EVERY)));
             }
         }
         peer.report_failed_drives();
+        Ok(Next::Every(PERIOD))
     }
-    checks.join_all().await;
+
+    async fn stand_down(&mut self, _: &Cell) {
+        std::mem::take(&mut self.checks).join_all().await;
+    }
 }
 
 /// Checks one drive, and returns its ID.

@@ -5,9 +5,11 @@
 //! ever opened. The other one is deleted, also after a crash.
 
 use crate::peer::drives::{Drive, in_words};
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
 use crate::rules::drives::PRIMARY;
-use crate::tasks::periodic::Periodic;
+use crate::tasks::runner::{Job, JobResult, Next};
 use skein_api::alerts::AlertKind;
 use skein_cohort::{Cohort, ReplicaCopy, record_replica};
 use skein_model::failpoint::{self, Step};
@@ -16,9 +18,8 @@ use skein_model::{RaftGroupId, locked};
 use skein_raft::RelocationError;
 use skein_storage::log::GroupState;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The interval between rounds.
@@ -30,18 +31,19 @@ const GRACE: Duration = Duration::from_secs(1);
 /// If the rest of the log takes longer, the replica continues on its old drive.
 const FINISH_WITHIN: Duration = Duration::from_secs(10);
 
-/// Runs until the peer stops.
-pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) {
-    let (mut rounds, mut due) = (Periodic::new(cell, PERIOD, stopping), Instant::now());
-    while let Some(peer) = rounds.next().await {
-        if Instant::now() < due {
-            continue;
-        }
-        let stuck = Box::pin(peer.tend_drives()).await;
-        if !stuck.is_empty() {
-            due = Instant::now() + RETRY;
-        }
+/// The job `move-between-drives`.
+pub(crate) struct MoveBetweenDrives;
+
+impl Job for MoveBetweenDrives {
+    const NAME: &str = "move-between-drives";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let peer = &cell.peer;
+        let stuck = peer.tend_drives().await;
+        stuck.values().for_each(|why| report.error(why));
+        let next = if stuck.is_empty() { Next::Every(PERIOD) } else { Next::After(RETRY) };
         peer.alerts.set(AlertKind::DriveStuck, stuck);
+        Ok(next)
     }
 }
 

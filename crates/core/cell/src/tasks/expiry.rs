@@ -1,14 +1,14 @@
 //! Deletes the rows of the cohorts that this peer leads once their values have expired.
 
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
-use crate::tasks::periodic::Periodic;
+use crate::tasks::runner::{Job, JobResult, Next};
 use skein_cohort::{Cohort, RequestError};
 use skein_model::{RaftGroupId, TxId, locked};
 use skein_storage::rows::ExpiredRow;
 use std::collections::BTreeMap;
-use std::sync::Weak;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The interval between rounds.
@@ -18,39 +18,48 @@ const WITHIN: Duration = Duration::from_secs(5);
 /// After this time, everything that has expired is looked at again: rows may have moved here.
 const START_AGAIN: Duration = Duration::from_secs(30);
 
-/// Runs until the peer stops.
-pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) {
-    let mut rounds = Periodic::new(cell, PERIOD, stopping);
-    let mut reached: BTreeMap<RaftGroupId, ExpiredRow> = BTreeMap::new();
-    let mut start_again = Instant::now() + START_AGAIN;
-    while let Some(peer) = rounds.next().await {
+/// The job `expire-rows`.
+#[derive(Default)]
+pub(crate) struct ExpireRows {
+    /// The last row that was looked at in each cohort.
+    reached: BTreeMap<RaftGroupId, ExpiredRow>,
+    start_again: Option<Instant>,
+}
+
+impl Job for ExpireRows {
+    const NAME: &str = "expire-rows";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let peer = &cell.peer;
         let began = Instant::now();
-        if start_again <= began {
-            reached.clear();
+        let starts_again = *self.start_again.get_or_insert(began + START_AGAIN) <= began;
+        if starts_again {
+            self.reached.clear();
         }
         peer.resize_memory_tables();
         for (group, cohort) in peer.groups.all() {
             if !cohort.leader().borrow().leading {
-                reached.remove(&group);
+                self.reached.remove(&group);
                 continue;
             }
-            match peer.delete_expired(&cohort, reached.get(&group).cloned()).await {
-                Ok(Some(last)) => _ = reached.insert(group, last),
+            match peer.delete_expired(&cohort, self.reached.get(&group).cloned()).await {
+                Ok(Some(last)) => _ = self.reached.insert(group, last),
                 // Another replica leads now, or there is too much to do. The next round continues.
                 Ok(None) | Err(RequestError::NotLeader { .. } | RequestError::Overloaded { .. }) => {}
                 Err(error @ RequestError::TooLarge { .. }) => {
                     tracing::warn!(%group, %error, "cannot delete expired rows; retrying");
                 }
-                Err(error) => tracing::debug!(%group, %error, "cannot delete expired rows; retrying"),
+                Err(error) => report.error(format!("group {group}: {error}")),
             }
-            if rounds.stopping() {
-                return;
+            if *peer.stopping.borrow() {
+                return Ok(Next::Done);
             }
         }
-        if start_again <= began {
+        if starts_again {
             // The rows of emptied and dropped tables stay in the list for long, and may be many.
-            start_again = began + START_AGAIN.max(100 * began.elapsed());
+            self.start_again = Some(began + START_AGAIN.max(100 * began.elapsed()));
         }
+        Ok(Next::Every(PERIOD))
     }
 }
 

@@ -1,15 +1,19 @@
 //! Retracts published facts when their time has passed.
 
-use crate::peer::state::PeerState;
-use crate::tasks::periodic::Periodic;
-use std::sync::Weak;
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
+use crate::tasks::runner::{Job, JobResult, Next};
 use std::time::Duration;
-use tokio::sync::watch;
 
-/// Runs until the peer stops.
-pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) {
-    let mut rounds = Periodic::new(cell, Duration::from_secs(1), stopping);
-    while let Some(peer) = rounds.next().await {
+/// The job `expire-facts`.
+pub(crate) struct ExpireFacts;
+
+impl Job for ExpireFacts {
+    const NAME: &str = "expire-facts";
+
+    async fn step(&mut self, cell: &Cell, _: &JobReport) -> JobResult {
+        let peer = &cell.peer;
         peer.expire_facts();
+        Ok(Next::Every(Duration::from_secs(1)))
     }
 }

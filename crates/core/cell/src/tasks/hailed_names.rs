@@ -5,15 +5,15 @@
 //! answered once is left to gossip.
 
 use crate::peer::gossip::HAIL_ADDRS_MAX;
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
 use crate::tasks::hail_file::HailFile;
-use crate::tasks::periodic::Periodic;
+use crate::tasks::runner::{Job, JobResult, Next};
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::Weak;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 /// The interval between attempts while an address has not answered.
@@ -23,35 +23,38 @@ const RELAXED: Duration = Duration::from_secs(10);
 /// The timeout for a lookup, and again for a connection.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// Runs until the peer stops.
-pub(crate) async fn run(cell: Weak<PeerState>, mut stopping: watch::Receiver<bool>) {
-    let mut rounds = Periodic::new(cell, PERIOD, stopping.clone());
-    let (mut answered, mut complete, mut due) = (BTreeSet::new(), BTreeSet::new(), Instant::now());
-    let mut file = HailFile::default();
-    while let Some(peer) = rounds.next().await {
-        let read = tokio::select! {
-            read = HailFile::read(peer.options.hail_file.as_deref()) => read,
-            _ = stopping.wait_for(|stopping| *stopping) => return,
-        };
-        if read == file && Instant::now() < due {
-            continue;
+/// The job `resolve-seeds`.
+#[derive(Default)]
+pub(crate) struct ResolveSeeds {
+    answered: BTreeSet<SocketAddr>,
+    /// The names whose hosts have all answered.
+    complete: BTreeSet<String>,
+    due: Option<Instant>,
+    file: HailFile,
+}
+
+impl Job for ResolveSeeds {
+    const NAME: &str = "resolve-seeds";
+
+    async fn step(&mut self, cell: &Cell, _: &JobReport) -> JobResult {
+        let peer = &cell.peer;
+        let read = HailFile::read(peer.options.hail_file.as_deref()).await;
+        if read == self.file && self.due.is_some_and(|due| Instant::now() < due) {
+            return Ok(Next::Every(PERIOD));
         }
-        (file, due) = (read, Instant::now());
+        (self.file, self.due) = (read, None);
         let given = &peer.options.hail_names;
-        let names: BTreeSet<&String> = given.iter().chain(&file.names).collect();
-        complete.retain(|name| names.contains(name));
-        let tried: Vec<_> = names.iter().map(|name| peer.hail_name(name, &answered)).collect();
-        let tried = tokio::select! {
-            tried = join_all(tried) => tried,
-            _ = stopping.wait_for(|stopping| *stopping) => return,
-        };
+        let names: BTreeSet<&String> = given.iter().chain(&self.file.names).collect();
+        self.complete.retain(|name| names.contains(name));
+        let tried: Vec<_> = names.iter().map(|name| peer.hail_name(name, &self.answered)).collect();
+        let tried = join_all(tried).await;
         let mut unanswered = BTreeMap::new();
         for (name, tried) in names.into_iter().zip(tried) {
-            answered.extend(tried.iter().flatten().filter(|(_, it)| it.is_ok()).map(|(addr, _)| *addr));
+            self.answered.extend(tried.iter().flatten().filter(|(_, it)| it.is_ok()).map(|(addr, _)| *addr));
             match tried.and_then(|addrs| verdict(&addrs)) {
-                Ok(()) => drop(complete.insert(name.clone())),
+                Ok(()) => drop(self.complete.insert(name.clone())),
                 // Later failures are those of known peers, which have alerts of their own.
-                Err(_) if complete.contains(name) && peer.catalog_state().is_bootstrapped() => {}
+                Err(_) if self.complete.contains(name) && peer.catalog_state().is_bootstrapped() => {}
                 Err(why) => {
                     let flag = if given.contains(name) { "--hail" } else { "--hail-file" };
                     unanswered
@@ -60,14 +63,15 @@ pub(crate) async fn run(cell: Weak<PeerState>, mut stopping: watch::Receiver<boo
             }
         }
         if let Some(path) = &peer.options.hail_file
-            && let Some(fault) = file.fault(peer.catalog_state().is_bootstrapped())
+            && let Some(fault) = self.file.fault(peer.catalog_state().is_bootstrapped())
         {
             unanswered.insert(path.display().to_string(), format!("was set with --hail-file, and {fault}"));
         }
         if unanswered.is_empty() {
-            due = Instant::now() + RELAXED;
+            self.due = Some(Instant::now() + RELAXED);
         }
         peer.client.hails().unanswered = Some(unanswered);
+        Ok(Next::Every(PERIOD))
     }
 }
 

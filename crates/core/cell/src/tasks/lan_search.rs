@@ -1,18 +1,18 @@
 //! `--find lan`: asks for peers by multicast while this peer needs one, and answers other peers.
 
 use crate::peer::gossip::HAIL_ADDRS_MAX;
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
-use crate::peer::stopping::stopped;
-use crate::tasks::periodic::Periodic;
+use crate::tasks::runner::{Job, JobResult, Next};
 use futures_util::future::join_all;
 use skein_model::HostId;
 use skein_transport::Transport;
 use skein_transport::lan::Lan;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Weak;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The interval between requests while this peer is alone.
@@ -20,37 +20,53 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// The interval while it has neighbours, but no cell yet. They may all have missed the others.
 const RELAXED: Duration = Duration::from_secs(10);
 
-/// Runs until the peer stops.
-pub(crate) async fn run(cell: Weak<PeerState>, lan: Lan, mut stopping: watch::Receiver<bool>) {
-    let parts =
-        |peer: &PeerState| Some((peer.client.transport()?.clone(), peer.options.share_peer_addr.is_some()));
-    let Some((transport, is_fixed)) = cell.upgrade().and_then(|peer| parts(&peer)) else { return };
-    let rounds = Periodic::new(cell, PERIOD, stopping.clone());
-    tokio::select! {
-        () = stopped(&mut stopping) => {}
-        () = lan.answer(|| transport.advertised_addr(), is_fixed) => {}
-        () = search(rounds, &lan, &transport) => {}
+/// The job `search-lan`.
+pub(crate) struct SearchLan {
+    lan: Arc<Lan>,
+    has_found: bool,
+    due: Instant,
+}
+
+impl Job for SearchLan {
+    const NAME: &str = "search-lan";
+
+    async fn step(&mut self, cell: &Cell, _: &JobReport) -> JobResult {
+        let peer = &cell.peer;
+        let Some(transport) = peer.client.transport().cloned() else { return Ok(Next::Done) };
+        let (lan, is_fixed) = (self.lan.clone(), peer.options.share_peer_addr.is_some());
+        let next = Instant::now() + PERIOD;
+        tokio::select! {
+            biased;
+            () = self.search(peer, &transport) => {}
+            () = lan.answer(|| transport.advertised_addr(), is_fixed) => return Ok(Next::Done),
+        }
+        Ok(Next::When(Box::pin(async move {
+            let _ = tokio::time::timeout_at(next, lan.answer(|| transport.advertised_addr(), is_fixed)).await;
+        })))
     }
 }
 
-async fn search(mut rounds: Periodic, lan: &Lan, transport: &Transport) {
-    // Until the peer belongs to a cell, it has to find one itself. It then asks the found peers
-    // before it creates a cell.
-    let (mut has_found, mut due) = (false, Instant::now());
-    while let Some(peer) = rounds.next().await {
+impl SearchLan {
+    pub(crate) fn new(lan: Lan) -> SearchLan {
+        SearchLan { lan: Arc::new(lan), has_found: false, due: Instant::now() }
+    }
+
+    async fn search(&mut self, peer: &PeerState, transport: &Transport) {
+        // Until the peer belongs to a cell, it has to find one itself. It then asks the found peers
+        // before it creates a cell.
         let is_in_cell = peer.catalog_state().is_bootstrapped();
-        let is_content = is_in_cell || has_found && Instant::now() < due;
+        let is_content = is_in_cell || self.has_found && Instant::now() < self.due;
         if is_content && !transport.connected().is_empty() {
             peer.client.hails().unfound = None;
-            continue;
+            return;
         }
-        due = Instant::now() + RELAXED;
-        let unfound = match lan.ask().await {
+        self.due = Instant::now() + RELAXED;
+        let unfound = match self.lan.ask().await {
             // The other members of the cell have alerts of their own.
-            Ok(found) if found.is_empty() && (is_in_cell || has_found) => None,
+            Ok(found) if found.is_empty() && (is_in_cell || self.has_found) => None,
             Ok(found) => {
-                let hailed = hail(&peer, found).await;
-                has_found |= hailed.is_ok();
+                let hailed = hail(peer, found).await;
+                self.has_found |= hailed.is_ok();
                 hailed.err()
             }
             Err(why) => Some(why),

@@ -1,15 +1,15 @@
 //! What the leader of a cohort does besides serving requests: it brings the members in line with
 //! the atlas, reports progress to the catalog, and hands leadership to the preferred leader.
 
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
-use crate::tasks::periodic::Periodic;
+use crate::tasks::runner::{Job, JobResult, Next};
 use skein_catalog::supervisor::{Report, describe_wait};
 use skein_cohort::Cohort;
 use skein_model::{HostId, RaftGroupId};
 use skein_raft::Reconcile;
-use std::sync::Weak;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The interval between rounds.
@@ -17,15 +17,19 @@ const PERIOD: Duration = Duration::from_millis(500);
 /// The timeout of one step.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// Runs until the peer stops.
-pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) {
-    let mut rounds = Periodic::new(cell, PERIOD, stopping);
-    while let Some(peer) = rounds.next().await {
+/// The job `lead-cohorts`.
+pub(crate) struct LeadCohorts;
+
+impl Job for LeadCohorts {
+    const NAME: &str = "lead-cohorts";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let peer = &cell.peer;
         let led: Vec<_> =
             peer.groups.all().into_iter().filter(|(_, cohort)| cohort.leader().borrow().leading).collect();
+        report.progress(format_args!("leads {} cohorts", led.len()));
         let preferred = peer.preferred();
         let duties = led.into_iter().map(|(group, cohort)| {
-            let peer = &peer;
             let preferred =
                 peer.catalog_state().position(group).and_then(|at| preferred.get(at).copied().flatten());
             async move { peer.lead_cohort(group, &cohort, preferred).await }
@@ -34,6 +38,7 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
         if peer.leads_nothing() {
             peer.hand_over_catalog(false).await;
         }
+        Ok(Next::Every(PERIOD))
     }
 }
 

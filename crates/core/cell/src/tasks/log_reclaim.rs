@@ -5,26 +5,31 @@
 //! entries of its own. So when the log has grown beyond what one busy group needs, this task
 //! checkpoints every group.
 
-use crate::peer::state::PeerState;
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::rules::drives::PRIMARY;
-use crate::tasks::periodic::Periodic;
+use crate::tasks::runner::{Job, JobResult, Next};
 use std::collections::BTreeMap;
-use std::sync::Weak;
 use std::time::Duration;
-use tokio::sync::watch;
 
 /// The interval between checks.
 const PERIOD: Duration = Duration::from_secs(2);
 
-/// Runs until the peer stops.
-pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) {
-    let mut rounds = Periodic::new(cell, PERIOD, stopping);
-    // The size of each log after the last round. Unless it has grown, another round would free
-    // nothing.
-    let mut sizes = BTreeMap::new();
-    while let Some(peer) = rounds.next().await {
+/// The job `reclaim-log`.
+#[derive(Default)]
+pub(crate) struct ReclaimLog {
+    /// The size of each log after the last round. Unless it has grown, another round would free
+    /// nothing.
+    sizes: BTreeMap<u64, u64>,
+}
+
+impl Job for ReclaimLog {
+    const NAME: &str = "reclaim-log";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let peer = &cell.peer;
         for drive in peer.drive_set.working() {
-            let left = sizes.entry(drive.id).or_insert(0);
+            let left = self.sizes.entry(drive.id).or_insert(0);
             let bytes = drive.log.stats().bytes_on_disk;
             *left = bytes.min(*left);
             let options = &peer.options;
@@ -37,15 +42,16 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
                 tracing::warn!(%error, "cannot checkpoint the catalog; retrying");
             }
             for (group, cohort) in peer.replicas_on(drive.id) {
-                if rounds.stopping() {
-                    return;
+                if *peer.stopping.borrow() {
+                    return Ok(Next::Done);
                 }
                 if let Err(error) = cohort.checkpoint().await {
-                    tracing::debug!(%group, %error, "cannot checkpoint a cohort, so the log cannot shrink; retrying");
+                    report.error(format!("cannot checkpoint group {group}: {error}"));
                 }
             }
             *left = drive.log.stats().bytes_on_disk;
         }
+        Ok(Next::Every(PERIOD))
     }
 }
 

@@ -1,15 +1,14 @@
 //! Adds a mark to this peer's directory at regular intervals, and tells the other peers; see
 //! `peer/marks.rs`.
 
-use crate::peer::marks::Marks;
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
-use crate::peer::stopping::stopped;
 use crate::rules::wire::{self, Service};
 use crate::tasks::checks::watched;
+use crate::tasks::runner::{Job, JobResult, Next};
 use skein_model::HostId;
-use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The interval between marks. Another peer saves a mark with its own next one, so it recognises a
@@ -19,38 +18,36 @@ use tokio::time::Instant;
 /// of the next write.
 const PERIOD: Duration = Duration::from_secs(2);
 
-/// Runs until the peer stops. Adds marks, and saves those of other peers.
-pub(crate) async fn run(cell: Weak<PeerState>, marks: Arc<Marks>, mut stopping: watch::Receiver<bool>) {
-    let (mut due, mut is_failing) = (Instant::now() + PERIOD, false);
-    loop {
-        let is_due = tokio::select! {
-            biased;
-            () = stopped(&mut stopping) => return,
-            () = marks.heard() => false,
-            () = tokio::time::sleep_until(due) => true,
+/// The job `mark-directory`.
+#[derive(Default)]
+pub(crate) struct MarkDirectory {
+    /// When the next mark is added.
+    due: Option<Instant>,
+}
+
+impl Job for MarkDirectory {
+    const NAME: &str = "mark-directory";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let peer = &cell.peer;
+        let (marks, now) = (peer.marks.clone(), Instant::now());
+        let is_due = self.due.is_some_and(|due| due <= now);
+        let witnesses = if is_due { peer.witnesses() } else { Vec::new() };
+        let saved = match self.due {
+            Some(_) if !witnesses.is_empty() => marks.add(peer.random_u64()).await,
+            Some(_) if !is_due => marks.keep().await,
+            _ => Ok(()),
         };
-        let Some(peer) = cell.upgrade() else { return };
-        let mut witnesses = Vec::new();
-        if is_due {
-            due = Instant::now() + PERIOD;
-            witnesses = peer.witnesses();
-            if witnesses.is_empty() {
-                continue;
-            }
+        let due = *self.due.insert(self.due.filter(|_| !is_due).unwrap_or(now + PERIOD));
+        // There is no backoff, because other peers rely on the interval.
+        if let Err(error) = saved {
+            report.error(format!("cannot save the marks of this peer and others: {error}"));
+        } else if !witnesses.is_empty() {
+            // A data directory that is recovered from a drive must not pass for an older copy.
+            peer.update_recovery_copies().await;
+            peer.send_mark(&witnesses);
         }
-        let done = if is_due { marks.add(peer.random_u64()).await } else { marks.keep().await };
-        match &done {
-            Ok(()) if is_due => {
-                // A data directory that is recovered from a drive must not pass for an older copy.
-                peer.update_recovery_copies().await;
-                peer.send_mark(&witnesses);
-            }
-            Err(error) if !is_failing => {
-                tracing::warn!(%error, "cannot save the marks of this peer and others; retrying");
-            }
-            _ => {}
-        }
-        is_failing = done.is_err();
+        Ok(Next::When(Box::pin(async move { drop(tokio::time::timeout_at(due, marks.heard()).await) })))
     }
 }
 

@@ -7,18 +7,18 @@
 //! beginning with the one that has the most garbage.
 
 use crate::peer::disk_space::DiskSpace;
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
 use crate::peer::stopping::stopped;
-use crate::tasks::periodic::Periodic;
+use crate::tasks::runner::{Job, JobResult, Next};
 use skein_api::alerts::AlertKind;
 use skein_cohort::Cohort;
 use skein_model::RaftGroupId;
 use skein_storage::engine::{EngineStats, Keyspace};
 use skein_storage::rows::{Reclaimable, Rows, RowsError};
 use std::collections::BTreeMap;
-use std::sync::Weak;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// How long the other replicas take to learn of a raised horizon.
@@ -134,13 +134,20 @@ impl Store {
     }
 }
 
-/// Runs until the peer stops.
-pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, mut stopping: watch::Receiver<bool>) {
-    let mut rounds = Periodic::new(cell.clone(), interval, stopping.clone());
-    let mut stores: BTreeMap<RaftGroupId, Store> = BTreeMap::new();
-    while let Some(peer) = rounds.next().await {
+/// The job `reclaim-space`.
+#[derive(Default)]
+pub(crate) struct ReclaimSpace {
+    stores: BTreeMap<RaftGroupId, Store>,
+}
+
+impl Job for ReclaimSpace {
+    const NAME: &str = "reclaim-space";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let peer = &cell.peer;
+        let interval = peer.options.horizon_interval;
         let replicas = peer.groups.all();
-        stores.retain(|group, _| {
+        self.stores.retain(|group, _| {
             let is_here = replicas.iter().any(|(it, _)| it == group);
             if !is_here {
                 peer.alerts.clear(AlertKind::NoRoomToReclaim, group);
@@ -153,7 +160,7 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, mut stopping:
             // The retention may just have been shortened to free space, so the horizons have to
             // rise first.
             let asked = peer.reclaims.asked(group, interval + KNOWN_WITHIN);
-            stores.entry(group).or_default().delete_dead_files(group, &cohort).await;
+            self.stores.entry(group).or_default().delete_dead_files(group, &cohort).await;
             // A resharding needs the disk more, and reads the history.
             if cohort.ownership().is_changing() || state.new_cohort(group).is_some() {
                 if asked {
@@ -162,7 +169,7 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, mut stopping:
                 }
                 continue;
             }
-            let store = stores.entry(group).or_default();
+            let store = self.stores.entry(group).or_default();
             let (keyspaces, freed) = store.look(&cohort, peer.options.reclaim_bytes_min, asked).await;
             if !keyspaces.is_empty() {
                 due.push(Due { group, cohort, keyspaces, freed, asked });
@@ -171,24 +178,24 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, mut stopping:
             }
         }
         let pause = peer.options.reclaim_pause;
-        drop(peer);
         due.sort_by_key(|due| std::cmp::Reverse((due.asked, due.freed)));
         for due in due {
-            let Some(peer) = cell.upgrade().filter(|_| !rounds.stopping()) else { return };
+            if *peer.stopping.borrow() {
+                break;
+            }
+            report.progress(format_args!("compacting group {} to free {} bytes", due.group, due.freed));
             let began = Instant::now();
             let has_room = peer.reclaim(&due).await;
             let took = began.elapsed();
-            if let Some(store) = stores.get_mut(&due.group) {
+            if let Some(store) = self.stores.get_mut(&due.group) {
                 let rest = if has_room { pause.max(took * 10) } else { ROOM_PAUSE };
                 *store = Store { not_before: Some(Instant::now() + rest), ..Store::default() };
             }
-            drop(peer);
             // Other work gets at least half of the time, however many stores there are.
-            tokio::select! {
-                () = stopped(&mut stopping) => return,
-                () = tokio::time::sleep(took) => {}
-            }
+            let _ = tokio::time::timeout(took, stopped(&mut peer.stopping.subscribe())).await;
+            report.progress(format_args!("last compacted group {}, in {took:.1?}", due.group));
         }
+        Ok(Next::Every(interval))
     }
 }
 

@@ -15,9 +15,11 @@
 //! catalog. A replica with other entries is kept as diverged.
 
 use crate::peer::drives::Drive;
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::peer::marks::Distrust;
 use crate::peer::state::PeerState;
-use crate::peer::stopping::stopped;
+use crate::tasks::runner::{Job, JobResult, Next};
 use skein_api::recovery::ReplicaCondition;
 use skein_catalog::{CatalogState, Command};
 use skein_cohort::{Cohort, CohortOptions, RequestError};
@@ -26,9 +28,8 @@ use skein_raft::{Lineage, Peers, ReplicaAddr, may_remove};
 use skein_storage::blocking;
 use skein_storage::drives::ReplicaRecord;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The longest interval between rounds.
@@ -40,25 +41,24 @@ const RETRY: Duration = Duration::from_secs(5);
 /// How long a start waits for replicas that are their cohort's only voter.
 const LEAD_WITHIN: Duration = Duration::from_secs(20);
 
-/// Runs until the peer stops.
-pub(crate) async fn run(cell: Weak<PeerState>, mut stopping: watch::Receiver<bool>) {
-    let Some(mut changes) = cell.upgrade().map(|peer| peer.catalog.state()) else { return };
-    let mut removing: BTreeMap<RaftGroupId, Instant> = BTreeMap::new();
-    let mut logged = None;
-    loop {
-        let Some(peer) = cell.upgrade() else { return };
-        log_atlas(&peer.catalog_state().atlas, &mut logged);
-        let alone = peer.drive_set.replica_changes.lock().await;
+/// The job `manage-replicas`.
+#[derive(Default)]
+pub(crate) struct ManageReplicas {
+    removing: BTreeMap<RaftGroupId, Instant>,
+    logged: Option<(u64, usize, usize)>,
+}
+
+impl Job for ManageReplicas {
+    const NAME: &str = "manage-replicas";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let peer = &cell.peer;
+        log_atlas(&peer.catalog_state().atlas, &mut self.logged);
+        let _alone = peer.drive_set.replica_changes.lock().await;
         peer.rebuild_replicas().await;
-        peer.follow_catalog(&mut removing).await;
-        drop(alone);
-        drop(peer);
-        tokio::select! {
-            biased;
-            () = stopped(&mut stopping) => return,
-            changed = changes.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(PERIOD) => {}
-        }
+        peer.follow_catalog(&mut self.removing).await;
+        report.progress(format_args!("{} replicas", peer.groups.all().len()));
+        Ok(Next::Idle(PERIOD))
     }
 }
 

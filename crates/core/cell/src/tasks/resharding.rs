@@ -16,14 +16,14 @@
 //! hours. So the change log is copied during all that time, even for rows that have not arrived
 //! yet. The versions of a row are a set, so their order of arrival does not matter.
 
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::peer::routing::router::unexpected;
 use crate::peer::routing::routes::Place;
 use crate::peer::state::PeerState;
 use crate::rules::wire::{HandoffRequest, HandoffResponse, RowRequest, RowResponse};
-use crate::tasks::periodic::Periodic;
+use crate::tasks::runner::{Job, JobResult, Next};
 use backlog::Backlog;
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use skein_catalog::CatalogState;
 use skein_catalog::state::resharding::{ReshardPhase, Resharding, SliceMove};
 use skein_catalog::supervisor::Report;
@@ -34,9 +34,10 @@ use skein_model::probe::{self, Probe};
 use skein_model::{HostId, RaftGroupId, Slice, TxClock};
 use skein_raft::{Load, Throttle};
 use std::collections::BTreeSet;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 mod backlog;
@@ -90,27 +91,43 @@ enum Interrupted {
     Failed(#[from] RequestError),
 }
 
-/// Runs until the peer stops.
-pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) {
-    let mut rounds = Periodic::new(cell, PERIOD, stopping);
-    let permits = Arc::new(Semaphore::new(SIDE_BY_SIDE));
-    // Each cohort has its own future. An import that was interrupted between freeze and take-over
-    // must not wait until others have copied their rows.
-    let (mut under_way, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
-    loop {
-        let peer = tokio::select! {
-            biased;
-            Some(group) = under_way.next() => {
-                busy.remove(&group);
-                continue;
-            }
-            next = rounds.next() => match next {
-                Some(peer) => peer,
-                None => return,
-            },
-        };
+/// The job `reshard`.
+pub(crate) struct Reshard {
+    permits: Arc<Semaphore>,
+    /// Each cohort has its own task. An import that was interrupted between freeze and take-over
+    /// must not wait until others have copied their rows.
+    imports: JoinSet<RaftGroupId>,
+    busy: BTreeSet<RaftGroupId>,
+}
+
+impl Default for Reshard {
+    fn default() -> Reshard {
+        Reshard {
+            permits: Arc::new(Semaphore::new(SIDE_BY_SIDE)),
+            imports: JoinSet::new(),
+            busy: BTreeSet::new(),
+        }
+    }
+}
+
+impl Job for Reshard {
+    const NAME: &str = "reshard";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let peer = &cell.peer;
+        while let Some(ended) = self.imports.try_join_next() {
+            self.busy.remove(&ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())));
+        }
         let state = peer.catalog_state();
-        let Some(change) = &state.resharding else { continue };
+        let Some(change) = &state.resharding else {
+            report.progress("no resharding in progress");
+            return Ok(Next::Every(PERIOD));
+        };
+        report.progress(format_args!(
+            "{} of {} slices moved",
+            change.opened.len(),
+            state.slice_moves().len()
+        ));
         for new in &change.cohorts {
             let group = new.group;
             // For a lost cohort, the leader of the old cohort of its first slice returns the frozen
@@ -124,10 +141,11 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
             };
             let speaker = if new.is_lost() { first() } else { Some(group) };
             let Some(cohort) = speaker.and_then(|speaker| peer.groups.get(speaker)) else { continue };
-            if cohort.leader().borrow().leading && busy.insert(group) {
-                let (peer, state, permits) = (peer.clone(), state.clone(), permits.clone());
+            if cohort.leader().borrow().leading && self.busy.insert(group) {
+                let (peer, state, permits) = (peer.clone(), state.clone(), self.permits.clone());
+                let report = report.clone();
                 let is_lost = new.is_lost();
-                under_way.push(async move {
+                self.imports.spawn(async move {
                     let _permit = match has_stored_rows(&cohort) {
                         true => None,
                         false => permits.acquire().await.ok(),
@@ -137,7 +155,7 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
                         false => peer.advance_import(&state, group, &cohort).await,
                     };
                     if let Err(error) = &done {
-                        tracing::debug!(%group, %error, "cannot import rows; retrying");
+                        report.error(format!("cannot import rows into group {group}: {error}"));
                     }
                     peer.waits(group, done.err().map(|error| error.to_string()));
                     if is_lost || cohort.ownership().import.is_none() {
@@ -147,6 +165,11 @@ pub(crate) async fn run(cell: Weak<PeerState>, stopping: watch::Receiver<bool>) 
                 });
             }
         }
+        Ok(Next::Every(PERIOD))
+    }
+
+    async fn stand_down(&mut self, _: &Cell) {
+        self.imports.shutdown().await;
     }
 }
 

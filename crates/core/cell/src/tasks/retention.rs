@@ -4,11 +4,13 @@
 //! Each replica then frees the space by itself; see `tasks/reclaim.rs`.
 
 use crate::peer::drives::Drive;
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
 use crate::rules::api::TxOutcome;
 use crate::rules::retention::Ages;
 use crate::rules::table_events::DroppedTable;
-use crate::tasks::periodic::Periodic;
+use crate::tasks::runner::{Job, JobResult, Next};
 use crate::tasks::transactions;
 use skein_api::alerts::AlertKind;
 use skein_cohort::{Cohort, RequestError};
@@ -17,9 +19,8 @@ use skein_model::planted::{self, Bug};
 use skein_model::system_tables::{DROPPED_TABLES, GEO_PROGRESS, INDEX_STATES};
 use skein_model::{RaftGroupId, Retain, TableEvent, TableId, TxClock, TxId, locked, row_hash};
 use std::collections::BTreeMap;
-use std::sync::Weak;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The timeout of one attempt. The next interval tries again.
@@ -32,11 +33,17 @@ const PROGRESS_RETAIN: Retain = Retain::Micros(600_000_000);
 /// Only backups read the history of events.
 const APPS_RETAIN: Retain = Retain::Micros(10_000_000);
 
-/// Runs until the peer stops.
-pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: watch::Receiver<bool>) {
-    let mut rounds = Periodic::new(cell.clone(), interval, stopping);
-    let mut warned: Option<Instant> = None;
-    while let Some(peer) = rounds.next().await {
+/// The job `apply-retention`.
+#[derive(Default)]
+pub(crate) struct ApplyRetention {
+    warned: Option<Instant>,
+}
+
+impl Job for ApplyRetention {
+    const NAME: &str = "apply-retention";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let peer = &cell.peer;
         let cohorts = peer.groups.all();
         let state = peer.catalog_state();
         let mut tables: BTreeMap<TableId, Retain> =
@@ -59,10 +66,9 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: wat
         let (clock, now) = (peer.clocks.settled(), Instant::now());
         let (pinned, keeps_for_groups) = (peer.pinned_history(), peer.keeps_history_for_groups());
         let ages = peer.record_ages(&cohorts, now);
-        drop(peer);
         for (group, cohort) in cohorts {
-            if rounds.stopping() {
-                return;
+            if *peer.stopping.borrow() {
+                return Ok(Next::Done);
             }
             let ages = &ages[&group];
             if cohort.ownership().is_changing() || state.new_cohort(group).is_some() {
@@ -87,18 +93,20 @@ pub(crate) async fn run(cell: Weak<PeerState>, interval: Duration, stopping: wat
                     groups.chain(is_backed_up.then_some(pinned)).fold(oldest(retain), TxClock::min)
                 };
                 let raised = cohort.raise_horizons(&tables, &unless_pinned, over, deadline).await;
-                match raised.and(purge_old_tables(&cell, &cohort, &oldest, deadline).await) {
+                match raised.and(purge_old_tables(peer, &cohort, &oldest, deadline).await) {
                     // If another replica leads now, it raises the horizons.
                     Ok(_) | Err(RequestError::NotLeader { .. }) => {}
                     Err(error) => {
-                        if warned.is_none_or(|at| WARNING_PERIOD < at.elapsed()) {
-                            warned = Some(Instant::now());
-                            tracing::warn!(%group, %error, "cannot apply retention; retrying every {interval:?}");
+                        report.error(format!("group {group}: {error}"));
+                        if self.warned.is_none_or(|at| WARNING_PERIOD < at.elapsed()) {
+                            self.warned = Some(Instant::now());
+                            tracing::warn!(%group, %error, "cannot apply retention; retrying");
                         }
                     }
                 }
             }
         }
+        Ok(Next::Every(peer.options.horizon_interval))
     }
 }
 
@@ -147,7 +155,7 @@ impl PeerState {
 
 /// Purges the dropped tables that this cohort has the record of, once they were kept long enough.
 async fn purge_old_tables(
-    peer: &Weak<PeerState>,
+    peer: &Arc<PeerState>,
     cohort: &Cohort,
     oldest: &(dyn Fn(Retain) -> TxClock + Sync),
     deadline: Instant,
@@ -157,7 +165,7 @@ async fn purge_old_tables(
         let key = DroppedTable::key(id);
         let record =
             rows.newest(DROPPED_TABLES, &key)?.and_then(|version| Some((version.time, version.value?)));
-        let (Some((time, value)), Some(peer)) = (record, peer.upgrade()) else { continue };
+        let Some((time, value)) = record else { continue };
         let table = DroppedTable::decode(time, &value)?;
         // A table with a name is about to be restored, or waits for the administrator's decision.
         if oldest(table.kept) < time || peer.catalog_state().schema.name_of(id).is_some() {
@@ -166,7 +174,7 @@ async fn purge_old_tables(
         let routes = peer.router.routes(deadline).await?;
         let tx = TxId::draw_at(peer.wall(), peer.random.random_bytes(), row_hash(DROPPED_TABLES, &key));
         let tx = table.transaction(tx, TableEvent::Purged, routes.len());
-        if let TxOutcome::Committed(_) = transactions::run(peer, routes, tx, None, deadline).await? {
+        if let TxOutcome::Committed(_) = transactions::run(peer.clone(), routes, tx, None, deadline).await? {
             tracing::info!(table = %id, name = table.name, "purged a dropped table at the end of its retention");
         }
     }

@@ -1,7 +1,7 @@
 //! Runs transactions over several cohorts: sends the requests of the [`Coordinator`], and passes it
 //! the replies.
 
-use crate::peer::routing::router::{Backoff, unexpected};
+use crate::peer::routing::router::unexpected;
 use crate::peer::routing::routes::{Place, Routes};
 use crate::peer::state::PeerState;
 use crate::rules::api::TxOutcome;
@@ -16,7 +16,7 @@ use skein_cohort::{Outcome, RequestError, fingerprint};
 use skein_model::failpoint::{self, Step};
 use skein_model::index::Unreserved;
 use skein_model::probe::{self, Probe};
-use skein_model::{RaftGroupId, Transaction, TxClock, TxId, locked, row_hash};
+use skein_model::{Backoff, RaftGroupId, Transaction, TxClock, TxId, locked, row_hash};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -4,7 +4,7 @@
 //! tells all cohorts of the triggers, and creates the first ticks of new schedules.
 
 use super::pools::code_key;
-use super::{Apps, step_deadline};
+use super::{Apps, WeakApps, step_deadline};
 use crate::rules::error::AppError;
 use crate::rules::manifest::AppDocument;
 use crate::rules::rows::digest;
@@ -12,7 +12,7 @@ use crate::workers::WorkerKind;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_catalog::{CatalogError, Refusal};
-use skein_cell::{Cell, RequestError};
+use skein_cell::{Cell, Job, JobReport, JobResult, Next, Placement, RequestError};
 use skein_model::apps::{App, AppChange, AppLimits, AppState, AppVersion, Code, Manifest, STATE_KEY};
 use skein_model::system_tables::APP_CODE;
 use skein_model::{ContentType, Expect, RowOp, Value, WriteOp, is_table_name};
@@ -227,19 +227,6 @@ impl Apps {
         self.0.cell.led_slices().iter().any(|led| led.slice.has(0))
     }
 
-    /// Settles the changes that their makers have not, until the runtime stops.
-    pub(super) async fn keep_settled(&self) {
-        let mut catalog = self.0.catalog.clone();
-        while catalog.wait_for(|state| state.apps.settled < state.apps.version).await.is_ok() {
-            sleep(SETTLE_AFTER).await;
-            if self.leads_first_slice()
-                && let Err(error) = self.settle(&self.0.cell).await
-            {
-                tracing::debug!(%error, "cannot tell the cohorts of triggers and schedules; retrying");
-            }
-        }
-    }
-
     async fn settle(&self, cell: &Cell) -> Result<(), AdminError> {
         let state = self.state().apps.clone();
         if state.version <= state.settled {
@@ -274,4 +261,25 @@ impl Apps {
 /// Without the newest catalog, this peer cannot tell whether a change is in force everywhere.
 fn unconfirmed(error: impl std::fmt::Display) -> AppError {
     AppError::Unknown(format!("the app has changed, but its triggers may not be in force yet: {error}"))
+}
+
+/// The job `settle-deployments`, which completes the changes whose own peer has not.
+pub(super) struct SettleDeployments(pub(super) WeakApps);
+
+impl Job for SettleDeployments {
+    const NAME: &str = "settle-deployments";
+    const PLACEMENT: Placement = Placement::LeaderOf(0);
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let apps = match self.0.active() {
+            Ok(apps) => apps,
+            Err(next) => return Ok(next),
+        };
+        if apps.state().apps.version <= apps.state().apps.settled {
+            return Ok(Next::Idle(Duration::MAX));
+        }
+        sleep(SETTLE_AFTER).await;
+        apps.settle(cell).await.unwrap_or_else(|error| report.error(error));
+        Ok(Next::Again)
+    }
 }

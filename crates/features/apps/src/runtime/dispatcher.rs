@@ -4,18 +4,20 @@
 //! from its replica. It keeps nothing durable. Two dispatchers of one slice do no harm.
 
 use super::stats::Depth;
-use super::{Apps, step_deadline, with_prefix};
+use super::{Apps, WeakApps, step_deadline, with_prefix};
 use crate::rules::queue::{Handled, Queue};
 use crate::rules::rows::{between, later};
 use crate::rules::stranded::{Step, Stranded, TOLERANCE};
-use futures_util::future::{BoxFuture, join4};
-use skein_cell::{EventArrivals, LedSlice, RequestError, ScanRequest, ScanRow};
+use futures_util::future::BoxFuture;
+use skein_cell::{
+    Cell, EventArrivals, Job, JobReport, JobResult, LedSlice, Next, RequestError, ScanRequest, ScanRow,
+};
 use skein_model::apps::{EventKey, QueueId};
 use skein_model::system_tables::APP_EVENTS;
 use skein_model::{Slice, TxClock};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
 /// The interval at which a peer with apps checks what it leads.
@@ -58,45 +60,55 @@ impl Drop for Dispatcher {
     }
 }
 
-impl Apps {
-    /// Runs until the runtime stops.
-    pub(super) async fn supervise(self) {
-        if self.0.catalog.clone().wait_for(|state| state.apps.version != 0).await.is_ok() {
-            join4(self.keep_dispatchers(), self.keep_settled(), self.keep_watch(), self.keep_expiring())
-                .await;
+/// The job `dispatch-events`, which keeps a dispatcher running for each slice that this peer leads.
+pub(super) struct DispatchEvents {
+    apps: WeakApps,
+    running: Vec<(LedSlice, JoinHandle<()>)>,
+}
+
+impl DispatchEvents {
+    pub(super) fn new(apps: WeakApps) -> DispatchEvents {
+        DispatchEvents { apps, running: Vec::new() }
+    }
+}
+
+impl Job for DispatchEvents {
+    const NAME: &str = "dispatch-events";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let apps = match self.apps.active() {
+            Ok(apps) => apps,
+            Err(next) => return Ok(next),
+        };
+        let led = cell.led_slices();
+        self.running.iter().filter(|(slice, _)| !led.contains(slice)).for_each(|(_, task)| task.abort());
+        self.running.retain(|(_, task)| !task.is_finished());
+        for led in led {
+            if self.running.iter().all(|(slice, _)| slice.slice != led.slice)
+                && let Some(arrivals) = cell.event_arrivals(led)
+            {
+                let dispatcher = Dispatcher {
+                    apps: apps.clone(),
+                    slice: led.slice,
+                    queues: BTreeMap::new(),
+                    tasks: JoinSet::new(),
+                    written: TxClock::ZERO,
+                    surveyed: None,
+                    stranded: Stranded::default(),
+                    is_in_step: false,
+                };
+                let report = report.clone();
+                let run =
+                    async move { dispatcher.run(arrivals).await.unwrap_or_else(|error| report.error(error)) };
+                self.running.push((led, apps.spawn(Box::pin(run))));
+            }
         }
+        report.progress(format_args!("{} slices", self.running.len()));
+        Ok(Next::After(LOOK))
     }
 
-    async fn keep_dispatchers(&self) {
-        let (mut tasks, mut running) = (JoinSet::new(), Vec::<(LedSlice, AbortHandle)>::new());
-        loop {
-            let led = self.0.cell.led_slices();
-            running.iter().filter(|(slice, _)| !led.contains(slice)).for_each(|(_, task)| task.abort());
-            running.retain(|(_, task)| !task.is_finished());
-            while let Some(ended) = tasks.try_join_next() {
-                if let Ok(Err(error)) = ended {
-                    tracing::debug!(%error, "a dispatcher of events begins again");
-                }
-            }
-            for led in led {
-                if running.iter().all(|(slice, _)| slice.slice != led.slice)
-                    && let Some(arrivals) = self.0.cell.event_arrivals(led)
-                {
-                    let dispatcher = Dispatcher {
-                        apps: self.clone(),
-                        slice: led.slice,
-                        queues: BTreeMap::new(),
-                        tasks: JoinSet::new(),
-                        written: TxClock::ZERO,
-                        surveyed: None,
-                        stranded: Stranded::default(),
-                        is_in_step: false,
-                    };
-                    running.push((led, tasks.spawn(dispatcher.run(arrivals))));
-                }
-            }
-            sleep(LOOK).await;
-        }
+    async fn stand_down(&mut self, _: &Cell) {
+        self.running.drain(..).for_each(|(_, task)| task.abort());
     }
 }
 

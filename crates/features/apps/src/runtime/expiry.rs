@@ -5,14 +5,14 @@
 //! candidates here, and [`Cell::older_than`](skein_cell::Cell::older_than) decides.
 
 use super::runs::rows_of;
-use super::{Apps, step_deadline};
+use super::{Apps, WeakApps, step_deadline};
 use crate::rules::error::AppError;
 use crate::rules::rows::{RunId, decode};
-use skein_cell::{LedSlice, ScanRequest, ScanRow};
+use skein_cell::{Cell, Job, JobReport, JobResult, LedSlice, Next, ScanRequest, ScanRow};
 use skein_model::system_tables::{APP_RUN_EXPIRY, APP_RUNS, DEAD_LETTERS};
 use skein_model::{Expect, RowOp, TableId, WriteOp};
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// The shortest pause between two passes.
 const PERIOD: Duration = Duration::from_secs(60);
@@ -28,21 +28,26 @@ fn deletion(table: TableId, row: &ScanRow) -> RowOp {
     RowOp { expect: vec![Expect::VersionIn(vec![row.time])], ..op }
 }
 
-impl Apps {
-    pub(super) async fn keep_expiring(&self) {
-        let mut pause = PERIOD;
-        loop {
-            sleep(pause).await;
-            let began = Instant::now();
-            for led in self.0.cell.led_slices() {
-                if let Err(error) = self.delete_expired(led).await {
-                    tracing::debug!(%error, "cannot delete expired runs; retrying");
-                }
-            }
-            pause = PERIOD.max(began.elapsed());
-        }
-    }
+/// The job `expire-runs`.
+pub(super) struct ExpireRuns(pub(super) WeakApps);
 
+impl Job for ExpireRuns {
+    const NAME: &str = "expire-runs";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let apps = match self.0.active() {
+            Ok(apps) => apps,
+            Err(next) => return Ok(next),
+        };
+        let began = Instant::now();
+        for led in cell.led_slices() {
+            apps.delete_expired(led).await.unwrap_or_else(|error| report.error(error));
+        }
+        Ok(Next::After(PERIOD.max(began.elapsed())))
+    }
+}
+
+impl Apps {
     /// One pass over a slice. The next pass repeats a transaction that has met a conflict.
     async fn delete_expired(&self, led: LedSlice) -> Result<(), AppError> {
         let cell = &self.0.cell;

@@ -2,7 +2,7 @@
 
 use super::attempt::Stop;
 use super::draft::Emitted;
-use super::{Apps, step_deadline, with_prefix};
+use super::{Apps, WeakApps, step_deadline, with_prefix};
 use crate::rules::error::AppError;
 use crate::rules::manifest::sources;
 use crate::rules::protocol::clipped;
@@ -10,7 +10,7 @@ use futures_util::future::{BoxFuture, try_join_all};
 use metrics::{Counter, counter, gauge};
 use serde::{Deserialize, Serialize};
 use skein_api::apps::{AppStatus, HandlerStatus, LogLine};
-use skein_cell::ScanRequest;
+use skein_cell::{Cell, Job, JobReport, JobResult, Next, ScanRequest};
 use skein_model::apps::{App, EventKey, QueueId};
 use skein_model::system_tables::DEAD_LETTERS;
 use skein_model::{Slice, TxClock, locked};
@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// Rates are those of the last complete window and the present one.
 const WINDOW: Duration = Duration::from_secs(5);
@@ -301,47 +301,6 @@ impl Apps {
         })
     }
 
-    /// Sets metrics and alerts, and tidies up, until the runtime stops.
-    pub(super) async fn keep_watch(&self) {
-        let (mut of_cell, mut gauges) = (BTreeMap::new(), Vec::<metrics::Gauge>::new());
-        for round in 0u32.. {
-            sleep(Duration::from_secs(1)).await;
-            self.0.borrowed_workers.tidy();
-            self.0.watchers.tidy();
-            if round % DEAD_EVERY == 0 {
-                of_cell = self.alerts_of_cell().await.unwrap_or(of_cell);
-            }
-            // A removed handler has no events.
-            gauges.drain(..).for_each(|gauge| gauge.set(0));
-            let (mut alerts, now) = (of_cell.clone(), self.now());
-            for (app, (name, queue)) in
-                self.state().apps.apps.values().flat_map(|app| app.queues.iter().map(move |it| (app, it)))
-            {
-                let (depth, labels) =
-                    (self.0.stats.depth(*queue), [("app", app.name.clone()), ("handler", name.clone())]);
-                let both =
-                    [gauge!("skein_events_waiting", &labels), gauge!("skein_events_oldest_seconds", &labels)];
-                both[0].set(depth.waiting as f64);
-                both[1].set(depth.overdue(now));
-                gauges.extend(both);
-                if STALLED_AFTER < depth.overdue(now) {
-                    let obstacle = locked(&self.0.stats.obstacles)
-                        .get(queue)
-                        .filter(|it| it.1.elapsed() < STALLED_AFTER)
-                        .cloned();
-                    let why = obstacle
-                        .map_or_else(|| "its workers are missing, too slow, or fail".to_owned(), |it| it.0);
-                    let detail = format!(
-                        "events have been due for more than a minute: {why}; see skein app top {}",
-                        app.name
-                    );
-                    alerts.insert(format!("{}@{name}", app.name), detail);
-                }
-            }
-            self.0.cell.set_app_alerts(alerts);
-        }
-    }
-
     /// The alerts that concern no single peer. The leader of the first slice raises them.
     async fn alerts_of_cell(&self) -> Result<BTreeMap<String, String>, AppError> {
         let (mut alerts, state, mut from) = (BTreeMap::new(), self.state(), QueueId(0));
@@ -370,5 +329,68 @@ impl Apps {
             }
         }
         Ok(alerts)
+    }
+}
+
+/// The job `watch-queues`, which keeps the metrics and alerts of this peer's queues up to date.
+pub(super) struct WatchQueues {
+    apps: WeakApps,
+    round: u32,
+    of_cell: BTreeMap<String, String>,
+    gauges: Vec<metrics::Gauge>,
+}
+
+impl WatchQueues {
+    pub(super) fn new(apps: WeakApps) -> WatchQueues {
+        WatchQueues { apps, round: 0, of_cell: BTreeMap::new(), gauges: Vec::new() }
+    }
+}
+
+impl Job for WatchQueues {
+    const NAME: &str = "watch-queues";
+
+    async fn step(&mut self, _: &Cell, report: &JobReport) -> JobResult {
+        let apps = match self.apps.active() {
+            Ok(apps) => apps,
+            Err(next) => return Ok(next),
+        };
+        apps.0.borrowed_workers.tidy();
+        apps.0.watchers.tidy();
+        if self.round.is_multiple_of(DEAD_EVERY) {
+            match apps.alerts_of_cell().await {
+                Ok(alerts) => self.of_cell = alerts,
+                Err(error) => report.error(error),
+            }
+        }
+        // A removed handler has no events.
+        self.gauges.drain(..).for_each(|gauge| gauge.set(0));
+        let (mut alerts, now) = (self.of_cell.clone(), apps.now());
+        for (app, (name, queue)) in
+            apps.state().apps.apps.values().flat_map(|app| app.queues.iter().map(move |it| (app, it)))
+        {
+            let (depth, labels) =
+                (apps.0.stats.depth(*queue), [("app", app.name.clone()), ("handler", name.clone())]);
+            let both =
+                [gauge!("skein_events_waiting", &labels), gauge!("skein_events_oldest_seconds", &labels)];
+            both[0].set(depth.waiting as f64);
+            both[1].set(depth.overdue(now));
+            self.gauges.extend(both);
+            if STALLED_AFTER < depth.overdue(now) {
+                let obstacle = locked(&apps.0.stats.obstacles)
+                    .get(queue)
+                    .filter(|it| it.1.elapsed() < STALLED_AFTER)
+                    .cloned();
+                let why = obstacle
+                    .map_or_else(|| "its workers are missing, too slow, or fail".to_owned(), |it| it.0);
+                let detail = format!(
+                    "events have been due for more than a minute: {why}; see skein app top {}",
+                    app.name
+                );
+                alerts.insert(format!("{}@{name}", app.name), detail);
+            }
+        }
+        apps.0.cell.set_app_alerts(alerts);
+        self.round += 1;
+        Ok(Next::After(Duration::from_secs(1)))
     }
 }

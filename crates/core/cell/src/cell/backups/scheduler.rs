@@ -5,11 +5,11 @@
 
 use super::{PIN_LASTS_MAX, step_deadline};
 use crate::cell::Cell;
-use crate::peer::stopping::stopped;
+use crate::peer::jobs::JobReport;
 use crate::rules::api::ScanRequest;
 use crate::rules::wire;
+use crate::tasks::runner::{JobResult, Next};
 use bytes::Bytes;
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use metrics::{counter, gauge};
 use serde::{Deserialize, Serialize};
@@ -70,33 +70,44 @@ pub struct BackupStatus {
     pub verify_trouble: Option<String>,
 }
 
-impl Cell {
-    /// Backs the cell up to a target, by the schedule, until this peer stops.
-    pub async fn keep_backed_up(self, target: Target) {
+/// The job `back-up`, which backs the cell up to a target by the schedule.
+pub struct BackUp(pub Target);
+
+impl crate::tasks::runner::Job for BackUp {
+    const NAME: &str = "back-up";
+
+    /// Works for as long as this peer has the lease.
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let (target, random) = (&self.0, || cell.random_u64());
         // The same path on two hosts names two targets.
-        let host = if target.is_remote() { String::new() } else { self.host().to_string() };
+        let host = if target.is_remote() { String::new() } else { cell.host().to_string() };
         let lease = Bytes::from(format!("{LEASES}{host}{}", target.address()));
-        let random = || self.peer.random_u64();
-        let job = Job {
-            source: &self,
-            target: &target,
-            random: &random,
-            patience: Duration::from_secs(120),
-            progress: &|_| (),
-        };
-        let scheduler =
-            Scheduler { cell: &self, job, lease, status: Mutex::default(), newest: Mutex::default() };
-        let mut stopping = self.peer.stopping.subscribe();
-        tokio::select! {
-            () = stopped(&mut stopping) => {}
-            _ = std::panic::AssertUnwindSafe(scheduler.run()).catch_unwind() => {
-                let why = "backups have stopped after an internal error; see the log, and restart";
-                self.peer.alerts.raise(AlertKind::BackupLate, target.address(), why);
-                gauge!("skein_backup_restorable_lag_seconds").set(f64::INFINITY);
+        let patience = Duration::from_secs(120);
+        let job = Job { source: cell, target, random: &random, patience, progress: &|_| () };
+        let (status, newest) = Default::default();
+        let scheduler = Scheduler { cell, report, job, lease, status, newest };
+        match scheduler.renew_lease(true).await {
+            Ok(true) => {
+                tracing::info!(to = target.address(), "this peer backs the cell up");
+                tokio::select! {
+                    () = scheduler.hold_lease() => {}
+                    () = scheduler.archive() => {}
+                    () = scheduler.back_up() => {}
+                }
+                scheduler.report(&BackupStatus::default(), Duration::ZERO);
             }
+            Ok(false) => report.progress("another peer has the lease"),
+            Err(error) => report.error(error),
         }
+        Ok(Next::After(RENEW_EVERY))
     }
 
+    async fn stand_down(&mut self, _: &Cell) {
+        gauge!("skein_backup_restorable_lag_seconds").set(f64::INFINITY);
+    }
+}
+
+impl Cell {
     /// The last report about each target that the cell ever had.
     pub fn backup_status(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<BackupStatus>, RequestError>> {
         Box::pin(async move {
@@ -117,6 +128,7 @@ fn status_in(value: Option<Value>) -> Option<BackupStatus> {
 
 struct Scheduler<'a> {
     cell: &'a Cell,
+    report: &'a JobReport,
     job: Job<'a>,
     /// The key of the row that is both the lease and the report.
     lease: Bytes,
@@ -127,22 +139,6 @@ struct Scheduler<'a> {
 }
 
 impl Scheduler<'_> {
-    async fn run(&self) {
-        loop {
-            if self.renew_lease(true).await == Ok(true) {
-                tracing::info!(to = self.job.target.address(), "this peer backs the cell up");
-                tokio::select! {
-                    () = self.hold_lease() => {}
-                    () = self.archive() => {}
-                    () = self.back_up() => {}
-                }
-                *locked(&self.newest) = None;
-                self.report(&BackupStatus::default(), Duration::ZERO);
-            }
-            sleep(RENEW_EVERY).await;
-        }
-    }
-
     fn schedule(&self) -> BackupSchedule {
         self.cell.peer.catalog_state().backups.schedule
     }
@@ -202,6 +198,8 @@ impl Scheduler<'_> {
         let behind = (LATE_AFTER < lag)
             .then(|| format!("the writes of the last {} s are not backed up{why}", lag.as_secs()));
         let late = status.backup_trouble.clone().or(status.archive_trouble.clone()).or(behind);
+        self.report.progress(format_args!("{} is {} s behind", self.job.target.address(), lag.as_secs()));
+        late.iter().chain(&status.verify_trouble).for_each(|why| self.report.error(why));
         for (kind, detail) in
             [(AlertKind::BackupLate, late), (AlertKind::BackupUnverified, status.verify_trouble.clone())]
         {

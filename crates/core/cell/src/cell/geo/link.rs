@@ -4,7 +4,6 @@ use super::progress::{Arrived, ProgressKey, SiteProgress};
 use super::runner::GeoRun;
 use super::{GeoError, step_deadline};
 use crate::cell::Cell;
-use crate::peer::stopping::stopped;
 use crate::rules::geo::messages::{ChangesWanted, Copied, LinkAnswer, Question, SiteChanges, SourceState};
 use futures_util::future::{OptionFuture, join};
 use metrics::counter;
@@ -52,9 +51,9 @@ impl Cell {
 }
 
 impl GeoLink<'_> {
-    /// Runs until the peer stops.
+    /// Never returns.
     pub(super) async fn run(self) {
-        let (mut memory, mut stopping) = (LinkMemory::default(), self.cell.peer.stopping.subscribe());
+        let mut memory = LinkMemory::default();
         let mut completed = Instant::now();
         loop {
             let began = Instant::now();
@@ -70,11 +69,7 @@ impl GeoLink<'_> {
                     Instant::now() + RETRY
                 }
             };
-            tokio::select! {
-                biased;
-                () = stopped(&mut stopping) => return,
-                () = sleep_until(pause) => {}
-            }
+            sleep_until(pause).await;
         }
     }
 

@@ -5,11 +5,11 @@ use super::link::GeoLink;
 use super::progress::{GeoProgress, ProgressKey, ProgressRow};
 use super::scheduled_check::ScheduledCheck;
 use super::{GeoError, step_deadline};
-use crate::cell::Cell;
-use crate::peer::state::PeerState;
-use crate::peer::stopping::stopped;
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::rules::geo::full_sync::RangeSync;
 use crate::rules::geo::messages::SourceState;
+use crate::tasks::runner::{Job, JobResult, Next};
 use futures_util::future::{BoxFuture, join, join_all, join3};
 use metrics::gauge;
 use skein_api::alerts::AlertKind;
@@ -21,9 +21,9 @@ use skein_catalog::geo::watermarks::{Home, Watermarks};
 use skein_model::system_tables::MARKERS;
 use skein_model::{Marker, RowOp, SiteId, Slice, TableEvent, TxClock, WriteOp, locked};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, Weak};
+use std::sync::Mutex;
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -44,49 +44,50 @@ const PIN_EVERY: Duration = Duration::from_secs(60);
 const ALERTS: [AlertKind; 3] =
     [AlertKind::LinkStalled, AlertKind::CellClockAhead, AlertKind::CellBeyondRetention];
 
-/// Runs until the peer stops.
-pub(crate) async fn run(peer: Weak<PeerState>, mut stopping: watch::Receiver<bool>) {
-    let Some(mut states) = peer.upgrade().map(|peer| peer.catalog.state()) else { return };
-    let mut tasks = JoinSet::new();
-    // A new document gets a new run.
-    let mut running: BTreeMap<(u64, u64), AbortHandle> = BTreeMap::new();
-    while let Some(peer) = peer.upgrade() {
-        let cell = Cell { peer, user: None };
-        let (groups, routes) = (cell.groups(), cell.peer.routes.borrow().clone());
-        let leads =
-            |hash| routes.local(routes.slice_for(hash)).is_some_and(|it| it.leader().borrow().leading);
-        let led = || groups.iter().filter(|group| leads(group.hash()));
-        while let Some(ended) = tasks.try_join_next() {
+/// The job `replicate`.
+#[derive(Default)]
+pub(crate) struct Replicate {
+    tasks: JoinSet<((), ())>,
+    /// The runs, by the ID of the group and the number of its document.
+    running: BTreeMap<(u64, u64), AbortHandle>,
+}
+
+impl Job for Replicate {
+    const NAME: &str = "replicate";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let (groups, slices) = (cell.groups(), cell.led_slices());
+        let led = || groups.iter().filter(|group| slices.iter().any(|led| led.slice.has(group.hash())));
+        while let Some(ended) = self.tasks.try_join_next() {
             if let Some(error) = ended.err().filter(|error| error.is_panic()) {
                 tracing::error!(%error, "the links of a group start again after an internal error");
             }
         }
-        for (_, task) in
-            running.extract_if(.., |key, it| it.is_finished() || !led().any(|it| (it.id, it.number) == *key))
-        {
-            task.abort();
-        }
+        let has_ended = |key: &_, task: &mut AbortHandle| {
+            task.is_finished() || !led().any(|it| (it.id, it.number) == *key)
+        };
+        self.running.extract_if(.., has_ended).for_each(|(_, task)| task.abort());
         for group in led() {
             let start = || {
                 let scheduled_check = ScheduledCheck { cell: cell.clone(), group: group.clone() };
-                tasks.spawn(join(GeoRun::new(cell.clone(), group).run(), scheduled_check.run()))
+                let run = GeoRun::new(cell.clone(), group, report.clone());
+                self.tasks.spawn(join(run.run(), scheduled_check.run()))
             };
-            running.entry((group.id, group.number)).or_insert_with(start);
+            self.running.entry((group.id, group.number)).or_insert_with(start);
         }
-        drop((cell, routes));
-        tokio::select! {
-            biased;
-            () = stopped(&mut stopping) => break,
-            Ok(()) = states.changed() => {}
-            () = sleep(LOOK), if !groups.is_empty() => {}
-        }
+        report.progress(format_args!("runs the links of {} of {} groups", led().count(), groups.len()));
+        Ok(Next::Idle(if groups.is_empty() { Duration::MAX } else { LOOK }))
     }
-    tasks.shutdown().await;
+
+    async fn stand_down(&mut self, _: &Cell) {
+        self.tasks.shutdown().await;
+    }
 }
 
 /// What the tasks of one group share.
 pub(super) struct GeoRun {
     cell: Cell,
+    job: JobReport,
     pub(super) name: String,
     pub(super) home: Home,
     began: Instant,
@@ -114,7 +115,7 @@ pub(super) struct LinkFacts {
 }
 
 impl GeoRun {
-    fn new(cell: Cell, group: &GeoGroup) -> GeoRun {
+    fn new(cell: Cell, group: &GeoGroup, job: JobReport) -> GeoRun {
         let (began, zero) = (Instant::now(), Duration::ZERO);
         let facts = || LinkFacts {
             state: None,
@@ -127,7 +128,15 @@ impl GeoRun {
             full_syncs: BTreeSet::new(),
         };
         let links = Mutex::new(group.others().map(|name| (name.clone(), facts())).collect());
-        GeoRun { name: group.name.clone(), home: cell.home(), cell, began, links, changed: Notify::new() }
+        GeoRun {
+            name: group.name.clone(),
+            home: cell.home(),
+            cell,
+            job,
+            began,
+            links,
+            changed: Notify::new(),
+        }
     }
 
     /// Reads or changes the facts of a link.
@@ -137,6 +146,7 @@ impl GeoRun {
 
     /// Records how a round of a link has ended.
     pub(super) fn record(&self, source: &str, error: Option<GeoError>) {
+        error.iter().for_each(|error| self.job.error(format!("{}: {error}", self.subject(source))));
         self.with(source, |it| {
             let since = it.waits.as_ref().map_or_else(Instant::now, |(_, since)| *since);
             it.waits = error.map(|error| (error.to_string(), since));
@@ -179,7 +189,7 @@ impl GeoRun {
         loop {
             states.mark_unchanged();
             if let Err(error) = self.complete_change().await {
-                tracing::debug!(group = self.name, %error, "cannot complete a change of a group; retrying");
+                self.job.error(format!("cannot complete a change of group {}: {error}", self.name));
                 sleep(LOOK).await;
                 continue;
             }

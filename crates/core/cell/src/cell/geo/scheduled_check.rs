@@ -4,7 +4,6 @@
 use super::progress::ProgressKey;
 use super::{GeoError, step_deadline};
 use crate::cell::Cell;
-use crate::peer::stopping::stopped;
 use futures_util::future::{join, join_all};
 use metrics::gauge;
 use skein_api::alerts::AlertKind;
@@ -32,15 +31,10 @@ pub(super) struct ScheduledCheck {
 }
 
 impl ScheduledCheck {
-    /// Runs until the peer stops.
+    /// Never returns.
     pub(super) async fn run(self) {
         let checks = self.group.others().map(|with| self.check_on_schedule(with));
-        let mut stopping = self.cell.peer.stopping.subscribe();
-        tokio::select! {
-            biased;
-            () = stopped(&mut stopping) => {}
-            _ = join(join_all(checks), self.report_often()) => {}
-        }
+        join(join_all(checks), self.report_often()).await;
     }
 
     async fn check_on_schedule(&self, with: &str) {

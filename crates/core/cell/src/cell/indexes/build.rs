@@ -4,11 +4,12 @@
 //! read, so any other peer may take steps, too.
 
 use super::{IndexQuery, KEY_BYTES_AT_ONCE};
-use crate::cell::{Cell, step_deadline};
-use crate::peer::state::PeerState;
+use crate::cell::step_deadline;
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::rules::api::ScanRequest;
 use crate::rules::indexes::{IndexBuild, IndexState, TableIndexes};
-use crate::tasks::periodic::Periodic;
+use crate::tasks::runner::{Job, JobResult, Next, Placement};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_api::alerts::AlertKind;
@@ -19,9 +20,7 @@ use skein_model::{
     Expect, KeyRange, Marker, Order, RowOp, Slice, TableConfig, TableId, TxClock, WriteOp, row_hash,
 };
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Weak;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 /// The interval at which a peer looks at the schema and at what it leads.
@@ -44,51 +43,55 @@ struct BuildRound {
     has_work: bool,
     /// Why indexes wait for an operator, by table and pointer.
     stuck: BTreeMap<String, String>,
+    /// The states of the indexes that are not ready.
+    progress: Vec<String>,
 }
 
-/// Runs until the peer stops.
-pub(crate) async fn run(peer: Weak<PeerState>, stopping: watch::Receiver<bool>) {
-    let mut rounds = Periodic::new(peer, PERIOD, stopping);
-    // The version of the schema, and until when there is nothing to do for it.
-    let mut rests: Option<(u64, Instant)> = None;
-    while let Some(peer) = rounds.next().await {
-        let cell = Cell { peer, user: None };
-        if !cell.builds_indexes() {
-            if rests.take().is_some() {
-                cell.peer.alerts.set(AlertKind::IndexStuck, BTreeMap::new());
-            }
-            continue;
+/// The job `build-indexes`.
+#[derive(Default)]
+pub(crate) struct BuildIndexes {
+    /// The version of the schema, and until when there is nothing to do for it.
+    rests: Option<(u64, Instant)>,
+}
+
+impl Job for BuildIndexes {
+    const NAME: &str = "build-indexes";
+    const PLACEMENT: Placement = Placement::LeaderOf(0);
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let (version, began) = (cell.schema_and_version().1, Instant::now());
+        if !cell.has_configured_tables() {
+            Job::stand_down(self, cell).await;
+            return Ok(Next::Idle(PERIOD));
         }
-        while let (version, began) = (cell.schema_and_version().1, Instant::now())
-            && rests.is_none_or(|(seen, until)| seen != version || until <= began)
-            && cell.builds_indexes()
-        {
-            let pause = match rounds.unless_stopped(cell.advance_indexes()).await {
-                None => return,
-                Some(Ok(BuildRound { has_work, stuck })) => {
-                    let pause = if stuck.is_empty() { REST } else { STUCK_PAUSE.max(20 * began.elapsed()) };
-                    cell.peer.alerts.set(AlertKind::IndexStuck, stuck);
-                    if has_work { Duration::ZERO } else { pause }
-                }
-                Some(Err(error)) => {
-                    tracing::warn!(%error, "cannot build indexes; retrying");
-                    STUCK_PAUSE
-                }
-            };
-            rests = Some((version, Instant::now() + pause));
+        if self.rests.is_some_and(|(seen, until)| seen == version && began < until) {
+            return Ok(Next::Idle(PERIOD));
         }
+        let BuildRound { has_work, stuck, progress } = cell.advance_indexes().await?;
+        report.progress(if progress.is_empty() {
+            "all indexes are ready".to_owned()
+        } else {
+            progress.join("; ")
+        });
+        let pause = if stuck.is_empty() { REST } else { STUCK_PAUSE.max(20 * began.elapsed()) };
+        cell.peer.alerts.set(AlertKind::IndexStuck, stuck);
+        self.rests = (!has_work).then(|| (version, Instant::now() + pause));
+        Ok(Next::Again)
+    }
+
+    async fn stand_down(&mut self, cell: &Cell) {
+        self.rests = None;
+        cell.peer.alerts.set(AlertKind::IndexStuck, BTreeMap::new());
     }
 }
 
 impl Cell {
-    /// Whether this peer leads the first slice, and there is or was anything to configure.
-    fn builds_indexes(&self) -> bool {
-        let routes = self.peer.routes.borrow().clone();
-        let cohort = routes.local(routes.slice_for(0)).filter(|cohort| cohort.leader().borrow().leading);
-        let is_configured = |cohort: &Cohort| {
+    /// Whether there is, or was, anything to configure.
+    fn has_configured_tables(&self) -> bool {
+        let is_configured = |(_, cohort): &(_, Cohort)| {
             cohort.rows().table_states().values().any(|state| *state.config() != TableConfig::default())
         };
-        cohort.is_some_and(|cohort| !routes.state.schema.configs().is_empty() || is_configured(cohort))
+        !self.schema().configs().is_empty() || self.replicas().iter().any(is_configured)
     }
 
     /// Puts the indexes of the newest schema in force, so that later writes maintain them and obey
@@ -190,15 +193,14 @@ impl Cell {
                     }
                 },
             };
+            let name = self.schema().name_of(table).unwrap_or_default().to_owned();
+            let detail = format!("the index on {} of table {name} {}", index.pointer, state.describe(false));
             if state.is_stuck() {
-                let name = self.schema().name_of(table).unwrap_or_default().to_owned();
-                let detail = format!(
-                    "the index on {} of table {name} {}; see skein table list",
-                    index.pointer,
-                    state.describe(false)
-                );
-                round.stuck.insert(format!("{name}{}", index.pointer), detail);
+                round
+                    .stuck
+                    .insert(format!("{name}{}", index.pointer), format!("{detail}; see skein table list"));
             }
+            round.progress.extend((state != IndexState::Ready).then_some(detail));
             round.has_work |= !state.is_stuck() && state != IndexState::Ready;
             if state != before {
                 indexes.states.insert(index, state);

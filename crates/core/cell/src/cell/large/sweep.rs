@@ -4,21 +4,19 @@
 //! its chunks in the history, and retention frees both at about the same time.
 
 use super::{Upload, UploadError};
-use crate::cell::{Cell, step_deadline};
-use crate::peer::state::PeerState;
+use crate::cell::step_deadline;
+use crate::peer::handle::Cell;
+use crate::peer::jobs::JobReport;
 use crate::rules::api::ScanRequest;
 use crate::rules::uploads::{LargeRow, UploadRecord, record_keys, upload_of};
 use crate::rules::wire;
-use crate::tasks::periodic::Periodic;
+use crate::tasks::runner::{Job, JobResult, Next};
 use skein_cohort::RequestError;
 use skein_model::large::{CHUNK_BYTES, LargeManifest, UploadId};
 use skein_model::planted::{self, Bug};
 use skein_model::{Expect, KeyRange, Lifetime, RowOp, Slice, TableId, WriteOp};
 use std::collections::BTreeSet;
-use std::sync::Weak;
 use std::time::Duration;
-use tokio::sync::watch;
-use tokio::time::Instant;
 
 /// The least pause between two rounds.
 const PERIOD: Duration = Duration::from_secs(2);
@@ -27,27 +25,27 @@ const PAUSE_PER_RECORD: Duration = Duration::from_millis(2);
 /// The most chunks that one transaction deletes. The store copies each one into the history.
 const CHUNKS_AT_ONCE: usize = 2;
 
-/// Runs until the peer stops.
-pub(crate) async fn run(peer: Weak<PeerState>, stopping: watch::Receiver<bool>) {
-    let (mut rounds, mut next) = (Periodic::new(peer, PERIOD, stopping), Instant::now());
-    while let Some(peer) = rounds.next().await {
-        let (cell, mut records) = (Cell { peer, user: None }, 0);
-        if Instant::now() < next {
-            continue;
-        }
+/// The job `delete-chunks`.
+pub(crate) struct DeleteChunks;
+
+impl Job for DeleteChunks {
+    const NAME: &str = "delete-chunks";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let mut records = 0;
         let tables: BTreeSet<_> =
             cell.replicas().iter().flat_map(|(_, cohort)| cohort.rows().chunks_tables()).collect();
         for chunks in tables {
             for led in cell.led_slices() {
-                match rounds.unless_stopped(Box::pin(cell.sweep(chunks, led.slice, &mut records))).await {
-                    None => return,
+                match cell.sweep(chunks, led.slice, &mut records).await {
                     // The chunks of a dropped table stay as they are.
-                    Some(Ok(()) | Err(RequestError::TableDropped { .. })) => {}
-                    Some(Err(error)) => tracing::debug!(%error, "cannot delete unused parts; retrying"),
+                    Ok(()) | Err(RequestError::TableDropped { .. }) => {}
+                    Err(error) => report.error(error),
                 }
             }
         }
-        next = Instant::now() + PAUSE_PER_RECORD * records;
+        report.progress(format_args!("checked {records} uploads"));
+        Ok(Next::After(PERIOD.max(PAUSE_PER_RECORD * records)))
     }
 }
 

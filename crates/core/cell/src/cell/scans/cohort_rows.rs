@@ -2,7 +2,7 @@
 
 use crate::cell::scans::merge::{Chunk, RowSource};
 use crate::peer::follower_reads::FollowerReadDemand;
-use crate::peer::routing::router::{Backoff, Router, check_kept, unexpected};
+use crate::peer::routing::router::{MOVED_BACKOFF, Router, check_kept, unexpected};
 use crate::peer::routing::routes::Place;
 use crate::rules::wire::{RowRequest, RowResponse};
 use futures_util::future::{BoxFuture, try_join_all};
@@ -77,7 +77,7 @@ impl CohortRows {
     /// Reads the next rows, wherever they are now.
     async fn read(&self, from: ScanPosition, budget: ChunkBudget) -> Result<Chunk, RequestError> {
         let until = Instant::now() + CHUNK_TIMEOUT;
-        let mut pause = Backoff::for_rows();
+        let mut pause = MOVED_BACKOFF;
         loop {
             let places = self.router.places_of(self.place.slice)?;
             let read = match &places[..] {
@@ -178,7 +178,7 @@ pub(crate) fn count(
     mut from: ScanPosition,
 ) -> BoxFuture<'_, Result<u64, RequestError>> {
     Box::pin(async move {
-        let (mut sum, mut pause, mut until) = (0, Backoff::for_rows(), Instant::now() + CHUNK_TIMEOUT);
+        let (mut sum, mut pause, mut until) = (0, MOVED_BACKOFF, Instant::now() + CHUNK_TIMEOUT);
         loop {
             let places = router.places_of(spec.slice)?;
             let [place] = &places[..] else {

@@ -5,12 +5,14 @@ use crate::peer::phases::RequestPhase;
 use crate::peer::routing::find_leader::{Attempt, Leaders, RoutedRequest};
 use crate::peer::routing::routes::{Place, Routes};
 use crate::rules::api::TxStatus;
-use crate::rules::wire::{self, HandoffRequest, HandoffResponse, RowCall, RowRequest, RowResponse, failure, Service};
+use crate::rules::wire::{
+    self, HandoffRequest, HandoffResponse, RowCall, RowRequest, RowResponse, Service, failure,
+};
 use skein_catalog::{CatalogLink as _, CatalogState};
 use skein_cohort::two_phase::TxQuery;
 use skein_cohort::{Cohort, MemoryTables, Outcome, Read, RequestError};
 use skein_model::probe::{self, Probe};
-use skein_model::{HostId, RaftGroupId, Slice, TableId, TxClock, TxId};
+use skein_model::{Backoff, HostId, RaftGroupId, Slice, TableId, TxClock, TxId};
 use skein_storage::rows::{ChunkBudget, ScanPosition, ScanRow, ScanSpec};
 use skein_transport::CallError;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,23 +29,8 @@ const BOOTSTRAP_WITHIN: Duration = Duration::from_millis(300);
 const MOVED_PAUSE_MIN: Duration = Duration::from_millis(2);
 const MOVED_PAUSE_MAX: Duration = Duration::from_millis(16);
 
-/// An exponential backoff for requests whose rows are moving.
-pub(crate) struct Backoff {
-    next: Duration,
-    most: Duration,
-}
-
-impl Backoff {
-    /// The first pause, and the longest one.
-    pub(crate) fn new(least: Duration, most: Duration) -> Backoff {
-        Backoff { next: least, most }
-    }
-
-    /// The pauses of a request for rows.
-    pub(crate) fn for_rows() -> Backoff {
-        Backoff::new(MOVED_PAUSE_MIN, MOVED_PAUSE_MAX)
-    }
-}
+/// The pauses of a request whose rows are moving.
+pub(crate) const MOVED_BACKOFF: Backoff = Backoff::new(MOVED_PAUSE_MIN, MOVED_PAUSE_MAX);
 
 /// Routes requests. Clones share what they learn.
 #[derive(Clone)]
@@ -120,8 +107,7 @@ impl Router {
         changes.mark_unchanged();
         let now = Instant::now();
         RequestPhase::Moving.enter(now);
-        let until = deadline.min(now + pause.next);
-        pause.next = pause.most.min(pause.next * 2);
+        let until = deadline.min(now + pause.pause());
         // The caller looks at the routes again in any case.
         let _ = tokio::time::timeout_at(until, changes.changed()).await;
     }
@@ -181,7 +167,7 @@ impl Router {
         mut ambiguous: Option<String>,
     ) -> Result<RowResponse, RequestError> {
         let mut place = std::borrow::Cow::Borrowed(place);
-        let mut pause = Backoff::for_rows();
+        let mut pause = MOVED_BACKOFF;
         loop {
             match self.ask_there_or_here(&place, &request, id, deadline, ambiguous.take()).await {
                 Err(RequestError::Moved { ambiguous: why }) => ambiguous = why,
@@ -194,7 +180,7 @@ impl Router {
                 place = std::borrow::Cow::Owned(now);
                 continue;
             }
-            if deadline <= Instant::now() + pause.next {
+            if deadline <= Instant::now() + pause.peek() {
                 return Err(match (ambiguous, id) {
                     (Some(why), Some(id)) => RequestError::Unknown { id: id.clone(), why },
                     _ => RequestError::Unreachable {

@@ -4,12 +4,13 @@ use crate::rules::rows::{RunHead, RunPlace, later};
 use crate::workers::{Platform, Worker};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use skein_cell::{Cell, CellOptions};
+use skein_cell::CellOptions;
 use skein_model::apps::AppLimits;
 use skein_model::{CellId, HostId, TxClock};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::time::sleep;
 
 const DAY: u64 = 86_400_000_000;
 

@@ -1,0 +1,56 @@
+//! The status of this peer's background jobs. `tasks/runner.rs` runs them.
+
+use skein_api::jobs::{JobFailure, JobStatus};
+use skein_cohort::WallClock;
+use skein_model::locked;
+use std::fmt::Display;
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+
+/// The jobs that have not ended.
+#[derive(Default)]
+pub(crate) struct Jobs(Mutex<Vec<Weak<Mutex<JobStatus>>>>);
+
+impl Jobs {
+    /// Adds a job. It is listed for as long as its report exists.
+    pub(crate) fn add(&self, status: JobStatus, wall: WallClock) -> JobReport {
+        let status = Arc::new(Mutex::new(status));
+        locked(&self.0).push(Arc::downgrade(&status));
+        JobReport { status, wall }
+    }
+
+    pub(crate) fn list(&self) -> Vec<JobStatus> {
+        locked(&self.0).iter().filter_map(Weak::upgrade).map(|status| locked(&status).clone()).collect()
+    }
+}
+
+/// What a job tells operators, who see it in `skein job list`. Clones share it.
+///
+/// Every user with the permission `observe` can read these texts, so they must not contain keys or
+/// values of rows.
+#[derive(Clone)]
+pub struct JobReport {
+    status: Arc<Mutex<JobStatus>>,
+    wall: WallClock,
+}
+
+impl JobReport {
+    /// Replaces the description of the job's progress.
+    pub fn progress(&self, text: impl Display) {
+        self.status().progress = Some(text.to_string());
+    }
+
+    /// Records an error after which the job continues by itself.
+    pub fn error(&self, error: impl Display) {
+        let mut status = self.status();
+        tracing::debug!(job = status.name, %error, "a job has met an error; retrying");
+        status.last_error = Some(JobFailure { time: self.now(), error: error.to_string() });
+    }
+
+    pub(crate) fn status(&self) -> MutexGuard<'_, JobStatus> {
+        locked(&self.status)
+    }
+
+    pub(crate) fn now(&self) -> u64 {
+        (self.wall)()
+    }
+}

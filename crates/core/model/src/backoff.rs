@@ -1,0 +1,48 @@
+//! Exponential backoff.
+
+use std::time::Duration;
+
+/// The pauses between the attempts of an operation. Each is twice as long as the one before.
+#[derive(Debug, Clone, Copy)]
+pub struct Backoff {
+    first: Duration,
+    next: Duration,
+    longest: Duration,
+}
+
+impl Backoff {
+    /// Pauses that grow from `first` to `longest`.
+    pub const fn new(first: Duration, longest: Duration) -> Backoff {
+        Backoff { first, next: first, longest }
+    }
+
+    /// Returns the pause before the next attempt.
+    pub fn pause(&mut self) -> Duration {
+        let pause = self.next;
+        self.next = self.longest.min(pause.saturating_mul(2));
+        pause
+    }
+
+    /// The pause that [`Backoff::pause`] returns next.
+    pub fn peek(&self) -> Duration {
+        self.next
+    }
+
+    /// Starts again with the first pause, after an attempt has succeeded.
+    pub fn reset(&mut self) {
+        self.next = self.first;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_double_up_to_the_limit_until_a_reset() {
+        let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5));
+        assert_eq!([(); 5].map(|()| backoff.pause().as_secs()), [1, 2, 4, 5, 5]);
+        backoff.reset();
+        assert_eq!(backoff.pause().as_secs(), 1);
+    }
+}

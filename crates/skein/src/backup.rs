@@ -6,9 +6,10 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::{Value, json};
 use skein_api::format::{moment, size};
 use skein_backup::source::{self, Request, Response, Source, SourceError};
-use skein_backup::{BackupError, Depth, Job, Key, Manifest, Plan, Repository, Target, Timeline};
+use skein_backup::{
+    BackupError, BackupStatus, Depth, Job, Key, Manifest, Plan, Repository, Target, Timeline,
+};
 use skein_catalog::backups::BackupSchedule;
-use skein_cell::BackupStatus;
 use skein_cli::args::backups::{BackupArgs, BackupVerb, RepositoryArgs, TargetArgs};
 use skein_cli::client::{Call, Connection};
 use skein_cli::error::{CliError, Exit};
@@ -154,7 +155,7 @@ impl Remote {
 }
 
 impl Source for Remote {
-    fn ask(
+    fn request(
         &self,
         mut request: Request,
     ) -> Pin<Box<dyn Future<Output = Result<Response, SourceError>> + Send + '_>> {

@@ -6,9 +6,9 @@
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use skein_api::geo::document::GeoMember;
-use skein_cell::geo::{ANSWER_BYTES_MAX, Links, is_refusal};
 use skein_cli::client::{Answer, Call, ClientError, Connection, is_this_machine};
 use skein_client::{Address, Connector, Token};
+use skein_geo::{ANSWER_BYTES_MAX, Links, is_refusal};
 use skein_model::locked;
 use std::collections::BTreeMap;
 use std::error::Error as _;

@@ -9,9 +9,9 @@ use http::{Method, StatusCode};
 use serde_json::json;
 use skein_api::format::moment;
 use skein_api::tables::RewindBody;
-use skein_backup::source::{self, Replacement, SavedChunk};
-use skein_backup::{BackupError, Snapshot, block};
-use skein_cell::{CellOptions, RestoreError, RestoreOptions};
+use skein_backup::source::{self, Replacement};
+use skein_backup::{BackupError, RestoreError, RestoreOptions, Snapshot, block};
+use skein_cell::CellOptions;
 use skein_cli::args::AdminArgs;
 use skein_cli::args::backups::{RepositoryArgs, RestoreArgs, RewindArgs, TargetArgs};
 use skein_cli::client::{Call, Connection};
@@ -19,7 +19,7 @@ use skein_cli::error::{CliError, Exit};
 use skein_cli::output;
 use skein_cli::status::{connection, parse, request, unreachable};
 use skein_cli::table::{Wish, about, with_wish};
-use skein_model::large::LargeManifest;
+use skein_model::large::{LargeManifest, SavedChunk};
 use skein_model::{CellId, HostId, KeyRange, TxClock};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -119,8 +119,9 @@ fn fill(
     let identity = data_dir::begin_restore(dir, choices.ids).map_err(refused)?;
     let (cohorts, rows) = (choices.cohorts.unwrap_or(snapshot.cut().cohorts), counter());
     let shape = RestoreOptions { cohorts, history: choices.history };
-    let restored = runtime
-        .block_on(skein_cell::restore(options(dir, identity), snapshot, shape, &|more| rows.inc(more)));
+    let restored =
+        runtime
+            .block_on(skein_backup::restore(options(dir, identity), snapshot, shape, &|more| rows.inc(more)));
     drop(runtime);
     restored.map_err(|error| trouble(&what, error, "remove the cause, and run the same command again"))?;
     data_dir::finish_restore(dir).map_err(refused)?;
@@ -154,7 +155,7 @@ pub async fn rehearse(repository: RepositoryArgs) -> Result<Report, CliError> {
         let runtime = new_runtime()?;
         let snapshot = runtime.block_on(snapshot(&repository, None))?;
         let (identity, rows) = fill(new_runtime()?, &snapshot, Choices::default(), &dir)?;
-        runtime.block_on(skein_cell::compare_restored(options(&dir, identity), &snapshot)).map_err(
+        runtime.block_on(skein_backup::compare_restored(options(&dir, identity), &snapshot)).map_err(
             |error| {
                 trouble(
                     what,
@@ -212,7 +213,7 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> 
         found.iter_mut().filter(|_| !args.replace).for_each(|row| row.info.lifetime = None);
         for row in &found {
             for extent in row.value.as_ref().and_then(LargeManifest::of).unwrap_or_default().0 {
-                let (chunks, keys) = skein_cell::keys_of_chunks(id, row.key.clone(), &extent)
+                let (chunks, keys) = skein_values::keys_of_chunks(id, row.key.clone(), &extent)
                     .map_err(|error| failed(error.to_string()))?;
                 let (mut reader, mut numbers) = (snapshot.read(chunks, keys), extent.chunks());
                 while let Some(saved) = reader.next().await.map_err(cannot("restore"))? {

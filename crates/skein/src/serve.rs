@@ -285,8 +285,6 @@ async fn serve(
     options.confirm_reads = config.confirm_reads;
     options.lead_last = config.lead_last;
     options.solo = config.solo;
-    let credentials = config.group_credentials.clone().unwrap_or_else(|| args.dir.join(CREDENTIALS_DIR));
-    options.links = Some(Arc::new(HttpLinks::new(credentials)));
     options.peer_addr = config.peer_addr;
     options.share_peer_addr.clone_from(&config.share_peer_addr);
     for (host, addr) in config.hail.clone() {
@@ -325,7 +323,7 @@ async fn serve(
         }
     };
     attempt.opened.store(true, Ordering::Release);
-    if !config.trusts_peers && cell.access().has_users() {
+    if !config.trusts_peers && cell.state().access.has_users() {
         cell.shutdown(GRACE).await;
         return Err(CliError::new(Exit::Config, format!("cannot serve {}", args.dir.display()))
             .because("the cell has users, and anyone who reaches the peer port could join it as a peer without certificates")
@@ -360,18 +358,21 @@ async fn serve(
         shutdown_grace: GRACE,
         ..ServerConfig::default()
     };
-    let server = match Server::bind(server_config, cell.clone(), metrics) {
+    let credentials = config.group_credentials.clone().unwrap_or_else(|| args.dir.join(CREDENTIALS_DIR));
+    skein_values::start(&cell);
+    let geo = skein_geo::Geo::start(cell.clone(), Arc::new(HttpLinks::new(credentials)));
+    let server = match Server::bind(server_config, geo, metrics) {
         Ok(server) => server,
         Err(e) => {
             cell.shutdown(GRACE).await;
             return Err(in_use(&args.dir, &e));
         }
     };
-    let peer = cell.peers().into_iter().find(|peer| peer.is_me).and_then(|peer| peer.peer_addr);
+    let peer = cell.monitor().peers().into_iter().find(|peer| peer.is_me).and_then(|peer| peer.peer_addr);
     let addrs = Addresses { http: server.http_addr(), admin: server.admin_addr() };
     output::out(welcome(&args.dir, identity, &config, &addrs, peer.as_deref()));
     output::out(first_hint(&cell, &config, &addrs));
-    if config.access == Access::Users && first_admin.is_none() && !cell.access().has_users() {
+    if config.access == Access::Users && first_admin.is_none() && !cell.state().access.has_users() {
         let dir = args.dir.display();
         let admin = local(addrs.admin);
         output::out(format_args!(
@@ -390,7 +391,7 @@ async fn serve(
     let notifying = tokio::spawn(supervisor::notify_ready(cell.clone(), config.solo));
     let keeping = tokio::spawn(memory::keep(config.memory, log_cache, cell.clone()));
     if let Some(target) = backups {
-        cell.start_job(skein_cell::BackUp(target));
+        cell.start_job(skein_backup::BackUp(target));
     }
     let reloading = hangup.map(|hangup| tokio::spawn(certificates.keep(hangup)));
     let loading =
@@ -399,7 +400,7 @@ async fn serve(
     let leaving = async {
         tokio::select! {
             () = stopped(stop) => {}
-            why = cell.displaced() => {
+            why = async { cell.admin().displaced().await } => {
                 // Two servers would accept writes that the other does not know.
                 let is_lost = matches!(why, Displaced::Directory(_));
                 let _ = displaced.set(why);
@@ -410,7 +411,7 @@ async fn serve(
             }
         }
         // The server still accepts requests here. It forwards them to the new leaders.
-        cell.step_down(HAND_OVER_WITHIN).await;
+        cell.admin().step_down(HAND_OVER_WITHIN).await;
     };
     server.run(Box::pin(leaving)).await;
     notifying.abort();
@@ -556,7 +557,7 @@ fn welcome(
 fn first_hint(cell: &Cell, config: &CheckedConfig, addrs: &Addresses) -> String {
     let (http, admin) = (local(addrs.http), local(addrs.admin));
     let scheme = config.scheme();
-    match cell.readiness() {
+    match cell.monitor().readiness() {
         Readiness::Ready if config.solo && config.access != Access::Users => {
             format!("ready; try: curl -i -XPUT -d '\"hello\"' 'http://{http}/table/0x1?key=a'")
         }

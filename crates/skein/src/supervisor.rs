@@ -40,7 +40,7 @@ pub async fn notify_ready(cell: Cell, is_solo: bool) {
     if std::env::var_os(NOTIFY_SOCKET).is_none() {
         return;
     }
-    while is_solo && cell.readiness() != Readiness::Ready {
+    while is_solo && cell.monitor().readiness() != Readiness::Ready {
         tokio::time::sleep(CHECK_EVERY).await;
     }
     notify("READY=1");

@@ -2,15 +2,13 @@
 
 mod access;
 mod administration;
-mod apps;
-mod backups;
 mod decommission;
 mod drives;
+mod features;
 mod follower_reads;
-pub(crate) mod geo;
+mod handles;
 mod health;
 mod indexes;
-mod large;
 mod monitoring;
 mod reclaim;
 mod recovery;
@@ -24,11 +22,10 @@ mod watch;
 pub use crate::peer::handle::Cell;
 pub use access::AccessChanged;
 pub use administration::{PutAtlasError, PutSchemaError};
-pub use apps::LedSlice;
-pub use backups::{BackUp, BackupStatus, RestoreError, RestoreOptions, compare_restored, restore};
+pub use features::LedSlice;
+pub use handles::{Admin, Monitor};
 pub use health::Displaced;
 pub use indexes::{IndexQuery, IndexScan};
-pub use large::{Download, Upload, UploadError, keys_of_chunks};
 pub use recovery::RecoveryError;
 pub use scans::Scan;
 pub use scans::meter::MemoryMeter;
@@ -38,17 +35,17 @@ pub use watch::{Watch, WatchEvent, WatchRequest};
 use crate::peer::phases::RequestPhase;
 use crate::peer::routing::find_leader::Attempt;
 use crate::peer::routing::router::{MOVED_BACKOFF, attempt, unexpected};
-use crate::rules::api::{ReadReply, ScanRequest, TxOutcome, TxStatus};
+use crate::rules::api::{ReadReply, TxOutcome, TxStatus};
 use crate::rules::wire::{RowRequest, RowResponse};
 use crate::tasks::transactions;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_catalog::geo::state::Admission;
-use skein_catalog::{Catalog, Requester};
-use skein_cohort::{Cohort as CohortHandle, MemoryWrite, RequestError};
+use skein_catalog::{Catalog, CatalogError, CatalogState, Command, Outcome, Requester};
+use skein_cohort::{MemoryWrite, RequestError};
 use skein_model::{
-    Atlas, Backoff, CellId, Cost, HostId, PatchFault, RaftGroupId, Refusal, RowOp, Schema, TableId,
-    Transaction, TxClock, TxId, Value, row_hash,
+    Atlas, Backoff, CellId, Cost, HostId, PatchFault, Refusal, RowOp, Schema, TableId, Transaction, TxClock,
+    TxId, Value, row_hash,
 };
 use skein_raft::{Load, Throttle};
 use std::sync::Arc;
@@ -59,7 +56,7 @@ use tokio::time::Instant;
 const OPENS_WITHIN: Duration = Duration::from_millis(500);
 
 /// The deadline of one step of background work.
-fn step_deadline() -> Instant {
+pub fn step_deadline() -> Instant {
     Instant::now() + Duration::from_secs(10)
 }
 
@@ -68,6 +65,11 @@ impl Cell {
     /// [`Catalog::audit`].
     pub fn on_behalf_of(&self, user: &str) -> Cell {
         Cell { peer: self.peer.clone(), user: Some(user.into()) }
+    }
+
+    /// The user on whose behalf this handle acts, if any.
+    pub fn user(&self) -> Option<&str> {
+        self.user.as_deref()
     }
 
     /// The user of this handle, for the catalog.
@@ -83,11 +85,6 @@ impl Cell {
     /// The ID of the cell.
     pub fn cell(&self) -> CellId {
         self.peer.options.cell
-    }
-
-    /// The name of this release.
-    pub fn build(&self) -> &str {
-        &self.peer.options.build
     }
 
     /// The present time of the cell. It is at or after every time that a replica on this peer has
@@ -153,20 +150,32 @@ impl Cell {
         &self.peer.catalog
     }
 
-    /// The replicas of cohorts on this peer, by group. For tools that check or compare them.
-    pub fn replicas(&self) -> Vec<(RaftGroupId, CohortHandle)> {
-        self.peer.groups.all()
+    /// The newest state of the catalog that this peer knows. See also [`Cell::refresh`].
+    pub fn state(&self) -> Arc<CatalogState> {
+        self.peer.catalog_state()
+    }
+
+    /// Changes the catalog, on behalf of this handle's user. Returns when the change is durable and
+    /// in force on this peer, and on the other peers that can be reached.
+    ///
+    /// # Errors
+    ///
+    /// Nothing has changed, except perhaps after [`CatalogError::Unknown`].
+    pub fn change_catalog(
+        &self,
+        command: Command,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Outcome, CatalogError>> {
+        Box::pin(async move {
+            let outcome = self.peer.catalog.change_for(self.requester(), command, deadline).await?;
+            self.catch_up(outcome, deadline).await;
+            Ok(outcome)
+        })
     }
 
     /// The schema in force.
     pub fn schema(&self) -> Arc<Schema> {
         self.peer.catalog_state().schema.clone()
-    }
-
-    /// The schema in force, and its version: how many times it was changed.
-    pub fn schema_and_version(&self) -> (Arc<Schema>, u64) {
-        let state = self.peer.catalog_state();
-        (state.schema.clone(), state.schema_version)
     }
 
     /// The atlas in force.
@@ -195,7 +204,8 @@ impl Cell {
         }
     }
 
-    fn pause_for_writers(&self, bytes: usize, written: usize) -> Duration {
+    /// The pause of [`Cell::throttle`], for callers that do something else meanwhile.
+    pub fn pause_for_writers(&self, bytes: usize, written: usize) -> Duration {
         self.peer.copy_throttle.charge(Load { bytes, logged: written as u64, worked: Duration::ZERO })
     }
 
@@ -362,23 +372,19 @@ impl Cell {
         }
     }
 
-    /// Runs a transaction of the server itself.
-    fn run_own(&self, ops: Vec<RowOp>, deadline: Instant) -> BoxFuture<'_, Result<TxOutcome, RequestError>> {
+    /// Runs operations of the server itself as one transaction, which has no author and a new ID.
+    pub fn write_ops(
+        &self,
+        ops: Vec<RowOp>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<TxOutcome, RequestError>> {
         let id = self.draw_tx_id(&ops);
         let tx = Transaction { id, id_from_client: false, condition: None, author: None, ops };
         Box::pin(self.write(tx, deadline))
     }
 
-    /// Like [`Cell::run_own`]. Returns the time of the commit; `None` if nothing was written.
-    async fn write_own(&self, ops: Vec<RowOp>, deadline: Instant) -> Result<Option<TxClock>, RequestError> {
-        Ok(match self.run_own(ops, deadline).await? {
-            TxOutcome::Committed(time) => Some(time),
-            TxOutcome::Refused(_) | TxOutcome::Aborted => None,
-        })
-    }
-
-    /// Like [`Cell::read`]. Its callers share one copy of that large future's code.
-    fn boxed_read(
+    /// Like [`Cell::read`], for callers off the hot path. They share one copy of its large code.
+    pub fn read_boxed(
         &self,
         table: TableId,
         key: Bytes,
@@ -386,15 +392,6 @@ impl Cell {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<ReadReply, RequestError>> {
         Box::pin(self.read(table, key, at, deadline))
-    }
-
-    /// The same for [`Cell::scan`].
-    fn boxed_scan(
-        &self,
-        request: ScanRequest,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Scan, RequestError>> {
-        Box::pin(self.scan(request, deadline))
     }
 
     /// Prepares another attempt of a transaction that a fence has stopped, or returns its error.

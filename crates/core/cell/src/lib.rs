@@ -22,19 +22,17 @@ mod peer;
 mod rules;
 mod tasks;
 
-/// Groups, which copy tables between cells.
-pub mod geo {
-    pub use crate::cell::geo::{CopiesPlan, GeoError};
-    pub use crate::rules::geo::copies::{Arrival, CopiesReport, CopiesWanted, CopyState};
-    pub use crate::rules::geo::messages::{ANSWER_BYTES_MAX, Links, QUESTION_BYTES_MAX, is_refusal};
+/// The binary encoding of messages between peers, and of the rows of system tables.
+pub mod codec {
+    pub use crate::rules::wire::{WireError, decode, encode, from_value, to_value};
 }
 
 pub use cell::{
-    AccessChanged, BackUp, BackupStatus, Cell, Displaced, Download, IndexQuery, IndexScan, LedSlice,
-    MemoryMeter, PutAtlasError, PutSchemaError, RecoveryError, RestoreError, RestoreOptions, Scan,
-    TableError, TablePut, TableSpec, Upload, UploadError, Watch, WatchEvent, WatchRequest, compare_restored,
-    keys_of_chunks, restore,
+    AccessChanged, Admin, Cell, Displaced, IndexQuery, IndexScan, LedSlice, MemoryMeter, Monitor,
+    PutAtlasError, PutSchemaError, RecoveryError, Scan, TableError, TablePut, TableSpec, Watch, WatchEvent,
+    WatchRequest, step_deadline,
 };
+pub use peer::alerts::Alerts;
 pub use peer::drives::DirectoryRecovery;
 pub use peer::jobs::JobReport;
 pub use peer::memory::{MemoryBudget, Permit, ShareKind};
@@ -48,7 +46,6 @@ pub use rules::drives::{
     DriveChange, DriveChangeError, DriveLabel, DriveState, DriveStatus, DriveTable, Geometry,
 };
 pub use rules::facts::FactError;
-pub use rules::indexes::IndexState;
 pub use rules::table_events::DroppedTable;
 pub use rules::wire::Service;
 pub use skein_cohort::{EventArrivals, RequestError};

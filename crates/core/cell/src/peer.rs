@@ -24,7 +24,6 @@ pub(crate) mod options;
 pub(crate) mod phases;
 pub(crate) mod random;
 pub(crate) mod rebuilds;
-pub(crate) mod receipts;
 pub(crate) mod reclaims;
 pub(crate) mod recovery;
 pub(crate) mod registry;

@@ -3,7 +3,8 @@
 
 use crate::system_tables::FIRST_CHUNKS;
 use crate::{ContentType, TableId, Value};
-use bytes::{Buf, BufMut};
+use bytes::{Buf, BufMut, Bytes};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -115,6 +116,19 @@ impl Value {
         let is_large = matches!(self.content_type, ContentType::Large(_));
         is_large.then(|| LargeManifest::of(self).map_or(0, |manifest| manifest.size()))
     }
+}
+
+/// A chunk of a large value in a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedChunk {
+    /// The key of its row.
+    pub key: Bytes,
+    /// Its upload.
+    pub upload: UploadId,
+    /// Its number in the upload.
+    pub number: u32,
+    /// Its bytes.
+    pub bytes: Bytes,
 }
 
 #[cfg(test)]

@@ -3,26 +3,32 @@
 //!
 //! The pure modules come first: [`block`], `frame`, `manifest`, `timeline`. Then `target` and
 //! [`source`], which are the two ends of a job. Then the jobs: `create`, `snapshot`, `verify`,
-//! `prune`.
+//! `prune`. Last, what runs on a cell: `cell_source`, `scheduler` and `restore`.
 #![forbid(unsafe_code)]
 
 pub mod block;
+mod cell_source;
 mod create;
 mod error;
 mod frame;
 mod manifest;
 mod prune;
+mod restore;
+mod scheduler;
 mod snapshot;
 pub mod source;
 mod target;
 mod timeline;
 mod verify;
 
+pub use cell_source::CellSource;
 pub use create::{Job, Plan, Progress};
 pub use error::BackupError;
 pub use frame::Key;
 pub use manifest::{BackupId, Coverage, Kind, Manifest, TableBackup};
 pub use prune::Pruned;
+pub use restore::{RestoreError, RestoreOptions, compare_restored, restore};
+pub use scheduler::{BackUp, BackupStatus};
 pub use snapshot::{Snapshot, TableReader};
 pub use target::http::public_tls;
 pub use target::{Repository, Target};

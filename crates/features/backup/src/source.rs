@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use skein_model::large::SavedChunk;
 use skein_model::{TableId, TxClock, Window};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -106,19 +107,6 @@ pub struct Replacement {
     pub blocks: Vec<Bytes>,
     /// A chunk that the large value of a later request needs.
     pub chunk: Option<SavedChunk>,
-}
-
-/// A chunk of a large value in a backup.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SavedChunk {
-    /// The key of its row.
-    pub key: Bytes,
-    /// Its upload.
-    pub upload: skein_model::large::UploadId,
-    /// Its number in the upload.
-    pub number: u32,
-    /// Its bytes.
-    pub bytes: Bytes,
 }
 
 /// Why a cell gave no answer.

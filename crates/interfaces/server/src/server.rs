@@ -9,7 +9,7 @@ use crate::state::State;
 use crate::state::metrics::MetricsHandle;
 use futures_util::future::BoxFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use skein_cell::{Cell, Service};
+use skein_cell::Service;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -59,7 +59,11 @@ impl Server {
     ///
     /// Raises the process's limit of open files as far as permitted. If the limit is still too low,
     /// the server allows fewer connections than configured, so that the store has enough files.
-    pub fn bind(mut config: ServerConfig, cell: Cell, metrics: MetricsHandle) -> Result<Server, BindError> {
+    pub fn bind(
+        mut config: ServerConfig,
+        cell: skein_geo::Geo,
+        metrics: MetricsHandle,
+    ) -> Result<Server, BindError> {
         fit_connections(&mut config, raise_open_files());
         let (data, http_addr) = listen(config.http_addr, "rows", "--http-addr")?;
         let (admin, admin_addr) = listen(config.admin_addr, "the administrator's pages", "--admin-addr")?;

@@ -35,6 +35,7 @@ pub(crate) struct State {
     /// Private, so that requests reach the cell only through their [`View`].
     cell: Cell,
     apps: Apps,
+    geo: skein_geo::Geo,
     /// The newest catalog, which has the cell's users.
     catalog: watch::Receiver<Arc<CatalogState>>,
     /// The user of all requests while the cell has no users.
@@ -66,7 +67,8 @@ struct Gauges {
 }
 
 impl State {
-    pub(crate) fn new(config: ServerConfig, cell: Cell, metrics: MetricsHandle) -> State {
+    pub(crate) fn new(config: ServerConfig, geo: skein_geo::Geo, metrics: MetricsHandle) -> State {
+        let cell = Cell::clone(&geo);
         let gauges = Gauges {
             in_flight: gauge!("skein_http_inflight"),
             memory: gauge!("skein_request_memory_bytes"),
@@ -74,7 +76,7 @@ impl State {
             admin: gauge!("skein_http_connections", "port" => "admin"),
         };
         gauge!("skein_open").set(f64::from(u8::from(config.access == Access::Everybody)));
-        gauge!("skein_build_info", "version" => cell.build().to_owned()).set(1.0);
+        gauge!("skein_build_info", "version" => cell.monitor().build().to_owned()).set(1.0);
         State {
             catalog: cell.catalog().state(),
             anybody: Principal::open(0),
@@ -86,6 +88,7 @@ impl State {
                 Box::new(Machine::new(config.worker.clone(), config.worker_bytes)),
             ),
             cell,
+            geo,
             connections: Arc::new(Connections::new(&config)),
             config,
             metrics,

@@ -129,7 +129,7 @@ pub async fn keep(split: Split, log_cache: u64, cell: Cell) {
         let_go = now < before;
         if now < full || now != before {
             let ((cache, write_buffer), cell) = (keeper.parts(), cell.clone());
-            let _ = tokio::task::spawn_blocking(move || cell.set_memory(cache, write_buffer)).await;
+            let _ = tokio::task::spawn_blocking(move || cell.admin().set_memory(cache, write_buffer)).await;
         }
         if now < before && before == full {
             let Seen { own, left } = &seen;

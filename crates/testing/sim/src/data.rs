@@ -17,6 +17,7 @@ use super::whole::{Whole, WholePeer};
 use super::world::{Failure, Outcome, run};
 use skein_cell::{Cell, RequestError, ScanRequest, ScanRow, TxOutcome};
 use skein_model::{RowOp, TableId, Transaction, TxClock};
+use skein_values::Values;
 use std::cell::RefCell;
 use std::fmt::Display;
 use std::rc::Rc;
@@ -117,7 +118,7 @@ impl DataSite {
             sleep(Duration::from_millis(rng.between(1500, if has_tags { 8000 } else { 2500 }))).await;
             if rng.one_in(4) {
                 let table = if rng.one_in(2) { DOCUMENTS } else { FILES };
-                let emptied = self.cell.empty_table(table, rng.one_in(2), soon()).await;
+                let emptied = self.cell.admin().empty_table(table, rng.one_in(2), soon()).await;
                 self.shared.trace.say(|| format!("operator: emptied {table}: {emptied:?}"));
             } else {
                 has_tags = !has_tags;
@@ -145,10 +146,14 @@ impl DataSite {
              table files {{ id: {}; retain: 1s; compress: zstd; }};",
             DOCUMENTS.0, FILES.0
         );
-        self.insist("the schema", &mut async || self.cell.put_schema(&schema, None, soon()).await).await;
+        self.insist("the schema", &mut async || self.cell.admin().put_schema(&schema, None, soon()).await)
+            .await;
         // The cell builds the new index by itself.
         if !has_tags {
-            self.insist("the indexes", &mut async || self.cell.settle_indexes(soon()).await).await;
+            self.insist("the indexes", &mut async || {
+                Values::new(self.cell.clone()).settle_indexes(soon()).await
+            })
+            .await;
         }
         self.shared.trace.say(|| format!("operator: index on tags {has_tags}"));
     }

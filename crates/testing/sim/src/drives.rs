@@ -18,7 +18,7 @@ pub async fn shuffle(cell: Cell, machine: Machine, seed: u64) {
         if !machine.changes_drives() {
             return;
         }
-        let drives = cell.drives().await;
+        let drives = cell.admin().drives().await;
         let mut change = DriveChange { rebalance: rng.one_in(3), ..DriveChange::default() };
         if drives.len() < 3 {
             change.attach.push((PathBuf::from(format!("/mnt/{:x}", rng.draw())), None));
@@ -31,7 +31,7 @@ pub async fn shuffle(cell: Cell, machine: Machine, seed: u64) {
             }
         }
         // A refusal changes nothing.
-        let _ = cell.change_drives(change).await;
+        let _ = cell.admin().change_drives(change).await;
     }
 }
 

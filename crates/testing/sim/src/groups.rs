@@ -26,7 +26,9 @@ use super::process::What;
 use super::system::Place;
 use super::trace::Trace;
 use super::world::{Failure, Outcome, PEER_PORT};
-use skein_cell::{Cell, CellOptions, RestoreOptions};
+use skein_backup::RestoreOptions;
+use skein_cell::{Cell, CellOptions};
+use skein_geo::Geo;
 use stage::{Act, GeoPlan, Stage};
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -121,19 +123,20 @@ async fn peer(stage: Rc<Stage>, index: usize) -> turmoil::Result {
             cohorts_max: stage.plan.cells.get(number).map_or(0, |(_, cohorts)| *cohorts),
         };
         let (options, _) = super::whole::options(&place, region.id).map_err(|error| error.why)?;
-        let links = Arc::new(wan::WanLinks { wan: stage.wan.clone(), region: number });
         let scans_kept_for = Duration::from_secs(1);
-        Ok::<_, String>(CellOptions { links: Some(links), scans_kept_for, ..options })
+        Ok::<_, String>(CellOptions { scans_kept_for, ..options })
     };
     while !region.exists.get() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     if let Some(snapshot) = region.backup.take() {
         let shape = RestoreOptions { cohorts: 1 << stage.draw(2), history: stage.draw(2) == 0 };
-        let restored = skein_cell::restore(options()?, &snapshot, shape, &|_| ()).await;
+        let restored = skein_backup::restore(options()?, &snapshot, shape, &|_| ()).await;
         restored.map_err(|error| format!("the restore failed: {error}"))?;
     }
     let cell = Cell::open(options()?).await?;
+    skein_values::start(&cell);
+    let cell = Geo::start(cell, Arc::new(wan::WanLinks { wan: stage.wan.clone(), region: number }));
     let ((jobs, mut next_job), mut requests) = (unbounded_channel(), stage.wan.listen(number, index));
     stage.jobs.borrow_mut().insert(index, jobs);
     for _ in 0..if region.machines.len() == 1 { 2 } else { 1 } {

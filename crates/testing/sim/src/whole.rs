@@ -13,6 +13,7 @@ use super::world::{Failure, Outcome, run};
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use skein_api::alerts::AlertKind;
+use skein_backup::CellSource;
 use skein_catalog::{CatalogError, Command, Freshness, KeyExpect, Refusal as CatalogRefusal};
 use skein_cell::{
     Cell, CellOptions, PutAtlasError, PutSchemaError, RequestError, Scan, ScanRequest, ScanWindow, TxOutcome,
@@ -53,6 +54,7 @@ pub struct Whole;
 
 /// A peer of the cell.
 pub struct WholePeer {
+    backups: CellSource,
     pub(super) cell: Cell,
     log: Log,
     machine: Machine,
@@ -79,10 +81,17 @@ impl System for Whole {
         let (options, log) = options(&place, CELL)?;
         let opened = Cell::open(options).await;
         let cell = opened.map_err(|error| NoStart { damaged: error.is_damage(), why: error.to_string() })?;
+        skein_values::start(&cell);
         if machine.changes_drives() {
             tokio::spawn(super::drives::shuffle(cell.clone(), machine.clone(), place.seed));
         }
-        Ok(Rc::new(WholePeer { cell, log, machine, forgets: place.forgets }))
+        Ok(Rc::new(WholePeer {
+            backups: CellSource::new(cell.clone()),
+            cell,
+            log,
+            machine,
+            forgets: place.forgets,
+        }))
     }
 
     fn crashed(&self, _: &Machine) {}
@@ -254,7 +263,7 @@ impl Peer for WholePeer {
         event: TableEvent,
         deadline: Instant,
     ) -> Option<Transaction> {
-        Box::pin(self.cell.table_event(id, table, event, deadline)).await.ok()?
+        Box::pin(self.cell.admin().table_event(id, table, event, deadline)).await.ok()?
     }
 
     async fn add_in_memory(&self, tx: Transaction, deadline: Instant) -> Option<(TxClock, u64)> {
@@ -267,7 +276,7 @@ impl Peer for WholePeer {
     }
 
     fn source(&self) -> Option<&dyn skein_backup::source::Source> {
-        Some(&self.cell)
+        Some(&self.backups)
     }
 
     fn atlas(&self) -> Arc<Atlas> {
@@ -277,7 +286,7 @@ impl Peer for WholePeer {
     async fn put_atlas(&self, cohorts: &[BTreeSet<HostId>]) -> Result<(), Trouble> {
         let targets: Vec<Cohort> =
             cohorts.iter().map(|hosts| Cohort::Settled { hosts: hosts.clone() }).collect();
-        match self.cell.put_atlas(targets, None, Instant::now() + CHANGE_WITHIN).await {
+        match self.cell.admin().put_atlas(targets, None, Instant::now() + CHANGE_WITHIN).await {
             Ok(_) => Ok(()),
             Err(PutAtlasError::Catalog(error)) => Err(catalog_trouble(error)),
             Err(error) => Err(Trouble::Nothing(error.to_string())),
@@ -285,7 +294,7 @@ impl Peer for WholePeer {
     }
 
     async fn put_schema(&self, text: &str) -> Result<(), Trouble> {
-        match self.cell.put_schema(text, None, Instant::now() + CHANGE_WITHIN).await {
+        match self.cell.admin().put_schema(text, None, Instant::now() + CHANGE_WITHIN).await {
             Ok(_) => Ok(()),
             Err(PutSchemaError::Catalog(error)) => Err(catalog_trouble(error)),
             Err(error) => Err(Trouble::Broken(error.to_string())),
@@ -293,13 +302,13 @@ impl Peer for WholePeer {
     }
 
     async fn drain(&self, on: bool) -> Result<(), Trouble> {
-        self.cell.drain(on);
+        self.cell.admin().drain(on);
         Ok(())
     }
 
     async fn forget(&self, host: HostId) -> Result<(), Trouble> {
         let deadline = Instant::now() + Duration::from_secs(5);
-        self.cell.forget(host, deadline).await.map(|_| ()).map_err(catalog_trouble)
+        self.cell.admin().forget(host, deadline).await.map(|_| ()).map_err(catalog_trouble)
     }
 
     async fn recover(
@@ -308,9 +317,9 @@ impl Peer for WholePeer {
         excluded: &std::cell::RefCell<BTreeSet<HostId>>,
     ) -> Result<bool, Trouble> {
         let failed = |error: skein_cell::RecoveryError| Trouble::Unknown(error.to_string());
-        let plan = self.cell.plan_recovery(&[keep]).await.map_err(failed)?;
+        let plan = self.cell.admin().plan_recovery(&[keep]).await.map_err(failed)?;
         excluded.borrow_mut().extend(&plan.excluded);
-        Ok(!self.cell.recover(&[keep], &plan.id).await.map_err(failed)?.groups.is_empty())
+        Ok(!self.cell.admin().recover(&[keep], &plan.id).await.map_err(failed)?.groups.is_empty())
     }
 
     fn catalog_copies(&self) -> usize {
@@ -321,7 +330,7 @@ impl Peer for WholePeer {
         let state = self.cell.catalog().state().borrow().clone();
         let groups = state.known_groups().map(|known| known.group);
         let led = |group| {
-            let (_, cohort) = self.cell.replicas().into_iter().find(|(it, _)| *it == group)?;
+            let (_, cohort) = self.cell.monitor().replicas().into_iter().find(|(it, _)| *it == group)?;
             let leader = cohort.leader().borrow().leader;
             leader.map(|replica| replica.host)
         };
@@ -357,7 +366,7 @@ impl Peer for WholePeer {
     async fn digests(&self) -> Result<Vec<Digest>, Trouble> {
         // Everything has healed, so no peer may have an alert. Only the clocks may still be wrong.
         let of_clocks = [AlertKind::ClockOff, AlertKind::TimesAhead];
-        let mut alerts = self.cell.alerts().into_iter().filter(|it| !of_clocks.contains(&it.kind));
+        let mut alerts = self.cell.alerts().list().into_iter().filter(|it| !of_clocks.contains(&it.kind));
         if let Some(alert) = alerts.next() {
             return Err(Trouble::Nothing(format!(
                 "{} {}: {}",
@@ -384,7 +393,7 @@ impl Peer for WholePeer {
             applied: catalog.info().applied,
             digest: xxh3_64(&held),
         });
-        self.cell.replicas().into_iter().map(digest).chain(catalog.map(Ok)).collect()
+        self.cell.monitor().replicas().into_iter().map(digest).chain(catalog.map(Ok)).collect()
     }
 
     fn failure(&self) -> Option<String> {
@@ -399,7 +408,7 @@ impl Peer for WholePeer {
             let is_older_copy = matches!(status.failure, Some(skein_raft::Failure::Forgot(_)));
             matches!(error, RequestError::Damaged { .. }) && (status.members.len() != 1 || is_older_copy)
         };
-        self.cell.replicas().into_iter().find_map(|(group, cohort)| {
+        self.cell.monitor().replicas().into_iter().find_map(|(group, cohort)| {
             let error =
                 cohort.failure().filter(|error| !cohort.is_relocating() && !is_rebuilt(&cohort, error))?;
             Some(format!("{group}: {error}"))

@@ -1,16 +1,14 @@
 //! Users, their rights and their tokens.
 
-use crate::cell::Cell;
+use crate::cell::Admin;
 use futures_util::future::BoxFuture;
 use skein_catalog::{AccessChange, CatalogError, Command};
 use skein_model::HostId;
-use skein_model::access::AccessState;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often [`Cell::change_access`] looks whether all peers use a change.
+/// How often [`Admin::change_access`] looks whether all peers use a change.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
 /// The result of a change of users or tokens.
@@ -22,12 +20,7 @@ pub struct AccessChanged {
     pub waits_for: BTreeSet<HostId>,
 }
 
-impl Cell {
-    /// The users, rights and tokens that are in force on this peer.
-    pub fn access(&self) -> Arc<AccessState> {
-        self.peer.catalog_state().access.clone()
-    }
-
+impl Admin {
     /// Changes users or tokens. Returns once the change is durable and in force on all peers, or at
     /// the deadline if some cannot be reached.
     ///
@@ -41,8 +34,7 @@ impl Cell {
         Box::pin(async move {
             let ends_rights = !matches!(change, AccessChange::NumberUser { .. });
             let command = Command::ChangeAccess { change, now: self.now() };
-            let outcome = self.peer.catalog.change_for(self.requester(), command, deadline).await?;
-            self.catch_up(outcome, deadline).await;
+            let outcome = self.change_catalog(command, deadline).await?;
             loop {
                 let waits_for = match outcome.changed && ends_rights {
                     true => self.peer.behind(outcome.index),

@@ -1,7 +1,7 @@
 //! The administrator's operations: changing the schema and the atlas, draining a peer, and
 //! forgetting a host's directory.
 
-use crate::cell::Cell;
+use crate::cell::{Admin, Cell, Monitor};
 use crate::rules::api::HostWeight;
 use futures_util::future::BoxFuture;
 use skein_catalog::{CatalogError, Command, Outcome, Refusal};
@@ -10,6 +10,46 @@ use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 impl Cell {
+    /// Waits until this peer uses a catalog that includes a change, so that the client finds the
+    /// change here. If that fails, gossip brings the catalog a little later.
+    pub(crate) async fn catch_up(&self, outcome: Outcome, deadline: Instant) {
+        // Without a change, the version is the same as before.
+        let index = if outcome.changed { outcome.index } else { self.peer.catalog_state().version };
+        if self.peer.catalog_state().version < index
+            && let Ok(state) = self.peer.catalog.read_linearizable(deadline).await
+            && let Err(error) = self.peer.catalog.learn(state).await
+        {
+            tracing::error!(%error, "cannot apply a change of the catalog");
+        }
+        if outcome.changed {
+            self.peer.catalog.spread(deadline).await;
+            // A recovered data directory must not bring a revoked token back.
+            self.peer.update_recovery_copies().await;
+        }
+        let mut routes = self.peer.routes.subscribe();
+        let followed = routes.wait_for(|routes| index <= routes.state.version);
+        if tokio::time::timeout_at(deadline, followed).await.is_err() {
+            tracing::warn!(index, "this peer does not use the newest catalog yet");
+        }
+    }
+}
+
+impl Monitor {
+    /// The peers that store part of a slice, with their weights.
+    pub fn hosts(&self, slice: Slice) -> Vec<HostWeight> {
+        let options = &self.peer.options;
+        let view = self.peer.gossip.look();
+        let addr = |host: HostId| match view.peers.get(&host) {
+            _ if host == options.host => Some(options.share_http_addr.clone()),
+            Some(peer) => peer.http.clone(),
+            None => None,
+        };
+        let weights = self.atlas().slice_weights(slice).into_iter();
+        weights.map(|(host, weight)| HostWeight { weight, host, addr: addr(host), ssl_addr: None }).collect()
+    }
+}
+
+impl Admin {
     /// Replaces the schema. Returns its new version once the change is durable, and in force on
     /// this peer. With `if_version`, only while the schema has that version.
     ///
@@ -24,9 +64,8 @@ impl Cell {
         Box::pin(async move {
             Schema::parse(text)?;
             let command = Command::PutSchema { text: text.to_owned(), if_version };
-            let outcome = self.peer.catalog.change_for(self.requester(), command, deadline).await?;
+            let outcome = self.change_catalog(command, deadline).await?;
             let version = outcome.version;
-            self.catch_up(outcome, deadline).await;
             Ok(version)
         })
     }
@@ -83,29 +122,6 @@ impl Cell {
         }
     }
 
-    /// Waits until this peer uses a catalog that includes a change, so that the client finds the
-    /// change here. If that fails, gossip brings the catalog a little later.
-    pub(crate) async fn catch_up(&self, outcome: Outcome, deadline: Instant) {
-        // Without a change, the version is the same as before.
-        let index = if outcome.changed { outcome.index } else { self.peer.catalog_state().version };
-        if self.peer.catalog_state().version < index
-            && let Ok(state) = self.peer.catalog.read_linearizable(deadline).await
-            && let Err(error) = self.peer.catalog.learn(state).await
-        {
-            tracing::error!(%error, "cannot apply a change of the catalog");
-        }
-        if outcome.changed {
-            self.peer.catalog.spread(deadline).await;
-            // A recovered data directory must not bring a revoked token back.
-            self.peer.update_recovery_copies().await;
-        }
-        let mut routes = self.peer.routes.subscribe();
-        let followed = routes.wait_for(|routes| index <= routes.state.version);
-        if tokio::time::timeout_at(deadline, followed).await.is_err() {
-            tracing::warn!(index, "this peer does not use the newest catalog yet");
-        }
-    }
-
     /// Declares a host's directory lost for good, so that the host may return with another one.
     /// Returns whether the directory was known.
     ///
@@ -115,8 +131,7 @@ impl Cell {
         Box::pin(async move {
             self.peer.check_not_needed(host, deadline).await?;
             let command = Command::Forget { host };
-            let outcome = self.peer.catalog.change_for(self.requester(), command, deadline).await?;
-            self.catch_up(outcome, deadline).await;
+            let outcome = self.change_catalog(command, deadline).await?;
             Ok(outcome.changed)
         })
     }
@@ -129,19 +144,6 @@ impl Cell {
     /// Whether this peer is draining.
     pub fn is_draining(&self) -> bool {
         self.peer.gossip.is_draining()
-    }
-
-    /// The peers that store part of a slice, with their weights.
-    pub fn hosts(&self, slice: Slice) -> Vec<HostWeight> {
-        let options = &self.peer.options;
-        let view = self.peer.gossip.look();
-        let addr = |host: HostId| match view.peers.get(&host) {
-            _ if host == options.host => Some(options.share_http_addr.clone()),
-            Some(peer) => peer.http.clone(),
-            None => None,
-        };
-        let weights = self.atlas().slice_weights(slice).into_iter();
-        weights.map(|(host, weight)| HostWeight { weight, host, addr: addr(host), ssl_addr: None }).collect()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Lists, attaches and drains the drives of this peer.
 
-use crate::cell::Cell;
+use crate::cell::Admin;
 use crate::peer::drives::Drive;
 use crate::peer::state::PeerState;
 use crate::rules::drives::{
@@ -8,8 +8,10 @@ use crate::rules::drives::{
 };
 use futures_util::future::BoxFuture;
 use skein_api::alerts::AlertKind;
+use skein_model::RaftGroupId;
 use skein_storage::blocking;
-use skein_storage::drives::absolute;
+use skein_storage::drives::{Drives, absolute};
+use skein_storage::rows::Rows;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path};
 use std::sync::Arc;
@@ -30,7 +32,26 @@ struct DrivePlan {
     drained: BTreeSet<u64>,
 }
 
-impl Cell {
+impl Admin {
+    /// The data directory, so that a restore can replace the stores after a shutdown.
+    pub fn directory(&self) -> Arc<dyn Drives> {
+        self.peer.drives.clone()
+    }
+
+    /// Checkpoints all cohorts of a cell of one peer, and returns their stores in the atlas's
+    /// order.
+    pub async fn checkpoint_stores(&self) -> Result<Vec<(RaftGroupId, Rows)>, String> {
+        let mut stores = Vec::new();
+        for group in self.peer.catalog_state().cohorts.iter().map(|facts| facts.group) {
+            let cohort = self.peer.groups.get(group).ok_or("a cohort did not start")?;
+            cohort.checkpoint().await.map_err(|error| error.to_string())?;
+            // With a whole log, a replica that joins later would get that instead of the rows.
+            self.peer.log.group(group.0).state().purged.ok_or("the log of a cohort was not purged")?;
+            stores.push((group, cohort.rows()));
+        }
+        Ok(stores)
+    }
+
     /// The drives of this peer: the data directory, and then the others by path.
     pub fn drives(&self) -> BoxFuture<'_, Vec<DriveStatus>> {
         Box::pin(async move {
@@ -49,7 +70,7 @@ impl Cell {
         })
     }
 
-    /// The errors for which [`Cell::change_drives`] would call a change invalid.
+    /// The errors for which [`Admin::change_drives`] would call a change invalid.
     pub fn check_drive_change(&self, change: DriveChange) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async move {
             let peer = self.peer.clone();
@@ -199,7 +220,7 @@ impl PeerState {
         }
     }
 
-    /// See [`Cell::change_drives`]. Blocks.
+    /// See [`Admin::change_drives`]. Blocks.
     fn change_drives(&self, change: &DriveChange) -> Result<(), DriveChangeError> {
         let set = &self.drive_set;
         let plan = self.plan_drives(change).map_err(DriveChangeError::Invalid)?;

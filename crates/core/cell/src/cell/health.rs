@@ -1,13 +1,16 @@
 //! The state of this peer: its tables, whether it serves rows, and the metrics that are measured
 //! when they are read.
 
-use crate::cell::Cell;
+use crate::cell::{Admin, Monitor};
+use crate::peer::routing::router::unexpected;
+use crate::peer::routing::routes::Place;
 use crate::rules::api::{Readiness, TableInfo};
-use futures_util::future::BoxFuture;
-use skein_api::alerts::{Alert, AlertKind};
+use crate::rules::wire::{RowRequest, RowResponse};
+use futures_util::future::{BoxFuture, try_join_all};
+use skein_api::alerts::AlertKind;
 use skein_api::status::CopyStatus;
 use skein_cohort::{Cohort, RequestError};
-use skein_model::{HostId, TxClock};
+use skein_model::{HostId, RaftGroupId, Slice, TableId, TxClock};
 use skein_storage::blocking;
 use skein_storage::log::LogError;
 use skein_storage::rows::TableFacts;
@@ -26,61 +29,7 @@ pub enum Displaced {
     Directory(String),
 }
 
-impl Cell {
-    /// The tables that hold rows on this host.
-    pub fn tables(&self) -> BoxFuture<'_, Result<Vec<TableInfo>, RequestError>> {
-        Box::pin(async move {
-            let schema = self.schema();
-            let mut found = BTreeMap::new();
-            for (_, cohort) in self.peer.groups.all() {
-                let rows = cohort.rows();
-                let tables = blocking(move || rows.tables())
-                    .await
-                    .map_err(|e| RequestError::DiskFailed { detail: e.to_string() })?
-                    .map_err(RequestError::from)?;
-                for TableFacts { id, horizon, disk_bytes } in tables {
-                    let name = schema.name_of(id).map(str::to_owned);
-                    let was_purged =
-                        cohort.rows().table_state(id).is_some_and(|state| state.purged() != TxClock::ZERO);
-                    let info = found.entry(id).or_insert(TableInfo {
-                        id,
-                        name,
-                        oldest: horizon,
-                        disk_bytes: 0,
-                        history_bytes: 0,
-                        was_purged,
-                    });
-                    info.oldest = info.oldest.max(horizon);
-                    info.disk_bytes += disk_bytes;
-                    info.history_bytes += cohort.rows().history(id).kept;
-                }
-            }
-            Ok(found.into_values().collect())
-        })
-    }
-
-    /// Whether this peer can serve rows, itself or through other peers.
-    pub fn readiness(&self) -> Readiness {
-        let peer = &self.peer;
-        // Checked directly, because alerts are a moment late.
-        let failed =
-            || peer.catalog_state().known_groups().find_map(|known| peer.groups.failure(known.group));
-        let log = || peer.log.health().err().map(|error| error.to_string());
-        let alert = || {
-            let mut alerts = peer.alerts.list().into_iter();
-            let alert = alerts.find(|it| it.kind.stops_rows() && it.kind != AlertKind::NotServing);
-            alert.map(|alert| alert.detail)
-        };
-        let hangs = || peer.disk_health.not_ready();
-        let why = peer.not_serving().or_else(failed).or_else(log).or_else(hangs).or_else(alert);
-        why.map_or(Readiness::Ready, Readiness::NotReady)
-    }
-
-    /// The alerts that are present on this peer.
-    pub fn alerts(&self) -> Vec<Alert> {
-        self.peer.alerts.list()
-    }
-
+impl Admin {
     /// Waits until this process has to stop, because another one has taken its place.
     ///
     /// After a restart, the peer's previous connections look like another process until they are
@@ -146,6 +95,90 @@ impl Cell {
     /// those in the options. A lower limit has to be repeated ten times a second to stay in force.
     pub fn set_memory(&self, cache_bytes: u64, write_buffer_bytes: u64) {
         self.peer.drives.set_memory(cache_bytes, write_buffer_bytes);
+    }
+}
+
+impl Monitor {
+    /// The tables that hold rows on this host.
+    pub fn tables(&self) -> BoxFuture<'_, Result<Vec<TableInfo>, RequestError>> {
+        Box::pin(async move {
+            let schema = self.schema();
+            let mut found = BTreeMap::new();
+            for (_, cohort) in self.peer.groups.all() {
+                let rows = cohort.rows();
+                let tables = blocking(move || rows.tables())
+                    .await
+                    .map_err(|e| RequestError::DiskFailed { detail: e.to_string() })?
+                    .map_err(RequestError::from)?;
+                for TableFacts { id, horizon, disk_bytes } in tables {
+                    let name = schema.name_of(id).map(str::to_owned);
+                    let was_purged =
+                        cohort.rows().table_state(id).is_some_and(|state| state.purged() != TxClock::ZERO);
+                    let info = found.entry(id).or_insert(TableInfo {
+                        id,
+                        name,
+                        oldest: horizon,
+                        disk_bytes: 0,
+                        history_bytes: 0,
+                        was_purged,
+                    });
+                    info.oldest = info.oldest.max(horizon);
+                    info.disk_bytes += disk_bytes;
+                    info.history_bytes += cohort.rows().history(id).kept;
+                }
+            }
+            Ok(found.into_values().collect())
+        })
+    }
+
+    /// The tables of which any cohort has rows at a timestamp. One may be listed several times.
+    pub async fn stored_tables(
+        &self,
+        time: TxClock,
+        deadline: Instant,
+    ) -> Result<Vec<TableId>, RequestError> {
+        let router = &self.peer.router;
+        let list = |place: Place| async move {
+            match router.ask(&place, RowRequest::Tables(time, place.slice), None, deadline, None).await? {
+                RowResponse::Tables(tables) => Ok(tables),
+                other => Err(unexpected(&other)),
+            }
+        };
+        Ok(try_join_all(router.places_of(Slice::ALL)?.into_iter().map(list)).await?.concat())
+    }
+
+    /// Waits until a local replica can answer reads at a timestamp. False at the deadline.
+    pub async fn await_closed(
+        &self,
+        (group, replica): &(RaftGroupId, Cohort),
+        at: TxClock,
+        deadline: Instant,
+    ) -> bool {
+        while replica.closed() < at && Instant::now() < deadline {
+            // A follower gets closed times from its leader for as long as it wants them.
+            if replica.close_time(deadline).await.is_err() {
+                self.peer.read_demand.note(*group);
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        at <= replica.closed()
+    }
+
+    /// Whether this peer can serve rows, itself or through other peers.
+    pub fn readiness(&self) -> Readiness {
+        let peer = &self.peer;
+        // Checked directly, because alerts are a moment late.
+        let failed =
+            || peer.catalog_state().known_groups().find_map(|known| peer.groups.failure(known.group));
+        let log = || peer.log.health().err().map(|error| error.to_string());
+        let alert = || {
+            let mut alerts = peer.alerts.list().into_iter();
+            let alert = alerts.find(|it| it.kind.stops_rows() && it.kind != AlertKind::NotServing);
+            alert.map(|alert| alert.detail)
+        };
+        let hangs = || peer.disk_health.not_ready();
+        let why = peer.not_serving().or_else(failed).or_else(log).or_else(hangs).or_else(alert);
+        why.map_or(Readiness::Ready, Readiness::NotReady)
     }
 
     /// Updates the metrics that are measured and not counted. Called before metrics are rendered.

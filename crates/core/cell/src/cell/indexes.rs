@@ -1,21 +1,17 @@
-//! Queries by index. `docs/internals/indexes.md` tells how indexes work.
+//! Searches of secondary indexes. `docs/internals/indexes.md` tells how indexes work.
 
-pub(super) mod build;
 mod reservations;
 
 use crate::cell::{Cell, MemoryMeter, Scan, step_deadline};
 use crate::rules::api::{ScanRequest, ScanWindow};
-use crate::rules::indexes::{IndexState, TableIndexes};
-use crate::rules::wire;
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, try_join_all};
+use futures_util::future::try_join_all;
 use skein_cohort::RequestError;
 use skein_model::index::{Index, IndexKey, split_key};
-use skein_model::system_tables::INDEX_STATES;
 use skein_model::{KeyRange, Order, Pick, TableId, TxClock, Value};
 use skein_storage::blocking_if_large;
 use skein_storage::rows::ScanRow;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use tokio::time::Instant;
 
 /// How many rows a query reads at the same time, and about how many bytes.
@@ -54,61 +50,19 @@ pub struct IndexScan {
 }
 
 impl Cell {
-    /// Starts a query. The inner error is the state of an index that is not ready; `None` if its
-    /// build has not begun. Fails with [`RequestError::Gone`] for a time before it was ready.
-    pub fn query_index(
+    /// Starts a query, even if the index is incomplete. Writes to unique indexes need that. For
+    /// clients, the crate `skein-values` checks first that the index is ready.
+    pub async fn search_index(
         &self,
         query: IndexQuery,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Result<IndexScan, Option<IndexState>>, RequestError>> {
-        Box::pin(async move {
-            loop {
-                let scan = self.search(query.clone(), deadline).await?;
-                let (_, mut then) = self.table_indexes(query.table, Some(scan.until()), deadline).await?;
-                if then.states.remove(&query.index) == Some(IndexState::Ready) {
-                    return Ok(Ok(scan));
-                }
-                let (time, mut now) = self.table_indexes(query.table, None, deadline).await?;
-                match now.states.remove(&query.index) {
-                    Some(IndexState::Ready) if query.at.is_some() => {
-                        return Err(RequestError::Gone { oldest: time.unwrap_or_default() });
-                    }
-                    Some(IndexState::Ready) if Instant::now() < deadline => {}
-                    state => return Ok(Err(state)),
-                }
-            }
-        })
-    }
-
-    /// Starts a query, even if the index is incomplete.
-    async fn search(&self, query: IndexQuery, deadline: Instant) -> Result<IndexScan, RequestError> {
+    ) -> Result<IndexScan, RequestError> {
         let KeyRange { start, end } = query.keys.clone();
         let window = ScanWindow { pick: Pick::Latest, since: TxClock::ZERO, until: query.at };
         let request =
             ScanRequest { window, order: query.order, ..ScanRequest::keys(query.index.rows, start, end) };
-        let scan = self.boxed_scan(request, deadline).await?;
+        let scan = self.scan(request, deadline).await?;
         Ok(IndexScan { cell: self.clone(), query, scan, unread: VecDeque::new(), width: 1 })
-    }
-
-    /// The present states of a table's indexes. One whose build has not begun is missing.
-    pub async fn index_states(
-        &self,
-        table: TableId,
-        deadline: Instant,
-    ) -> Result<BTreeMap<Index, IndexState>, RequestError> {
-        Ok(self.table_indexes(table, None, deadline).await?.1.states)
-    }
-
-    /// A table's row in [`INDEX_STATES`], and its version if it exists.
-    async fn table_indexes(
-        &self,
-        table: TableId,
-        at: Option<TxClock>,
-        deadline: Instant,
-    ) -> Result<(Option<TxClock>, TableIndexes), RequestError> {
-        let read = self.boxed_read(INDEX_STATES, TableIndexes::key(table), at, deadline).await?;
-        let Some(value) = read.value else { return Ok(Default::default()) };
-        Ok((Some(read.time), wire::from_value("state of indexes", &value)?))
     }
 }
 
@@ -193,7 +147,7 @@ impl Cell {
             detail: format!("an index of table {} has a malformed key", query.table),
         };
         let (index_key, key) = split_key(entry_key).ok_or_else(damaged)?;
-        let read = self.boxed_read(query.table, key.clone(), Some(at), step_deadline()).await?;
+        let read = self.read_boxed(query.table, key.clone(), Some(at), step_deadline()).await?;
         let index_keys = index_keys_of(&query.index, read.value.as_ref()).unwrap_or_default();
         let has_all = query
             .also

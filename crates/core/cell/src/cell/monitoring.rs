@@ -1,16 +1,28 @@
 //! Facts that other programs publish, queries over the facts of all peers, and requests between
 //! the HTTP servers of peers.
 
-use crate::cell::Cell;
+use crate::cell::Monitor;
 use crate::rules::facts::{FactError, fact};
 use futures_util::future::BoxFuture;
 use skein_api::jobs::JobStatus;
 use skein_api::status::FactValue;
+use skein_cohort::Cohort;
 use skein_gossip::query::{Answer, Coverage, Question, Tally, Value};
+use skein_model::RaftGroupId;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-impl Cell {
+impl Monitor {
+    /// The replicas of cohorts on this peer, by group. For tools that check or compare them.
+    pub fn replicas(&self) -> Vec<(RaftGroupId, Cohort)> {
+        self.peer.groups.all()
+    }
+
+    /// The name of this release.
+    pub fn build(&self) -> &str {
+        &self.peer.options.build
+    }
+
     /// Publishes a fact about this host, until it has lasted so long, is retracted, or the process
     /// ends.
     pub fn publish_fact(

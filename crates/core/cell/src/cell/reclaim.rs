@@ -1,6 +1,6 @@
 //! `skein table reclaim`: has all peers free the space of a table's deleted data now.
 
-use crate::cell::Cell;
+use crate::cell::Admin;
 use crate::peer::state::PeerState;
 use crate::rules::wire::{self, AskReclaim, Service};
 use futures_util::future::{BoxFuture, join_all};
@@ -39,10 +39,10 @@ impl PeerState {
     }
 }
 
-impl Cell {
+impl Admin {
     /// Frees the disk space of a table's deleted data on all peers, as far as its retention allows.
     /// Waits for the end until the deadline. The work continues afterwards; see
-    /// [`Cell::reclaim_progress`].
+    /// [`Admin::reclaim_progress`].
     pub fn reclaim(&self, table: TableId, deadline: Instant) -> BoxFuture<'_, BTreeMap<HostId, PeerReclaim>> {
         Box::pin(async move {
             let mut peers = self.peer.reclaim_everywhere(AskReclaim { table, begin: true }).await;

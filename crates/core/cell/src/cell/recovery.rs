@@ -3,7 +3,7 @@
 //!
 //! Every step is durable on its own. After a crash, a new plan contains what is left to do.
 
-use crate::cell::Cell;
+use crate::cell::Admin;
 use crate::peer::recovery::{PeerSurvey, RecoveryStep, SurveyedReplica};
 use crate::rules::recovery::{ExpectedGroup, ReplicaReports, conflicting_with, kept_catalog, plan};
 use crate::rules::wire::{self, Service};
@@ -110,8 +110,8 @@ fn expected_groups(state: &CatalogState, reports: &ReplicaReports) -> Vec<Expect
     groups.into_iter().map(expected).collect()
 }
 
-impl Cell {
-    /// Returns what [`Cell::recover`] would do now, and changes nothing. Where replicas have
+impl Admin {
+    /// Returns what [`Admin::recover`] would do now, and changes nothing. Where replicas have
     /// conflicting writes, those stay that agree with the first host in `keep` that has one.
     ///
     /// # Errors

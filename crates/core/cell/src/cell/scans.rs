@@ -15,7 +15,7 @@ use crate::peer::routing::routes::Place;
 use crate::rules::api::ScanRequest;
 use crate::rules::wire::{RowRequest, RowResponse};
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{BoxFuture, try_join_all};
 use skein_cohort::{CutError, RequestError, ScanOptions, find_cut};
 use skein_model::{Order, Slice, TableId, TxClock, row_hash};
 use skein_storage::rows::{ChunkBudget, ScanPosition, ScanRow, ScanSpec};
@@ -49,19 +49,21 @@ impl Cell {
     }
 
     /// Starts a scan, and settles one time for all cohorts that have rows of the slice.
-    pub async fn scan(&self, request: ScanRequest, deadline: Instant) -> Result<Scan, RequestError> {
-        let deadline =
-            self.await_timestamp(request.window.until.unwrap_or(request.window.since), deadline).await?;
-        let mut pause = MOVED_BACKOFF;
-        loop {
-            match self.begin_scan(request.clone(), deadline).await {
-                // Rows may move while the cohorts are asked one after the other.
-                Err(RequestError::Moved { .. }) if Instant::now() < deadline => {
-                    self.peer.router.await_news(&mut pause, deadline).await;
+    pub fn scan(&self, request: ScanRequest, deadline: Instant) -> BoxFuture<'_, Result<Scan, RequestError>> {
+        Box::pin(async move {
+            let deadline =
+                self.await_timestamp(request.window.until.unwrap_or(request.window.since), deadline).await?;
+            let mut pause = MOVED_BACKOFF;
+            loop {
+                match self.begin_scan(request.clone(), deadline).await {
+                    // Rows may move while the cohorts are asked one after the other.
+                    Err(RequestError::Moved { .. }) if Instant::now() < deadline => {
+                        self.peer.router.await_news(&mut pause, deadline).await;
+                    }
+                    begun => return begun,
                 }
-                begun => return begun,
             }
-        }
+        })
     }
 
     async fn begin_scan(&self, request: ScanRequest, deadline: Instant) -> Result<Scan, RequestError> {
@@ -269,7 +271,7 @@ impl Scan {
 
     /// The first key of which not all versions were returned, as far as known. `None` at the end.
     /// For ascending scans only.
-    pub(crate) fn position(&self) -> Option<Bytes> {
+    pub fn position(&self) -> Option<Bytes> {
         match &self.rows {
             ScanRows::Here(scan, _) => scan.position().map(|position| position.key.clone()),
             ScanRows::Merged(merge) => merge.position(),
@@ -277,7 +279,7 @@ impl Scan {
     }
 
     /// All remaining versions, for small tables.
-    pub(crate) async fn collect(mut self) -> Result<Vec<ScanRow>, RequestError> {
+    pub async fn collect(mut self) -> Result<Vec<ScanRow>, RequestError> {
         let mut rows = Vec::new();
         loop {
             match self.next(1000, usize::MAX).await? {

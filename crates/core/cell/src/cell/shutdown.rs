@@ -1,6 +1,6 @@
 //! How a peer stops.
 
-use crate::cell::Cell;
+use crate::cell::{Admin, Cell};
 use futures_util::future::BoxFuture;
 use skein_model::locked;
 use skein_storage::blocking;
@@ -15,18 +15,6 @@ const CLOSED_WITHIN: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(200);
 
 impl Cell {
-    /// Prepares a peer for its end: hands over everything that it leads, within the given time, and
-    /// tells the other peers that it leads nothing until its next start. Rows are still served, so
-    /// clients hardly notice. But a request for a cohort without a leader now fails at once,
-    /// because it would delay the end.
-    pub fn step_down(&self, within: Duration) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            self.peer.gossip.leave();
-            self.peer.hand_over_all(within).await;
-            self.peer.router.leaders().stop_waiting();
-        })
-    }
-
     /// Hands over everything that this peer leads, waits for running work for at most `grace`, and
     /// closes the log and the store.
     ///
@@ -86,5 +74,19 @@ impl Cell {
         if let Err(error) = blocking(move || drives.iter().for_each(|it| it.log.close())).await {
             tracing::error!(%error, "close the log");
         }
+    }
+}
+
+impl Admin {
+    /// Prepares a peer for its end: hands over everything that it leads, within the given time, and
+    /// tells the other peers that it leads nothing until its next start. Rows are still served, so
+    /// clients hardly notice. But a request for a cohort without a leader now fails at once,
+    /// because it would delay the end.
+    pub fn step_down(&self, within: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.peer.gossip.leave();
+            self.peer.hand_over_all(within).await;
+            self.peer.router.leaders().stop_waiting();
+        })
     }
 }

@@ -94,7 +94,6 @@ impl Cell {
         let clocks =
             Clocks::new(options.wall.clone(), options.suspend_clock.clone(), options.clock_settles_after);
         let peer = Arc::new_cyclic(|this| PeerState {
-            receipts: Default::default(),
             this: this.clone(),
             alerts: Alerts::default(),
             check_results: CheckResults::default(),
@@ -193,13 +192,6 @@ impl Cell {
         self.start_job(tasks::checks::CheckHealth::default());
         self.start_job(tasks::tokens::ExpireTokens);
         self.start_job(tasks::facts::ExpireFacts);
-        self.start_job(super::indexes::build::BuildIndexes::default());
-        if peer.options.deletes_chunks {
-            self.start_job(super::large::sweep::DeleteChunks);
-        }
-        if peer.options.links.is_some() {
-            self.start_job(super::geo::Replicate::default());
-        }
         if let Some(gossip) = gossip {
             locked(&peer.tasks).push(gossip);
             lan.into_iter().for_each(|lan| self.start_job(tasks::lan_search::SearchLan::new(lan)));

@@ -1,6 +1,6 @@
 //! The status of the whole cell, from the state of this peer and the reports of leaders.
 
-use crate::cell::Cell;
+use crate::cell::{Cell, Monitor};
 use crate::rules::progress::{of_import, of_move};
 use crate::rules::wire::LedStatus;
 use futures_util::future::BoxFuture;
@@ -9,19 +9,32 @@ use skein_api::status::{
     CatalogMember, CatalogStatus, CellStatus, CohortStatus, Health, PeerStatus, ReportedAlert, ReshardStatus,
 };
 use skein_catalog::state::resharding::ReshardPhase;
-use skein_model::{Cohort, HostId, RaftGroupId, TableId, row_hash};
+use skein_model::{Cohort, HostId, RaftGroupId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
 impl Cell {
+    /// The position of the cohort, or slice, that has the rows with a hash, and its leader if
+    /// known.
+    pub fn cohort_at(&self, hash: u32) -> Option<(usize, Option<HostId>)> {
+        let routes = self.peer.routes.borrow();
+        let slice_index = routes.slice_for(hash);
+        let group = routes.group(slice_index)?;
+        let role = routes.local(slice_index).map(|cohort| *cohort.leader().borrow());
+        let leader = role.and_then(|role| role.leader).map(|leader| leader.host);
+        Some((slice_index, leader.or_else(|| self.peer.router.leaders().known(group))))
+    }
+}
+
+impl Monitor {
     /// The status of the cell as this peer knows it. Asks other leaders for their reports until the
     /// deadline.
     pub fn status(&self, deadline: Instant) -> BoxFuture<'_, CellStatus> {
         Box::pin(async move { self.status_lately(deadline, Duration::ZERO).await })
     }
 
-    /// As [`Cell::status`], but the reports may be up to `age` old. So leaders are asked at most
+    /// As [`Monitor::status`], but the reports may be up to `age` old. So leaders are asked at most
     /// that often, however many clients ask this peer.
     pub fn status_lately(&self, deadline: Instant, age: Duration) -> BoxFuture<'_, CellStatus> {
         Box::pin(async move {
@@ -124,21 +137,6 @@ impl Cell {
                 catalog: self.catalog_status(led.get(&RaftGroupId::CATALOG)),
             }
         })
-    }
-
-    /// The position of the cohort, or slice, that has a row, and its leader if known.
-    pub fn cohort_of(&self, table: TableId, key: &[u8]) -> Option<(usize, Option<HostId>)> {
-        self.cohort_at(row_hash(table, key))
-    }
-
-    /// Like [`Cell::cohort_of`], for the rows with this hash.
-    pub fn cohort_at(&self, hash: u32) -> Option<(usize, Option<HostId>)> {
-        let routes = self.peer.routes.borrow();
-        let slice_index = routes.slice_for(hash);
-        let group = routes.group(slice_index)?;
-        let role = routes.local(slice_index).map(|cohort| *cohort.leader().borrow());
-        let leader = role.and_then(|role| role.leader).map(|leader| leader.host);
-        Some((slice_index, leader.or_else(|| self.peer.router.leaders().known(group))))
     }
 
     /// All known peers by ascending host, including this one.

@@ -3,9 +3,9 @@
 //! The rows and the schema change one after the other. The order is chosen so that a command that
 //! was interrupted can be repeated.
 
-use crate::cell::Cell;
 use crate::cell::administration::PutSchemaError;
 use crate::cell::tables::TableError;
+use crate::cell::{Admin, Cell};
 use crate::rules::api::{ScanRequest, TxOutcome};
 use crate::rules::table_events::DroppedTable;
 use bytes::Bytes;
@@ -16,6 +16,18 @@ use skein_model::{RowOp, Slice, TableEvent, TableId, Transaction, TxClock, TxId,
 use tokio::time::Instant;
 
 impl Cell {
+    /// The record of a table, if it is dropped and can be restored.
+    pub async fn dropped_table(
+        &self,
+        table: TableId,
+        deadline: Instant,
+    ) -> Result<Option<DroppedTable>, RequestError> {
+        let read = self.read(DROPPED_TABLES, DroppedTable::key(table), None, deadline).await?;
+        read.value.map(|value| DroppedTable::decode(read.time, &value)).transpose()
+    }
+}
+
+impl Admin {
     /// Deletes all rows of a table at one time, and returns that time. With `purge`, their history
     /// goes, too, and their disk space is free within seconds.
     pub fn empty_table(
@@ -109,16 +121,6 @@ impl Cell {
         }
     }
 
-    /// Refuses a dropped table. Cohorts still serve its past, because a running backup needs it.
-    pub async fn check_not_dropped(&self, table: TableId, deadline: Instant) -> Result<(), RequestError> {
-        let state = self.peer.catalog_state();
-        let has_lost_its_name = !state.schema.has(table) && state.table_ids.has(table);
-        if has_lost_its_name && Box::pin(self.dropped_table(table, deadline)).await?.is_some() {
-            return Err(RequestError::TableDropped { table });
-        }
-        Ok(())
-    }
-
     /// Deletes the rows of a dropped table for good.
     pub fn purge_table<'a>(
         &'a self,
@@ -169,15 +171,6 @@ impl Cell {
         let fits = event == TableEvent::Purged || dropped.is_some() == (event == TableEvent::Restored);
         let slices = self.peer.router.routes(deadline).await?.len();
         Ok(fits.then(|| dropped.unwrap_or_else(|| self.in_use(table)).transaction(id, event, slices)))
-    }
-
-    pub(super) async fn dropped_table(
-        &self,
-        table: TableId,
-        deadline: Instant,
-    ) -> Result<Option<DroppedTable>, RequestError> {
-        let read = self.read(DROPPED_TABLES, DroppedTable::key(table), None, deadline).await?;
-        read.value.map(|value| DroppedTable::decode(read.time, &value)).transpose()
     }
 
     /// What would be kept of a table that is not dropped.

@@ -1,6 +1,6 @@
 //! Adds tables to the schema, assigns their IDs, and changes or removes them.
 
-use crate::cell::Cell;
+use crate::cell::Admin;
 use crate::cell::administration::PutSchemaError;
 use crate::rules::api::{ScanRequest, ScanWindow};
 use bytes::Bytes;
@@ -25,7 +25,7 @@ pub struct TableSpec {
     pub exists: Option<bool>,
 }
 
-/// The result of [`Cell::put_table`].
+/// The result of [`Admin::put_table`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TablePut {
     /// The table's ID.
@@ -34,7 +34,7 @@ pub struct TablePut {
     pub created: bool,
 }
 
-impl Cell {
+impl Admin {
     /// Creates a table, or changes the one of this name. Everything that the wish does not name
     /// stays.
     ///

@@ -17,7 +17,7 @@ struct Raised {
 
 /// The alerts of one peer.
 #[derive(Default)]
-pub(crate) struct Alerts {
+pub struct Alerts {
     raised: Mutex<BTreeMap<(AlertKind, String), Raised>>,
 }
 
@@ -28,7 +28,7 @@ impl Alerts {
 
     /// Raises an alert, or updates its text. Logs a new alert at once and a lasting one every
     /// minute.
-    pub(crate) fn raise(&self, kind: AlertKind, subject: impl ToString, detail: impl Into<String>) {
+    pub fn raise(&self, kind: AlertKind, subject: impl ToString, detail: impl Into<String>) {
         let (subject, detail, now) = (subject.to_string(), detail.into(), Instant::now());
         let mut raised = self.raised();
         let known = raised.get(&(kind, subject.clone())).map(|it| it.logged);
@@ -40,7 +40,7 @@ impl Alerts {
     }
 
     /// Clears an alert, if it is present.
-    pub(crate) fn clear(&self, kind: AlertKind, subject: impl ToString) {
+    pub fn clear(&self, kind: AlertKind, subject: impl ToString) {
         let subject = subject.to_string();
         if self.raised().remove(&(kind, subject.clone())).is_some() {
             tracing::info!(alert = kind.name(), "{subject}: resolved");
@@ -48,7 +48,7 @@ impl Alerts {
     }
 
     /// Replaces all alerts of one kind. `present` maps subjects to details.
-    pub(crate) fn set(&self, kind: AlertKind, present: BTreeMap<String, String>) {
+    pub fn set(&self, kind: AlertKind, present: BTreeMap<String, String>) {
         let gone: Vec<String> = self
             .raised()
             .keys()
@@ -64,7 +64,7 @@ impl Alerts {
     }
 
     /// All alerts, by kind and subject.
-    pub(crate) fn list(&self) -> Vec<Alert> {
+    pub fn list(&self) -> Vec<Alert> {
         let raised = self.raised();
         let alert = |((kind, subject), it): (&(AlertKind, String), &Raised)| Alert {
             kind: *kind,

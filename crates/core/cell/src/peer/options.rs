@@ -1,7 +1,6 @@
 //! The options of a cell, and why a cell might not open.
 
 use crate::peer::memory::MemoryBudget;
-use crate::rules::geo::messages::Links;
 use skein_catalog::OpenCatalogError;
 use skein_catalog::file::FileError;
 use skein_cohort::RequestError;
@@ -31,7 +30,7 @@ pub struct CellOptions {
     pub dir: PathBuf,
     /// The same directory, if it is open already. Its name may refer to another one by now.
     pub held: Option<Arc<HeldDir>>,
-    /// Called every second by [`Cell::displaced`](crate::Cell::displaced).
+    /// Called every second by [`Admin::displaced`](crate::Cell::displaced).
     pub owner: Option<OwnerCheck>,
     /// This host.
     pub host: HostId,
@@ -100,8 +99,6 @@ pub struct CellOptions {
     pub scans_kept_for: Duration,
     /// The shortest time for which a dropped table can be restored.
     pub dropped_kept_for: Duration,
-    /// Whether the parts of large values are deleted once no row refers to them.
-    pub deletes_chunks: bool,
     /// The shortest pause between two reclaims of deleted data. The pause is also at least ten
     /// times as long as the last reclaim.
     pub reclaim_pause: Duration,
@@ -110,8 +107,6 @@ pub struct CellOptions {
     pub reclaim_bytes_min: u64,
     /// Creates the connections between peers.
     pub network: Arc<dyn Network>,
-    /// Carries requests to the other cells of groups. Without it, this peer runs no links.
-    pub links: Option<Arc<dyn Links>>,
     /// The TLS identity. With it, all connections between peers use mutual TLS; without it, none
     /// does.
     pub tls: Option<Tls>,
@@ -194,11 +189,9 @@ impl CellOptions {
             horizon_interval: Duration::from_secs(1),
             scans_kept_for: skein_cohort::KEPT_FOR,
             dropped_kept_for: Duration::from_secs(86_400),
-            deletes_chunks: true,
             reclaim_pause: Duration::from_secs(30),
             reclaim_bytes_min: 16 << 20,
             network: Arc::new(Tcp),
-            links: None,
             tls: None,
             drives: None,
             log: None,

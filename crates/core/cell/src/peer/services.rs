@@ -4,7 +4,7 @@ use crate::peer::follower_reads::{GROUPS_MAX, WITHIN};
 use crate::peer::reclaims::Progress;
 use crate::peer::registry::{PeerRequest, PeerResponse};
 use crate::peer::state::PeerState;
-use crate::rules::wire::{self, AskReclaim, RowCall, RowRequest, Service, fail, failure};
+use crate::rules::wire::{self, AskReclaim, RowCall, RowRequest, RowResponse, Service, fail, failure};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::Serialize;

@@ -17,7 +17,6 @@ use crate::peer::marks::Marks;
 use crate::peer::options::CellOptions;
 use crate::peer::random::Random;
 use crate::peer::rebuilds::Rebuilds;
-use crate::peer::receipts::ReceiptBooks;
 use crate::peer::reclaims::Reclaims;
 use crate::peer::registry::Registry;
 use crate::peer::reports::LeaderReports;
@@ -69,7 +68,6 @@ pub(crate) struct PeerState {
     pub(crate) rebuilds: Rebuilds,
     pub(crate) client: PeerClient,
     pub(crate) reclaims: Reclaims,
-    pub(crate) receipts: ReceiptBooks,
     pub(crate) gossip: Gossip,
     pub(crate) facts: PublishedFacts,
     pub(crate) jobs: Jobs,

@@ -30,6 +30,16 @@ pub enum TxOutcome {
     Aborted,
 }
 
+impl TxOutcome {
+    /// The timestamp of the commit, or `None` if nothing was written.
+    pub fn committed(self) -> Option<TxClock> {
+        match self {
+            TxOutcome::Committed(time) => Some(time),
+            TxOutcome::Refused(_) | TxOutcome::Aborted => None,
+        }
+    }
+}
+
 /// The status of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxStatus {

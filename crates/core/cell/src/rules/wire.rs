@@ -70,20 +70,20 @@ pub(crate) const CHUNK_BYTES_MAX: usize = 4 << 20;
 /// Bytes from a peer are not a valid message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("not a {what}: {why}")]
-pub(crate) struct WireError {
+pub struct WireError {
     what: &'static str,
     why: String,
 }
 
 /// Encodes a message.
-pub(crate) fn encode<T: Serialize>(message: &T) -> Result<Bytes, WireError> {
+pub fn encode<T: Serialize>(message: &T) -> Result<Bytes, WireError> {
     let bytes = postcard::to_stdvec(message)
         .map_err(|e| WireError { what: std::any::type_name::<T>(), why: e.to_string() })?;
     Ok(bytes.into())
 }
 
 /// Decodes a message, which has to use all bytes.
-pub(crate) fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, WireError> {
+pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, WireError> {
     match postcard::take_from_bytes(bytes) {
         Ok((message, [])) => Ok(message),
         Ok((_, rest)) => Err(WireError { what, why: format!("{} bytes follow it", rest.len()) }),
@@ -92,7 +92,7 @@ pub(crate) fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> R
 }
 
 /// Encodes the value of a row that the server keeps for itself.
-pub(crate) fn to_value(record: &impl Serialize) -> skein_model::Value {
+pub fn to_value(record: &impl Serialize) -> skein_model::Value {
     // These types have nothing that cannot be encoded.
     skein_model::Value {
         content_type: skein_model::ContentType::binary(),
@@ -101,7 +101,7 @@ pub(crate) fn to_value(record: &impl Serialize) -> skein_model::Value {
 }
 
 /// The inverse of [`to_value`].
-pub(crate) fn from_value<T: DeserializeOwned>(
+pub fn from_value<T: DeserializeOwned>(
     what: &'static str,
     value: &skein_model::Value,
 ) -> Result<T, skein_cohort::RequestError> {

@@ -36,7 +36,7 @@ fn key_in(cohort: u32) -> String {
 async fn four_cohorts() -> Peers {
     let mut peers = Peers::new();
     peers.start_all(3).await;
-    peers.cell(1).put_atlas(hosts(THREE_COHORTS), None, soon()).await.unwrap();
+    peers.cell(1).admin().put_atlas(hosts(THREE_COHORTS), None, soon()).await.unwrap();
     for n in 0..ACCOUNTS {
         peers.put(1 + n as u64 % 3, &key(n), &(TOTAL / ACCOUNTS as u64).to_string()).await;
     }

@@ -70,18 +70,19 @@ async fn assert_rows(cell: &Cell, count: usize) {
 
 async fn change(cell: &Cell, attach: &[&str], drain: &[&str]) -> Result<(), DriveChangeError> {
     let attach = attach.iter().map(|path| (path.into(), None)).collect();
-    cell.change_drives(DriveChange {
-        attach,
-        drain: drain.iter().map(PathBuf::from).collect(),
-        rebalance: false,
-    })
-    .await
+    cell.admin()
+        .change_drives(DriveChange {
+            attach,
+            drain: drain.iter().map(PathBuf::from).collect(),
+            rebalance: false,
+        })
+        .await
 }
 
 async fn until_drained(cell: &Cell) {
     let deadline = soon();
-    while cell.drives().await.iter().any(|it| it.state == DriveState::Draining) {
-        assert!(Instant::now() < deadline, "{:?}", cell.drives().await);
+    while cell.admin().drives().await.iter().any(|it| it.state == DriveState::Draining) {
+        assert!(Instant::now() < deadline, "{:?}", cell.admin().drives().await);
         sleep(Duration::from_millis(10)).await;
     }
 }
@@ -94,7 +95,7 @@ fn additional(drives: &MemDrives, path: &str) -> MemDrives {
 async fn a_crash_at_any_sync_of_a_move_loses_no_write_and_no_vote() {
     let drives = MemDrives::new();
     let cell = start(&drives).await;
-    let (group, first) = cell.replicas().remove(0);
+    let (group, first) = cell.monitor().replicas().remove(0);
     let (written, images) = (Arc::new(AtomicUsize::new(0)), Arc::new(Mutex::new(Vec::new())));
     for drive in [drives.clone(), additional(&drives, "/b"), additional(&drives, "/c")] {
         for (disk, is_log) in [(drive.log(), true), (drive.files(), false)] {
@@ -143,10 +144,10 @@ async fn a_crash_at_any_sync_of_a_move_loses_no_write_and_no_vote() {
         until_drained(&cell).await;
         sleep(Duration::from_millis(600)).await;
         assert_rows(&cell, written).await;
-        assert_eq!(cell.replicas()[0].1.replica_id(), first.replica_id());
+        assert_eq!(cell.monitor().replicas()[0].1.replica_id(), first.replica_id());
         let copies =
             image.additional().values().chain([&image]).filter(|it| it.engine(group).is_some()).count();
-        assert_eq!((copies, cell.alerts()), (1, vec![]));
+        assert_eq!((copies, cell.alerts().list()), (1, vec![]));
         stop(cell).await;
     }
 }
@@ -164,7 +165,11 @@ async fn a_move_that_meets_a_failing_sync_leaves_the_replica_running() {
         let is_written = put(&cell, 1).await.is_ok();
         if disk < 2 && syncs < 2 {
             assert!(is_written, "{disk} {syncs}");
-            assert!(cell.alerts().iter().any(|it| it.kind == AlertKind::DriveStuck), "{:?}", cell.alerts());
+            assert!(
+                cell.alerts().list().iter().any(|it| it.kind == AlertKind::DriveStuck),
+                "{:?}",
+                cell.alerts().list()
+            );
         }
         let again = start(&drives.crash(syncs)).await;
         assert_rows(&again, 1 + usize::from(is_written)).await;
@@ -193,11 +198,11 @@ async fn a_scan_continues_on_the_new_drive() {
 async fn spread(drives: &MemDrives) -> Cell {
     let cell = start(drives).await;
     change(&cell, &["/b", "/c"], &["/a"]).await.unwrap();
-    cell.put_atlas(hosts(&[&[1], &[1]]), None, soon()).await.unwrap();
+    cell.admin().put_atlas(hosts(&[&[1], &[1]]), None, soon()).await.unwrap();
     sleep(Duration::from_secs(20)).await;
-    cell.change_drives(DriveChange { rebalance: true, ..DriveChange::default() }).await.unwrap();
+    cell.admin().change_drives(DriveChange { rebalance: true, ..DriveChange::default() }).await.unwrap();
     sleep(Duration::from_secs(2)).await;
-    assert_eq!(cell.drives().await.iter().map(|it| it.replicas).collect::<Vec<_>>(), [0, 1, 1]);
+    assert_eq!(cell.admin().drives().await.iter().map(|it| it.replicas).collect::<Vec<_>>(), [0, 1, 1]);
     assert_eq!(writable(&cell).await, 20);
     cell
 }
@@ -232,9 +237,14 @@ async fn a_drive_that_is_missing_old_or_foreign_starts_no_replica_and_swapped_on
         image.additional().extend(instead.map(|it| ("/b".into(), it)));
         let cell = start(&image).await;
         assert!((1..20).contains(&writable(&cell).await));
-        assert_eq!(cell.replicas().len(), 1);
-        assert!(matches!(cell.readiness(), Readiness::NotReady(it) if it.contains(why)), "{why}");
-        assert!(cell.alerts().iter().any(|it| it.kind == AlertKind::DriveFailed && it.detail.contains(why)));
+        assert_eq!(cell.monitor().replicas().len(), 1);
+        assert!(matches!(cell.monitor().readiness(), Readiness::NotReady(it) if it.contains(why)), "{why}");
+        assert!(
+            cell.alerts()
+                .list()
+                .iter()
+                .any(|it| it.kind == AlertKind::DriveFailed && it.detail.contains(why))
+        );
         assert!(matches!(change(&cell, &[], &["/b"]).await, Err(DriveChangeError::NoPlace(_))));
         stop(cell).await;
     }
@@ -253,8 +263,8 @@ async fn a_full_drive_refuses_only_its_own_writes_and_can_be_drained() {
     additional(&drives, "/b").set_full(true);
     sleep(Duration::from_secs(5)).await;
     assert!((1..20).contains(&writable(&cell).await));
-    assert_eq!(cell.drives().await[1].state, DriveState::Full);
-    assert!(cell.alerts().iter().any(|it| it.kind == AlertKind::DiskFull));
+    assert_eq!(cell.admin().drives().await[1].state, DriveState::Full);
+    assert!(cell.alerts().list().iter().any(|it| it.kind == AlertKind::DiskFull));
     change(&cell, &[], &["/b"]).await.unwrap();
     until_drained(&cell).await;
     assert_rows(&cell, 20).await;
@@ -293,7 +303,7 @@ async fn a_dead_data_directory_costs_only_its_own_replicas() {
     assert_rows(&cell, 20).await;
     assert!(!creates_key(&cell, "kept").await);
     assert!(creates_key(&cell, "lost").await);
-    assert_eq!((writable(&cell).await, cell.alerts()), (20, vec![]));
+    assert_eq!((writable(&cell).await, cell.alerts().list()), (20, vec![]));
     stop(cell).await;
 
     assert!(recover(&image, &["/c"]).err().unwrap().contains("not a lost drive"));
@@ -303,8 +313,10 @@ async fn a_dead_data_directory_costs_only_its_own_replicas() {
     assert!(recover(&image, &[]).err().unwrap().contains("--without /c"));
     let cell = start(&recover(&image, &["/c"]).unwrap()).await;
     assert!((1..20).contains(&writable(&cell).await));
-    assert!(matches!(cell.readiness(), Readiness::NotReady(it) if it.contains("a drive that is gone")));
-    assert_eq!(cell.replicas().len(), 1, "the lost replica does not start empty");
+    assert!(
+        matches!(cell.monitor().readiness(), Readiness::NotReady(it) if it.contains("a drive that is gone"))
+    );
+    assert_eq!(cell.monitor().replicas().len(), 1, "the lost replica does not start empty");
     stop(cell).await;
 }
 
@@ -323,7 +335,7 @@ async fn a_data_directory_that_dies_at_any_sync_of_a_move_is_recovered_with_the_
         disk.on_sync(move |_| images.lock().unwrap().push((all.crash(7), written.load(SeqCst))));
     }
     change(&cell, &[], &["/c"]).await.unwrap();
-    while cell.drives().await[1].replicas == 0 || written.load(SeqCst) % 20 != 0 {
+    while cell.admin().drives().await[1].replicas == 0 || written.load(SeqCst) % 20 != 0 {
         put(&cell, written.load(SeqCst)).await.unwrap();
         written.fetch_add(1, SeqCst);
     }

@@ -4,7 +4,6 @@
 
 mod batches;
 mod drives;
-mod groups;
 mod long_watch;
 mod many;
 mod one;

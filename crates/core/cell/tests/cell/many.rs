@@ -23,7 +23,7 @@ async fn a_first_atlas_put_on_one_peer_is_served_by_all() {
         .until("all peers have the atlas", |peers| (1..=3).all(|host| peers.cell(host).atlas().version == 1))
         .await;
     peers.until_met(3).await;
-    let status = peers.cell(2).status(soon()).await;
+    let status = peers.cell(2).monitor().status(soon()).await;
     assert_eq!(status.peers.len(), 3);
     assert_eq!(status.cohorts.len(), 1);
     assert_eq!(status.cohorts[0].replicas.len(), 3);
@@ -46,7 +46,7 @@ async fn a_database_of_one_grows_to_three_and_shrinks_to_another_one_with_all_it
     for (n, time) in times.iter().enumerate() {
         assert_eq!(peers.get(3, &key(n)).await, Some((*time, n.to_string().into())));
     }
-    let status = peers.cell(1).status(soon()).await;
+    let status = peers.cell(1).monitor().status(soon()).await;
     assert_eq!(status.cohorts[0].replicas.iter().filter(|replica| replica.votes).count(), 3);
     peers.put_atlas(3, &[&[2]]).await;
     peers.until_settled(3).await;
@@ -85,7 +85,7 @@ async fn a_peer_that_keeps_no_catalog_tells_who_leads_it_also_when_the_leader_di
     // The catalog begins with one member. Until there are three, it would be lost with that one.
     peers.until_catalog_voters(1, 3).await;
     let before = peers.catalog_leader(4, None).await;
-    let catalog = peers.cell(4).status(soon()).await.catalog;
+    let catalog = peers.cell(4).monitor().status(soon()).await.catalog;
     assert!(
         catalog.commit_index.is_some() && catalog.members.iter().all(|it| it.votes == Some(true)),
         "{catalog:?}"
@@ -133,11 +133,11 @@ async fn leadership_is_spread_and_a_peer_that_drains_hands_over_what_it_leads() 
             leads.iter().sum::<u32>() == 8 && leads.iter().all(|it| (2..=3).contains(it))
         })
         .await;
-    peers.cell(2).drain(true);
+    peers.cell(2).admin().drain(true);
     peers.until_leads("the draining peer leads nothing", |leads| leads == [4, 0, 4]).await;
     peers.restart(2).await;
-    assert!(peers.cell(2).is_draining(), "remembered across a restart");
-    peers.cell(2).drain(false);
+    assert!(peers.cell(2).admin().is_draining(), "remembered across a restart");
+    peers.cell(2).admin().drain(false);
     peers.until_leads("it leads its share again", |leads| leads.iter().all(|it| (2..=3).contains(it))).await;
     peers.stop().await;
 }
@@ -148,7 +148,7 @@ async fn a_drained_peer_stops_and_starts_again_without_another_change_of_leaders
     peers.start_all(3).await;
     peers.put_atlas(1, &[[1, 2, 3].as_slice(); 4]).await;
     peers.until_leads("each peer leads", |leads| leads.iter().sum::<u32>() == 4 && !leads.contains(&0)).await;
-    peers.cell(3).drain(true);
+    peers.cell(3).admin().drain(true);
     peers.until_leads("the draining peer leads nothing", |leads| leads == [2, 2, 0]).await;
     peers.stop_one(3).await;
     peers.until_leaders_stay("no leader hands over to a peer that has stopped").await;
@@ -175,14 +175,14 @@ async fn peers_that_stop_one_after_the_other_do_not_wait_for_those_that_are_gone
 async fn a_peer_that_steps_down_serves_on_without_leading_until_it_is_started_again() {
     let mut peers = Peers::new();
     peers.start_all(3).await;
-    peers.cell(1).put_atlas(hosts(&[&[1, 2, 3]]), None, soon()).await.unwrap();
+    peers.cell(1).admin().put_atlas(hosts(&[&[1, 2, 3]]), None, soon()).await.unwrap();
     // Of hosts that lead equally few cohorts, the first is preferred.
     peers.until_leads("the first leads", |leads| leads == [1, 0, 0]).await;
-    peers.cell(1).step_down(Duration::from_secs(20)).await;
+    peers.cell(1).admin().step_down(Duration::from_secs(20)).await;
     peers.until_leads("another one leads", |leads| leads[0] == 0 && leads.iter().sum::<u32>() == 1).await;
     let after = peers.put(1, "b", "after").await;
     assert_eq!(peers.get(1, "b").await, Some((after, "after".into())));
-    assert!(!peers.cell(1).is_draining(), "only a drained peer stays drained");
+    assert!(!peers.cell(1).admin().is_draining(), "only a drained peer stays drained");
     // Longer than leaders take to check who should lead.
     tokio::time::sleep(Duration::from_millis(1200)).await;
     peers.until_leads("nobody hands it back", |leads| leads[0] == 0 && leads.iter().sum::<u32>() == 1).await;
@@ -205,9 +205,9 @@ async fn a_host_that_comes_back_with_an_empty_disk_is_refused_until_it_is_forgot
     peers.start(3).await;
     // No peer accepts its connections, so it serves nothing.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert!(matches!(peers.cell(3).readiness(), Readiness::NotReady(_)));
-    peers.cell(1).forget(skein_model::HostId(3), soon()).await.unwrap();
-    peers.until("it is let in", |peers| peers.cell(3).readiness() == Readiness::Ready).await;
+    assert!(matches!(peers.cell(3).monitor().readiness(), Readiness::NotReady(_)));
+    peers.cell(1).admin().forget(skein_model::HostId(3), soon()).await.unwrap();
+    peers.until("it is let in", |peers| peers.cell(3).monitor().readiness() == Readiness::Ready).await;
     assert_eq!(peers.get(3, "a").await, Some((time, "kept".into())));
     peers.until_voters(1, 3).await;
     peers.stop().await;
@@ -228,7 +228,7 @@ async fn a_peer_that_was_off_while_all_others_got_new_directories_comes_back() {
         let other = 1 + host % 3;
         peers.kill(host).await;
         peers.wipe(host);
-        while let Err(error) = peers.cell(other).forget(skein_model::HostId(host), soon()).await {
+        while let Err(error) = peers.cell(other).admin().forget(skein_model::HostId(host), soon()).await {
             println!("forget {host}: {error}; tried again");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -251,9 +251,9 @@ async fn a_peer_that_drains_hands_over_although_a_host_of_the_cohort_is_gone() {
     let gone = if leader == 3 { 2 } else { 3 };
     let successor = (1..=3).find(|host| ![leader, gone].contains(host)).unwrap();
     peers.kill(gone).await;
-    peers.cell(leader).forget(skein_model::HostId(gone), soon()).await.unwrap();
+    peers.cell(leader).admin().forget(skein_model::HostId(gone), soon()).await.unwrap();
     // The cohort's members cannot become what they should be.
-    peers.cell(leader).drain(true);
+    peers.cell(leader).admin().drain(true);
     peers.until_leads("the other one leads", |leads| leads[successor as usize - 1] == 1).await;
     assert!(peers.get(successor, "a").await.is_some());
     peers.stop().await;
@@ -263,12 +263,12 @@ async fn a_peer_that_drains_hands_over_although_a_host_of_the_cohort_is_gone() {
 async fn an_atlas_with_a_host_that_nobody_knows_or_another_version_is_refused() {
     let mut peers = Peers::new();
     peers.start_solo(1).await;
-    let refused = peers.cell(1).put_atlas(hosts(&[&[1, 2, 9]]), None, soon()).await;
+    let refused = peers.cell(1).admin().put_atlas(hosts(&[&[1, 2, 9]]), None, soon()).await;
     assert!(
         matches!(&refused, Err(PutAtlasError::Catalog(why)) if why.to_string().contains("--hail")),
         "{refused:?}"
     );
-    let stale = peers.cell(1).put_atlas(hosts(&[&[1]]), Some(7), soon()).await;
+    let stale = peers.cell(1).admin().put_atlas(hosts(&[&[1]]), Some(7), soon()).await;
     assert!(matches!(stale, Err(PutAtlasError::Stale { current: 1, expected: 7 })), "{stale:?}");
     peers.put(1, "still", "served").await;
     peers.stop().await;
@@ -330,7 +330,7 @@ async fn a_leader_whose_clock_is_wrong_gives_right_times_and_hands_over_until_th
         }
         peers
             .until("another peer leads", |peers| {
-                let replicas = peers.cell(leader).replicas();
+                let replicas = peers.cell(leader).monitor().replicas();
                 replicas.iter().all(|(_, cohort)| !cohort.leader().borrow().leading)
             })
             .await;

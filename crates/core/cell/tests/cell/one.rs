@@ -313,12 +313,12 @@ async fn a_repeated_transaction_is_written_once_and_another_under_its_id_is_refu
 async fn a_host_without_an_atlas_answers_nothing_until_it_is_given_one() {
     let dir = tempfile::tempdir().unwrap();
     let cell = Cell::open(CellOptions { solo: false, ..options(dir.path(), &Wall::new()) }).await.unwrap();
-    assert!(matches!(cell.readiness(), Readiness::NotReady(_)));
+    assert!(matches!(cell.monitor().readiness(), Readiness::NotReady(_)));
     let at_once = Instant::now();
     let read = cell.read(T, Bytes::from_static(b"k"), None, at_once).await;
     assert_eq!(read, Err(RequestError::NoAtlas));
     let others = Atlas::parse_targets(br#"[{"hosts":["0x8"]}]"#).unwrap();
-    let refused = cell.put_atlas(others, None, soon()).await;
+    let refused = cell.admin().put_atlas(others, None, soon()).await;
     let named = |detail: &str| detail.contains("0x0000000000000008") && detail.contains("--hail");
     assert!(matches!(&refused, Err(PutAtlasError::Unsupported { detail }) if named(detail)), "{refused:?}");
     assert!(cell.atlas().is_empty());
@@ -326,12 +326,12 @@ async fn a_host_without_an_atlas_answers_nothing_until_it_is_given_one() {
     let read = tokio::spawn(async move { waiting.read(T, Bytes::from_static(b"k"), None, soon()).await });
     let this = Atlas::parse_targets(br#"[{"hosts":["0x7"]}]"#).unwrap();
     assert!(matches!(
-        cell.put_atlas(this.clone(), Some(5), soon()).await,
+        cell.admin().put_atlas(this.clone(), Some(5), soon()).await,
         Err(PutAtlasError::Stale { current: 0, expected: 5 })
     ));
-    assert_eq!(cell.put_atlas(this, Some(0), soon()).await.unwrap(), 1);
+    assert_eq!(cell.admin().put_atlas(this, Some(0), soon()).await.unwrap(), 1);
     assert_eq!(read.await.unwrap().unwrap().value, None);
-    assert_eq!(cell.readiness(), Readiness::Ready);
+    assert_eq!(cell.monitor().readiness(), Readiness::Ready);
 }
 
 #[tokio::test]
@@ -376,7 +376,7 @@ async fn a_scan_and_a_watch_of_a_cohort_that_is_here_and_has_no_leader_end_in_ti
         let watch = tokio::time::timeout(patience, cell.watch(request, in_five_seconds())).await;
         assert!(watch.unwrap().is_err(), "{since:?}");
     }
-    assert!(matches!(cell.readiness(), Readiness::NotReady(_)));
+    assert!(matches!(cell.monitor().readiness(), Readiness::NotReady(_)));
     hangs.store(false, Ordering::SeqCst);
     tokio::time::resume();
     close(cell).await;
@@ -388,7 +388,7 @@ async fn history_goes_with_the_retention_of_its_table_and_stays_readable_until_t
     let wall = Wall::new();
     let tick = CellOptions { horizon_interval: Duration::from_millis(20), ..options(dir.path(), &wall) };
     let cell = Cell::open(tick).await.unwrap();
-    cell.put_schema("table short { id: 1; retain: 3s; };", None, soon()).await.unwrap();
+    cell.admin().put_schema("table short { id: 1; retain: 3s; };", None, soon()).await.unwrap();
     let first = commit(&cell, put(&cell, "k", "1")).await;
     let second = commit(&cell, put(&cell, "k", "2")).await;
     assert_eq!(get(&cell, "k", Some(first)).await, Some((first, Bytes::from_static(b"1"))));
@@ -441,7 +441,7 @@ async fn a_condition_on_a_version_whose_deletion_is_forgotten_is_stale_all_the_s
     let wall = Wall::new();
     let tick = CellOptions { horizon_interval: Duration::from_millis(20), ..options(dir.path(), &wall) };
     let cell = Cell::open(tick).await.unwrap();
-    cell.put_schema("table short { id: 1; retain: 1s; };", None, soon()).await.unwrap();
+    cell.admin().put_schema("table short { id: 1; retain: 1s; };", None, soon()).await.unwrap();
     let seen = commit(&cell, put(&cell, "k", "1")).await;
     commit(&cell, batch(&cell, vec![("k", WriteOp::Delete)])).await;
     wall.set(START + 2_000_000);
@@ -468,14 +468,15 @@ async fn a_dropped_table_is_purged_when_its_time_is_over() {
     let options =
         CellOptions { horizon_interval, dropped_kept_for, wall, ..options(dir.path(), &Wall::new()) };
     let cell = Cell::open(options).await.unwrap();
-    cell.put_schema("table a { id: 1; retain: 1s; }; table b { id: 2; retain: 1h; };", None, soon())
+    cell.admin()
+        .put_schema("table a { id: 1; retain: 1s; }; table b { id: 2; retain: 1h; };", None, soon())
         .await
         .unwrap();
     commit(&cell, put(&cell, "a", "1")).await;
     let (began, deadline) = (Instant::now(), soon());
-    cell.drop_table(T, soon()).await.unwrap();
-    let kept = [cell.drop_table(TableId(2), soon()).await.unwrap()];
-    while cell.dropped_tables(deadline).await.unwrap() != kept {
+    cell.admin().drop_table(T, soon()).await.unwrap();
+    let kept = [cell.admin().drop_table(TableId(2), soon()).await.unwrap()];
+    while cell.admin().dropped_tables(deadline).await.unwrap() != kept {
         assert!(Instant::now() < deadline);
         tokio::time::sleep(horizon_interval).await;
     }

@@ -168,13 +168,13 @@ impl Peers {
     /// Ends the peer as SIGTERM does.
     pub async fn stop_one(&mut self, host: u64) {
         let cell = self.cells.remove(&host).unwrap();
-        cell.step_down(Duration::from_secs(3)).await;
+        cell.admin().step_down(Duration::from_secs(3)).await;
         cell.shutdown(Duration::from_secs(10)).await;
     }
 
     /// The term of each cohort, as this peer's replicas know it.
     pub fn terms(&self, host: u64) -> Vec<u64> {
-        let replicas = self.cell(host).replicas();
+        let replicas = self.cell(host).monitor().replicas();
         replicas.iter().map(|(_, cohort)| cohort.leader().borrow().term).collect()
     }
 
@@ -220,7 +220,7 @@ impl Peers {
     pub async fn until_met(&self, count: usize) {
         self.until("the peers have met", |peers| {
             peers.cells.values().all(|cell| {
-                let known = cell.peers();
+                let known = cell.monitor().peers();
                 let up = |peer: &&skein_api::status::PeerStatus| {
                     peer.health == Health::Healthy && peer.http_addr.is_some() && peer.connected
                 };
@@ -238,7 +238,7 @@ impl Peers {
     pub async fn until_leads(&self, what: &str, done: impl Fn(&[u32]) -> bool) {
         let until = Instant::now() + PATIENCE;
         loop {
-            let status = self.cell(1).status(soon()).await;
+            let status = self.cell(1).monitor().status(soon()).await;
             let leads: Vec<u32> = status.peers.iter().map(|peer| peer.leads).collect();
             if done(&leads) {
                 return;
@@ -251,7 +251,7 @@ impl Peers {
     pub async fn until_voters(&self, host: u64, count: usize) {
         let until = Instant::now() + PATIENCE;
         loop {
-            let status = self.cell(host).status(soon()).await;
+            let status = self.cell(host).monitor().status(soon()).await;
             if status.cohorts[0].replicas.iter().filter(|it| it.votes).count() == count {
                 return;
             }
@@ -266,7 +266,7 @@ impl Peers {
         let until = Instant::now() + PATIENCE;
         let store = self.drives[&host].0;
         loop {
-            let status = self.cell(other).status(soon()).await;
+            let status = self.cell(other).monitor().status(soon()).await;
             let rows = status.cohorts[0].replicas.iter().any(|it| it.votes && it.store == store);
             let voters = self.cell(other).catalog().info().voters;
             // During the joint change, the lost directory still counts for the majority.
@@ -292,7 +292,7 @@ impl Peers {
     pub async fn leader(&self, host: u64) -> u64 {
         let until = Instant::now() + PATIENCE;
         loop {
-            if let Some(leader) = self.cell(host).status(soon()).await.cohorts[0].leader {
+            if let Some(leader) = self.cell(host).monitor().status(soon()).await.cohorts[0].leader {
                 return leader.0;
             }
             assert!(Instant::now() < until, "nobody leads");
@@ -304,7 +304,7 @@ impl Peers {
     pub async fn catalog_leader(&self, host: u64, not: Option<u64>) -> u64 {
         let until = Instant::now() + PATIENCE;
         loop {
-            let leader = self.cell(host).status(soon()).await.catalog.leader.map(|leader| leader.0);
+            let leader = self.cell(host).monitor().status(soon()).await.catalog.leader.map(|leader| leader.0);
             if let Some(leader) = leader.filter(|leader| Some(*leader) != not) {
                 return leader;
             }
@@ -316,7 +316,7 @@ impl Peers {
     pub async fn put_atlas(&self, host: u64, cohorts: &[&[u64]]) {
         let until = Instant::now() + PATIENCE;
         // Hosts that know each other may not have joined yet, and the refusal says so.
-        while let Err(error) = self.cell(host).put_atlas(hosts(cohorts), None, soon()).await {
+        while let Err(error) = self.cell(host).admin().put_atlas(hosts(cohorts), None, soon()).await {
             assert!(Instant::now() < until, "{error}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

@@ -242,10 +242,10 @@ async fn a_change_whose_new_cohort_lost_its_only_disk_can_be_cancelled_and_all_r
     peers.until("rows go over", |peers| peers.cell(1).atlas().cohorts.iter().any(moves)).await;
     peers.kill(4).await;
     peers.wipe(4);
-    let refused = peers.cell(1).forget(HostId(4), soon()).await.unwrap_err();
+    let refused = peers.cell(1).admin().forget(HostId(4), soon()).await.unwrap_err();
     assert!(refused.to_string().contains("PUT /atlas"), "{refused}");
     peers.put_atlas(1, &[&[1, 2, 3]]).await;
-    peers.cell(1).forget(HostId(4), soon()).await.unwrap();
+    peers.cell(1).admin().forget(HostId(4), soon()).await.unwrap();
     until_number(&peers, 3, 1).await;
     for n in 0..200 {
         assert_eq!(peers.get(2, &key(n)).await.unwrap().1, value);

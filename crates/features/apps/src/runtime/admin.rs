@@ -11,7 +11,7 @@ use crate::rules::rows::digest;
 use crate::workers::WorkerKind;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use skein_catalog::{CatalogError, Refusal};
+use skein_catalog::{CatalogError, Command, Refusal};
 use skein_cell::{Cell, Job, JobReport, JobResult, Next, Placement, RequestError};
 use skein_model::apps::{App, AppChange, AppLimits, AppState, AppVersion, Code, Manifest, STATE_KEY};
 use skein_model::system_tables::APP_CODE;
@@ -144,7 +144,7 @@ impl Apps {
         Box::pin(async move {
             self.refresh(step_deadline()).await?;
             let app = self.known_app(name)?;
-            cell.change_apps(AppChange::Remove(name.to_owned()), step_deadline()).await?;
+            cell.change_catalog(Command::Apps(AppChange::Remove(name.to_owned())), step_deadline()).await?;
             self.refresh(step_deadline()).await.map_err(unconfirmed)?;
             self.settled(cell).await?;
             self.delete_code(app.versions().filter_map(|it| it.code.as_ref())).await;
@@ -174,7 +174,9 @@ impl Apps {
         manifest: Manifest,
     ) -> Result<Arc<App>, AdminError> {
         let version = AppVersion { number, code, manifest, time: self.now() };
-        let put = cell.change_apps(AppChange::Put(name.to_owned(), version.clone()), step_deadline()).await;
+        let put = cell
+            .change_catalog(Command::Apps(AppChange::Put(name.to_owned(), version.clone())), step_deadline())
+            .await;
         let refreshed = self.refresh(step_deadline()).await;
         // Several external workers may upload the same manifest when they start.
         let is_there = |app: Arc<App>| {
@@ -253,7 +255,7 @@ impl Apps {
                 return Ok(());
             }
         }
-        cell.change_apps(AppChange::Settled(state.version), step_deadline()).await?;
+        cell.change_catalog(Command::Apps(AppChange::Settled(state.version)), step_deadline()).await?;
         Ok(self.refresh(step_deadline()).await?)
     }
 }

@@ -9,6 +9,7 @@ use crate::rules::protocol::clipped;
 use futures_util::future::{BoxFuture, try_join_all};
 use metrics::{Counter, counter, gauge};
 use serde::{Deserialize, Serialize};
+use skein_api::alerts::AlertKind;
 use skein_api::apps::{AppStatus, HandlerStatus, LogLine};
 use skein_cell::{Cell, Job, JobReport, JobResult, Next, ScanRequest};
 use skein_model::apps::{App, EventKey, QueueId};
@@ -389,7 +390,7 @@ impl Job for WatchQueues {
                 alerts.insert(format!("{}@{name}", app.name), detail);
             }
         }
-        apps.0.cell.set_app_alerts(alerts);
+        apps.0.cell.alerts().set(AlertKind::AppStalled, alerts);
         self.round += 1;
         Ok(Next::After(Duration::from_secs(1)))
     }

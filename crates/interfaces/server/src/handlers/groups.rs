@@ -15,7 +15,7 @@ use crate::state::view::View;
 use skein_api::geo::document::GeoDocument;
 use skein_api::geo::status::GeoLine;
 use skein_catalog::geo::group::GeoGroup;
-use skein_cell::geo::QUESTION_BYTES_MAX;
+use skein_geo::QUESTION_BYTES_MAX;
 use skein_model::TableId;
 use skein_model::access::Action;
 

@@ -14,10 +14,11 @@ use bytes::Bytes;
 use futures_util::future::join;
 use http::Response;
 use serde::{Deserialize, Serialize};
-use skein_cell::{Permit, Upload};
+use skein_cell::Permit;
 use skein_model::large::{CHUNK_BYTES, Extent, LARGE_BYTES_MAX, LargeManifest};
 use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::{ContentType, Expect, Value};
+use skein_values::Upload;
 use std::sync::Arc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 

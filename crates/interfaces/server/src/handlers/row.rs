@@ -21,13 +21,14 @@ use http::header::{CACHE_CONTROL, DATE, ETAG, HeaderMap, HeaderValue, VARY};
 use http::{Response, StatusCode};
 use http_body::Body as _;
 use serde::{Deserialize, Serialize};
-use skein_cell::{ReadReply, TxOutcome, UploadError, blocking_if_large};
+use skein_cell::{ReadReply, TxOutcome, blocking_if_large};
 use skein_model::access::{Action, TableRef};
 use skein_model::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use skein_model::{
     ContentType, Expect, Lifetime, Patch, PatchFault, Refusal, RowOp, TableId, Transaction, TxClock, TxId,
     Value, WriteOp,
 };
+use skein_values::UploadError;
 use std::slice;
 
 /// The table and the key of a row.

@@ -5,7 +5,7 @@ use crate::http::reply::version_tag;
 use http::header::ETAG;
 use skein_catalog::command::{KEY_BYTES_MAX, KEYS_BYTES_MAX, KEYS_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX};
 use skein_catalog::{CatalogError, Refusal};
-use skein_cell::geo::GeoError;
+use skein_geo::GeoError;
 use skein_model::access::AccessRefusal;
 use skein_model::limits::CONTENT_TYPE_BYTES_MAX;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 use crate::http::headers::clip;
 use crate::http::problem::{Answer, Problem};
 use http::header::{HeaderName, HeaderValue};
-use skein_cell::geo::{CopiesReport, CopiesWanted, CopyState};
+use skein_geo::{CopiesReport, CopiesWanted, CopyState};
 use skein_model::Origin;
 use std::time::Duration;
 

@@ -120,11 +120,11 @@ impl State {
     async fn balance(&self, schedule: BalanceSchedule) -> Result<String, String> {
         let nothing = |why: &dyn std::fmt::Display| format!("nothing moves, because {why}");
         self.cell.refresh(step_deadline()).await.map_err(|error| nothing(&error))?;
-        let (mut status, patience) = (self.cell.status(step_deadline()).await, step_deadline());
+        let (mut status, patience) = (self.cell.monitor().status(step_deadline()).await, step_deadline());
         // A cohort that is changing its leader reports no size for a moment.
         while status.cohorts.iter().any(|cohort| cohort.bytes.is_none()) && Instant::now() < patience {
             sleep(Duration::from_secs(1)).await;
-            status = self.cell.status(step_deadline()).await;
+            status = self.cell.monitor().status(step_deadline()).await;
         }
         let version = status.atlas_version;
         let plan = move || operating::balance(&status, &schedule.spread, schedule.move_max);
@@ -132,7 +132,8 @@ impl State {
         let Balanced { targets, summary } = planned.map_err(|error| nothing(&error))?;
         if let Some(targets) = targets {
             let cohorts = targets.into_iter().map(|hosts| Cohort::Settled { hosts }).collect();
-            let put = self.cell.on_behalf_of(USER).put_atlas(cohorts, Some(version), step_deadline()).await;
+            let put =
+                self.cell.on_behalf_of(USER).admin().put_atlas(cohorts, Some(version), step_deadline()).await;
             put.map_err(|error| format!("the new atlas is not confirmed: {error}; see skein atlas show"))?;
         }
         Ok(summary)

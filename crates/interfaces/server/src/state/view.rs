@@ -132,7 +132,7 @@ impl View<'_> {
         self.note_access(table, &key, false);
         if at.is_some() {
             self.check_not_undone([at])?;
-            self.state.cell.check_not_dropped(table, self.deadline()).await?;
+            self.check_not_dropped(table).await?;
         }
         let reply = self.state.cell.read(table, key.clone(), at, self.deadline()).await?;
         match reply.info.lifetime {
@@ -311,7 +311,7 @@ impl View<'_> {
             return Ok(user);
         }
         let change = AccessChange::NumberUser { name: user.name().to_owned() };
-        self.state.cell.change_access(change, self.deadline()).await?;
+        self.state.cell.admin().change_access(change, self.deadline()).await?;
         self.state.present(self.user)
     }
 
@@ -355,7 +355,19 @@ impl View<'_> {
             check_not_reserved(table)?;
         }
         self.audit_read(table, start, Some(end));
-        Ok(self.state.cell.check_not_dropped(table, self.deadline()).await?)
+        Ok(self.check_not_dropped(table).await?)
+    }
+
+    /// Refuses a dropped table. Cohorts still serve its past, because a running backup needs it.
+    async fn check_not_dropped(&self, table: TableId) -> Result<(), RequestError> {
+        let state = self.state.cell.state();
+        let has_lost_its_name = !state.schema.has(table) && state.table_ids.has(table);
+        if has_lost_its_name
+            && Box::pin(self.state.cell.dropped_table(table, self.deadline())).await?.is_some()
+        {
+            return Err(RequestError::TableDropped { table });
+        }
+        Ok(())
     }
 
     /// Logs who reads a row, or with `end` a range, if the schema wants that for the table.
@@ -420,7 +432,8 @@ impl View<'_> {
     }
 
     pub(crate) fn schema_and_version(&self) -> (Arc<Schema>, u64) {
-        self.state.cell.schema_and_version()
+        let state = self.state.cell.state();
+        (state.schema.clone(), state.schema_version)
     }
 
     /// Replaces the schema and gives its new version.
@@ -431,7 +444,7 @@ impl View<'_> {
         deadline: Instant,
     ) -> Answer<Result<u64, PutSchemaError>> {
         self.check(&Action::Schema)?;
-        self.changing_schema(self.cell_for_user().put_schema(text, if_version, deadline)).await
+        self.changing_schema(self.cell_for_user().admin().put_schema(text, if_version, deadline)).await
     }
 
     /// Creates a table, or changes it.
@@ -441,7 +454,7 @@ impl View<'_> {
         spec: &TableSpec,
     ) -> Answer<Result<TablePut, TableError>> {
         self.check(&Action::Schema)?;
-        self.changing_schema(self.cell_for_user().put_table(name, spec, self.deadline())).await
+        self.changing_schema(self.cell_for_user().admin().put_table(name, spec, self.deadline())).await
     }
 
     /// The cell, for a command that deletes all rows of a table.
@@ -456,15 +469,15 @@ impl View<'_> {
         table: TableId,
         purge: bool,
     ) -> Answer<Result<TxClock, TableError>> {
-        Ok(self.cell_to_delete(table)?.empty_table(table, purge, self.deadline()).await)
+        Ok(self.cell_to_delete(table)?.admin().empty_table(table, purge, self.deadline()).await)
     }
 
     pub(crate) async fn drop_table(&self, table: TableId) -> Answer<Result<DroppedTable, TableError>> {
-        Ok(self.cell_to_delete(table)?.drop_table(table, self.deadline()).await)
+        Ok(self.cell_to_delete(table)?.admin().drop_table(table, self.deadline()).await)
     }
 
     pub(crate) async fn purge_table(&self, table: &DroppedTable) -> Answer<Result<TxClock, TableError>> {
-        Ok(self.cell_to_delete(table.id)?.purge_table(table, self.deadline()).await)
+        Ok(self.cell_to_delete(table.id)?.admin().purge_table(table, self.deadline()).await)
     }
 
     pub(crate) async fn restore_table(
@@ -473,12 +486,12 @@ impl View<'_> {
         name: Option<&str>,
     ) -> Answer<Result<TxClock, TableError>> {
         self.check(&Action::Schema)?;
-        self.changing_schema(self.cell_for_user().restore_table(table, name, self.deadline())).await
+        self.changing_schema(self.cell_for_user().admin().restore_table(table, name, self.deadline())).await
     }
 
     /// The tables that can be restored.
     pub(crate) async fn dropped_tables(&self, deadline: Instant) -> Result<Vec<DroppedTable>, RequestError> {
-        self.state.cell.dropped_tables(deadline).await
+        self.state.cell.admin().dropped_tables(deadline).await
     }
 
     /// The number of rows of a table, for a user who may list tables.
@@ -493,7 +506,7 @@ impl View<'_> {
 
     /// The tables that have rows on this peer.
     pub(crate) async fn tables(&self) -> Result<Vec<TableInfo>, RequestError> {
-        self.state.cell.tables().await
+        self.state.cell.monitor().tables().await
     }
 
     pub(crate) fn atlas(&self) -> Arc<Atlas> {
@@ -507,7 +520,7 @@ impl View<'_> {
         if_version: Option<u64>,
     ) -> Answer<Result<u64, PutAtlasError>> {
         self.check(&Action::Operate)?;
-        let put = self.cell_for_user().put_atlas(targets, if_version, self.deadline()).await;
+        let put = self.cell_for_user().admin().put_atlas(targets, if_version, self.deadline()).await;
         if put.is_ok() {
             // If this fails, the next change of the access list repeats it.
             let _ = self.add_first_admin().await;
@@ -517,7 +530,7 @@ impl View<'_> {
 
     /// The peers that hold rows of a slice.
     pub(crate) fn hosts(&self, slice: Slice) -> Vec<HostWeight> {
-        self.state.cell.hosts(slice)
+        self.state.cell.monitor().hosts(slice)
     }
 }
 
@@ -574,7 +587,7 @@ impl View<'_> {
 /// Users and their tokens.
 impl View<'_> {
     pub(crate) fn access(&self) -> Arc<AccessState> {
-        self.state.cell.access()
+        self.state.cell.state().access.clone()
     }
 
     /// The latest changes of the cell by its users, the oldest first.
@@ -595,7 +608,7 @@ impl View<'_> {
         }
         self.add_first_admin().await?;
         let deadline = self.deadline().min(Instant::now() + SEEN_WITHIN);
-        Ok(self.cell_for_user().change_access(change, deadline).await?)
+        Ok(self.cell_for_user().admin().change_access(change, deadline).await?)
     }
 
     /// Puts the first administrator into the access list, unless that has ever been changed.
@@ -606,7 +619,7 @@ impl View<'_> {
         };
         let token = NewToken { id, user: FIRST_ADMIN.to_owned(), hash, ends: None, replaces: None };
         let deadline = self.deadline().min(Instant::now() + SEEN_WITHIN);
-        self.cell_for_user().change_access(AccessChange::AddFirstAdmin { token }, deadline).await?;
+        self.cell_for_user().admin().change_access(AccessChange::AddFirstAdmin { token }, deadline).await?;
         Ok(())
     }
 }
@@ -621,28 +634,28 @@ impl View<'_> {
     /// Makes this peer hand over what it leads, or with `false` lead again.
     pub(crate) fn drain(&self, on: bool) -> Answer<()> {
         self.check(&Action::Operate)?;
-        self.state.cell.drain(on);
+        self.state.cell.admin().drain(on);
         Ok(())
     }
 
     pub(crate) async fn drives(&self) -> Vec<DriveStatus> {
-        self.state.cell.drives().await
+        self.state.cell.admin().drives().await
     }
 
     pub(crate) async fn check_drive_change(&self, change: DriveChange) -> Answer<Vec<String>> {
         self.check(&Action::Operate)?;
-        Ok(self.state.cell.check_drive_change(change).await)
+        Ok(self.state.cell.admin().check_drive_change(change).await)
     }
 
     pub(crate) async fn change_drives(&self, change: DriveChange) -> Answer<Result<(), DriveChangeError>> {
         self.check(&Action::Operate)?;
-        Ok(self.state.cell.change_drives(change).await)
+        Ok(self.state.cell.admin().change_drives(change).await)
     }
 
     /// Makes the cell forget the directory of a host; false if it knew none.
     pub(crate) async fn forget(&self, host: HostId) -> Answer<bool> {
         self.check(&Action::Operate)?;
-        Ok(self.cell_for_user().forget(host, self.deadline()).await?)
+        Ok(self.cell_for_user().admin().forget(host, self.deadline()).await?)
     }
 
     /// Plans a forced recovery, or carries out the `confirmed` plan.
@@ -654,42 +667,42 @@ impl View<'_> {
         self.check(&Action::Operate)?;
         let cell = self.cell_for_user();
         Ok(match confirmed {
-            Some(confirmed) => cell.recover(keep, confirmed).await,
-            None => cell.plan_recovery(keep).await,
+            Some(confirmed) => cell.admin().recover(keep, confirmed).await,
+            None => cell.admin().plan_recovery(keep).await,
         })
     }
 
     /// Frees the disk space of a table's deleted data on all peers.
     pub(crate) async fn reclaim(&self, table: TableId) -> Answer<BTreeMap<HostId, PeerReclaim>> {
         self.check(&Action::Schema)?;
-        Ok(self.state.cell.reclaim(table, self.deadline()).await)
+        Ok(self.state.cell.admin().reclaim(table, self.deadline()).await)
     }
 
     /// How far a reclaim is. Changes nothing.
     pub(crate) async fn reclaim_progress(&self, table: TableId) -> BTreeMap<HostId, PeerReclaim> {
-        self.state.cell.reclaim_progress(table).await
+        self.state.cell.admin().reclaim_progress(table).await
     }
 
     pub(crate) async fn status(&self) -> CellStatus {
-        self.state.cell.status(self.deadline()).await
+        self.state.cell.monitor().status(self.deadline()).await
     }
 
     /// As [`View::status`], but what other peers said may be as old as `age`.
     pub(crate) async fn recent_status(&self, deadline: Instant, age: Duration) -> CellStatus {
-        self.state.cell.status_lately(deadline, age).await
+        self.state.cell.monitor().status_lately(deadline, age).await
     }
 
     /// The index of the cohort that holds a row, and the cohort's leader if known.
     pub(crate) fn cohort_of(&self, table: TableId, key: &[u8]) -> Option<(usize, Option<HostId>)> {
-        self.state.cell.cohort_of(table, key)
+        self.state.cell.cohort_at(skein_model::row_hash(table, key))
     }
 
     pub(crate) fn readiness(&self) -> Readiness {
-        self.state.cell.readiness()
+        self.state.cell.monitor().readiness()
     }
 
     pub(crate) fn alerts(&self) -> Vec<Alert> {
-        self.state.cell.alerts()
+        self.state.cell.alerts().list()
     }
 }
 

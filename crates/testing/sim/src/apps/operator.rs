@@ -25,7 +25,8 @@ impl Site {
             let tables = [("state", STATE), ("effects", EFFECTS), ("notes", NOTES)];
             let schema =
                 tables.map(|(name, id)| format!("table {name} {{ id: {}; retain: 3000d; }};", id.0)).concat();
-            self.insist("the schema", async || self.cell.put_schema(&schema, None, soon()).await).await;
+            self.insist("the schema", async || self.cell.admin().put_schema(&schema, None, soon()).await)
+                .await;
             self.upload(false, true).await;
             self.ledger.borrow_mut().has_app = true;
         }

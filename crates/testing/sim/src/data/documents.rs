@@ -7,6 +7,7 @@ use serde_json::{Value as Json, json};
 use skein_cell::{IndexQuery, RequestError, ScanRow};
 use skein_model::index::{Index, IndexKey};
 use skein_model::{ContentType, Lifetime, Order, Patch, RowOp, Value, WriteOp};
+use skein_values::Values;
 use std::collections::BTreeSet;
 
 /// The numbers of rows, and of the values of each member.
@@ -72,7 +73,9 @@ impl DataSite {
             order,
             at: Some(at),
         };
-        let Ok(mut scan) = self.cell.query_index(query, soon()).await? else { return Ok(false) };
+        let Ok(mut scan) = Values::new(self.cell.clone()).query_index(query, soon()).await? else {
+            return Ok(false);
+        };
         let mut found = Vec::new();
         while let more @ [_, ..] = &Box::pin(scan.next(5, 1 << 20)).await?[..] {
             found.extend(more.iter().map(|(_, row)| (row.key.clone(), row.time)));

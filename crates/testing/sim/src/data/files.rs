@@ -4,9 +4,10 @@
 use super::{DataSite, FILES, soon};
 use crate::rng::Rng;
 use bytes::Bytes;
-use skein_cell::{RequestError, UploadError};
+use skein_cell::RequestError;
 use skein_model::large::{CHUNK_BYTES, Extent, LargeManifest, UploadId};
 use skein_model::{Expect, RowOp, WriteOp};
+use skein_values::{UploadError, Values};
 use std::collections::BTreeSet;
 
 /// The number of rows.
@@ -32,7 +33,8 @@ impl DataSite {
         if rng.one_in(8) {
             return self.write(vec![RowOp::new(FILES, key, WriteOp::Delete)], false).await.map(drop);
         }
-        let (mut upload, mut extents) = (self.cell.begin_upload(FILES, key.clone(), false)?, Vec::new());
+        let (mut upload, mut extents) =
+            (Values::new(self.cell.clone()).begin_upload(FILES, key.clone(), false)?, Vec::new());
         for number in 0..rng.between(1, 3) as u32 {
             let (bytes, start) = (chunk(upload.id(), number), u64::from(number) * CHUNK_BYTES as u64);
             extents.push(Extent { upload: upload.id(), bytes: start..start + bytes.len() as u64 });
@@ -61,7 +63,8 @@ impl DataSite {
     pub(super) async fn read_file(&self, file: u64) -> Result<LargeManifest, RequestError> {
         let read = Box::pin(self.cell.read(FILES, key(file), None, soon())).await?;
         let manifest = read.value.as_ref().and_then(LargeManifest::of).unwrap_or_default();
-        let mut download = self.cell.download(FILES, key(file), manifest.clone(), read.read_time)?;
+        let mut download =
+            Values::new(self.cell.clone()).download(FILES, key(file), manifest.clone(), read.read_time)?;
         for extent in &manifest.0 {
             match Box::pin(download.next()).await {
                 Ok(Some(bytes)) if bytes == chunk(extent.upload, extent.chunks().start) => {

@@ -4,10 +4,10 @@ use super::stage::{CARTS, OFFERS, ORDERS, Stage, TABLES, TICK_MICROS};
 use crate::system::Trouble;
 use crate::whole::trouble;
 use bytes::Bytes;
-use skein_cell::geo::{Arrival, CopiesPlan, CopiesWanted, CopyState};
 use skein_cell::{Cell, RequestError, ScanRequest, ScanRow, ScanWindow, TxOutcome};
 use skein_check::history::CallId;
 use skein_check::{Answer, Asked, Change, Demand, Row, When};
+use skein_geo::{Arrival, CopiesPlan, CopiesWanted, CopyState, Geo};
 use skein_model::{
     ContentType, KeyRange, Lifetime, Origin, Pick, Refusal, RowOp, Slice, TableId, Transaction, TxClock,
     TxId, Value, WriteOp,
@@ -42,13 +42,13 @@ pub struct ClientWrite {
 struct GroupClient {
     stage: Rc<Stage>,
     region: usize,
-    cell: Cell,
+    cell: Geo,
     /// The last row that it has read, and the time of that read.
     seen: Option<(Row, TxClock)>,
 }
 
 /// Sends requests until the story ends them.
-pub async fn live(stage: Rc<Stage>, region: usize, cell: Cell) {
+pub async fn live(stage: Rc<Stage>, region: usize, cell: Geo) {
     let mut client = GroupClient { stage: stage.clone(), region, cell, seen: None };
     while stage.clients_run.get() {
         if stage.regions[region].site.get().is_some() {
@@ -69,7 +69,7 @@ pub async fn live(stage: Rc<Stage>, region: usize, cell: Cell) {
 }
 
 /// Writes orders while the story asks for that, so that some are under way when the writer changes.
-pub async fn rush(stage: Rc<Stage>, region: usize, cell: Cell) {
+pub async fn rush(stage: Rc<Stage>, region: usize, cell: Geo) {
     while stage.clients_run.get() {
         if stage.rush.get() == Some(region) {
             let mut client = GroupClient { stage: stage.clone(), region, cell: cell.clone(), seen: None };
@@ -93,7 +93,7 @@ pub async fn scan(cell: &Cell, table: TableId, pick: Pick) -> Result<(TxClock, V
 }
 
 /// Records whether the write with this number gets its copies.
-async fn await_copies(stage: Rc<Stage>, cell: Cell, plan: CopiesPlan, number: usize, time: TxClock) {
+async fn await_copies(stage: Rc<Stage>, cell: Geo, plan: CopiesPlan, number: usize, time: TxClock) {
     let report = cell.await_copies(&plan, time, deadline()).await;
     let written = report.cells.values().filter(|it| **it == CopyState::Written).count();
     if report.reached && written < 2 {

@@ -6,9 +6,9 @@ use super::stage::{Act, CARTS, Drill, GROUP, ORDERS, Stage, soon};
 use super::stories::HOUR_MICROS;
 use crate::machine::EPOCH_MICROS;
 use futures_util::future::{join, select};
-use skein_cell::geo::{CopiesReport, CopiesWanted, CopyState};
-use skein_cell::{Cell, TxOutcome};
+use skein_cell::TxOutcome;
 use skein_check::Row;
+use skein_geo::{CopiesReport, CopiesWanted, CopyState, Geo};
 use skein_model::{ContentType, Origin, RowOp, TableId, Transaction, TxClock, Value, WriteOp};
 use std::cell::RefCell;
 use std::time::Duration;
@@ -53,10 +53,10 @@ impl Stage {
         condition: Option<TxClock>,
         wanted: Option<CopiesWanted>,
     ) -> Result<DrillWrite, String> {
-        let write = async move |cell: Cell| {
+        let write = async move |cell: Geo| {
             let row = Row { table, key: key.into() };
             // No request can advance the clock to the condition, so this bypasses the cell.
-            for (_, cohort) in cell.replicas().into_iter().filter(|_| condition.is_some()) {
+            for (_, cohort) in cell.monitor().replicas().into_iter().filter(|_| condition.is_some()) {
                 let _ = Box::pin(cohort.read(table, &row.key, condition, soon())).await;
             }
             let value = Value { content_type: ContentType::Json, bytes: region.to_string().into() };
@@ -195,8 +195,10 @@ impl Stage {
     /// second of the true one only before the hand-over, and from 8 s after it.
     async fn peer_ahead(&self) -> Result<(), String> {
         let led_by = async |machine: usize| {
-            let count = async |cell: Cell| {
-                Ok::<_, String>(cell.replicas().iter().filter(|(_, it)| it.leader().borrow().leading).count())
+            let count = async |cell: Geo| {
+                Ok::<_, String>(
+                    cell.monitor().replicas().iter().filter(|(_, it)| it.leader().borrow().leading).count(),
+                )
             };
             self.on_one_of(machine..machine + 1, count).await
         };

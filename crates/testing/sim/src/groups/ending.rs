@@ -4,9 +4,9 @@ use super::clients::scan;
 use super::stage::{GROUP, OFFERS, Stage, TABLES, soon};
 use bytes::{Buf, Bytes};
 use skein_catalog::geo::group::GeoGroup;
-use skein_cell::geo::GeoError;
-use skein_cell::{Cell, RequestError, TxStatus};
+use skein_cell::{RequestError, TxStatus};
 use skein_check::{Answer, Asked, Row};
+use skein_geo::{Geo, GeoError};
 use skein_model::system_tables::{CONFLICTS, DIVERGENT_WRITES};
 use skein_model::{Conflict, Origin, Pick, SiteId, TxClock};
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ pub struct Remains {
     pub divergent_writes: BTreeMap<(Origin, u64), Option<Bytes>>,
 }
 
-async fn rows(cell: &Cell, pick: Pick) -> Result<HeldRows, RequestError> {
+async fn rows(cell: &Geo, pick: Pick) -> Result<HeldRows, RequestError> {
     let mut rows = HeldRows::new();
     for table in TABLES {
         for row in scan(cell, table, pick).await?.1 {
@@ -48,7 +48,7 @@ async fn rows(cell: &Cell, pick: Pick) -> Result<HeldRows, RequestError> {
     Ok(rows)
 }
 
-async fn remains(cell: Cell, region: usize) -> Result<Remains, GeoError> {
+async fn remains(cell: Geo, region: usize) -> Result<Remains, GeoError> {
     let versions = match rows(&cell, Pick::Between).await {
         Err(RequestError::Gone { .. }) => None,
         versions => Some(versions?),

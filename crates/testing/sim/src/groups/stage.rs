@@ -9,8 +9,8 @@ use crate::tally::Tally;
 use crate::trace::Trace;
 use futures_util::future::LocalBoxFuture;
 use skein_backup::Snapshot;
-use skein_cell::Cell;
 use skein_check::History;
+use skein_geo::Geo;
 use skein_model::planted::{self, Bug};
 use skein_model::{CellId, SiteId, TableId, TxClock};
 use std::cell::{Cell as Slot, RefCell};
@@ -164,7 +164,7 @@ pub enum Act {
 }
 
 /// Work for a peer.
-type PeerJob = Box<dyn FnOnce(Cell) -> LocalBoxFuture<'static, ()>>;
+type PeerJob = Box<dyn FnOnce(Geo) -> LocalBoxFuture<'static, ()>>;
 
 /// What the story has done, as far as the checks depend on it. Moments are in µs of the run.
 #[derive(Default)]
@@ -310,7 +310,7 @@ impl Stage {
     pub async fn on<T: 'static, E: ToString>(
         &self,
         region: usize,
-        job: impl AsyncFnOnce(Cell) -> Result<T, E> + 'static,
+        job: impl AsyncFnOnce(Geo) -> Result<T, E> + 'static,
     ) -> Result<T, String> {
         self.on_one_of(self.regions[region].machines.clone(), job).await
     }
@@ -319,7 +319,7 @@ impl Stage {
     pub async fn on_one_of<T: 'static, E: ToString>(
         &self,
         machines: Range<usize>,
-        job: impl AsyncFnOnce(Cell) -> Result<T, E> + 'static,
+        job: impl AsyncFnOnce(Geo) -> Result<T, E> + 'static,
     ) -> Result<T, String> {
         let (sender, result) = oneshot::channel();
         let peers: Vec<_> = self.jobs.borrow().range(machines).map(|(_, it)| it.clone()).collect();
@@ -353,7 +353,7 @@ impl Stage {
         &self,
         what: &str,
         region: usize,
-        job: impl AsyncFnOnce(Cell) -> Result<T, E> + Clone + 'static,
+        job: impl AsyncFnOnce(Geo) -> Result<T, E> + Clone + 'static,
     ) -> Result<T, String> {
         let what = format!("{what} in {}", self.regions[region].name);
         self.trace.say(|| what.clone());

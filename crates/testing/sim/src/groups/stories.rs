@@ -9,7 +9,7 @@ use skein_api::alerts::AlertKind;
 use skein_api::geo::document::{GeoDocument, GeoMember, SharedTable};
 use skein_api::geo::status::{GeoStatus, NewWriter};
 use skein_backup::{Job, Target};
-use skein_cell::Cell;
+use skein_geo::Geo;
 use skein_model::{Cohort, TxClock, locked};
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -27,7 +27,9 @@ pub async fn tell(stage: &Stage) -> Result<(), String> {
         stage.until("an atlas", async || stage.put_atlas(region, *cohorts).await).await?;
         let schema = schema.clone();
         stage
-            .insist("a schema", region, async move |cell| cell.put_schema(&schema, None, soon()).await)
+            .insist("a schema", region, async move |cell| {
+                cell.admin().put_schema(&schema, None, soon()).await
+            })
             .await?;
     }
     for region in stage.living() {
@@ -73,7 +75,7 @@ impl Stage {
             if hosts.len() == 2 { [hosts[at % 2]].into() } else { hosts.iter().copied().collect() }
         };
         let atlas = (0..cohorts).map(|at| Cohort::Settled { hosts: of(at) }).collect();
-        self.on(region, async |cell| cell.put_atlas(atlas, None, soon()).await.map(drop)).await
+        self.on(region, async |cell| cell.admin().put_atlas(atlas, None, soon()).await.map(drop)).await
     }
 
     async fn admit_clients(&self, region: usize) -> Result<(), String> {
@@ -355,10 +357,11 @@ impl Stage {
         self.pause(1_000).await;
         self.facts.borrow_mut().away_from = Some(self.micros());
         let rng = Rng::new(self.draw(u64::MAX));
-        let back_up = async move |cell: Cell| {
+        let back_up = async move |cell: Geo| {
             let (target, rng, patience) = (Target::in_memory(), Mutex::new(rng), Duration::from_secs(2));
             let random = || locked(&rng).draw();
-            let job = Job { source: &cell, target: &target, random: &random, patience, progress: &|_| () };
+            let source = skein_backup::CellSource::new(skein_cell::Cell::clone(&cell));
+            let job = Job { source: &source, target: &target, random: &random, patience, progress: &|_| () };
             Box::pin(job.run(true)).await?;
             target.find("").await?.snapshot(None).await
         };
@@ -399,8 +402,9 @@ impl Stage {
                 is_right.then_some(()).ok_or_else(|| format!("{status:?}"))
             };
             self.until("one link to wait", waits).await?;
-            let alerts = async |cell: Cell| {
+            let alerts = async |cell: Geo| {
                 cell.alerts()
+                    .list()
                     .iter()
                     .find(|it| it.kind == AlertKind::CellClockAhead)
                     .map(drop)

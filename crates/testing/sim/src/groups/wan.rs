@@ -4,7 +4,7 @@ use crate::rng::Rng;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_api::geo::document::GeoMember;
-use skein_cell::geo::Links;
+use skein_geo::Links;
 use skein_model::locked;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};

@@ -7,6 +7,7 @@
 
 use super::{IndexQuery, index_keys_of};
 use crate::cell::Cell;
+use crate::rules::api::TxOutcome;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use skein_cohort::RequestError;
@@ -92,7 +93,7 @@ impl Cell {
             order: Order::Ascending,
             at: None,
         };
-        let (mut scan, mut is_taken) = (self.search(query, deadline).await?, false);
+        let (mut scan, mut is_taken) = (self.search_index(query, deadline).await?, false);
         let loses_index_key = |op: &RowOp| match &op.op {
             _ if op.or_skip => false,
             WriteOp::Update(value) => {
@@ -125,7 +126,7 @@ impl Cell {
         while Instant::now() < deadline {
             let reads: Vec<_> = keys
                 .iter()
-                .map(|key| self.boxed_read(UNIQUE_RESERVATIONS, key.clone(), None, deadline))
+                .map(|key| self.read_boxed(UNIQUE_RESERVATIONS, key.clone(), None, deadline))
                 .collect();
             let (mut ops, mut holders) = (Vec::new(), BTreeSet::new());
             for (key, read) in keys.iter().zip(try_join_all(reads).await?) {
@@ -146,7 +147,7 @@ impl Cell {
                 break;
             }
             // The outcome of this write tells nothing about the client's transaction.
-            match self.write_own(ops, deadline).await {
+            match self.write_ops(ops, deadline).await.map(TxOutcome::committed) {
                 Ok(Some(_)) => return Ok(()),
                 Ok(None) | Err(RequestError::Unknown { .. }) => {}
                 Err(error) => return Err(error),

@@ -14,9 +14,10 @@ use futures_util::future::BoxFuture;
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE};
 use http::{Response, StatusCode};
 use http_body::{Frame, SizeHint};
-use skein_cell::{Download, Permit, RequestError};
+use skein_cell::{Permit, RequestError};
 use skein_model::large::LargeManifest;
 use skein_model::{TxClock, Value};
+use skein_values::Download;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 

@@ -18,10 +18,10 @@ use bytes::Bytes;
 use http::header::{CACHE_CONTROL, HeaderName, HeaderValue, LOCATION};
 use http::{Response, StatusCode};
 use serde::{Deserialize, Serialize};
-use skein_cell::Upload;
 use skein_model::large::{CHUNK_BYTES, LARGE_BYTES_MAX, LargeManifest, UploadId};
 use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::{ContentType, RowOp, TxId, Value, WriteOp};
+use skein_values::Upload;
 
 const UPLOAD_OFFSET: HeaderName = HeaderName::from_static("upload-offset");
 const UPLOAD_COMPLETE: HeaderName = HeaderName::from_static("upload-complete");

@@ -12,11 +12,12 @@ use crate::http::ranges;
 use crate::http::request_body::{Pieces, RequestBody};
 use crate::state::view::View;
 use bytes::Bytes;
-use skein_cell::{ReadReply, Upload};
+use skein_cell::ReadReply;
 use skein_model::access::{Action, TableRef};
 use skein_model::large::{CHUNK_BYTES, Extent, LARGE_BYTES_MAX, LargeManifest};
 use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::{ContentType, Expect, Patch, PatchFault, Value};
+use skein_values::Upload;
 use std::ops::Range;
 use std::sync::Arc;
 

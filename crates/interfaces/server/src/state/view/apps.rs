@@ -27,7 +27,7 @@ impl<'a> View<'a> {
 
     pub(crate) fn all_apps(&self) -> Answer<Vec<Arc<App>>> {
         self.check(&Action::Observe)?;
-        Ok(self.state.cell.apps().apps.values().cloned().collect())
+        Ok(self.state.cell.state().apps.apps.values().cloned().collect())
     }
 
     pub(crate) async fn call_app(&self, request: CallRequest, deadline: Instant) -> Answer<Called> {

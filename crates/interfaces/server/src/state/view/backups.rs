@@ -2,9 +2,9 @@
 
 use super::View;
 use crate::http::problem::{Answer, Kind, Problem};
+use skein_backup::BackupStatus;
 use skein_backup::source::{Request, Response, Source, SourceError};
 use skein_catalog::backups::BackupSchedule;
-use skein_cell::BackupStatus;
 use skein_model::access::Action;
 use skein_model::{Expect, Transaction, TxClock};
 
@@ -15,12 +15,12 @@ impl View<'_> {
         if let Request::Rows { table, from, .. } = &request {
             self.audit_read(*table, &from.0, Some(None));
         }
-        Ok(self.state.cell.request(request).await)
+        Ok(skein_backup::CellSource::new(self.state.cell.clone()).request(request).await)
     }
 
     /// What the servers report about their targets.
     pub(crate) async fn backup_status(&self) -> Answer<Vec<BackupStatus>> {
-        Ok(self.state.cell.backup_status(self.deadline()).await?)
+        Ok(skein_backup::CellSource::new(self.state.cell.clone()).backup_status(self.deadline()).await?)
     }
 
     pub(crate) fn backup_schedule(&self) -> BackupSchedule {
@@ -29,7 +29,9 @@ impl View<'_> {
 
     pub(crate) async fn put_backup_schedule(&self, schedule: BackupSchedule) -> Answer<()> {
         self.check(&Action::Backup)?;
-        Ok(self.cell_for_user().put_backup_schedule(schedule, self.deadline()).await?)
+        Ok(skein_backup::CellSource::new(self.cell_for_user())
+            .put_backup_schedule(schedule, self.deadline())
+            .await?)
     }
 
     /// Whether a client that saw a row at this time may have seen writes that a restore has undone.

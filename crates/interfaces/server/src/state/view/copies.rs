@@ -9,8 +9,8 @@ use bytes::Bytes;
 use http::header::{HeaderName, HeaderValue, VARY};
 use http::{Response, StatusCode};
 use skein_catalog::geo::group::GeoGroup;
-use skein_cell::geo::{Arrival, CopiesPlan};
 use skein_cell::{ReadReply, RequestError};
+use skein_geo::{Arrival, CopiesPlan};
 use skein_model::access::{Action, TableRef};
 use skein_model::{CellId, KeyRange, Origin, RowOp, TableId, TxClock};
 use std::collections::BTreeSet;
@@ -127,7 +127,7 @@ impl View<'_> {
             Some((group.name.clone(), range.share.to_string()))
         };
         let Some((group, _)) = filling() else { return Ok(()) };
-        let status = self.state.cell.group_status(&group, Instant::now() + PROGRESS_WITHIN).await;
+        let status = self.state.geo.group_status(&group, Instant::now() + PROGRESS_WITHIN).await;
         // The status has brought the newest catalog.
         let Some((group, range)) = filling() else { return Ok(()) };
         let full_syncs = status.iter().flat_map(|status| &status.links).flat_map(|link| &link.full_syncs);
@@ -142,7 +142,7 @@ impl View<'_> {
     }
 
     async fn await_write(&self, keys: &[(TableId, KeyRange)], write: Origin, within: Duration) -> Answer<()> {
-        let cell = &self.state.cell;
+        let cell = &self.state.geo;
         if keys.is_empty() && write.site != cell.home().site {
             let detail = format!(
                 "The write {write} will not arrive, because these rows are in no group of this cell. Read without After."
@@ -176,7 +176,7 @@ impl View<'_> {
         reply: &ReadReply,
         headers: &RequestHeaders<'_>,
     ) -> Answer<GroupHeaders> {
-        let (cell, mut found) = (&self.state.cell, Vec::new());
+        let (cell, mut found) = (&self.state.geo, Vec::new());
         found.extend(cell.origin_of(table, key, reply).await?.and_then(|it| header(ORIGIN_TX_CLOCK, it)));
         if headers.prefers("lag") {
             let lag = cell.lag_of(table, key).await?;
@@ -204,14 +204,14 @@ impl View<'_> {
         for op in ops.iter().filter(|op| op.op.writes()) {
             self.check(&Action::Write(TableRef::Table(op.table), &op.key))?;
         }
-        Ok(Some(Box::new(GeoWrite(Some((self.state.cell.plan_copies(ops, wanted)?, within))))))
+        Ok(Some(Box::new(GeoWrite(Some((self.state.geo.plan_copies(ops, wanted)?, within))))))
     }
 
     /// Waits for the copies of a write that got this time, and completes its answer.
     pub(crate) async fn finish_write(&self, write: &GeoWrite, time: TxClock, response: &mut Response<Body>) {
         add_headers(response, self.describe_write(time));
         let Some((plan, within)) = &write.0 else { return };
-        let cell = &self.state.cell;
+        let cell = &self.state.geo;
         let report = tokio::select! {
             report = cell.await_copies(plan, time, Instant::now() + *within) => report,
             () = self.stopped() => cell.await_copies(plan, time, Instant::now()).await,
@@ -236,7 +236,7 @@ impl View<'_> {
     #[cold]
     pub(super) fn write_problem(&self, error: RequestError) -> Box<Problem> {
         let RequestError::WrittenElsewhere { group, writer } = &error else { return error.into() };
-        let member = self.state.cell.group(group).ok().and_then(|it| it.document.cells.get(writer).cloned());
+        let member = self.state.geo.group(group).ok().and_then(|it| it.document.cells.get(writer).cloned());
         let mut problem = Box::<Problem>::from(error);
         if let Some(member) = member {
             problem.detail.push_str(&format!(" It is at {}.", member.at.join(", ")));
@@ -248,7 +248,7 @@ impl View<'_> {
     /// For requests that write what a scan finds. In a copy, a scan that finds nothing would look
     /// like a success.
     pub(crate) async fn check_written_here(&self, table: TableId, keys: KeyRange) -> Answer<()> {
-        for group in self.state.cell.groups() {
+        for group in self.state.geo.groups() {
             let range = group.ranges.iter().find(|it| it.share.table == table && it.share.keys.covers(&keys));
             if let Some(writer) = range.and_then(|range| range.writer()).filter(|writer| *writer != group.me)
             {

@@ -3,14 +3,12 @@
 use super::{View, stored_id};
 use crate::http::problem::{Answer, Kind, Problem};
 use bytes::Bytes;
-use skein_backup::source::SavedChunk;
-use skein_cell::{
-    Download, IndexQuery, IndexScan, IndexState, ReadReply, RequestError, TxOutcome, Upload, UploadError,
-};
+use skein_cell::{IndexQuery, IndexScan, ReadReply, RequestError, TxOutcome};
 use skein_model::access::{Action, TableRef};
 use skein_model::index::Index;
-use skein_model::large::{LargeManifest, UploadId};
+use skein_model::large::{LargeManifest, SavedChunk, UploadId};
 use skein_model::{KeyRange, RowOp, TableId, Transaction, TxClock, TxId, Value};
+use skein_values::{Download, IndexState, Upload, UploadError};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -29,11 +27,14 @@ impl View<'_> {
     pub(crate) async fn query_index(&self, name: &str, query: IndexQuery) -> Answer<IndexScan> {
         self.check_range(query.table, b"", None).await?;
         self.check_not_undone([query.at])?;
-        self.state.cell.query_index(query, self.deadline()).await?.map_err(|state| {
-            let state = state.map_or_else(|| "is about to be built".to_owned(), |state| state.describe(true));
-            Problem::new(Kind::IndexBuilding, format!("The index {name} {state}. Try again later."))
-                .retry_after(Duration::from_secs(1))
-        })
+        skein_values::Values::new(self.state.cell.clone()).query_index(query, self.deadline()).await?.map_err(
+            |state| {
+                let state =
+                    state.map_or_else(|| "is about to be built".to_owned(), |state| state.describe(true));
+                Problem::new(Kind::IndexBuilding, format!("The index {name} {state}. Try again later."))
+                    .retry_after(Duration::from_secs(1))
+            },
+        )
     }
 
     /// How far the indexes of a table are.
@@ -42,7 +43,7 @@ impl View<'_> {
         table: TableId,
         deadline: Instant,
     ) -> Result<BTreeMap<Index, IndexState>, RequestError> {
-        self.state.cell.index_states(table, deadline).await
+        skein_values::Values::new(self.state.cell.clone()).index_states(table, deadline).await
     }
 
     /// Changes the schema, and then puts its indexes in force.
@@ -52,7 +53,7 @@ impl View<'_> {
     ) -> Answer<Result<T, E>> {
         let (before, changed) = (self.schema(), change.await);
         if changed.is_ok() && !(before.configs().is_empty() && self.schema().configs().is_empty()) {
-            self.state.cell.settle_indexes(Instant::now() + BUILT_WITHIN).await.map_err(|error| {
+            skein_values::Values::new(self.state.cell.clone()).settle_indexes(Instant::now() + BUILT_WITHIN).await.map_err(|error| {
                 let detail = format!(
                     "The schema has changed, but its indexes are not in force yet: {error}. The cell keeps trying, and \
                      `skein table list` shows them."
@@ -116,7 +117,11 @@ impl View<'_> {
         is_resumable: bool,
     ) -> Answer<Upload> {
         self.check_upload(table, key).await?;
-        Ok(self.state.cell.begin_upload(table, key.clone(), is_resumable)?)
+        Ok(skein_values::Values::new(self.state.cell.clone()).begin_upload(
+            table,
+            key.clone(),
+            is_resumable,
+        )?)
     }
 
     /// The name of the session that this user calls `id`. No other user can name it.
@@ -132,8 +137,13 @@ impl View<'_> {
         upload_of: fn(&Value) -> Option<UploadId>,
     ) -> Answer<Option<(Value, Option<Upload>)>> {
         self.check_upload(table, key).await?;
-        Ok(Box::pin(self.state.cell.resume_upload((table, key.clone()), name, upload_of, self.deadline()))
-            .await?)
+        Ok(Box::pin(skein_values::Values::new(self.state.cell.clone()).resume_upload(
+            (table, key.clone()),
+            name,
+            upload_of,
+            self.deadline(),
+        ))
+        .await?)
     }
 
     /// Reads bytes of a large value that [`View::read_row`] has returned.
@@ -144,7 +154,7 @@ impl View<'_> {
         manifest: LargeManifest,
         at: TxClock,
     ) -> Answer<Download> {
-        Ok(self.state.cell.download(table, key.clone(), manifest, at)?)
+        Ok(skein_values::Values::new(self.state.cell.clone()).download(table, key.clone(), manifest, at)?)
     }
 
     /// The present version of a row, for a user who may write it. This does not count as its use.
@@ -156,7 +166,7 @@ impl View<'_> {
     /// Stores a chunk from a backup.
     pub(crate) async fn restore_chunk(&self, table: TableId, chunk: SavedChunk) -> Answer<()> {
         self.check_upload(table, &chunk.key).await?;
-        Ok(Box::pin(self.state.cell.restore_chunk(table, chunk)).await?)
+        Ok(Box::pin(skein_values::Values::new(self.state.cell.clone()).restore_chunk(table, chunk)).await?)
     }
 
     /// The operations that keep the chunks of old large values, so that `ops` may write them again.
@@ -167,7 +177,7 @@ impl View<'_> {
         for op in &ops {
             self.check_upload(op.table, &op.key).await?;
         }
-        match self.state.cell.recover_chunks(&mut ops).await {
+        match skein_values::Values::new(self.state.cell.clone()).recover_chunks(&mut ops).await {
             Err(UploadError::Rows(RequestError::Gone { .. })) => Err(Problem::new(
                 Kind::HistoryGone,
                 "The cell no longer has the parts of a large value. Restore the table from a backup.",

@@ -19,19 +19,19 @@ impl View<'_> {
     ) -> Answer<CheckStep> {
         self.check(&Action::Access)?;
         Ok(match repairs {
-            true => self.state.cell.repair_group(name, request).await?,
-            false => self.state.cell.check_group(name, request).await?,
+            true => self.state.geo.repair_group(name, request).await?,
+            false => self.state.geo.check_group(name, request).await?,
         })
     }
 
     pub(crate) async fn sum_replicas(&self, name: &str, at: Option<TxClock>) -> Answer<PeerSums> {
         self.check(&Action::Access)?;
-        Ok(self.state.cell.sum_replicas(name, at).await?)
+        Ok(self.state.geo.sum_replicas(name, at).await?)
     }
 
     pub(crate) async fn allow_deletions(&self, name: &str) -> Answer<u64> {
         self.check(&Action::Access)?;
-        Ok(self.cell_for_user().allow_deletions(name, self.deadline()).await?)
+        Ok(self.state.geo.with(self.cell_for_user()).allow_deletions(name, self.deadline()).await?)
     }
 
     pub(crate) async fn group_conflicts(
@@ -40,7 +40,7 @@ impl View<'_> {
         from: Option<&str>,
     ) -> Answer<GeoListing<ListedConflict>> {
         self.check(&Action::Access)?;
-        Ok(self.state.cell.group_conflicts(name, from).await?)
+        Ok(self.state.geo.group_conflicts(name, from).await?)
     }
 
     pub(crate) async fn group_divergent_writes(
@@ -49,7 +49,7 @@ impl View<'_> {
         from: Option<&str>,
     ) -> Answer<GeoListing<ListedDivergentWrite>> {
         self.check(&Action::Access)?;
-        Ok(self.state.cell.group_divergent_writes(name, from).await?)
+        Ok(self.state.geo.group_divergent_writes(name, from).await?)
     }
 
     pub(crate) async fn decide_divergent_writes(
@@ -58,6 +58,6 @@ impl View<'_> {
         decision: DivergentWriteDecision,
     ) -> Answer<GeoListing<DecidedDivergentWrite>> {
         self.check(&Action::Access)?;
-        Ok(self.state.cell.decide_divergent_writes(name, decision).await?)
+        Ok(self.state.geo.decide_divergent_writes(name, decision).await?)
     }
 }

@@ -25,31 +25,31 @@ impl View<'_> {
     /// Answers another cell of a group.
     pub(crate) async fn answer_link(&self, name: &str, request: Bytes) -> Answer<Bytes> {
         self.check(&Action::Copy(name))?;
-        let answer = self.state.cell.answer_link(name, request).await;
+        let answer = self.state.geo.answer_link(name, request).await;
         // The user may have lost the right while it waited for changes.
         self.check(&Action::Copy(name))?;
         Ok(answer)
     }
 
     pub(crate) fn groups(&self) -> Vec<Arc<GeoGroup>> {
-        self.state.cell.groups()
+        self.state.geo.groups()
     }
 
     pub(crate) fn group(&self, name: &str) -> Answer<Arc<GeoGroup>> {
-        Ok(self.state.cell.group(name)?)
+        Ok(self.state.geo.group(name)?)
     }
 
     pub(crate) async fn group_status(&self, name: &str) -> Answer<GeoStatus> {
-        Ok(self.state.cell.group_status(name, self.deadline()).await?)
+        Ok(self.state.geo.group_status(name, self.deadline()).await?)
     }
 
     pub(crate) async fn group_routes(&self, name: &str) -> Answer<Vec<CellRoutes>> {
-        Ok(self.state.cell.group_routes(name, self.group_deadline()).await?)
+        Ok(self.state.geo.group_routes(name, self.group_deadline()).await?)
     }
 
     pub(crate) async fn plan_group(&self, name: &str, document: GeoDocument) -> Answer<GeoPlan> {
         self.check(&Action::Access)?;
-        Ok(self.state.cell.plan_group(name, document, Instant::now() + PATIENCE).await?)
+        Ok(self.state.geo.plan_group(name, document, Instant::now() + PATIENCE).await?)
     }
 
     pub(crate) async fn put_group(
@@ -59,12 +59,17 @@ impl View<'_> {
         if_version: Option<u64>,
     ) -> Answer<Arc<GeoGroup>> {
         self.check(&Action::Access)?;
-        Ok(self.cell_for_user().put_group(name, document, if_version, self.group_deadline()).await?)
+        Ok(self
+            .state
+            .geo
+            .with(self.cell_for_user())
+            .put_group(name, document, if_version, self.group_deadline())
+            .await?)
     }
 
     pub(crate) async fn remove_group(&self, name: &str) -> Answer<Option<Arc<GeoGroup>>> {
         self.check(&Action::Access)?;
-        Ok(self.cell_for_user().remove_group(name, self.deadline()).await?)
+        Ok(self.state.geo.with(self.cell_for_user()).remove_group(name, self.deadline()).await?)
     }
 
     pub(crate) async fn hand_over(
@@ -74,7 +79,12 @@ impl View<'_> {
         table: Option<TableId>,
     ) -> Answer<Vec<NewWriter>> {
         self.check(&Action::Operate)?;
-        Ok(self.cell_for_user().hand_over(name, to, table, self.group_deadline()).await?)
+        Ok(self
+            .state
+            .geo
+            .with(self.cell_for_user())
+            .hand_over(name, to, table, self.group_deadline())
+            .await?)
     }
 
     pub(crate) async fn take_over(
@@ -84,6 +94,11 @@ impl View<'_> {
         table: Option<TableId>,
     ) -> Answer<Vec<NewWriter>> {
         self.check(&Action::Operate)?;
-        Ok(self.cell_for_user().take_over(name, lost, table, self.group_deadline()).await?)
+        Ok(self
+            .state
+            .geo
+            .with(self.cell_for_user())
+            .take_over(name, lost, table, self.group_deadline())
+            .await?)
     }
 }

@@ -44,12 +44,12 @@ impl<'a> View<'a> {
 
     /// How long a durable write has lately taken on this peer.
     pub(crate) fn disk_delay(&self) -> Duration {
-        self.state.cell.disk_delay()
+        self.state.cell.monitor().disk_delay()
     }
 
     /// The metrics in the registry, in the text format of Prometheus.
     pub(crate) fn registered_metrics(&self) -> String {
-        self.state.cell.refresh_metrics();
+        self.state.cell.monitor().refresh_metrics();
         self.state.refresh_gauges();
         if let Some(bytes) = resident_bytes() {
             gauge!("skein_process_resident_bytes").set(bytes as f64);
@@ -88,7 +88,7 @@ impl<'a> View<'a> {
 
     /// The facts that are published about this host.
     pub(crate) fn facts(&self) -> BTreeMap<String, FactValue> {
-        self.state.cell.facts()
+        self.state.cell.monitor().facts()
     }
 
     pub(crate) fn publish_fact(
@@ -98,24 +98,24 @@ impl<'a> View<'a> {
         lasts: Option<Duration>,
     ) -> Answer<Result<(), FactError>> {
         self.check(&Action::Operate)?;
-        Ok(self.state.cell.publish_fact(name, value, lasts))
+        Ok(self.state.cell.monitor().publish_fact(name, value, lasts))
     }
 
     pub(crate) fn retract_fact(&self, name: &str) -> Answer<Result<(), FactError>> {
         self.check(&Action::Operate)?;
-        Ok(self.state.cell.retract_fact(name))
+        Ok(self.state.cell.monitor().retract_fact(name))
     }
 
     /// Asks all peers about their facts.
     pub(crate) async fn query(&self, question: query::Question) -> Answer<query::Answer> {
         self.check(&Action::Observe)?;
         let busy = || Problem::overloaded("This peer has too many open queries. Try again.", Duration::ZERO);
-        self.state.cell.query(question).await.ok_or_else(busy)
+        self.state.cell.monitor().query(question).await.ok_or_else(busy)
     }
 
     /// All known peers, including this one. Asks none of them.
     pub(crate) fn peers(&self) -> Vec<PeerStatus> {
-        self.state.cell.peers()
+        self.state.cell.monitor().peers()
     }
 
     /// Sends a request to the server of another peer.

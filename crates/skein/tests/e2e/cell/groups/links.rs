@@ -84,7 +84,7 @@ fn no_row_travels_between_different_releases_or_tables_with_different_ids() {
     has(&ended(0, &world.group("osl", &["apply", &world.file(&document)])), &["warning", why]);
     is_refused(&world, why);
     let refusal = ask(&osl.http, "POST", "/flock/groups/shop/link", &[], &[0, 0]).body;
-    assert!(skein_cell::geo::is_refusal(&refusal) && String::from_utf8_lossy(&refusal).contains(why));
+    assert!(skein_geo::is_refusal(&refusal) && String::from_utf8_lossy(&refusal).contains(why));
 
     let (file, both) = (world.file(&world.document()), format!("{},{}", ams.admin, osl.admin));
     let ids = "table orders has the ID 0x0000000000000001 in ams and 0x0000000000000007 in osl";

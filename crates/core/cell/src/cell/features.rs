@@ -1,0 +1,106 @@
+//! What features need from a peer besides rows: slices, clocks, alerts, jobs and peer services.
+
+use crate::cell::Cell;
+use crate::peer::alerts::Alerts;
+use crate::peer::registry::PeerRequest;
+use crate::peer::stopping::stopped;
+use crate::rules::wire::Service;
+use crate::tasks::runner::{Job, OnStop};
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use skein_cohort::{EventArrivals, RequestError};
+use skein_model::{HostId, RaftGroupId, Retain, Slice, TxClock, locked};
+use skein_transport::CallError;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Rows of a cohort that this peer leads. Another term or another number of slices gives another
+/// value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LedSlice {
+    /// The rows.
+    pub slice: Slice,
+    group: RaftGroupId,
+    term: u64,
+}
+
+impl Cell {
+    /// The slices of all cohorts.
+    pub fn slices(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Slice>, RequestError>> {
+        Box::pin(async move {
+            let routes = self.peer.router.routes(deadline).await?;
+            (0..routes.len()).map(|part| Ok(routes.place(part)?.slice)).collect()
+        })
+    }
+
+    /// The slices that this peer leads.
+    pub fn led_slices(&self) -> Vec<LedSlice> {
+        let routes = self.peer.routes.borrow().clone();
+        let led = |part| {
+            let role = Some(*routes.local(part)?.leader().borrow()).filter(|role| role.leading)?;
+            let place = routes.place(part).ok()?;
+            Some(LedSlice { slice: place.slice, group: place.group, term: role.term })
+        };
+        (0..routes.len()).filter_map(led).collect()
+    }
+
+    /// The events that are written to a slice from now on. `None` if its replica has gone.
+    pub fn event_arrivals(&self, led: LedSlice) -> Option<EventArrivals> {
+        Some(self.peer.router.replica(led.group)?.event_arrivals(led.slice))
+    }
+
+    /// The latest timestamp of a slice that is certain to be `age` old, even if wall clocks have
+    /// jumped. Zero if there is none. History is removed on the same evidence.
+    pub fn older_than(&self, led: LedSlice, age: Duration) -> TxClock {
+        let (retain, clock) = (Retain::Micros(age.as_micros() as u64), self.peer.clocks.settled());
+        let ages = locked(&self.peer.ages);
+        ages.get(&led.group).map_or(TxClock::ZERO, |ages| ages.oldest_readable(retain, clock, Instant::now()))
+    }
+
+    /// The alerts that are present on this peer.
+    pub fn alerts(&self) -> &Alerts {
+        &self.peer.alerts
+    }
+
+    /// Returns when the peer shuts down.
+    pub async fn stopped(&self) {
+        stopped(&mut self.peer.stopping.subscribe()).await;
+    }
+
+    /// Runs a job in the background until the peer stops. All peers start the same jobs.
+    pub fn start_job(&self, job: impl Job) {
+        self.peer.start_job(job, OnStop::Cancel);
+    }
+
+    /// Sets the function that answers [`Cell::ask`] on this peer. Only the first call for a service
+    /// counts. The function must not keep the cell alive.
+    pub fn serve(
+        &self,
+        service: Service,
+        handler: impl Fn(PeerRequest) -> BoxFuture<'static, Bytes> + Send + Sync + 'static,
+    ) {
+        self.peer.services.register(service, Box::new(move |request| Box::pin(handler(request).map(Ok))));
+    }
+
+    /// Sends a request to a service on another peer. The error tells whether it may have arrived.
+    pub fn ask(
+        &self,
+        service: Service,
+        host: HostId,
+        body: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Bytes, CallError>> {
+        Box::pin(self.peer.client.request(host, service, body, deadline))
+    }
+
+    /// The wall clock. Unlike [`Cell::now`], which on a follower is seconds ahead, it suits timers.
+    pub fn wall(&self) -> TxClock {
+        TxClock(self.peer.wall())
+    }
+
+    /// A random number. It is not fit for secrets.
+    pub fn random_u64(&self) -> u64 {
+        self.peer.random_u64()
+    }
+}

@@ -1,0 +1,239 @@
+//! The cell as the source of backups. `docs/internals/backups.md` tells how they work.
+
+use crate::block;
+use crate::source::{Cut, Page, Request, Response, Source, SourceError};
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join};
+use skein_catalog::backups::{BackupChange, BackupSchedule};
+use skein_catalog::{CatalogError, Command, Freshness};
+use skein_cell::{Cell, ScanRequest, ScanWindow, TxOutcome, step_deadline};
+use skein_cohort::RequestError;
+use skein_model::apps::APP_TABLES;
+use skein_model::system_tables::{BACKUPS, CATALOG_KEYS, OUTCOMES};
+use skein_model::{Expect, Marker, Pick, RowOp, TableId, TxClock, Window, WriteOp};
+use skein_storage::rows::ScanRow;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A page ends when it has this many bytes before compression.
+const PAGE_BYTES: u64 = 8 << 20;
+/// A page of outcomes ends after this time. Its scan may pass many records that backups leave out.
+const PAGE_WITHIN: Duration = Duration::from_secs(1);
+/// How many bytes are read while the previous ones are compressed.
+pub(crate) const CHUNK_BYTES: usize = 256 << 10;
+/// The longest life of a pin.
+pub(crate) const PIN_LASTS_MAX: Duration = Duration::from_secs(3 * 86_400);
+
+/// A [`Cell`] as the [`Source`] of backups.
+pub struct CellSource {
+    cell: Cell,
+}
+
+impl std::ops::Deref for CellSource {
+    type Target = Cell;
+
+    fn deref(&self) -> &Cell {
+        &self.cell
+    }
+}
+
+impl Source for CellSource {
+    fn request(&self, request: Request) -> BoxFuture<'_, Result<Response, SourceError>> {
+        Box::pin(async move {
+            let until =
+                if let Request::Rows { window, .. } = &request { window.until } else { TxClock::ZERO };
+            let answer = self.answer_backup(request).await;
+            if let Err(RequestError::TableDropped { table }) = answer
+                && let Ok(Some(dropped)) = self.dropped_table(table, step_deadline()).await
+                && dropped.time <= until
+            {
+                return Err(SourceError::Dropped(dropped.time));
+            }
+            answer.map_err(|error| match error {
+                RequestError::Gone { .. } => SourceError::Gone,
+                RequestError::Full { .. }
+                | RequestError::Damaged { .. }
+                | RequestError::MemoryTable { .. } => SourceError::Refused(error.to_string()),
+                _ => SourceError::Unavailable(error.to_string()),
+            })
+        })
+    }
+}
+
+impl CellSource {
+    /// Wraps a handle on a cell.
+    pub fn new(cell: Cell) -> CellSource {
+        CellSource { cell }
+    }
+
+    /// Replaces the schedule of backups.
+    pub fn put_backup_schedule(
+        &self,
+        schedule: BackupSchedule,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), CatalogError>> {
+        Box::pin(async move { self.change_backups(BackupChange::Schedule(schedule), deadline).await })
+    }
+
+    async fn change_backups(&self, change: BackupChange, deadline: Instant) -> Result<(), CatalogError> {
+        self.change_catalog(Command::Backups(change), deadline).await.map(drop)
+    }
+
+    async fn answer_backup(&self, request: Request) -> Result<Response, RequestError> {
+        let key = |number: u64| Bytes::from(format!("written/{number:016x}"));
+        Ok(match request {
+            Request::Cut => Response::Cut(self.cut().await?),
+            Request::Rows { table: CATALOG_KEYS, .. } => Response::Rows(self.page_of_keys().await?),
+            Request::Rows { table: OUTCOMES, window, from, urgent } => {
+                Response::Rows(self.page_of_outcomes(window, from.0, urgent).await?)
+            }
+            Request::Rows { table, window, from, urgent } => {
+                Response::Rows(self.page(table, window, from, urgent).await?)
+            }
+            Request::Pin { holder, time, lasting } => {
+                let now = self.now();
+                let ends = TxClock(now.0.saturating_add(lasting.min(PIN_LASTS_MAX).as_micros() as u64));
+                self.change_backups(BackupChange::Pin { holder, time, ends, now }, step_deadline()).await?;
+                Response::Yes(true)
+            }
+            Request::Remember(number, remembers) => {
+                let op = if remembers { WriteOp::Update(Marker::value()) } else { WriteOp::Delete };
+                Response::Yes(self.note(key(number), op, None).await? == Some(true))
+            }
+            Request::Remembers(number) => Response::Yes(
+                self.read_boxed(BACKUPS, key(number), None, step_deadline()).await?.value.is_some(),
+            ),
+        })
+    }
+
+    /// Writes a row of [`BACKUPS`]. Returns whether its condition held; `None` on a full disk.
+    pub(crate) async fn note(
+        &self,
+        key: Bytes,
+        op: WriteOp,
+        condition: Option<TxClock>,
+    ) -> Result<Option<bool>, RequestError> {
+        let op =
+            RowOp { expect: Vec::from_iter(condition.map(Expect::NotAfter)), ..RowOp::new(BACKUPS, key, op) };
+        match self.write_ops(vec![op], step_deadline()).await {
+            Err(RequestError::Full { .. }) => Ok(None),
+            outcome => Ok(Some(matches!(outcome?, TxOutcome::Committed(_)))),
+        }
+    }
+
+    async fn cut(&self) -> Result<Cut, RequestError> {
+        let deadline = step_deadline();
+        let time = self.scan(ScanRequest::keys(BACKUPS, Bytes::new(), None), deadline).await?.until();
+        // Read afterwards, the catalog knows every table and every author of that time.
+        let state = self.catalog().read_linearizable(deadline).await?;
+        let stored = self.monitor().stored_tables(time, deadline).await?;
+        let tables: BTreeSet<TableId> =
+            state.schema.tables().map(|(_, table)| table.id).chain(stored).collect();
+        let is_backed_up = |id: TableId| !id.is_reserved() && state.schema.is_backed_up(id);
+        Ok(Cut {
+            cell: format!("{}-{}", self.cell(), state.bootstrap_id.ok_or(RequestError::NoAtlas)?),
+            time,
+            schema: state.schema.text().to_owned(),
+            tables: tables
+                .into_iter()
+                .filter(|id| is_backed_up(id.owner_of_chunks().unwrap_or(*id)))
+                .chain(APP_TABLES.into_iter().filter(|_| state.apps.version != 0))
+                .collect::<BTreeSet<_>>()
+                .into_iter()
+                .collect(),
+            schema_version: state.schema_version,
+            authors: state.access.authors(),
+            cohorts: state.atlas.cohorts.len(),
+            restored: state.backups.restored.as_ref().map(|restored| (restored.from.clone(), restored.start)),
+            groups: state.geo.tables(),
+        })
+    }
+
+    async fn page(
+        &self,
+        table: TableId,
+        window: Window,
+        (key, time): (Bytes, TxClock),
+        urgent: bool,
+    ) -> Result<Page, RequestError> {
+        let request = ScanRequest { time, ..scan_of(table, window, key) };
+        let (mut scan, mut page) = (self.scan(request, step_deadline()).await?, Page::default());
+        let mut rows = scan.next(usize::MAX, CHUNK_BYTES).await?;
+        while let Some(first) = rows.first() {
+            if PAGE_BYTES <= page.digest.bytes {
+                let time = if window.pick == Pick::Latest { TxClock::MAX } else { first.time };
+                page.next = Some((Bytes::copy_from_slice(&first.key), time));
+                break;
+            }
+            let (added, more) = join(add_to(&mut page, rows), scan.next(usize::MAX, CHUNK_BYTES)).await;
+            self.yield_to_writers(added?, urgent).await;
+            rows = more?;
+        }
+        Ok(page)
+    }
+
+    async fn page_of_outcomes(&self, window: Window, key: Bytes, urgent: bool) -> Result<Page, RequestError> {
+        let mut scan = self.scan(scan_of(OUTCOMES, window, key.clone()), step_deadline()).await?;
+        let (mut page, ends) = (Page::default(), Instant::now() + PAGE_WITHIN);
+        loop {
+            if let Ok(rows) = tokio::time::timeout(PAGE_WITHIN, scan.next(usize::MAX, CHUNK_BYTES)).await {
+                let mut rows = rows?;
+                if rows.is_empty() {
+                    return Ok(page);
+                }
+                // Each participant has a record. Readers ignore the repeats that remain.
+                rows.dedup();
+                self.yield_to_writers(add_to(&mut page, rows).await?, urgent).await;
+            }
+            if (PAGE_BYTES <= page.digest.bytes || ends <= Instant::now())
+                && let Some(next) = scan.position().filter(|next| key < *next)
+            {
+                return Ok(Page { next: Some((Bytes::copy_from_slice(&next), TxClock::MAX)), ..page });
+            }
+        }
+    }
+
+    /// Pauses after so many bytes were read, for as long as writers need it.
+    async fn yield_to_writers(&self, bytes: usize, urgent: bool) {
+        if !urgent {
+            self.throttle(bytes, 0).await;
+        }
+    }
+
+    async fn page_of_keys(&self) -> Result<Page, RequestError> {
+        let (mut page, mut after) = (Page::default(), None::<String>);
+        loop {
+            let keys = self
+                .catalog()
+                .list_keys("", after.as_deref(), 1000, Freshness::Linearizable, step_deadline())
+                .await?;
+            let Some((last, _)) = keys.last() else { return Ok(page) };
+            after = Some(last.clone());
+            let rows = keys.into_iter().map(|(key, entry)| ScanRow {
+                key: key.into(),
+                time: TxClock::ZERO,
+                value: Some(entry.value),
+                info: Default::default(),
+            });
+            add_to(&mut page, rows.collect()).await?;
+        }
+    }
+}
+
+fn scan_of(table: TableId, window: Window, key: Bytes) -> ScanRequest {
+    let window = ScanWindow { pick: window.pick, since: window.since, until: Some(window.until) };
+    ScanRequest { window, keys_only: false, ..ScanRequest::keys(table, key, None) }
+}
+
+/// Compresses versions into a page. Returns their size before compression.
+async fn add_to(page: &mut Page, rows: Vec<ScanRow>) -> Result<usize, RequestError> {
+    page.last_key = rows.last().map(|row| Bytes::copy_from_slice(&row.key)).unwrap_or_default();
+    let encoded =
+        skein_storage::blocking(move || block::encode(&rows)).await.map_err(std::io::Error::from).flatten();
+    let (blocks, digest) =
+        encoded.map_err(|error| RequestError::overloaded(format!("cannot compress rows: {error}")))?;
+    page.blocks.extend(blocks);
+    page.digest += digest;
+    Ok(digest.bytes as usize)
+}

@@ -1,0 +1,434 @@
+//! Finds the rows in which two cells differ, with little traffic. `docs/internals/repair.md` tells
+//! how.
+
+use super::listings::{DivergentWriteEntry, ListPage};
+use super::messages::at_most;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use skein_api::geo::checks::DifferenceKind;
+use skein_catalog::geo::watermarks::Watermarks;
+use skein_model::{Conflict, ContentType, KeyRange, Lifetime, Origin, TxClock, Value};
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::Hasher;
+
+/// About this many rows share a bucket.
+const BUCKET_ROWS: usize = 100;
+/// The most buckets of a span.
+pub(crate) const BUCKETS_MAX: usize = 1 << 10;
+/// The most versions in a span of the cell that asks.
+pub(crate) const SPAN_ROWS: usize = 100_000;
+
+/// What a check or a listing asks another cell.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum CheckQuestion {
+    /// Why the range at this position cannot be compared now, if there is a reason.
+    Obstacle(usize),
+    /// The sums of the buckets of a span, unless the whole span has this sum.
+    Sums { span: SpanWanted, sum: u64 },
+    /// How some buckets differ from those of the sender.
+    Buckets {
+        span: SpanWanted,
+        #[serde(deserialize_with = "of_one_span")]
+        known: Fingerprints,
+    },
+    /// Whether a range still has all tombstones after this time.
+    Remembers { range: usize, since: TxClock },
+    /// Conflicts, from a key of their table on.
+    Conflicts(Bytes),
+    /// The number of conflicts from this time on.
+    ConflictsSince(TxClock),
+    /// Divergent writes and notes about them, by the part of their keys after the group's name.
+    DivergentWrites { keys: KeyRange, with_values: bool },
+}
+
+/// The answer to the [`CheckQuestion`] of the same name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum CheckAnswer {
+    Obstacle(Option<String>),
+    Sums { extent: SpanExtent, sums: Vec<[u8; 4]> },
+    Buckets { extent: SpanExtent, difference: BucketDifference },
+    Remembers(bool),
+    Conflicts(ListPage<Conflict>),
+    ConflictsSince(u64),
+    DivergentWrites(ListPage<DivergentWriteEntry>),
+}
+
+/// For some buckets, 32 bits of the hash of each row. Arrays take less room than numbers.
+pub(crate) type Fingerprints = BTreeMap<usize, BTreeSet<[u8; 4]>>;
+
+/// Refuses more fingerprints than a span has. In memory they take many times their bytes.
+fn of_one_span<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Fingerprints, D::Error> {
+    let buckets: Vec<(usize, Vec<[u8; 4]>)> = at_most(BUCKETS_MAX, from)?;
+    if SPAN_ROWS < buckets.iter().map(|(_, prints)| prints.len()).sum() {
+        return Err(serde::de::Error::custom("more fingerprints than a span has rows"));
+    }
+    Ok(buckets.into_iter().map(|(bucket, prints)| (bucket, prints.into_iter().collect())).collect())
+}
+
+/// Consecutive keys of a range, and how to read them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SpanWanted {
+    pub(crate) range: usize,
+    pub(crate) keys: KeyRange,
+    pub(crate) at: TxClock,
+    pub(crate) rows_max: usize,
+    pub(crate) buckets: usize,
+    pub(crate) hashing: RowHashing,
+}
+
+/// What a cell has read of a span.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SpanExtent {
+    /// The key before which it has stopped early.
+    pub(crate) stop: Option<Bytes>,
+    pub(crate) sum: u64,
+}
+
+/// The rows of some buckets that only one of the cells has.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BucketDifference {
+    /// Those of the cell that answers.
+    extra: Vec<(Bytes, SeenVersion)>,
+    /// Those of the cell that asks.
+    #[serde(deserialize_with = "of_one_span")]
+    lacking: Fingerprints,
+}
+
+/// How both cells hash their rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RowHashing {
+    /// Random, so that clients cannot choose rows whose hashes cancel out.
+    pub(crate) secret: [u64; 2],
+    /// Whether values count.
+    pub(crate) deep: bool,
+    /// Values that expire up to this time count as deleted. It is the later of the two cuts,
+    /// because each cell deletes expired values on its own.
+    pub(crate) live_at: TxClock,
+}
+
+/// The newest version of a row in one cell.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SeenVersion {
+    pub(crate) origin: Origin,
+    /// `None` for a deletion, and for a value that has expired.
+    pub(crate) hash: Option<u64>,
+}
+
+impl RowHashing {
+    /// Hashes a version.
+    pub(crate) fn see(
+        &self,
+        key: &[u8],
+        origin: Origin,
+        value: Option<&Value>,
+        lifetime: Option<Lifetime>,
+    ) -> SeenVersion {
+        let value = value.filter(|_| lifetime.is_none_or(|it| self.live_at < it.end(origin.time)));
+        let hash = value.map(|value| {
+            #[expect(deprecated, reason = "its successor takes no key, and may change between releases")]
+            let mut hasher = std::hash::SipHasher::new_with_keys(self.secret[0], self.secret[1]);
+            let lifetime = lifetime.map_or(0, Lifetime::to_bits);
+            let sizes = (key.len() as u64) << 32 | u64::from(lifetime);
+            hasher.write([origin.time.0, origin.site.0, sizes].map(u64::to_le_bytes).as_flattened());
+            hasher.write(key);
+            if self.deep {
+                if let ContentType::Other(name) | ContentType::Large(name) = &value.content_type {
+                    hasher.write(name.as_bytes());
+                }
+                hasher.write(&[0xFF]);
+                hasher.write(&value.bytes);
+            }
+            hasher.finish()
+        });
+        SeenVersion { origin, hash }
+    }
+}
+
+/// The versions of consecutive keys. It copies the keys, so that it pins no blocks of the store.
+#[derive(Debug, Default)]
+pub(crate) struct KeySpan {
+    keys: Vec<u8>,
+    /// Each with the place of its key.
+    rows: Vec<(std::ops::Range<u32>, SeenVersion)>,
+    /// The key before which it ends, if that is earlier than wanted.
+    pub(crate) stop: Option<Bytes>,
+}
+
+/// A row that may differ.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SuspectRow {
+    pub(crate) key: Bytes,
+    pub(crate) own: Option<SeenVersion>,
+    /// `None` if it is not known yet.
+    pub(crate) theirs: Option<SeenVersion>,
+}
+
+fn fingerprint(hash: u64, buckets: usize) -> (usize, [u8; 4]) {
+    ((hash >> 32) as usize % buckets, (hash as u32).to_le_bytes())
+}
+
+impl KeySpan {
+    /// Adds the row with the next higher key.
+    pub(crate) fn push(&mut self, key: &[u8], version: SeenVersion) {
+        let start = self.keys.len() as u32;
+        self.keys.extend_from_slice(key);
+        self.rows.push((start..self.keys.len() as u32, version));
+    }
+
+    /// The number of versions, and the bytes of their keys.
+    pub(crate) fn size(&self) -> (usize, usize) {
+        (self.rows.len(), self.keys.len())
+    }
+
+    fn key(&self, place: &std::ops::Range<u32>) -> &[u8] {
+        &self.keys[place.start as usize..place.end as usize]
+    }
+
+    fn before(&self, key: &[u8]) -> usize {
+        self.rows.partition_point(|(place, _)| self.key(place) < key)
+    }
+
+    /// The rows with values, and their hashes.
+    fn live(&self) -> impl Iterator<Item = (&[u8], SeenVersion, u64)> {
+        self.rows.iter().filter_map(|(place, version)| Some((self.key(place), *version, version.hash?)))
+    }
+
+    /// The number of rows with values among these keys.
+    pub(crate) fn count(&self, from: &[u8], end: Option<&Bytes>) -> u64 {
+        let rows = &self.rows[self.before(from)..end.map_or(self.rows.len(), |end| self.before(end))];
+        rows.iter().filter(|(_, version)| version.hash.is_some()).count() as u64
+    }
+
+    /// Ends the span where the other cell has stopped.
+    pub(crate) fn shorten(&mut self, stop: Option<Bytes>) {
+        if let Some(stop) = stop {
+            self.rows.truncate(self.before(&stop));
+            self.stop = Some(stop);
+        }
+    }
+
+    /// Its end and its sum.
+    pub(crate) fn extent(&self) -> SpanExtent {
+        let sum = self.rows.iter().filter_map(|(_, version)| version.hash).fold(0, u64::wrapping_add);
+        SpanExtent { stop: self.stop.clone(), sum }
+    }
+
+    /// The number of buckets that suits its size.
+    pub(crate) fn buckets(&self) -> usize {
+        (self.rows.len() / BUCKET_ROWS).clamp(1, BUCKETS_MAX)
+    }
+
+    /// The sum of the fingerprints in each bucket.
+    pub(crate) fn sums(&self, buckets: usize) -> Vec<[u8; 4]> {
+        let mut sums = vec![0u32; buckets];
+        for (bucket, print) in self.live().map(|(.., hash)| fingerprint(hash, buckets)) {
+            sums[bucket] = sums[bucket].wrapping_add(u32::from_le_bytes(print));
+        }
+        sums.into_iter().map(u32::to_le_bytes).collect()
+    }
+
+    /// The fingerprints of the buckets that have other sums in the other cell.
+    pub(crate) fn fingerprints(&self, theirs: &[[u8; 4]]) -> Fingerprints {
+        let own = self.sums(theirs.len());
+        let differing = (0..own.len()).filter(|bucket| own[*bucket] != theirs[*bucket]);
+        let mut known: Fingerprints = differing.map(|bucket| (bucket, BTreeSet::new())).collect();
+        for (bucket, print) in self.live().map(|(.., hash)| fingerprint(hash, own.len())) {
+            if let Some(prints) = known.get_mut(&bucket) {
+                prints.insert(print);
+            }
+        }
+        known
+    }
+
+    /// Compares some buckets with the fingerprints of the cell that asks.
+    pub(crate) fn difference(&self, buckets: usize, known: &Fingerprints) -> BucketDifference {
+        let (mut extra, mut lacking) = (Vec::new(), known.clone());
+        for (key, version, hash) in self.live() {
+            let (bucket, print) = fingerprint(hash, buckets);
+            if lacking.get_mut(&bucket).is_some_and(|prints| !prints.remove(&print)) {
+                extra.push((Bytes::copy_from_slice(key), version));
+            }
+        }
+        lacking.retain(|_, prints| !prints.is_empty());
+        BucketDifference { extra, lacking }
+    }
+
+    /// The rows that have different hashes in the two cells, by key. `None` if they do not explain
+    /// the other cell's sum, because two fingerprints have collided.
+    pub(crate) fn suspects(
+        &self,
+        buckets: usize,
+        difference: BucketDifference,
+        their_sum: u64,
+    ) -> Option<Vec<SuspectRow>> {
+        let (mut sum, mut suspects) = (0u64, Vec::new());
+        for (key, theirs) in difference.extra {
+            sum = sum.wrapping_add(theirs.hash?);
+            let own = self.rows.get(self.before(&key)).filter(|(place, _)| self.key(place) == key);
+            suspects.push(SuspectRow { own: own.map(|(_, own)| *own), theirs: Some(theirs), key });
+        }
+        for (key, own, hash) in self.live() {
+            let (bucket, print) = fingerprint(hash, buckets);
+            if difference.lacking.get(&bucket).is_some_and(|prints| prints.contains(&print)) {
+                suspects.push(SuspectRow { key: Bytes::copy_from_slice(key), own: Some(own), theirs: None });
+            } else {
+                sum = sum.wrapping_add(hash);
+            }
+        }
+        // The sort is stable, so the entry with both versions stays.
+        suspects.sort_by(|a, b| a.key.cmp(&b.key));
+        suspects.dedup_by(|a, b| a.key == b.key);
+        (sum == their_sum).then_some(suspects)
+    }
+}
+
+/// The result of comparing one row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RowVerdict {
+    Same,
+    /// One of its versions is on its way to the other cell.
+    InTransit,
+    Differs(DifferenceKind),
+}
+
+/// The watermarks of a range in this cell and in the other one, each at its cut.
+#[derive(Debug, Clone)]
+pub(crate) struct BothMarks {
+    pub(crate) own: Watermarks,
+    pub(crate) theirs: Watermarks,
+}
+
+impl BothMarks {
+    /// Compares the versions of a row.
+    pub(crate) fn judge(&self, own: Option<SeenVersion>, theirs: Option<SeenVersion>) -> RowVerdict {
+        let is_common = |it: &SeenVersion| self.own.cover(it.origin) && self.theirs.cover(it.origin);
+        let rank = |it: SeenVersion| (it.origin, it.hash.is_none());
+        RowVerdict::Differs(match (own, theirs) {
+            _ if own.and_then(|it| it.hash) == theirs.and_then(|it| it.hash) => return RowVerdict::Same,
+            _ if own.map(rank) == theirs.map(rank) => DifferenceKind::Damaged,
+            _ if !own.iter().chain(&theirs).all(is_common) => return RowVerdict::InTransit,
+            (None, _) => DifferenceKind::MissingHere,
+            (_, None) => DifferenceKind::MissingThere,
+            _ if own.map(rank) < theirs.map(rank) => DifferenceKind::OlderHere,
+            _ => DifferenceKind::OlderThere,
+        })
+    }
+}
+
+/// The time after which a cell with the watermarks `ahead` may have deletions that one with
+/// `behind` has not received. A row that the first cell lacks is lost only if that cell still has
+/// all tombstones after this time.
+pub(crate) fn unsent_after(ahead: &Watermarks, behind: &Watermarks) -> Option<TxClock> {
+    ahead.0.iter().filter(|(site, time)| behind.of(**site) < **time).map(|(site, _)| behind.of(*site)).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rules::messages::{QUESTION_BYTES_MAX, pack, unpack};
+    use proptest::prelude::*;
+    use skein_api::geo::checks::DifferenceKind::*;
+    use skein_model::SiteId;
+
+    const HASHING: RowHashing = RowHashing { secret: [1, 2], deep: true, live_at: TxClock(5_000_000) };
+
+    fn see(key: &[u8], time: u64, value: Option<&'static str>) -> SeenVersion {
+        let value = value.map(|it| Value { content_type: ContentType::Json, bytes: it.into() });
+        HASHING.see(key, Origin { time: TxClock(time), site: SiteId(1) }, value.as_ref(), None)
+    }
+
+    /// Rows by number, each with its time and whether it has a value.
+    fn span(rows: impl IntoIterator<Item = (u32, (u64, bool))>) -> KeySpan {
+        let mut span = KeySpan::default();
+        for (key, (time, is_live)) in rows {
+            span.push(&key.to_be_bytes(), see(&key.to_be_bytes(), time, is_live.then_some("1")));
+        }
+        span
+    }
+
+    /// The keys of the suspects, and the bytes that travel.
+    fn exchange(own: &KeySpan, theirs: &KeySpan) -> (Vec<Bytes>, usize) {
+        let sums = theirs.sums(own.buckets());
+        let known = own.fingerprints(&sums);
+        let difference = theirs.difference(sums.len(), &known);
+        let bytes = pack(&sums).len() + pack(&known).len() + pack(&difference).len();
+        let sum = theirs.extent().sum;
+        assert_eq!(own.suspects(sums.len(), difference.clone(), sum ^ 1), None);
+        (own.suspects(sums.len(), difference, sum).unwrap().into_iter().map(|it| it.key).collect(), bytes)
+    }
+
+    proptest! {
+        #[test]
+        fn exactly_the_rows_with_other_values_are_suspects(
+            base in prop::collection::btree_map(0..600u32, (1..3u64, any::<bool>()), 0..500),
+            changes in prop::collection::btree_map(0..600u32, prop::option::of((1..3u64, any::<bool>())), 0..20),
+        ) {
+            let mut other = base.clone();
+            for (key, change) in changes {
+                _ = match change {
+                    Some(version) => other.insert(key, version),
+                    None => other.remove(&key),
+                };
+            }
+            let differs = |key: &u32| base.get(key).filter(|it| it.1) != other.get(key).filter(|it| it.1);
+            let expected: Vec<Bytes> = (0..600).filter(differs).map(|it| it.to_be_bytes().to_vec().into()).collect();
+            prop_assert_eq!(exchange(&span(base), &span(other)).0, expected);
+        }
+    }
+
+    /// A hundred million rows are a thousand such spans.
+    #[test]
+    fn ten_differences_in_a_full_span_cost_less_than_14_kb() {
+        let rows =
+            |changed| (0..100_000).map(move |key| (key, (if key % 10_000 == 7 { changed } else { 1 }, true)));
+        let (suspects, bytes) = exchange(&span(rows(1)), &span(rows(2)));
+        assert_eq!(suspects.len(), 10);
+        assert!(bytes < 14_000, "{bytes}");
+    }
+
+    #[test]
+    fn a_question_with_more_fingerprints_than_a_span_has_is_refused() {
+        let is_decoded = |buckets: usize, prints: u32| {
+            let known = (0..buckets).map(|it| (it, (0..prints).map(u32::to_le_bytes).collect())).collect();
+            let (keys, at) = (KeyRange::ALL, TxClock(1));
+            let span = SpanWanted { range: 0, keys, at, rows_max: 1, buckets: 1, hashing: HASHING };
+            let question = CheckQuestion::Buckets { span, known };
+            unpack(&pack(&question), QUESTION_BYTES_MAX) == Ok(question)
+        };
+        assert!(is_decoded(BUCKETS_MAX, 1) && is_decoded(1_000, 100));
+        assert!(!is_decoded(BUCKETS_MAX + 1, 1) && !is_decoded(1_000, 101));
+    }
+
+    #[test]
+    fn only_versions_that_both_cells_should_have_differ() {
+        let marks = |time| Watermarks::default().with(SiteId(1), TxClock(time));
+        let both = BothMarks { own: marks(20), theirs: marks(10) };
+        let [value, deletion] = [Some("1"), None].map(|it| move |time| Some(see(b"k", time, it)));
+        for (own, theirs, verdict) in [
+            (value(5), value(5), RowVerdict::Same),
+            (deletion(5), None, RowVerdict::Same),
+            (deletion(5), deletion(6), RowVerdict::Same),
+            (value(11), value(5), RowVerdict::InTransit),
+            (deletion(11), value(5), RowVerdict::InTransit),
+            (value(11), None, RowVerdict::InTransit),
+            (value(10), None, RowVerdict::Differs(MissingThere)),
+            (None, value(5), RowVerdict::Differs(MissingHere)),
+            (value(5), deletion(5), RowVerdict::Differs(OlderHere)),
+            (value(6), deletion(5), RowVerdict::Differs(OlderThere)),
+            (value(11), Some(see(b"k", 11, Some("2"))), RowVerdict::Differs(Damaged)),
+        ] {
+            assert_eq!(both.judge(own, theirs), verdict, "{own:?} {theirs:?}");
+        }
+        assert_eq!(unsent_after(&both.own, &both.theirs), Some(TxClock(10)));
+        assert_eq!(unsent_after(&both.theirs, &both.own), None);
+    }
+
+    #[test]
+    fn a_value_that_expires_by_the_later_cut_counts_as_deleted() {
+        let value = Value { content_type: ContentType::Json, bytes: "1".into() };
+        let lifetime = Some(Lifetime { seconds: 4, idle: false });
+        let see =
+            |time| HASHING.see(b"k", Origin { time: TxClock(time), site: SiteId(1) }, Some(&value), lifetime);
+        assert!(see(1_000_000).hash.is_none() && see(1_000_001).hash.is_some());
+    }
+}

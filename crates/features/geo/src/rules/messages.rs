@@ -1,0 +1,300 @@
+//! What the cells of a group send each other. The target of a link asks, and the source answers.
+//! No request changes the source, and each can be repeated.
+//!
+//! ```text
+//! | version u8 = 1 | 0: plain, 1: zstd | message, in postcard's encoding |
+//! ```
+
+use super::compare::{CheckAnswer, CheckQuestion};
+use super::copies::Receipt;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use skein_api::geo::document::{GeoMember, Layout};
+use skein_api::geo::survey::CellRoutes;
+use skein_catalog::geo::group::Lineage;
+use skein_catalog::geo::watermarks::{Home, Watermarks};
+use skein_cell::codec;
+use skein_model::large::{LargeManifest, UploadId};
+use skein_model::limits::{CONTENT_TYPE_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use skein_model::{CellId, ContentType, Lifetime, Origin, RowOp, SiteId, TableId, TxClock, Value, WriteOp};
+use skein_storage::rows::ScanRow;
+use std::io::Read;
+
+/// The first byte of each message. It changes with their layout.
+const VERSION: u8 = 1;
+/// Shorter messages are not compressed.
+const COMPRESSED_BYTES_MIN: usize = 1 << 10;
+/// The longest answer, before compression.
+pub const ANSWER_BYTES_MAX: usize = 96 << 20;
+/// The longest request, before compression.
+pub const QUESTION_BYTES_MAX: usize = 8 << 20;
+/// An answer takes no further rows once it has this many bytes of them.
+pub(crate) const PAGE_BYTES: usize = 4 << 20;
+
+/// Carries requests to other cells.
+pub trait Links: Send + Sync {
+    /// Has any peer of the cell with this name pass the request to
+    /// [`Cell::answer_link`](skein_cell::Cell::answer_link), and returns the answer. The caller
+    /// drops the future at its deadline. The error tells an operator what failed.
+    fn ask<'a>(
+        &'a self,
+        group: &'a str,
+        name: &'a str,
+        member: &'a GeoMember,
+        request: Bytes,
+    ) -> BoxFuture<'a, Result<Bytes, String>>;
+
+    /// Refuses an entry of [`GeoMember::at`] that these links cannot use.
+    fn check(&self, _url: &str) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+/// Whether an answer only tells why its peer could not answer. Another peer may do better.
+pub fn is_refusal(answer: &[u8]) -> bool {
+    const BYTES_MAX: usize = 4 << 10;
+    answer.len() <= BYTES_MAX && matches!(unpack::<Result<LinkReply, String>>(answer, BYTES_MAX), Ok(Err(_)))
+}
+
+/// A request of another cell.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LinkRequest {
+    pub(crate) from: CellId,
+    pub(crate) to: CellId,
+    /// The digest of the sender's layout.
+    pub(crate) layout: u64,
+    /// The digests of lineages that the sender knows.
+    pub(crate) known: [u64; 2],
+    pub(crate) question: Question,
+}
+
+/// What a cell wants to know. Ranges are named by their position.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Question {
+    /// Only the [`SourceState`].
+    State,
+    /// A part of a check or of a listing.
+    Check(CheckQuestion),
+    /// The next writes of one site.
+    Changes(ChangesWanted),
+    /// The newest versions of the rows of a range, from a key on.
+    Rows {
+        range: usize,
+        /// The time of an earlier page; `None` for the present.
+        at: Option<TxClock>,
+        from: Bytes,
+        /// The values of the versions that these cover are withheld.
+        #[serde(deserialize_with = "few_marks")]
+        have: Watermarks,
+    },
+    /// The newest versions of some rows.
+    Keys {
+        at: Option<TxClock>,
+        #[serde(deserialize_with = "few")]
+        rows: Vec<(TableId, Bytes)>,
+    },
+    /// What the cell has of the site of this write. It waits a moment for the write.
+    Receipts(Origin),
+    /// The cohorts of the cell, and its lag.
+    Routes,
+    /// A chunk of a row's large value.
+    Chunk { table: TableId, key: Bytes, upload: UploadId, number: u32 },
+}
+
+/// See [`Question::Changes`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ChangesWanted {
+    pub(crate) site: SiteId,
+    /// For each range, the origin time after which writes are wanted.
+    #[serde(deserialize_with = "few")]
+    pub(crate) after: Vec<TxClock>,
+    /// The latest origin time that the target's clock accepts.
+    pub(crate) until: TxClock,
+    /// Ranges with the exclusive start and the inclusive end of the site's divergent writes, in
+    /// ascending order.
+    #[serde(deserialize_with = "few")]
+    pub(crate) divergent_writes: Vec<(usize, TxClock, TxClock)>,
+    /// Whether to wait a moment if there are none.
+    pub(crate) waits: bool,
+}
+
+/// The answer to a [`LinkRequest`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LinkReply {
+    pub(crate) state: SourceState,
+    /// Present unless the request shows that its sender knows it.
+    pub(crate) lineage: Option<Lineage>,
+    pub(crate) answer: LinkAnswer,
+    /// The bytes of the request and of this reply, as its receiver has counted them.
+    #[serde(skip)]
+    pub(crate) bytes: u64,
+}
+
+/// The cell that answers, at one consistent cut of the present.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SourceState {
+    pub(crate) site: SiteId,
+    /// Its wall clock.
+    pub(crate) wall: TxClock,
+    pub(crate) cut: TxClock,
+    /// The watermarks of each range. That of its own site is the cut.
+    pub(crate) marks: Vec<Watermarks>,
+    /// The digest of its lineage.
+    pub(crate) lineage: u64,
+}
+
+/// The answer to a [`Question`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum LinkAnswer {
+    /// To [`Question::State`].
+    State,
+    /// The cells have different documents.
+    OtherLayout(Layout),
+    /// The history at the requested time is gone.
+    Gone,
+    /// To [`Question::Check`].
+    Check(CheckAnswer),
+    /// To [`Question::Changes`].
+    Changes(SiteChanges),
+    /// To [`Question::Rows`]: rows in ascending order, and the key at which the next page begins.
+    Rows { rows: Vec<Copied>, next: Option<Bytes> },
+    /// To [`Question::Keys`], for as many of the first rows as fit.
+    Keys(#[serde(deserialize_with = "few")] Vec<Option<Copied>>),
+    /// To [`Question::Receipts`], for each range.
+    Receipts(Vec<Receipt>),
+    /// To [`Question::Routes`].
+    Routes(CellRoutes),
+    /// To [`Question::Chunk`].
+    Chunk(Bytes),
+}
+
+/// Writes of one site, in the order of their times.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SiteChanges {
+    pub(crate) intervals: Vec<Interval>,
+    /// For each range, the time up to which the intervals may cover it.
+    pub(crate) limits: Vec<TxClock>,
+    /// The ranges whose history does not reach back far enough, so that they need a full sync.
+    pub(crate) too_old: Vec<usize>,
+    /// Whether more writes are ready.
+    pub(crate) more: bool,
+}
+
+/// The writes of a site up to a time, with only the newest version of each row.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Interval {
+    pub(crate) rows: Vec<Copied>,
+    pub(crate) end: TxClock,
+}
+
+/// A version on its way to another cell.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Copied {
+    pub(crate) table: TableId,
+    pub(crate) key: Bytes,
+    pub(crate) origin: Origin,
+    /// `None` for a deletion.
+    pub(crate) value: Option<Value>,
+    pub(crate) lifetime: Option<Lifetime>,
+    /// Whether the bytes of the value are left out.
+    pub(crate) withheld: bool,
+}
+
+impl Copied {
+    /// A version that a scan in this cell has found.
+    pub(crate) fn of(home: Home, table: TableId, row: ScanRow) -> Copied {
+        let ScanRow { key, time, value, info } = row;
+        let origin = home.origin(info.origin, time);
+        Copied { table, key, origin, value, lifetime: info.lifetime, withheld: false }
+    }
+
+    /// The bytes that it takes, roughly.
+    pub(crate) fn bytes(&self) -> usize {
+        ScanRow::OVERHEAD_BYTES + self.key.len() + self.value.as_ref().map_or(0, |it| it.bytes.len())
+    }
+
+    /// The operation that writes it under this fence, without a condition.
+    ///
+    /// Fails if no cell can have such a version, or if its time lies after `latest`.
+    pub(crate) fn into_op(self, fence: u64, latest: TxClock) -> Result<RowOp, String> {
+        let Copied { table, key, origin, value, lifetime, withheld } = self;
+        let fits = |value: &Value| {
+            let is_sound =
+                !matches!(value.content_type, ContentType::Large(_)) || LargeManifest::of(value).is_some();
+            is_sound
+                && value.bytes.len() <= VALUE_BYTES_MAX
+                && value.content_type.name().len() <= CONTENT_TYPE_BYTES_MAX
+        };
+        let is_dated = TxClock::ZERO < origin.time && origin.time <= latest;
+        if withheld || !is_dated || KEY_BYTES_MAX < key.len() || !value.as_ref().is_none_or(fits) {
+            return Err(format!("it sent an invalid version of table {table} from {origin}"));
+        }
+        let op = RowOp::new(table, key, value.map_or(WriteOp::Delete, WriteOp::Update));
+        Ok(RowOp { origin: Some(origin), lifetime, fence, or_skip: true, ..op })
+    }
+}
+
+/// Decodes a list whose elements take far more memory than bytes on the wire.
+fn few<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Vec<T>, D::Error> {
+    at_most(256 << 10, from)
+}
+
+fn few_marks<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Watermarks, D::Error> {
+    Ok(Watermarks(few::<D, (SiteId, TxClock)>(from)?.into_iter().collect()))
+}
+
+/// Decodes a list, and refuses a longer one before it takes memory. Postcard encodes a map as the
+/// list of its pairs.
+pub(super) fn at_most<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
+    elements_max: usize,
+    from: D,
+) -> Result<Vec<T>, D::Error> {
+    struct Few<T>(Vec<T>, usize);
+    impl<'de, T: Deserialize<'de>> serde::de::Visitor<'de> for Few<T> {
+        type Value = Vec<T>;
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            write!(f, "at most {} elements", self.1)
+        }
+        fn visit_seq<A: serde::de::SeqAccess<'de>>(mut self, mut list: A) -> Result<Vec<T>, A::Error> {
+            while let Some(element) = list.next_element()? {
+                if self.0.len() == self.1 {
+                    return Err(serde::de::Error::invalid_length(self.1 + 1, &self));
+                }
+                self.0.push(element);
+            }
+            Ok(self.0)
+        }
+    }
+    from.deserialize_seq(Few(Vec::new(), elements_max))
+}
+
+/// Encodes a message. Blocks for as long as compression takes.
+pub(crate) fn pack(message: &impl Serialize) -> Bytes {
+    // These types have nothing that cannot be encoded.
+    let plain = codec::encode(message).unwrap_or_default();
+    let compressed = (COMPRESSED_BYTES_MIN <= plain.len()).then(|| zstd::bulk::compress(&plain, 1).ok());
+    match compressed.flatten() {
+        Some(compressed) => [&[VERSION, 1], &compressed[..]].concat().into(),
+        None => [&[VERSION, 0], &plain[..]].concat().into(),
+    }
+}
+
+/// Decodes a message of at most `bytes_max` bytes. Accepts any bytes.
+pub(crate) fn unpack<T: DeserializeOwned>(bytes: &[u8], bytes_max: usize) -> Result<T, String> {
+    let decode = |plain: &[u8]| codec::decode("message of a link", plain).map_err(|error| error.to_string());
+    match bytes {
+        [VERSION, 0, plain @ ..] => decode(plain),
+        [VERSION, 1, compressed @ ..] => {
+            let mut plain = Vec::new();
+            let decoder = zstd::Decoder::with_buffer(compressed);
+            let read = decoder.and_then(|decoder| decoder.take(bytes_max as u64).read_to_end(&mut plain));
+            read.map_err(|error| format!("a message of a link is damaged: {error}"))?;
+            decode(&plain)
+        }
+        _ => Err(format!(
+            "a message of a link is not of version {VERSION}; run the same release of Skein in all cells"
+        )),
+    }
+}

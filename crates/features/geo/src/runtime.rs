@@ -1,0 +1,331 @@
+//! The cell as a member of groups. `docs/internals/groups.md` tells how they work.
+
+mod checking;
+mod copies;
+mod full_sync;
+mod inside;
+mod link;
+mod listing;
+mod progress;
+mod receipts;
+mod runner;
+mod scheduled_check;
+mod source;
+mod survey;
+mod writers;
+
+pub use copies::CopiesPlan;
+
+use crate::rules::messages::{
+    ANSWER_BYTES_MAX, LinkAnswer, LinkReply, LinkRequest, Links, Question, pack, unpack,
+};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use receipts::ReceiptBooks;
+use skein_api::geo::document::GeoDocument;
+use skein_catalog::geo::group::{GeoGroup, digest};
+use skein_catalog::geo::state::GeoChange;
+use skein_catalog::geo::watermarks::Home;
+use skein_catalog::{CatalogError, Command};
+use skein_cell::{Cell, ScanRequest, ScanWindow, TxOutcome, step_deadline};
+use skein_cohort::RequestError;
+use skein_model::large::{CHUNK_BYTES, UploadId};
+use skein_model::system_tables::GEO_PROGRESS;
+use skein_model::{KeyRange, Pick, Refusal, RowOp, TableId, TxClock};
+use skein_storage::blocking;
+use skein_values::{FETCHED_AT_ONCE, LargeRow, UploadError, Values};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// Why something about a group has no result.
+#[derive(Debug, thiserror::Error)]
+pub enum GeoError {
+    /// This cell is in no such group.
+    #[error("this cell is in no group {0}; skein group apply adds it to one")]
+    NoGroup(String),
+    /// The request does not fit the group's state. Nothing changed.
+    #[error("{0}")]
+    Refused(String),
+    /// The change has begun and goes on by itself, but is not complete yet.
+    #[error("{0}")]
+    Unfinished(String),
+    /// Another cell gave no answer, or refused.
+    #[error("{cell}: {why}")]
+    Link {
+        /// Its name.
+        cell: String,
+        /// The reason.
+        why: String,
+    },
+    /// The group or its progress changed meanwhile. The step can be repeated at once.
+    #[error("the group changed meanwhile; try again")]
+    Changed,
+    /// Rows of this cell could not be read or written.
+    #[error(transparent)]
+    Rows(#[from] RequestError),
+    /// The catalog could not be read or changed, or has refused the change.
+    #[error(transparent)]
+    Catalog(#[from] CatalogError),
+}
+
+impl GeoError {
+    fn link(cell: &str, why: impl ToString) -> GeoError {
+        GeoError::Link { cell: cell.to_owned(), why: why.to_string() }
+    }
+
+    fn wrong_answer(cell: &str) -> GeoError {
+        GeoError::link(cell, "its answer does not fit the request")
+    }
+}
+
+/// A [`Cell`] that replicates tables to and from other cells. Clones share it.
+#[derive(Clone)]
+pub struct Geo {
+    values: Values,
+    links: Arc<dyn Links>,
+    receipts: Arc<ReceiptBooks>,
+}
+
+impl std::ops::Deref for Geo {
+    type Target = Cell;
+
+    fn deref(&self) -> &Cell {
+        &self.values
+    }
+}
+
+impl Geo {
+    /// Starts the job that runs the links of this cell's groups. `links` reaches the other cells.
+    pub fn start(cell: Cell, links: Arc<dyn Links>) -> Geo {
+        let receipts = Arc::<ReceiptBooks>::default();
+        cell.start_job(runner::Replicate::new(links.clone(), receipts.clone()));
+        Geo { values: Values::new(cell), links, receipts }
+    }
+
+    /// The same with another handle on the cell, such as one that acts on behalf of a user.
+    pub fn with(&self, cell: Cell) -> Geo {
+        Geo { values: Values::new(cell), ..self.clone() }
+    }
+
+    /// The groups of this cell, as far as this peer knows.
+    pub fn groups(&self) -> Vec<Arc<GeoGroup>> {
+        self.state().geo.groups.values().cloned().collect()
+    }
+
+    /// A group, as far as this peer knows.
+    pub fn group(&self, name: &str) -> Result<Arc<GeoGroup>, GeoError> {
+        let group = self.state().geo.groups.get(name).cloned();
+        group.ok_or_else(|| GeoError::NoGroup(name.to_owned()))
+    }
+
+    /// The sites of this cell, which complete the origins of its versions.
+    pub fn home(&self) -> Home {
+        self.state().home()
+    }
+
+    /// Adds this cell to a group, or replaces the group's document. Returns when all cohorts obey
+    /// it. With `if_number`, only while the group has had that many documents.
+    pub fn put_group<'a>(
+        &'a self,
+        name: &'a str,
+        document: GeoDocument,
+        if_number: Option<u64>,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Arc<GeoGroup>, GeoError>> {
+        Box::pin(async move {
+            self.check_addresses(&document)?;
+            self.change_group(name, GeoChange::Put { document, cell: self.cell(), if_number }, deadline)
+                .await?;
+            self.settled_group(name, deadline).await
+        })
+    }
+
+    /// Takes this cell out of a group. Its rows stay, and it accepts writes of all of them.
+    /// Returns the group; `None` if only the cell of the restored backup was in it.
+    pub fn remove_group<'a>(
+        &'a self,
+        name: &'a str,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Option<Arc<GeoGroup>>, GeoError>> {
+        Box::pin(async move {
+            self.refresh(deadline).await?;
+            if self.state().geo.former.contains_key(name) {
+                return self.change_group(name, GeoChange::Remove, deadline).await.map(|()| None);
+            }
+            let group = self.group(name)?;
+            self.change_group(name, GeoChange::Remove, deadline).await?;
+            if let Err(error) = self.forget_progress(&group).await {
+                tracing::warn!(group = name, %error, "a few rows with the progress of a removed group remain");
+            }
+            Ok(Some(group))
+        })
+    }
+
+    pub(super) async fn change_group(
+        &self,
+        name: &str,
+        change: GeoChange,
+        deadline: Instant,
+    ) -> Result<(), GeoError> {
+        let command = Command::Geo { group: name.to_owned(), change };
+        match self.user() {
+            Some(_) => self.change_catalog(command, deadline).await?,
+            // Links do not wait until the other peers know, because one of them may be down.
+            None => self.catalog().change(command, deadline).await?,
+        };
+        Ok(self.refresh(deadline).await?)
+    }
+
+    /// Waits until a group fulfils a condition. `None` at the deadline.
+    async fn group_when(
+        &self,
+        name: &str,
+        is_ready: impl Fn(&GeoGroup) -> bool,
+        deadline: Instant,
+    ) -> Result<Option<Arc<GeoGroup>>, GeoError> {
+        let mut states = self.catalog().state();
+        loop {
+            states.mark_unchanged();
+            let group = self.group(name)?;
+            if is_ready(&group) {
+                return Ok(Some(group));
+            }
+            if !matches!(timeout_at(deadline, states.changed()).await, Ok(Ok(()))) {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Waits until all cohorts obey the last change of a group.
+    async fn settled_group(&self, name: &str, deadline: Instant) -> Result<Arc<GeoGroup>, GeoError> {
+        self.group_when(name, |group| group.fenced_at.is_some(), deadline).await?.ok_or_else(|| {
+            GeoError::Unfinished(format!(
+                "group {name} has changed, and not all cohorts have taken note yet; see skein status"
+            ))
+        })
+    }
+
+    /// Asks another cell of a group. `seen` is the digest of a lineage that this cell has merged.
+    ///
+    /// Fails with [`GeoError::Changed`] if the answer has brought news of sites or writers.
+    async fn ask_cell(
+        &self,
+        group: &GeoGroup,
+        cell: &str,
+        question: Question,
+        seen: u64,
+        deadline: Instant,
+    ) -> Result<LinkReply, GeoError> {
+        let failed = |why: String| GeoError::link(cell, why);
+        let member = group.document.cells.get(cell).ok_or_else(|| failed("it is not in the group".into()))?;
+        let (layout, known) = (group.layout(), [digest(&group.lineage()), seen]);
+        let request =
+            LinkRequest { from: self.cell(), to: member.cell, layout: digest(&layout), known, question };
+        let began = Instant::now();
+        let request = pack(&request);
+        let sent = request.len();
+        let answer = timeout_at(deadline, self.links.ask(&group.name, cell, member, request)).await;
+        let answer = answer.unwrap_or_else(|_| Err(format!("no answer within {:.1?}", began.elapsed())));
+        let answer = answer.map_err(failed)?;
+        let bytes = (sent + answer.len()) as u64;
+        let reply =
+            blocking(move || unpack::<Result<LinkReply, String>>(&answer, ANSWER_BYTES_MAX).flatten()).await;
+        let reply = reply.map_err(|error| error.to_string()).flatten().map_err(failed)?;
+        if let Some(lineage) = &reply.lineage {
+            let mut learned = group.clone();
+            learned.learn(lineage);
+            if learned != *group {
+                if !learned.lineage().is_bounded() || !lineage.is_bounded() {
+                    return Err(failed(
+                        "it names more sites or changes of the writer than a group can have".into(),
+                    ));
+                }
+                self.change_group(&group.name, GeoChange::Learn(lineage.clone()), step_deadline()).await?;
+                return Err(GeoError::Changed);
+            }
+        }
+        match &reply.answer {
+            LinkAnswer::OtherLayout(theirs) => Err(failed(layout.difference(theirs, cell))),
+            _ if reply.state.marks.len() != group.ranges.len() => Err(GeoError::wrong_answer(cell)),
+            _ => Ok(LinkReply { bytes, ..reply }),
+        }
+    }
+
+    /// A consistent cut of the present.
+    async fn present_cut(&self) -> Result<TxClock, RequestError> {
+        Ok(self.scan(ScanRequest::keys(GEO_PROGRESS, Bytes::new(), None), step_deadline()).await?.until())
+    }
+
+    /// Like [`Geo::commit`], for versions of another cell. First fetches their chunks.
+    async fn commit_copies(
+        &self,
+        group: &GeoGroup,
+        source: &str,
+        mut ops: Vec<RowOp>,
+    ) -> Result<TxClock, GeoError> {
+        let fetch = |row: LargeRow, upload, number| -> BoxFuture<'_, _> {
+            Box::pin(async move { self.fetch_chunk(group, source, &row, upload, number).await })
+        };
+        self.values.gather_chunks(&mut ops, fetch).await?;
+        self.commit(ops).await
+    }
+
+    /// Asks another cell for a chunk of a large value, at the group's rate.
+    async fn fetch_chunk(
+        &self,
+        group: &GeoGroup,
+        source: &str,
+        row: &LargeRow,
+        upload: UploadId,
+        number: u32,
+    ) -> Result<Bytes, GeoError> {
+        const WITHIN: Duration = Duration::from_secs(60);
+        let question = Question::Chunk { table: row.table, key: row.key.clone(), upload, number };
+        let chunk = match self.ask_cell(group, source, question, 0, Instant::now() + WITHIN).await?.answer {
+            LinkAnswer::Chunk(bytes) if bytes.len() <= CHUNK_BYTES => bytes,
+            LinkAnswer::Gone => {
+                return Err(GeoError::link(source, "it no longer has a part of a large value".to_owned()));
+            }
+            _ => return Err(GeoError::wrong_answer(source)),
+        };
+        if let Some(rate) = group.document.bytes_per_second {
+            sleep(Duration::from_secs_f64((FETCHED_AT_ONCE * chunk.len()) as f64 / rate.get() as f64)).await;
+        }
+        Ok(chunk)
+    }
+
+    /// Runs a transaction of a link. Fails with [`GeoError::Changed`] if a condition or a fence
+    /// stops it.
+    pub(super) async fn commit(&self, ops: Vec<RowOp>) -> Result<TxClock, GeoError> {
+        self.try_commit(ops).await?.map_err(|_| GeoError::Changed)
+    }
+
+    /// Like [`Geo::commit`], and tells why a transaction was refused.
+    async fn try_commit(&self, ops: Vec<RowOp>) -> Result<Result<TxClock, Refusal>, GeoError> {
+        match self.write_ops(ops, step_deadline()).await {
+            Ok(TxOutcome::Committed(time)) => Ok(Ok(time)),
+            Ok(TxOutcome::Refused(refusal)) => Ok(Err(refusal)),
+            Ok(TxOutcome::Aborted) => Err(GeoError::Changed),
+            Err(RequestError::Fenced) => {
+                self.refresh(step_deadline()).await.map_err(Into::into).and(Err(GeoError::Changed))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+impl From<UploadError> for GeoError {
+    fn from(error: UploadError) -> GeoError {
+        match error {
+            UploadError::Overtaken => GeoError::Changed,
+            UploadError::Rows(error) => error.into(),
+        }
+    }
+}
+
+/// A scan of the newest versions of some keys, as a group copies them.
+fn copied_scan(table: TableId, keys: KeyRange, at: Option<TxClock>, keys_only: bool) -> ScanRequest {
+    let window = ScanWindow { pick: Pick::Copied, since: TxClock::ZERO, until: at };
+    ScanRequest { window, keys_only, ..ScanRequest::keys(table, keys.start, keys.end) }
+}

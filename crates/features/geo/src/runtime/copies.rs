@@ -1,0 +1,345 @@
+//! Waits until other cells have a write of this one, or until this cell has a write of another.
+
+use super::progress::{ProgressKey, ProgressRow, SiteProgress};
+use super::source::GeoCut;
+use super::{Geo, GeoError};
+use crate::rules::copies::{Arrival, CopiesReport, CopiesWanted, CopyState, Receipt, has_left_out};
+use crate::rules::messages::{LinkAnswer, Question};
+use crate::runtime::receipts::{ReceiptBook, ReceiptKey, ReceiptStep};
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, select_all};
+use skein_api::geo::status::LinkStatus;
+use skein_catalog::geo::group::{GeoGroup, GeoRange};
+use skein_cell::ReadReply;
+use skein_model::{KeyRange, Origin, RowOp, SiteId, TableId, TxClock};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+
+/// The longest time for which a request for receipts waits for a write.
+const HOLD: Duration = Duration::from_millis(500);
+/// The timeout of such a request.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// The shortest and the longest pause between two looks at a watermark.
+const LOOK: std::ops::Range<Duration> = Duration::from_millis(3)..Duration::from_millis(100);
+
+/// The copies that a write is going to wait for. See [`Geo::plan_copies`].
+#[derive(Debug, Clone)]
+pub struct CopiesPlan {
+    group: Arc<GeoGroup>,
+    rows: Vec<(TableId, Bytes)>,
+    wanted: CopiesWanted,
+}
+
+impl CopiesPlan {
+    /// The positions of the written ranges; `None` if a row has left the group.
+    fn positions(&self, group: &GeoGroup) -> Option<Vec<usize>> {
+        let positions = self.rows.iter().map(|(table, key)| group.position(*table, key));
+        Some(positions.collect::<Option<BTreeSet<usize>>>()?.into_iter().collect())
+    }
+}
+
+impl Geo {
+    /// Checks, before a transaction runs, that it can get these copies. All rows that it writes
+    /// have to be in one group.
+    pub fn plan_copies(&self, ops: &[RowOp], wanted: CopiesWanted) -> Result<CopiesPlan, GeoError> {
+        let state = self.state();
+        let (mut found, mut rows) = (None::<&Arc<GeoGroup>>, Vec::new());
+        for op in ops.iter().filter(|op| op.op.writes()) {
+            let Some((group, _)) = state.geo.range_of(op.table, &op.key) else {
+                let table =
+                    state.schema.name_of(op.table).map_or_else(|| op.table.to_string(), str::to_owned);
+                return Err(GeoError::Refused(format!(
+                    "The row \"{}\" of table {table} is in no group, so no other cell gets it. Write it \
+                     without Copies",
+                    op.key.escape_ascii(),
+                )));
+            };
+            if let Some(other) = found.replace(group).filter(|other| other.id != group.id) {
+                return Err(GeoError::Refused(format!(
+                    "Copies is about one group, but the rows are in {} and {}; write a batch for each",
+                    other.name, group.name
+                )));
+            }
+            rows.push((op.table, op.key.clone()));
+        }
+        let group = found.ok_or_else(|| GeoError::Refused("Copies needs a row that is written".into()))?;
+        wanted.check(group).map_err(GeoError::Refused)?;
+        Ok(CopiesPlan { group: group.clone(), rows, wanted })
+    }
+
+    /// Waits until the planned cells have committed the transaction that got this time here, until
+    /// it turns out to be a divergent write, or until the deadline.
+    pub fn await_copies<'a>(
+        &'a self,
+        plan: &'a CopiesPlan,
+        time: TxClock,
+        deadline: Instant,
+    ) -> BoxFuture<'a, CopiesReport> {
+        Box::pin(async move {
+            let write = Origin { time, site: self.home().at(time) };
+            let (mut group, mut is_refreshed) = (plan.group.clone(), false);
+            let mut report = loop {
+                let present = self.group(&group.name).ok().filter(|it| it.id == group.id);
+                let Some((present, positions)) =
+                    present.and_then(|it| plan.positions(&it).map(|at| (it, at)))
+                else {
+                    break plan.wanted.report(unconfirmed(&group, CopyState::Written));
+                };
+                group = present;
+                if positions.iter().any(|position| has_left_out(&group, &group.ranges[*position], write)) {
+                    // After a repeat, this peer may not know yet that its cell writes again.
+                    if !std::mem::replace(&mut is_refreshed, true) && self.refresh(deadline).await.is_ok() {
+                        continue;
+                    }
+                    break plan.wanted.report(unconfirmed(&group, CopyState::Divergent));
+                }
+                if let Some(report) = self.gather_receipts(&group, &positions, plan, write, deadline).await {
+                    break report;
+                }
+            };
+            if report.cells.values().any(|state| *state == CopyState::Unreachable) {
+                self.mark_beyond_retention(&group, &mut report).await;
+            }
+            report
+        })
+    }
+
+    /// `None` if the group changes meanwhile.
+    async fn gather_receipts(
+        &self,
+        group: &Arc<GeoGroup>,
+        positions: &[usize],
+        plan: &CopiesPlan,
+        write: Origin,
+        deadline: Instant,
+    ) -> Option<CopiesReport> {
+        let open = |cell: &String| {
+            let key = ReceiptKey { document: (group.id, group.number), cell: cell.clone(), site: write.site };
+            self.receipts.open(key)
+        };
+        let books: Vec<_> = group.others().map(open).collect();
+        let mut news: Vec<_> = books.iter().map(watch::Sender::subscribe).collect();
+        loop {
+            if !self.group(&group.name).is_ok_and(|it| Arc::ptr_eq(&it, group)) {
+                return None;
+            }
+            let (now, mut wakes) = (Instant::now(), deadline);
+            let mut cells = BTreeMap::from([(group.me.clone(), CopyState::Written)]);
+            for (cell, news) in group.others().zip(&mut news) {
+                cells.insert(cell.clone(), news.borrow_and_update().state(positions, write.time, now));
+            }
+            let report = plan.wanted.report(cells);
+            if report.reached
+                || deadline <= now
+                || report.cells.values().any(|it| *it == CopyState::Divergent)
+            {
+                return Some(report);
+            }
+            for (cell, book) in group.others().zip(&books) {
+                if report.cells.get(cell) == Some(&CopyState::Written) {
+                    continue;
+                }
+                let mut step = ReceiptStep::Wait(None);
+                book.send_if_modified(|book| {
+                    step = book.step(write.time, now);
+                    false
+                });
+                match step {
+                    ReceiptStep::Ask(time) => {
+                        self.ask_for_receipts(group, cell, Origin { time, ..write }, book)
+                    }
+                    ReceiptStep::Wait(until) => wakes = wakes.min(until.unwrap_or(deadline)),
+                }
+            }
+            match news.is_empty() {
+                true => return Some(report),
+                false => {
+                    _ = timeout_at(wakes, select_all(news.iter_mut().map(|it| Box::pin(it.changed())))).await
+                }
+            }
+        }
+    }
+
+    /// Sends the request in a task of its own, because other writes wait for its answer, too.
+    fn ask_for_receipts(
+        &self,
+        group: &Arc<GeoGroup>,
+        name: &str,
+        write: Origin,
+        book: &watch::Sender<ReceiptBook>,
+    ) {
+        let cell = self.clone();
+        let (group, name, book) = (group.clone(), name.to_owned(), book.clone());
+        tokio::spawn(async move {
+            let asked =
+                cell.ask_cell(&group, &name, Question::Receipts(write), 0, Instant::now() + ANSWER_WITHIN);
+            let reply = tokio::select! {
+                biased;
+                () = cell.stopped() => Err(GeoError::link(&name, "this peer stops")),
+                reply = asked => reply,
+            };
+            let answer = match reply.map(|reply| reply.answer) {
+                Ok(LinkAnswer::Receipts(receipts)) if receipts.len() == group.ranges.len() => Some(receipts),
+                Ok(_) | Err(GeoError::Link { .. }) => None,
+                // The cell has answered, with news that this one has to record first.
+                Err(_) => Some(Vec::new()),
+            };
+            let present = cell.now();
+            book.send_modify(|book| book.record(write.time, answer, present, Instant::now()));
+        });
+    }
+
+    /// Only the peer that runs the links knows for how long a cell has been away.
+    async fn mark_beyond_retention(&self, group: &GeoGroup, report: &mut CopiesReport) {
+        let read = timeout(LOOK.end, self.progress_row(group, ProgressKey::Report, None)).await;
+        let progress_row: Option<ProgressRow<(u64, Vec<LinkStatus>)>> = read.ok().and_then(Result::ok);
+        for link in
+            progress_row.and_then(|it| it.value).unwrap_or_default().1.iter().filter(|it| it.beyond_retention)
+        {
+            if let Some(state) = report.cells.get_mut(&link.from).filter(|it| **it == CopyState::Unreachable)
+            {
+                *state = CopyState::BeyondRetention;
+            }
+        }
+    }
+
+    /// Holds a request for receipts until the write has arrived in some range, or for a moment.
+    pub(super) async fn hold_for(&self, name: &str, write: Origin) -> Result<(), GeoError> {
+        let (group, began) = (self.group(name)?, Instant::now());
+        loop {
+            let progress: SiteProgress =
+                self.progress_row(&group, ProgressKey::Site(write.site), None).await?;
+            let has_arrived = group.ranges.iter().any(|range| write.time <= progress.of(range.id).watermark);
+            if has_arrived || !pause(began, began + HOLD).await {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Waits until this cell has a write in all ranges of groups that have some of these keys. A
+    /// later read of the present shows that write or a newer one.
+    pub fn await_write<'a>(
+        &'a self,
+        keys: &'a [(TableId, KeyRange)],
+        write: Origin,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Arrival, GeoError>> {
+        Box::pin(async move {
+            let began = Instant::now();
+            loop {
+                // This peer may not have heard of the group yet.
+                let is_known = write.site == self.home().site
+                    || self.groups().iter().flat_map(|it| &it.ranges).any(|it| is_read(it, keys));
+                let mut arrivals = Vec::from_iter((!is_known).then_some(Arrival::Behind));
+                for group in self.groups() {
+                    arrivals.push(self.arrival(&group, keys, write, deadline).await?);
+                }
+                let arrival = Arrival::of_all(arrivals);
+                if arrival != Arrival::Behind || !pause(began, deadline).await {
+                    return Ok(arrival);
+                }
+            }
+        })
+    }
+
+    /// The origin of the version that a read has found in a group; `None` if there is none.
+    pub async fn origin_of(
+        &self,
+        table: TableId,
+        key: &Bytes,
+        read: &ReadReply,
+    ) -> Result<Option<Origin>, GeoError> {
+        if read.time == TxClock::ZERO {
+            return Ok(None);
+        }
+        if read.value.is_none() && read.info.origin.is_none() {
+            // A value that has expired reads as a deletion at its end, and keeps its own origin.
+            return Ok(self.copied_row(table, key, read.read_time).await?.map(|row| row.origin));
+        }
+        Ok(Some(self.home().origin(read.info.origin, read.time)))
+    }
+
+    /// The age from which on this cell has all writes of a row's writers. `None` if the row is in
+    /// no group, or if nothing of some writer has arrived yet.
+    pub fn lag_of<'a>(
+        &'a self,
+        table: TableId,
+        key: &'a [u8],
+    ) -> BoxFuture<'a, Result<Option<Duration>, GeoError>> {
+        Box::pin(async move {
+            let state = self.state();
+            let Some((group, range)) = state.geo.range_of(table, key) else { return Ok(None) };
+            let marks = self.progress(group, None).await?.marks(range.id);
+            let writers = group.others().filter(|cell| range.writer().is_none_or(|writer| writer == *cell));
+            let complete = writers.map(|cell| group.reached(&marks, cell)).min().unwrap_or(TxClock::MAX);
+            Ok((complete != TxClock::ZERO)
+                .then(|| Duration::from_micros(self.now().0.saturating_sub(complete.0))))
+        })
+    }
+
+    async fn arrival(
+        &self,
+        group: &GeoGroup,
+        keys: &[(TableId, KeyRange)],
+        write: Origin,
+        deadline: Instant,
+    ) -> Result<Arrival, GeoError> {
+        let is_read = |range: &&GeoRange| is_read(range, keys);
+        let ranges = || group.ranges.iter().filter(is_read);
+        if ranges().next().is_none() {
+            return Ok(Arrival::Here);
+        }
+        let is_own = write.site == self.home().site;
+        if !is_own {
+            let progress: SiteProgress =
+                self.progress_row(group, ProgressKey::Site(write.site), None).await?;
+            if ranges().any(|range| progress.of(range.id).watermark < write.time) {
+                return Ok(Arrival::Behind);
+            }
+        }
+        if ranges().all(|range| range.epochs.is_none()) {
+            return Ok(Arrival::Here);
+        }
+        // A link may have skipped the write because of an epoch that this peer does not know yet.
+        self.refresh(deadline.max(Instant::now() + HOLD)).await?;
+        let present = self.group(&group.name)?;
+        let is_steady =
+            (present.id, present.number) == (group.id, group.number) && present.fenced_at.is_some();
+        let of_range = |range: &GeoRange| match has_left_out(&present, range, write) {
+            true => Arrival::Divergent,
+            false if is_steady && range.cleaning.is_none() => Arrival::Here,
+            false => Arrival::Behind,
+        };
+        Ok(Arrival::of_all(present.ranges.iter().filter(is_read).map(of_range)))
+    }
+}
+
+impl GeoCut {
+    /// For each range, the writes of a site for which this cell vouches.
+    pub(super) fn receipts(&self, site: SiteId) -> Vec<Receipt> {
+        let ranges = self.group.ranges.iter().zip(&self.state.marks);
+        ranges.map(|(range, marks)| Receipt::of(&self.group, range, marks, site)).collect()
+    }
+}
+
+fn is_read(range: &GeoRange, keys: &[(TableId, KeyRange)]) -> bool {
+    keys.iter().any(|(table, keys)| range.share.table == *table && range.share.keys.overlaps(keys))
+}
+
+/// The states of all cells while no other one has confirmed a write.
+fn unconfirmed(group: &GeoGroup, own: CopyState) -> BTreeMap<String, CopyState> {
+    let other = if own == CopyState::Divergent { own } else { CopyState::Behind { lag: None } };
+    group.others().map(|cell| (cell.clone(), other)).chain([(group.me.clone(), own)]).collect()
+}
+
+/// Pauses, for longer as the wait goes on. Returns false if the deadline has passed.
+async fn pause(began: Instant, deadline: Instant) -> bool {
+    let now = Instant::now();
+    if now < deadline {
+        sleep_until(deadline.min(now + ((now - began) / 8).clamp(LOOK.start, LOOK.end))).await;
+    }
+    now < deadline
+}

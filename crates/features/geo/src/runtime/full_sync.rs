@@ -1,0 +1,403 @@
+//! Runs the full sync of a range, page by page. `rules/geo/merge.rs` has the rules.
+
+use super::link::{GeoLink, TURN};
+use super::progress::{ProgressKey, ProgressRow};
+use super::source::CHUNK_BYTES;
+use super::{GeoError, copied_scan};
+use crate::rules::full_sync::{DivergentWriteRecord, RangeSync, RowHead, SyncAction};
+use crate::rules::intervals::{BYTES_MAX, ROWS_MAX};
+use crate::rules::messages::{Copied, LinkAnswer, Question, SourceState};
+use bytes::Bytes;
+use futures_util::future::{OptionFuture, join};
+use skein_catalog::geo::group::{GeoGroup, GeoRange};
+use skein_catalog::geo::state::GeoChange;
+use skein_catalog::geo::watermarks::Watermarks;
+use skein_cell::codec::to_value;
+use skein_cell::step_deadline;
+use skein_model::planted::{self, Bug};
+use skein_model::system_tables::DIVERGENT_WRITES;
+use skein_model::{Expect, KeyRange, Lifetime, Origin, RowOp, TxClock, WriteOp};
+use skein_storage::rows::ScanRow;
+use std::collections::VecDeque;
+use tokio::time::Instant;
+
+/// For how long a divergent write is kept.
+pub(super) const DIVERGENT_WRITES_KEPT: Lifetime = Lifetime { seconds: 90 * 86_400, idle: false };
+/// How many withheld values are requested at once.
+const FETCHED_MAX: usize = 256;
+
+/// A page of the other cell's rows, and the key at which the next one begins.
+type TheirPage = (Vec<Copied>, Option<Bytes>);
+
+/// A full sync while one link works on it.
+struct FullSync<'a> {
+    link: &'a GeoLink<'a>,
+    group: &'a GeoGroup,
+    range: &'a GeoRange,
+    /// The watermarks of this cell.
+    have: Watermarks,
+    /// The operations of the next transaction, and their size.
+    ops: Vec<RowOp>,
+    bytes: usize,
+    /// Rows whose values were withheld, each with this cell's version if that is divergent.
+    lacking: Vec<(Bytes, Option<ScanRow>)>,
+}
+
+impl GeoLink<'_> {
+    /// Begins or continues the full sync of a range for one turn. Returns whether a needed one is
+    /// done; `None` if it is the turn of another link. Unless the link needs a full sync, a new one
+    /// is a anti-entropy pass.
+    pub(super) async fn full_sync(
+        &self,
+        group: &GeoGroup,
+        position: usize,
+        state: &SourceState,
+        is_needed: bool,
+    ) -> Result<Option<bool>, GeoError> {
+        let range = group.ranges.get(position).ok_or(GeoError::Changed)?;
+        let is_cleaner = range.is_cleaned_from(self.source, &group.me);
+        if range.cleaning.is_some() && !is_cleaner {
+            self.run.end_full_sync(self.source, position);
+            return Ok(None);
+        }
+        let mut progress_row: ProgressRow<RangeSync> =
+            self.cell.progress_row(group, ProgressKey::Merge(range.id), None).await?;
+        let progress = self.cell.progress(group, None).await?;
+        let have = progress.marks(range.id);
+        let is_anti_entropy_due = (progress.0.get(&state.site))
+            .is_some_and(|it| it.of(range.id).is_anti_entropy_due(&state.marks[position]));
+        // The first full sync also brings back this cell's own rows: it may have been in the group
+        // before.
+        let own = if have.has_any() { TxClock::MAX } else { TxClock::ZERO };
+        let have = have.with(self.run.home.site, own);
+        let earlier = progress_row.value.clone();
+        // Two merges at once could each pass a row before the other one writes it.
+        let mut full_sync = match progress_row.value.take().filter(|it| it.cleans == range.cleaning) {
+            Some(full_sync) if full_sync.site == state.site => full_sync,
+            other
+                // A cleaning from a former writer would never continue.
+                if other.as_ref().is_some_and(|it| !is_cleaner && !self.run.is_silent(it.site))
+                    || !(is_needed || is_anti_entropy_due) =>
+            {
+                self.run.end_full_sync(self.source, position);
+                return Ok(None);
+            }
+            _ => RangeSync {
+                source: self.source.to_owned(),
+                site: state.site,
+                at: state.cut,
+                marks: state.marks[position].clone(),
+                cleans: range.cleaning,
+                is_anti_entropy: !is_needed,
+                next: Some(range.share.keys.start.clone()),
+                ..RangeSync::default()
+            },
+        };
+        self.run.begin_full_sync(self.source, position);
+        if full_sync.needs_consent() && !range.may_delete {
+            let (name, rows) = (&group.name, full_sync.deletions);
+            return Err(GeoError::link(
+                self.source,
+                format!(
+                    "it has deleted {rows} rows of {} that this cell still has; look at them with skein group status \
+                 {name} --json, then run skein group repair {name} --yes-delete",
+                    range.share
+                ),
+            ));
+        }
+        if full_sync.next.is_none() && !full_sync.deletes {
+            (full_sync.next, full_sync.deletes) = (full_sync.listed.first().cloned(), true);
+        }
+        let replaced = earlier.filter(|it| (it.site, it.at) != (full_sync.site, full_sync.at));
+        let abandon = |full_sync| progress.abandon(group, range.id, self.run.home.site, &full_sync);
+        self.store(&mut progress_row, &full_sync, replaced.map(abandon).unwrap_or_default()).await?;
+        let mut work =
+            FullSync { link: self, group, range, have, ops: Vec::new(), bytes: 0, lacking: Vec::new() };
+        let (at, have, turn_ends) = (full_sync.at, work.have.clone(), Instant::now() + TURN);
+        let fetch = |from| self.page(group, position, at, from, &have);
+        let mut page = OptionFuture::from(full_sync.next.clone().map(fetch)).await.transpose()?;
+        while let Some(fetched) = page {
+            let Some((rows, next)) = fetched else {
+                // The other cell no longer has that time, so the full sync begins again.
+                let progress = self.cell.progress(group, None).await?;
+                let mut ops = progress.abandon(group, range.id, self.run.home.site, &full_sync);
+                ops.push(progress_row.without_value().op());
+                self.cell.commit(ops).await?;
+                return Err(GeoError::Changed);
+            };
+            let following = next.clone().filter(|_| Instant::now() < turn_ends).map(fetch);
+            let (applied, following) =
+                join(work.page(&mut full_sync, rows, next), OptionFuture::from(following)).await;
+            applied?;
+            self.store(&mut progress_row, &full_sync, Vec::new()).await?;
+            page = following.transpose()?;
+        }
+        if full_sync.next.is_some() || (!full_sync.deletes && 0 < full_sync.deletions) {
+            return Ok(Some(false));
+        }
+        self.finish(group, range, &full_sync, progress_row).await?;
+        self.run.end_full_sync(self.source, position);
+        Ok(Some(!full_sync.is_anti_entropy))
+    }
+
+    /// Stores the full sync's row in one transaction with `ops`.
+    async fn store(
+        &self,
+        progress_row: &mut ProgressRow<RangeSync>,
+        full_sync: &RangeSync,
+        mut ops: Vec<RowOp>,
+    ) -> Result<(), GeoError> {
+        progress_row.value = Some(full_sync.clone());
+        ops.push(progress_row.op());
+        progress_row.time = Some(self.cell.commit(ops).await?);
+        Ok(())
+    }
+
+    /// `None` if the other cell no longer has the history at that time.
+    async fn page(
+        &self,
+        group: &GeoGroup,
+        range: usize,
+        at: TxClock,
+        from: Bytes,
+        have: &Watermarks,
+    ) -> Result<Option<TheirPage>, GeoError> {
+        let share = &group.ranges[range].share;
+        let question = Question::Rows { range, at: Some(at), from: from.clone(), have: have.clone() };
+        match self.ask(group, question).await?.1 {
+            LinkAnswer::Gone => Ok(None),
+            LinkAnswer::Rows { rows, next } => {
+                // A row that is out of order would look deleted.
+                let keys = || rows.iter().map(|row| &row.key).chain(&next);
+                let is_sound = keys().is_sorted_by(|a, b| a < b)
+                    && keys().all(|key| from <= *key && share.keys.contains(key))
+                    && next.as_ref() != Some(&from)
+                    && rows.iter().all(|row| row.table == share.table);
+                is_sound.then_some(Some((rows, next))).ok_or_else(|| GeoError::wrong_answer(self.source))
+            }
+            _ => Err(GeoError::wrong_answer(self.source)),
+        }
+    }
+
+    /// Raises the watermarks to those of the other cell, and ends the full sync.
+    async fn finish(
+        &self,
+        group: &GeoGroup,
+        range: &GeoRange,
+        full_sync: &RangeSync,
+        progress_row: ProgressRow<RangeSync>,
+    ) -> Result<(), GeoError> {
+        let home = self.run.home;
+        // A restored cell vouches for the rows of its backup only now: some may have been deleted.
+        let former = home.former.into_iter().filter(|(site, _)| full_sync.marks.of(*site) != TxClock::ZERO);
+        let marks = former.fold(full_sync.marks.clone(), |marks, (site, time)| marks.with(site, time));
+        let mut ops = vec![progress_row.without_value().op()];
+        let (progress, now) = (self.cell.progress(group, None).await?, self.cell.present_cut().await?);
+        let is_beyond_retention = !full_sync.is_anti_entropy
+            && full_sync.cleans.is_none()
+            && progress.marks(range.id).of(full_sync.site) != TxClock::ZERO;
+        let anti_entropy =
+            [Origin { time: full_sync.at, site: full_sync.site }, Origin { time: now, site: home.site }];
+        for (site, mut progress) in progress.0 {
+            if site == home.site && !planted::is(Bug::OwnWritesAgain) {
+                continue;
+            }
+            let mut arrived = progress.of(range.id);
+            if !full_sync.is_anti_entropy && arrived.watermark < marks.of(site) {
+                (arrived.watermark, arrived.synced) = (marks.of(site), marks.of(site));
+            }
+            if full_sync.cleans.is_some() {
+                // A lost cell's watermark never gets that far, and its uncovered rows are gone now.
+                arrived.abandoned = TxClock::ZERO;
+            }
+            if is_beyond_retention {
+                arrived.anti_entropy = Some(anti_entropy);
+            } else if site == full_sync.site && arrived.is_anti_entropy_due(&full_sync.marks) {
+                arrived.anti_entropy = None;
+            }
+            progress.set(group, range.id, arrived);
+            ops.push(progress.op());
+        }
+        self.cell.commit(ops).await?;
+        let RangeSync { their_rows: rows, deletions, .. } = full_sync;
+        tracing::info!(group = group.name, from = self.source, rows, deletions, "merged {}", range.share);
+        if full_sync.cleans.is_some() || range.may_delete {
+            let change = GeoChange::Synced { range: range.id, cleaned: full_sync.cleans };
+            self.cell.change_group(&group.name, change, step_deadline()).await?;
+        }
+        self.run.changed.notify_one();
+        Ok(())
+    }
+}
+
+impl FullSync<'_> {
+    /// Merges the keys from where the full sync stands up to `next`.
+    async fn page(
+        &mut self,
+        full_sync: &mut RangeSync,
+        theirs: Vec<Copied>,
+        next: Option<Bytes>,
+    ) -> Result<(), GeoError> {
+        let (cell, share, home) = (self.link.cell, &self.range.share, self.link.run.home);
+        let divergent_writes = self.range.divergent_spans();
+        if theirs.iter().any(|row| self.group.is_divergent(&divergent_writes, row.origin)) {
+            // Its time is fixed, so this full sync would never end.
+            let mut progress_row: ProgressRow<RangeSync> =
+                cell.progress_row(self.group, ProgressKey::Merge(self.range.id), None).await?;
+            progress_row.value =
+                progress_row.value.map(|full_sync| RangeSync { site: Default::default(), ..full_sync });
+            cell.commit(vec![progress_row.op()]).await?;
+            return Err(GeoError::link(self.link.source, format!("it still has stray writes of {share}")));
+        }
+        let keys = KeyRange {
+            start: full_sync.next.clone().unwrap_or_default(),
+            end: next.clone().or(share.keys.end.clone()),
+        };
+        let mut scan = cell.scan(copied_scan(share.table, keys, None, true), step_deadline()).await?;
+        let (mut owns, mut theirs, mut has_more) = (VecDeque::new(), VecDeque::from(theirs), true);
+        loop {
+            if owns.is_empty() && has_more {
+                owns = scan.next(usize::MAX, CHUNK_BYTES).await?.into();
+                has_more = !owns.is_empty();
+            }
+            let firsts =
+                owns.front().map(|row| &row.key).into_iter().chain(theirs.front().map(|row| &row.key));
+            let Some(key) = firsts.min().cloned() else { break };
+            let (own, their) =
+                (owns.pop_front_if(|row| row.key == key), theirs.pop_front_if(|row| row.key == key));
+            if !full_sync.deletes {
+                full_sync.own_rows += u64::from(own.is_some());
+                full_sync.their_rows += u64::from(their.is_some());
+            }
+            let own_head = own.as_ref().map(|row| RowHead {
+                origin: home.origin(row.info.origin, row.time),
+                is_deletion: !row.is_live_at(scan.until()),
+            });
+            let their_head =
+                their.as_ref().map(|row| RowHead { origin: row.origin, is_deletion: row.value.is_none() });
+            let is_divergent = full_sync.cleans.is_some()
+                && own_head.is_some_and(|it| self.group.is_divergent(&divergent_writes, it.origin));
+            match (full_sync.compare(own_head, their_head, &self.have), own, own_head) {
+                (_, own, _) if is_divergent => self.take(full_sync, key, their, own).await?,
+                (SyncAction::Take, ..) => self.take(full_sync, key, their, None).await?,
+                (SyncAction::Delete, Some(own), Some(head)) if full_sync.deletes => {
+                    // With the value's own origin, the deletion wins over nothing else.
+                    self.push(self.deletion(key, head.origin), &own);
+                }
+                (SyncAction::Delete, ..) => full_sync.count_deletion(&key),
+                (SyncAction::Keep, ..) => {}
+            }
+            if FETCHED_MAX <= self.lacking.len() {
+                self.fetch_lacking(full_sync).await?;
+            }
+            self.flush(false).await?;
+        }
+        self.fetch_lacking(full_sync).await?;
+        self.flush(true).await?;
+        full_sync.next = next;
+        Ok(())
+    }
+
+    /// Writes the other cell's version of a row. With `divergent_write`, it replaces that version
+    /// of this cell, which is listed.
+    async fn take(
+        &mut self,
+        full_sync: &RangeSync,
+        key: Bytes,
+        theirs: Option<Copied>,
+        divergent_write: Option<ScanRow>,
+    ) -> Result<(), GeoError> {
+        if theirs.as_ref().is_some_and(|row| row.withheld) {
+            self.lacking.push((key, divergent_write));
+            return Ok(());
+        }
+        self.bytes += theirs.as_ref().map_or(0, Copied::bytes);
+        let op = theirs
+            .map(|row| self.link.copy_op(self.group, self.range, row, full_sync.at, false))
+            .transpose()?;
+        let Some(divergent_write) = divergent_write else {
+            self.ops.extend(op);
+            return Ok(());
+        };
+        let (table, origin) = (
+            self.range.share.table,
+            self.link.run.home.origin(divergent_write.info.origin, divergent_write.time),
+        );
+        let now = self.link.cell.read_boxed(table, key.clone(), None, step_deadline()).await?;
+        let value = now.value.filter(|_| now.time == divergent_write.time);
+        if let Some(value) = &value {
+            self.link.cell.values.keep_chunks(table, &key, value, DIVERGENT_WRITES_KEPT.seconds).await?;
+        }
+        tracing::warn!(group = self.group.name, %table, %origin, "a stray write is replaced; see skein group strays");
+        metrics::counter!("skein_group_strays_total", "group" => self.group.name.clone()).increment(1);
+        let record = DivergentWriteRecord {
+            table,
+            key: key.clone(),
+            origin,
+            is_deletion: value.is_none(),
+            lifetime: divergent_write.info.lifetime,
+        };
+        let record_key = record.row_key(&self.group.name);
+        self.bytes += value.as_ref().map_or(0, |value| value.bytes.len()) + 2 * key.len();
+        let value =
+            value.map(|value| ([&record_key[..], &[DivergentWriteRecord::VALUE]].concat().into(), value));
+        for (key, value) in value.into_iter().chain([(record_key, to_value(&record))]) {
+            self.ops.push(RowOp {
+                lifetime: Some(DIVERGENT_WRITES_KEPT),
+                ..RowOp::new(DIVERGENT_WRITES, key, WriteOp::Update(value))
+            });
+        }
+        // This deletion has to lose to whatever the writer does with the row later.
+        let op = op.unwrap_or_else(|| self.deletion(key, Origin { time: TxClock(1), ..origin }));
+        // If the row has changed meanwhile, the record is wrong, and the page is repeated.
+        self.push(RowOp { or_skip: false, ..op }, &divergent_write);
+        Ok(())
+    }
+
+    fn deletion(&self, key: Bytes, origin: Origin) -> RowOp {
+        let op = RowOp::new(self.range.share.table, key, WriteOp::Delete);
+        RowOp { origin: Some(origin), fence: self.group.fence, or_skip: true, ..op }
+    }
+
+    /// Adds an operation that replaces exactly this version.
+    fn push(&mut self, op: RowOp, own: &ScanRow) {
+        self.bytes += op.key.len();
+        self.ops.push(RowOp { expect: vec![Expect::NotAfter(own.time)], ..op });
+    }
+
+    async fn fetch_lacking(&mut self, full_sync: &RangeSync) -> Result<(), GeoError> {
+        let mut lacking = VecDeque::from(std::mem::take(&mut self.lacking));
+        while !lacking.is_empty() {
+            let rows = lacking.iter().map(|(key, _)| (self.range.share.table, key.clone())).collect();
+            let found =
+                match self.link.ask(self.group, Question::Keys { at: Some(full_sync.at), rows }).await?.1 {
+                    LinkAnswer::Keys(found) if (1..=lacking.len()).contains(&found.len()) => found,
+                    LinkAnswer::Gone => return Err(GeoError::Changed),
+                    _ => return Err(GeoError::wrong_answer(self.link.source)),
+                };
+            for (row, (key, divergent_write)) in
+                found.into_iter().zip(std::iter::from_fn(|| lacking.pop_front()))
+            {
+                if row
+                    .as_ref()
+                    .is_some_and(|it| it.withheld || it.key != key || it.table != self.range.share.table)
+                {
+                    return Err(GeoError::wrong_answer(self.link.source));
+                }
+                self.take(full_sync, key, row, divergent_write).await?;
+                self.flush(false).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Commits the operations if there are enough of them, or if `all` have to go.
+    async fn flush(&mut self, all: bool) -> Result<(), GeoError> {
+        if !self.ops.is_empty() && (all || ROWS_MAX <= self.ops.len() || BYTES_MAX <= self.bytes) {
+            let (rows, bytes) = (self.ops.len(), std::mem::take(&mut self.bytes));
+            self.link.cell.commit_copies(self.group, self.link.source, std::mem::take(&mut self.ops)).await?;
+            self.link.pace(self.group, rows, bytes, true).await;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,333 @@
+//! Pulls the changes of one other cell, and applies them.
+
+use super::progress::{Arrived, ProgressKey, SiteProgress};
+use super::runner::GeoRun;
+use super::{Geo, GeoError};
+use crate::rules::messages::{ChangesWanted, Copied, LinkAnswer, Question, SiteChanges, SourceState};
+use futures_util::future::{OptionFuture, join};
+use metrics::counter;
+use skein_catalog::geo::group::{GeoGroup, GeoRange};
+use skein_cell::step_deadline;
+use skein_cohort::RequestError;
+use skein_model::planted::{self, Bug};
+use skein_model::{Expect, Precedes, RowOp, SiteId, TxClock};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// Writes wait while their origin lies more than this ahead of the wall clock.
+pub(super) const AHEAD_MAX: Duration = Duration::from_secs(10);
+/// The shortest time between two requests for changes. It makes intervals worth their cost.
+const ROUND_MIN: Duration = Duration::from_millis(20);
+/// A link works on one thing for about this long before it turns to the others.
+pub(super) const TURN: Duration = Duration::from_secs(1);
+/// The pause after a failure.
+const RETRY: Duration = Duration::from_millis(500);
+/// The range of the timeout of a request. It grows on a slow network.
+const TIMEOUT: std::ops::Range<Duration> = Duration::from_secs(5)..Duration::from_secs(160);
+
+/// The link from one other cell to this one.
+pub(super) struct GeoLink<'a> {
+    pub(super) cell: &'a Geo,
+    pub(super) run: &'a GeoRun,
+    /// The name of the other cell.
+    pub(super) source: &'a str,
+}
+
+/// What a link remembers between rounds.
+#[derive(Default)]
+struct LinkMemory {
+    /// Whether the last round left work to do.
+    is_busy: bool,
+    /// The positions of the ranges that need a full sync, as found by applying an interval.
+    beyond_retention: BTreeSet<usize>,
+}
+
+impl Geo {
+    /// The latest origin time that this cell accepts now.
+    pub(super) fn latest_origin(&self) -> TxClock {
+        TxClock(self.wall().0.saturating_add(AHEAD_MAX.as_micros() as u64))
+    }
+}
+
+impl GeoLink<'_> {
+    /// Never returns.
+    pub(super) async fn run(self) {
+        let mut memory = LinkMemory::default();
+        let mut completed = Instant::now();
+        loop {
+            let began = Instant::now();
+            let pause = match self.round(&mut memory).await {
+                Ok(()) => {
+                    completed = Instant::now();
+                    self.run.record(self.source, None);
+                    began + ROUND_MIN
+                }
+                Err(GeoError::Changed) if completed.elapsed() < TIMEOUT.start => began + ROUND_MIN,
+                Err(error) => {
+                    self.run.record(self.source, Some(error));
+                    Instant::now() + RETRY
+                }
+            };
+            sleep_until(pause).await;
+        }
+    }
+
+    async fn round(&self, memory: &mut LinkMemory) -> Result<(), GeoError> {
+        let group = self.cell.settled_group(&self.run.name, step_deadline()).await?;
+        let site =
+            match self.run.with(self.source, |it| it.state.as_ref().filter(|_| it.answers).map(|it| it.site))
+            {
+                Some(site) => site,
+                None => self.ask(&group, Question::State).await?.0.site,
+            };
+        let waits = !memory.is_busy && !group.ranges.iter().any(|range| range.is_opening(&group.me));
+        memory.is_busy = false;
+        let (state, mut full_syncs) = self.pull(&group, site, TxClock::MAX, waits, memory).await?;
+        let own = self.run.home.site;
+        let is_silent =
+            |it: &&SiteId| (**it != own || planted::is(Bug::OwnWritesAgain)) && self.run.is_silent(**it);
+        // The other cell lacks the writes that have lost to its own. So it passes on only what it
+        // had at a cut up to which its own writes have arrived here.
+        let has_own = !memory.is_busy;
+        for site in group.sites.keys().filter(|_| has_own).filter(is_silent) {
+            let progress = self.cell.progress_row(&group, ProgressKey::Site(*site), None).await?;
+            let marks = state.marks.iter().map(|it| it.of(*site)).zip(self.after(&group, &progress));
+            if let Some(until) = marks.filter(|(mark, after)| after < mark).map(|(mark, _)| mark).min() {
+                full_syncs.extend(self.pull(&group, *site, until, false, memory).await?.1);
+            }
+        }
+        full_syncs.extend(&memory.beyond_retention);
+        let cleans_here = |it: &GeoRange| it.is_cleaned_from(self.source, &group.me);
+        full_syncs
+            .extend(group.ranges.iter().enumerate().filter(|(_, it)| cleans_here(it)).map(|(at, _)| at));
+        let needed = full_syncs.clone();
+        full_syncs.extend(self.run.syncs_from(self.source));
+        let progress: SiteProgress = self.cell.progress_row(&group, ProgressKey::Site(site), None).await?;
+        let is_due = |(range, marks): (&GeoRange, _)| progress.of(range.id).is_anti_entropy_due(marks);
+        full_syncs.extend(
+            group.ranges.iter().zip(&state.marks).enumerate().filter(|(_, it)| is_due(*it)).map(|(at, _)| at),
+        );
+        self.check_clock(&state)?;
+        // A full sync that cannot go on does not hold up the others.
+        let mut synced = Ok(());
+        for position in full_syncs {
+            match self.full_sync(&group, position, &state, needed.contains(&position)).await {
+                Ok(Some(is_done)) => {
+                    memory.is_busy = true;
+                    memory.beyond_retention.retain(|it| !is_done || *it != position);
+                    break;
+                }
+                Ok(None) => {}
+                Err(error) => synced = synced.and(Err(error)),
+            }
+        }
+        synced
+    }
+
+    fn check_clock(&self, state: &SourceState) -> Result<(), GeoError> {
+        // Its watermarks may lie as far ahead of its clock as ours may.
+        let marks = state.marks.iter().flat_map(|it| it.0.values());
+        let time =
+            marks.map(|it| it.0.saturating_sub(AHEAD_MAX.as_micros() as u64)).fold(state.cut.0, u64::max);
+        if time <= self.cell.latest_origin().0 {
+            return Ok(());
+        }
+        let ahead = time.saturating_sub(self.cell.wall().0) / 1_000_000;
+        let why = format!(
+            "its clock is {ahead} s ahead of ours, so its writes wait; correct the clock that is wrong"
+        );
+        Err(GeoError::link(self.source, why))
+    }
+
+    /// Asks the other cell, and records its state.
+    pub(super) async fn ask(
+        &self,
+        group: &GeoGroup,
+        question: Question,
+    ) -> Result<(SourceState, LinkAnswer), GeoError> {
+        let (seen, timeout) =
+            self.run.with(self.source, |it| (it.state.as_ref().map_or(0, |it| it.lineage), it.timeout));
+        // Only a cell that answers small requests gets more time for large ones.
+        let is_small = question == Question::State;
+        let (began, timeout) =
+            (Instant::now(), if is_small { TIMEOUT.start } else { timeout.max(TIMEOUT.start) });
+        let reply = self.cell.ask_cell(group, self.source, question, seen, began + timeout).await;
+        let wall = self.cell.wall().0;
+        self.run.with(self.source, |it| {
+            it.answers = !matches!(reply, Err(GeoError::Link { .. }));
+            if !is_small && timeout <= began.elapsed() {
+                it.timeout = TIMEOUT.end.min(timeout * 2);
+            } else if !is_small && began.elapsed() < timeout / 8 {
+                it.timeout = timeout / 2;
+            }
+            if let Ok(reply) = &reply {
+                it.ahead = Duration::from_micros(reply.state.wall.0.saturating_sub(wall));
+                (it.state, it.heard) = (Some(reply.state.clone()), Instant::now());
+            }
+        });
+        reply.map(|reply| (reply.state, reply.answer))
+    }
+
+    /// For each range, the time after which this cell wants the writes of a site.
+    fn after(&self, group: &GeoGroup, progress: &SiteProgress) -> Vec<TxClock> {
+        // A valid write might lose to a divergent write one, so such a range waits for its full
+        // sync.
+        let after = |it: &GeoRange| {
+            if it.awaits_cleaning(&group.me) { TxClock::MAX } else { progress.of(it.id).watermark }
+        };
+        group.ranges.iter().map(after).collect()
+    }
+
+    async fn fetch(
+        &self,
+        group: &GeoGroup,
+        site: SiteId,
+        after: Vec<TxClock>,
+        until: TxClock,
+        waits: bool,
+    ) -> Result<(SourceState, SiteChanges), GeoError> {
+        let mut divergent_writes = Vec::new();
+        for (position, range) in group.ranges.iter().enumerate() {
+            let spans = range.divergent_spans().into_iter().filter(|span| after[position] < span.until);
+            let spans = spans.filter(|span| group.sites.get(&site) == Some(&span.cell));
+            divergent_writes.extend(spans.map(|span| (position, span.after, span.until)));
+        }
+        let wanted = ChangesWanted {
+            site,
+            after,
+            until: until.min(self.cell.latest_origin()),
+            divergent_writes,
+            waits,
+        };
+        let (until, ranges) = (wanted.until, group.ranges.len());
+        let is_sound = |it: &SiteChanges| {
+            it.limits.len() == ranges
+                && it.limits.iter().all(|it| *it <= until)
+                && it.too_old.iter().all(|it| *it < ranges)
+        };
+        match self.ask(group, Question::Changes(wanted)).await? {
+            (state, LinkAnswer::Changes(changes)) if is_sound(&changes) => Ok((state, changes)),
+            (_, LinkAnswer::Gone) => Err(GeoError::Changed),
+            _ => Err(GeoError::wrong_answer(self.source)),
+        }
+    }
+
+    /// Applies the next writes of a site, up to a time at most. Returns the positions of the ranges
+    /// that need a full sync.
+    async fn pull(
+        &self,
+        group: &GeoGroup,
+        site: SiteId,
+        until: TxClock,
+        waits: bool,
+        memory: &mut LinkMemory,
+    ) -> Result<(SourceState, BTreeSet<usize>), GeoError> {
+        let mut progress: SiteProgress = self.cell.progress_row(group, ProgressKey::Site(site), None).await?;
+        let (mut state, mut changes) =
+            self.fetch(group, site, self.after(group, &progress), until, waits).await?;
+        let turn_ends = Instant::now() + TURN;
+        loop {
+            let (mut after, too_old) =
+                (self.after(group, &progress), changes.too_old.iter().copied().collect());
+            let end = changes.intervals.last().map_or(TxClock::ZERO, |interval| interval.end);
+            after
+                .iter_mut()
+                .zip(&changes.limits)
+                .for_each(|(after, limit)| *after = end.min(*limit).max(*after));
+            memory.is_busy |= changes.more;
+            // The next answer travels while this one is applied.
+            let next = (changes.more && Instant::now() < turn_ends)
+                .then(|| self.fetch(group, site, after, until, false));
+            match join(self.apply(group, site, &mut progress, changes), OptionFuture::from(next)).await {
+                (Err(GeoError::Rows(RequestError::Gone { oldest })), _) => {
+                    let after = self.after(group, &progress).into_iter().enumerate();
+                    memory
+                        .beyond_retention
+                        .extend(after.filter(|(_, after)| *after < oldest).map(|(position, _)| position));
+                    return Ok((state, too_old));
+                }
+                (Err(error), _) => return Err(error),
+                (Ok(()), Some(next)) => (state, changes) = next?,
+                (Ok(()), None) => return Ok((state, too_old)),
+            }
+        }
+    }
+
+    /// Applies each interval, together with its watermarks, as one transaction.
+    async fn apply(
+        &self,
+        group: &GeoGroup,
+        site: SiteId,
+        progress: &mut SiteProgress,
+        changes: SiteChanges,
+    ) -> Result<(), GeoError> {
+        for interval in changes.intervals {
+            let mut reached = progress.clone();
+            for (range, limit) in group.ranges.iter().zip(&changes.limits) {
+                let before = progress.of(range.id);
+                let watermark = interval.end.min(*limit).max(before.watermark);
+                if !range.awaits_cleaning(&group.me) {
+                    reached.set(group, range.id, Arrived { watermark, ..before });
+                }
+            }
+            let (rows, bytes) = (interval.rows.len(), interval.rows.iter().map(Copied::bytes).sum());
+            let mut ops = vec![reached.op()];
+            for row in interval.rows {
+                let position = group.position(row.table, &row.key).filter(|_| row.origin.site == site);
+                let range = &group.ranges[position.ok_or_else(|| GeoError::wrong_answer(self.source))?];
+                ops.push(self.copy_op(group, range, row, reached.of(range.id).watermark, true)?);
+            }
+            reached.time = Some(self.commit_interval(group, ops).await?);
+            *progress = reached;
+            self.run.changed.notify_one();
+            self.pace(group, rows, bytes, changes.more).await;
+        }
+        Ok(())
+    }
+
+    async fn commit_interval(&self, group: &GeoGroup, mut ops: Vec<RowOp>) -> Result<TxClock, GeoError> {
+        if planted::is(Bug::TornInterval) && 2 < ops.len() {
+            self.cell.commit(ops.split_off(ops.len().div_ceil(2))).await?;
+        } else if planted::is(Bug::EarlyWatermark) && 1 < ops.len() {
+            let rows = ops.split_off(1);
+            let time = self.cell.commit(ops).await?;
+            return self.cell.commit(rows).await.map(|_| time);
+        }
+        self.cell.commit_copies(group, self.source, ops).await
+    }
+
+    /// The operation that writes a copy unless the row has a later version. `needs_history` as in
+    /// [`Precedes`].
+    pub(super) fn copy_op(
+        &self,
+        group: &GeoGroup,
+        range: &GeoRange,
+        row: Copied,
+        latest: TxClock,
+        needs_history: bool,
+    ) -> Result<RowOp, GeoError> {
+        let home = self.run.home.at(row.origin.time);
+        let is_own = row.origin.site == home && planted::is(Bug::OwnWritesAgain);
+        let op = row.into_op(group.fence, latest).map_err(|why| GeoError::link(self.source, why))?;
+        let rules = Precedes { home, lists_conflict: range.epochs.is_none(), needs_history };
+        Ok(RowOp { expect: vec![if is_own { Expect::Live } else { Expect::Precedes(rules) }], ..op })
+    }
+
+    /// Counts rows that were applied. Then pauses for the group's rate and, if the link is behind,
+    /// for this cell's own writers.
+    pub(super) async fn pace(&self, group: &GeoGroup, rows: usize, bytes: usize, is_behind: bool) {
+        self.run.with(self.source, |it| it.rows += rows as u64);
+        counter!("skein_group_rows_applied_total", "group" => group.name.clone(), "from" => self.source.to_owned())
+            .increment(rows as u64);
+        // Unlike other copies, a link has to outrun the writers of its source. So it gives way
+        // less.
+        let for_writers =
+            if is_behind { self.cell.pause_for_writers(bytes, rows / 8) } else { Duration::ZERO };
+        let seconds = group.document.bytes_per_second.map_or(0.0, |rate| bytes as f64 / rate.get() as f64);
+        let pause = for_writers.max(Duration::from_secs_f64(seconds));
+        if !pause.is_zero() {
+            sleep(pause).await;
+        }
+    }
+}

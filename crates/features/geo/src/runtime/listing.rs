@@ -1,0 +1,366 @@
+//! Lists the conflicts and the divergent writes of all cells of a group, and takes or drops
+//! divergent writes.
+
+use super::full_sync::DIVERGENT_WRITES_KEPT;
+use super::source::CHUNK_BYTES;
+use super::{Geo, GeoError};
+use crate::rules::compare::{CheckAnswer, CheckQuestion};
+use crate::rules::findings::{escape, named_row, row_name, unescape};
+use crate::rules::full_sync::DivergentWriteRecord;
+use crate::rules::intervals::BYTES_MAX;
+use crate::rules::listings::{
+    DivergentWriteEntry, ListPage, listed_conflict, listed_divergent_write, open_divergent_writes,
+};
+use crate::rules::messages::{LinkAnswer, Question};
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all};
+use skein_api::geo::listings::{
+    DecidedDivergentWrite, DivergentWriteDecision, GeoListing, ListedConflict, ListedDivergentWrite,
+};
+use skein_catalog::geo::group::GeoGroup;
+use skein_cell::codec::to_value;
+use skein_cell::{ScanRequest, codec, step_deadline};
+use skein_cohort::RequestError;
+use skein_model::system_tables::{CONFLICTS, DIVERGENT_WRITES};
+use skein_model::{Conflict, KeyRange, Lifetime, Refusal, RowOp, TxClock, WriteOp};
+use skein_values::LargeRow;
+use std::collections::BTreeMap;
+
+/// How many rows of a system table one cell examines for a page.
+const PAGE_ROWS: usize = 1_000;
+/// A note outlasts its divergent write, which another cell may record much later.
+const NOTES_KEPT: Lifetime = Lifetime { seconds: 2 * DIVERGENT_WRITES_KEPT.seconds, idle: false };
+
+/// The cells that did not answer, with the reasons.
+type SilentCells = BTreeMap<String, String>;
+
+impl Geo {
+    /// A page of the conflicts in all cells, oldest first.
+    pub fn group_conflicts<'a>(
+        &'a self,
+        name: &'a str,
+        from: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<GeoListing<ListedConflict>, GeoError>> {
+        Box::pin(async move {
+            self.refresh(step_deadline()).await?;
+            let (group, from) = (self.group(name)?, unescape(from.unwrap_or_default()));
+            let own = self.own_conflicts(&group, &from).await?;
+            let page = |answer| if let CheckAnswer::Conflicts(page) = answer { Some(page) } else { None };
+            let (mut pages, missing) = self.ask_others(&group, CheckQuestion::Conflicts(from), page).await;
+            pages.push(own);
+            let ListPage { entries, next } = ListPage::join(pages);
+            let entries = entries.iter().map(|(_, conflict)| listed_conflict(&group, conflict)).collect();
+            Ok(GeoListing { entries, next: next.as_deref().map(escape), missing })
+        })
+    }
+
+    /// A page of the open divergent writes in all cells. Those of one row are on one page.
+    pub fn group_divergent_writes<'a>(
+        &'a self,
+        name: &'a str,
+        from: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<GeoListing<ListedDivergentWrite>, GeoError>> {
+        Box::pin(async move {
+            self.refresh(step_deadline()).await?;
+            let (group, keys) =
+                (self.group(name)?, KeyRange { start: unescape(from.unwrap_or_default()), end: None });
+            let (ListPage { entries, next }, missing) = self.all_divergent_writes(&group, keys, true).await?;
+            let entries = open_divergent_writes(entries)
+                .iter()
+                .flatten()
+                .map(|entry| listed_divergent_write(&group, entry))
+                .collect();
+            Ok(GeoListing { entries, next: next.as_deref().map(escape), missing })
+        })
+    }
+
+    /// Takes or drops a page of the open divergent writes. Taking writes the latest divergent write
+    /// of each row as an ordinary write, together with the note that closes it. So it happens once.
+    pub fn decide_divergent_writes<'a>(
+        &'a self,
+        name: &'a str,
+        decision: DivergentWriteDecision,
+    ) -> BoxFuture<'a, Result<GeoListing<DecidedDivergentWrite>, GeoError>> {
+        Box::pin(async move {
+            // If this cell writes now, the notes of all earlier writers are complete.
+            self.refresh(step_deadline()).await?;
+            let group = self.group(name)?;
+            let only = decision.row.as_ref().map(|row| {
+                let (position, key) = named_row(&group, row).ok_or_else(|| {
+                    GeoError::Refused(format!(
+                        "group {name} has no row {row}; name it as TABLE/KEY, as the list does"
+                    ))
+                })?;
+                Ok::<_, GeoError>((group.ranges[position].share.table, key))
+            });
+            let only = only.transpose()?;
+            let keys = match &only {
+                Some((table, key)) => KeyRange::of_prefix(&DivergentWriteRecord::row_prefix(*table, key)),
+                None => KeyRange { start: unescape(decision.from.as_deref().unwrap_or_default()), end: None },
+            };
+            let (ListPage { entries, next }, missing) =
+                self.all_divergent_writes(&group, keys, decision.take).await?;
+            if let Some((cell, why)) = missing.first_key_value().filter(|_| decision.take) {
+                return Err(GeoError::Refused(format!(
+                    "{cell} does not answer ({why}), and may have later strays or have taken these; wait for it, or \
+                 remove it from the group"
+                )));
+            }
+            let (mut decided, mut pending, mut bytes) = (Vec::new(), Vec::new(), 0);
+            for DivergentWriteEntry { record, value, .. } in
+                open_divergent_writes(entries).into_iter().filter_map(|mut row| row.pop())
+            {
+                if only.as_ref().is_some_and(|(_, key)| *key != record.key) {
+                    continue;
+                }
+                let refused = self.refusal_to_take(&group, &record).filter(|_| decision.take);
+                if refused.is_none() {
+                    let key = [&record.row_key(name)[..], &[DivergentWriteRecord::NOTE]].concat();
+                    let note = RowOp::new(DIVERGENT_WRITES, key.into(), WriteOp::Create(to_value(&record)));
+                    pending.push((decided.len(), RowOp { lifetime: Some(NOTES_KEPT), ..note }));
+                    bytes += 2 * record.key.len() + value.as_ref().map_or(0, |value| value.bytes.len());
+                    let lifetime = record.lifetime.filter(|_| value.is_some());
+                    let write = RowOp::new(
+                        record.table,
+                        record.key.clone(),
+                        value.map_or(WriteOp::Delete, WriteOp::Update),
+                    );
+                    pending.extend(decision.take.then_some((decided.len(), RowOp { lifetime, ..write })));
+                }
+                decided.push(DecidedDivergentWrite {
+                    row: row_name(&group, record.table, &record.key),
+                    refused,
+                });
+                if BYTES_MAX <= bytes || 2 * PAGE_ROWS <= pending.len() {
+                    bytes = 0;
+                    self.commit_divergent_writes(&group, std::mem::take(&mut pending), &mut decided).await?;
+                }
+            }
+            self.commit_divergent_writes(&group, pending, &mut decided).await?;
+            Ok(GeoListing { entries: decided, next: next.as_deref().map(escape), missing })
+        })
+    }
+
+    /// Writes divergent values. Each cell that has replaced a large one keeps its chunks.
+    ///
+    /// Each operation comes with the position of its row in `decided`. A row that an index refuses
+    /// is marked there, and left out.
+    async fn commit_divergent_writes(
+        &self,
+        group: &GeoGroup,
+        mut pending: Vec<(usize, RowOp)>,
+        decided: &mut [DecidedDivergentWrite],
+    ) -> Result<(), GeoError> {
+        let fetch = |row: LargeRow, upload, number| -> BoxFuture<'_, Result<Bytes, GeoError>> {
+            Box::pin(async move {
+                let mut chunk = self.values.stored_chunk(&row, upload, number).await.map_err(GeoError::from);
+                for other in group.others() {
+                    if chunk.is_err() {
+                        chunk = self.fetch_chunk(group, other, &row, upload, number).await;
+                    }
+                }
+                chunk
+            })
+        };
+        while !pending.is_empty() {
+            let mut ops = pending.iter().map(|(_, op)| op.clone()).collect();
+            self.values.gather_chunks(&mut ops, &fetch).await?;
+            match self.try_commit(ops).await? {
+                Ok(_) => break,
+                Err(Refusal::Change { op, why }) if let Some(&(row, _)) = pending.get(op as usize) => {
+                    decided[row].refused = Some(why.to_string());
+                    pending.retain(|(other, _)| *other != row);
+                }
+                Err(_) => return Err(GeoError::Changed),
+            }
+        }
+        Ok(())
+    }
+
+    fn refusal_to_take(&self, group: &GeoGroup, record: &DivergentWriteRecord) -> Option<String> {
+        let Some(range) = group.position(record.table, &record.key).map(|at| &group.ranges[at]) else {
+            return Some("it is not in the group".to_owned());
+        };
+        match range.writer() {
+            Some(writer) if writer != group.me => Some(format!("{writer} writes it; run this there")),
+            _ if range.is_opening(&group.me) => Some("the writer is changing; try again".to_owned()),
+            _ if self.schema().is_read_only(record.table) => Some("its table is read-only".to_owned()),
+            _ => None,
+        }
+    }
+
+    /// The conflicts from a time on and the open divergent writes, in all cells that answer.
+    pub(super) async fn count_listed(
+        &self,
+        group: &GeoGroup,
+        since: TxClock,
+    ) -> Result<(u64, u64), GeoError> {
+        let (mut conflicts, mut divergent_writes) = (0, 0);
+        if group.ranges.iter().any(|range| range.epochs.is_none()) {
+            let count =
+                |answer| if let CheckAnswer::ConflictsSince(count) = answer { Some(count) } else { None };
+            let (counts, _) = self.ask_others(group, CheckQuestion::ConflictsSince(since), count).await;
+            conflicts =
+                counts.into_iter().fold(self.count_conflicts(group, since).await?, u64::saturating_add);
+        }
+        let mut from = group.ranges.iter().any(|range| !range.divergent_spans().is_empty()).then(Bytes::new);
+        while let Some(start) = from {
+            let (page, _) =
+                self.all_divergent_writes(group, KeyRange { start: start.clone(), end: None }, false).await?;
+            divergent_writes +=
+                open_divergent_writes(page.entries).iter().map(|row| row.len() as u64).sum::<u64>();
+            from = page.next.filter(|next| start < *next);
+        }
+        Ok((conflicts, divergent_writes))
+    }
+
+    async fn ask_others<T>(
+        &self,
+        group: &GeoGroup,
+        question: CheckQuestion,
+        content: fn(CheckAnswer) -> Option<T>,
+    ) -> (Vec<T>, SilentCells) {
+        let others: Vec<&String> = group.others().collect();
+        let replies = join_all(others.iter().map(|cell| self.ask_other(group, cell, &question))).await;
+        let (mut answers, mut missing) = (Vec::new(), SilentCells::new());
+        for (cell, reply) in others.into_iter().zip(replies) {
+            match reply.and_then(|answer| content(answer).ok_or_else(|| GeoError::wrong_answer(cell))) {
+                Ok(answer) => answers.push(answer),
+                Err(GeoError::Link { why, .. }) => drop(missing.insert(cell.clone(), why)),
+                Err(error) => drop(missing.insert(cell.clone(), error.to_string())),
+            }
+        }
+        (answers, missing)
+    }
+
+    async fn ask_other(
+        &self,
+        group: &GeoGroup,
+        cell: &str,
+        question: &CheckQuestion,
+    ) -> Result<CheckAnswer, GeoError> {
+        let question = || Question::Check(question.clone());
+        let reply = match self.ask_cell(group, cell, question(), 0, step_deadline()).await {
+            Err(GeoError::Changed) => {
+                self.ask_cell(&*self.group(&group.name)?, cell, question(), 0, step_deadline()).await
+            }
+            reply => reply,
+        };
+        match reply?.answer {
+            LinkAnswer::Check(answer) => Ok(answer),
+            _ => Err(GeoError::wrong_answer(cell)),
+        }
+    }
+
+    /// A page of the conflicts of a group that writes of this cell have won.
+    pub(super) async fn own_conflicts(
+        &self,
+        group: &GeoGroup,
+        from: &Bytes,
+    ) -> Result<ListPage<Conflict>, RequestError> {
+        let request = ScanRequest { keys_only: false, ..ScanRequest::keys(CONFLICTS, from.clone(), None) };
+        let (mut scan, mut entries, mut examined) =
+            (self.scan(request, step_deadline()).await?, Vec::new(), 0);
+        while let chunk = scan.next(PAGE_ROWS + 1, CHUNK_BYTES).await?
+            && !chunk.is_empty()
+        {
+            for row in chunk {
+                if examined == PAGE_ROWS {
+                    return Ok(ListPage { entries, next: Some(row.key) });
+                }
+                examined += 1;
+                let conflict = row.value.and_then(|value| Conflict::decode(&row.key, value.bytes));
+                let Some(mut conflict) = conflict.filter(|it| group.position(it.table, &it.key).is_some())
+                else {
+                    continue;
+                };
+                conflict.winner = self.home().origin(Some(conflict.winner), conflict.winner.time);
+                entries.push((row.key, conflict));
+            }
+        }
+        Ok(ListPage { entries, next: None })
+    }
+
+    /// The number of these conflicts from a time on.
+    pub(super) async fn count_conflicts(
+        &self,
+        group: &GeoGroup,
+        since: TxClock,
+    ) -> Result<u64, RequestError> {
+        let from = Bytes::copy_from_slice(&since.0.to_be_bytes());
+        let request = ScanRequest { keys_only: false, ..ScanRequest::keys(CONFLICTS, from, None) };
+        let (mut scan, mut count) = (self.scan(request, step_deadline()).await?, 0);
+        while let chunk = scan.next(usize::MAX, CHUNK_BYTES).await?
+            && !chunk.is_empty()
+        {
+            let conflicts = chunk.into_iter().filter_map(|row| Conflict::decode(&row.key, row.value?.bytes));
+            count += conflicts.filter(|it| group.position(it.table, &it.key).is_some()).count() as u64;
+        }
+        Ok(count)
+    }
+
+    async fn all_divergent_writes(
+        &self,
+        group: &GeoGroup,
+        keys: KeyRange,
+        with_values: bool,
+    ) -> Result<(ListPage<DivergentWriteEntry>, SilentCells), GeoError> {
+        let own = self.own_divergent_writes(group, &keys, with_values).await?;
+        let page = |answer| if let CheckAnswer::DivergentWrites(page) = answer { Some(page) } else { None };
+        let (mut pages, missing) =
+            self.ask_others(group, CheckQuestion::DivergentWrites { keys, with_values }, page).await;
+        pages.push(own);
+        Ok((ListPage::join(pages), missing))
+    }
+
+    /// A page of this cell's divergent writes and notes. Keys lack the group's name.
+    pub(super) async fn own_divergent_writes(
+        &self,
+        group: &GeoGroup,
+        keys: &KeyRange,
+        with_values: bool,
+    ) -> Result<ListPage<DivergentWriteEntry>, RequestError> {
+        let key =
+            |separator: u8, rest: &[u8]| Bytes::from([group.name.as_bytes(), &[separator], rest].concat());
+        let end = keys.end.as_ref().map_or_else(|| key(1, &[]), |end| key(0, end));
+        let request = ScanRequest {
+            keys_only: false,
+            ..ScanRequest::keys(DIVERGENT_WRITES, key(0, &keys.start), Some(end))
+        };
+        let mut scan = self.scan(request, step_deadline()).await?;
+        let mut page = ListPage::<DivergentWriteEntry> { entries: Vec::new(), next: None };
+        let (mut examined, mut bytes, mut last_row) = (0, 0, Bytes::new());
+        'scan: while let chunk = scan.next(PAGE_ROWS, CHUNK_BYTES).await?
+            && !chunk.is_empty()
+        {
+            for row in chunk {
+                let key = row.key.slice(group.name.len() + 1..);
+                let (Some(value), Some(suffix)) = (row.value, key.get(DivergentWriteRecord::KEY_BYTES..))
+                else {
+                    continue;
+                };
+                let of_row = key.slice(..DivergentWriteRecord::PREFIX_BYTES);
+                if of_row != last_row && (PAGE_ROWS <= examined || BYTES_MAX <= bytes) {
+                    page.next = Some(of_row);
+                    break 'scan;
+                }
+                (examined, bytes, last_row) = (examined + 1, bytes + value.bytes.len(), of_row);
+                if suffix == [DivergentWriteRecord::VALUE] {
+                    let entry = page.entries.last_mut().filter(|(of, _)| with_values && key.starts_with(of));
+                    entry.into_iter().for_each(|(_, entry)| entry.value = Some(value.clone()));
+                    continue;
+                }
+                let record: DivergentWriteRecord = codec::decode("stray write", &value.bytes)
+                    .map_err(|error| RequestError::Damaged { detail: error.to_string() })?;
+                if group.position(record.table, &record.key).is_some() {
+                    let is_note = suffix == [DivergentWriteRecord::NOTE];
+                    page.entries.push((key, DivergentWriteEntry { record, value: None, is_note }));
+                }
+            }
+        }
+        // A divergent write without its value must not pass for a deletion.
+        page.entries
+            .retain(|(_, it)| !with_values || it.is_note || it.record.is_deletion || it.value.is_some());
+        Ok(page)
+    }
+}

@@ -1,0 +1,228 @@
+//! The rows in which a cell keeps the progress of its links.
+//!
+//! A link changes its row in the same transaction as the copies, and only if the row is as it was
+//! read. So watermarks and rows always agree, and two peers that run the same link do no harm.
+
+use super::{Geo, GeoError};
+use crate::rules::full_sync::RangeSync;
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use skein_catalog::geo::group::GeoGroup;
+use skein_catalog::geo::watermarks::Watermarks;
+use skein_cell::codec::to_value;
+use skein_cell::{codec, step_deadline};
+use skein_cohort::RequestError;
+use skein_model::anchor::place;
+use skein_model::system_tables::GEO_PROGRESS;
+use skein_model::{CellId, Expect, Origin, RowOp, SiteId, TxClock, WriteOp};
+use std::collections::BTreeMap;
+
+/// Names a row of a group in [`GEO_PROGRESS`].
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ProgressKey {
+    /// What has arrived of a site.
+    Site(SiteId),
+    /// The running full sync of the range with this ID.
+    Merge(u64),
+    /// The last report about the links.
+    Report,
+    /// The numbers of conflicts and of open divergent writes.
+    Counts,
+    /// The last result of a check with this cell.
+    Check(CellId),
+    /// Where the repair from this cell stands.
+    Repair(CellId),
+}
+
+impl ProgressKey {
+    /// `| group's ID u64 be | kind u64 be | site, range or cell u64 be | placement |`
+    fn of(self, group: &GeoGroup) -> Bytes {
+        let [kind, number] = match self {
+            ProgressKey::Site(site) => [0, site.0],
+            ProgressKey::Merge(range) => [1, range],
+            ProgressKey::Report => [2, 0],
+            ProgressKey::Counts => [3, 0],
+            ProgressKey::Check(cell) => [4, cell.0],
+            ProgressKey::Repair(cell) => [5, cell.0],
+        };
+        place(GEO_PROGRESS, [group.id, kind, number].map(u64::to_be_bytes).concat(), group.hash())
+    }
+}
+
+/// A row of [`GEO_PROGRESS`] as it was read.
+#[derive(Debug, Clone)]
+pub(super) struct ProgressRow<T> {
+    key: Bytes,
+    /// The time of its version, if it has a value.
+    pub(super) time: Option<TxClock>,
+    pub(super) value: Option<T>,
+}
+
+impl<T: Serialize> ProgressRow<T> {
+    /// The same row, to be deleted.
+    pub(super) fn without_value(self) -> ProgressRow<T> {
+        ProgressRow { value: None, ..self }
+    }
+
+    /// The operation that stores `value`, unless the row has changed since it was read.
+    pub(super) fn op(&self) -> RowOp {
+        let expect = vec![self.time.map_or(Expect::Absent, |time| Expect::VersionIn(vec![time]))];
+        let op = self.value.as_ref().map_or(WriteOp::Delete, |value| WriteOp::Update(to_value(value)));
+        RowOp { expect, ..RowOp::new(GEO_PROGRESS, self.key.clone(), op) }
+    }
+}
+
+/// What has arrived of one site in one range.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Arrived {
+    pub(super) watermark: TxClock,
+    /// Writes up to this time came by a full sync, so the index by origin lacks some of them.
+    pub(super) synced: TxClock,
+    /// A [anti-entropy pass](RangeSync::is_anti_entropy) against the site's cell is due once it has
+    /// these writes.
+    pub(super) anti_entropy: Option<[Origin; 2]>,
+    /// A full sync that was abandoned may have brought some writes up to this time.
+    pub(super) abandoned: TxClock,
+}
+
+impl Arrived {
+    /// Whether the site's cell, which has these watermarks, is ready for an anti-entropy pass.
+    pub(super) fn is_anti_entropy_due(&self, marks: &Watermarks) -> bool {
+        self.anti_entropy.is_some_and(|writes| writes.iter().all(|write| marks.cover(*write)))
+    }
+}
+
+/// What has arrived of one site, by the ID of the range.
+pub(super) type SiteProgress = ProgressRow<BTreeMap<u64, Arrived>>;
+
+impl SiteProgress {
+    pub(super) fn of(&self, range: u64) -> Arrived {
+        self.value.as_ref().and_then(|ranges| ranges.get(&range)).copied().unwrap_or_default()
+    }
+
+    pub(super) fn set(&mut self, group: &GeoGroup, range: u64, arrived: Arrived) {
+        let ranges = self.value.get_or_insert_default();
+        if ranges.insert(range, arrived).is_none() {
+            ranges.retain(|id, _| group.ranges.iter().any(|range| range.id == *id));
+        }
+    }
+}
+
+/// What has arrived of all known sites.
+pub(super) struct GeoProgress(pub(super) BTreeMap<SiteId, SiteProgress>);
+
+impl GeoProgress {
+    /// The watermarks of a range, without that of this cell's own site.
+    pub(super) fn marks(&self, range: u64) -> Watermarks {
+        Watermarks(self.0.iter().map(|(site, it)| (*site, it.of(range).watermark)).collect())
+    }
+
+    /// Whether an abandoned full sync may have left rows in a range that the watermarks do not
+    /// cover.
+    pub(super) fn has_uncovered_rows(&self, range: u64) -> bool {
+        self.0.values().map(|site| site.of(range)).any(|it| it.watermark < it.abandoned)
+    }
+
+    /// The operations that record how far an unfinished full sync may have got. They belong in the
+    /// transaction that replaces or deletes the full sync's row.
+    pub(super) fn abandon(
+        self,
+        group: &GeoGroup,
+        range: u64,
+        own: SiteId,
+        full_sync: &RangeSync,
+    ) -> Vec<RowOp> {
+        let others = self.0.into_iter().filter(|(site, _)| *site != own && !full_sync.is_anti_entropy);
+        let record = |(site, mut progress): (SiteId, SiteProgress)| {
+            let (arrived, abandoned) = (progress.of(range), full_sync.marks.of(site));
+            (arrived.watermark.max(arrived.abandoned) < abandoned).then(|| {
+                progress.set(group, range, Arrived { abandoned, ..arrived });
+                progress.op()
+            })
+        };
+        others.filter_map(record).collect()
+    }
+
+    /// The watermarks of all ranges. This cell has its own writes up to `own`.
+    pub(super) fn all_marks(&self, group: &GeoGroup, site: SiteId, own: TxClock) -> Vec<Watermarks> {
+        group.ranges.iter().map(|range| self.marks(range.id).with(site, own)).collect()
+    }
+}
+
+impl Geo {
+    /// Reads a row of a group. `None` stands for the present.
+    pub(super) async fn progress_row<T: DeserializeOwned>(
+        &self,
+        group: &GeoGroup,
+        key: ProgressKey,
+        at: Option<TxClock>,
+    ) -> Result<ProgressRow<T>, RequestError> {
+        let key = key.of(group);
+        let read = self.read_boxed(GEO_PROGRESS, key.clone(), at, step_deadline()).await?;
+        let value = read.value.map(|value| codec::decode("progress of a link", &value.bytes)).transpose();
+        let value = value.map_err(|error| RequestError::Damaged { detail: error.to_string() })?;
+        Ok(ProgressRow { key, time: value.is_some().then_some(read.time), value })
+    }
+
+    /// Writes or deletes a row of a group, whatever it was before.
+    pub(super) async fn put_progress(
+        &self,
+        group: &GeoGroup,
+        key: ProgressKey,
+        value: Option<&impl Serialize>,
+    ) -> Result<(), GeoError> {
+        let op = value.map_or(WriteOp::Delete, |value| WriteOp::Update(to_value(value)));
+        self.commit(vec![RowOp::new(GEO_PROGRESS, key.of(group), op)]).await.map(drop)
+    }
+
+    /// Reads what has arrived of all sites.
+    pub(super) async fn progress(
+        &self,
+        group: &GeoGroup,
+        at: Option<TxClock>,
+    ) -> Result<GeoProgress, RequestError> {
+        let sites = try_join_all(
+            group.sites.keys().map(|site| self.progress_row(group, ProgressKey::Site(*site), at)),
+        );
+        Ok(GeoProgress(group.sites.keys().copied().zip(sites.await?).collect()))
+    }
+
+    /// Reads the running full sync of each range.
+    pub(super) async fn full_syncs(
+        &self,
+        group: &GeoGroup,
+        at: Option<TxClock>,
+    ) -> Result<Vec<Option<RangeSync>>, RequestError> {
+        let full_syncs =
+            group.ranges.iter().map(|range| self.progress_row(group, ProgressKey::Merge(range.id), at));
+        Ok(try_join_all(full_syncs).await?.into_iter().map(|full_sync| full_sync.value).collect())
+    }
+
+    /// Gives the pieces of earlier ranges what has arrived of these.
+    pub(super) async fn inherit_progress(&self, group: &GeoGroup) -> Result<(), GeoError> {
+        let mut ops = Vec::new();
+        for mut site in self.progress(group, None).await?.0.into_values() {
+            let earlier = site.value.clone().unwrap_or_default();
+            let pieces: Vec<_> =
+                group.ranges.iter().filter_map(|it| Some((it.id, earlier.get(&it.piece_of?)?))).collect();
+            pieces.iter().for_each(|(range, arrived)| site.set(group, *range, **arrived));
+            ops.extend((!pieces.is_empty()).then(|| site.op()));
+        }
+        if ops.is_empty() { Ok(()) } else { self.commit(ops).await.map(drop) }
+    }
+
+    /// Deletes the rows of a group that this cell has left.
+    pub(super) async fn forget_progress(&self, group: &GeoGroup) -> Result<(), GeoError> {
+        let sites = group.sites.keys().map(|site| ProgressKey::Site(*site));
+        let keys = sites.chain(group.ranges.iter().map(|range| ProgressKey::Merge(range.id)));
+        let cells = group.document.cells.values();
+        let keys =
+            keys.chain(cells.flat_map(|it| [ProgressKey::Check(it.cell), ProgressKey::Repair(it.cell)]));
+        let delete = |key: ProgressKey| RowOp::new(GEO_PROGRESS, key.of(group), WriteOp::Delete);
+        self.commit(keys.chain([ProgressKey::Report, ProgressKey::Counts]).map(delete).collect())
+            .await
+            .map(drop)
+    }
+}

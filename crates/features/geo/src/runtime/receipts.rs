@@ -1,0 +1,149 @@
+//! What other cells have confirmed of this cell's writes. All writes that wait on this peer share
+//! the requests to one cell, and their answers.
+
+use crate::rules::copies::{Arrival, CopyState, Receipt};
+use skein_model::{SiteId, TxClock, locked};
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// The most requests to one cell at a time. With one, a write would wait for two round trips.
+const ASKING_MAX: usize = 8;
+/// The shortest time between two requests.
+const ASK_EVERY: Duration = Duration::from_millis(15);
+/// The pause after an answer that has left something open.
+const ASK_AGAIN: Duration = Duration::from_millis(100);
+/// A cell that leaves requests unanswered for this long is unreachable.
+const SILENT_AFTER: Duration = Duration::from_millis(1500);
+/// An older answer says nothing about the present.
+const ANSWER_LASTS: Duration = Duration::from_secs(5);
+
+/// Names the receipts of one cell for one site, under one document of a group.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ReceiptKey {
+    /// The group's ID and number.
+    pub(crate) document: (u64, u64),
+    pub(crate) cell: String,
+    pub(crate) site: SiteId,
+}
+
+/// See the [module](self).
+#[derive(Default)]
+pub(crate) struct ReceiptBooks(Mutex<BTreeMap<ReceiptKey, watch::Sender<ReceiptBook>>>);
+
+impl ReceiptBooks {
+    /// The book with this key. It starts empty if it was out of use for a while.
+    pub(crate) fn open(&self, key: ReceiptKey) -> watch::Sender<ReceiptBook> {
+        let (mut books, now) = (locked(&self.0), Instant::now());
+        books.retain(|_, it| 1 < it.sender_count() || now < it.borrow().ask_at + ANSWER_LASTS);
+        books.entry(key).or_insert_with(|| watch::Sender::new(ReceiptBook::new(now))).clone()
+    }
+}
+
+/// The requests to one cell, and what it has answered.
+pub(crate) struct ReceiptBook {
+    /// By range, each with how far the cell was behind when it came.
+    receipts: Vec<(Receipt, Duration)>,
+    /// The time of the newest write that has waited.
+    wanted: TxClock,
+    /// The times that the running requests wait for.
+    asking: Vec<TxClock>,
+    /// The earliest start of the next request.
+    ask_at: Instant,
+    /// When the cell becomes unreachable, unless it answers.
+    silent_at: Option<Instant>,
+}
+
+/// What a waiting write does next.
+pub(crate) enum ReceiptStep {
+    /// It sends a request for this time.
+    Ask(TxClock),
+    /// It waits for an answer, but not beyond this moment.
+    Wait(Option<Instant>),
+}
+
+impl ReceiptBook {
+    fn new(now: Instant) -> ReceiptBook {
+        let (receipts, asking) = (Vec::new(), Vec::new());
+        ReceiptBook { receipts, wanted: TxClock::ZERO, asking, ask_at: now, silent_at: None }
+    }
+
+    /// The state of a write in the ranges at these positions.
+    pub(crate) fn state(&self, positions: &[usize], time: TxClock, now: Instant) -> CopyState {
+        let receipts = || positions.iter().map(|position| self.receipts.get(*position));
+        match Arrival::of_all(receipts().map(|it| it.map_or(Arrival::Behind, |it| it.0.arrival(time)))) {
+            Arrival::Here => CopyState::Written,
+            Arrival::Divergent => CopyState::Divergent,
+            Arrival::Behind if self.silent_at.is_some_and(|at| at <= now) => CopyState::Unreachable,
+            Arrival::Behind => {
+                let known = receipts().flatten().filter(|(receipt, _)| receipt.until != TxClock::ZERO);
+                CopyState::Behind { lag: known.map(|(_, lag)| *lag).max() }
+            }
+        }
+    }
+
+    /// Decides for a write that the cell has not confirmed. Each request has to end with
+    /// [`ReceiptBook::record`].
+    pub(crate) fn step(&mut self, time: TxClock, now: Instant) -> ReceiptStep {
+        self.wanted = self.wanted.max(time);
+        if ASKING_MAX <= self.asking.len() || self.asking.iter().any(|asked| time <= *asked) {
+            return ReceiptStep::Wait(None);
+        }
+        if now < self.ask_at {
+            return ReceiptStep::Wait(Some(self.ask_at));
+        }
+        self.asking.push(self.wanted);
+        self.ask_at = now + ASK_EVERY;
+        self.silent_at.get_or_insert(now + SILENT_AFTER);
+        ReceiptStep::Ask(self.wanted)
+    }
+
+    /// Records the answer to the request for `asked`; `None` if it has failed. `present` is the
+    /// time of this cell.
+    pub(crate) fn record(
+        &mut self,
+        asked: TxClock,
+        answer: Option<Vec<Receipt>>,
+        present: TxClock,
+        now: Instant,
+    ) {
+        self.asking.retain(|it| *it != asked);
+        if !answer.as_ref().is_some_and(|it| !it.is_empty() && it.iter().all(|it| asked <= it.until)) {
+            self.ask_at = now + ASK_AGAIN;
+        }
+        let Some(receipts) = answer else {
+            self.silent_at = Some(now);
+            return;
+        };
+        self.silent_at = (!self.asking.is_empty()).then_some(now + SILENT_AFTER);
+        self.receipts.resize(self.receipts.len().max(receipts.len()), Default::default());
+        // Answers may overtake each other.
+        for (known, receipt) in self.receipts.iter_mut().zip(receipts).filter(|(a, b)| a.0.until <= b.until) {
+            let lag = Duration::from_micros(present.0.saturating_sub(receipt.until.0));
+            *known = (receipt, lag);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_writes_share_few_requests() {
+        let began = Instant::now();
+        let mut book = ReceiptBook::new(began);
+        let asks = |n: &u64| {
+            matches!(book.step(TxClock(*n), began + Duration::from_millis(*n)), ReceiptStep::Ask(_))
+        };
+        assert_eq!((1..1000).filter(asks).collect::<Vec<_>>(), [1, 16, 31, 46, 61, 76, 91, 106]);
+        assert_eq!(book.state(&[0], TxClock(1), began), CopyState::Behind { lag: None });
+        let later = began + 2 * SILENT_AFTER;
+        assert_eq!(book.state(&[0], TxClock(1), later), CopyState::Unreachable);
+        book.record(TxClock(1), None, TxClock(1000), later);
+        assert!(matches!(book.step(TxClock(107), later), ReceiptStep::Wait(Some(_))));
+        assert!(matches!(book.step(TxClock(107), later + ASK_AGAIN), ReceiptStep::Ask(TxClock(999))));
+    }
+}

@@ -1,0 +1,480 @@
+//! Runs the links of a group on the peer that leads the cohort with the group's progress. That peer
+//! also completes the group's changes, keeps history for the other cells, and reports.
+
+use super::link::GeoLink;
+use super::progress::{GeoProgress, ProgressKey, ProgressRow};
+use super::receipts::ReceiptBooks;
+use super::scheduled_check::ScheduledCheck;
+use super::{Geo, GeoError};
+use crate::rules::full_sync::RangeSync;
+use crate::rules::messages::{Links, SourceState};
+use futures_util::future::{BoxFuture, join, join_all, join3};
+use metrics::gauge;
+use skein_api::alerts::AlertKind;
+use skein_api::geo::document::ALL_CELLS;
+use skein_api::geo::status::{FullSyncStatus, GeoStatus, LinkStatus, RangeStatus};
+use skein_catalog::geo::group::{GeoGroup, GeoRange};
+use skein_catalog::geo::state::GeoChange;
+use skein_catalog::geo::watermarks::{Home, Watermarks};
+use skein_cell::{Cell, Job, JobReport, JobResult, Next, step_deadline};
+use skein_model::system_tables::MARKERS;
+use skein_model::{Marker, RowOp, SiteId, TableEvent, TxClock, WriteOp, locked};
+use skein_values::Values;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout};
+
+/// The interval at which a peer with groups checks whether it leads their cohorts.
+const LOOK: Duration = Duration::from_millis(200);
+/// The interval between reports.
+const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// An older report says nothing about the present.
+const REPORT_LASTS: Duration = Duration::from_secs(10);
+/// After this time without an answer from a cell, the other cells are asked for its writes.
+const SILENT_AFTER: Duration = Duration::from_secs(3);
+/// A link that waits for this long raises an alert.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
+/// A clock that is further ahead raises an alert.
+const AHEAD_ALARM: Duration = Duration::from_secs(1);
+/// The longest time between two changes of the pinned history.
+const PIN_EVERY: Duration = Duration::from_secs(60);
+const ALERTS: [AlertKind; 3] =
+    [AlertKind::LinkStalled, AlertKind::CellClockAhead, AlertKind::CellBeyondRetention];
+
+/// The job `replicate`.
+pub(crate) struct Replicate {
+    links: Arc<dyn Links>,
+    receipts: Arc<ReceiptBooks>,
+    tasks: JoinSet<((), ())>,
+    /// The runs, by the ID of the group and the number of its document.
+    running: BTreeMap<(u64, u64), AbortHandle>,
+}
+
+impl Replicate {
+    pub(super) fn new(links: Arc<dyn Links>, receipts: Arc<ReceiptBooks>) -> Replicate {
+        Replicate { links, receipts, tasks: JoinSet::new(), running: BTreeMap::new() }
+    }
+}
+
+impl Job for Replicate {
+    const NAME: &str = "replicate";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let cell = Geo {
+            values: Values::new(cell.clone()),
+            links: self.links.clone(),
+            receipts: self.receipts.clone(),
+        };
+        let (groups, slices) = (cell.groups(), cell.led_slices());
+        let led = || groups.iter().filter(|group| slices.iter().any(|led| led.slice.has(group.hash())));
+        while let Some(ended) = self.tasks.try_join_next() {
+            if let Some(error) = ended.err().filter(|error| error.is_panic()) {
+                tracing::error!(%error, "the links of a group start again after an internal error");
+            }
+        }
+        let has_ended = |key: &_, task: &mut AbortHandle| {
+            task.is_finished() || !led().any(|it| (it.id, it.number) == *key)
+        };
+        self.running.extract_if(.., has_ended).for_each(|(_, task)| task.abort());
+        for group in led() {
+            let start = || {
+                let scheduled_check = ScheduledCheck { cell: cell.clone(), group: group.clone() };
+                let run = GeoRun::new(cell.clone(), group, report.clone());
+                self.tasks.spawn(join(run.run(), scheduled_check.run()))
+            };
+            self.running.entry((group.id, group.number)).or_insert_with(start);
+        }
+        report.progress(format_args!("runs the links of {} of {} groups", led().count(), groups.len()));
+        Ok(Next::Idle(if groups.is_empty() { Duration::MAX } else { LOOK }))
+    }
+
+    async fn stand_down(&mut self, _: &Cell) {
+        self.tasks.shutdown().await;
+    }
+}
+
+/// What the tasks of one group share.
+pub(super) struct GeoRun {
+    cell: Geo,
+    job: JobReport,
+    pub(super) name: String,
+    pub(super) home: Home,
+    began: Instant,
+    links: Mutex<BTreeMap<String, LinkFacts>>,
+    /// Tells of new watermarks.
+    pub(super) changed: Notify,
+}
+
+/// What is known of the link from one cell.
+pub(super) struct LinkFacts {
+    /// The cell's state in its last answer, and when that came.
+    pub(super) state: Option<SourceState>,
+    pub(super) heard: Instant,
+    /// Whether it answered the last request.
+    pub(super) answers: bool,
+    /// How far its wall clock was ahead.
+    pub(super) ahead: Duration,
+    pub(super) timeout: Duration,
+    /// The rows applied since the last report.
+    pub(super) rows: u64,
+    /// Why the link waits, and since when.
+    waits: Option<(String, Instant)>,
+    /// The positions of the ranges that it is merging.
+    full_syncs: BTreeSet<usize>,
+}
+
+impl GeoRun {
+    fn new(cell: Geo, group: &GeoGroup, job: JobReport) -> GeoRun {
+        let (began, zero) = (Instant::now(), Duration::ZERO);
+        let facts = || LinkFacts {
+            state: None,
+            heard: began,
+            answers: false,
+            ahead: zero,
+            timeout: zero,
+            rows: 0,
+            waits: None,
+            full_syncs: BTreeSet::new(),
+        };
+        let links = Mutex::new(group.others().map(|name| (name.clone(), facts())).collect());
+        GeoRun {
+            name: group.name.clone(),
+            home: cell.home(),
+            cell,
+            job,
+            began,
+            links,
+            changed: Notify::new(),
+        }
+    }
+
+    /// Reads or changes the facts of a link.
+    pub(super) fn with<T: Default>(&self, source: &str, act: impl FnOnce(&mut LinkFacts) -> T) -> T {
+        locked(&self.links).get_mut(source).map(act).unwrap_or_default()
+    }
+
+    /// Records how a round of a link has ended.
+    pub(super) fn record(&self, source: &str, error: Option<GeoError>) {
+        error.iter().for_each(|error| self.job.error(format!("{}: {error}", self.subject(source))));
+        self.with(source, |it| {
+            let since = it.waits.as_ref().map_or_else(Instant::now, |(_, since)| *since);
+            it.waits = error.map(|error| (error.to_string(), since));
+        });
+    }
+
+    /// Whether no link brings the writes of a site from its own cell.
+    pub(super) fn is_silent(&self, site: SiteId) -> bool {
+        let is_new = self.began.elapsed() < SILENT_AFTER;
+        // A link that has not failed may be busy with a long answer.
+        let brings = |it: &LinkFacts| match &it.state {
+            Some(state) => state.site == site && (it.answers || it.heard.elapsed() < SILENT_AFTER),
+            None => is_new,
+        };
+        !locked(&self.links).values().any(brings)
+    }
+
+    pub(super) fn begin_full_sync(&self, source: &str, position: usize) {
+        self.with(source, |it| it.full_syncs.insert(position));
+    }
+
+    pub(super) fn end_full_sync(&self, source: &str, position: usize) {
+        self.with(source, |it| it.full_syncs.remove(&position));
+    }
+
+    /// The positions of the ranges whose merge a link has to finish.
+    pub(super) fn syncs_from(&self, source: &str) -> BTreeSet<usize> {
+        self.with(source, |it| it.full_syncs.clone())
+    }
+
+    async fn run(self) {
+        tracing::info!(group = self.name, "this peer runs the links of a group");
+        let sources: Vec<String> = locked(&self.links).keys().cloned().collect();
+        let links = sources.iter().map(|source| GeoLink { cell: &self.cell, run: &self, source }.run());
+        join3(join_all(links), self.complete_changes(), self.report_often()).await;
+    }
+
+    async fn complete_changes(&self) {
+        let mut states = self.cell.catalog().state();
+        loop {
+            states.mark_unchanged();
+            if let Err(error) = self.complete_change().await {
+                self.job.error(format!("cannot complete a change of group {}: {error}", self.name));
+                sleep(LOOK).await;
+                continue;
+            }
+            tokio::select! {
+                biased;
+                Ok(()) = states.changed() => {}
+                _ = timeout(REPORT_EVERY, self.changed.notified()) => {}
+            }
+        }
+    }
+
+    async fn complete_change(&self) -> Result<(), GeoError> {
+        let (cell, group) = (&self.cell, self.cell.group(&self.name)?);
+        if group.fenced_at.is_none() {
+            return self.settle(&group).await;
+        }
+        if let Some(range) = group
+            .ranges
+            .iter()
+            .find(|it| it.filled && it.adopts_divergent_writes(&group.me) && !it.is_opening(&group.me))
+        {
+            return cell.adopt_divergent_writes(&group, range).await;
+        }
+        if group.ranges.iter().all(|range| range.filled && !range.is_opening(&group.me)) {
+            return Ok(());
+        }
+        let progress = cell.progress(&group, None).await?;
+        let (mut filled, mut opened) = (Vec::new(), Vec::new());
+        for range in &group.ranges {
+            let marks = progress.marks(range.id);
+            let writer = range.epochs.as_ref().map_or(&group.me[..], |epochs| epochs.last_open());
+            // A restored writer may have written nothing that the other cells know of.
+            if !range.filled
+                && (group.reached(&marks, writer) != TxClock::ZERO || (writer == group.me && marks.has_any()))
+            {
+                filled.push(range.id);
+            }
+            if range.is_opening(&group.me) && group.may_open(range, &marks) {
+                opened.extend(range.epochs.as_ref().map(|epochs| (range.id, epochs.present())));
+            }
+        }
+        if !filled.is_empty() {
+            cell.change_group(&self.name, GeoChange::Filled(filled), step_deadline()).await?;
+        }
+        if !opened.is_empty() {
+            let start = cell.present_cut().await?;
+            cell.change_group(&self.name, GeoChange::Open { ranges: opened, start }, step_deadline()).await?;
+            tracing::info!(group = self.name, %start, "this cell has become the writer");
+        }
+        Ok(())
+    }
+
+    /// Sets the group's fence in all cohorts, and records when.
+    async fn settle(&self, group: &GeoGroup) -> Result<(), GeoError> {
+        let (cell, fence) = (&self.cell, group.fence);
+        let slices = cell.slices(step_deadline()).await?;
+        let tables = group.tables();
+        let markers = slices.into_iter().flat_map(|slice| {
+            tables.iter().map(move |table| Marker { table: *table, event: TableEvent::Fenced, slice, fence })
+        });
+        let ops = markers.map(|it| RowOp::new(MARKERS, it.key(), WriteOp::Update(Marker::value()))).collect();
+        let time = cell.commit(ops).await?;
+        cell.inherit_progress(group).await?;
+        // The full syncs come first, because the end of one raises watermarks.
+        let (full_syncs, progress) = (cell.full_syncs(group, None).await?, cell.progress(group, None).await?);
+        let progress = group.ranges.iter().zip(full_syncs).map(|(it, full_sync)| {
+            (progress.marks(it.id), full_sync.is_some() || progress.has_uncovered_rows(it.id))
+        });
+        cell.change_group(
+            &self.name,
+            GeoChange::Settle { fence, time, progress: progress.collect() },
+            step_deadline(),
+        )
+        .await
+    }
+
+    async fn report_often(&self) {
+        let (mut reported, mut pinned) = (Instant::now(), None);
+        loop {
+            sleep(REPORT_EVERY).await;
+            self.raise_alerts();
+            let since = std::mem::replace(&mut reported, Instant::now());
+            if let Err(error) = self.report(since, &mut pinned).await {
+                tracing::debug!(group = self.name, %error, "cannot report the state of the links");
+            }
+        }
+    }
+
+    fn subject(&self, source: &str) -> String {
+        format!("group {}, link from {source}", self.name)
+    }
+
+    fn alert(&self, kind: AlertKind, source: &str, detail: Option<String>) {
+        match detail {
+            Some(detail) => self.cell.alerts().raise(kind, self.subject(source), detail),
+            None => self.cell.alerts().clear(kind, self.subject(source)),
+        }
+    }
+
+    fn raise_alerts(&self) {
+        for (source, it) in locked(&self.links).iter() {
+            let stalled = it.waits.as_ref().filter(|(_, since)| STALLED_AFTER <= since.elapsed());
+            self.alert(AlertKind::LinkStalled, source, stalled.map(|(why, _)| why.clone()));
+            let ahead = format!("its clock is {:.1?} ahead of ours, so its writes win conflicts", it.ahead);
+            self.alert(AlertKind::CellClockAhead, source, (AHEAD_ALARM < it.ahead).then_some(ahead));
+            gauge!("skein_group_waiting", "group" => self.name.clone(), "from" => source.clone())
+                .set(f64::from(it.waits.is_some()));
+        }
+    }
+
+    /// Stores the state of the links, and moves the pinned history on.
+    async fn report(&self, since: Instant, pinned: &mut Option<Instant>) -> Result<(), GeoError> {
+        let (cell, group) = (&self.cell, self.cell.group(&self.name)?);
+        let (full_syncs, progress) =
+            (cell.full_syncs(&group, None).await?, cell.progress(&group, None).await?);
+        let status = |(source, it): (&String, &mut LinkFacts)| {
+            // Another peer may have begun a full sync.
+            let own = |(_, full_sync): &(usize, &Option<RangeSync>)| {
+                full_sync.as_ref().is_some_and(|it| it.source == *source)
+            };
+            it.full_syncs.extend(full_syncs.iter().enumerate().filter(own).map(|(position, _)| position));
+            self.link_status(&group, &progress, &full_syncs, source, it, since)
+        };
+        let links: Vec<LinkStatus> = locked(&self.links).iter_mut().map(status).collect();
+        for link in &links {
+            gauge!("skein_group_lag_seconds", "group" => self.name.clone(), "from" => link.from.clone())
+                .set(link.lag_seconds.unwrap_or(self.began.elapsed().as_secs_f64()));
+            let beyond_retention =
+                "the cell has been away for longer than \"keep\"; it merges all rows when it returns";
+            self.alert(
+                AlertKind::CellBeyondRetention,
+                &link.from,
+                link.beyond_retention.then(|| beyond_retention.to_owned()),
+            );
+        }
+        let low = self.low_watermark(&group, &progress, &links);
+        let every = PIN_EVERY.min(group.document.kept_for() / 16);
+        if low < group.pinned || (group.pinned < low && pinned.is_none_or(|at| every <= at.elapsed())) {
+            cell.change_group(&self.name, GeoChange::Pin(low), step_deadline()).await?;
+            *pinned = Some(Instant::now());
+        }
+        cell.put_progress(&group, ProgressKey::Report, Some(&(cell.wall().0, links))).await
+    }
+
+    fn low_watermark(&self, group: &GeoGroup, progress: &GeoProgress, links: &[LinkStatus]) -> TxClock {
+        let (facts, now) = (locked(&self.links), self.cell.now());
+        let reported = |cell: &str| Some(&facts.get(cell)?.state.as_ref()?.marks[..]);
+        let theirs: BTreeMap<&str, Option<&[Watermarks]>> = links
+            .iter()
+            .filter(|it| !it.beyond_retention)
+            .map(|it| (&it.from[..], reported(&it.from)))
+            .collect();
+        group.low_watermark(&progress.all_marks(group, self.home.site, now), &theirs).min(now)
+    }
+
+    fn link_status(
+        &self,
+        group: &GeoGroup,
+        progress: &GeoProgress,
+        full_syncs: &[Option<RangeSync>],
+        source: &str,
+        facts: &mut LinkFacts,
+        since: Instant,
+    ) -> LinkStatus {
+        let wall = self.cell.wall().0;
+        let reached = |range: &GeoRange| group.reached(&progress.marks(range.id), source);
+        let complete = group.ranges.iter().map(reached).min().filter(|time| *time != TxClock::ZERO);
+        // The other cell's own clock counts. An idle link holds its request for a moment.
+        let unheard = facts.heard.elapsed();
+        let unheard = if facts.answers && unheard < SILENT_AFTER { 0 } else { unheard.as_micros() as u64 };
+        let present = facts.state.as_ref().map_or(wall, |state| state.cut.0.saturating_add(unheard));
+        let contact =
+            group.ranges.iter().map(|it| reached(it).max(it.indexed_after.unwrap_or(TxClock::MAX))).max();
+        let away = Duration::from_micros(wall.saturating_sub(contact.unwrap_or(TxClock::MAX).0));
+        let full_syncs: Vec<FullSyncStatus> = (group.ranges.iter().zip(full_syncs))
+            .filter_map(|(range, full_sync)| {
+                Some((range, full_sync.as_ref().filter(|it| it.source == source)?))
+            })
+            .map(|(range, full_sync)| FullSyncStatus {
+                range: range.share.to_string(),
+                rows: full_sync.their_rows,
+                deletions: full_sync.deletions,
+                first_deletions: full_sync
+                    .listed
+                    .iter()
+                    .map(|key| String::from_utf8_lossy(key).into())
+                    .collect(),
+                needs_consent: full_sync.needs_consent() && !range.may_delete,
+            })
+            .collect();
+        let is_silent = !facts.answers && SILENT_AFTER <= facts.heard.elapsed();
+        LinkStatus {
+            from: source.to_owned(),
+            complete_until: complete.map(|time| time.0),
+            lag_seconds: complete.map(|time| present.saturating_sub(time.0) as f64 / 1e6),
+            rows_per_second: std::mem::take(&mut facts.rows) as f64 / since.elapsed().as_secs_f64().max(1e-3),
+            consistent: complete.is_some()
+                && full_syncs.is_empty()
+                && group.ranges.iter().all(|it| it.cleaning.is_none()),
+            beyond_retention: is_silent && group.document.kept_for() < away,
+            waits: facts.waits.as_ref().map(|(why, _)| why.clone()),
+            waits_since: facts
+                .waits
+                .as_ref()
+                .map(|(_, since)| wall.saturating_sub(since.elapsed().as_micros() as u64)),
+            full_syncs,
+        }
+    }
+}
+
+impl Drop for GeoRun {
+    /// Another peer reports from now on.
+    fn drop(&mut self) {
+        for source in locked(&self.links).keys() {
+            ALERTS.into_iter().for_each(|kind| self.alert(kind, source, None));
+            for name in ["skein_group_lag_seconds", "skein_group_waiting"] {
+                gauge!(name, "group" => self.name.clone(), "from" => source.clone()).set(0.0);
+            }
+        }
+    }
+}
+
+impl Geo {
+    /// The state of a group. That of its links is up to a second old.
+    pub fn group_status<'a>(
+        &'a self,
+        name: &'a str,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<GeoStatus, GeoError>> {
+        Box::pin(async move {
+            self.refresh(deadline).await?;
+            let group = self.group(name)?;
+            let progress_row: ProgressRow<(u64, Vec<LinkStatus>)> =
+                self.progress_row(&group, ProgressKey::Report, None).await?;
+            let findings = self.findings(&group).await?;
+            let (reported, links) = progress_row.value.unwrap_or_default();
+            let age = Duration::from_micros(self.wall().0.saturating_sub(reported));
+            let link = |from: &String| match links.iter().find(|link| link.from == *from) {
+                Some(link) if age < REPORT_LASTS => link.clone(),
+                Some(link) => LinkStatus {
+                    lag_seconds: link.lag_seconds.map(|lag| lag + age.as_secs_f64()),
+                    rows_per_second: 0.0,
+                    waits: Some(
+                        "this cell cannot write, or no peer runs the link; see skein status".to_owned(),
+                    ),
+                    waits_since: Some(reported),
+                    ..link.clone()
+                },
+                None => LinkStatus {
+                    from: from.clone(),
+                    waits: Some("the link is starting".into()),
+                    ..Default::default()
+                },
+            };
+            let text = |key: &bytes::Bytes| String::from_utf8_lossy(key).into_owned();
+            let range = |it: &GeoRange| RangeStatus {
+                table: it.share.name.clone(),
+                key: text(&it.share.keys.start),
+                end: it.share.keys.end.as_ref().map(text),
+                writer: it.writer().unwrap_or(ALL_CELLS).to_owned(),
+                epoch: it.epochs.as_ref().map_or(0, |epochs| epochs.present().number),
+                changing: it.pending.is_some() || it.epochs.as_ref().is_some_and(|epochs| !epochs.is_open()),
+                filling: !it.filled,
+                cleaning: it.cleaning.is_some(),
+            };
+            Ok(GeoStatus {
+                name: group.name.clone(),
+                cell: group.me.clone(),
+                version: group.number,
+                ranges: group.ranges.iter().map(range).collect(),
+                links: group.others().map(link).collect(),
+                findings,
+            })
+        })
+    }
+}

@@ -1,0 +1,309 @@
+//! Answers the other cells of a group. Any peer can, and none keeps anything between requests.
+
+use super::progress::GeoProgress;
+use super::{Geo, GeoError, copied_scan};
+use crate::rules::intervals::IntervalBuilder;
+use crate::rules::messages::{
+    ChangesWanted, Copied, LinkAnswer, LinkReply, LinkRequest, PAGE_BYTES, QUESTION_BYTES_MAX, Question,
+    SiteChanges, SourceState, pack, unpack,
+};
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, select_all, try_join_all};
+use skein_catalog::geo::group::{GeoGroup, digest};
+use skein_catalog::geo::watermarks::Watermarks;
+use skein_cell::{ScanRequest, ScanWindow, step_deadline};
+use skein_cohort::RequestError;
+use skein_model::planted::{self, Bug};
+use skein_model::system_tables::ORIGINS;
+use skein_model::{KeyRange, Pick, Slice, TableId, TxClock, row_hash};
+use skein_storage::blocking;
+use skein_storage::rows::{IndexEntry, ScanRow};
+use skein_values::LargeRow;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// The longest time for which a request waits for changes.
+const HOLD: Duration = Duration::from_secs(1);
+/// The shortest and the longest pause between two looks for changes.
+const LOOK: std::ops::Range<Duration> = Duration::from_millis(15)..Duration::from_millis(100);
+/// How many bytes of rows are read at once.
+pub(super) const CHUNK_BYTES: usize = 512 << 10;
+/// How many single rows are read at once.
+const KEYS_AT_ONCE: usize = 8;
+
+/// The start of the refusal of a request for another cell.
+pub(super) const LEADS_ELSEWHERE: &str = "its address leads to the cell";
+
+/// A settled group at a consistent cut of the present.
+pub(super) struct GeoCut {
+    pub(super) group: Arc<GeoGroup>,
+    pub(super) progress: GeoProgress,
+    pub(super) state: SourceState,
+}
+
+impl Geo {
+    /// Answers a request that another cell has sent through its [`Links`](crate::Links). The
+    /// caller has checked that its sender may copy the group. Accepts any bytes; a refusal is part
+    /// of the answer. Takes up to a second if the sender waits for changes.
+    pub fn answer_link<'a>(&'a self, group: &'a str, request: Bytes) -> BoxFuture<'a, Bytes> {
+        Box::pin(async move {
+            let reply = match unpack(&request, QUESTION_BYTES_MAX) {
+                Ok(request) => self.reply(group, request).await.map_err(|error| error.to_string()),
+                Err(why) => Err(why),
+            };
+            let packed = blocking(move || pack(&reply)).await;
+            packed.unwrap_or_else(|error| pack(&Err::<LinkReply, String>(error.to_string())))
+        })
+    }
+
+    /// Finds a cut, and then the group: its lineage has to explain every version up to the cut.
+    pub(super) async fn group_cut(&self, name: &str) -> Result<GeoCut, GeoError> {
+        loop {
+            let cut = match planted::is(Bug::IntervalWithoutCut) {
+                true => self.wall(),
+                false => self.present_cut().await?,
+            };
+            self.refresh(step_deadline()).await?;
+            let group = self.settled_group(name, Instant::now() + 2 * HOLD).await?;
+            if Some(cut) < group.fenced_at {
+                sleep(LOOK.start).await;
+                continue;
+            }
+            let (progress, site) = (self.progress(&group, Some(cut)).await?, self.home().site);
+            let (marks, lineage) = (progress.all_marks(&group, site, cut), digest(&group.lineage()));
+            let state = SourceState { site, wall: self.wall(), cut, marks, lineage };
+            return Ok(GeoCut { group, progress, state });
+        }
+    }
+
+    async fn reply(&self, name: &str, request: LinkRequest) -> Result<LinkReply, GeoError> {
+        if request.to != self.cell() {
+            let (found, wanted) = (self.cell(), request.to);
+            return Err(GeoError::Refused(format!("{LEADS_ELSEWHERE} {found}, not to {wanted}")));
+        }
+        if let Question::Receipts(write) = request.question {
+            self.hold_for(name, write).await?;
+        }
+        let ends = Instant::now() + HOLD;
+        loop {
+            let mut applied: Vec<_> =
+                self.monitor().replicas().iter().map(|(_, it)| it.watch_closed()).collect();
+            let now = self.group_cut(name).await?;
+            now.group
+                .document
+                .name_of(request.from)
+                .map_err(|why| GeoError::Refused(format!("there, {why}")))?;
+            let lineage = (!request.known.contains(&now.state.lineage)).then(|| now.group.lineage());
+            let answer = match now.group.layout() {
+                layout if digest(&layout) != request.layout => LinkAnswer::OtherLayout(layout),
+                _ => match self.answer(&now, &request.question).await {
+                    Err(GeoError::Rows(RequestError::Gone { .. })) => LinkAnswer::Gone,
+                    answer => answer?,
+                },
+            };
+            let waits = matches!(&request.question, Question::Changes(wanted) if wanted.waits);
+            let is_empty = matches!(&answer, LinkAnswer::Changes(it)
+                if !it.more && it.too_old.is_empty() && it.intervals.iter().all(|it| it.rows.is_empty()));
+            if !waits || !is_empty || lineage.is_some() || ends <= Instant::now() {
+                return Ok(LinkReply { state: now.state, lineage, answer, bytes: 0 });
+            }
+            sleep(LOOK.start).await;
+            // The replicas on this peer tell of their writes. Those of other cohorts take longer.
+            match applied.is_empty() {
+                true => sleep(LOOK.end).await,
+                false => {
+                    _ = timeout(LOOK.end, select_all(applied.iter_mut().map(|it| Box::pin(it.changed()))))
+                        .await
+                }
+            }
+        }
+    }
+
+    async fn answer(&self, now: &GeoCut, question: &Question) -> Result<LinkAnswer, GeoError> {
+        // A later time would move the clocks of this cell.
+        let time = |at: &Option<TxClock>| at.map_or(now.state.cut, |at| at.min(now.state.cut));
+        match question {
+            Question::State => Ok(LinkAnswer::State),
+            Question::Receipts(write) => Ok(LinkAnswer::Receipts(now.receipts(write.site))),
+            Question::Routes => {
+                self.own_routes(&now.group.name, step_deadline()).await.map(LinkAnswer::Routes)
+            }
+            Question::Check(question) => self.answer_check(now, question).await.map(LinkAnswer::Check),
+            Question::Changes(wanted) => self.changes(now, wanted).await.map(LinkAnswer::Changes),
+            Question::Rows { range, at, from, have } => {
+                self.page_of(&now.group, *range, time(at), from, have).await
+            }
+            Question::Chunk { table, key, upload, number } => {
+                now.group.position(*table, key).ok_or_else(malformed)?;
+                let row = LargeRow::new(*table, key.clone())?;
+                Ok(LinkAnswer::Chunk(self.values.stored_chunk(&row, *upload, *number).await?))
+            }
+            Question::Keys { at, rows } => {
+                self.copied_rows(&now.group, rows, time(at)).await.map(LinkAnswer::Keys)
+            }
+        }
+    }
+
+    async fn changes(&self, now: &GeoCut, wanted: &ChangesWanted) -> Result<SiteChanges, GeoError> {
+        let (group, site, after) = (&now.group, wanted.site, &wanted.after);
+        if after.len() != group.ranges.len() {
+            return Err(malformed());
+        }
+        let mut limits: Vec<TxClock> =
+            now.state.marks.iter().map(|it| it.of(site).min(wanted.until)).collect();
+        // The index has all versions of each range after these times.
+        let mut floors: Vec<TxClock> = (group.ranges.iter())
+            .map(|range| match now.progress.0.get(&site).filter(|_| site != now.state.site) {
+                Some(progress) => progress.of(range.id).synced,
+                None => range.indexed_after.unwrap_or(TxClock::MAX),
+            })
+            .collect();
+        let mut too_old = Vec::new();
+        loop {
+            for position in 0..limits.len() {
+                if after[position] < limits[position].min(floors[position]) {
+                    too_old.push(position);
+                    limits[position] = TxClock::ZERO;
+                }
+            }
+            match self.intervals(now, wanted, &limits).await {
+                Ok(Ok(changes)) => return Ok(SiteChanges { too_old, ..changes }),
+                Ok(Err(position)) => floors[position] = TxClock::MAX,
+                Err(RequestError::Gone { oldest }) if floors.iter().any(|floor| *floor < oldest) => {
+                    floors.iter_mut().for_each(|floor| *floor = oldest.max(*floor));
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// Reads the wanted writes up to the limit of each range. The inner error is the position of a
+    /// range of which retention has dropped a version.
+    async fn intervals(
+        &self,
+        now: &GeoCut,
+        wanted: &ChangesWanted,
+        limits: &[TxClock],
+    ) -> Result<Result<SiteChanges, usize>, RequestError> {
+        let changes =
+            |intervals, more| SiteChanges { intervals, limits: limits.to_vec(), too_old: Vec::new(), more };
+        let spans =
+            wanted.after.iter().copied().zip(limits.iter().copied()).filter(|(after, limit)| after < limit);
+        let Some((since, end)) = spans.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))) else {
+            return Ok(Ok(changes(Vec::new(), false)));
+        };
+        let [first, last] = [since, end].map(|time| IndexEntry::first_after(wanted.site, time));
+        let window = ScanWindow { pick: Pick::Between, since, until: Some(now.state.cut) };
+        let request =
+            ScanRequest { window, keys_only: false, ..ScanRequest::keys(ORIGINS, first, Some(last)) };
+        let (mut scan, mut builder, home) =
+            (self.scan(request, step_deadline()).await?, IntervalBuilder::default(), self.home());
+        while let rows = scan.next(usize::MAX, CHUNK_BYTES).await?
+            && !rows.is_empty()
+        {
+            for row in rows {
+                let Some(IndexEntry { origin, time, table, key }) = IndexEntry::decode(&row.key) else {
+                    continue;
+                };
+                if !builder.advance(origin.time, time) {
+                    return Ok(Ok(changes(builder.finish(None), true)));
+                }
+                let Some(position) = now.group.position(table, key) else { continue };
+                let within = |after, until| after < origin.time && origin.time <= until;
+                let earlier =
+                    wanted.divergent_writes.partition_point(|it| (it.0, it.1) < (position, origin.time));
+                let is_divergent = wanted.divergent_writes[..earlier]
+                    .last()
+                    .is_some_and(|it| it.0 == position && within(it.1, it.2));
+                if !within(wanted.after[position], limits[position]) || is_divergent {
+                    continue;
+                }
+                if row.time == TxClock::ZERO {
+                    return Ok(Err(position));
+                }
+                let key = row.key.slice_ref(key);
+                builder.add(Copied::of(home, table, ScanRow { key, ..row }));
+            }
+        }
+        Ok(Ok(changes(builder.finish(Some(end)), false)))
+    }
+
+    async fn page_of(
+        &self,
+        group: &GeoGroup,
+        position: usize,
+        at: TxClock,
+        from: &Bytes,
+        have: &Watermarks,
+    ) -> Result<LinkAnswer, GeoError> {
+        let range =
+            group.ranges.get(position).filter(|it| it.share.keys.contains(from)).ok_or_else(malformed)?;
+        if range.cleaning.is_some() {
+            return Err(GeoError::Refused(format!("it is replacing stray writes of {}", range.share)));
+        }
+        let (table, keys) =
+            (range.share.table, KeyRange { start: from.clone(), end: range.share.keys.end.clone() });
+        let mut scan = self.scan(copied_scan(table, keys, Some(at), false), step_deadline()).await?;
+        let (mut rows, mut bytes, home) = (Vec::new(), 0, self.home());
+        while let chunk = scan.next(usize::MAX, CHUNK_BYTES).await?
+            && !chunk.is_empty()
+        {
+            for row in chunk {
+                if PAGE_BYTES <= bytes {
+                    return Ok(LinkAnswer::Rows { rows, next: Some(row.key) });
+                }
+                let mut row = Copied::of(home, table, row);
+                bytes += row.bytes();
+                if let Some(value) = row.value.as_mut().filter(|_| have.cover(row.origin)) {
+                    (value.bytes, row.withheld) = (Bytes::new(), true);
+                }
+                rows.push(row);
+            }
+        }
+        Ok(LinkAnswer::Rows { rows, next: None })
+    }
+
+    /// The newest versions of rows of a group, for as many of the first rows as fit into an answer.
+    pub(super) async fn copied_rows(
+        &self,
+        group: &GeoGroup,
+        rows: &[(TableId, Bytes)],
+        at: TxClock,
+    ) -> Result<Vec<Option<Copied>>, GeoError> {
+        if rows.iter().any(|(table, key)| group.position(*table, key).is_none()) {
+            return Err(malformed());
+        }
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        for rows in rows.chunks(KEYS_AT_ONCE) {
+            for row in try_join_all(rows.iter().map(|(table, key)| self.copied_row(*table, key, at))).await? {
+                if PAGE_BYTES <= bytes {
+                    return Ok(found);
+                }
+                bytes += row.as_ref().map_or(ScanRow::OVERHEAD_BYTES, Copied::bytes);
+                found.push(row);
+            }
+        }
+        Ok(found)
+    }
+
+    /// The newest version of a row at a time.
+    pub(super) async fn copied_row(
+        &self,
+        table: TableId,
+        key: &Bytes,
+        at: TxClock,
+    ) -> Result<Option<Copied>, RequestError> {
+        let keys = KeyRange { start: key.clone(), end: Some([&key[..], &[0]].concat().into()) };
+        // Only the row's cohort is asked.
+        let slice = Slice::around(row_hash(table, key));
+        let mut scan = self
+            .scan(ScanRequest { slice, ..copied_scan(table, keys, Some(at), false) }, step_deadline())
+            .await?;
+        Ok(scan.next(1, CHUNK_BYTES).await?.pop().map(|row| Copied::of(self.home(), table, row)))
+    }
+}
+
+pub(super) fn malformed() -> GeoError {
+    GeoError::Refused("the request names rows outside of the group".to_owned())
+}

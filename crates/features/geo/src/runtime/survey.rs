@@ -1,0 +1,179 @@
+//! Looks at all cells of a group for an operator. Changes nothing.
+
+use super::source::{CHUNK_BYTES, LEADS_ELSEWHERE};
+use super::{Geo, GeoError};
+use crate::rules::messages::{ANSWER_BYTES_MAX, LinkAnswer, LinkReply, LinkRequest, Question, pack, unpack};
+use futures_util::future::{BoxFuture, join, join_all};
+use skein_api::geo::document::{GeoDocument, GeoMember, Share};
+use skein_api::geo::survey::{CellRoutes, CohortRoute, GeoPlan, MemberPlan, RangePlan};
+use skein_catalog::geo::group::{GeoGroup, digest};
+use skein_catalog::geo::state::GeoChange;
+use skein_catalog::{CatalogError, Refusal};
+use skein_cell::ScanRequest;
+use skein_cohort::RequestError;
+use std::time::Duration;
+use tokio::time::{Instant, timeout, timeout_at};
+
+/// The timeout for the answer of another cell.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// The timeout for the reports of this cell's leaders.
+const REPORTS_WITHIN: Duration = Duration::from_secs(1);
+/// The number of rows from which the size of a range is estimated.
+const SAMPLE_ROWS: usize = 1000;
+
+fn invalid(detail: String) -> GeoError {
+    CatalogError::Refused(Refusal::BadGroup { detail }).into()
+}
+
+impl Geo {
+    /// Refuses a document with an address that links cannot use.
+    pub(super) fn check_addresses(&self, document: &GeoDocument) -> Result<(), GeoError> {
+        for (name, member) in &document.cells {
+            let checked = member.at.iter().try_for_each(|url| self.links.check(url));
+            checked.map_err(|why| invalid(format!("\"at\" of {name}: {why}")))?;
+        }
+        Ok(())
+    }
+
+    /// Tells what [`Geo::put_group`] would do, and fails where that would. Counts rows until the
+    /// deadline.
+    pub fn plan_group<'a>(
+        &'a self,
+        name: &'a str,
+        document: GeoDocument,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<GeoPlan, GeoError>> {
+        Box::pin(async move {
+            self.check_addresses(&document)?;
+            self.refresh(deadline).await?;
+            let state = self.state();
+            let (mut geo, before) = (state.geo.clone(), state.geo.groups.get(name));
+            let put = GeoChange::Put { document, cell: self.cell(), if_number: None };
+            geo.change(name, &put, state.home(), &state.schema).map_err(invalid)?;
+            let group = geo.groups.get(name).ok_or_else(|| GeoError::NoGroup(name.to_owned()))?;
+            let ranges = async {
+                let mut ranges = Vec::new();
+                for range in &group.ranges {
+                    let size = timeout_at(deadline, self.measure(&range.share, deadline)).await;
+                    let (rows, bytes) = size.ok().and_then(Result::ok).unzip();
+                    ranges.push(RangePlan {
+                        range: range.share.to_string(),
+                        table: range.share.name.clone(),
+                        id: range.share.table,
+                        is_new: before.is_none_or(|it| it.ranges.iter().all(|old| old.id != range.id)),
+                        rows,
+                        bytes,
+                    });
+                }
+                ranges
+            };
+            let others = group.document.cells.iter().filter(|(cell, _)| **cell != group.me);
+            let others = others.map(|(cell, member)| async move {
+                let probed = self.probe_member(group, cell, member).await;
+                let is_new = before.is_none_or(|it| it.document.name_of(member.cell).is_err());
+                (cell.clone(), MemberPlan { is_new, agrees: probed == Ok(true), trouble: probed.err() })
+            });
+            let (ranges, others) = join(ranges, join_all(others)).await;
+            Ok(GeoPlan {
+                cell: group.me.clone(),
+                version: before.map_or(0, |it| it.number),
+                changes: before != Some(group),
+                ranges,
+                others: others.into_iter().collect(),
+            })
+        })
+    }
+
+    /// The number of rows of a range, and an estimate of their bytes.
+    async fn measure(&self, share: &Share, deadline: Instant) -> Result<(u64, u64), RequestError> {
+        let keys = ScanRequest::keys(share.table, share.keys.start.clone(), share.keys.end.clone());
+        let values = ScanRequest { keys_only: false, ..keys.clone() };
+        let sample = self.scan(values, deadline).await?.next(SAMPLE_ROWS, CHUNK_BYTES).await?;
+        let sizes = sample.iter().map(|it| it.key.len() + it.value.as_ref().map_or(0, |it| it.bytes.len()));
+        let mean = sizes.sum::<usize>() / sample.len().max(1);
+        let rows = self.scan(keys, deadline).await?.count().await?;
+        Ok((rows, rows.saturating_mul(mean as u64)))
+    }
+
+    /// Whether another cell has the layout of a planned group. Fails if a document cannot help.
+    async fn probe_member(&self, group: &GeoGroup, cell: &str, member: &GeoMember) -> Result<bool, String> {
+        let (layout, question) = (group.layout(), Question::State);
+        let request = LinkRequest {
+            from: self.cell(),
+            to: member.cell,
+            layout: digest(&layout),
+            known: [0; 2],
+            question,
+        };
+        let answer = timeout(ANSWER_WITHIN, self.links.ask(&group.name, cell, member, pack(&request))).await;
+        let answer = answer.map_err(|_| format!("no answer within {ANSWER_WITHIN:?}"))??;
+        match unpack::<Result<LinkReply, String>>(&answer, ANSWER_BYTES_MAX)? {
+            Ok(LinkReply { answer: LinkAnswer::OtherLayout(theirs), .. }) => {
+                layout.other_id(&theirs, cell).map_or(Ok(false), Err)
+            }
+            Ok(_) => Ok(true),
+            Err(why) if why.starts_with(LEADS_ELSEWHERE) => Err(why),
+            Err(_) => Ok(false),
+        }
+    }
+
+    /// The routes of all cells of a group. A cell that does not answer has only its trouble.
+    pub fn group_routes<'a>(
+        &'a self,
+        name: &'a str,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Vec<CellRoutes>, GeoError>> {
+        Box::pin(async move {
+            self.refresh(deadline).await?;
+            let group = self.group(name)?;
+            let cells = group.document.cells.iter().map(|(cell, member)| async move {
+                let routes = self.routes_of(name, cell, deadline.min(Instant::now() + ANSWER_WITHIN)).await;
+                routes.unwrap_or_else(|error| CellRoutes {
+                    name: cell.clone(),
+                    cell: member.cell,
+                    cohorts: Vec::new(),
+                    lag_millis: Default::default(),
+                    trouble: Some(match error {
+                        GeoError::Link { why, .. } => why,
+                        error => error.to_string(),
+                    }),
+                })
+            });
+            Ok(join_all(cells).await)
+        })
+    }
+
+    async fn routes_of(&self, name: &str, cell: &str, deadline: Instant) -> Result<CellRoutes, GeoError> {
+        loop {
+            let group = self.group(name)?;
+            if cell == group.me {
+                return self.own_routes(name, deadline).await;
+            }
+            match self.ask_cell(&group, cell, Question::Routes, 0, deadline).await {
+                Err(GeoError::Changed) if Instant::now() < deadline => {}
+                Err(error) => return Err(error),
+                Ok(LinkReply { answer: LinkAnswer::Routes(routes), .. }) => return Ok(routes),
+                Ok(_) => return Err(GeoError::wrong_answer(cell)),
+            }
+        }
+    }
+
+    pub(super) async fn own_routes(&self, name: &str, deadline: Instant) -> Result<CellRoutes, GeoError> {
+        let group = self.group_status(name, deadline).await?;
+        let status = self.monitor().status_lately(Instant::now() + REPORTS_WITHIN, REPORTS_WITHIN).await;
+        let addr = |host| status.peers.iter().find(|peer| peer.host == host)?.http_addr.clone();
+        let cohorts = status.cohorts.iter().map(|cohort| CohortRoute {
+            hosts: cohort.target.clone(),
+            leader: cohort.leader,
+            addr: cohort.leader.and_then(addr),
+        });
+        let lags = group.links.into_iter().map(|it| (it.from, it.lag_seconds.map(|lag| (lag * 1e3) as u64)));
+        Ok(CellRoutes {
+            name: group.cell,
+            cell: self.cell(),
+            cohorts: cohorts.collect(),
+            lag_millis: lags.collect(),
+            trouble: None,
+        })
+    }
+}

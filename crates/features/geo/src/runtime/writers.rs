@@ -1,0 +1,270 @@
+//! What operators do with a group: they change its writers, and allow large deletions.
+
+use super::progress::{ProgressKey, ProgressRow};
+use super::{Geo, GeoError, copied_scan};
+use crate::rules::full_sync::RangeSync;
+use crate::rules::intervals::{BYTES_MAX, ROWS_MAX};
+use crate::rules::messages::Question;
+use futures_util::future::BoxFuture;
+use skein_api::geo::status::NewWriter;
+use skein_catalog::geo::group::{GeoGroup, GeoRange, WriterChange};
+use skein_catalog::geo::state::GeoChange;
+use skein_catalog::geo::watermarks::Watermarks;
+use skein_cell::step_deadline;
+use skein_model::{Expect, RowOp, TableId, WriteOp};
+use skein_storage::rows::ScanRow;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The timeout for a cell that has to be there.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// A cell that is further behind cannot be handed a range.
+const LAG_MAX: Duration = Duration::from_secs(15);
+/// The interval at which a take-over checks whether it has all writes of the lost cells.
+const LOOK: Duration = Duration::from_millis(50);
+
+impl Geo {
+    /// Makes another cell the writer of the ranges that this one writes, or of those of one table.
+    /// No write is lost. Returns when that cell accepts writes.
+    pub fn hand_over<'a>(
+        &'a self,
+        name: &'a str,
+        to: &'a str,
+        table: Option<TableId>,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Vec<NewWriter>, GeoError>> {
+        Box::pin(async move {
+            // No cell accepts writes until the new writer has caught up, so it has to be close.
+            let (group, marks) = self.marks_of(name, to, deadline).await?;
+            let change = WriterChange::HandOver { to: to.to_owned() };
+            let ranges = concerned(&group, table, &change, "run this in the cell that writes")?;
+            let now = self.now();
+            for (range, marks) in
+                group.ranges.iter().zip(&marks).filter(|(range, _)| ranges.contains(&range.id))
+            {
+                if LAG_MAX < Duration::from_micros(now.0.saturating_sub(group.reached(marks, &group.me).0)) {
+                    let why = format!("{to} is far behind with {}; wait until it has caught up", range.share);
+                    return Err(GeoError::Refused(why));
+                }
+            }
+            self.change_writer(name, change, table, &ranges, to, deadline).await
+        })
+    }
+
+    /// Makes this cell the writer of the ranges that the lost cells write, or of those of one
+    /// table. First it fetches what the other cells have of the lost ones, so all of these have to
+    /// answer. Later writes of the lost cells become divergent writes.
+    pub fn take_over<'a>(
+        &'a self,
+        name: &'a str,
+        lost: BTreeSet<String>,
+        table: Option<TableId>,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Vec<NewWriter>, GeoError>> {
+        Box::pin(async move {
+            self.refresh(deadline).await?;
+            let mut group = self.group(name)?;
+            let survivors: Vec<String> =
+                group.others().filter(|cell| !lost.contains(*cell)).cloned().collect();
+            let mut wanted = Vec::new();
+            for cell in &survivors {
+                let (newer, marks) = self.marks_of(name, cell, deadline).await.map_err(|error| match error {
+                GeoError::Link { .. } => GeoError::Refused(format!(
+                    "{error}. That cell may have writes that this one lacks; if it is lost, too, name it with --lost"
+                )),
+                error => error,
+            })?;
+                group = newer;
+                wanted.extend(group.ranges.iter().map(|range| range.id).zip(marks));
+            }
+            let change = WriterChange::TakeOver { lost: lost.clone() };
+            let ranges = concerned(&group, table, &change, "name the cell that writes as lost")?;
+            loop {
+                let (full_syncs, progress) =
+                    (self.full_syncs(&group, None).await?, self.progress(&group, None).await?);
+                let mut is_syncing = false;
+                for (range, full_sync) in
+                    group.ranges.iter().zip(full_syncs).filter(|(it, _)| ranges.contains(&it.id))
+                {
+                    is_syncing |= full_sync.is_some_and(|it| !lost.contains(&it.source));
+                    if !progress.marks(range.id).has_any() {
+                        let why = format!(
+                            "this cell has no complete copy of {}; take over in another cell",
+                            range.share
+                        );
+                        return Err(GeoError::Refused(why));
+                    }
+                }
+                let lacks =
+                    wanted.iter().filter(|(range, _)| ranges.contains(range)).any(|(range, theirs)| {
+                        lost.iter().any(|cell| {
+                            group.reached(&progress.marks(*range), cell) < group.reached(theirs, cell)
+                        })
+                    });
+                if !lacks && !is_syncing {
+                    break;
+                }
+                if deadline <= Instant::now() + ANSWER_WITHIN {
+                    let why = format!(
+                        "this cell is still catching up; see skein group status {name}, and try again"
+                    );
+                    return Err(GeoError::Refused(why));
+                }
+                sleep(LOOK).await;
+            }
+            self.change_writer(name, change, table, &ranges, &group.me, deadline).await
+        })
+    }
+
+    /// The group, and the watermarks that another cell has now.
+    async fn marks_of(
+        &self,
+        name: &str,
+        cell: &str,
+        deadline: Instant,
+    ) -> Result<(Arc<GeoGroup>, Vec<Watermarks>), GeoError> {
+        loop {
+            self.refresh(deadline).await?;
+            let group = self.group(name)?;
+            if cell == group.me {
+                return Err(GeoError::Refused(format!(
+                    "this cell is {cell}; run this in the cell that writes"
+                )));
+            }
+            match self
+                .ask_cell(&group, cell, Question::State, 0, deadline.min(Instant::now() + ANSWER_WITHIN))
+                .await
+            {
+                Err(GeoError::Changed) if Instant::now() < deadline => {}
+                reply => return Ok((group, reply?.state.marks)),
+            }
+        }
+    }
+
+    async fn change_writer(
+        &self,
+        name: &str,
+        change: WriterChange,
+        table: Option<TableId>,
+        ranges: &[u64],
+        writer: &str,
+        deadline: Instant,
+    ) -> Result<Vec<NewWriter>, GeoError> {
+        self.change_group(name, GeoChange::Writer { change, table }, deadline).await?;
+        let is_concerned = |range: &&GeoRange| ranges.contains(&range.id);
+        let is_over =
+            |it: &GeoRange| it.pending.is_none() && it.epochs.as_ref().is_none_or(|it| it.is_open());
+        let group =
+            self.group_when(name, |it| it.ranges.iter().filter(is_concerned).all(is_over), deadline).await?;
+        let group = group.ok_or_else(|| {
+            GeoError::Unfinished(format!(
+                "the change has begun, but {writer} is not known to accept writes yet; see skein group status {name}"
+            ))
+        })?;
+        let result = |range: &GeoRange| match &range.epochs {
+            Some(epochs) if epochs.writer() == writer => {
+                let needed = epochs.needed().into_iter().filter(|(cell, _)| *cell != writer);
+                let has_until = needed.map(|(cell, time)| (cell.to_owned(), time.0)).collect();
+                Ok(NewWriter { range: range.share.to_string(), writer: writer.to_owned(), has_until })
+            }
+            _ => Err(GeoError::Refused(format!(
+                "another change came first, and {} writes {}",
+                range.writer().unwrap_or("every cell"),
+                range.share
+            ))),
+        };
+        group.ranges.iter().filter(is_concerned).map(result).collect()
+    }
+
+    /// Writes the divergent versions that this cell has of a range again, as its writer. Its
+    /// clients may have read them, and the other cells cannot accept them as they are.
+    pub(super) async fn adopt_divergent_writes(
+        &self,
+        group: &GeoGroup,
+        range: &GeoRange,
+    ) -> Result<(), GeoError> {
+        let (share, divergent_writes, home, mut adopted) =
+            (&range.share, range.divergent_spans(), self.home(), 0);
+        let mut scan =
+            self.scan(copied_scan(share.table, share.keys.clone(), None, false), step_deadline()).await?;
+        while let mut rows = scan.next(ROWS_MAX, BYTES_MAX).await?
+            && !rows.is_empty()
+        {
+            rows.retain(|row| group.is_divergent(&divergent_writes, home.origin(row.info.origin, row.time)));
+            let again = |row: ScanRow| {
+                let value = row.value.clone().filter(|_| row.is_live_at(scan.until()));
+                // An expired value counts as deleted at its end.
+                let seen = row.info.ends(row.time).filter(|_| value.is_none()).unwrap_or(row.time);
+                let op = RowOp::new(share.table, row.key, value.map_or(WriteOp::Delete, WriteOp::Update));
+                RowOp {
+                    expect: vec![Expect::NotAfter(seen)],
+                    or_skip: true,
+                    lifetime: row.info.lifetime,
+                    ..op
+                }
+            };
+            adopted += rows.len();
+            if !rows.is_empty() {
+                self.commit(rows.into_iter().map(again).collect()).await?;
+            }
+        }
+        let full_sync: ProgressRow<RangeSync> =
+            self.progress_row(group, ProgressKey::Merge(range.id), None).await?;
+        self.commit(vec![full_sync.without_value().op()]).await?;
+        if 0 < adopted {
+            tracing::warn!(
+                group = group.name,
+                adopted,
+                "the writer of {share} has kept stray writes that it had"
+            );
+        }
+        self.change_group(
+            &group.name,
+            GeoChange::Synced { range: range.id, cleaned: range.cleaning },
+            step_deadline(),
+        )
+        .await
+    }
+
+    /// Allows the full syncs that wait for consent to delete their rows. Returns the number of
+    /// these.
+    pub fn allow_deletions<'a>(
+        &'a self,
+        name: &'a str,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<u64, GeoError>> {
+        Box::pin(async move {
+            self.refresh(deadline).await?;
+            let group = self.group(name)?;
+            let full_syncs = group.ranges.iter().zip(self.full_syncs(&group, None).await?);
+            let waiting = full_syncs.filter_map(|(range, full_sync)| {
+                Some((range.id, full_sync.filter(|it| it.needs_consent())?.deletions))
+            });
+            let (ranges, rows): (Vec<u64>, Vec<u64>) = waiting.unzip();
+            self.change_group(name, GeoChange::AllowDeletions(ranges), deadline).await?;
+            Ok(rows.iter().sum())
+        })
+    }
+}
+
+/// The IDs of the ranges whose writer is to change. Fails with `advice` if there are none.
+fn concerned(
+    group: &GeoGroup,
+    table: Option<TableId>,
+    change: &WriterChange,
+    advice: &str,
+) -> Result<Vec<u64>, GeoError> {
+    let named = || group.ranges.iter().filter(|it| table.is_none_or(|table| it.share.table == table));
+    let ids: Vec<u64> = named().filter(|it| change.concerns(it, &group.me)).map(|it| it.id).collect();
+    if !ids.is_empty() {
+        return Ok(ids);
+    }
+    let writers: Vec<String> =
+        named().map(|it| format!("{} writes {}", it.writer().unwrap_or("every cell"), it.share)).collect();
+    Err(GeoError::Refused(match writers.is_empty() {
+        true => format!("that table is not in group {}", group.name),
+        false => format!("{}; {advice}", writers.join(", ")),
+    }))
+}

@@ -1,0 +1,190 @@
+//! The cells of the group `shop`. The first one writes the orders, and all write the carts.
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use skein_api::geo::document::{GeoDocument, GeoMember, SharedTable};
+use skein_cell::{Cell, CellOptions, RequestError, ScanRequest, TxOutcome};
+use skein_geo::{Geo, Links};
+use skein_model::{
+    CellId, Cohort, ContentType, HostId, RowOp, TableId, Transaction, TxClock, Value, WriteOp,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+pub const ORDERS: TableId = TableId(1);
+pub const CARTS: TableId = TableId(2);
+const NAMES: [&str; 3] = ["ams", "nyc", "osl"];
+
+#[derive(Default)]
+struct Network {
+    cells: BTreeMap<CellId, Geo>,
+    cuts: BTreeSet<(CellId, CellId)>,
+}
+
+struct TestLinks(CellId, Arc<Mutex<Network>>);
+
+impl Links for TestLinks {
+    fn ask<'a>(
+        &'a self,
+        group: &'a str,
+        _: &'a str,
+        member: &'a GeoMember,
+        request: Bytes,
+    ) -> BoxFuture<'a, Result<Bytes, String>> {
+        let reach = || {
+            let network = self.1.lock().unwrap();
+            let cell =
+                network.cells.get(&member.cell).filter(|_| !network.cuts.contains(&(self.0, member.cell)));
+            cell.cloned().ok_or("the link is cut")
+        };
+        Box::pin(async move {
+            let answer = reach()?.answer_link(group, request).await;
+            Ok(reach().map(|_| answer)?)
+        })
+    }
+}
+
+pub struct World {
+    pub cells: Vec<Geo>,
+    network: Arc<Mutex<Network>>,
+    _dirs: Vec<tempfile::TempDir>,
+}
+
+impl World {
+    /// Opens cells with these numbers of cohorts.
+    pub async fn open(cohorts: &[usize]) -> World {
+        let mut world = World { cells: Vec::new(), network: Arc::default(), _dirs: Vec::new() };
+        for (id, cohorts) in (0..).map(CellId).zip(cohorts) {
+            let dir = tempfile::tempdir().unwrap();
+            let options = CellOptions {
+                disk_reserve_bytes: 0,
+                log_segment_bytes: 8 << 20,
+                scans_kept_for: Duration::from_millis(500),
+                ..CellOptions::new(dir.path().to_owned(), HostId(1), id)
+            };
+            let cell = Cell::open(options).await.unwrap();
+            let cell = Geo::start(cell, Arc::new(TestLinks(id, world.network.clone())));
+            let atlas = vec![Cohort::Settled { hosts: [HostId(1)].into() }; *cohorts];
+            cell.admin().put_atlas(atlas, None, soon()).await.unwrap();
+            let schema = "table orders { id: 1; }; table carts { id: 2; retain: 1s; };";
+            cell.admin().put_schema(schema, None, soon()).await.unwrap();
+            world.network.lock().unwrap().cells.insert(id, cell.clone());
+            world.cells.push(cell);
+            world._dirs.push(dir);
+        }
+        world
+    }
+
+    /// Applies the document in all cells, and waits for the first copies.
+    pub async fn join(&self, keep: &str) {
+        let member = |(name, cell): (&str, &Geo)| {
+            (name.into(), GeoMember { cell: cell.cell(), at: vec![name.into()] })
+        };
+        let table = |table: &str, writer: &str| SharedTable {
+            table: table.into(),
+            key: None,
+            end: None,
+            writer: writer.into(),
+        };
+        let document = GeoDocument {
+            cells: NAMES.into_iter().zip(&self.cells).map(member).collect(),
+            tables: vec![table("orders", "ams"), table("carts", "all")],
+            keep: Some(keep.into()),
+            check: None,
+            bytes_per_second: None,
+        };
+        for cell in &self.cells {
+            cell.put_group("shop", document.clone(), None, soon()).await.unwrap();
+        }
+        for cell in &self.cells {
+            eventually("the first copy is complete", async || {
+                let status = cell.group_status("shop", soon()).await.unwrap();
+                status.links.iter().all(|link| link.consistent)
+                    && status.ranges.iter().all(|range| !range.filling)
+            })
+            .await;
+        }
+    }
+
+    /// Cuts the links between two cells, or mends them.
+    pub fn cut(&self, one: usize, other: usize, is_cut: bool) {
+        let (one, other) = (self.cells[one].cell(), self.cells[other].cell());
+        let cuts = &mut self.network.lock().unwrap().cuts;
+        for link in [(one, other), (other, one)] {
+            _ = if is_cut { cuts.insert(link) } else { cuts.remove(&link) };
+        }
+    }
+
+    /// Lets one cell ask another one again.
+    pub fn mend_one_way(&self, asks: usize, answers: usize) {
+        self.network.lock().unwrap().cuts.remove(&(self.cells[asks].cell(), self.cells[answers].cell()));
+    }
+
+    pub async fn become_equal(&self) {
+        for (table, cell) in
+            [ORDERS, CARTS].into_iter().flat_map(|table| self.cells.iter().map(move |it| (table, it)))
+        {
+            eventually("the cells are equal", async || {
+                rows(cell, table).await == rows(&self.cells[0], table).await
+            })
+            .await;
+        }
+    }
+
+    pub async fn close(self) {
+        self.network.lock().unwrap().cells.clear();
+        for cell in &self.cells {
+            cell.shutdown(Duration::from_secs(5)).await;
+        }
+    }
+}
+
+pub fn soon() -> Instant {
+    Instant::now() + Duration::from_secs(60)
+}
+
+pub fn json(text: &str) -> Value {
+    Value { content_type: ContentType::Json, bytes: Bytes::copy_from_slice(text.as_bytes()) }
+}
+
+pub async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
+    let deadline = soon();
+    while !holds().await {
+        assert!(Instant::now() < deadline, "not within a minute: {what}");
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+pub async fn write(cell: &Cell, ops: Vec<RowOp>) -> Result<TxClock, RequestError> {
+    let tx =
+        Transaction { id: cell.draw_tx_id(&ops), id_from_client: false, condition: None, author: None, ops };
+    match cell.write(tx, soon()).await? {
+        TxOutcome::Committed(time) => Ok(time),
+        other => panic!("should have committed: {other:?}"),
+    }
+}
+
+/// Writes a row, or deletes it.
+pub async fn put(
+    cell: &Cell,
+    table: TableId,
+    key: &str,
+    value: Option<&str>,
+) -> Result<TxClock, RequestError> {
+    let op = value.map_or(WriteOp::Delete, |value| WriteOp::Update(json(value)));
+    write(cell, vec![RowOp::new(table, key.to_owned().into(), op)]).await
+}
+
+/// The keys and values of a table.
+pub async fn rows(cell: &Cell, table: TableId) -> Vec<(Bytes, Bytes)> {
+    let request = ScanRequest { keys_only: false, ..ScanRequest::keys(table, Bytes::new(), None) };
+    let (mut scan, mut rows) = (cell.scan(request, soon()).await.unwrap(), Vec::new());
+    while let chunk = scan.next(usize::MAX, 1 << 20).await.unwrap()
+        && !chunk.is_empty()
+    {
+        rows.extend(chunk.into_iter().map(|row| (row.key, row.value.unwrap().bytes)));
+    }
+    rows
+}

@@ -1,0 +1,63 @@
+//! Queries by secondary index, and the state of each index.
+
+pub(crate) mod build;
+pub(crate) mod state;
+
+use crate::handle::Values;
+use futures_util::future::BoxFuture;
+use skein_cell::{IndexQuery, IndexScan, RequestError, codec};
+use skein_model::index::Index;
+use skein_model::system_tables::INDEX_STATES;
+use skein_model::{TableId, TxClock};
+use state::{IndexState, TableIndexes};
+use std::collections::BTreeMap;
+use tokio::time::Instant;
+
+impl Values {
+    /// Starts a query. The inner error is the state of an index that is not ready; `None` if its
+    /// build has not begun. Fails with [`RequestError::Gone`] for a time before it was ready.
+    pub fn query_index(
+        &self,
+        query: IndexQuery,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Result<IndexScan, Option<IndexState>>, RequestError>> {
+        Box::pin(async move {
+            loop {
+                let scan = self.search_index(query.clone(), deadline).await?;
+                let (_, mut then) = self.table_indexes(query.table, Some(scan.until()), deadline).await?;
+                if then.states.remove(&query.index) == Some(IndexState::Ready) {
+                    return Ok(Ok(scan));
+                }
+                let (time, mut now) = self.table_indexes(query.table, None, deadline).await?;
+                match now.states.remove(&query.index) {
+                    Some(IndexState::Ready) if query.at.is_some() => {
+                        return Err(RequestError::Gone { oldest: time.unwrap_or_default() });
+                    }
+                    Some(IndexState::Ready) if Instant::now() < deadline => {}
+                    state => return Ok(Err(state)),
+                }
+            }
+        })
+    }
+
+    /// The present states of a table's indexes. One whose build has not begun is missing.
+    pub async fn index_states(
+        &self,
+        table: TableId,
+        deadline: Instant,
+    ) -> Result<BTreeMap<Index, IndexState>, RequestError> {
+        Ok(self.table_indexes(table, None, deadline).await?.1.states)
+    }
+
+    /// A table's row in [`INDEX_STATES`], and its version if it exists.
+    async fn table_indexes(
+        &self,
+        table: TableId,
+        at: Option<TxClock>,
+        deadline: Instant,
+    ) -> Result<(Option<TxClock>, TableIndexes), RequestError> {
+        let read = self.read_boxed(INDEX_STATES, TableIndexes::key(table), at, deadline).await?;
+        let Some(value) = read.value else { return Ok(Default::default()) };
+        Ok((Some(read.time), codec::from_value("state of indexes", &value)?))
+    }
+}

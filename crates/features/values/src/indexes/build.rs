@@ -1,0 +1,325 @@
+//! Makes the cohorts follow the indexes and the compression in the schema, and builds new indexes.
+//!
+//! The leader of the first slice does this. Each step requires that the table's state is as it was
+//! read, so any other peer may take steps, too.
+
+use crate::handle::Values;
+use crate::indexes::state::{IndexBuild, IndexState, TableIndexes};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use skein_api::alerts::AlertKind;
+use skein_cell::{
+    Cell, IndexQuery, Job, JobReport, JobResult, Next, Placement, ScanRequest, TxOutcome, blocking_if_large,
+    step_deadline,
+};
+use skein_cohort::{Cohort, RequestError};
+use skein_model::index::{Index, split_key};
+use skein_model::system_tables::INDEX_STATES;
+use skein_model::{Expect, Marker, Order, RowOp, Slice, TableConfig, TableId, TxClock, WriteOp, row_hash};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// The interval at which a peer looks at the schema and at what it leads.
+const PERIOD: Duration = Duration::from_millis(500);
+/// The pause after a round that left nothing to do. Another peer may have used an old schema.
+const REST: Duration = Duration::from_secs(30);
+/// The least pause before an index that waits for an operator is tried again.
+const STUCK_PAUSE: Duration = Duration::from_secs(2);
+/// A build stores its progress after this time.
+const TURN: Duration = Duration::from_secs(1);
+/// The size of one chunk of a build, and of one of its transactions.
+const ROWS_AT_ONCE: usize = 500;
+const BYTES_AT_ONCE: usize = 256 << 10;
+const KEY_BYTES_AT_ONCE: usize = 64 << 10;
+/// The most duplicate index keys that are listed.
+const DUPLICATES_LISTED: usize = 10;
+
+/// What a round has left to do.
+#[derive(Default)]
+struct BuildRound {
+    has_work: bool,
+    /// Why indexes wait for an operator, by table and pointer.
+    stuck: BTreeMap<String, String>,
+    /// The states of the indexes that are not ready.
+    progress: Vec<String>,
+}
+
+/// The job `build-indexes`.
+#[derive(Default)]
+pub(crate) struct BuildIndexes {
+    /// The version of the schema, and until when there is nothing to do for it.
+    rests: Option<(u64, Instant)>,
+}
+
+impl Job for BuildIndexes {
+    const NAME: &str = "build-indexes";
+    const PLACEMENT: Placement = Placement::LeaderOf(0);
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let cell = &Values::new(cell.clone());
+        let (version, began) = (cell.state().schema_version, Instant::now());
+        if !cell.has_configured_tables() {
+            Job::stand_down(self, cell).await;
+            return Ok(Next::Idle(PERIOD));
+        }
+        if self.rests.is_some_and(|(seen, until)| seen == version && began < until) {
+            return Ok(Next::Idle(PERIOD));
+        }
+        let BuildRound { has_work, stuck, progress } = cell.advance_indexes().await?;
+        report.progress(if progress.is_empty() {
+            "all indexes are ready".to_owned()
+        } else {
+            progress.join("; ")
+        });
+        let pause = if stuck.is_empty() { REST } else { STUCK_PAUSE.max(20 * began.elapsed()) };
+        cell.alerts().set(AlertKind::IndexStuck, stuck);
+        self.rests = (!has_work).then(|| (version, Instant::now() + pause));
+        Ok(Next::Again)
+    }
+
+    async fn stand_down(&mut self, cell: &Cell) {
+        self.rests = None;
+        cell.alerts().set(AlertKind::IndexStuck, BTreeMap::new());
+    }
+}
+
+impl Values {
+    /// Whether there is, or was, anything to configure.
+    fn has_configured_tables(&self) -> bool {
+        let is_configured = |(_, cohort): &(_, Cohort)| {
+            cohort.rows().table_states().values().any(|state| *state.config() != TableConfig::default())
+        };
+        !self.schema().configs().is_empty() || self.monitor().replicas().iter().any(is_configured)
+    }
+
+    /// Puts the indexes of the newest schema in force, so that later writes maintain them and obey
+    /// unique ones. Goes on to build them until `build_until`, which is enough for small tables.
+    pub fn settle_indexes(&self, build_until: Instant) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move {
+            for table in self.tables_to_configure().await? {
+                while self.configure(table).await?.is_none() {}
+            }
+            // The leader of the first slice does the rest.
+            let _ = timeout_at(build_until, self.build_indexes()).await;
+            Ok(())
+        })
+    }
+
+    /// Returns when each index is ready, or waits for an operator.
+    pub async fn build_indexes(&self) -> Result<(), RequestError> {
+        while self.advance_indexes().await?.has_work {}
+        Ok(())
+    }
+
+    /// The tables that have a configuration, or shall get one.
+    async fn tables_to_configure(&self) -> Result<BTreeSet<TableId>, RequestError> {
+        let rows = self
+            .scan(ScanRequest::keys(INDEX_STATES, Bytes::new(), None), step_deadline())
+            .await?
+            .collect()
+            .await?;
+        let known = rows.iter().filter_map(|row| Some(TableId(u64::from_be_bytes(*row.key.first_chunk()?))));
+        Ok(known.chain(self.schema().configs().keys().copied()).collect())
+    }
+
+    /// Gives the cohorts the configuration that the schema has for a table. Returns the table's
+    /// state with its version; `None` if another peer has changed it meanwhile.
+    async fn configure(
+        &self,
+        table: TableId,
+    ) -> Result<Option<(Option<TxClock>, TableIndexes)>, RequestError> {
+        let (version, mut indexes) = self.table_indexes(table, None, step_deadline()).await?;
+        // Read afterwards, the schema is at least as new as the one that the state follows.
+        self.refresh(step_deadline()).await?;
+        let wanted = self.schema().configs().get(&table).cloned().unwrap_or_default();
+        if indexes.config() == wanted {
+            return Ok(Some((version, indexes)));
+        }
+        let slices = self.slices(step_deadline()).await?;
+        let purged = indexes.follow(&wanted, Slice::new(0, slices.len() as i64).unwrap_or(Slice::ALL));
+        let stored =
+            self.store_indexes(table, version, &indexes, indexes.markers(table, &purged, &slices)).await?;
+        Ok(stored.map(|version| (Some(version), indexes)))
+    }
+
+    async fn store_indexes(
+        &self,
+        table: TableId,
+        version: Option<TxClock>,
+        indexes: &TableIndexes,
+        mut markers: Vec<RowOp>,
+    ) -> Result<Option<TxClock>, RequestError> {
+        markers.insert(0, RowOp { expect: vec![Expect::unchanged(version)], ..indexes.op(table) });
+        self.write_ops(markers, step_deadline()).await.map(TxOutcome::committed)
+    }
+
+    /// Takes each index that is not ready one step further.
+    fn advance_indexes(&self) -> BoxFuture<'_, Result<BuildRound, RequestError>> {
+        Box::pin(async move {
+            let mut round = BuildRound::default();
+            for table in self.tables_to_configure().await? {
+                match self.advance_table(table, &mut round).await {
+                    // A drop that was interrupted leaves the name in the schema.
+                    Ok(()) | Err(RequestError::TableDropped { .. }) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            Ok(round)
+        })
+    }
+
+    async fn advance_table(&self, table: TableId, round: &mut BuildRound) -> Result<(), RequestError> {
+        let Some((mut version, mut indexes)) = self.configure(table).await? else {
+            round.has_work = true;
+            return Ok(());
+        };
+        for (index, before) in indexes.states.clone() {
+            let mut markers = Vec::new();
+            let state = match before.clone() {
+                IndexState::Ready => continue,
+                IndexState::Checking(_) => match self.find_duplicates(table, &index).await? {
+                    none if none.is_empty() => IndexState::Ready,
+                    duplicates => IndexState::Checking(duplicates),
+                },
+                IndexState::Building(build) => match self.build_for_a_turn(table, &index, build).await? {
+                    Some(build) => IndexState::Building(build),
+                    None => {
+                        // The markers give the step a time after all rows of the build. They also
+                        // end the reservations that have searched the incomplete index.
+                        markers = indexes.markers(table, &[], &self.slices(step_deadline()).await?);
+                        if index.is_unique { IndexState::Checking(Vec::new()) } else { IndexState::Ready }
+                    }
+                },
+            };
+            let name = self.schema().name_of(table).unwrap_or_default().to_owned();
+            let detail = format!("the index on {} of table {name} {}", index.pointer, state.describe(false));
+            if state.is_stuck() {
+                round
+                    .stuck
+                    .insert(format!("{name}{}", index.pointer), format!("{detail}; see skein table list"));
+            }
+            round.progress.extend((state != IndexState::Ready).then_some(detail));
+            round.has_work |= !state.is_stuck() && state != IndexState::Ready;
+            if state != before {
+                indexes.states.insert(index, state);
+                version = self.store_indexes(table, version, &indexes, markers).await?;
+                if version.is_none() {
+                    round.has_work = true;
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the index keys of the next rows. `None` at the end of the table.
+    ///
+    /// It has no conditions: a write that removes an index key meanwhile leaves a needless index
+    /// row, which queries pass over.
+    async fn build_for_a_turn(
+        &self,
+        table: TableId,
+        index: &Index,
+        mut build: IndexBuild,
+    ) -> Result<Option<IndexBuild>, RequestError> {
+        if build.rows.is_none() {
+            let all = ScanRequest::keys(table, Bytes::new(), None);
+            build.rows = Some(self.scan(all, step_deadline()).await?.count().await?);
+        }
+        let turn_ends = Instant::now() + TURN;
+        loop {
+            let request = ScanRequest {
+                slice: build.slice,
+                keys_only: false,
+                ..ScanRequest::keys(table, build.next.clone(), None)
+            };
+            let mut scan = self.scan(request, step_deadline()).await?;
+            build.stuck_at = None;
+            while let rows @ [_, ..] = &scan.next(ROWS_AT_ONCE, BYTES_AT_ONCE).await?[..] {
+                let (mut keys, mut bytes) = (Vec::new(), 0);
+                for row in rows {
+                    let size = row.value.as_ref().map_or(0, |value| value.bytes.len());
+                    let Some(index_keys) = blocking_if_large(size, || index.index_keys(row.value.as_ref()))
+                    else {
+                        build.stuck_at = Some(row.key.clone());
+                        break;
+                    };
+                    let hash = row_hash(table, &row.key);
+                    for key in index_keys.iter().map(|index_key| index.key(index_key, &row.key, hash)) {
+                        bytes += key.len();
+                        keys.push(key);
+                        if BYTES_AT_ONCE <= bytes {
+                            self.add_index_rows(index, std::mem::take(&mut keys), std::mem::take(&mut bytes))
+                                .await?;
+                        }
+                    }
+                    (build.next, build.rows_done) =
+                        ([&row.key[..], &[0]].concat().into(), build.rows_done + 1);
+                }
+                self.add_index_rows(index, keys, bytes).await?;
+                if build.stuck_at.is_some() || turn_ends <= Instant::now() {
+                    return Ok(Some(build));
+                }
+            }
+            let Ok(slice) = Slice::try_from((build.slice.slice() + 1, build.slice.nslices())) else {
+                return Ok(None);
+            };
+            (build.slice, build.next) = (slice, Bytes::new());
+        }
+    }
+
+    async fn add_index_rows(
+        &self,
+        index: &Index,
+        keys: Vec<Bytes>,
+        bytes: usize,
+    ) -> Result<(), RequestError> {
+        let ops: Vec<_> = keys
+            .into_iter()
+            .map(|key| RowOp::new(index.rows, key, WriteOp::Update(Marker::value())))
+            .collect();
+        let rows = ops.len();
+        if rows != 0 && self.write_ops(ops, step_deadline()).await.map(TxOutcome::committed)?.is_none() {
+            return Err(RequestError::Unreachable { detail: "not all cohorts took part in time".into() });
+        }
+        self.throttle(bytes, rows).await;
+        Ok(())
+    }
+
+    /// Pairs of keys whose rows share an index key, for the first such index keys.
+    async fn find_duplicates(&self, table: TableId, index: &Index) -> Result<Vec<Vec<Bytes>>, RequestError> {
+        let query = |keys, at| IndexQuery {
+            table,
+            index: index.clone(),
+            keys,
+            also: Vec::new(),
+            order: Order::Ascending,
+            at,
+        };
+        let mut all = self.scan(ScanRequest::keys(index.rows, Bytes::new(), None), step_deadline()).await?;
+        // The last index key, and the number of its index rows so far.
+        let (mut duplicates, mut last) = (Vec::new(), (None, 0));
+        while let rows @ [_, ..] = &all.next(usize::MAX, KEY_BYTES_AT_ONCE).await?[..] {
+            for (index_key, _) in rows.iter().filter_map(|row| split_key(&row.key)) {
+                last = (
+                    Some(index_key.clone()),
+                    if last.0.as_ref() == Some(&index_key) { last.1 + 1 } else { 1 },
+                );
+                if last.1 == 2 {
+                    let mut scan = self
+                        .search_index(query(index_key.keys(), Some(all.until())), step_deadline())
+                        .await?;
+                    let keys: Vec<_> =
+                        scan.next(2, usize::MAX).await?.into_iter().map(|(_, row)| row.key).collect();
+                    duplicates.extend((keys.len() == 2).then_some(keys));
+                    if duplicates.len() == DUPLICATES_LISTED {
+                        return Ok(duplicates);
+                    }
+                }
+            }
+            self.throttle(KEY_BYTES_AT_ONCE, 0).await;
+        }
+        Ok(duplicates)
+    }
+}

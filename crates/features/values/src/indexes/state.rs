@@ -1,0 +1,129 @@
+//! The state of a table's indexes, and the steps by which it follows the schema.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use skein_cell::codec;
+use skein_model::index::Index;
+use skein_model::system_tables::{INDEX_STATES, MARKERS};
+use skein_model::{Marker, RowOp, Slice, TableConfig, TableEvent, TableId, WriteOp};
+use std::collections::BTreeMap;
+
+/// How far an index is.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IndexState {
+    /// Writes maintain it, and older rows are being added.
+    Building(IndexBuild),
+    /// A unique index has all rows, and is searched for duplicates. It has found these so far:
+    /// lists of keys whose rows share an index key.
+    Checking(Vec<Vec<Bytes>>),
+    /// It answers queries.
+    Ready,
+}
+
+/// The progress of a build, which passes the table slice by slice.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IndexBuild {
+    pub(crate) slice: Slice,
+    /// The first key of that slice that is not done.
+    pub(crate) next: Bytes,
+    pub(crate) rows_done: u64,
+    /// The number of rows when the build began, once they are counted.
+    pub(crate) rows: Option<u64>,
+    /// The key of a row that has too many index keys. The build waits until it changes.
+    pub(crate) stuck_at: Option<Bytes>,
+}
+
+impl IndexState {
+    /// Whether only an operator can make the index ready.
+    pub fn is_stuck(&self) -> bool {
+        match self {
+            IndexState::Building(build) => build.stuck_at.is_some(),
+            IndexState::Checking(duplicates) => !duplicates.is_empty(),
+            IndexState::Ready => false,
+        }
+    }
+
+    /// Completes the sentence "The index …". Names keys only if `may_show_keys`.
+    pub fn describe(&self, may_show_keys: bool) -> String {
+        let shown = |keys: &[Bytes]| {
+            let quoted = |key: &Bytes| format!("\"{}\"", key[..key.len().min(100)].escape_ascii());
+            keys.iter().map(quoted).collect::<Vec<_>>().join(" and ")
+        };
+        let which = |list: String| if may_show_keys { format!(": {list}") } else { String::new() };
+        match self {
+            IndexState::Building(IndexBuild { stuck_at: Some(key), .. }) => {
+                format!(
+                    "waits until a row with too many elements is changed{}",
+                    which(shown(std::slice::from_ref(key)))
+                )
+            }
+            IndexState::Building(IndexBuild { rows_done, rows, .. }) => {
+                format!("is {} % built", (100 * rows_done / rows.unwrap_or(1).max(1)).min(99))
+            }
+            IndexState::Checking(duplicates) if duplicates.is_empty() => {
+                "is being checked for duplicates".to_owned()
+            }
+            IndexState::Checking(duplicates) => {
+                let list: Vec<_> = duplicates.iter().map(|keys| shown(keys)).collect();
+                format!("waits until rows with duplicate values are changed{}", which(list.join(", ")))
+            }
+            IndexState::Ready => "is ready".to_owned(),
+        }
+    }
+}
+
+/// The row of a table in [`INDEX_STATES`]. It changes in one transaction with the configuration
+/// that the cohorts have.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TableIndexes {
+    pub(crate) states: BTreeMap<Index, IndexState>,
+    compresses: bool,
+}
+
+impl TableIndexes {
+    pub(crate) fn key(table: TableId) -> Bytes {
+        Bytes::copy_from_slice(&table.0.to_be_bytes())
+    }
+
+    pub(crate) fn config(&self) -> TableConfig {
+        TableConfig { indexes: self.states.keys().cloned().collect(), compresses: self.compresses }
+    }
+
+    /// Takes another configuration. Returns the hidden tables of the indexes that come or go.
+    pub(crate) fn follow(&mut self, config: &TableConfig, first: Slice) -> Vec<TableId> {
+        let gone = self.states.extract_if(.., |index, _| !config.indexes.contains(index));
+        let mut changed: Vec<TableId> = gone.map(|(index, _)| index.rows).collect();
+        for index in &config.indexes {
+            self.states.entry(index.clone()).or_insert_with(|| {
+                changed.push(index.rows);
+                let (next, rows_done, rows, stuck_at) = Default::default();
+                IndexState::Building(IndexBuild { slice: first, next, rows_done, rows, stuck_at })
+            });
+        }
+        self.compresses = config.compresses;
+        changed.sort();
+        changed.dedup();
+        changed
+    }
+
+    /// The operation that stores it.
+    pub(crate) fn op(&self, table: TableId) -> RowOp {
+        let op = if *self == TableIndexes::default() {
+            WriteOp::Delete
+        } else {
+            WriteOp::Update(codec::to_value(self))
+        };
+        RowOp::new(INDEX_STATES, TableIndexes::key(table), op)
+    }
+
+    /// The markers that give all cohorts its configuration, and purge some hidden tables.
+    pub(crate) fn markers(&self, table: TableId, purged: &[TableId], slices: &[Slice]) -> Vec<RowOp> {
+        let purges = purged.iter().map(|hidden| (*hidden, TableEvent::Purged, Marker::value()));
+        let events = purges.chain([(table, TableEvent::Configured, self.config().value())]);
+        let to_all = |(table, event, value): (_, _, skein_model::Value)| {
+            let key = move |slice: &Slice| Marker::new(table, event, *slice).key();
+            slices.iter().map(move |slice| RowOp::new(MARKERS, key(slice), WriteOp::Update(value.clone())))
+        };
+        events.flat_map(to_all).collect()
+    }
+}

@@ -1,0 +1,391 @@
+//! Writes and reads the chunks of large values. See `docs/internals/large-values.md`.
+//!
+//! A manifest may be written only together with a condition on the version of a row that has the
+//! same chunks, or with the [closing](Upload::closing) of the uploads that have them.
+
+pub(crate) mod records;
+pub(crate) mod sweep;
+
+use crate::handle::Values;
+use crate::large::records::{LargeRow, UploadRecord};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, stream};
+use skein_cell::{Scan, ScanRequest, ScanWindow, TxOutcome, codec, step_deadline};
+use skein_cohort::RequestError;
+use skein_model::large::{CHUNK_BYTES, Extent, LargeManifest, SavedChunk, UploadId};
+use skein_model::{ContentType, Expect, KeyRange, Lifetime, Pick, RowOp, TableId, TxClock, Value, WriteOp};
+use std::collections::VecDeque;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// How long an upload that can be resumed stays after its last chunk.
+const RESUMABLE_SECONDS: u32 = 86_400;
+/// The same for other uploads, in case their peer cannot cancel them.
+const PLAIN_SECONDS: u32 = 600;
+/// How long a chunk waits for a cohort that is too busy, and the pause between two attempts.
+const BUSY_MAX: Duration = Duration::from_secs(60);
+const BUSY_PAUSE: Duration = Duration::from_millis(200);
+/// How many chunks are fetched at the same time for a copy.
+pub const FETCHED_AT_ONCE: usize = 4;
+
+/// An upload of chunks for one row. Each change requires that no other handle has changed it.
+pub struct Upload {
+    cell: Values,
+    row: LargeRow,
+    id: UploadId,
+    record: UploadRecord,
+    /// The version of the record; `None` if there is none.
+    version: Option<TxClock>,
+    /// Whether the chunks stay for a day when this handle is dropped.
+    is_resumable: bool,
+}
+
+/// Why an upload has not changed.
+#[derive(Debug, thiserror::Error)]
+pub enum UploadError {
+    /// Its chunks are no longer as this handle knows them.
+    #[error("the upload has expired, or another request has continued or cancelled it")]
+    Overtaken,
+    /// A request to its cohort has failed.
+    #[error(transparent)]
+    Rows(#[from] RequestError),
+}
+
+impl Values {
+    /// Begins an upload. It writes nothing yet.
+    pub fn begin_upload(
+        &self,
+        table: TableId,
+        key: Bytes,
+        is_resumable: bool,
+    ) -> Result<Upload, RequestError> {
+        let id = u128::from(self.wall().0) << 64 | u128::from(self.random_u64());
+        let (record, row) = (UploadRecord::new(key.clone()), LargeRow::new(table, key)?);
+        Ok(Upload { cell: self.clone(), row, id, record, version: None, is_resumable })
+    }
+
+    /// The session with this name, and its upload while that is open.
+    /// `upload_of` finds the upload's ID in it.
+    pub async fn resume_upload(
+        &self,
+        (table, key): (TableId, Bytes),
+        name: &[u8],
+        upload_of: fn(&Value) -> Option<UploadId>,
+        deadline: Instant,
+    ) -> Result<Option<(Value, Option<Upload>)>, RequestError> {
+        let row = LargeRow::new(table, key)?;
+        loop {
+            let session = self.read_boxed(row.chunks, row.session_key(name), None, deadline).await?;
+            let Some(value) = session.value else { return Ok(None) };
+            let Some(id) = upload_of(&value) else { return Ok(Some((value, None))) };
+            let upload = self.find_upload(row.clone(), id).await?;
+            // Both change together while the upload is open.
+            if upload.record.open_seconds == 0 {
+                let again = self.read_boxed(row.chunks, row.session_key(name), None, deadline).await?;
+                if again.time == session.time {
+                    return Ok(Some((value, None)));
+                }
+            } else if upload.version == Some(session.time) {
+                return Ok(Some((value, Some(upload))));
+            }
+            if deadline <= Instant::now() {
+                return Err(RequestError::overloaded(
+                    "another request keeps continuing the upload".to_owned(),
+                ));
+            }
+        }
+    }
+
+    /// A handle on an upload, which may have no chunks in this cell.
+    async fn find_upload(&self, row: LargeRow, id: UploadId) -> Result<Upload, RequestError> {
+        let read = self.read_boxed(row.chunks, row.record_key(id), None, step_deadline()).await?;
+        let record = read
+            .value
+            .as_ref()
+            .map(|value| codec::from_value::<UploadRecord>("upload", value))
+            .transpose()?;
+        if record.as_ref().is_some_and(|record| record.key != row.key) {
+            return Err(RequestError::Damaged { detail: format!("upload {id:x} belongs to another row") });
+        }
+        let (version, record) =
+            (record.as_ref().map(|_| read.time), record.unwrap_or(UploadRecord::new(row.key.clone())));
+        Ok(Upload { cell: self.clone(), row, id, record, version, is_resumable: true })
+    }
+
+    /// Reads the bytes of a manifest, which the row had at a time.
+    pub fn download(
+        &self,
+        table: TableId,
+        key: Bytes,
+        manifest: LargeManifest,
+        at: TxClock,
+    ) -> Result<Download, RequestError> {
+        Ok(Download {
+            cell: self.clone(),
+            row: LargeRow::new(table, key)?,
+            at,
+            extents: manifest.0.into(),
+            scan: None,
+        })
+    }
+
+    /// A chunk of a row's value, also if it is deleted and the history still has it.
+    pub async fn stored_chunk(
+        &self,
+        row: &LargeRow,
+        upload: UploadId,
+        number: u32,
+    ) -> Result<Bytes, RequestError> {
+        let key = row.chunk_key(upload, number);
+        let mut read = self.read_boxed(row.chunks, key.clone(), None, step_deadline()).await?;
+        if read.value.is_none() && read.time != TxClock::ZERO {
+            read = self.read_boxed(row.chunks, key, Some(read.time.prev()), step_deadline()).await?;
+        }
+        read.value.map(|value| value.bytes).ok_or(RequestError::Gone { oldest: read.read_time })
+    }
+
+    /// Makes sure that the large values that some operations write have their chunks, and adds the
+    /// operations that keep them. Fails with [`RequestError::Gone`] if a chunk is missing even from
+    /// the history.
+    pub fn recover_chunks<'a>(&'a self, ops: &'a mut Vec<RowOp>) -> BoxFuture<'a, Result<(), UploadError>> {
+        Box::pin(self.gather_chunks(ops, move |row, upload, number| {
+            Box::pin(async move { Ok(self.stored_chunk(&row, upload, number).await?) })
+        }))
+    }
+
+    /// Like [`Values::recover_chunks`], with another source of the missing chunks. What it has
+    /// written stays for a day, so a repetition continues.
+    pub async fn gather_chunks<'a, E: From<UploadError> + From<RequestError>>(
+        &self,
+        ops: &mut Vec<RowOp>,
+        fetch: impl Fn(LargeRow, UploadId, u32) -> BoxFuture<'a, Result<Bytes, E>>,
+    ) -> Result<(), E> {
+        let mut added = Vec::new();
+        for op in ops.iter().filter(|op| !op.table.is_reserved()) {
+            let WriteOp::Update(value) = &op.op else { continue };
+            let Some(manifest) = LargeManifest::of(value) else { continue };
+            let row = LargeRow::new(op.table, op.key.clone())?;
+            for (id, numbers) in manifest.chunks() {
+                let mut upload = self.find_upload(row.clone(), id).await?;
+                let ends = manifest.0.iter().filter(|it| it.upload == id).map(|it| it.bytes.end);
+                let end = ends.max().unwrap_or_default();
+                let missing: Vec<u32> =
+                    numbers.into_iter().filter(|number| !upload.record.has_up_to(*number, end)).collect();
+                let fetches: Vec<_> = missing.iter().map(|number| fetch(row.clone(), id, *number)).collect();
+                let mut chunks = stream::iter(fetches).buffered(FETCHED_AT_ONCE);
+                for number in missing {
+                    let Some(chunk) = chunks.next().await else { break };
+                    upload.put(Some((number, chunk?)), None).await?;
+                }
+                added.push(upload.closing());
+            }
+        }
+        ops.append(&mut added);
+        Ok(())
+    }
+
+    /// Stores a chunk from a backup, unless the cell has it. [`Values::recover_chunks`] finds it
+    /// for a day.
+    pub async fn restore_chunk(&self, table: TableId, chunk: SavedChunk) -> Result<(), UploadError> {
+        let SavedChunk { key, upload, number, bytes } = chunk;
+        let mut upload = self.find_upload(LargeRow::new(table, key)?, upload).await?;
+        let end = u64::from(number) * CHUNK_BYTES as u64 + bytes.len() as u64;
+        if upload.record.has_up_to(number, end) {
+            Ok(())
+        } else {
+            upload.put(Some((number, bytes)), None).await
+        }
+    }
+
+    /// Keeps the chunks of a row's present value for so many seconds, whatever becomes of the row.
+    pub async fn keep_chunks(
+        &self,
+        table: TableId,
+        key: &Bytes,
+        value: &Value,
+        seconds: u32,
+    ) -> Result<(), UploadError> {
+        let kept_until = Lifetime { seconds, idle: false }.end(self.wall());
+        for id in LargeManifest::of(value).unwrap_or_default().chunks().into_keys() {
+            let mut upload = self.find_upload(LargeRow::new(table, key.clone())?, id).await?;
+            let record = UploadRecord { kept_until, ..upload.record.clone() };
+            upload.commit(record, Vec::new()).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Upload {
+    /// Its ID.
+    pub fn id(&self) -> UploadId {
+        self.id
+    }
+
+    /// Writes a chunk with its number, replacing an earlier one. Also writes the value of a session
+    /// with its name. Then pauses for as long as other writers need it.
+    pub fn put(
+        &mut self,
+        chunk: Option<(u32, Bytes)>,
+        session: Option<(&[u8], Value)>,
+    ) -> BoxFuture<'_, Result<(), UploadError>> {
+        let open_seconds = if self.is_resumable { RESUMABLE_SECONDS } else { PLAIN_SECONDS };
+        let mut record = UploadRecord { open_seconds, ..self.record.clone() };
+        let mut ops = Vec::from_iter(session.map(|(name, value)| self.session(name, Some(value))));
+        let size = chunk.as_ref().map_or(0, |(_, bytes)| bytes.len());
+        if let Some((number, bytes)) = chunk {
+            record.add(number, size);
+            let value = Value { content_type: ContentType::binary(), bytes };
+            ops.push(RowOp::new(
+                self.row.chunks,
+                self.row.chunk_key(self.id, number),
+                WriteOp::Update(value),
+            ));
+        }
+        Box::pin(async move {
+            self.commit(record, ops).await?;
+            self.cell.throttle(size, 0).await;
+            Ok(())
+        })
+    }
+
+    /// Reads one of its chunks.
+    pub async fn chunk(&self, number: u32) -> Result<Bytes, RequestError> {
+        self.cell.stored_chunk(&self.row, self.id, number).await
+    }
+
+    /// The operation that ends it, for the transaction that writes the row. Afterwards only the
+    /// chunks stay that the row refers to.
+    pub fn closing(&self) -> RowOp {
+        match self.record.open_seconds {
+            0 if self.version.is_some() => self.guarded(WriteOp::Hold),
+            _ => self.record_op(&UploadRecord { open_seconds: 0, ..self.record.clone() }),
+        }
+    }
+
+    /// The operation that writes or deletes the session with this name.
+    pub fn session(&self, name: &[u8], value: Option<Value>) -> RowOp {
+        let op = RowOp::new(
+            self.row.chunks,
+            self.row.session_key(name),
+            value.map_or(WriteOp::Delete, WriteOp::Update),
+        );
+        RowOp { lifetime: Some(Lifetime { seconds: RESUMABLE_SECONDS, idle: false }), ..op }
+    }
+
+    /// Ends it without a value, and deletes the session with this name.
+    pub async fn cancel(mut self, session: &[u8]) -> Result<(), UploadError> {
+        let ops = vec![self.session(session, None)];
+        self.commit(UploadRecord { open_seconds: 0, ..self.record.clone() }, ops).await
+    }
+
+    fn guarded(&self, op: WriteOp) -> RowOp {
+        RowOp {
+            expect: vec![Expect::unchanged(self.version)],
+            ..RowOp::new(self.row.chunks, self.row.record_key(self.id), op)
+        }
+    }
+
+    fn record_op(&self, record: &UploadRecord) -> RowOp {
+        let is_over = record.open_seconds == 0 && record.chunks().next().is_none();
+        self.guarded(if is_over { WriteOp::Delete } else { WriteOp::Update(codec::to_value(record)) })
+    }
+
+    /// Replaces the record, together with other operations. Holds the row unless they do.
+    async fn commit(&mut self, record: UploadRecord, mut ops: Vec<RowOp>) -> Result<(), UploadError> {
+        ops.insert(0, self.record_op(&record));
+        if ops.iter().all(|op| op.table != self.row.table) {
+            ops.push(self.row.hold());
+        }
+        let gives_up = Instant::now() + BUSY_MAX;
+        let written = loop {
+            match self.cell.write_ops(ops.clone(), step_deadline()).await.map(TxOutcome::committed) {
+                // Nothing was written. An error would cost the client all its earlier chunks.
+                Err(RequestError::Overloaded { .. } | RequestError::Waited { .. })
+                    if Instant::now() < gives_up =>
+                {
+                    sleep(BUSY_PAUSE).await;
+                }
+                written => break written?,
+            }
+        };
+        self.version = Some(written.ok_or(UploadError::Overtaken)?);
+        self.record = record;
+        Ok(())
+    }
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        let Some(runtime) = tokio::runtime::Handle::try_current().ok().filter(|_| !self.is_resumable) else {
+            return;
+        };
+        let (cell, row, id) = (self.cell.clone(), self.row.clone(), self.id);
+        // If this fails, the upload expires.
+        let close: BoxFuture<'static, Result<(), UploadError>> = Box::pin(async move {
+            let mut upload = cell.find_upload(row, id).await?;
+            if upload.record.open_seconds != 0 {
+                upload.commit(UploadRecord { open_seconds: 0, ..upload.record.clone() }, Vec::new()).await?;
+            }
+            Ok(())
+        });
+        runtime.spawn(close);
+    }
+}
+
+/// Reads a large value chunk by chunk. Like a scan, it keeps the history that it needs.
+pub struct Download {
+    cell: Values,
+    row: LargeRow,
+    at: TxClock,
+    /// The bytes that are not read yet.
+    extents: VecDeque<Extent>,
+    /// The scan of the chunks of the first extent.
+    scan: Option<Scan>,
+}
+
+impl Download {
+    /// The next bytes, at most [`CHUNK_BYTES`]; `None` at the end.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, RequestError> {
+        let (row, at) = (&self.row, self.at);
+        let Some(extent) = self.extents.front_mut() else { return Ok(None) };
+        let (upload, chunks) = (extent.upload, extent.chunks());
+        let scan = match &mut self.scan {
+            Some(scan) => scan,
+            none => {
+                let KeyRange { start, end } = row.chunk_keys(extent);
+                let keys = ScanRequest::keys(row.chunks, start, end);
+                let window = ScanWindow { pick: Pick::Latest, since: TxClock::ZERO, until: Some(at) };
+                let request = ScanRequest { window, slice: row.slice(), keys_only: false, ..keys };
+                none.insert(self.cell.scan(request, step_deadline()).await?)
+            }
+        };
+        let chunk =
+            scan.next(1, CHUNK_BYTES).await?.pop().filter(|it| it.key == row.chunk_key(upload, chunks.start));
+        let start = extent.bytes.start as usize % CHUNK_BYTES;
+        let end = CHUNK_BYTES.min(start + extent.size() as usize);
+        let Some(chunk) = chunk.and_then(|chunk| chunk.value).filter(|value| end <= value.bytes.len()) else {
+            let detail = format!(
+                "part {} of upload {upload:x} in table {} is missing at {at}",
+                chunks.start, row.table
+            );
+            return Err(RequestError::Damaged { detail });
+        };
+        extent.bytes.start += (end - start) as u64;
+        if extent.bytes.is_empty() {
+            self.extents.pop_front();
+            self.scan = None;
+        }
+        Ok(Some(chunk.bytes.slice(start..end)))
+    }
+}
+
+/// The hidden table with the chunks of an extent of a row's value, and their keys there.
+pub fn keys_of_chunks(
+    table: TableId,
+    key: Bytes,
+    extent: &Extent,
+) -> Result<(TableId, KeyRange), RequestError> {
+    let row = LargeRow::new(table, key)?;
+    Ok((row.chunks, row.chunk_keys(extent)))
+}

@@ -1,0 +1,183 @@
+//! The rows in the hidden table of chunks. Each has the hash of the row that it belongs to.
+//!
+//! ```text
+//! record   | 00 | upload u128 be | placement |                 -> UploadRecord
+//! session  | 01 | digest of its name | placement |             -> what the server keeps to resume it
+//! chunk     | 02 | upload u128 be | number u32 be | placement | -> its bytes
+//! ```
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use skein_cohort::RequestError;
+use skein_model::anchor::place;
+use skein_model::large::{CHUNK_BYTES, Extent, TABLE_IDS_END, UploadId};
+use skein_model::{KeyRange, RowOp, Slice, TableId, TxClock, WriteOp, row_hash};
+use std::ops::Range;
+use xxhash_rust::xxh3::xxh3_128;
+
+const RECORD: u8 = 0;
+const SESSION: u8 = 1;
+const CHUNK: u8 = 2;
+
+/// A row that has a large value, or is going to get one.
+#[derive(Debug, Clone)]
+pub struct LargeRow {
+    /// The table.
+    pub table: TableId,
+    /// The key.
+    pub key: Bytes,
+    /// The hidden table of chunks.
+    pub(crate) chunks: TableId,
+    hash: u32,
+}
+
+impl LargeRow {
+    /// Fails for a table whose ID is too high to have large values.
+    pub fn new(table: TableId, key: Bytes) -> Result<LargeRow, RequestError> {
+        let chunks = table.chunks().ok_or_else(|| RequestError::TooLarge {
+            detail: format!(
+                "only tables with an ID below 0x{TABLE_IDS_END:X} have large values, and this one has {table}"
+            ),
+        })?;
+        Ok(LargeRow { hash: row_hash(table, &key), table, key, chunks })
+    }
+
+    /// The smallest slice that has the row, so that a scan asks only its cohort.
+    pub(crate) fn slice(&self) -> Slice {
+        Slice::around(self.hash)
+    }
+
+    fn hidden_key(&self, kind: u8, id: u128, rest: &[u8]) -> Bytes {
+        place(self.chunks, [&[kind], &id.to_be_bytes()[..], rest].concat(), self.hash)
+    }
+
+    pub(crate) fn record_key(&self, upload: UploadId) -> Bytes {
+        self.hidden_key(RECORD, upload, &[])
+    }
+
+    pub(crate) fn session_key(&self, name: &[u8]) -> Bytes {
+        let named = [&(self.key.len() as u64).to_be_bytes()[..], &self.key, name].concat();
+        self.hidden_key(SESSION, xxh3_128(&named), &[])
+    }
+
+    pub(crate) fn chunk_key(&self, upload: UploadId, number: u32) -> Bytes {
+        self.hidden_key(CHUNK, upload, &number.to_be_bytes())
+    }
+
+    /// The keys of the chunks of an extent.
+    pub(crate) fn chunk_keys(&self, extent: &Extent) -> KeyRange {
+        let Range { start, end } = extent.chunks();
+        KeyRange {
+            start: self.chunk_key(extent.upload, start),
+            end: Some(self.chunk_key(extent.upload, end)),
+        }
+    }
+
+    /// Holds the row. That also orders a transaction with the events of the row's table.
+    pub(crate) fn hold(&self) -> RowOp {
+        RowOp::new(self.table, self.key.clone(), WriteOp::Hold)
+    }
+}
+
+/// The keys of all records.
+pub(crate) fn record_keys() -> KeyRange {
+    KeyRange::of_prefix(&[RECORD])
+}
+
+/// The upload that the key of a record names.
+pub(crate) fn upload_of(record_key: &[u8]) -> Option<UploadId> {
+    Some(u128::from_be_bytes(*record_key.strip_prefix(&[RECORD])?.first_chunk()?))
+}
+
+/// Says which chunks of an upload exist. It changes in one transaction with them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UploadRecord {
+    /// The key of the row.
+    pub(crate) key: Bytes,
+    /// The numbers of the chunks, as ascending ranges with gaps between them.
+    pub(crate) chunks: Vec<Range<u32>>,
+    /// For so many seconds after this version, the chunks stay even if the row does not refer to
+    /// them.
+    pub(crate) open_seconds: u32,
+    /// Until this time they stay in any case, because a divergent write needs them.
+    pub(crate) kept_until: TxClock,
+    /// The size of the upload, if its last chunk is not whole. That chunk may be written again with
+    /// more bytes, and a backup may have the earlier one.
+    pub(crate) short_end: Option<u64>,
+}
+
+impl UploadRecord {
+    pub(crate) fn new(key: Bytes) -> UploadRecord {
+        UploadRecord { key, ..UploadRecord::default() }
+    }
+
+    pub(crate) fn chunks(&self) -> impl Iterator<Item = u32> {
+        self.chunks.iter().cloned().flatten()
+    }
+
+    fn has(&self, number: u32) -> bool {
+        self.chunks
+            .get(self.chunks.partition_point(|range| range.end <= number))
+            .is_some_and(|it| it.contains(&number))
+    }
+
+    /// Whether it has a chunk with its bytes up to this offset in the upload.
+    pub(crate) fn has_up_to(&self, number: u32, end: u64) -> bool {
+        let is_short = |size: u64| size / CHUNK_BYTES as u64 == u64::from(number) && size < end;
+        self.has(number) && !self.short_end.is_some_and(is_short)
+    }
+
+    /// Adds a chunk of this size, or replaces it.
+    pub(crate) fn add(&mut self, number: u32, size: usize) {
+        let start = u64::from(number) * CHUNK_BYTES as u64;
+        let other = self.short_end.filter(|end| end / CHUNK_BYTES as u64 != u64::from(number));
+        self.short_end = (size < CHUNK_BYTES).then_some(start + size as u64).or(other);
+        self.set(number, true);
+    }
+
+    /// Adds a chunk, or removes it.
+    pub(crate) fn set(&mut self, number: u32, exists: bool) {
+        let sides = |it: Range<u32>| [it.start..it.end.min(number), it.start.max(number + 1)..it.end];
+        let mut ranges: Vec<_> = self.chunks.drain(..).flat_map(sides).filter(|it| !it.is_empty()).collect();
+        ranges.extend(exists.then_some(number..number + 1));
+        ranges.sort_by_key(|range| range.start);
+        for range in ranges {
+            match self.chunks.last_mut() {
+                Some(last) if last.end == range.start => last.end = range.end,
+                _ => self.chunks.push(range),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn a_short_chunk_counts_only_for_the_bytes_that_it_has() {
+        let (mut record, whole) = (UploadRecord::default(), CHUNK_BYTES as u64);
+        record.add(1, 5);
+        record.add(0, CHUNK_BYTES);
+        assert!(record.has_up_to(0, 9 * whole) && record.has_up_to(1, whole + 5));
+        assert!(!record.has_up_to(1, whole + 6) && !record.has_up_to(2, 0));
+        record.add(1, CHUNK_BYTES);
+        assert!(record.has_up_to(1, 9 * whole));
+    }
+
+    proptest! {
+        #[test]
+        fn a_record_is_a_set_of_chunks_in_few_ranges(steps in prop::collection::vec((0..12u32, any::<bool>()), 0..40)) {
+            let (mut record, mut set) = (UploadRecord::default(), BTreeSet::new());
+            for (number, exists) in steps {
+                record.set(number, exists);
+                if exists { set.insert(number) } else { set.remove(&number) };
+            }
+            prop_assert!(record.chunks().eq(set.iter().copied()));
+            prop_assert!((0..13).all(|number| record.has(number) == set.contains(&number)));
+            prop_assert!(record.chunks.is_sorted_by(|a, b| a.end < b.start));
+        }
+    }
+}

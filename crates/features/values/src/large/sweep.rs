@@ -1,0 +1,114 @@
+//! Deletes the chunks that their row no longer refers to, in the slices that this peer leads.
+//!
+//! The deletion is an ordinary write after the row's change. So a read of an older version finds
+//! its chunks in the history, and retention frees both at about the same time.
+
+use super::{Upload, UploadError};
+use crate::handle::Values;
+use crate::large::records::{LargeRow, UploadRecord, record_keys, upload_of};
+use skein_cell::{Cell, Job, JobReport, JobResult, Next, ScanRequest, codec, step_deadline};
+use skein_cohort::RequestError;
+use skein_model::large::{CHUNK_BYTES, LargeManifest, UploadId};
+use skein_model::planted::{self, Bug};
+use skein_model::{Expect, KeyRange, Lifetime, RowOp, Slice, TableId, WriteOp};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// The least pause between two rounds.
+const PERIOD: Duration = Duration::from_secs(2);
+/// Each record that a round has found makes the pause longer by this.
+const PAUSE_PER_RECORD: Duration = Duration::from_millis(2);
+/// The most chunks that one transaction deletes. The store copies each one into the history.
+const CHUNKS_AT_ONCE: usize = 2;
+
+/// The job `delete-chunks`.
+pub(crate) struct DeleteChunks;
+
+impl Job for DeleteChunks {
+    const NAME: &str = "delete-chunks";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        let (cell, mut records) = (Values::new(cell.clone()), 0);
+        let tables: BTreeSet<_> =
+            cell.monitor().replicas().iter().flat_map(|(_, cohort)| cohort.rows().chunks_tables()).collect();
+        for chunks in tables {
+            for led in cell.led_slices() {
+                match cell.sweep(chunks, led.slice, &mut records).await {
+                    // The chunks of a dropped table stay as they are.
+                    Ok(()) | Err(RequestError::TableDropped { .. }) => {}
+                    Err(error) => report.error(error),
+                }
+            }
+        }
+        report.progress(format_args!("checked {records} uploads"));
+        Ok(Next::After(PERIOD.max(PAUSE_PER_RECORD * records)))
+    }
+}
+
+impl Values {
+    /// Adds the number of records that it finds to `records`.
+    async fn sweep(&self, chunks: TableId, slice: Slice, records: &mut u32) -> Result<(), RequestError> {
+        let (Some(table), KeyRange { start, end }) = (chunks.owner_of_chunks(), record_keys()) else {
+            return Ok(());
+        };
+        let request = ScanRequest { slice, keys_only: false, ..ScanRequest::keys(chunks, start, end) };
+        // This peer's replica answers without a new entry in the log, and each deletion checks.
+        let mut scan = self.scan_recent(request, PERIOD, step_deadline()).await?;
+        while let rows @ [_, ..] = &scan.next(256, 64 << 10).await?[..] {
+            *records += rows.len() as u32;
+            for stored in rows {
+                let (Some(id), Some(value)) = (upload_of(&stored.key), &stored.value) else { continue };
+                let record: UploadRecord = codec::from_value("upload", value)?;
+                let ends = Lifetime { seconds: record.open_seconds, idle: false }.end(stored.time);
+                if record.kept_until <= self.wall() && (record.open_seconds == 0 || ends <= self.wall()) {
+                    let row = LargeRow::new(table, record.key.clone())?;
+                    let upload = Upload {
+                        cell: self.clone(),
+                        row,
+                        id,
+                        record,
+                        version: Some(stored.time),
+                        is_resumable: true,
+                    };
+                    match self.delete_unused(upload).await {
+                        Ok(()) | Err(UploadError::Overtaken) => {}
+                        Err(UploadError::Rows(error)) => return Err(error),
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn delete_unused(&self, mut upload: Upload) -> Result<(), UploadError> {
+        let row = upload.row.clone();
+        let read = self.read_boxed(row.table, row.key.clone(), None, step_deadline()).await?;
+        let used = used_chunks(read.value.as_ref().and_then(LargeManifest::of), upload.id);
+        let unused: Vec<u32> = upload.record.chunks().filter(|number| !used.contains(number)).collect();
+        if unused.is_empty() && !used.is_empty() {
+            return Ok(());
+        }
+        let unchanged =
+            RowOp { expect: vec![Expect::unchanged(read.value.map(|_| read.time))], ..row.hold() };
+        // An upload that has expired without any chunk still has a record.
+        for numbers in unused.chunks(CHUNKS_AT_ONCE).chain(unused.is_empty().then_some(&[][..])) {
+            let mut record = upload.record.clone();
+            record.open_seconds = 0;
+            numbers.iter().for_each(|number| record.set(*number, false));
+            let delete =
+                |number: &u32| RowOp::new(row.chunks, row.chunk_key(upload.id, *number), WriteOp::Delete);
+            upload.commit(record, numbers.iter().map(delete).chain([unchanged.clone()]).collect()).await?;
+            metrics::counter!("skein_parts_deleted_total").increment(numbers.len() as u64);
+            self.throttle(numbers.len() * CHUNK_BYTES, 0).await;
+        }
+        Ok(())
+    }
+}
+
+fn used_chunks(manifest: Option<LargeManifest>, upload: UploadId) -> BTreeSet<u32> {
+    let mut manifest = manifest.unwrap_or_default();
+    if planted::is(Bug::LostPart) {
+        manifest.0.truncate(1);
+    }
+    manifest.chunks().remove(&upload).unwrap_or_default()
+}

@@ -1,0 +1,20 @@
+//! Large values, and the building and querying of secondary indexes.
+//!
+//! `docs/internals/large-values.md` and `docs/internals/indexes.md` describe how they work. Index
+//! entries are written by the sequencer, in the same log entry as their row.
+#![forbid(unsafe_code)]
+
+mod handle;
+mod indexes;
+mod large;
+
+pub use handle::Values;
+pub use indexes::state::IndexState;
+pub use large::records::LargeRow;
+pub use large::{Download, FETCHED_AT_ONCE, Upload, UploadError, keys_of_chunks};
+
+/// Starts the jobs that build indexes and delete unused chunks.
+pub fn start(cell: &skein_cell::Cell) {
+    cell.start_job(indexes::build::BuildIndexes::default());
+    cell.start_job(large::sweep::DeleteChunks);
+}

@@ -7,10 +7,10 @@ pub use serve::{Find, InitArgs, LogFormat, ServeArgs, Settings};
 
 use clap::{Args, Parser, Subcommand};
 use skein_cli::args::{
-    AppArgs, AtlasArgs, AuditArgs, CertArgs, CompletionsArgs, ConsoleArgs, DeleteArgs, DemoArgs, DrainArgs,
-    ExportArgs, ForgetArgs, GeoArgs, GetArgs, HistoryArgs, ImportArgs, ManArgs, PutArgs, RecoverArgs,
-    RejoinArgs, StatusArgs, TableArgs, TicketsArgs, UserArgs, WatchArgs, apps, atlas, backups, bulk, groups,
-    peers, rows, security, table, tools,
+    AtlasArgs, AuditArgs, CertArgs, CompletionsArgs, ConsoleArgs, DeleteArgs, DemoArgs, DrainArgs,
+    ExportArgs, ForgetArgs, GetArgs, HistoryArgs, ImportArgs, ManArgs, PutArgs, RecoverArgs, RejoinArgs,
+    StatusArgs, TableArgs, TicketsArgs, UserArgs, WatchArgs, atlas, bulk, peers, rows, security, table,
+    tools,
 };
 use skein_cli::error::EXIT_CODES;
 use std::ffi::OsString;
@@ -66,15 +66,6 @@ pub enum Command {
     /// Write a table of a running server as JSON Lines, as it is now or as it was at a given time
     #[command(after_help = bulk::EXPORT_HELP)]
     Export(ExportArgs),
-    /// Back up a cell to a directory or to S3; list, verify and prune backups
-    #[command(after_help = backups::BACKUP_HELP)]
-    Backup(backups::BackupArgs),
-    /// Restore a cell into a new directory, or one table into a running cell
-    #[command(after_help = backups::RESTORE_HELP)]
-    Restore(backups::RestoreArgs),
-    /// Give the rows of a table the values that they had at a time; needs no backup
-    #[command(after_help = "Example:\n  skein rewind --table orders --to '2026-12-24 01:59:00'")]
-    Rewind(backups::RewindArgs),
     /// Report the health of a cell: its peers, cohorts, moves and catalog
     #[command(
         after_help = "Examples:\n  skein status --admin-url http://127.0.0.1:9990\n  skein status --check >/dev/null || echo unhealthy"
@@ -86,12 +77,12 @@ pub enum Command {
     /// Create, list, change, empty, drop and restore tables
     #[command(after_help = table::TABLE_HELP)]
     Table(TableArgs),
-    /// Upload code that runs beside the rows; watch its handlers, its log and its events
-    #[command(after_help = apps::APP_HELP)]
-    App(AppArgs),
-    /// Copy tables between cells, and change which cell writes them
-    #[command(after_help = groups::GROUP_HELP)]
-    Group(GeoArgs),
+    /// The commands of features.
+    #[command(flatten)]
+    Feature(crate::features::FeatureCommand),
+    /// List the background jobs of the peers, with their progress and last error
+    #[command(after_help = "Examples:\n  skein job list\n  skein job list --host 0x2 --json")]
+    Job(skein_cli::jobs::JobArgs),
     /// Make a peer hand over its leaderships, for example before its machine restarts
     #[command(after_help = peers::DRAIN_HELP)]
     Drain(DrainArgs),

@@ -16,6 +16,7 @@ mod data_dir;
 mod demo;
 mod doctor;
 mod drive;
+mod features;
 mod flock_lab;
 mod init;
 mod links;
@@ -31,8 +32,8 @@ use args::{Cli, Command};
 use clap::Parser as _;
 use skein_cli::error::{CliError, Exit};
 use skein_cli::{
-    apps, atlas, audit, export, flock, groups, import, open_console, output, peers, recover, rows, status,
-    table, users,
+    atlas, audit, export, flock, import, jobs, open_console, output, peers, recover, rows, status, table,
+    users,
 };
 use std::pin::Pin;
 use std::process::ExitCode;
@@ -73,14 +74,11 @@ fn main() -> ExitCode {
             outcome
         }),
         Command::Export(args) => run(Box::pin(export::run(args))),
-        Command::Backup(args) => run(Box::pin(backup::run(args))),
-        Command::Restore(args) => restore::run(&args),
-        Command::Rewind(args) => run(Box::pin(restore::rewind(args))),
         Command::Status(args) => run(Box::pin(status::run(args))),
         Command::Atlas(args) => run(Box::pin(atlas::run(args))),
         Command::Table(args) => run(Box::pin(table::run(args))),
-        Command::App(args) => run(Box::pin(apps::run(args))),
-        Command::Group(args) => run(Box::pin(groups::run(args))),
+        Command::Feature(command) => features::run(command),
+        Command::Job(args) => run(Box::pin(jobs::run(args))),
         Command::Drain(args) => run(Box::pin(peers::drain(args))),
         Command::Drive(args) => run(Box::pin(drive::run(args))),
         Command::Rejoin(args) => run(Box::pin(peers::rejoin(args))),

@@ -9,7 +9,8 @@ use crate::args::{ServeArgs, Settings};
 use crate::certificates::{Certificates, TLS_DIR};
 use crate::config::{CONFIG_FILE, CheckedConfig, Config};
 use crate::data_dir::{self, DataDirError, Identity, Initialised, Lock};
-use crate::links::{CREDENTIALS_DIR, HttpLinks};
+use crate::features::{self, FeatureSettings};
+use crate::links::CREDENTIALS_DIR;
 use crate::memory::{self, Available};
 use crate::supervisor::{self, ReadyFile};
 use crate::tickets::{Joined, Ticket};
@@ -350,7 +351,6 @@ async fn serve(
         share_http_addr,
         share_admin_addr: config.share_admin_addr.clone(),
         console: skein_console::FILES,
-        worker_bytes: memory::Available::detect(Path::new("/")).bytes / 10,
         request_timeout: config.request_timeout,
         slow_request: config.slow_request,
         log: crate::log::RECENT.clone(),
@@ -359,9 +359,9 @@ async fn serve(
         ..ServerConfig::default()
     };
     let credentials = config.group_credentials.clone().unwrap_or_else(|| args.dir.join(CREDENTIALS_DIR));
-    skein_values::start(&cell);
-    let geo = skein_geo::Geo::start(cell.clone(), Arc::new(HttpLinks::new(credentials)));
-    let server = match Server::bind(server_config, geo, metrics) {
+    let worker_bytes = memory::Available::detect(Path::new("/")).bytes / 10;
+    let extensions = features::install(&cell, FeatureSettings { credentials, backups, worker_bytes });
+    let server = match Server::bind(server_config, cell.clone(), extensions, metrics) {
         Ok(server) => server,
         Err(e) => {
             cell.shutdown(GRACE).await;
@@ -390,9 +390,6 @@ async fn serve(
 
     let notifying = tokio::spawn(supervisor::notify_ready(cell.clone(), config.solo));
     let keeping = tokio::spawn(memory::keep(config.memory, log_cache, cell.clone()));
-    if let Some(target) = backups {
-        cell.start_job(skein_backup::BackUp(target));
-    }
     let reloading = hangup.map(|hangup| tokio::spawn(certificates.keep(hangup)));
     let loading =
         tokio::spawn(load(args.import.clone(), identity.host, addrs, local_key.text.clone(), stop.clone()));

@@ -10,12 +10,15 @@
 //! may run any call or event, also at the same time as another peer. Leaders only make it fast.
 #![forbid(unsafe_code)]
 
+mod api;
 #[doc(hidden)]
 pub mod fuzzing;
+mod machine;
 mod rules;
 mod runtime;
 mod workers;
 
+pub use api::{install, routes};
 pub use rules::error::AppError;
 pub use rules::manifest::{AppDocument, describe};
 pub use rules::protocol::{Call, Fetch, Fetched, REPORT_BYTES_MAX, ToWorker, parse_delay};

@@ -3,9 +3,10 @@
 //!
 //! The pure modules come first: [`block`], `frame`, `manifest`, `timeline`. Then `target` and
 //! [`source`], which are the two ends of a job. Then the jobs: `create`, `snapshot`, `verify`,
-//! `prune`. Last, what runs on a cell: `cell_source`, `scheduler` and `restore`.
+//! `prune`. Last, what runs on a cell: `cell_source`, `scheduler`, `restore` and `api`.
 #![forbid(unsafe_code)]
 
+mod api;
 pub mod block;
 mod cell_source;
 mod create;
@@ -21,6 +22,7 @@ mod target;
 mod timeline;
 mod verify;
 
+pub use api::{install, routes};
 pub use cell_source::CellSource;
 pub use create::{Job, Plan, Progress};
 pub use error::BackupError;
@@ -28,9 +30,8 @@ pub use frame::Key;
 pub use manifest::{BackupId, Coverage, Kind, Manifest, TableBackup};
 pub use prune::Pruned;
 pub use restore::{RestoreError, RestoreOptions, compare_restored, restore};
-pub use scheduler::{BackUp, BackupStatus};
+pub use scheduler::BackupStatus;
 pub use snapshot::{Snapshot, TableReader};
-pub use target::http::public_tls;
 pub use target::{Repository, Target};
 pub use timeline::Timeline;
 pub use verify::{Depth, Verified};

@@ -67,7 +67,7 @@ pub struct BackupStatus {
 }
 
 /// The job `back-up`, which backs the cell up to a target by the schedule.
-pub struct BackUp(pub Target);
+pub(crate) struct BackUp(pub(crate) Target);
 
 impl skein_cell::Job for BackUp {
     const NAME: &str = "back-up";

@@ -4,10 +4,12 @@
 //! entries are written by the sequencer, in the same log entry as their row.
 #![forbid(unsafe_code)]
 
+mod api;
 mod handle;
 mod indexes;
 mod large;
 
+pub use api::{install, restore_chunk};
 pub use handle::Values;
 pub use indexes::state::IndexState;
 pub use large::records::LargeRow;

@@ -15,6 +15,7 @@ pub mod export;
 pub mod flock;
 pub mod groups;
 pub mod import;
+pub mod jobs;
 pub mod local_key;
 pub mod local_site;
 pub mod open_console;

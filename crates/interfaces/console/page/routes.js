@@ -16,6 +16,7 @@ export const MENU = [
   { name: "backups", title: "Backups", key: "b" },
   { name: "load", title: "Load", key: "l", group: "Monitoring" },
   { name: "charts", title: "Charts", key: "h" },
+  { name: "jobs", title: "Jobs", key: "j" },
   { name: "log", title: "Log", key: "g" },
   { name: "flock", title: "Flock", key: "f" },
 ];

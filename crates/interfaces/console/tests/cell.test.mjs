@@ -118,6 +118,13 @@ test("a fact of one peer shows on Peers and in Flock, and another peer can be dr
   await sees(page, "41.5");
 });
 
+test("the jobs of a peer show with their progress", async () => {
+  const page = await open(browser, peer, `/jobs?host=${cell.peers[1].host}`);
+  await sees(page, "compare-clocks");
+  await sees(page, "from the median of 3 clocks");
+  assert.deepEqual(page.complaints, []);
+});
+
 test("three peers become five by keyboard: plan, apply, cancel, apply", async () => {
   const page = await open(browser, cell.url, "/atlas");
   for (const name of ["0x4", "0x5"]) {

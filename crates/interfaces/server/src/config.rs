@@ -5,7 +5,6 @@ use skein_cell::MemoryBudget;
 use skein_model::access::{SecretHash, TokenId};
 use skein_transport::Https;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
 use std::time::Duration;
 
 /// Who may use a server whose cell has no users. Once there is a user, every request needs one.
@@ -49,11 +48,6 @@ pub struct ServerConfig {
     pub share_admin_addr: Option<String>,
     /// The files of the web console, with their paths below `/console/`.
     pub console: &'static [(&'static str, &'static [u8])],
-    /// The program that runs a built-in worker of an app when it is given the argument `work`.
-    pub worker: PathBuf,
-    /// Apps get more than one built-in worker only while the memory limits of all workers stay
-    /// below this sum.
-    pub worker_bytes: u64,
     /// How long a request waits for a quorum. After that its answer is `timed-out`.
     pub request_timeout: Duration,
     /// Requests that take at least this long are logged, and listed in `/admin/stats`.
@@ -84,9 +78,9 @@ pub struct ServerConfig {
 
 /// The limits of one request.
 #[derive(Clone, Copy)]
-pub(crate) struct RequestConfig<'a> {
+pub struct RequestConfig<'a> {
     /// The requester's share of [`ServerConfig::memory`].
-    pub(crate) memory: &'a MemoryBudget,
+    pub memory: &'a MemoryBudget,
     /// See [`ServerConfig::body_timeout`].
     pub(crate) body_timeout: Duration,
 }
@@ -106,8 +100,6 @@ impl Default for ServerConfig {
             share_admin_addr: None,
             console: &[],
             // It stays the running program, even if an upgrade replaces the file.
-            worker: "/proc/self/exe".into(),
-            worker_bytes: 256 << 20,
             request_timeout: Duration::from_secs(5),
             slow_request: Duration::from_secs(1),
             log: RecentLog::default(),

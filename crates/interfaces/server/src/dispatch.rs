@@ -5,23 +5,20 @@ use crate::config::ServerConfig;
 use crate::connection::Handler;
 use crate::connection::limits::Connection;
 use crate::connection::quota::Requester;
-use crate::handlers::row::RowName;
-use crate::handlers::{
-    access, admin, apps, atlas, audit, backups, batch, batch_read, catalog_keys, console, delete_range,
-    drives, groups, health, large, monitor, openapi, query, rewind, row, scan, schema, slow, status, table,
-    table_names, tables, topology, tx_status, watch, welcome,
-};
+use crate::handlers::{console, delete_range, row, scan, slow, table_names, watch, welcome};
 use crate::http::body::Body;
 use crate::http::conditions::latest_in_headers;
-use crate::http::encoding;
 use crate::http::headers::{RequestHeaders, SERVER_TX_CLOCK, X_REQUEST_ID, clip, sane_request_id};
-use crate::http::origin;
 use crate::http::params::{Place, RawParams, key_bytes};
 use crate::http::problem::{Answer, Kind, Problem};
-use crate::http::reply::{JSON, empty, number_value, whole};
+use crate::http::reply::{empty, number_value};
 use crate::http::request_body::{RequestBody, discard};
-use crate::http::route::{AppRoute, Found, Label, Needs, Port, Route, Verb, find};
+use crate::http::route::{Label, Needs, Port, Verb};
+use crate::http::rows::RowName;
+use crate::http::{encoding, origin};
 use crate::state::State;
+use crate::state::extensions::ValueRequest;
+use crate::state::routes::{self, Found, Route, RowPath, Target};
 use crate::state::view::View;
 use bytes::Bytes;
 use http::header::{ALLOW, CONNECTION, EXPECT, HOST, HeaderValue};
@@ -68,7 +65,7 @@ async fn handle(
     let (parts, mut body) = request.into_parts();
     let id = sane_request_id(&parts.headers).cloned().unwrap_or_else(|| state.ids.next());
     let verb = Verb::of(&parts.method);
-    let mut seen = Seen { label: Label::Unknown, administrator: None, memory: None };
+    let mut seen = Seen { route: None, label: Label::UNKNOWN, administrator: None, memory: None };
     let mut phases = PhaseTimes::default();
     let answered = match conn.take_fragment() {
         true => Err(Problem::bad_request(
@@ -80,7 +77,7 @@ async fn handle(
             phases.measure(answering).await
         }
     };
-    let label = seen.label;
+    let (route, label) = (seen.route, seen.label);
     let memory = memory_of(state, conn, &mut seen.memory);
     if let Some(user) = &seen.administrator {
         log_change(conn, &parts, &id, user, answered.as_ref().err().map(|problem| &**problem));
@@ -88,7 +85,7 @@ async fn handle(
     let mut response = match answered {
         Ok(mut response) => {
             // A watch has to send each change at once, and links compress by themselves.
-            if label != Label::Watch && label != Label::Link {
+            if label != Label::WATCH && !route.is_some_and(|it| it.is_between_cells) {
                 encoding::compress(&parts.headers, &mut response, memory);
             }
             response
@@ -108,23 +105,22 @@ async fn handle(
         Box::pin(skip_body(&parts, &mut body, &mut response)).await;
     }
     let headers = response.headers_mut();
-    if label.is_about_rows() {
+    if route.is_some_and(|it| it.shows_server_clock) {
         headers.insert(&SERVER_TX_CLOCK, number_value(state.now().0));
     }
     let took = started.elapsed();
     tracing::debug!(
         id = ?id, method = %parts.method, path = parts.uri.path(), status = response.status().as_u16(), ?took, "answered"
     );
-    if state.config.slow_request <= took
-        && !matches!(label, Label::Watch | Label::Link | Label::Run | Label::Work)
-    {
+    if state.config.slow_request <= took && label != Label::WATCH && !route.is_some_and(|it| it.may_wait) {
         let phases = phases.finish(started, took);
         let ended =
             slow::Ended { port, parts: &parts, id: &id, label, status: response.status(), took, phases };
         slow::note(state, ended);
     }
     response.headers_mut().insert(&X_REQUEST_ID, id);
-    state.requests.record(label, verb, response.status(), took);
+    let timed = Some(took).filter(|_| !route.is_some_and(|it| it.is_between_cells));
+    state.requests.record(label, verb, response.status(), timed);
     response
 }
 
@@ -142,7 +138,8 @@ async fn skip_body(parts: &Parts, body: &mut RequestBody, response: &mut Respons
 }
 
 /// What is known about a request, whether it succeeds or not.
-struct Seen {
+struct Seen<'a> {
+    route: Option<&'a Route>,
     label: Label,
     /// The user, if the request changes the cell itself and the user may do that.
     administrator: Option<Principal>,
@@ -177,7 +174,7 @@ fn log_problem(state: &State, problem: &Problem, parts: &Parts, id: &HeaderValue
     }
     if let Some(held_back) = state.problem_log.may_log(problem.kind, Instant::now()) {
         tracing::warn!(
-            id = ?id, method = %parts.method, route = label.name(), problem = problem.kind.name(),
+            id = ?id, method = %parts.method, route = label.name, problem = problem.kind.name(),
             detail = problem.detail, held_back, "a request failed"
         );
     }
@@ -201,28 +198,28 @@ fn log_refusal(
     let user = state.refused_user(conn, &headers);
     tracing::info!(
         target: "audit", ?id, user = user.as_ref().map(Principal::name), from = %conn.from, method = %parts.method,
-        route = label.name(), problem = problem.kind.name(), held_back, "a request was refused"
+        route = label.name, problem = problem.kind.name(), held_back, "a request was refused"
     );
 }
 
-async fn answer(
-    state: &State,
+async fn answer<'a>(
+    state: &'a State,
     port: Port,
     conn: &Arc<Connection>,
     verb: Verb,
-    parts: &Parts,
+    parts: &'a Parts,
     body: &mut RequestBody,
-    seen: &mut Seen,
+    seen: &mut Seen<'a>,
 ) -> Answer {
     let path = parts.uri.path();
-    let found = find(port, path);
-    seen.label = found.map_or(Label::Unknown, |found| Label::of(found.spec.route));
+    let found = state.routes.find(port, path).map(|found| (found, found.resource.route(verb)));
+    (seen.route, seen.label) = found.map_or((None, Label::UNKNOWN), |(_, route)| (Some(route), route.label));
     let mut headers = RequestHeaders::pick(&parts.headers);
     conn.credentials.inherit(&mut headers);
     headers.check()?;
     let changes = matches!(verb, Verb::Put | Verb::Post | Verb::Patch | Verb::Delete);
     origin::check(&headers, changes, port, &state.config, || state.asks_for_users())?;
-    let Some(found) = found else {
+    let Some((found, route)) = found else {
         if verb == Verb::Options && path == "*" {
             return Ok(empty(StatusCode::NO_CONTENT));
         }
@@ -235,59 +232,65 @@ async fn answer(
                 let user = authenticate(state, conn, &headers, &mut seen.memory);
                 let user = user.unwrap_or_else(|_| Principal::without_rights());
                 welcome::page(
-                    &state.view(&user, memory_of(state, conn, &mut seen.memory)),
+                    &state.view(&user, &Needs::NoUser, memory_of(state, conn, &mut seen.memory)),
                     parts.headers.get(HOST),
                 )
             }),
         };
         return page.ok_or_else(|| nothing_here(&state.config, port, path));
     };
-    if port == Port::Admin && found.spec.route.shows_values() {
+    if port == Port::Admin && route.shows_values {
         origin::check_destination(&headers)?;
     }
     let query = parts.uri.query();
-    if changes && !matches!(found.spec.route, Route::Table | Route::Row) {
+    if changes && !matches!(route.target, Target::Rows(RowPath::Table | RowPath::Row)) {
         headers.refuse_partial_body()?;
     }
     if verb == Verb::Options && state.asks_for_users() {
         // Before anything is looked up, so that strangers learn nothing about tables.
-        return Ok(options(found));
+        return Ok(options(&found));
     }
-    let needs = found.spec.route.needs(verb);
+    let needs = if verb == Verb::Options { &Needs::NoUser } else { &route.needs };
     let user = match authenticate(state, conn, &headers, &mut seen.memory) {
         // These answers tell more to a user.
-        Err(_) if needs == Needs::NoUser => Principal::without_rights(),
+        Err(_) if *needs == Needs::NoUser => Principal::without_rights(),
         user => user?,
     };
-    let view = state.view(&user, memory_of(state, conn, &mut seen.memory));
-    if let Needs::OneOf(rights) = needs {
-        if !rights.iter().any(|right| user.allows(right)) {
-            rights.first().map_or(Ok(()), |right| view.check(right))?;
-        }
-        seen.administrator = (changes && found.spec.route.is_audited()).then(|| user.clone());
+    let view = state.view(&user, needs, memory_of(state, conn, &mut seen.memory));
+    if let Needs::OneOf(_) = needs {
+        view.check_route()?;
+        seen.administrator = (changes && route.is_audited).then(|| user.clone());
     }
     // A decoder is large, and routes that need no user read no body.
-    if let Some(coding) = headers.content_encoding.filter(|_| changes && needs != Needs::NoUser) {
+    if let Some(coding) = headers.content_encoding.filter(|_| changes && *needs != Needs::NoUser) {
         body.decode(coding, view.config())?;
     }
     if let Some(cell) = headers.cell {
         view.check_cell(cell)?;
     }
     if changes && (headers.copies.is_some() || headers.after.is_some()) {
-        check_waits(found.spec.route, &headers)?;
+        check_waits(route, &headers)?;
     }
-    if let Some(time) = latest_in_headers(&headers).filter(|_| seen.label.takes_timestamps()) {
+    if let Some(time) = latest_in_headers(&headers).filter(|_| route.takes_timestamps) {
         view.await_timestamp(time).await?;
     }
-    match found.spec.route {
-        Route::Table | Route::Row | Route::Scan => {
-            row_or_scan(&view, verb, found, path, query, headers, body, &mut seen.label).await
+    match route.target {
+        Target::Rows(rows) => {
+            row_or_scan(&view, verb, (&found, rows), path, query, headers, body, &mut seen.label).await
         }
-        Route::App(route @ AppRoute::Call) if verb == Verb::Post => {
-            Box::pin(apps::answer(&view, (route, verb), found, query, &headers, body)).await
+        Target::Handler(handler) => {
+            check_verb(&found, verb)?;
+            if verb == Verb::Options {
+                return Ok(options(&found));
+            }
+            if route.refreshes_catalog {
+                // If the catalog's leader does not answer, the answer shows what this peer knows.
+                let deadline = view.deadline().min(Instant::now() + REFRESH_WITHIN);
+                let _ = Box::pin(view.refresh_catalog(deadline)).await;
+            }
+            let (Found { name, key, .. }, headers) = (found, &headers);
+            handler(routes::Request { view: &view, port, verb, path, name, key, query, headers, body }).await
         }
-        // Other routes are rarer. Boxed, they take no room in the future that each connection has.
-        _ => Box::pin(other(&view, port, verb, found, path, query, &headers, body)).await,
     }
 }
 
@@ -318,7 +321,7 @@ fn memory_of<'a>(
 async fn row_or_scan(
     view: &View<'_>,
     verb: Verb,
-    found: Found<'_>,
+    (found, rows): (&Found<'_>, RowPath),
     path: &str,
     query: Option<&str>,
     headers: RequestHeaders<'_>,
@@ -326,7 +329,7 @@ async fn row_or_scan(
     label: &mut Label,
 ) -> Answer {
     let at = headers.read_clock()?;
-    let table = table_names::in_path(view, found.table, found.spec.route == Route::Table).await?;
+    let table = table_names::in_path(view, found.name, rows == RowPath::Table).await?;
     check_verb(found, verb)?;
     if verb == Verb::Options {
         return Ok(options(found));
@@ -334,36 +337,36 @@ async fn row_or_scan(
     let reads = matches!(verb, Verb::Get | Verb::Head);
     let params = RawParams::parse(query);
     let scans = params.ask_for_a_scan();
-    let is_range = found.spec.route == Route::Scan || (found.spec.route == Route::Table && scans);
+    let is_range = rows == RowPath::Scan || (rows == RowPath::Table && scans);
     if verb == Verb::Delete && is_range {
         return Box::pin(delete_range::delete_range(view, table, params, &headers)).await;
     }
-    if scans && (found.spec.route == Route::Row || !reads) {
+    if scans && (rows == RowPath::Row || !reads) {
         return Err(not_for_a_row(verb));
     }
-    let key: Option<Bytes> = match found.spec.route {
-        Route::Row => Some(key_bytes("the path", found.key, Place::Path)?),
+    let key: Option<Bytes> = match rows {
+        RowPath::Row => Some(key_bytes("the path", found.key, Place::Path)?),
         // A PATCH checks all its parameters itself.
-        Route::Table if verb == Verb::Patch => params.key()?,
-        Route::Table if !scans => params.key_of_a_row()?,
+        RowPath::Table if verb == Verb::Patch => params.key()?,
+        RowPath::Table if !scans => params.key_of_a_row()?,
         _ => None,
     };
     match key {
         Some(key) if let Some(id) = params.upload => {
-            Box::pin(large::resume::answer(view, verb, (RowName { table, key }, id), &headers, body)).await
+            view.pass_on(&headers, ValueRequest::Upload(RowName { table, key }, verb, id, body)).await
         }
         Some(key) if reads => row::get(view, verb, RowName { table, key }, at, &headers).await,
         Some(key) => row::write(view, verb, RowName { table, key }, (path, query), &headers, body).await,
         None if reads && params.by.is_some() => {
-            *label = Label::Scan;
-            Box::pin(query::query(view, table, path, query, &headers)).await
+            *label = Label::SCAN;
+            view.pass_on(&headers, ValueRequest::Query(table, path, query)).await
         }
         None if reads => {
             if params.watch.is_some() {
-                *label = Label::Watch;
+                *label = Label::WATCH;
                 return Box::pin(watch::watch(view, table, params, &headers)).await;
             }
-            *label = Label::Scan;
+            *label = Label::SCAN;
             Box::pin(scan::scan(view, table, path, params, &headers)).await
         }
         None => Err(Problem::bad_request(format!(
@@ -371,99 +374,6 @@ async fn row_or_scan(
             verb.name(),
             clip(path)
         ))),
-    }
-}
-
-#[allow(clippy::too_many_arguments)] // As above.
-async fn other(
-    view: &View<'_>,
-    port: Port,
-    verb: Verb,
-    found: Found<'_>,
-    path: &str,
-    query: Option<&str>,
-    headers: &RequestHeaders<'_>,
-    body: &mut RequestBody,
-) -> Answer {
-    let route = found.spec.route;
-    if matches!(route, Route::BatchWrite | Route::TxStatus) {
-        headers.read_clock()?;
-    }
-    check_verb(found, verb)?;
-    if verb == Verb::Options {
-        return Ok(options(found));
-    }
-    if route.shows_the_catalog() {
-        // If the catalog's leader does not answer, the answer shows what this peer knows.
-        let deadline = view.deadline().min(Instant::now() + REFRESH_WITHIN);
-        let _ = view.refresh_catalog(deadline).await;
-    }
-    match (route, verb) {
-        (Route::BatchWrite, _) => batch::batch_write(view, headers, body).await,
-        (Route::BatchRead, _) => batch_read::batch_read(view, headers, body).await,
-        (Route::TxStatus, _) => tx_status::tx_status(view, query, headers).await,
-        (Route::Atlas, Verb::Put) => atlas::put(view, headers, body).await,
-        (Route::Atlas, _) => atlas::get(view, headers),
-        (Route::Schema, Verb::Put) => schema::put(view, path, headers, body).await,
-        (Route::Schema, _) => schema::get(view, headers),
-        (Route::Peers, _) => atlas::peers(view, query, true),
-        (Route::Hosts, _) => atlas::peers(view, query, false),
-        (Route::Tables, _) => tables::list(view, None, query).await,
-        (Route::AdminTable, Verb::Get | Verb::Head) => {
-            tables::list(view, Some(table_names::in_path(view, found.table, true).await?), query).await
-        }
-        (Route::AdminTable, Verb::Delete) => table::drop(view, found.table, query).await,
-        (Route::AdminTable, _) => table::put(view, verb == Verb::Patch, found.table, headers, body).await,
-        (Route::Backups, Verb::Post) => backups::source(view, headers, body).await,
-        (Route::Backups, _) => backups::status(view).await,
-        (Route::BackupSchedule, Verb::Put) => backups::put_schedule(view, headers, body).await,
-        (Route::BackupSchedule, _) => backups::schedule(view),
-        (Route::Rewind, _) => rewind::rewind(view, table::newest_id(view, found.table).await?, query).await,
-        (Route::TableRows, Verb::Put) => {
-            rewind::replace(view, table::newest_id(view, found.table).await?, headers, body).await
-        }
-        (Route::TableRows, _) => table::empty(view, found.table, query).await,
-        (Route::RestoreTable, _) => table::restore(view, found.table, query).await,
-        (Route::PurgeTable, _) => table::purge(view, found.table).await,
-        (Route::Reclaim, Verb::Post) => {
-            tables::reclaim(view, table_names::in_path(view, found.table, true).await?).await
-        }
-        (Route::Reclaim, _) => {
-            tables::reclaim_progress(view, table_names::in_path(view, found.table, true).await?).await
-        }
-        (Route::Status, _) => status::status(view).await,
-        (Route::Monitor(route), _) => {
-            monitor::answer(view, (route, verb), found.key, query, headers, body).await
-        }
-        (Route::Group(route), _) => {
-            Box::pin(groups::answer(view, (route, verb), found.key, query, headers, body)).await
-        }
-        (Route::App(route), _) => {
-            Box::pin(apps::answer(view, (route, verb), found, query, headers, body)).await
-        }
-        (Route::Topology, _) => topology::topology(view, headers).await,
-        (Route::CatalogKey, Verb::Put) => catalog_keys::put(view, found.key, headers, body).await,
-        (Route::CatalogKey, Verb::Delete) => catalog_keys::delete(view, found.key, headers).await,
-        (Route::CatalogKey, _) => catalog_keys::get(view, found.key, query, headers).await,
-        (Route::Catalog, _) => catalog_keys::list(view, path, query).await,
-        (Route::Drain, _) => admin::drain(view, query, true).await,
-        (Route::Drives, Verb::Post) => drives::post(view, path, query, headers, body).await,
-        (Route::Drives, _) => drives::get(view, query).await,
-        (Route::Rejoin, _) => admin::drain(view, query, false).await,
-        (Route::Forget, _) => admin::forget(view, query).await,
-        (Route::Recovery, _) => Box::pin(admin::recovery(view, query, verb == Verb::Post)).await,
-        (Route::Ping, _) => Ok(health::ping()),
-        (Route::Live, _) => Ok(health::live()),
-        (Route::Ready, _) => health::ready(view),
-        (Route::Metrics, _) => Ok(health::metrics(view)),
-        (Route::Access, Verb::Put) => access::put(view, headers, body).await,
-        (Route::Access, _) => access::get(view, headers),
-        (Route::Tokens, Verb::Post) => access::add_token(view, headers, body).await,
-        (Route::Tokens, Verb::Delete) => access::revoke(view, query).await,
-        (Route::Tokens, _) => access::tokens(view),
-        (Route::Audit, _) => audit::get(view).await,
-        (Route::OpenApi, _) => Ok(whole(JSON, openapi::document(port))),
-        (Route::Table | Route::Row | Route::Scan, _) => Err(nothing_here(view.server_config(), port, path)),
     }
 }
 
@@ -487,13 +397,12 @@ fn nothing_here(config: &ServerConfig, port: Port, path: &str) -> Box<Problem> {
 }
 
 /// Refuses a change that asks to wait for other cells, and would not.
-fn check_waits(route: Route, headers: &RequestHeaders<'_>) -> Answer<()> {
-    if headers.after.is_some() && route != Route::BatchRead {
+fn check_waits(route: &Route, headers: &RequestHeaders<'_>) -> Answer<()> {
+    let is_read = route.accepts("After");
+    if headers.after.is_some() && !is_read {
         return Err(Problem::bad_request("After is for reads. Read the row with it first. Nothing changed."));
     }
-    if headers.copies.is_some()
-        && !matches!(route, Route::Table | Route::Row | Route::BatchWrite | Route::BatchRead)
-    {
+    if headers.copies.is_some() && !is_read && !route.accepts("Copies") {
         return Err(Problem::bad_request(
             "Copies is for writes of single rows and batches. Nothing changed.",
         ));
@@ -501,25 +410,25 @@ fn check_waits(route: Route, headers: &RequestHeaders<'_>) -> Answer<()> {
     Ok(())
 }
 
-fn check_verb(found: Found<'_>, verb: Verb) -> Answer<()> {
-    if verb == Verb::Options || found.spec.verbs.contains(&verb) {
+fn check_verb(found: &Found<'_>, verb: Verb) -> Answer<()> {
+    let (route, allow) = (found.resource.route(verb), &found.resource.allow);
+    if verb == Verb::Options || route.verbs.contains(&verb) {
         return Ok(());
     }
-    let allow = found.spec.allow;
-    let hint = match found.spec.route {
-        Route::Scan => {
-            let table = clip(found.table);
+    let hint = match route.target {
+        Target::Rows(RowPath::Scan) => {
+            let table = clip(found.name);
             format!(" This is the whole table; a row of it is at /{table}/KEY or /table/{table}?key=KEY.")
         }
         _ => String::new(),
     };
-    Err(Problem::new(Kind::MethodNotAllowed, format!("Allowed here: {allow}.{hint}"))
-        .header(ALLOW, HeaderValue::from_static(allow)))
+    let detail = format!("Allowed here: {}.{hint}", allow.to_str().unwrap_or_default());
+    Err(Problem::new(Kind::MethodNotAllowed, detail).header(ALLOW, allow.clone()))
 }
 
-fn options(found: Found<'_>) -> Response<Body> {
+fn options(found: &Found<'_>) -> Response<Body> {
     let mut response = empty(StatusCode::NO_CONTENT);
-    response.headers_mut().insert(ALLOW, HeaderValue::from_static(found.spec.allow));
+    response.headers_mut().insert(ALLOW, found.resource.allow.clone());
     response
 }
 

@@ -12,13 +12,15 @@ use crate::http::headers::RequestHeaders;
 use crate::http::json::check_json;
 use crate::http::params::{Place, RawParams, decode, encode};
 use crate::http::request_body::RequestBody;
-use crate::http::route::{Port, find};
+use crate::http::route::Port;
 use crate::http::value::content_type;
+use crate::state::routes::Routes;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue};
 use skein_cell::ScanRow;
 use skein_model::index::Index;
 use skein_model::{Budget, ContentType, Cost, Schema, TableId, TxClock, Value, VersionInfo, frames};
+use std::sync::LazyLock;
 
 /// Parses the body of a batch, as writes and as reads. An accepted batch is within the limits.
 pub fn batch(body: &[u8]) {
@@ -56,8 +58,9 @@ pub fn patch(old: &[u8], change: &[u8], limit: Cost) -> usize {
 /// Parses a path and a query. A decoded key survives another round of encoding and decoding.
 pub fn target(text: &str) {
     let (path, query) = text.split_once('?').map_or((text, None), |(path, query)| (path, Some(query)));
+    static ROUTES: LazyLock<Routes> = LazyLock::new(|| Routes::with(Vec::new()));
     for port in [Port::Data, Port::Admin] {
-        if let Some(found) = find(port, path)
+        if let Some(found) = ROUTES.find(port, path)
             && let Ok(key) = decode(found.key, Place::Path)
         {
             let again = encode(&key).to_string();

@@ -1,4 +1,5 @@
-//! The HTTP server of a cell: rows, batches, scans, the atlas and the schema, health and metrics.
+//! The HTTP server of a cell: connections, authentication, the route table, and the routes of
+//! rows, batches, scans and watches.
 //!
 //! The modules lie on floors, and each imports only from the floors below it. From the top:
 //!
@@ -9,7 +10,7 @@
 //! 5. `connection`: accepts connections, keeps their limits, and reads requests from them;
 //! 6. `http`: headers, conditions, parameters, bodies, problems, JSON and the table of routes.
 //!
-//! `platform` starts the workers of apps, and sends their requests.
+//! Features add routes and hooks through [`Extensions`]. The server imports none of them.
 //!
 //! `docs/HTTP.md` defines the interface. The table that routes requests also builds
 //! `/openapi.json`.
@@ -26,14 +27,23 @@ mod connection;
 mod dispatch;
 #[doc(hidden)]
 pub mod fuzzing;
-mod handlers;
-mod http;
-mod platform;
+pub mod handlers;
+pub mod http;
 mod recent_log;
 mod server;
 mod state;
 
-pub use config::{Access, ServerConfig};
-pub use recent_log::RecentLog;
+pub use config::{Access, RequestConfig, ServerConfig};
+pub use recent_log::{LogLine, RecentLog, wall_micros};
 pub use server::{BindError, Server};
-pub use state::metrics::{MetricsHandle, install_metrics};
+pub use state::State;
+pub use state::extensions::{AwaitCopies, Extensions, FoundValue, Replication, ValueRequest, ValueRequests};
+pub use state::metrics::{MetricsHandle, install_metrics, metric_names};
+pub use state::monitor;
+pub use state::view::View;
+
+/// The route table, and the vocabulary of its rows.
+pub mod route {
+    pub use crate::http::route::*;
+    pub use crate::state::routes::{Description, Found, Handler, Request, Resource, Route, Routes};
+}

@@ -3,14 +3,16 @@
 use crate::config::ServerConfig;
 use crate::connection::accept::accept;
 use crate::connection::limits::TICK;
-use crate::handlers::relay;
 use crate::http::route::Port;
 use crate::state::State;
+use crate::state::extensions::Extensions;
 use crate::state::metrics::MetricsHandle;
+use crate::state::routes::Routes;
 use futures_util::future::BoxFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use skein_cell::Service;
+use skein_cell::Cell;
 use std::io;
+use std::mem::take;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use tokio::net::{TcpListener, TcpSocket};
@@ -61,7 +63,8 @@ impl Server {
     /// the server allows fewer connections than configured, so that the store has enough files.
     pub fn bind(
         mut config: ServerConfig,
-        cell: skein_geo::Geo,
+        cell: Cell,
+        mut extensions: Extensions,
         metrics: MetricsHandle,
     ) -> Result<Server, BindError> {
         fit_connections(&mut config, raise_open_files());
@@ -69,9 +72,9 @@ impl Server {
         let (admin, admin_addr) = listen(config.admin_addr, "the administrator's pages", "--admin-addr")?;
         // The system chose the port where 0 was configured.
         (config.http_addr, config.admin_addr) = (http_addr, admin_addr);
-        let state = Arc::new(State::new(config, cell.clone(), metrics));
-        let weak = Arc::downgrade(&state);
-        cell.serve(Service::Relay, move |request| Box::pin(relay::answer(weak.clone(), request.body)));
+        let (routes, on_start) = (take(&mut extensions.routes), take(&mut extensions.on_start));
+        let state = Arc::new(State::new(config, cell, Routes::with(routes), extensions, metrics));
+        on_start.into_iter().for_each(|start| start(Arc::downgrade(&state)));
         Ok(Server { state, data, admin, http_addr, admin_addr })
     }
 
@@ -116,22 +119,16 @@ impl Server {
         let data = accept_all(data, Port::Data, data_stopped);
         let admin = accept_all(admin, Port::Admin, admin_stopped);
         let sweeper = tokio::spawn(sweep(state.clone()));
-        let issuers = tokio::spawn(state.keep_issuers());
-        let series = tokio::spawn(state.clone().keep_series());
-        let balancer = tokio::spawn(state.clone().keep_balanced());
         shutdown.await;
-        balancer.abort();
         state.stop();
         let _ = stop_data.send(());
         join(data).await;
         state.connections.drain(Port::Data, state.config.shutdown_grace).await;
-        state.stop_apps();
+        state.stop_features();
         let _ = stop_admin.send(());
         join(admin).await;
         state.connections.drain(Port::Admin, TICK).await;
         sweeper.abort();
-        issuers.abort();
-        series.abort();
     }
 }
 

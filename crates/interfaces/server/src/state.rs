@@ -1,41 +1,40 @@
 //! State that all requests of a server share, and the [`View`] that one request gets of it.
 
-mod balancer;
+pub(crate) mod extensions;
 pub(crate) mod log_limits;
 mod logins;
 pub(crate) mod metrics;
-pub(crate) mod monitor;
+pub mod monitor;
 mod rates;
 pub(crate) mod request_ids;
+pub(crate) mod routes;
 pub(crate) mod users;
 pub(crate) mod view;
 
 use crate::config::{Access, ServerConfig};
 use crate::connection::limits::Connections;
-use crate::http::route::Port;
-use crate::platform::Machine;
+use crate::http::route::{Needs, Port};
 use ::metrics::{Gauge, gauge};
+use extensions::Extensions;
 use log_limits::{LogLimit, ProblemLogLimits};
 use logins::Issuers;
 use metrics::{MetricsHandle, RequestMetrics};
 use rates::RateLimits;
 use request_ids::RequestIds;
-use skein_apps::Apps;
+use routes::Routes;
 use skein_catalog::CatalogState;
 use skein_cell::{Cell, MemoryBudget};
 use skein_model::TxClock;
 use skein_model::access::Principal;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use view::View;
 
 /// State that all requests of a server share.
-pub(crate) struct State {
+pub struct State {
     /// Private, so that requests reach the cell only through their [`View`].
     cell: Cell,
-    apps: Apps,
-    geo: skein_geo::Geo,
     /// The newest catalog, which has the cell's users.
     catalog: watch::Receiver<Arc<CatalogState>>,
     /// The user of all requests while the cell has no users.
@@ -52,8 +51,8 @@ pub(crate) struct State {
     pub(crate) problem_log: ProblemLogLimits,
     pub(crate) slow_log: LogLimit,
     monitor: monitor::Monitor,
-    /// Wakes the balancer when this server has changed the schedule.
-    rescheduled: Notify,
+    pub(crate) routes: Routes,
+    extensions: Extensions,
     in_flight: AtomicUsize,
     stopping: watch::Sender<bool>,
     gauges: Gauges,
@@ -67,8 +66,13 @@ struct Gauges {
 }
 
 impl State {
-    pub(crate) fn new(config: ServerConfig, geo: skein_geo::Geo, metrics: MetricsHandle) -> State {
-        let cell = Cell::clone(&geo);
+    pub(crate) fn new(
+        config: ServerConfig,
+        cell: Cell,
+        routes: Routes,
+        extensions: Extensions,
+        metrics: MetricsHandle,
+    ) -> State {
         let gauges = Gauges {
             in_flight: gauge!("skein_http_inflight"),
             memory: gauge!("skein_request_memory_bytes"),
@@ -77,27 +81,25 @@ impl State {
         };
         gauge!("skein_open").set(f64::from(u8::from(config.access == Access::Everybody)));
         gauge!("skein_build_info", "version" => cell.monitor().build().to_owned()).set(1.0);
+        let issuers = Issuers::new();
+        cell.start_job(issuers.clone());
         State {
             catalog: cell.catalog().state(),
             anybody: Principal::open(0),
             local: Principal::local_key(),
             rates: RateLimits::default(),
-            issuers: Issuers::new(),
-            apps: Apps::start(
-                cell.clone(),
-                Box::new(Machine::new(config.worker.clone(), config.worker_bytes)),
-            ),
+            issuers,
             cell,
-            geo,
             connections: Arc::new(Connections::new(&config)),
             config,
             metrics,
-            requests: RequestMetrics::new(),
+            requests: RequestMetrics::new(routes.labels()),
             ids: RequestIds::new(),
             problem_log: ProblemLogLimits::default(),
             slow_log: LogLimit::default(),
             monitor: monitor::Monitor::new(),
-            rescheduled: Notify::new(),
+            routes,
+            extensions,
             in_flight: AtomicUsize::new(0),
             stopping: watch::Sender::new(false),
             gauges,
@@ -106,18 +108,18 @@ impl State {
 
     /// The view for one request of a client, which reserves from `memory`. Only `dispatch.rs` makes
     /// it, once it knows what is asked for.
-    pub(crate) fn view<'a>(&'a self, user: &'a Principal, memory: &'a MemoryBudget) -> View<'a> {
-        View::new(self, user, memory)
+    pub(crate) fn view<'a>(
+        &'a self,
+        user: &'a Principal,
+        needs: &'a Needs,
+        memory: &'a MemoryBudget,
+    ) -> View<'a> {
+        View::new(self, user, needs, memory)
     }
 
     /// The view for work of the server itself or of another peer, to which no quota applies.
-    pub(crate) fn internal_view<'a>(&'a self, user: &'a Principal) -> View<'a> {
-        self.view(user, &self.config.memory)
-    }
-
-    /// Keeps the public keys of issuers up to date. Never returns.
-    pub(crate) fn keep_issuers(&self) -> impl Future<Output = ()> + use<> {
-        self.issuers.clone().keep(self.catalog.clone())
+    pub fn internal_view<'a>(&'a self, user: &'a Principal) -> View<'a> {
+        self.view(user, &Needs::User, &self.config.memory)
     }
 
     /// The cell's present time.
@@ -130,9 +132,9 @@ impl State {
         self.stopping.send_replace(true);
     }
 
-    /// Ends the workers and the tasks of apps.
-    pub(crate) fn stop_apps(&self) {
-        self.apps.stop();
+    /// Ends the work of features.
+    pub(crate) fn stop_features(&self) {
+        self.extensions.on_stop.iter().for_each(|stop| stop());
     }
 
     /// Counts a request as in flight until the guard is dropped, also if its client goes away.

@@ -28,7 +28,9 @@ const FLOORS: &[(&str, &[&str])] = &[
         ],
     ),
     ("core/cell", &["rules", "peer", "tasks", "cell"]),
-    ("features/apps", &["rules", "workers", "runtime"]),
+    ("features/apps", &["rules", "workers", "runtime", "machine", "api"]),
+    ("features/geo", &["rules", "runtime", "api"]),
+    ("features/values", &["handle", "large", "indexes", "api"]),
     ("interfaces/server", &["http", "connection", "state", "handlers", "dispatch", "server"]),
 ];
 
@@ -119,6 +121,20 @@ fn no_import_runs_upwards() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn no_crate_depends_on_a_higher_layer() {
+    let layers = ["core", "interfaces", "features"];
+    let layer = |folder: &Path| layers.iter().position(|it| folder.parent().unwrap().ends_with(it));
+    for (folder, own) in crate_dirs().iter().filter_map(|folder| Some((folder, layer(folder)?))) {
+        let manifest = std::fs::read_to_string(folder.join("Cargo.toml")).unwrap();
+        let needs = &toml::from_str::<serde_json::Value>(&manifest).unwrap()["dependencies"];
+        for other in crate_dirs().iter().filter(|other| layer(other).is_none_or(|it| own < it)) {
+            let name = format!("skein-{}", other.file_name().unwrap().display());
+            assert!(needs.get(&name).is_none(), "{} depends on {name}", folder.display());
+        }
+    }
 }
 
 #[test]

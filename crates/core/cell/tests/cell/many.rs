@@ -12,7 +12,7 @@ async fn a_first_atlas_put_on_one_peer_is_served_by_all() {
     peers.start_all(3).await;
     let reader = peers.cell(3).clone();
     // Before there is an atlas no peer serves rows, and each says so.
-    assert!(matches!(reader.readiness(), Readiness::NotReady(why) if why.contains("atlas")));
+    assert!(matches!(reader.monitor().readiness(), Readiness::NotReady(why) if why.contains("atlas")));
     peers.put_atlas(2, &[&[1, 2, 3]]).await;
     let time = peers.put(1, "apple", "1").await;
     for host in [1, 2, 3] {

@@ -9,24 +9,12 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse,
     HttpResponseBody, HttpService,
 };
-use std::sync::Arc;
+use skein_transport::public_tls;
 use std::time::Duration;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of a request with its whole answer. Neither is larger than some megabytes.
 const TIMEOUT: Duration = Duration::from_secs(90);
-
-/// TLS for servers outside of the cell. It trusts the system's certificates, or those in
-/// `SSL_CERT_FILE`.
-pub fn public_tls() -> Result<rustls::ClientConfig, rustls::Error> {
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    Ok(tls)
-}
 
 #[derive(Debug, Clone)]
 pub(super) struct Http(Client<HttpsConnector<connect::HttpConnector>, HttpRequestBody>);

@@ -4,7 +4,7 @@ use super::world::{self, CARTS, ORDERS, World, eventually, json, rows, soon};
 use skein_api::alerts::AlertKind;
 use skein_api::geo::checks::{CheckProgress, CheckRequest, DifferenceKind};
 use skein_api::geo::listings::DivergentWriteDecision;
-use skein_cell::Cell;
+use skein_geo::Geo;
 use skein_model::{Lifetime, Origin, RowOp, TableId, TxClock, WriteOp};
 use skein_storage::rows::Rows;
 use std::collections::BTreeMap;
@@ -14,14 +14,14 @@ fn key(n: usize) -> String {
     format!("{n:06}")
 }
 
-async fn fill(cell: &Cell, table: TableId, count: usize) -> TxClock {
+async fn fill(cell: &Geo, table: TableId, count: usize) -> TxClock {
     let ops = (0..count).map(|n| RowOp::new(table, key(n).into(), WriteOp::Update(json("1"))));
     world::write(cell, ops.collect()).await.unwrap()
 }
 
 /// Changes rows so that no link notices. A deletion without an origin leaves no trace in a group.
 async fn tamper(
-    cell: &Cell,
+    cell: &Geo,
     table: TableId,
     rows: impl IntoIterator<Item = (String, Option<(Origin, &str)>)>,
 ) {
@@ -53,7 +53,7 @@ fn with(cell: &str) -> CheckRequest {
 
 /// Runs a check or a repair to its end.
 async fn run(
-    cell: &Cell,
+    cell: &Geo,
     mut request: CheckRequest,
     repairs: bool,
 ) -> (CheckProgress, BTreeMap<String, DifferenceKind>) {
@@ -93,7 +93,7 @@ async fn a_check_under_load_names_exactly_the_rows_that_differ_and_repairs_end_t
         .collect();
 
     let is_over = AtomicBool::new(false);
-    let load = async |cell: &Cell, table| {
+    let load = async |cell: &Geo, table| {
         for n in (0..100_000).take_while(|_| !is_over.load(Ordering::Relaxed)) {
             let op = if n % 3 == 0 { WriteOp::Delete } else { WriteOp::Update(json("3")) };
             let lifetime = (n % 3 == 1).then_some(Lifetime { seconds: 1, idle: false });
@@ -193,9 +193,11 @@ async fn a_repair_does_not_bring_back_rows_whose_deletion_a_lapsed_cell_has_miss
     world.cut(0, 1, true);
     let deletions = (0..20).map(|n| RowOp::new(CARTS, key(n).into(), WriteOp::Delete));
     let deleted = world::write(ams, deletions.collect()).await.unwrap();
-    eventually("the deletions are forgotten", async || deleted < ams.replicas()[0].1.rows().horizon(CARTS))
-        .await;
-    ams.replicas()[0].1.rows().reclaim(&Rows::RECLAIMED).unwrap();
+    eventually("the deletions are forgotten", async || {
+        deleted < ams.monitor().replicas()[0].1.rows().horizon(CARTS)
+    })
+    .await;
+    ams.monitor().replicas()[0].1.rows().reclaim(&Rows::RECLAIMED).unwrap();
     assert!(ams.check_group("shop", with("nyc")).await.unwrap_err().to_string().contains("the link is cut"));
 
     // Only ams can ask, so nyc has not begun its merge.
@@ -217,14 +219,14 @@ async fn a_repair_after_a_merge_does_not_bring_back_a_row_whose_deletion_the_mer
     let world = World::open(&[1, 1, 1]).await;
     let [ams, nyc, osl] = [0, 1, 2].map(|at| &world.cells[at]);
     // This cell forgets no tombstone, but it never gets this one.
-    nyc.put_schema("table orders { id: 1; }; table carts { id: 2; };", None, soon()).await.unwrap();
+    nyc.admin().put_schema("table orders { id: 1; }; table carts { id: 2; };", None, soon()).await.unwrap();
     world.join("1s").await;
     [0, 2].into_iter().for_each(|other| world.cut(1, other, true));
     fill(ams, CARTS, 1).await;
     eventually("osl has the row", async || rows(osl, CARTS).await.len() == 1).await;
     world.cut(0, 2, true);
     let deleted = world::put(ams, CARTS, &key(0), None).await.unwrap();
-    let store = ams.replicas()[0].1.rows();
+    let store = ams.monitor().replicas()[0].1.rows();
     eventually("ams forgets the deletion", async || deleted < store.horizon(CARTS)).await;
     store.reclaim(&Rows::RECLAIMED).unwrap();
     world.cut(0, 1, false);
@@ -274,7 +276,7 @@ async fn a_scheduled_check_raises_an_alert_and_all_cells_list_the_conflicts() {
     assert!(refusal.to_string().contains("such as \"daily 03:00\""), "{refusal}");
     document.check = Some("daily 03:00".into());
     nyc.put_group("shop", document, None, soon()).await.unwrap();
-    let alarms = || nyc.alerts().iter().any(|alert| alert.kind == AlertKind::CellsDiffer);
+    let alarms = || nyc.alerts().list().iter().any(|alert| alert.kind == AlertKind::CellsDiffer);
     eventually("the first check raises the alert", async || alarms()).await;
     eventually("the conflicts are counted", async || {
         let is_today = winner.time / 86_400_000_000 == nyc.now().0 / 86_400_000_000;
@@ -301,14 +303,14 @@ async fn divergent_writes_are_listed_in_all_cells_and_taken_once() {
     for (key, value) in [("a b", Some("2")), ("deleted", None), ("dropped", Some("3")), ("last", Some("4"))] {
         world::put(ams, ORDERS, key, value).await.unwrap();
     }
-    let decide = async |cell: &Cell, take, row: Option<&str>| {
+    let decide = async |cell: &Geo, take, row: Option<&str>| {
         let decision =
             DivergentWriteDecision { take, row: row.map(|key| format!("orders/{key}")), from: None };
         cell.decide_divergent_writes("shop", decision).await.map(|page| page.entries)
     };
     assert!(decide(nyc, true, None).await.unwrap_err().to_string().contains("ams does not answer"));
     world.cut(0, 1, false);
-    let open = async |cell: &Cell| -> BTreeMap<String, Option<String>> {
+    let open = async |cell: &Geo| -> BTreeMap<String, Option<String>> {
         let page = cell.group_divergent_writes("shop", None).await.unwrap();
         assert!(page.entries.iter().all(|it| it.written.cell == "ams"));
         page.entries.into_iter().map(|it| (it.row, it.value)).collect()

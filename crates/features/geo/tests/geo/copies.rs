@@ -2,8 +2,7 @@
 
 use super::world::{self, CARTS, ORDERS, World, eventually, json, rows, soon};
 use futures_util::future::join_all;
-use skein_cell::Cell;
-use skein_geo::{Arrival, CopiesReport, CopiesWanted, CopyState};
+use skein_geo::{Arrival, CopiesReport, CopiesWanted, CopyState, Geo};
 use skein_model::{KeyRange, Origin, RowOp, TableId, WriteOp};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -16,13 +15,13 @@ fn update(table: TableId, key: &str) -> RowOp {
     RowOp::new(table, key.to_owned().into(), WriteOp::Update(json("1")))
 }
 
-async fn write(cell: &Cell, ops: Vec<RowOp>, wanted: CopiesWanted, until: Instant) -> (Origin, CopiesReport) {
+async fn write(cell: &Geo, ops: Vec<RowOp>, wanted: CopiesWanted, until: Instant) -> (Origin, CopiesReport) {
     let plan = cell.plan_copies(&ops, wanted).unwrap();
     let time = world::write(cell, ops).await.unwrap();
     (Origin { time, site: cell.home().site }, cell.await_copies(&plan, time, until).await)
 }
 
-async fn arrival(cell: &Cell, table: TableId, write: Origin, until: Instant) -> Arrival {
+async fn arrival(cell: &Geo, table: TableId, write: Origin, until: Instant) -> Arrival {
     cell.await_write(&[(table, KeyRange::ALL)], write, until).await.unwrap()
 }
 

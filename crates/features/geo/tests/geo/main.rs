@@ -25,7 +25,7 @@ async fn rows_from_before_and_after_the_group_reach_all_cells() {
 
     let refusal = world::put(nyc, ORDERS, "18", Some("4")).await.unwrap_err();
     assert_eq!(refusal, RequestError::WrittenElsewhere { group: "shop".into(), writer: "ams".into() });
-    let refusal = ams.empty_table(CARTS, false, soon()).await.unwrap_err();
+    let refusal = ams.admin().empty_table(CARTS, false, soon()).await.unwrap_err();
     assert!(refusal.to_string().contains("is in group shop"), "{refusal}");
 
     // A value expires in all cells, and the third cell passes on what the second one cannot get.
@@ -98,9 +98,11 @@ async fn rows_deleted_while_a_cell_had_lapsed_stay_deleted_once_an_operator_agre
     world.cut(0, 1, true);
     let deleted = world::write(ams, batch(WriteOp::Delete)).await.unwrap();
     world::put(nyc, CARTS, "own", Some("2")).await.unwrap();
-    eventually("the deletions are forgotten", async || deleted < ams.replicas()[0].1.rows().horizon(CARTS))
-        .await;
-    ams.replicas()[0].1.rows().reclaim(&Rows::RECLAIMED).unwrap();
+    eventually("the deletions are forgotten", async || {
+        deleted < ams.monitor().replicas()[0].1.rows().horizon(CARTS)
+    })
+    .await;
+    ams.monitor().replicas()[0].1.rows().reclaim(&Rows::RECLAIMED).unwrap();
     world.cut(0, 1, false);
     eventually("the merge waits", async || {
         let status = nyc.group_status("shop", soon()).await.unwrap();
@@ -138,7 +140,7 @@ async fn two_groups_share_a_table_and_a_cell_that_was_emptied_gets_its_own_rows_
     for group in ["shop", "more"] {
         nyc.remove_group(group, soon()).await.unwrap();
     }
-    nyc.empty_table(CARTS, false, soon()).await.unwrap();
+    nyc.admin().empty_table(CARTS, false, soon()).await.unwrap();
     nyc.put_group("shop", low, None, soon()).await.unwrap();
     nyc.put_group("more", high, None, soon()).await.unwrap();
     world::put(nyc, CARTS, "b", Some("2")).await.unwrap();
@@ -153,7 +155,7 @@ async fn a_cell_takes_over_in_the_middle_of_a_merge_from_the_lost_one() {
     let world = World::open(&[1, 1]).await;
     let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
     let schema = "table orders { id: 1; retain: 1s; }; table carts { id: 2; };";
-    ams.put_schema(schema, None, soon()).await.unwrap();
+    ams.admin().put_schema(schema, None, soon()).await.unwrap();
     world.join("1s").await;
     let batch =
         |op: WriteOp| (0..20).map(|n| RowOp::new(ORDERS, format!("{n}").into(), op.clone())).collect();
@@ -162,7 +164,7 @@ async fn a_cell_takes_over_in_the_middle_of_a_merge_from_the_lost_one() {
     world.cut(0, 1, true);
     let deleted = world::write(ams, batch(WriteOp::Delete)).await.unwrap();
     world::put(ams, ORDERS, "new", Some("2")).await.unwrap();
-    let store = ams.replicas()[0].1.rows();
+    let store = ams.monitor().replicas()[0].1.rows();
     eventually("the deletions are forgotten", async || deleted < store.horizon(ORDERS)).await;
     store.reclaim(&Rows::RECLAIMED).unwrap();
     world.cut(0, 1, false);
@@ -229,13 +231,13 @@ async fn rows_of_an_abandoned_merge_are_cleaned_when_their_writer_is_lost() {
 async fn an_old_write_stays_deleted_if_any_cell_still_knows_the_deletion() {
     let world = World::open(&[1, 1, 1]).await;
     let [ams, nyc, osl] = [0, 1, 2].map(|at| &world.cells[at]);
-    osl.put_schema("table orders { id: 1; }; table carts { id: 2; };", None, soon()).await.unwrap();
+    osl.admin().put_schema("table orders { id: 1; }; table carts { id: 2; };", None, soon()).await.unwrap();
     world.join("1s").await;
     [0, 2].into_iter().for_each(|other| world.cut(1, other, true));
     let written = world::put(nyc, CARTS, "k", Some("1")).await.unwrap();
     eventually("the clocks pass it", async || written < ams.now()).await;
     let deleted = world::put(ams, CARTS, "k", None).await.unwrap();
-    let store = ams.replicas()[0].1.rows();
+    let store = ams.monitor().replicas()[0].1.rows();
     eventually("ams forgets the deletion", async || deleted < store.horizon(CARTS)).await;
     store.reclaim(&Rows::RECLAIMED).unwrap();
     world.cut(0, 1, false);

@@ -1,7 +1,7 @@
 //! `/batch-write`: one transaction over many rows.
 
 use crate::handlers::patch;
-use crate::handlers::row::{RowName, commit};
+use crate::handlers::row::commit;
 use crate::handlers::table_names::{self, table_or_id};
 use crate::http::conditions::{expects_of, latest_in};
 use crate::http::headers::{RequestHeaders, clip};
@@ -9,6 +9,7 @@ use crate::http::json::check_depth;
 use crate::http::params::time;
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
+use crate::http::rows::RowName;
 use crate::http::value::{checked_value, content_type_of};
 use crate::state::view::View;
 use base64::Engine;

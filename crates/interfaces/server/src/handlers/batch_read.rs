@@ -1,14 +1,13 @@
 //! `/batch-read`: several rows as they are at one time.
 
-use crate::handlers::row::RowName;
 use crate::handlers::table_names;
 use crate::http::headers::{READ_TX_CLOCK, RequestHeaders, clip};
 use crate::http::json::{Format, push_row};
 use crate::http::problem::{Answer, Problem};
 use crate::http::reply::{JSON, number_value, whole};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
+use crate::http::rows::{RowName, add_headers};
 use crate::state::view::View;
-use crate::state::view::copies::add_headers;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{BufMut, Bytes, BytesMut};

@@ -1,6 +1,5 @@
 //! Rows: GET, HEAD, PUT, POST and DELETE of one key.
 
-use crate::handlers::large::{self, download, download::FoundValue, resume, splice::splice};
 use crate::handlers::patch::{self, Requested};
 use crate::http::body::Body;
 use crate::http::conditions::{Conditions, Verdict};
@@ -12,35 +11,26 @@ use crate::http::ranges;
 use crate::http::reply::{date_value, empty, etag_value, number_value, put_version};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::route::Verb;
+use crate::http::rows::{GeoHeaders, RowName, WriteOptions, add_headers};
 use crate::http::value::{JSON_VALUE, checked_value, content_type, counted, put_value};
+use crate::state::extensions::{FoundValue, ValueRequest};
 use crate::state::view::View;
-use crate::state::view::copies::{GroupHeaders, add_headers};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::header::{CACHE_CONTROL, DATE, ETAG, HeaderMap, HeaderValue, VARY};
 use http::{Response, StatusCode};
 use http_body::Body as _;
-use serde::{Deserialize, Serialize};
 use skein_cell::{ReadReply, TxOutcome, blocking_if_large};
 use skein_model::access::{Action, TableRef};
 use skein_model::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use skein_model::{
-    ContentType, Expect, Lifetime, Patch, PatchFault, Refusal, RowOp, TableId, Transaction, TxClock, TxId,
-    Value, WriteOp,
+    ContentType, Expect, Patch, PatchFault, Refusal, RowOp, Transaction, TxClock, TxId, Value, WriteOp,
 };
-use skein_values::UploadError;
 use std::slice;
-
-/// The table and the key of a row.
-#[derive(Debug, Clone)]
-pub(crate) struct RowName {
-    pub(crate) table: TableId,
-    pub(crate) key: Bytes,
-}
 
 impl RowName {
     /// Refuses a key that is too long.
-    pub(crate) fn check(&self) -> Answer<()> {
+    pub fn check(&self) -> Answer<()> {
         if KEY_BYTES_MAX < self.key.len() {
             return Err(Problem::too_large("A key", KEY_BYTES_MAX, "bytes"));
         }
@@ -48,7 +38,7 @@ impl RowName {
     }
 
     /// Key and table for an error message.
-    pub(crate) fn display(&self, view: &View<'_>) -> String {
+    pub fn display(&self, view: &View<'_>) -> String {
         let key = String::from_utf8_lossy(&self.key);
         let schema = view.schema();
         let name = schema.tables().find(|(_, t)| t.id == self.table).map(|(name, _)| name.to_owned());
@@ -78,7 +68,7 @@ pub(crate) async fn get(
         .take_if(|seconds| view.is_undone(TxClock(seconds.saturating_add(1).saturating_mul(1_000_000))));
     let (reply, more) =
         if !view.concerns_groups(row.table, &row.key, headers) && headers.cache_control.is_empty() {
-            (view.read_row(row.table, row.key.clone(), at).await?, GroupHeaders::new())
+            (view.read_row(row.table, row.key.clone(), at).await?, GeoHeaders::new())
         } else {
             // Rare. Boxed, it takes no room in the future that each connection has.
             Box::pin(read_with_headers(view, &row, at, headers)).await?
@@ -89,7 +79,7 @@ pub(crate) async fn get(
             if headers.range.is_some() || matches!(value.content_type, ContentType::Large(_)) =>
         {
             let found = FoundValue { value, time, read_time };
-            Box::pin(download::send(view, &row, found, headers, verb == Verb::Get, response)).await
+            view.pass_on(headers, ValueRequest::Download(row, verb, found, response)).await
         }
         Ok((mut response, value)) => {
             if let Some(value) = value {
@@ -113,14 +103,14 @@ async fn read_with_headers(
     row: &RowName,
     at: Option<TxClock>,
     headers: &RequestHeaders<'_>,
-) -> Answer<(ReadReply, GroupHeaders)> {
+) -> Answer<(ReadReply, GeoHeaders)> {
     let mut more = view.prepare_rows(&[(row.table, row.key.clone())], headers).await?;
     let reply = match headers.max_age().filter(|_| at.is_none()) {
         Some(age) => view.read_recent_row(row.table, row.key.clone(), age).await?,
         None => view.read_row(row.table, row.key.clone(), at).await?,
     };
     if !more.is_empty() {
-        more.extend(view.describe_version(row.table, &row.key, &reply, headers).await?);
+        more.extend(view.replication()?.describe_version(row, &reply, headers.prefers("lag")).await?);
     }
     Ok((reply, more))
 }
@@ -208,21 +198,9 @@ fn with_latest(problem: Box<Problem>, latest: TxClock) -> Box<Problem> {
     }
 }
 
-/// What the head of a request says about the write of one row.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct WriteOptions {
-    /// The ID that the client has chosen.
-    pub(crate) id: Option<TxId>,
-    pub(crate) condition: Option<TxClock>,
-    pub(crate) expect: Vec<Expect>,
-    pub(crate) lifetime: Option<Lifetime>,
-    /// Whether the row must have no value yet.
-    pub(crate) creates: bool,
-}
-
 impl WriteOptions {
     /// Writes a value, together with operations on its hidden parts.
-    pub(crate) fn commit<'a>(
+    pub fn commit<'a>(
         self,
         view: &'a View<'a>,
         headers: &'a RequestHeaders<'a>,
@@ -272,7 +250,7 @@ pub(crate) async fn write(
             ContentType::Other(name)
                 if body.size_hint().exact().is_none_or(|size| (VALUE_BYTES_MAX as u64) < size) =>
             {
-                return Box::pin(large::put(view, row, name, options, headers, body)).await;
+                return view.pass_on(headers, ValueRequest::Put(row, options, name, body)).await;
             }
             content_type => content_type,
         };
@@ -297,7 +275,9 @@ async fn write_in_part(
     let place = match (verb, headers.content_range, headers.upload_complete) {
         (Verb::Put | Verb::Post, None, Some(_)) => {
             let content_type = content_type(headers.content_type)?;
-            return Box::pin(resume::begin(view, (row, path), content_type, options, headers, body)).await;
+            return view
+                .pass_on(headers, ValueRequest::BeginUpload(row, options, (path, content_type), body))
+                .await;
         }
         (Verb::Put, Some(range), None) => (
             Some(ranges::written(range)?),
@@ -311,11 +291,11 @@ async fn write_in_part(
             }
         }
     };
-    Box::pin(splice(view, row, place, options, headers, body)).await
+    view.pass_on(headers, ValueRequest::Splice(row, options, place, body)).await
 }
 
 /// Has the leader compute the new value.
-pub(crate) async fn change(
+pub async fn change(
     view: &View<'_>,
     row: RowName,
     patch: Patch,
@@ -404,15 +384,13 @@ pub(crate) async fn commit(
             return match in_group {
                 None => Ok(response),
                 Some(write) => Ok(Box::pin(async move {
-                    view.finish_write(&write, time, &mut response).await;
+                    view.finish_write(*write, time, &mut response).await;
                     response
                 })
                 .await),
             };
         }
-        Ok(TxOutcome::Refused(refusal)) if rows.len() <= refusal.op() as usize => {
-            UploadError::Overtaken.into()
-        }
+        Ok(TxOutcome::Refused(refusal)) if rows.len() <= refusal.op() as usize => upload_overtaken(),
         Ok(TxOutcome::Refused(Refusal::Collision { op })) => collision(&name(op)),
         Ok(TxOutcome::Refused(Refusal::Stale { op, latest })) => stale(&name(op), &expect, condition, latest),
         Ok(TxOutcome::Refused(Refusal::Change { op, why })) => unchanged(&name(op), why),
@@ -425,26 +403,24 @@ pub(crate) async fn commit(
     Err(problem)
 }
 
-pub(crate) fn collision(row: &str) -> Box<Problem> {
+/// The problem of creating a row that exists. `row` is from [`RowName::display`].
+pub fn collision(row: &str) -> Box<Problem> {
     Problem::new(
         Kind::Collision,
         format!("The row {row} exists already; nothing was written. Use PUT to replace it."),
     )
 }
 
-pub(crate) fn stale(
-    row: &str,
-    expect: &[Expect],
-    condition: Option<TxClock>,
-    latest: TxClock,
-) -> Box<Problem> {
+/// The problem of a write whose conditions do not hold for the version `latest`.
+pub fn stale(row: &str, expect: &[Expect], condition: Option<TxClock>, latest: TxClock) -> Box<Problem> {
     with_latest(
         Problem::new(Kind::Stale, format!("The row {row} {}", unmet(expect, condition, latest))),
         latest,
     )
 }
 
-pub(crate) fn unchanged(row: &str, why: PatchFault) -> Box<Problem> {
+/// The problem of a patch that cannot be applied.
+pub fn unchanged(row: &str, why: PatchFault) -> Box<Problem> {
     let kind = if why == PatchFault::Duplicate { Kind::Duplicate } else { Kind::ChangeRefused };
     Problem::new(kind, format!("The row {row} stays as it was: {why}. Nothing was written."))
 }
@@ -478,8 +454,17 @@ fn unmet(expect: &[Expect], condition: Option<TxClock>, latest: TxClock) -> Stri
     }
 }
 
+/// The chunks of an upload are no longer as its request knows them.
+pub fn upload_overtaken() -> Box<Problem> {
+    let why = "the upload has expired, or another request has continued or cancelled it";
+    Problem::new(
+        Kind::UploadOffset,
+        format!("This request has stopped, because {why}. The row is unchanged."),
+    )
+}
+
 /// The transaction was not written, and never will be.
-pub(crate) fn aborted() -> Box<Problem> {
+pub fn aborted() -> Box<Problem> {
     Problem::new(
         Kind::TransactionAborted,
         "The transaction was aborted. Nothing of it was written, and with this ID nothing ever will be; \
@@ -490,6 +475,7 @@ pub(crate) fn aborted() -> Box<Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skein_model::TableId;
 
     #[test]
     fn a_key_past_the_limit_is_refused_with_the_limit() {

@@ -6,9 +6,9 @@ use crate::http::json::{Format, push_row};
 use crate::http::params::{RawParams, encode, flag, integer, same_path, text, time};
 use crate::http::problem::{Answer, Problem};
 use crate::http::reply::{JSON, number_value, whole};
+use crate::http::rows::{GeoHeaders, add_headers};
 use crate::state::users::{Authors, LongRead};
 use crate::state::view::View;
-use crate::state::view::copies::{GroupHeaders, add_headers};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::stream::{Stream, try_unfold};
 use http::Response;
@@ -38,25 +38,25 @@ pub(crate) const PAGE_BYTES_MAX: usize = 16 << 20;
 /// The parameters of a scan, parsed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ScanParams {
-    pub(crate) key: Bytes,
-    pub(crate) time: TxClock,
-    pub(crate) end: Option<Bytes>,
-    pub(crate) since: TxClock,
-    pub(crate) until: Option<TxClock>,
-    pub(crate) pick: Pick,
-    pub(crate) slice: Slice,
-    pub(crate) limit: Option<i32>,
-    pub(crate) order: Order,
+    pub key: Bytes,
+    pub time: TxClock,
+    pub end: Option<Bytes>,
+    pub since: TxClock,
+    pub until: Option<TxClock>,
+    pub pick: Pick,
+    pub slice: Slice,
+    pub limit: Option<i32>,
+    pub order: Order,
     /// Whether the answer has only keys and times.
-    pub(crate) keys_only: bool,
+    pub keys_only: bool,
     /// The most bytes of each value in the answer.
-    pub(crate) clip: Option<usize>,
+    pub clip: Option<usize>,
 }
 
 impl ScanParams {
     /// Parses the parameters in the order that `docs/HTTP.md` promises. `at` is the end of a scan
     /// without `until`. If it is `None`, too, the scan ends at the present.
-    pub(crate) fn parse(raw: &RawParams<'_>, at: Option<TxClock>) -> Answer<ScanParams> {
+    pub fn parse(raw: &RawParams<'_>, at: Option<TxClock>) -> Answer<ScanParams> {
         raw.refuse_unknown()?;
         let (key, end) = raw.range()?;
         let mut from = raw.time.map_or(Ok(TxClock::MAX), |t| time("time", t))?;
@@ -110,7 +110,7 @@ impl ScanParams {
 
     /// The link to the page that begins with `row`. It has the same path and parameters, and the
     /// upper bound of this scan in time, so all pages show one snapshot.
-    pub(crate) fn next_link(&self, path: &str, until: TxClock, row: &ScanRow) -> String {
+    pub fn next_link(&self, path: &str, until: TxClock, row: &ScanRow) -> String {
         let (start, end) = match self.order {
             Order::Ascending => (format!("{}&time={}", encode(&row.key), row.time), self.end.clone()),
             Order::Descending => (format!("{}&reverse", encode(&self.key)), key_after(&row.key)),
@@ -181,8 +181,10 @@ pub(crate) async fn scan(
 }
 
 /// The rows of an answer.
-pub(crate) enum Rows {
+pub enum Rows {
+    /// The rows of a table, in key order.
     Table(Scan),
+    /// The rows of a query, in the order of an index.
     Index(Box<IndexScan>),
 }
 
@@ -220,7 +222,7 @@ pub(crate) fn counted_text(meter: &MemoryMeter, text: Bytes) -> Option<Bytes> {
 
 /// What an answer shows of its rows.
 #[derive(Clone, Copy)]
-pub(crate) struct Shape {
+pub struct Shape {
     counts: bool,
     limit: Option<i32>,
     keys_only: bool,
@@ -228,12 +230,8 @@ pub(crate) struct Shape {
 }
 
 impl Shape {
-    pub(crate) fn new(
-        counts: bool,
-        limit: Option<i32>,
-        keys_only: bool,
-        clip: Option<usize>,
-    ) -> Answer<Shape> {
+    /// The shape that a request asks for.
+    pub fn new(counts: bool, limit: Option<i32>, keys_only: bool, clip: Option<usize>) -> Answer<Shape> {
         if counts && limit.is_some() {
             return Err(Problem::bad_request("The parameters count and limit exclude each other."));
         }
@@ -246,14 +244,14 @@ type NextLink<'a> = &'a (dyn Fn(&Bytes, &ScanRow) -> String + Sync);
 
 /// Answers with the number of rows, a page of them, or a stream. The user needs the right to read
 /// `keys` for as long as the stream lasts.
-pub(crate) async fn respond(
+pub async fn respond(
     view: &View<'_>,
     rows: Rows,
     (table, keys): (TableId, KeyRange),
     shape: Shape,
     link: NextLink<'_>,
     headers: &RequestHeaders<'_>,
-    more: GroupHeaders,
+    more: GeoHeaders,
 ) -> Answer {
     let format = if headers.wants_lines() { Format::Lines } else { Format::Array };
     let permit = view

@@ -2,11 +2,12 @@
 
 use crate::handlers::table_names;
 use crate::http::params::{Place, RawParams, decoded, key_bytes};
-use crate::http::route::{Label, Port, Route, find};
+use crate::http::route::{Label, Port, Verb};
 use crate::recent_log::wall_micros;
 use crate::state::State;
 use crate::state::monitor::SeenRow;
 use crate::state::monitor::slow::{SlowRequest, explain_phases};
+use crate::state::routes::{RowPath, Target};
 use http::request::Parts;
 use http::{HeaderValue, StatusCode};
 use skein_cell::RequestPhase;
@@ -29,14 +30,17 @@ pub(crate) struct Ended<'a> {
 pub(crate) fn note(state: &State, Ended { port, parts, id, label, status, took, phases }: Ended<'_>) {
     let user = Principal::internal("log");
     let view = state.internal_view(&user);
-    let found = find(port, parts.uri.path()).filter(|found| !found.table.is_empty());
-    let table = found.and_then(|found| {
-        let name = decoded("the path", found.table, Place::Path).ok()?;
-        table_names::known(&view, &String::from_utf8_lossy(&name), found.spec.route == Route::Table)
-    });
-    let key = match found.filter(|_| label == Label::Row).map(|found| (found.spec.route, found.key)) {
-        Some((Route::Row, key)) => key_bytes("the path", key, Place::Path).ok(),
-        Some((Route::Table, _)) => RawParams::parse(parts.uri.query()).key().ok().flatten(),
+    let found = state.routes.find(port, parts.uri.path());
+    let route = found.map(|found| found.resource.route(Verb::of(&parts.method)));
+    let rows = route.and_then(|route| if let Target::Rows(rows) = route.target { Some(rows) } else { None });
+    let table =
+        found.filter(|found| rows.is_some() || found.resource.path.contains("{table}")).and_then(|found| {
+            let name = decoded("the path", found.name, Place::Path).ok()?;
+            table_names::known(&view, &String::from_utf8_lossy(&name), rows == Some(RowPath::Table))
+        });
+    let key = match rows.zip(found).filter(|_| label == Label::ROW) {
+        Some((RowPath::Row, found)) => key_bytes("the path", found.key, Place::Path).ok(),
+        Some((RowPath::Table, _)) => RawParams::parse(parts.uri.query()).key().ok().flatten(),
         _ => None,
     };
     let row = table.zip(key);
@@ -47,19 +51,21 @@ pub(crate) fn note(state: &State, Ended { port, parts, id, label, status, took, 
         && let Some(held_back) = state.slow_log.may_log(Instant::now())
     {
         tracing::info!(
-            id = ?id, method = %parts.method, route = label.name(), ?took, table = table.map(|table| table.to_string()),
+            id = ?id, method = %parts.method, route = label.name, ?took, table = table.map(|table| table.to_string()),
             cohort, leader = leader.map(|host| host.to_string()), held_back, "a slow request"
         );
     }
     // Other requests may wait on purpose, and those of strangers must not fill the list.
-    if (label.is_about_rows() || label == Label::BatchRead) && status != StatusCode::UNAUTHORIZED {
+    if route.is_some_and(|it| it.shows_server_clock || it.accepts("After"))
+        && status != StatusCode::UNAUTHORIZED
+    {
         let (phases, why) = explain_phases(&phases, view.disk_delay());
         view.monitor().slow.push(SlowRequest {
             time: wall_micros(),
             host: view.host(),
             request_id: id.to_str().unwrap_or_default().to_owned(),
             method: parts.method.as_str().chars().take(16).collect(),
-            route: label.name().to_owned(),
+            route: label.name.to_owned(),
             status: status.as_u16(),
             table,
             row: row.map(|(table, key)| SeenRow::new(table, &key)),

@@ -19,7 +19,7 @@ pub(crate) fn known(view: &View<'_>, name: &str, or_id: bool) -> Option<TableId>
 }
 
 /// The table that a segment of the path names. With `or_id` the segment may also be an ID.
-pub(crate) async fn in_path(view: &View<'_>, segment: &str, or_id: bool) -> Answer<TableId> {
+pub async fn in_path(view: &View<'_>, segment: &str, or_id: bool) -> Answer<TableId> {
     let decoded = decoded("the path", segment, Place::Path)?;
     let name = String::from_utf8_lossy(&decoded);
     match find(view, &name, or_id).await? {
@@ -35,6 +35,12 @@ pub(crate) async fn in_path(view: &View<'_>, segment: &str, or_id: bool) -> Answ
             ))
         }
     }
+}
+
+/// The table in a path. An outdated name must not lead to the deletion of another table's rows.
+pub async fn newest_id(view: &View<'_>, segment: &str) -> Answer<TableId> {
+    view.refresh_catalog(view.deadline()).await?;
+    in_path(view, segment, true).await
 }
 
 /// The table with this name, also if another peer has created it just now.

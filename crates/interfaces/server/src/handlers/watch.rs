@@ -6,9 +6,9 @@ use crate::http::headers::{RequestHeaders, X_ACCEL_BUFFERING};
 use crate::http::json::{Format, push_row, push_string};
 use crate::http::params::{RawParams, time};
 use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::rows::add_headers;
 use crate::state::users::{Authors, LongRead};
 use crate::state::view::View;
-use crate::state::view::copies::add_headers;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::stream::{Stream, unfold};
 use http::Response;
@@ -299,8 +299,7 @@ impl http_body::Body for WatchBody {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures_util::StreamExt;
-    use futures_util::stream;
+    use futures_util::{StreamExt, stream};
     use skein_model::VersionInfo;
     use std::future::poll_fn;
 

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 /// What is sent after the headers.
-pub(crate) enum Body {
+pub enum Body {
     /// The whole body.
     Bytes(Bytes),
     /// A body that is made while it is sent, such as a long scan or a watch.
@@ -17,7 +17,8 @@ pub(crate) enum Body {
 type BoxedStream = Pin<Box<dyn http_body::Body<Data = Bytes, Error = BrokenOff> + Send>>;
 
 impl Body {
-    pub(crate) fn empty() -> Body {
+    /// A body without bytes.
+    pub fn empty() -> Body {
         Body::Bytes(Bytes::new())
     }
 
@@ -25,9 +26,8 @@ impl Body {
         Body::Bytes(bytes.into())
     }
 
-    pub(crate) fn stream(
-        stream: impl http_body::Body<Data = Bytes, Error = BrokenOff> + Send + 'static,
-    ) -> Body {
+    /// A body that is sent as it is produced.
+    pub fn stream(stream: impl http_body::Body<Data = Bytes, Error = BrokenOff> + Send + 'static) -> Body {
         Body::Stream(Box::pin(stream))
     }
 
@@ -45,7 +45,7 @@ impl Body {
 /// end, so the client does not take the answer for a whole one.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("the answer broke off after it had begun: {0}")]
-pub(crate) struct BrokenOff(pub(crate) String);
+pub struct BrokenOff(pub String);
 
 impl http_body::Body for Body {
     type Data = Bytes;

@@ -5,7 +5,8 @@ use crate::http::reply::version_tag;
 use http::header::ETAG;
 use skein_catalog::command::{KEY_BYTES_MAX, KEYS_BYTES_MAX, KEYS_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX};
 use skein_catalog::{CatalogError, Refusal};
-use skein_geo::GeoError;
+use skein_cell::{PutSchemaError, TableError};
+use skein_model::SchemaError;
 use skein_model::access::AccessRefusal;
 use skein_model::limits::CONTENT_TYPE_BYTES_MAX;
 use std::time::Duration;
@@ -91,21 +92,39 @@ fn refused(refusal: Refusal, said: String) -> Box<Problem> {
     }
 }
 
-impl From<GeoError> for Box<Problem> {
-    fn from(error: GeoError) -> Self {
-        let said = error.to_string();
+/// The hint in the answer to a faulty schema.
+const GRAMMAR: &str = "Define a table as: table users { id: 0x2000; retain: 7d; }; The last semicolon is needed, retain is not. A name has \
+     ASCII letters, digits, _ and $ and begins with no digit: user_sessions rather than user-sessions. Nothing changed.";
+
+/// The problem of a text that is not a schema.
+fn invalid(why: &SchemaError) -> Box<Problem> {
+    Problem::new(Kind::InvalidSchema, why.to_string()).text("hint", GRAMMAR)
+}
+
+impl From<PutSchemaError> for Box<Problem> {
+    fn from(error: PutSchemaError) -> Self {
         match error {
-            GeoError::NoGroup(name) => {
-                Problem::new(Kind::GroupNotFound, format!("None of its groups has the name {name}."))
-            }
-            GeoError::Refused(_) => Problem::new(Kind::InGroup, format!("{said}. Nothing changed.")),
-            GeoError::Unfinished(_) => Problem::new(Kind::Behind, format!("{said}.")),
-            GeoError::Link { cell, .. } => {
-                Problem::new(Kind::CellUnreachable, format!("{said}.")).text("cell", &cell)
-            }
-            GeoError::Changed => Problem::overloaded(format!("{said}."), ELECTION),
-            GeoError::Rows(error) => error.into(),
-            GeoError::Catalog(error) => error.into(),
+            PutSchemaError::Schema(why) => invalid(&why),
+            PutSchemaError::Catalog(error) => error.into(),
+            other => Problem::new(Kind::Internal, other.to_string()),
+        }
+    }
+}
+
+impl From<TableError> for Box<Problem> {
+    fn from(error: TableError) -> Self {
+        let said = format!("{error}. Nothing changed.");
+        match error {
+            TableError::Name { .. } => Problem::new(Kind::InvalidSchema, said),
+            TableError::Exists { .. }
+            | TableError::IdTaken { .. }
+            | TableError::NoId
+            | TableError::IdInUse { .. } => Problem::new(Kind::TableExists, said),
+            TableError::Missing { .. } => Problem::new(Kind::TableNotFound, said),
+            TableError::Overtaken { .. } => Problem::new(Kind::TableNotFound, format!("{error}.")),
+            TableError::Rows(error) => error.into(),
+            TableError::Schema(error) => error.into(),
+            other => Problem::new(Kind::Internal, other.to_string()),
         }
     }
 }

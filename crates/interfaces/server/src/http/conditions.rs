@@ -11,7 +11,7 @@ use std::time::UNIX_EPOCH;
 
 /// What `If-Match` or `If-None-Match` lists.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Tags {
+pub enum Tags {
     /// `*`, which matches any version.
     Any,
     /// The listed versions.
@@ -19,7 +19,8 @@ pub(crate) enum Tags {
 }
 
 impl Tags {
-    pub(crate) fn contain(&self, time: TxClock) -> bool {
+    /// Whether a version is among them.
+    pub fn contain(&self, time: TxClock) -> bool {
         match self {
             Tags::Any => true,
             Tags::Listed(times) => times.contains(&time),
@@ -29,9 +30,11 @@ impl Tags {
 
 /// The conditional headers of a request, parsed.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Conditions {
-    pub(crate) if_match: Option<Tags>,
-    pub(crate) if_none_match: Option<Tags>,
+pub struct Conditions {
+    /// `If-Match`.
+    pub if_match: Option<Tags>,
+    /// `If-None-Match`.
+    pub if_none_match: Option<Tags>,
     /// Seconds since the Unix epoch.
     pub(crate) modified_since: Option<u64>,
     /// Seconds since the Unix epoch.
@@ -51,7 +54,7 @@ pub(crate) enum Verdict {
 impl Conditions {
     /// Parses the headers. A malformed ETag list is an error. A malformed date is ignored, as RFC
     /// 9110 demands.
-    pub(crate) fn parse(headers: &RequestHeaders<'_>) -> Answer<Conditions> {
+    pub fn parse(headers: &RequestHeaders<'_>) -> Answer<Conditions> {
         Ok(Conditions {
             if_match: tags("If-Match", &headers.if_match)?,
             if_none_match: tags("If-None-Match", &headers.if_none_match)?,
@@ -151,7 +154,7 @@ pub(crate) fn expects_of(
 
 /// Refuses conditions that only rows support. Ignoring them would make a change that the client
 /// does not want.
-pub(crate) fn refuse_conditions_of_rows(headers: &RequestHeaders<'_>) -> Answer<()> {
+pub fn refuse_conditions_of_rows(headers: &RequestHeaders<'_>) -> Answer<()> {
     let given = [
         (headers.condition.is_some(), "Condition-TxClock"),
         (headers.if_unmodified_since.is_some(), "If-Unmodified-Since"),

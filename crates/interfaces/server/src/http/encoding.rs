@@ -181,7 +181,7 @@ impl http_body::Body for Compressing {
 }
 
 /// Decompresses a body piece by piece, so that a small one cannot fill the memory.
-pub(crate) struct Decoder {
+pub struct Decoder {
     state: DecoderState,
     /// The compressed bytes that have arrived and are not decoded yet.
     pub(crate) unread: Bytes,

@@ -12,9 +12,10 @@ pub(crate) static VALUE_TX_CLOCK: HeaderName = HeaderName::from_static("value-tx
 pub(crate) static EXPIRES_IN: HeaderName = HeaderName::from_static("expires-in");
 /// The user that wrote the value.
 pub(crate) static VALUE_BY: HeaderName = HeaderName::from_static("value-by");
-pub(crate) const TRANSACTION_ID: HeaderName = HeaderName::from_static("transaction-id");
+/// The ID of a transaction, in a request or a response.
+pub const TRANSACTION_ID: HeaderName = HeaderName::from_static("transaction-id");
 /// How an answer from the catalog was read: `linearizable` or `local`.
-pub(crate) static CATALOG_READ: HeaderName = HeaderName::from_static("catalog-read");
+pub static CATALOG_READ: HeaderName = HeaderName::from_static("catalog-read");
 pub(crate) static X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 pub(crate) static X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 pub(crate) const RETRY_AFTER: HeaderName = header::RETRY_AFTER;
@@ -24,54 +25,55 @@ const REQUEST_ID_BYTES_MAX: usize = 128;
 
 /// The headers of one request, not yet parsed.
 #[derive(Clone, Default)]
-pub(crate) struct RequestHeaders<'a> {
-    pub(crate) read: Option<&'a HeaderValue>,
-    pub(crate) condition: Option<&'a HeaderValue>,
-    pub(crate) transaction_id: Option<&'a HeaderValue>,
-    pub(crate) expires_in: Option<&'a HeaderValue>,
-    pub(crate) prefer: Vec<&'a HeaderValue>,
-    pub(crate) content_type: Option<&'a HeaderValue>,
-    pub(crate) if_match: Vec<&'a HeaderValue>,
-    pub(crate) if_none_match: Vec<&'a HeaderValue>,
-    pub(crate) if_modified_since: Option<&'a HeaderValue>,
-    pub(crate) if_unmodified_since: Option<&'a HeaderValue>,
-    pub(crate) accept: Vec<&'a HeaderValue>,
-    pub(crate) cache_control: Vec<&'a HeaderValue>,
-    pub(crate) last_event_id: Option<&'a HeaderValue>,
-    /// About groups; see [`crate::http::copies`].
-    pub(crate) cell: Option<&'a HeaderValue>,
-    pub(crate) copies: Option<&'a HeaderValue>,
-    pub(crate) after: Option<&'a HeaderValue>,
+#[allow(missing_docs)] // A field has the name of its header.
+pub struct RequestHeaders<'a> {
+    pub read: Option<&'a HeaderValue>,
+    pub condition: Option<&'a HeaderValue>,
+    pub transaction_id: Option<&'a HeaderValue>,
+    pub expires_in: Option<&'a HeaderValue>,
+    pub prefer: Vec<&'a HeaderValue>,
+    pub content_type: Option<&'a HeaderValue>,
+    pub if_match: Vec<&'a HeaderValue>,
+    pub if_none_match: Vec<&'a HeaderValue>,
+    pub if_modified_since: Option<&'a HeaderValue>,
+    pub if_unmodified_since: Option<&'a HeaderValue>,
+    pub accept: Vec<&'a HeaderValue>,
+    pub cache_control: Vec<&'a HeaderValue>,
+    pub last_event_id: Option<&'a HeaderValue>,
+    /// About groups; see [`skein_geo::api::headers`].
+    pub cell: Option<&'a HeaderValue>,
+    pub copies: Option<&'a HeaderValue>,
+    pub after: Option<&'a HeaderValue>,
     /// The attempt that an external worker reports on.
-    pub(crate) call: Option<&'a HeaderValue>,
+    pub call: Option<&'a HeaderValue>,
     /// Who makes the request.
-    pub(crate) authorization: Option<&'a HeaderValue>,
+    pub authorization: Option<&'a HeaderValue>,
     /// Where a request comes from; see [`crate::http::origin`].
-    pub(crate) host: Option<&'a HeaderValue>,
-    pub(crate) origin: Option<&'a HeaderValue>,
-    pub(crate) fetch_site: Option<&'a HeaderValue>,
-    pub(crate) fetch_mode: Option<&'a HeaderValue>,
-    pub(crate) fetch_dest: Option<&'a HeaderValue>,
-    pub(crate) forwarded_for: Vec<&'a HeaderValue>,
-    pub(crate) content_encoding: Option<&'a HeaderValue>,
+    pub host: Option<&'a HeaderValue>,
+    pub origin: Option<&'a HeaderValue>,
+    pub fetch_site: Option<&'a HeaderValue>,
+    pub fetch_mode: Option<&'a HeaderValue>,
+    pub fetch_dest: Option<&'a HeaderValue>,
+    pub forwarded_for: Vec<&'a HeaderValue>,
+    pub content_encoding: Option<&'a HeaderValue>,
     /// About parts of values; see [`crate::http::ranges`].
-    pub(crate) range: Option<&'a HeaderValue>,
-    pub(crate) if_range: Option<&'a HeaderValue>,
-    pub(crate) content_range: Option<&'a HeaderValue>,
+    pub range: Option<&'a HeaderValue>,
+    pub if_range: Option<&'a HeaderValue>,
+    pub content_range: Option<&'a HeaderValue>,
     /// About uploads that can be resumed.
-    pub(crate) upload_complete: Option<&'a HeaderValue>,
-    pub(crate) upload_offset: Option<&'a HeaderValue>,
-    pub(crate) upload_length: Option<&'a HeaderValue>,
+    pub upload_complete: Option<&'a HeaderValue>,
+    pub upload_offset: Option<&'a HeaderValue>,
+    pub upload_length: Option<&'a HeaderValue>,
     /// The client waits for `100 Continue` before it sends the body.
-    pub(crate) expects_continue: bool,
+    pub expects_continue: bool,
     /// A header that was sent twice with different values. Either choice could be wrong.
-    pub(crate) torn: Option<&'static str>,
+    pub torn: Option<&'static str>,
 }
 
 impl<'a> RequestHeaders<'a> {
     /// Collects the headers. Lists may continue over several lines. Any other repeated header has
     /// to have the same value.
-    pub(crate) fn pick(headers: &'a HeaderMap) -> Self {
+    pub fn pick(headers: &'a HeaderMap) -> Self {
         let mut picked = RequestHeaders::default();
         for (name, value) in headers {
             let differs = match name.as_str() {
@@ -128,7 +130,7 @@ impl<'a> RequestHeaders<'a> {
     }
 
     /// How long the value that is written lasts. `None`: the table's rule counts.
-    pub(crate) fn lifetime(&self) -> Answer<Option<Option<Lifetime>>> {
+    pub fn lifetime(&self) -> Answer<Option<Option<Lifetime>>> {
         let Some(value) = self.expires_in else { return Ok(None) };
         let parsed = value.to_str().ok().and_then(Lifetime::parse);
         parsed.map(Some).ok_or_else(|| {
@@ -141,7 +143,7 @@ impl<'a> RequestHeaders<'a> {
     }
 
     /// Whether `Prefer` names this preference (RFC 7240).
-    pub(crate) fn prefers(&self, preference: &str) -> bool {
+    pub fn prefers(&self, preference: &str) -> bool {
         let wants = |value: &&HeaderValue| {
             let text = value.to_str().unwrap_or_default();
             text.split(',').any(|it| it.trim().eq_ignore_ascii_case(preference))
@@ -150,7 +152,7 @@ impl<'a> RequestHeaders<'a> {
     }
 
     /// Refuses a request whose headers contradict each other.
-    pub(crate) fn check(&self) -> Answer<()> {
+    pub fn check(&self) -> Answer<()> {
         match self.torn {
             None => Ok(()),
             Some(name) => Err(Problem::bad_request(format!(
@@ -180,7 +182,7 @@ impl<'a> RequestHeaders<'a> {
     }
 
     /// The value of `Read-TxClock`.
-    pub(crate) fn read_clock(&self) -> Answer<Option<TxClock>> {
+    pub fn read_clock(&self) -> Answer<Option<TxClock>> {
         self.read.map(|value| clock("Read-TxClock", value)).transpose()
     }
 
@@ -190,7 +192,7 @@ impl<'a> RequestHeaders<'a> {
     }
 
     /// The value of `Transaction-ID`.
-    pub(crate) fn transaction_id(&self) -> Answer<Option<TxId>> {
+    pub fn transaction_id(&self) -> Answer<Option<TxId>> {
         self.transaction_id
             .map(|value| {
                 let text = String::from_utf8_lossy(value.as_bytes());
@@ -228,7 +230,7 @@ impl<'a> RequestHeaders<'a> {
     }
 
     /// Whether the client asks for NDJSON.
-    pub(crate) fn wants_lines(&self) -> bool {
+    pub fn wants_lines(&self) -> bool {
         self.wants("application/x-ndjson")
     }
 
@@ -280,7 +282,7 @@ fn clock(name: &str, value: &HeaderValue) -> Answer<TxClock> {
 }
 
 /// At most the first 80 characters, so that a hostile request cannot make the answer grow.
-pub(crate) fn clip(text: &str) -> &str {
+pub fn clip(text: &str) -> &str {
     text.char_indices().nth(80).map_or(text, |(end, _)| &text[..end])
 }
 

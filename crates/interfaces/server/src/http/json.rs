@@ -44,7 +44,7 @@ pub(crate) fn check_depth(json: &[u8]) -> Result<(), JsonError> {
 }
 
 /// Appends `text` as a JSON string.
-pub(crate) fn push_string(out: &mut BytesMut, text: &str) {
+pub fn push_string(out: &mut BytesMut, text: &str) {
     out.reserve(text.len() + 2);
     out.put_u8(b'"');
     let bytes = text.as_bytes();
@@ -83,7 +83,7 @@ pub(crate) enum Format {
 }
 
 impl Format {
-    pub(crate) fn media_type(self) -> &'static str {
+    pub fn media_type(self) -> &'static str {
         match self {
             Format::Array => "application/json",
             Format::Lines => "application/x-ndjson",
@@ -150,7 +150,7 @@ pub(crate) fn push_row(
 }
 
 /// Appends `{"key":…,"version":…,"value":…}`, with the value as in [`push_row`].
-pub(crate) fn push_entry(out: &mut BytesMut, key: &str, version: u64, value: &Value) {
+pub fn push_entry(out: &mut BytesMut, key: &str, version: u64, value: &Value) {
     out.reserve(key.len() + value.bytes.len() + 64);
     out.extend_from_slice(b"{\"key\":");
     push_string(out, key);

@@ -12,26 +12,28 @@ use std::borrow::Cow;
 const LINK: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Percent-encodes a key for a link.
-pub(crate) fn encode(key: &[u8]) -> impl std::fmt::Display + '_ {
+pub fn encode(key: &[u8]) -> impl std::fmt::Display + '_ {
     percent_encode(key, LINK)
 }
 
 /// A `%` without two hexadecimal digits after it.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the % at byte {offset} is not followed by two hexadecimal digits")]
-pub(crate) struct BadEscape {
+pub struct BadEscape {
     offset: usize,
 }
 
 /// The part of the URL that a text comes from. In a query, `+` means a blank.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place {
+pub enum Place {
+    /// In the path.
     Path,
+    /// In the query string, where `+` stands for a space.
     Query,
 }
 
 /// Decodes percent-encoded text once.
-pub(crate) fn decode(raw: &str, place: Place) -> Result<Cow<'_, [u8]>, BadEscape> {
+pub fn decode(raw: &str, place: Place) -> Result<Cow<'_, [u8]>, BadEscape> {
     let raw = raw.as_bytes();
     let special = |b: &u8| *b == b'%' || (place == Place::Query && *b == b'+');
     let Some(first) = raw.iter().position(special) else {
@@ -64,7 +66,7 @@ pub(crate) fn decode(raw: &str, place: Place) -> Result<Cow<'_, [u8]>, BadEscape
 }
 
 /// As [`decode`], but a bad escape becomes a problem.
-pub(crate) fn decoded<'a>(what: &str, raw: &'a str, place: Place) -> Answer<Cow<'a, [u8]>> {
+pub fn decoded<'a>(what: &str, raw: &'a str, place: Place) -> Answer<Cow<'a, [u8]>> {
     decode(raw, place).map_err(|why| {
         Problem::bad_request(format!("Bad percent-encoding in {what}: {why}. A plain % is spelled %25."))
     })
@@ -72,7 +74,7 @@ pub(crate) fn decoded<'a>(what: &str, raw: &'a str, place: Place) -> Answer<Cow<
 
 /// The names and values of a query in their order, not decoded. A name without a value has an empty
 /// one.
-pub(crate) fn pairs(query: Option<&str>) -> impl Iterator<Item = (&str, &str)> {
+pub fn pairs(query: Option<&str>) -> impl Iterator<Item = (&str, &str)> {
     query.unwrap_or_default().split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")))
 }
 
@@ -81,14 +83,14 @@ pub(crate) fn pairs(query: Option<&str>) -> impl Iterator<Item = (&str, &str)> {
 ///
 /// It repeats the last segment of the path, because some libraries drop that if a link has only a
 /// query.
-pub(crate) fn same_path(path: &str) -> String {
+pub fn same_path(path: &str) -> String {
     let last = path.rsplit('/').next().unwrap_or_default();
     // The part before a colon would count as a URL scheme.
     if last.contains(':') { format!("./{last}") } else { last.to_owned() }
 }
 
 /// Refuses an unknown parameter. If the server ignored `limt=2`, it would send the whole table.
-pub(crate) fn unknown_parameter(name: &str, known: &[&str]) -> Box<Problem> {
+pub fn unknown_parameter(name: &str, known: &[&str]) -> Box<Problem> {
     let lower = clip(name).to_ascii_lowercase();
     let distance = |known: &&&str| strsim::osa_distance(&lower, &known.to_ascii_lowercase());
     let nearest = known.iter().min_by_key(distance).filter(|known| distance(known) <= 1 + known.len() / 4);
@@ -101,12 +103,12 @@ pub(crate) fn unknown_parameter(name: &str, known: &[&str]) -> Box<Problem> {
 }
 
 /// The value of the only parameter that a request may have.
-pub(crate) fn only_parameter<'a>(query: Option<&'a str>, name: &str) -> Answer<Option<&'a str>> {
+pub fn only_parameter<'a>(query: Option<&'a str>, name: &str) -> Answer<Option<&'a str>> {
     parameters(query, [name]).map(|[value]| value)
 }
 
 /// The values of the only parameters that a request may have, not decoded.
-pub(crate) fn parameters<'a, const N: usize>(
+pub fn parameters<'a, const N: usize>(
     query: Option<&'a str>,
     names: [&str; N],
 ) -> Answer<[Option<&'a str>; N]> {
@@ -117,7 +119,7 @@ pub(crate) fn parameters<'a, const N: usize>(
 }
 
 /// Whether a parameter that needs no value is set. `now=false` must not mean `now`.
-pub(crate) fn flag(name: &str, value: Option<&str>) -> Answer<bool> {
+pub fn flag(name: &str, value: Option<&str>) -> Answer<bool> {
     match value {
         None | Some("false" | "0") => Ok(false),
         Some("" | "true" | "1") => Ok(true),
@@ -138,7 +140,8 @@ const OF_SCANS: [&str; 17] = [
 /// and watches [refuse](RawParams::refuse_unknown) unknown parameters. Rows ignore them, unless
 /// they may belong to the key.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct RawParams<'a> {
+#[allow(missing_docs)] // A field has the name of its parameter.
+pub struct RawParams<'a> {
     pub(crate) key: Option<&'a str>,
     pub(crate) time: Option<&'a str>,
     pub(crate) end: Option<&'a str>,
@@ -147,10 +150,10 @@ pub(crate) struct RawParams<'a> {
     pub(crate) pick: Option<&'a str>,
     pub(crate) slice: Option<&'a str>,
     pub(crate) nslices: Option<&'a str>,
-    pub(crate) limit: Option<&'a str>,
+    pub limit: Option<&'a str>,
     pub(crate) scan: Option<&'a str>,
-    pub(crate) watch: Option<&'a str>,
-    pub(crate) prefix: Option<&'a str>,
+    pub watch: Option<&'a str>,
+    pub prefix: Option<&'a str>,
     pub(crate) keys: Option<&'a str>,
     pub(crate) count: Option<&'a str>,
     pub(crate) reverse: Option<&'a str>,
@@ -166,7 +169,8 @@ pub(crate) struct RawParams<'a> {
 }
 
 impl<'a> RawParams<'a> {
-    pub(crate) fn parse(query: Option<&'a str>) -> Self {
+    /// Splits a query string. Decodes nothing.
+    pub fn parse(query: Option<&'a str>) -> Self {
         let mut params = RawParams::default();
         for (name, value) in pairs(query) {
             let slot = match name {
@@ -241,7 +245,7 @@ impl<'a> RawParams<'a> {
 
     /// The first key and the end of the range, if it has one: the intersection of `key`, `end` and
     /// `prefix`.
-    pub(crate) fn range(&self) -> Answer<(Bytes, Option<Bytes>)> {
+    pub fn range(&self) -> Answer<(Bytes, Option<Bytes>)> {
         let key = self.key()?.unwrap_or_default();
         let end = self.end.map(|end| key_bytes("the parameter end", end, Place::Query)).transpose()?;
         let Some(prefix) = self.prefix else { return Ok((key, end)) };
@@ -254,7 +258,7 @@ impl<'a> RawParams<'a> {
     }
 
     /// The key, decoded.
-    pub(crate) fn key(&self) -> Answer<Option<Bytes>> {
+    pub fn key(&self) -> Answer<Option<Bytes>> {
         self.key.map(|raw| key_bytes("the parameter key", raw, Place::Query)).transpose()
     }
 
@@ -270,12 +274,12 @@ impl<'a> RawParams<'a> {
     }
 
     /// The most bytes of each value that the client wants, if it has a limit.
-    pub(crate) fn clip_bytes(&self) -> Answer<Option<usize>> {
+    pub fn clip_bytes(&self) -> Answer<Option<usize>> {
         clip_bytes(self.clip)
     }
 
     /// `slice` and `nslices`. Without them, the whole table.
-    pub(crate) fn slice(&self) -> Answer<Slice> {
+    pub fn slice(&self) -> Answer<Slice> {
         match (self.slice, self.nslices) {
             (None, None) => Ok(Slice::ALL),
             (Some(slice), Some(nslices)) => {
@@ -294,14 +298,14 @@ impl<'a> RawParams<'a> {
 }
 
 /// The value of the parameter `clip`.
-pub(crate) fn clip_bytes(raw: Option<&str>) -> Answer<Option<usize>> {
+pub fn clip_bytes(raw: Option<&str>) -> Answer<Option<usize>> {
     let Some(raw) = raw else { return Ok(None) };
     let bytes = usize::try_from(integer("clip", raw)?);
     bytes.map(Some).map_err(|_| Problem::bad_request("The parameter clip is a number of bytes, 0 or more."))
 }
 
 /// Decodes a key once.
-pub(crate) fn key_bytes(what: &str, raw: &str, place: Place) -> Answer<Bytes> {
+pub fn key_bytes(what: &str, raw: &str, place: Place) -> Answer<Bytes> {
     Ok(match decoded(what, raw, place)? {
         Cow::Borrowed(bytes) => Bytes::copy_from_slice(bytes),
         Cow::Owned(bytes) => Bytes::from(bytes),
@@ -309,7 +313,7 @@ pub(crate) fn key_bytes(what: &str, raw: &str, place: Place) -> Answer<Bytes> {
 }
 
 /// A parameter as text. Only keys may hold bytes that are not UTF-8.
-pub(crate) fn text<'a>(name: &str, raw: &'a str) -> Answer<Cow<'a, str>> {
+pub fn text<'a>(name: &str, raw: &'a str) -> Answer<Cow<'a, str>> {
     match decoded(name, raw, Place::Query)? {
         Cow::Borrowed(_) => Ok(Cow::Borrowed(raw)),
         Cow::Owned(bytes) => String::from_utf8(bytes)
@@ -319,7 +323,7 @@ pub(crate) fn text<'a>(name: &str, raw: &'a str) -> Answer<Cow<'a, str>> {
 }
 
 /// A time in the grammar of clocks. A leading `+` arrives as a blank, which is accepted.
-pub(crate) fn time(name: &str, raw: &str) -> Answer<TxClock> {
+pub fn time(name: &str, raw: &str) -> Answer<TxClock> {
     let value = text(name, raw)?;
     plus_restored(&value)
         .parse()
@@ -328,7 +332,7 @@ pub(crate) fn time(name: &str, raw: &str) -> Answer<TxClock> {
 
 /// An integer of 32 bits: an optional sign, then a decimal number, a hexadecimal one after `0x` or
 /// `#`, or an octal one after `0`.
-pub(crate) fn integer(name: &str, raw: &str) -> Answer<i32> {
+pub fn integer(name: &str, raw: &str) -> Answer<i32> {
     let value = text(name, raw)?;
     let bad = || Problem::bad_request(format!("Bad integer for {name}: {}", clip(&value)));
     let value = plus_restored(&value);

@@ -3,16 +3,18 @@
 use crate::http::body::Body;
 use crate::http::headers::{RETRY_AFTER, TRANSACTION_ID};
 use crate::http::json::push_string;
-use crate::http::reply::{number_value, version_tag};
+use crate::http::reply::{JSON, number_value, version_tag, whole};
 use bytes::{Bytes, BytesMut};
 use http::header::{CONNECTION, CONTENT_TYPE, ETAG, HeaderName, HeaderValue};
 use http::{Response, StatusCode};
+use serde::Serialize;
 use skein_cell::RequestError;
 use std::time::Duration;
 
 /// The types of problems.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+#[allow(missing_docs)] // `docs/HTTP.md` describes each kind.
+pub enum Kind {
     BadRequest,
     FutureTime,
     InvalidSchema,
@@ -95,7 +97,7 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// All types, in the order of their statuses.
-    pub(crate) const ALL: [Kind; 78] = [
+    pub const ALL: [Kind; 78] = [
         Kind::BadRequest,
         Kind::FutureTime,
         Kind::InvalidSchema,
@@ -281,12 +283,13 @@ impl Kind {
         }
     }
 
-    pub(crate) fn status(self) -> StatusCode {
+    /// The status of its responses.
+    pub fn status(self) -> StatusCode {
         self.facts().0
     }
 
     /// The last part of the `type` URN: `stale` in `urn:skein:problem:stale`.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         self.facts().1
     }
 
@@ -297,24 +300,27 @@ impl Kind {
 
 /// One problem.
 #[derive(Debug)]
-pub(crate) struct Problem {
-    pub(crate) kind: Kind,
+pub struct Problem {
+    /// The field `type`.
+    pub kind: Kind,
     /// That of its kind, unless an app has chosen it.
-    pub(crate) status: StatusCode,
+    pub status: StatusCode,
     /// Names what is wrong, and says what to do next.
-    pub(crate) detail: String,
+    pub detail: String,
     /// Additional members of the document, with their values as JSON.
-    pub(crate) members: Vec<(&'static str, Bytes)>,
-    pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
+    pub members: Vec<(&'static str, Bytes)>,
+    /// Further headers of the response.
+    pub headers: Vec<(HeaderName, HeaderValue)>,
     /// The connection has to close, because part of the request's body was not read.
     pub(crate) close: bool,
 }
 
 /// The result of a handler. The problem is boxed to keep the result of successful requests small.
-pub(crate) type Answer<T = Response<Body>> = Result<T, Box<Problem>>;
+pub type Answer<T = Response<Body>> = Result<T, Box<Problem>>;
 
 impl Problem {
-    pub(crate) fn new(kind: Kind, detail: impl Into<String>) -> Box<Problem> {
+    /// A problem whose `detail` says what happened, what state is left, and what to do.
+    pub fn new(kind: Kind, detail: impl Into<String>) -> Box<Problem> {
         Box::new(Problem {
             kind,
             status: kind.status(),
@@ -325,12 +331,13 @@ impl Problem {
         })
     }
 
-    pub(crate) fn bad_request(detail: impl Into<String>) -> Box<Problem> {
+    /// A problem with status 400.
+    pub fn bad_request(detail: impl Into<String>) -> Box<Problem> {
         Problem::new(Kind::BadRequest, detail)
     }
 
     /// The request exceeds a limit, given in bytes or operations.
-    pub(crate) fn too_large(what: &str, limit: usize, unit: &str) -> Box<Problem> {
+    pub fn too_large(what: &str, limit: usize, unit: &str) -> Box<Problem> {
         Problem::new(
             Kind::TooLarge,
             format!("{what} is limited to {limit} {unit}; nothing was written. Send less at a time."),
@@ -340,12 +347,12 @@ impl Problem {
 
     /// The atlas, the schema or a key is at `version`, which the request's condition does not
     /// allow.
-    pub(crate) fn stale(detail: String, version: u64) -> Box<Problem> {
+    pub fn stale(detail: String, version: u64) -> Box<Problem> {
         Problem::new(Kind::Stale, detail).version(version)
     }
 
     /// Adds the current version of the atlas, the schema or a key.
-    pub(crate) fn version(self: Box<Self>, version: u64) -> Box<Problem> {
+    pub fn version(self: Box<Self>, version: u64) -> Box<Problem> {
         let problem = self.member("version", version);
         match version_tag(version) {
             Some(tag) => problem.header(ETAG, tag),
@@ -353,12 +360,13 @@ impl Problem {
         }
     }
 
-    pub(crate) fn overloaded(detail: impl Into<String>, retry_after: Duration) -> Box<Problem> {
+    /// A problem with status 503 and the header `Retry-After`.
+    pub fn overloaded(detail: impl Into<String>, retry_after: Duration) -> Box<Problem> {
         Problem::new(Kind::Overloaded, detail).retry_after(retry_after)
     }
 
     /// The memory budget has no room for a body.
-    pub(crate) fn no_memory_for_request() -> Box<Problem> {
+    pub fn no_memory_for_request() -> Box<Problem> {
         Problem::overloaded(
             "Requests under way hold all the memory that they may; nothing was written. Try again later.",
             Duration::from_secs(1),
@@ -367,38 +375,42 @@ impl Problem {
     }
 
     /// The memory budget has no room for an answer.
-    pub(crate) fn no_memory_for_answer() -> Box<Problem> {
+    pub fn no_memory_for_answer() -> Box<Problem> {
         Problem::overloaded(
             "Responses in progress use all the memory that is available for them. Retry later.",
             Duration::from_secs(1),
         )
     }
 
-    pub(crate) fn member(mut self: Box<Self>, name: &'static str, value: u64) -> Box<Self> {
+    /// Adds a field with a number.
+    pub fn member(mut self: Box<Self>, name: &'static str, value: u64) -> Box<Self> {
         self.members.push((name, Bytes::copy_from_slice(itoa::Buffer::new().format(value).as_bytes())));
         self
     }
 
-    pub(crate) fn text(mut self: Box<Self>, name: &'static str, text: &str) -> Box<Self> {
+    /// Adds a field with a string.
+    pub fn text(mut self: Box<Self>, name: &'static str, text: &str) -> Box<Self> {
         let mut value = BytesMut::new();
         push_string(&mut value, text);
         self.members.push((name, value.freeze()));
         self
     }
 
-    pub(crate) fn header(mut self: Box<Self>, name: HeaderName, value: HeaderValue) -> Box<Self> {
+    /// Adds a header to the response.
+    pub fn header(mut self: Box<Self>, name: HeaderName, value: HeaderValue) -> Box<Self> {
         self.headers.push((name, value));
         self
     }
 
     /// Asks the client to wait before it tries again. Rounds up to whole seconds, and to at least
     /// one.
-    pub(crate) fn retry_after(self: Box<Self>, after: Duration) -> Box<Self> {
+    pub fn retry_after(self: Box<Self>, after: Duration) -> Box<Self> {
         let seconds = after.as_secs() + u64::from(0 < after.subsec_nanos());
         self.header(RETRY_AFTER, number_value(seconds.max(1)))
     }
 
-    pub(crate) fn closing(mut self: Box<Self>) -> Box<Self> {
+    /// Closes the connection after the response.
+    pub fn closing(mut self: Box<Self>) -> Box<Self> {
         self.close = true;
         self
     }
@@ -445,6 +457,12 @@ impl Problem {
 /// The next step for a peer without an atlas.
 pub(crate) const NO_ATLAS_NEXT: &str = "To let this peer serve rows alone, start it with --solo. To begin a cell, run `skein atlas apply --hosts` with the \
      IDs of its hosts, or PUT them to /atlas. To join one, start this peer with --hail. This request wrote nothing.";
+
+/// A response with status 200 and a JSON body.
+pub fn json_answer(body: &impl Serialize) -> Answer {
+    let text = serde_json::to_string(body).map_err(|e| Problem::new(Kind::Internal, e.to_string()))?;
+    Ok(whole(JSON, text + "\n"))
+}
 
 impl From<RequestError> for Box<Problem> {
     fn from(error: RequestError) -> Self {

@@ -9,11 +9,7 @@ use std::ops::Range;
 
 /// The bytes that a read asks for, of a version with this time and size. `None` for all of them:
 /// also if the request names several ranges, a malformed one, or another version.
-pub(crate) fn requested(
-    headers: &RequestHeaders<'_>,
-    time: TxClock,
-    size: u64,
-) -> Answer<Option<Range<u64>>> {
+pub fn requested(headers: &RequestHeaders<'_>, time: TxClock, size: u64) -> Answer<Option<Range<u64>>> {
     let Some(range) = headers.range.and_then(|range| parse(range.to_str().ok()?, size)) else {
         return Ok(None);
     };
@@ -43,7 +39,7 @@ fn parse(header: &str, size: u64) -> Option<Range<u64>> {
 }
 
 /// The problem of a range that begins behind the end of a value.
-pub(crate) fn beyond(size: u64) -> Box<Problem> {
+pub fn beyond(size: u64) -> Box<Problem> {
     let problem = Problem::new(
         Kind::BadRange,
         format!("The range lies beyond the value, which has {size} bytes. Nothing changed."),
@@ -55,7 +51,7 @@ pub(crate) fn beyond(size: u64) -> Box<Problem> {
 }
 
 /// The `Content-Range` of an answer.
-pub(crate) fn content_range(range: &Range<u64>, size: u64) -> Option<HeaderValue> {
+pub fn content_range(range: &Range<u64>, size: u64) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("bytes {}-{}/{size}", range.start, range.end - 1)).ok()
 }
 

@@ -12,15 +12,17 @@ use std::cell::RefCell;
 use std::io::Write;
 use std::time::{Duration, UNIX_EPOCH};
 
-pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
-pub(crate) const JSON: &str = "application/json";
+/// The media type of text.
+pub const TEXT: &str = "text/plain; charset=utf-8";
+/// The media type of JSON.
+pub const JSON: &str = "application/json";
 /// The first second of the year 10000, which an HTTP date cannot express.
 const DATE_SECONDS_END: u64 = 253_402_300_800;
 /// The length of every HTTP date.
 const DATE_BYTES: usize = 29;
 
 /// A number as a header value.
-pub(crate) fn number_value(number: u64) -> HeaderValue {
+pub fn number_value(number: u64) -> HeaderValue {
     // Formatted on the stack, it takes one allocation. `HeaderValue::from(u64)` takes two.
     HeaderValue::from_bytes(itoa::Buffer::new().format(number).as_bytes()).unwrap_or_else(|_| number.into())
 }
@@ -58,7 +60,7 @@ pub(crate) fn version_tag(version: u64) -> Option<HeaderValue> {
 }
 
 /// Adds the version of the atlas, the schema or a key.
-pub(crate) fn put_version_tag(response: &mut Response<Body>, version: u64) {
+pub fn put_version_tag(response: &mut Response<Body>, version: u64) {
     if let Some(tag) = version_tag(version) {
         response.headers_mut().insert(ETAG, tag);
     }
@@ -76,14 +78,14 @@ pub(crate) fn put_version(headers: &mut HeaderMap, time: TxClock) {
 }
 
 /// An answer without a body.
-pub(crate) fn empty(status: StatusCode) -> Response<Body> {
+pub fn empty(status: StatusCode) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
     response
 }
 
 /// A 200 with this body.
-pub(crate) fn whole(content_type: &'static str, bytes: impl Into<Bytes>) -> Response<Body> {
+pub fn whole(content_type: &'static str, bytes: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(Body::full(bytes));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response

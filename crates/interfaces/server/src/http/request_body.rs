@@ -28,7 +28,7 @@ const DISCARD_BYTES_MAX: usize = 128 << 20;
 const DISCARD_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The body of a request.
-pub(crate) enum RequestBody {
+pub enum RequestBody {
     /// It is still arriving, over a connection of its own.
     Arriving(Incoming),
     /// It arrived with its request, over a shared connection.
@@ -122,10 +122,11 @@ impl http_body::Body for RequestBody {
 
 /// The name of a body and its longest length.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct BodyLimit {
+pub struct BodyLimit {
     /// For error messages, as in "A value".
-    pub(crate) what: &'static str,
-    pub(crate) bytes_max: usize,
+    pub what: &'static str,
+    /// The largest body that is accepted.
+    pub bytes_max: usize,
 }
 
 impl BodyLimit {
@@ -137,7 +138,7 @@ impl BodyLimit {
 /// Reads a whole body. Its memory stays reserved until the last reference to the bytes is gone,
 /// because a write may go on after its client got a timeout. `expects_continue` says that the
 /// client sends the body only after `100 Continue`.
-pub(crate) async fn read_body<B>(
+pub async fn read_body<B>(
     config: RequestConfig<'_>,
     body: B,
     limit: BodyLimit,
@@ -224,7 +225,7 @@ where
 }
 
 /// Reads a body of any length, in pieces of a chosen size.
-pub(crate) struct Pieces<'a> {
+pub struct Pieces<'a> {
     config: RequestConfig<'a>,
     body: &'a mut RequestBody,
     declared: Option<u64>,
@@ -235,19 +236,20 @@ pub(crate) struct Pieces<'a> {
 }
 
 impl<'a> Pieces<'a> {
-    pub(crate) fn new(config: RequestConfig<'a>, body: &'a mut RequestBody) -> Pieces<'a> {
+    /// Starts to read a body.
+    pub fn new(config: RequestConfig<'a>, body: &'a mut RequestBody) -> Pieces<'a> {
         let declared = http_body::Body::size_hint(&*body).exact();
         Pieces { config, body, declared, unread: Bytes::new(), received: 0, has_ended: false }
     }
 
     /// The length of the whole body, if the request has stated it.
-    pub(crate) fn declared(&self) -> Option<u64> {
+    pub fn declared(&self) -> Option<u64> {
         self.declared
     }
 
     /// `start` with the next bytes, up to `size` in all. It is shorter only at the end of the body.
     /// Its memory stays reserved as in [`read_body`].
-    pub(crate) async fn next(&mut self, start: Bytes, size: usize) -> Answer<Bytes> {
+    pub async fn next(&mut self, start: Bytes, size: usize) -> Answer<Bytes> {
         let mut permit =
             self.config.memory.try_reserve(start.len()).ok_or_else(Problem::no_memory_for_request)?;
         let expected =

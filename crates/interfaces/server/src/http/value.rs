@@ -15,8 +15,7 @@ use skein_model::{ContentType, Value};
 use std::time::Duration;
 
 /// The name of a value that has to fit into its row, for the error if it does not.
-pub(crate) const JSON_VALUE: &str =
-    "A value without a Content-Type such as application/octet-stream is JSON, and";
+pub const JSON_VALUE: &str = "A value without a Content-Type such as application/octet-stream is JSON, and";
 /// Length of the excerpt from a faulty value in an error message, in bytes.
 const EXCERPT_BYTES: usize = 40;
 /// Values up to this length do not count against the memory budget.
@@ -24,7 +23,7 @@ const SMALL_VALUE_BYTES: usize = 4 << 10;
 
 /// The type of a value by its `Content-Type`. A missing header means JSON, and so does
 /// `application/x-www-form-urlencoded`, which curl sends by default.
-pub(crate) fn content_type(header: Option<&HeaderValue>) -> Answer<ContentType> {
+pub fn content_type(header: Option<&HeaderValue>) -> Answer<ContentType> {
     let Some(header) = header else { return Ok(ContentType::Json) };
     let text = header.to_str().map_err(|_| {
         Problem::bad_request("The Content-Type holds characters other than ASCII; nothing was written.")
@@ -33,7 +32,7 @@ pub(crate) fn content_type(header: Option<&HeaderValue>) -> Answer<ContentType> 
 }
 
 /// As [`content_type`], for text.
-pub(crate) fn content_type_of(text: &str) -> Answer<ContentType> {
+pub fn content_type_of(text: &str) -> Answer<ContentType> {
     let text = text.trim();
     let essence = text.split(';').next().unwrap_or_default().trim();
     let is = |name| essence.eq_ignore_ascii_case(name);
@@ -69,7 +68,7 @@ fn not_json(why: &JsonError, bytes: &[u8]) -> String {
 }
 
 /// Checks that the bytes match their type.
-pub(crate) fn checked_value(content_type: ContentType, bytes: Bytes) -> Answer<Value> {
+pub fn checked_value(content_type: ContentType, bytes: Bytes) -> Answer<Value> {
     if content_type == ContentType::Json {
         check_json(&bytes).map_err(|why| Problem::bad_request(not_json(&why, &bytes)))?;
     }
@@ -78,7 +77,7 @@ pub(crate) fn checked_value(content_type: ContentType, bytes: Bytes) -> Answer<V
 
 /// Counts a value against the memory budget until it is sent, unless it is small. A client that
 /// reads slowly keeps it in memory for a while.
-pub(crate) fn counted(memory: &MemoryBudget, value: Value) -> Answer<Value> {
+pub fn counted(memory: &MemoryBudget, value: Value) -> Answer<Value> {
     let len = value.bytes.len();
     if len <= SMALL_VALUE_BYTES {
         return Ok(value);
@@ -92,7 +91,8 @@ pub(crate) fn counted(memory: &MemoryBudget, value: Value) -> Answer<Value> {
     Ok(Value { bytes: permit.hold(value.bytes), ..value })
 }
 
-pub(crate) fn put_value(response: &mut Response<Body>, value: Value) {
+/// Makes a value the body of a response, with its media type.
+pub fn put_value(response: &mut Response<Body>, value: Value) {
     let headers = response.headers_mut();
     match &value.content_type {
         ContentType::Json => {

@@ -10,11 +10,11 @@ use http::{Response, StatusCode};
 use skein_model::TxClock;
 
 /// Longest schema and longest atlas, in bytes.
-pub(crate) const FACT_BYTES_MAX: usize = 1 << 20;
+pub const FACT_BYTES_MAX: usize = 1 << 20;
 
 /// The version that a change of the atlas or the schema demands. `None` if any will do. `current`
 /// is the version that this peer knows.
-pub(crate) fn version_wanted(headers: &RequestHeaders<'_>, what: &str, current: u64) -> Answer<Option<u64>> {
+pub fn version_wanted(headers: &RequestHeaders<'_>, what: &str, current: u64) -> Answer<Option<u64>> {
     refuse_conditions_of_rows(headers)?;
     let conditions = Conditions::parse(headers)?;
     match (conditions.if_match, conditions.if_none_match) {
@@ -32,7 +32,7 @@ pub(crate) fn version_wanted(headers: &RequestHeaders<'_>, what: &str, current: 
 }
 
 /// The answer with its version as `ETag`, or a 304 if the client has that version.
-pub(crate) fn unless_known(
+pub fn unless_known(
     headers: &RequestHeaders<'_>,
     version: u64,
     answer: impl FnOnce() -> Response<Body>,
@@ -44,7 +44,8 @@ pub(crate) fn unless_known(
     Ok(response)
 }
 
-pub(crate) fn stale(what: &str, current: u64) -> Box<Problem> {
+/// The problem of a request whose `If-Match` does not name the version `current` of `what`.
+pub fn stale(what: &str, current: u64) -> Box<Problem> {
     let detail = format!(
         "The condition of the request is not met: {what} is at version {current}. Nothing changed; GET it again."
     );

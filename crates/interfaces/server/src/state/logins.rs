@@ -12,13 +12,12 @@ use ring::signature::{
     VerificationAlgorithm,
 };
 use serde::Deserialize;
-use skein_catalog::CatalogState;
+use skein_cell::{Cell, Job, JobReport, JobResult, Next};
 use skein_model::access::{AccessState, Login, Principal};
 use skein_model::{TxClock, read_locked, write_locked};
 use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, SystemTime};
-use tokio::sync::watch;
 
 /// How often the files are checked for changes.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
@@ -142,25 +141,23 @@ struct Claims {
     others: serde_json::Map<String, serde_json::Value>,
 }
 
+/// The job `read-issuer-keys`, which keeps the public keys of issuers up to date.
+impl Job for Issuers {
+    const NAME: &str = "read-issuer-keys";
+
+    async fn step(&mut self, cell: &Cell, _: &JobReport) -> JobResult {
+        let (issuers, access) = (self.clone(), cell.state().access.clone());
+        // A disk may hang. Requests must not.
+        tokio::task::spawn_blocking(move || issuers.read(&access)).await?;
+        Ok(Next::Idle(LOOK_EVERY))
+    }
+}
+
 impl Issuers {
     pub(crate) fn new() -> Issuers {
         // Fails if another server of this process was first.
         let _ = RING.install_default();
         Issuers::default()
-    }
-
-    /// Reads the files that the access list names, and reads them again when they change. Never
-    /// returns.
-    pub(crate) async fn keep(self, mut catalog: watch::Receiver<Arc<CatalogState>>) {
-        loop {
-            let access = catalog.borrow_and_update().access.clone();
-            let issuers = self.clone();
-            // A disk may hang. Requests must not.
-            let _ = tokio::task::spawn_blocking(move || issuers.read(&access)).await;
-            if let Ok(Err(_)) = tokio::time::timeout(LOOK_EVERY, catalog.changed()).await {
-                return;
-            }
-        }
     }
 
     fn read(&self, access: &AccessState) {

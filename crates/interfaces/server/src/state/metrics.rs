@@ -88,7 +88,7 @@ pub fn install_metrics() -> MetricsHandle {
 }
 
 /// The names of all metrics, without `skein_`.
-pub(crate) fn metric_names() -> impl Iterator<Item = &'static str> {
+pub fn metric_names() -> impl Iterator<Item = &'static str> {
     METRICS.iter().filter_map(|(_, name, _)| name.strip_prefix("skein_"))
 }
 
@@ -107,34 +107,35 @@ pub(crate) struct RequestMetrics {
     /// By label, method and status. Registered at first use, so that `/metrics` shows only what has
     /// happened.
     answered: Box<[OnceLock<Counter>]>,
-    seconds: [Histogram; Label::ALL.len()],
+    seconds: Box<[Histogram]>,
 }
 
 impl RequestMetrics {
-    pub(crate) fn new() -> Self {
-        let cells = Label::ALL.len() * Verb::COUNT * STATUSES.len();
+    pub(crate) fn new(labels: &[&'static str]) -> Self {
+        let cells = labels.len() * Verb::COUNT * STATUSES.len();
         Self {
             answered: std::iter::repeat_with(OnceLock::new).take(cells).collect(),
-            seconds: Label::ALL
-                .map(|label| histogram!("skein_http_request_seconds", "route" => label.name())),
+            seconds: labels
+                .iter()
+                .map(|label| histogram!("skein_http_request_seconds", "route" => *label))
+                .collect(),
         }
     }
 
-    /// Counts one answer.
-    pub(crate) fn record(&self, label: Label, verb: Verb, status: http::StatusCode, took: Duration) {
+    /// Counts one response, and its latency unless that says nothing about the server.
+    pub(crate) fn record(&self, label: Label, verb: Verb, status: http::StatusCode, took: Option<Duration>) {
         let status = status_index(status);
-        let cell = (label as usize * Verb::COUNT + verb as usize) * STATUSES.len() + status;
+        let cell = (label.index * Verb::COUNT + verb as usize) * STATUSES.len() + status;
         self.answered[cell]
             .get_or_init(|| {
                 counter!(
                     "skein_http_requests_total",
-                    "route" => label.name(), "method" => verb.name(), "status" => STATUSES[status]
+                    "route" => label.name, "method" => verb.name(), "status" => STATUSES[status]
                 )
             })
             .increment(1);
-        // A link waits for changes, so its time says nothing about the server.
-        if label != Label::Link {
-            self.seconds[label as usize].record(took.as_secs_f64());
+        if let Some(took) = took {
+            self.seconds[label.index].record(took.as_secs_f64());
         }
     }
 }
@@ -159,13 +160,13 @@ mod tests {
     #[test]
     fn an_answer_is_counted_once_under_its_route_method_and_status() {
         let handle = install_metrics();
-        let requests = RequestMetrics::new();
+        let requests = RequestMetrics::new(&["hosts"]);
         for _ in 0..3 {
             requests.record(
-                Label::Hosts,
+                Label { index: 0, name: "hosts" },
                 Verb::Delete,
                 StatusCode::METHOD_NOT_ALLOWED,
-                Duration::from_micros(70),
+                Some(Duration::from_micros(70)),
             );
         }
         handle.upkeep();

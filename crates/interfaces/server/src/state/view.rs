@@ -1,69 +1,68 @@
 //! The server as one request may use it.
 //!
-//! Handlers get a [`View`] and nothing else, so each access to the cell passes one of its methods.
-//! A method is named for what the request does, not for how the cell does it.
+//! Handlers get a [`View`] and nothing else, so each access to the cell passes a permission check.
+//! The methods for rows check each row. All other work goes through [`View::cell`], which checks
+//! the permission in the route table.
 
-mod apps;
-mod backups;
-pub(crate) mod copies;
-mod data;
-mod group_checks;
-mod groups;
+mod copies;
 mod monitoring;
+mod restores;
 
 use crate::config::{RequestConfig, ServerConfig};
-use crate::http::headers::clip;
+use crate::http::headers::{RequestHeaders, clip};
 use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::route::Needs;
 use crate::state::State;
+use crate::state::extensions::{Replication, ValueRequest, ValueRequests};
+use crate::state::routes::Routes;
 use crate::state::users::{Authors, LongRead};
 use bytes::Bytes;
-use skein_api::alerts::Alert;
-use skein_api::status::{CellStatus, PeerReclaim};
-use skein_catalog::{AccessChange, AuditRecord, Freshness, KeyEntry, KeyExpect, Outcome};
+use futures_util::future::BoxFuture;
+use skein_catalog::{AccessChange, CatalogState};
 use skein_cell::{
-    AccessChanged, Cell, DriveChange, DriveChangeError, DriveStatus, DroppedTable, HostWeight, MemoryBudget,
-    PutAtlasError, PutSchemaError, ReadReply, Readiness, RequestError, RequestPhase, Scan, ScanRequest,
-    TableError, TableInfo, TablePut, TableSpec, TxOutcome, TxStatus, Watch, WatchRequest,
+    Cell, MemoryBudget, ReadReply, Readiness, RequestError, RequestPhase, Scan, ScanRequest, TxOutcome,
+    TxStatus, Watch, WatchRequest,
 };
-use skein_model::access::{AccessState, Action, FIRST_ADMIN, Forbidden, NewToken, Principal, TableRef};
+use skein_model::access::{Action, Forbidden, Principal, TableRef};
 use skein_model::system_tables::OUTCOMES;
 use skein_model::{
-    Atlas, Cohort, Expect, HostId, KeyRange, Lifetime, RowOp, Schema, Slice, TableId, Transaction, TxClock,
-    TxId, Value, VersionInfo, WriteOp,
+    Expect, HostId, Lifetime, RowOp, Schema, TableId, Transaction, TxClock, TxId, Value, VersionInfo, WriteOp,
 };
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// How long a change of users waits for peers that cannot be reached.
-const SEEN_WITHIN: Duration = Duration::from_secs(3);
-
 /// The server as one request may use it. Calls that wait for other peers take at most
 /// `request_timeout`, unless they have a `deadline` of their own.
 #[derive(Clone, Copy)]
-pub(crate) struct View<'a> {
+pub struct View<'a> {
     state: &'a State,
     user: &'a Principal,
+    needs: &'a Needs,
     memory: &'a MemoryBudget,
 }
 
 /// The server itself: its settings, and whether it stops.
 impl<'a> View<'a> {
-    pub(super) fn new(state: &'a State, user: &'a Principal, memory: &'a MemoryBudget) -> View<'a> {
-        View { state, user, memory }
+    pub(crate) fn new(
+        state: &'a State,
+        user: &'a Principal,
+        needs: &'a Needs,
+        memory: &'a MemoryBudget,
+    ) -> View<'a> {
+        View { state, user, needs, memory }
     }
 
     /// The user that makes the request.
-    pub(crate) fn user(&self) -> &'a Principal {
+    pub fn user(&self) -> &'a Principal {
         self.user
     }
 
     /// Refuses what the user has no right to. Looks at the present rights, because the body of a
     /// request may arrive long after its head.
-    pub(crate) fn check(&self, action: &Action<'_>) -> Answer<()> {
+    pub fn check(&self, action: &Action<'_>) -> Answer<()> {
         if let Action::Get(TableRef::Table(table), _) | Action::Read { table: TableRef::Table(table), .. } =
             action
         {
@@ -78,28 +77,86 @@ impl<'a> View<'a> {
         })
     }
 
+    /// The user with its present permissions.
+    pub fn present_user(&self) -> Answer<Cow<'a, Principal>> {
+        self.state.present(self.user)
+    }
+
+    /// Rejects a user who does not have, or no longer has, the permission of the route.
+    pub(crate) fn check_route(&self) -> Answer<()> {
+        let Needs::OneOf(actions @ [first, ..]) = self.needs else { return Ok(()) };
+        let user = self.present_user()?;
+        if actions.iter().any(|action| user.allows(action)) { Ok(()) } else { self.check(first) }
+    }
+
+    /// The cell, which records changes under the user's name. Checks the route's permission again,
+    /// because the user may have lost it while the body arrived. If the route needs none, the
+    /// caller has to call [`View::check`].
+    pub fn cell(&self) -> Answer<Cell> {
+        self.check_route().map(|()| self.state.cell.on_behalf_of(self.user.name()))
+    }
+
+    /// What a feature has put into [`Extensions::shared`](crate::Extensions::shared). Checks the
+    /// route's permission, as [`View::cell`] does.
+    pub fn shared<T: Send + Sync + 'static>(&self) -> Answer<&'a T> {
+        self.check_route()?;
+        self.state.extensions.shared.get().ok_or_else(|| not_installed(std::any::type_name::<T>()))
+    }
+
+    /// The newest state of the catalog that this peer knows.
+    pub fn catalog(&self) -> Arc<CatalogState> {
+        self.state.catalog.borrow().clone()
+    }
+
+    /// The route table.
+    pub fn routes(&self) -> &'a Routes {
+        &self.state.routes
+    }
+
+    pub(crate) fn replication(&self) -> Answer<&'a dyn Replication> {
+        self.state.extensions.replication.as_deref().ok_or_else(|| not_installed("replication"))
+    }
+
+    fn values(&self) -> Answer<&'a dyn ValueRequests> {
+        self.state.extensions.values.as_deref().ok_or_else(|| not_installed("large values"))
+    }
+
+    /// Has a request about a large value or an index answered.
+    pub(crate) fn pass_on(
+        &'a self,
+        headers: &'a RequestHeaders<'a>,
+        request: ValueRequest<'a>,
+    ) -> BoxFuture<'a, Answer> {
+        match self.values() {
+            Ok(values) => values.answer(self, headers, request),
+            Err(problem) => Box::pin(std::future::ready(Err(problem))),
+        }
+    }
+
     /// The limits of this request. All its memory has to be reserved from here.
-    pub(crate) fn config(&self) -> RequestConfig<'a> {
+    pub fn config(&self) -> RequestConfig<'a> {
         RequestConfig { memory: self.memory, body_timeout: self.state.config.body_timeout }
     }
 
-    pub(crate) fn server_config(&self) -> &'a ServerConfig {
+    /// The server's configuration.
+    pub fn server_config(&self) -> &'a ServerConfig {
         &self.state.config
     }
 
     /// When a call that begins now has waited long enough. The request is in the cell from now on.
-    pub(crate) fn deadline(&self) -> Instant {
+    pub fn deadline(&self) -> Instant {
         let now = Instant::now();
         RequestPhase::Replica.enter(now);
         now + self.state.config.request_timeout
     }
 
-    pub(crate) fn is_stopping(&self) -> bool {
+    /// Whether the server is shutting down.
+    pub fn is_stopping(&self) -> bool {
         *self.state.stopping.borrow()
     }
 
     /// Waits until the server stops. Requests that wait for long end then.
-    pub(crate) async fn stopped(&self) {
+    pub async fn stopped(&self) {
         // The state holds the sender, so waiting cannot fail.
         let _ = self.watch_stopping().wait_for(|stopping| *stopping).await;
     }
@@ -110,23 +167,10 @@ impl<'a> View<'a> {
     }
 }
 
-/// Changes of the cell.
-impl View<'_> {
-    /// The cell, which records changes under the user's name.
-    fn cell_for_user(&self) -> Cell {
-        self.state.cell.on_behalf_of(self.user.name())
-    }
-}
-
 /// Rows and transactions.
 impl View<'_> {
     /// Reads a row as it was at a time, or as it is now.
-    pub(crate) async fn read_row(
-        &self,
-        table: TableId,
-        key: Bytes,
-        at: Option<TxClock>,
-    ) -> Answer<ReadReply> {
+    pub async fn read_row(&self, table: TableId, key: Bytes, at: Option<TxClock>) -> Answer<ReadReply> {
         self.check(&Action::Get(TableRef::Table(table), &key))?;
         self.audit_read(table, &key, None);
         self.note_access(table, &key, false);
@@ -199,7 +243,7 @@ impl View<'_> {
     }
 
     /// Draws an ID for a transaction whose client gave none.
-    pub(crate) fn draw_tx_id(&self, ops: &[RowOp]) -> TxId {
+    pub fn draw_tx_id(&self, ops: &[RowOp]) -> TxId {
         self.state.cell.draw_tx_id(ops)
     }
 
@@ -213,7 +257,7 @@ impl View<'_> {
     }
 
     /// Refuses a table that clients must not change.
-    fn check_writable(&self, table: TableId) -> Answer<()> {
+    pub fn check_writable(&self, table: TableId) -> Answer<()> {
         check_not_reserved(table)?;
         let schema = &self.state.catalog.borrow().schema;
         if !schema.is_read_only(table) {
@@ -230,7 +274,7 @@ impl View<'_> {
     /// read it from, also returns the result of a change.
     ///
     /// `hidden` are operations on the parts of the large values that it writes.
-    pub(crate) async fn commit(
+    pub async fn commit(
         &self,
         mut transaction: Transaction,
         hidden: Vec<RowOp>,
@@ -328,10 +372,7 @@ impl View<'_> {
     }
 
     /// The outcome of a transaction, if it is decided. Changes nothing.
-    pub(crate) async fn transaction_status(
-        &self,
-        id: &TxId,
-    ) -> Answer<Result<Option<TxStatus>, RequestError>> {
+    pub async fn transaction_status(&self, id: &TxId) -> Answer<Result<Option<TxStatus>, RequestError>> {
         let user = self.state.present(self.user)?;
         if user.number().is_none() && user.login().is_some() {
             // A user of an issuer gets a number before its first transaction.
@@ -342,13 +383,15 @@ impl View<'_> {
         Ok(status.map_err(|error| error.about(id)))
     }
 
-    pub(crate) async fn scan(&self, request: ScanRequest) -> Answer<Scan> {
+    /// Starts a scan, if the user may read its range.
+    pub async fn scan(&self, request: ScanRequest) -> Answer<Scan> {
         self.check_range(request.table, &request.key, request.end.as_deref()).await?;
         self.check_not_undone([Some(request.window.since), request.window.until])?;
         Ok(self.state.cell.scan(request, self.deadline()).await?)
     }
 
-    async fn check_range(&self, table: TableId, start: &[u8], end: Option<&[u8]>) -> Answer<()> {
+    /// Checks that the user may read a range of a table, and that the table is not dropped.
+    pub async fn check_range(&self, table: TableId, start: &[u8], end: Option<&[u8]>) -> Answer<()> {
         self.check(&Action::Read { table: TableRef::Table(table), start, end })?;
         if OUTCOMES <= table {
             // They concern the rows of all tables.
@@ -371,7 +414,7 @@ impl View<'_> {
     }
 
     /// Logs who reads a row, or with `end` a range, if the schema wants that for the table.
-    fn audit_read(&self, table: TableId, key: &[u8], end: Option<Option<&[u8]>>) {
+    pub fn audit_read(&self, table: TableId, key: &[u8], end: Option<Option<&[u8]>>) {
         if !self.state.catalog.borrow().schema.audits_reads(table) {
             return;
         }
@@ -384,12 +427,6 @@ impl View<'_> {
     /// Checks during a long answer that the user may still read these rows.
     pub(crate) fn long_read(&self, table: TableId, start: Bytes, end: Option<Bytes>) -> LongRead {
         LongRead::new(self.state, self.user, table, start, end)
-    }
-
-    /// A scan for a command on a table.
-    pub(crate) async fn scan_for_command(&self, request: ScanRequest) -> Answer<Scan> {
-        self.check(&Action::Schema)?;
-        Ok(self.state.cell.scan(request, self.deadline()).await?)
     }
 
     /// Scans rows as they were at most `age` ago.
@@ -405,14 +442,51 @@ impl View<'_> {
         Ok(self.state.cell.watch(request, self.deadline()).await?)
     }
 
+    /// Refuses a user who may not read the whole table.
+    pub fn check_may_read_all(&self, table: TableId) -> Answer<()> {
+        self.check(&Action::Read { table: TableRef::Table(table), start: b"", end: None })
+    }
+
+    /// Writes operations that need not be atomic together. Indexes and triggers add to them, so
+    /// they may take several transactions. Stops at one that is not committed, and returns its
+    /// outcome and its operations.
+    pub async fn commit_apart<'a>(&self, mut rest: &'a [RowOp]) -> Answer<Option<(TxOutcome, &'a [RowOp])>> {
+        let mut at_once = rest.len();
+        while !rest.is_empty() {
+            let ops = &rest[..at_once.min(rest.len())];
+            let (id, hidden) = (self.draw_tx_id(ops), self.chunks_for(ops).await?);
+            let transaction =
+                Transaction { id, id_from_client: false, condition: None, author: None, ops: ops.to_vec() };
+            match Box::pin(self.commit(transaction, hidden)).await {
+                Ok((TxOutcome::Committed(_), _)) => rest = &rest[ops.len()..],
+                Ok((outcome, _)) => return Ok(Some((outcome, ops))),
+                Err(problem) if problem.kind == Kind::TooLarge && 1 < ops.len() => at_once = ops.len() / 2,
+                Err(problem) => return Err(problem),
+            }
+        }
+        Ok(None)
+    }
+
+    /// The name of the session that this user calls `id`. No other user can name it.
+    pub async fn session_name(&self, id: &TxId) -> Answer<Bytes> {
+        Ok(stored_id(&*self.numbered(self.state.present(self.user)?).await?, id)?.into())
+    }
+
+    /// The operations that keep the chunks of the old large values that `ops` write again.
+    async fn chunks_for(&self, ops: &[RowOp]) -> Answer<Vec<RowOp>> {
+        let is_large = |op: &&RowOp| matches!(&op.op, WriteOp::Update(value) if value.large_size().is_some());
+        let large: Vec<_> = ops.iter().filter(is_large).cloned().collect();
+        if large.is_empty() { Ok(large) } else { self.values()?.recover_chunks(self, large).await }
+    }
+
     /// Waits for a timestamp that is at most two seconds in the future, and rejects a later one.
     /// The cell does this itself for every timestamp that could advance its clock.
-    pub(crate) async fn await_timestamp(&self, time: TxClock) -> Answer<()> {
+    pub async fn await_timestamp(&self, time: TxClock) -> Answer<()> {
         Ok(self.state.cell.await_timestamp(time, self.deadline()).await.map(drop)?)
     }
 
     /// The cell's present time.
-    pub(crate) fn now(&self) -> TxClock {
+    pub fn now(&self) -> TxClock {
         self.state.cell.now()
     }
 }
@@ -420,276 +494,24 @@ impl View<'_> {
 /// Schema, atlas and tables.
 impl View<'_> {
     /// Fetches the newest catalog from its leader.
-    pub(crate) async fn refresh_catalog(&self, deadline: Instant) -> Result<(), RequestError> {
+    pub async fn refresh_catalog(&self, deadline: Instant) -> Result<(), RequestError> {
         RequestPhase::Catalog.enter(Instant::now());
         let refreshed = self.state.cell.refresh(deadline).await;
         RequestPhase::Receive.enter(Instant::now());
         refreshed
     }
 
-    pub(crate) fn schema(&self) -> Arc<Schema> {
+    /// The schema in force.
+    pub fn schema(&self) -> Arc<Schema> {
         self.state.cell.schema()
-    }
-
-    pub(crate) fn schema_and_version(&self) -> (Arc<Schema>, u64) {
-        let state = self.state.cell.state();
-        (state.schema.clone(), state.schema_version)
-    }
-
-    /// Replaces the schema and gives its new version.
-    pub(crate) async fn put_schema(
-        &self,
-        text: &str,
-        if_version: Option<u64>,
-        deadline: Instant,
-    ) -> Answer<Result<u64, PutSchemaError>> {
-        self.check(&Action::Schema)?;
-        self.changing_schema(self.cell_for_user().admin().put_schema(text, if_version, deadline)).await
-    }
-
-    /// Creates a table, or changes it.
-    pub(crate) async fn put_table(
-        &self,
-        name: &str,
-        spec: &TableSpec,
-    ) -> Answer<Result<TablePut, TableError>> {
-        self.check(&Action::Schema)?;
-        self.changing_schema(self.cell_for_user().admin().put_table(name, spec, self.deadline())).await
-    }
-
-    /// The cell, for a command that deletes all rows of a table.
-    fn cell_to_delete(&self, table: TableId) -> Answer<Cell> {
-        self.check(&Action::Schema)?;
-        self.check_writable(table)?;
-        Ok(self.cell_for_user())
-    }
-
-    pub(crate) async fn empty_table(
-        &self,
-        table: TableId,
-        purge: bool,
-    ) -> Answer<Result<TxClock, TableError>> {
-        Ok(self.cell_to_delete(table)?.admin().empty_table(table, purge, self.deadline()).await)
-    }
-
-    pub(crate) async fn drop_table(&self, table: TableId) -> Answer<Result<DroppedTable, TableError>> {
-        Ok(self.cell_to_delete(table)?.admin().drop_table(table, self.deadline()).await)
-    }
-
-    pub(crate) async fn purge_table(&self, table: &DroppedTable) -> Answer<Result<TxClock, TableError>> {
-        Ok(self.cell_to_delete(table.id)?.admin().purge_table(table, self.deadline()).await)
-    }
-
-    pub(crate) async fn restore_table(
-        &self,
-        table: &DroppedTable,
-        name: Option<&str>,
-    ) -> Answer<Result<TxClock, TableError>> {
-        self.check(&Action::Schema)?;
-        self.changing_schema(self.cell_for_user().admin().restore_table(table, name, self.deadline())).await
-    }
-
-    /// The tables that can be restored.
-    pub(crate) async fn dropped_tables(&self, deadline: Instant) -> Result<Vec<DroppedTable>, RequestError> {
-        self.state.cell.admin().dropped_tables(deadline).await
-    }
-
-    /// The number of rows of a table, for a user who may list tables.
-    pub(crate) async fn count_rows(&self, table: TableId) -> Result<u64, RequestError> {
-        self.state
-            .cell
-            .scan(ScanRequest::keys(table, Bytes::new(), None), self.deadline())
-            .await?
-            .count()
-            .await
-    }
-
-    /// The tables that have rows on this peer.
-    pub(crate) async fn tables(&self) -> Result<Vec<TableInfo>, RequestError> {
-        self.state.cell.monitor().tables().await
-    }
-
-    pub(crate) fn atlas(&self) -> Arc<Atlas> {
-        self.state.cell.atlas()
-    }
-
-    /// Sets the cohorts that the cell shall have, and gives the atlas's new version.
-    pub(crate) async fn put_atlas(
-        &self,
-        targets: Vec<Cohort>,
-        if_version: Option<u64>,
-    ) -> Answer<Result<u64, PutAtlasError>> {
-        self.check(&Action::Operate)?;
-        let put = self.cell_for_user().admin().put_atlas(targets, if_version, self.deadline()).await;
-        if put.is_ok() {
-            // If this fails, the next change of the access list repeats it.
-            let _ = self.add_first_admin().await;
-        }
-        Ok(put)
-    }
-
-    /// The peers that hold rows of a slice.
-    pub(crate) fn hosts(&self, slice: Slice) -> Vec<HostWeight> {
-        self.state.cell.monitor().hosts(slice)
-    }
-}
-
-/// The users' keys in the catalog.
-impl View<'_> {
-    pub(crate) async fn get_key(&self, key: &str, freshness: Freshness) -> Answer<Option<KeyEntry>> {
-        self.check(&Action::Get(TableRef::Catalog, key.as_bytes()))?;
-        Ok(self.state.cell.catalog().get_key(key, freshness, self.deadline()).await?)
-    }
-
-    /// Waits for a key to have another version, for at most `wait`.
-    pub(crate) async fn watch_key(
-        &self,
-        key: &str,
-        version: u64,
-        wait: Duration,
-    ) -> Answer<Option<KeyEntry>> {
-        self.check(&Action::Get(TableRef::Catalog, key.as_bytes()))?;
-        let entry = self.state.cell.catalog().watch_key(key, version, wait).await?;
-        // The user may have lost the right while it waited.
-        self.check(&Action::Get(TableRef::Catalog, key.as_bytes()))?;
-        Ok(entry)
-    }
-
-    pub(crate) async fn put_key(&self, key: &str, value: Value, expect: KeyExpect) -> Answer<Outcome> {
-        self.check(&Action::Write(TableRef::Catalog, key.as_bytes()))?;
-        Ok(self.state.cell.catalog().put_key(key, value, expect, self.deadline()).await?)
-    }
-
-    pub(crate) async fn delete_key(&self, key: &str, expect: KeyExpect) -> Answer<Outcome> {
-        self.check(&Action::Write(TableRef::Catalog, key.as_bytes()))?;
-        Ok(self.state.cell.catalog().delete_key(key, expect, self.deadline()).await?)
-    }
-
-    /// At most `max` keys with a prefix, in ascending order and after the key `after`.
-    pub(crate) async fn list_keys(
-        &self,
-        prefix: &str,
-        after: Option<&str>,
-        max: usize,
-        freshness: Freshness,
-        deadline: Instant,
-    ) -> Answer<Vec<(String, KeyEntry)>> {
-        let range = KeyRange::of_prefix(prefix.as_bytes());
-        self.check(&Action::Read {
-            table: TableRef::Catalog,
-            start: &range.start,
-            end: range.end.as_deref(),
-        })?;
-        Ok(self.state.cell.catalog().list_keys(prefix, after, max, freshness, deadline).await?)
-    }
-}
-
-/// Users and their tokens.
-impl View<'_> {
-    pub(crate) fn access(&self) -> Arc<AccessState> {
-        self.state.cell.state().access.clone()
-    }
-
-    /// The latest changes of the cell by its users, the oldest first.
-    pub(crate) async fn audit(&self) -> Answer<Vec<AuditRecord>> {
-        self.check(&Action::Access)?;
-        Ok(self.state.cell.catalog().audit(self.deadline()).await?)
-    }
-
-    pub(crate) async fn change_access(&self, change: AccessChange) -> Answer<AccessChanged> {
-        self.check(&Action::Access)?;
-        if !self.server_config().trusts_peers && !self.access().has_users() {
-            return Err(Problem::new(
-                Kind::PeersUnguarded,
-                "Anyone who reaches this server's peer port could join the cell, and read and change everything. Before it gets \
-                 users, let the peers join with tickets (skein tickets), or start them with --open if you trust the network. \
-                 Nothing changed.",
-            ));
-        }
-        self.add_first_admin().await?;
-        let deadline = self.deadline().min(Instant::now() + SEEN_WITHIN);
-        Ok(self.cell_for_user().admin().change_access(change, deadline).await?)
-    }
-
-    /// Puts the first administrator into the access list, unless that has ever been changed.
-    async fn add_first_admin(&self) -> Answer<()> {
-        let Some((id, hash)) = self.server_config().first_admin.filter(|_| self.access().version() == 0)
-        else {
-            return Ok(());
-        };
-        let token = NewToken { id, user: FIRST_ADMIN.to_owned(), hash, ends: None, replaces: None };
-        let deadline = self.deadline().min(Instant::now() + SEEN_WITHIN);
-        self.cell_for_user().admin().change_access(AccessChange::AddFirstAdmin { token }, deadline).await?;
-        Ok(())
     }
 }
 
 /// Administration and monitoring. The routes require the rights to look.
 impl View<'_> {
     /// This peer.
-    pub(crate) fn host(&self) -> HostId {
+    pub fn host(&self) -> HostId {
         self.state.cell.host()
-    }
-
-    /// Makes this peer hand over what it leads, or with `false` lead again.
-    pub(crate) fn drain(&self, on: bool) -> Answer<()> {
-        self.check(&Action::Operate)?;
-        self.state.cell.admin().drain(on);
-        Ok(())
-    }
-
-    pub(crate) async fn drives(&self) -> Vec<DriveStatus> {
-        self.state.cell.admin().drives().await
-    }
-
-    pub(crate) async fn check_drive_change(&self, change: DriveChange) -> Answer<Vec<String>> {
-        self.check(&Action::Operate)?;
-        Ok(self.state.cell.admin().check_drive_change(change).await)
-    }
-
-    pub(crate) async fn change_drives(&self, change: DriveChange) -> Answer<Result<(), DriveChangeError>> {
-        self.check(&Action::Operate)?;
-        Ok(self.state.cell.admin().change_drives(change).await)
-    }
-
-    /// Makes the cell forget the directory of a host; false if it knew none.
-    pub(crate) async fn forget(&self, host: HostId) -> Answer<bool> {
-        self.check(&Action::Operate)?;
-        Ok(self.cell_for_user().admin().forget(host, self.deadline()).await?)
-    }
-
-    /// Plans a forced recovery, or carries out the `confirmed` plan.
-    pub(crate) async fn recovery(
-        &self,
-        keep: &[HostId],
-        confirmed: Option<&str>,
-    ) -> Answer<Result<skein_api::recovery::RecoveryPlan, skein_cell::RecoveryError>> {
-        self.check(&Action::Operate)?;
-        let cell = self.cell_for_user();
-        Ok(match confirmed {
-            Some(confirmed) => cell.admin().recover(keep, confirmed).await,
-            None => cell.admin().plan_recovery(keep).await,
-        })
-    }
-
-    /// Frees the disk space of a table's deleted data on all peers.
-    pub(crate) async fn reclaim(&self, table: TableId) -> Answer<BTreeMap<HostId, PeerReclaim>> {
-        self.check(&Action::Schema)?;
-        Ok(self.state.cell.admin().reclaim(table, self.deadline()).await)
-    }
-
-    /// How far a reclaim is. Changes nothing.
-    pub(crate) async fn reclaim_progress(&self, table: TableId) -> BTreeMap<HostId, PeerReclaim> {
-        self.state.cell.admin().reclaim_progress(table).await
-    }
-
-    pub(crate) async fn status(&self) -> CellStatus {
-        self.state.cell.monitor().status(self.deadline()).await
-    }
-
-    /// As [`View::status`], but what other peers said may be as old as `age`.
-    pub(crate) async fn recent_status(&self, deadline: Instant, age: Duration) -> CellStatus {
-        self.state.cell.monitor().status_lately(deadline, age).await
     }
 
     /// The index of the cohort that holds a row, and the cohort's leader if known.
@@ -697,13 +519,14 @@ impl View<'_> {
         self.state.cell.cohort_at(skein_model::row_hash(table, key))
     }
 
-    pub(crate) fn readiness(&self) -> Readiness {
+    /// Whether this peer can serve rows.
+    pub fn readiness(&self) -> Readiness {
         self.state.cell.monitor().readiness()
     }
+}
 
-    pub(crate) fn alerts(&self) -> Vec<Alert> {
-        self.state.cell.alerts().list()
-    }
+fn not_installed(feature: &str) -> Box<Problem> {
+    Problem::new(Kind::Internal, format!("This server was started without {feature}. Nothing changed."))
 }
 
 fn check_not_reserved(table: TableId) -> Answer<()> {

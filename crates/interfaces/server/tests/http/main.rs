@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod document;
 mod rows;
 mod server;
 mod support;

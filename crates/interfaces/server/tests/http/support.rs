@@ -2,7 +2,7 @@
 
 use skein_cell::{Cell, CellOptions};
 use skein_model::{CellId, HostId};
-use skein_server::{Server, ServerConfig, install_metrics};
+use skein_server::{Extensions, Server, ServerConfig, install_metrics};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
@@ -58,7 +58,10 @@ impl Running {
         let shared = config.clone();
         let (cell, server) = runtime.block_on(async move {
             let cell = Cell::open(options).await.unwrap();
-            let server = Server::bind(shared, cell.clone(), metrics).unwrap();
+            let mut extensions = Extensions::default();
+            skein_admin::install(&cell, &mut extensions);
+            skein_values::install(&cell, &mut extensions);
+            let server = Server::bind(shared, cell.clone(), extensions, metrics).unwrap();
             (cell, server)
         });
         let (data, admin) = (server.http_addr(), server.admin_addr());

@@ -22,13 +22,16 @@ const SAMPLES_MIN: u32 = 3;
 
 /// Rows read and written per second.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct RowRates {
-    pub(crate) reads: f64,
-    pub(crate) writes: f64,
+pub struct RowRates {
+    /// Reads per second.
+    pub reads: f64,
+    /// Writes per second.
+    pub writes: f64,
 }
 
 impl RowRates {
-    pub(crate) fn total(self) -> f64 {
+    /// Reads and writes per second.
+    pub fn total(self) -> f64 {
         self.reads + self.writes
     }
 
@@ -44,16 +47,16 @@ impl RowRates {
 
 /// The load of one window.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Load {
+pub struct Load {
     /// By the position of the cohort.
-    pub(crate) cohorts: BTreeMap<usize, RowRates>,
+    pub cohorts: BTreeMap<usize, RowRates>,
     /// Rows with the positions of their cohorts, the hottest first.
-    pub(crate) rows: Vec<(usize, SeenRow, RowRates)>,
+    pub rows: Vec<(usize, SeenRow, RowRates)>,
 }
 
 impl Load {
     /// Adds the load of another peer.
-    pub(crate) fn merge(&mut self, other: Load) {
+    pub fn merge(&mut self, other: Load) {
         for (cohort, rates) in other.cohorts {
             self.cohorts.entry(cohort).or_default().add(rates);
         }
@@ -84,7 +87,7 @@ struct OpenWindow {
 }
 
 /// Samples accesses to rows.
-pub(crate) struct HotRows {
+pub struct HotRows {
     /// `n - 1`, where `n` is a power of two.
     mask: AtomicU32,
     open: Mutex<OpenWindow>,
@@ -144,7 +147,7 @@ impl HotRows {
     }
 
     /// Ends the window, which took so long, and returns its load.
-    pub(crate) fn finish_window(&self, seconds: f64) -> Arc<Load> {
+    pub fn finish_window(&self, seconds: f64) -> Arc<Load> {
         let (window, was_thinned) = {
             let mut open = locked(&self.open);
             let accesses: f64 = open.cohorts.values().map(|it| it.total()).sum();
@@ -169,7 +172,7 @@ impl HotRows {
     }
 
     /// The load of the last finished window.
-    pub(crate) fn last(&self) -> Load {
+    pub fn last(&self) -> Load {
         Load::clone(&locked(&self.finished))
     }
 }

@@ -9,26 +9,27 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 /// The most requests that are kept.
-pub(crate) const SLOW_REQUESTS_MAX: usize = 200;
+pub const SLOW_REQUESTS_MAX: usize = 200;
 
 /// What a slow request was, and why it was slow.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct SlowRequest {
+#[allow(missing_docs)] // `docs/HTTP.md` describes the fields.
+pub struct SlowRequest {
     /// When it ended, in microseconds since 1970.
-    pub(crate) time: u64,
-    pub(crate) host: HostId,
+    pub time: u64,
+    pub host: HostId,
     pub(crate) request_id: String,
     pub(crate) method: String,
-    pub(crate) route: String,
-    pub(crate) status: u16,
-    pub(crate) table: Option<TableId>,
-    pub(crate) row: Option<SeenRow>,
-    pub(crate) cohort: Option<usize>,
-    pub(crate) leader: Option<HostId>,
-    pub(crate) seconds: f64,
+    pub route: String,
+    pub status: u16,
+    pub table: Option<TableId>,
+    pub row: Option<SeenRow>,
+    pub cohort: Option<usize>,
+    pub leader: Option<HostId>,
+    pub seconds: f64,
     pub(crate) phases: Vec<SlowPhase>,
-    pub(crate) why: String,
+    pub why: String,
 }
 
 /// The time of a request in one phase.
@@ -94,7 +95,7 @@ fn words(phase: RequestPhase) -> (&'static str, &'static str) {
 
 /// The latest slow requests.
 #[derive(Default)]
-pub(crate) struct SlowRequests(Mutex<VecDeque<SlowRequest>>);
+pub struct SlowRequests(Mutex<VecDeque<SlowRequest>>);
 
 impl SlowRequests {
     pub(crate) fn push(&self, request: SlowRequest) {
@@ -104,7 +105,7 @@ impl SlowRequests {
     }
 
     /// The newest first.
-    pub(crate) fn list(&self) -> Vec<SlowRequest> {
+    pub fn list(&self) -> Vec<SlowRequest> {
         locked(&self.0).iter().cloned().collect()
     }
 }

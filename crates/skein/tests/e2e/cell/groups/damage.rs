@@ -21,7 +21,10 @@ pub fn lose_rows(dir: &Path, keys: &[&str]) {
             ..RowOp::new(TableId(1), key.to_owned().into(), WriteOp::Delete)
         };
         // With one origin among its operations, a transaction passes for that of a link.
-        let pass = RowOp { origin: Some(Origin { time: TxClock(1), site: cell.home().site }), ..delete("~") };
+        let pass = RowOp {
+            origin: Some(Origin { time: TxClock(1), site: cell.state().home().site }),
+            ..delete("~")
+        };
         let ops: Vec<RowOp> = keys.iter().copied().map(delete).chain([pass]).collect();
         let tx = Transaction {
             id: cell.draw_tx_id(&ops),

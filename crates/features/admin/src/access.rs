@@ -1,0 +1,152 @@
+//! `/admin/access`: the access list, and the tokens of its users.
+
+use http::Response;
+use skein_api::access::{NewTokenBody, TokenBody, UserBody};
+use skein_catalog::AccessChange;
+use skein_cell::AccessChanged;
+use skein_model::TxClock;
+use skein_model::access::{FIRST_ADMIN, NewToken, Replaced, SecretHash, TokenId};
+use skein_model::limits::ACCESS_BYTES_MAX;
+use skein_server::View;
+use skein_server::http::body::Body;
+use skein_server::http::headers::{RequestHeaders, clip};
+use skein_server::http::params::{Place, decoded, pairs, unknown_parameter};
+use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::reply::{JSON, TEXT, put_version_tag, whole};
+use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
+use skein_server::http::versions::{unless_known, version_wanted};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Longest body that describes a token, in bytes.
+const TOKEN_BYTES_MAX: usize = 64 << 10;
+/// How long a change of users waits for peers that cannot be reached.
+const SEEN_WITHIN: Duration = Duration::from_secs(3);
+
+/// GET of the list.
+pub(crate) fn get(view: &View<'_>, headers: &RequestHeaders<'_>) -> Answer {
+    let access = view.catalog().access.clone();
+    unless_known(headers, access.list_version(), || whole(TEXT, access.text().to_owned()))
+}
+
+/// PUT of the whole list.
+pub(crate) async fn put(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer {
+    let if_version = version_wanted(headers, "the access list", view.catalog().access.list_version())?;
+    let limit = BodyLimit { what: "An access list", bytes_max: ACCESS_BYTES_MAX };
+    let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    let text = String::from_utf8(body.to_vec()).map_err(|why| {
+        let valid = why.utf8_error().valid_up_to();
+        let detail = format!("The access list is not UTF-8 from byte {valid} on. Nothing changed.");
+        Problem::new(Kind::InvalidAccess, detail)
+    })?;
+    Ok(told(&change_access(view, AccessChange::PutList { text, if_version }).await?))
+}
+
+/// The answer to a change.
+fn told(changed: &AccessChanged) -> Response<Body> {
+    let waits_for: Vec<String> = changed.waits_for.iter().map(ToString::to_string).collect();
+    let body = serde_json::json!({ "version": changed.version, "waitsFor": waits_for });
+    let mut response = whole(JSON, format!("{body}\n"));
+    put_version_tag(&mut response, changed.version);
+    response
+}
+
+/// GET of the users and their tokens.
+pub(crate) fn tokens(view: &View<'_>) -> Answer {
+    let access = view.catalog().access.clone();
+    let tokens_of = |number| {
+        let own = access.tokens().filter(move |(_, token)| token.user == number);
+        own.map(|(id, token)| TokenBody {
+            id: id.to_string(),
+            created: token.created.0,
+            ends: token.ends.map(|ends| ends.0),
+        })
+    };
+    let users = access
+        .users()
+        .map(|(number, name)| UserBody { user: name.to_owned(), tokens: tokens_of(number).collect() });
+    let users: Vec<UserBody> = users.collect();
+    // Strings, numbers and lists of them always have a JSON form.
+    let bytes = serde_json::to_vec(&users).map_err(|why| Problem::new(Kind::Internal, why.to_string()))?;
+    Ok(whole(JSON, bytes))
+}
+
+/// POST of a token.
+pub(crate) async fn add_token(
+    view: &View<'_>,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer {
+    let limit = BodyLimit { what: "A token", bytes_max: TOKEN_BYTES_MAX };
+    let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    let body: NewTokenBody = serde_json::from_slice(&body).map_err(|why| {
+        Problem::bad_request(format!("The body describes no token: {why}. Nothing changed."))
+    })?;
+    let replaces = match (&body.replaces, body.until) {
+        (Some(id), until) => Some(Replaced { id: token_id(id)?, ends: until.map_or(view.now(), TxClock) }),
+        (None, _) => None,
+    };
+    let token = NewToken {
+        id: token_id(&body.id)?,
+        user: body.user,
+        hash: SecretHash::from_hex(&body.sha256)
+            .ok_or_else(|| Problem::bad_request("sha256 has 64 hexadecimal digits. Nothing changed."))?,
+        ends: body.ends.map(TxClock),
+        replaces,
+    };
+    Ok(told(&change_access(view, AccessChange::AddToken { token, rules: body.may }).await?))
+}
+
+fn token_id(text: &str) -> Answer<TokenId> {
+    text.parse().map_err(|why| {
+        Problem::bad_request(format!("Bad ID of a token: {} ({why}). Nothing changed.", clip(text)))
+    })
+}
+
+/// DELETE of one token, or of all tokens of a user.
+pub(crate) async fn revoke(view: &View<'_>, query: Option<&str>) -> Answer {
+    if let Some((unknown, _)) = pairs(query).find(|(name, _)| !matches!(*name, "id" | "user" | "")) {
+        return Err(unknown_parameter(unknown, &["id", "user"]));
+    }
+    let find = |wanted: &str| -> Answer<Option<String>> {
+        let raw = pairs(query).find(|(name, _)| *name == wanted).map(|(_, raw)| raw);
+        let text = raw.map(|raw| decoded("the query", raw, Place::Query)).transpose()?;
+        Ok(text.map(|text| String::from_utf8_lossy(&text).into_owned()))
+    };
+    let change = match (find("id")?, find("user")?) {
+        (Some(id), None) => AccessChange::RevokeToken { id: token_id(&id)? },
+        (None, Some(user)) => AccessChange::RevokeUser { user },
+        _ => {
+            return Err(Problem::bad_request(
+                "Name either one token, as in ?id=ID, or all tokens of a user, as in ?user=NAME. Nothing changed.",
+            ));
+        }
+    };
+    Ok(told(&change_access(view, change).await?))
+}
+
+async fn change_access(view: &View<'_>, change: AccessChange) -> Answer<AccessChanged> {
+    if !view.server_config().trusts_peers && !view.catalog().access.has_users() {
+        return Err(Problem::new(
+            Kind::PeersUnguarded,
+            "Anyone who reaches this server's peer port could join the cell, and read and change everything. Before it gets \
+             users, let the peers join with tickets (skein tickets), or start them with --open if you trust the network. \
+             Nothing changed.",
+        ));
+    }
+    add_first_admin(view).await?;
+    let deadline = view.deadline().min(Instant::now() + SEEN_WITHIN);
+    Ok(view.cell()?.admin().change_access(change, deadline).await?)
+}
+
+/// Puts the first administrator into the access list, unless that has ever been changed.
+pub(crate) async fn add_first_admin(view: &View<'_>) -> Answer<()> {
+    let Some((id, hash)) = view.server_config().first_admin.filter(|_| view.catalog().access.version() == 0)
+    else {
+        return Ok(());
+    };
+    let token = NewToken { id, user: FIRST_ADMIN.to_owned(), hash, ends: None, replaces: None };
+    let deadline = view.deadline().min(Instant::now() + SEEN_WITHIN);
+    view.cell()?.admin().change_access(AccessChange::AddFirstAdmin { token }, deadline).await?;
+    Ok(())
+}

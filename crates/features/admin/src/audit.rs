@@ -1,0 +1,16 @@
+//! `/admin/audit`: the latest changes of the cell by its users.
+
+use skein_api::audit::ChangeBody;
+use skein_server::View;
+use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::reply::{JSON, whole};
+
+/// GET of the changes, the oldest first.
+pub(crate) async fn get(view: &View<'_>) -> Answer {
+    let records = view.cell()?.catalog().audit(view.deadline()).await?.into_iter();
+    let changes: Vec<ChangeBody> =
+        records.map(|it| ChangeBody { time: it.time.0, user: it.user, change: it.change }).collect();
+    // Strings and numbers always have a JSON form.
+    let bytes = serde_json::to_vec(&changes).map_err(|why| Problem::new(Kind::Internal, why.to_string()))?;
+    Ok(whole(JSON, bytes))
+}

@@ -1,0 +1,439 @@
+//! `/catalog`: the users' keys in the catalog. Reads are linearizable or, on request, local.
+//! Changes can have a condition, and clients can watch a key.
+
+use bytes::BytesMut;
+use http::header::{CACHE_CONTROL, HeaderValue, LINK};
+use http::{Response, StatusCode};
+use skein_catalog::command::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use skein_catalog::{Freshness, KeyEntry, KeyExpect, Outcome};
+use skein_model::access::{Action, TableRef};
+use skein_model::number::parse_u64;
+use skein_model::{KeyRange, TxClock, Value};
+use skein_server::View;
+use skein_server::http::body::Body;
+use skein_server::http::conditions::{Conditions, Tags, refuse_conditions_of_rows};
+use skein_server::http::headers::{CATALOG_READ, RequestHeaders, clip};
+use skein_server::http::json::push_entry;
+use skein_server::http::params::{Place, decoded, encode, pairs, same_path, unknown_parameter};
+use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::reply::{empty, put_version_tag, whole};
+use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
+use skein_server::http::value::{checked_value, content_type, counted, put_value};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Default and longest time that a watch waits.
+const WATCH_DEFAULT: Duration = Duration::from_secs(30);
+const WATCH_MAX: Duration = Duration::from_secs(60);
+/// Default and largest number of keys on a page.
+const PAGE_KEYS_MAX: usize = 1000;
+/// A page ends after this many bytes, whatever its limit.
+const PAGE_BYTES_MAX: usize = 1 << 20;
+
+const PARAMETERS: [&str; 6] = ["prefix", "after", "limit", "local", "watch", "timeout"];
+
+/// The query parameters, not decoded. The first of repeated ones counts.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Params<'a> {
+    local: Option<&'a str>,
+    watch: Option<&'a str>,
+    timeout: Option<&'a str>,
+    prefix: Option<&'a str>,
+    after: Option<&'a str>,
+    limit: Option<&'a str>,
+}
+
+impl<'a> Params<'a> {
+    fn parse(query: Option<&'a str>) -> Answer<Params<'a>> {
+        let mut params = Params::default();
+        for (name, value) in pairs(query) {
+            let slot = match name {
+                "local" => &mut params.local,
+                "watch" => &mut params.watch,
+                "timeout" => &mut params.timeout,
+                "prefix" => &mut params.prefix,
+                "after" => &mut params.after,
+                "limit" => &mut params.limit,
+                "" if value.is_empty() => continue,
+                unknown => return Err(unknown_parameter(unknown, &PARAMETERS)),
+            };
+            slot.get_or_insert(value);
+        }
+        Ok(params)
+    }
+
+    fn freshness(&self) -> Answer<Freshness> {
+        match self.local {
+            None | Some("false") => Ok(Freshness::Linearizable),
+            Some("" | "true") => Ok(Freshness::Local),
+            Some(other) => Err(Problem::bad_request(format!(
+                "Bad value for local: {}. It is true or false.",
+                clip(other)
+            ))),
+        }
+    }
+
+    /// The version that the client knows, and how long to wait for another.
+    fn watch(&self) -> Answer<Option<(u64, Duration)>> {
+        let Some(known) = self.watch else {
+            return match self.timeout {
+                None => Ok(None),
+                Some(_) => Err(Problem::bad_request(
+                    "The parameter timeout belongs to watch, as in ?watch=7&timeout=30s.",
+                )),
+            };
+        };
+        let version = parse_u64(known).map_err(|_| {
+            Problem::bad_request(format!(
+                "Bad version for watch: {}. It is the number in an ETag of this key, or 0 for a key without value.",
+                clip(known)
+            ))
+        })?;
+        Ok(Some((version, self.timeout.map_or(Ok(WATCH_DEFAULT), span)?.min(WATCH_MAX))))
+    }
+
+    fn limit(&self) -> Answer<usize> {
+        let Some(text) = self.limit else { return Ok(PAGE_KEYS_MAX) };
+        match text.parse::<usize>() {
+            Ok(limit @ 1..) => Ok(limit.min(PAGE_KEYS_MAX)),
+            _ => Err(Problem::bad_request(format!(
+                "Bad integer for limit: {}. It is at least 1; a page has at most {PAGE_KEYS_MAX} keys.",
+                clip(text)
+            ))),
+        }
+    }
+}
+
+/// A time such as `30s`, `500ms` or `1m`. A number alone means seconds.
+fn span(text: &str) -> Answer<Duration> {
+    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
+    let (number, unit) = text.split_at(digits);
+    let millis = match unit {
+        "ms" => Some(1),
+        "" | "s" => Some(1000),
+        "m" => Some(60_000),
+        _ => None,
+    };
+    let whole =
+        number.parse::<u64>().ok().zip(millis).and_then(|(number, millis)| number.checked_mul(millis));
+    whole.map(Duration::from_millis).ok_or_else(|| {
+        Problem::bad_request(format!(
+            "Bad time for timeout: {}. Write for example 30s, 500ms or 1m; a watch waits at most 60s.",
+            clip(text)
+        ))
+    })
+}
+
+/// The key in a segment of the path. Keys are text.
+fn key_in_path(segment: &str) -> Answer<String> {
+    text("the path", segment, Place::Path)
+}
+
+fn text(what: &str, raw: &str, place: Place) -> Answer<String> {
+    let bytes = decoded(what, raw, place)?;
+    let text = std::str::from_utf8(&bytes).map_err(|why| {
+        Problem::bad_request(format!(
+            "A key of the catalog is UTF-8, and {what} is not from byte {} on.",
+            why.valid_up_to()
+        ))
+    })?;
+    if KEY_BYTES_MAX < text.len() {
+        return Err(Problem::too_large("A key of the catalog", KEY_BYTES_MAX, "bytes"));
+    }
+    Ok(text.to_owned())
+}
+
+/// Says how the answer was read, and forbids caches to reuse it unasked. Unlike a row, a key has no
+/// time up to which its value is known.
+fn put_read(response: &mut Response<Body>, freshness: Freshness) {
+    let headers = response.headers_mut();
+    headers.insert(CATALOG_READ.clone(), said(freshness));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+}
+
+fn said(freshness: Freshness) -> HeaderValue {
+    HeaderValue::from_static(match freshness {
+        Freshness::Linearizable => "linearizable",
+        Freshness::Local => "local",
+    })
+}
+
+/// GET and HEAD of a key. With `watch`, waits for another version first.
+pub(crate) async fn get(
+    view: &View<'_>,
+    segment: &str,
+    query: Option<&str>,
+    headers: &RequestHeaders<'_>,
+) -> Answer {
+    let key = key_in_path(segment)?;
+    let params = Params::parse(query)?;
+    let conditions = Conditions::parse(headers)?;
+    let mut freshness = params.freshness()?;
+    let (entry, known) = match params.watch()? {
+        Some((version, wait)) => {
+            freshness = Freshness::Local;
+            let watching = watch_key(view, &key, version, wait);
+            let entry = tokio::select! {
+                biased;
+                () = view.stopped() => {
+                    return Err(Problem::new(
+                        Kind::ShuttingDown,
+                        "The server is stopping, so the watch ends. Watch at another peer.",
+                    )
+                    .closing());
+                }
+                entry = watching => entry?,
+            };
+            (entry, Some(version))
+        }
+        None => (get_key(view, &key, freshness).await?, None),
+    };
+    let version = entry.as_ref().map_or(0, |entry| entry.version);
+    if known == Some(version) {
+        let mut response = empty(StatusCode::NOT_MODIFIED);
+        put_version_tag(&mut response, version);
+        put_read(&mut response, freshness);
+        return Ok(response);
+    }
+    let Some(KeyEntry { value, .. }) = entry else {
+        let problem = Problem::new(
+            Kind::KeyNotFound,
+            format!("The catalog has no value for the key {:?}.", clip(&key)),
+        );
+        return Err(problem.header(CATALOG_READ.clone(), said(freshness)));
+    };
+    if let Some(tags) = &conditions.if_match
+        && !tags.contain(TxClock(version))
+    {
+        return Err(stale(&key, version));
+    }
+    let unchanged = conditions.if_none_match.is_some_and(|tags| tags.contain(TxClock(version)));
+    let mut response = empty(if unchanged { StatusCode::NOT_MODIFIED } else { StatusCode::OK });
+    if !unchanged {
+        put_value(&mut response, counted(view.config().memory, value)?);
+    }
+    put_version_tag(&mut response, version);
+    put_read(&mut response, freshness);
+    Ok(response)
+}
+
+fn stale(key: &str, version: u64) -> Box<Problem> {
+    let detail = format!("The key {:?} is at version {version}, which If-Match does not list.", clip(key));
+    Problem::stale(detail, version)
+}
+
+/// The condition of a change.
+fn expect(headers: &RequestHeaders<'_>) -> Answer<KeyExpect> {
+    refuse_conditions_of_rows(headers)?;
+    let conditions = Conditions::parse(headers)?;
+    match (conditions.if_match, conditions.if_none_match) {
+        (None, None) => Ok(KeyExpect::Anything),
+        (Some(Tags::Any), None) => Ok(KeyExpect::Present),
+        (Some(Tags::Listed(versions)), None) if versions.len() == 1 => Ok(KeyExpect::Version(versions[0].0)),
+        (None, Some(Tags::Any)) => Ok(KeyExpect::Absent),
+        _ => Err(Problem::bad_request(
+            "A change of a key takes one condition: If-Match with * or one version, or If-None-Match: *. \
+             Nothing was changed.",
+        )),
+    }
+}
+
+/// PUT of a key.
+pub(crate) async fn put(
+    view: &View<'_>,
+    segment: &str,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer {
+    let key = key_in_path(segment)?;
+    // Checked again before the write. Here it spares the body.
+    view.check(&Action::Write(TableRef::Catalog, key.as_bytes()))?;
+    let expect = expect(headers)?;
+    let content_type = content_type(headers.content_type)?;
+    let limit = BodyLimit { what: "A value of the catalog", bytes_max: VALUE_BYTES_MAX };
+    let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    let value = checked_value(content_type, body)?;
+    let outcome = put_key(view, &key, value, expect).await?;
+    let mut response = empty(StatusCode::OK);
+    put_version_tag(&mut response, outcome.version);
+    Ok(response)
+}
+
+/// DELETE of a key. Also a success if the key had no value.
+pub(crate) async fn delete(view: &View<'_>, segment: &str, headers: &RequestHeaders<'_>) -> Answer {
+    let key = key_in_path(segment)?;
+    delete_key(view, &key, expect(headers)?).await?;
+    Ok(empty(StatusCode::OK))
+}
+
+/// GET of `/catalog`: one page of keys and values.
+pub(crate) async fn list(view: &View<'_>, path: &str, query: Option<&str>) -> Answer {
+    let params = Params::parse(query)?;
+    let freshness = params.freshness()?;
+    let limit = params.limit()?;
+    let prefix = text("the parameter prefix", params.prefix.unwrap_or_default(), Place::Query)?;
+    let mut after = params.after.map(|raw| text("the parameter after", raw, Place::Query)).transpose()?;
+    let deadline = view.deadline();
+    let mut permit =
+        view.config().memory.try_reserve_for_answer(0).ok_or_else(Problem::no_memory_for_answer)?;
+    let mut out = BytesMut::from(&b"["[..]);
+    let mut listed = 0;
+    let complete = loop {
+        let left = limit - listed;
+        if left == 0 || PAGE_BYTES_MAX <= out.len() {
+            break false;
+        }
+        let keys = list_keys(view, &prefix, after.as_deref(), left, freshness, deadline).await?;
+        let Some((last, _)) = keys.last() else { break true };
+        let last = last.clone();
+        for (key, entry) in &keys {
+            if 0 < listed {
+                out.extend_from_slice(b",\n");
+            }
+            push_entry(&mut out, key, entry.version, &entry.value);
+            listed += 1;
+        }
+        if !permit.try_grow(out.len() - permit.bytes()) {
+            return Err(Problem::no_memory_for_answer());
+        }
+        after = Some(last);
+    };
+    out.extend_from_slice(b"]");
+    let mut response = whole("application/json", permit.hold(out.freeze()));
+    put_read(&mut response, freshness);
+    if let (false, Some(after)) = (complete, &after)
+        && let Ok(link) = HeaderValue::try_from(next_link(path, &params, &prefix, after, freshness))
+    {
+        response.headers_mut().insert(LINK, link);
+    }
+    Ok(response)
+}
+
+/// The link to the page after the key `after`.
+fn next_link(path: &str, params: &Params<'_>, prefix: &str, after: &str, freshness: Freshness) -> String {
+    let mut link = format!(
+        "<{}?prefix={}&after={}",
+        same_path(path),
+        encode(prefix.as_bytes()),
+        encode(after.as_bytes())
+    );
+    if let Some(limit) = params.limit {
+        link.push_str(&format!("&limit={limit}"));
+    }
+    if freshness == Freshness::Local {
+        link.push_str("&local=true");
+    }
+    link.push_str(">; rel=\"next\"");
+    link
+}
+
+async fn get_key(view: &View<'_>, key: &str, freshness: Freshness) -> Answer<Option<KeyEntry>> {
+    view.check(&Action::Get(TableRef::Catalog, key.as_bytes()))?;
+    Ok(view.cell()?.catalog().get_key(key, freshness, view.deadline()).await?)
+}
+
+/// Waits for a key to have another version, for at most `wait`.
+async fn watch_key(view: &View<'_>, key: &str, version: u64, wait: Duration) -> Answer<Option<KeyEntry>> {
+    view.check(&Action::Get(TableRef::Catalog, key.as_bytes()))?;
+    let entry = view.cell()?.catalog().watch_key(key, version, wait).await?;
+    // The user may have lost the right while it waited.
+    view.check(&Action::Get(TableRef::Catalog, key.as_bytes()))?;
+    Ok(entry)
+}
+
+async fn put_key(view: &View<'_>, key: &str, value: Value, expect: KeyExpect) -> Answer<Outcome> {
+    view.check(&Action::Write(TableRef::Catalog, key.as_bytes()))?;
+    Ok(view.cell()?.catalog().put_key(key, value, expect, view.deadline()).await?)
+}
+
+async fn delete_key(view: &View<'_>, key: &str, expect: KeyExpect) -> Answer<Outcome> {
+    view.check(&Action::Write(TableRef::Catalog, key.as_bytes()))?;
+    Ok(view.cell()?.catalog().delete_key(key, expect, view.deadline()).await?)
+}
+
+/// At most `max` keys with a prefix, in ascending order and after the key `after`.
+async fn list_keys(
+    view: &View<'_>,
+    prefix: &str,
+    after: Option<&str>,
+    max: usize,
+    freshness: Freshness,
+    deadline: Instant,
+) -> Answer<Vec<(String, KeyEntry)>> {
+    let range = KeyRange::of_prefix(prefix.as_bytes());
+    view.check(&Action::Read { table: TableRef::Catalog, start: &range.start, end: range.end.as_deref() })?;
+    Ok(view.cell()?.catalog().list_keys(prefix, after, max, freshness, deadline).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use http::HeaderMap;
+    use proptest::prelude::*;
+
+    fn expected(pairs: &[(&'static str, &'static str)]) -> Answer<KeyExpect> {
+        let mut map = HeaderMap::new();
+        for (name, value) in pairs {
+            map.append(*name, HeaderValue::from_static(value));
+        }
+        expect(&RequestHeaders::pick(&map))
+    }
+
+    #[test]
+    fn a_change_takes_at_most_one_condition_and_one_version() {
+        assert_eq!(expected(&[]).unwrap(), KeyExpect::Anything);
+        assert_eq!(expected(&[("if-match", "\"7\"")]).unwrap(), KeyExpect::Version(7));
+        assert_eq!(expected(&[("if-match", "*")]).unwrap(), KeyExpect::Present);
+        assert_eq!(expected(&[("if-none-match", "*")]).unwrap(), KeyExpect::Absent);
+        for pairs in [
+            &[("if-match", "\"7\", \"8\"")][..],
+            &[("if-none-match", "\"7\"")],
+            &[("if-match", "*"), ("if-none-match", "*")],
+        ] {
+            assert_eq!(expected(pairs).unwrap_err().kind, Kind::BadRequest, "{pairs:?}");
+        }
+    }
+
+    #[test]
+    fn a_watch_has_a_version_and_a_time_within_bounds() {
+        let watch = |query| Params::parse(Some(query)).unwrap().watch();
+        assert_eq!(watch("local=true").unwrap(), None);
+        assert_eq!(watch("watch=7").unwrap(), Some((7, WATCH_DEFAULT)));
+        assert_eq!(watch("watch=0&timeout=500ms").unwrap(), Some((0, Duration::from_millis(500))));
+        assert_eq!(watch("watch=0&timeout=2").unwrap(), Some((0, Duration::from_secs(2))));
+        assert_eq!(watch("watch=1&timeout=10m").unwrap(), Some((1, WATCH_MAX)));
+        for query in ["watch=", "watch=x", "watch=1&timeout=", "watch=1&timeout=soon", "timeout=3s"] {
+            assert_eq!(watch(query).unwrap_err().kind, Kind::BadRequest, "{query}");
+        }
+    }
+
+    #[test]
+    fn a_read_is_local_only_when_that_is_asked_for() {
+        let freshness = |query| Params::parse(Some(query)).unwrap().freshness();
+        assert_eq!(freshness("").unwrap(), Freshness::Linearizable);
+        assert_eq!(freshness("local").unwrap(), Freshness::Local);
+        assert_eq!(freshness("local=true&local=no").unwrap(), Freshness::Local);
+        assert_eq!(freshness("local=yes").unwrap_err().kind, Kind::BadRequest);
+    }
+
+    #[test]
+    fn a_key_is_text_within_its_limit() {
+        assert_eq!(key_in_path("app%2Fcolour%20of%20sky").unwrap(), "app/colour of sky");
+        assert_eq!(key_in_path("%FF").unwrap_err().kind, Kind::BadRequest);
+        assert_eq!(key_in_path(&"k".repeat(KEY_BYTES_MAX + 1)).unwrap_err().kind, Kind::TooLarge);
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_queries_never_panic(query in any::<String>()) {
+            if let Ok(params) = Params::parse(Some(&query)) {
+                let _ = (params.freshness(), params.watch(), params.limit());
+            }
+        }
+
+        #[test]
+        fn every_time_is_refused_or_read(text in "[0-9]{0,25}[a-z]{0,3}") {
+            let _ = span(&text);
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Health and metrics, for load balancers and monitoring.
+
+use http::Response;
+use skein_api::status::FactValue;
+use skein_cell::{Cell, Readiness};
+use skein_model::access::Action;
+use skein_server::View;
+use skein_server::http::body::Body;
+use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::reply::{TEXT, whole};
+use std::fmt::Write as _;
+
+pub(crate) fn ping() -> Response<Body> {
+    whole(TEXT, "pong")
+}
+
+/// Always a success: a restart would not repair a process that can still answer.
+pub(crate) fn live() -> Response<Body> {
+    whole(TEXT, "live\n")
+}
+
+pub(crate) fn ready(view: &View<'_>) -> Answer {
+    if view.is_stopping() {
+        return Err(Problem::new(Kind::NotReady, "The server is shutting down and accepts no new requests."));
+    }
+    let alerts = view.cell()?.alerts().list();
+    let is_ready = matches!(view.readiness(), Readiness::Ready);
+    if !view.user().allows(&Action::Observe) {
+        return match is_ready {
+            true => Ok(whole(TEXT, "ready\n")),
+            false => {
+                Err(Problem::new(Kind::NotReady, "Rows are not being served. The right observe shows why."))
+            }
+        };
+    }
+    match view.readiness() {
+        Readiness::Ready => {
+            // Load balancers need only the status. The text is for people.
+            let lines = alerts.iter().map(|it| format!("{} {}: {}\n", it.kind.name(), it.subject, it.detail));
+            Ok(whole(TEXT, format!("ready\n{}", lines.collect::<String>())))
+        }
+        Readiness::NotReady(mut why) => {
+            // Other alerts may explain why the peer is not ready.
+            for alert in alerts.iter().filter(|alert| !alert.kind.stops_rows()) {
+                let _ = write!(why, "; {}: {}", alert.subject, alert.detail);
+            }
+            Err(Problem::new(Kind::NotReady, why))
+        }
+    }
+}
+
+pub(crate) fn metrics(view: &View<'_>) -> Answer {
+    Ok(whole("text/plain; version=0.0.4; charset=utf-8", all_metrics(view, &view.cell()?)))
+}
+
+/// All metrics of the process. Facts end, and the registry cannot forget, so they follow it.
+fn all_metrics(view: &View<'_>, cell: &Cell) -> String {
+    let mut text = view.registered_metrics();
+    let quoted = |text: &str| format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""));
+    let mut lines = Vec::new();
+    for (name, value) in cell.monitor().facts() {
+        match value {
+            FactValue::Int(number) => lines.push(format!("name=\"{name}\"}} {number}")),
+            FactValue::Float(number) => lines.push(format!("name=\"{name}\"}} {number:?}")),
+            FactValue::Text(text) => lines.push(format!("name=\"{name}\",text={}}} 1", quoted(&text))),
+            FactValue::Counters(counts) => lines.extend(
+                counts
+                    .iter()
+                    .map(|(label, count)| format!("name=\"{name}\",label={}}} {count}", quoted(label))),
+            ),
+        }
+    }
+    if !lines.is_empty() {
+        text.push_str(
+            "# HELP skein_fact A fact that another program has published.\n# TYPE skein_fact gauge\n",
+        );
+    }
+    for line in lines {
+        // Writing to a String does not fail.
+        let _ = writeln!(text, "skein_fact{{{line}");
+    }
+    text
+}

@@ -1,0 +1,45 @@
+//! The HTTP interface for administration and monitoring: the atlas, the schema, tables, users,
+//! peers, drives, jobs, health, metrics and the OpenAPI document.
+//!
+//! `routes` lists the routes, and each other module has the handlers of one family. `relay` runs a
+//! request on the peer that its parameter `host` names.
+#![forbid(unsafe_code)]
+
+mod access;
+mod atlas;
+mod audit;
+mod balancer;
+mod catalog_keys;
+mod drives;
+mod health;
+mod jobs;
+mod monitor;
+mod openapi;
+mod peers;
+mod relay;
+mod routes;
+mod schema;
+mod status;
+mod table;
+mod tables;
+mod topology;
+
+pub use openapi::document as openapi_document;
+pub use routes::routes;
+
+use skein_cell::{Cell, Service};
+use skein_server::Extensions;
+
+/// Adds the routes to a server, and starts the jobs that record metrics and balance the atlas.
+pub fn install(cell: &Cell, server: &mut Extensions) {
+    let (history, rescheduled) = (monitor::SharedHistory::default(), balancer::Rescheduled::default());
+    cell.start_job(balancer::BalanceAtlas::new(rescheduled.clone()));
+    server.routes.extend(routes());
+    server.shared.insert(rescheduled);
+    server.shared.insert(history.clone());
+    let cell = cell.clone();
+    server.on_start.push(Box::new(move |server| {
+        cell.start_job(monitor::RecordSeries::new(server.clone(), history));
+        cell.serve(Service::Relay, move |request| Box::pin(relay::answer(server.clone(), request.body)));
+    }));
+}

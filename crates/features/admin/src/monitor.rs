@@ -1,0 +1,129 @@
+//! The routes for the console and for monitoring programs: statistics, series, the log, facts,
+//! queries, and plans for the atlas.
+
+pub(crate) mod facts;
+mod history;
+pub(crate) mod plan;
+pub(crate) mod query;
+mod samples;
+pub(crate) mod series;
+pub(crate) mod stats;
+
+use crate::relay::{self, PeerRequest};
+use samples::Samples;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use skein_cell::{Cell, Job, JobReport, JobResult, Next};
+use skein_model::access::{Action, Principal};
+use skein_model::locked;
+use skein_server::http::headers::clip;
+use skein_server::http::params::{self, parameters};
+use skein_server::http::problem::{Answer, Problem};
+use skein_server::http::reply::{JSON, whole};
+use skein_server::{State, View, wall_micros};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A response with one line of JSON.
+pub(crate) fn line(value: Answer<Value>) -> Answer {
+    Ok(whole(JSON, format!("{}\n", value?)))
+}
+
+/// Rejects all parameters. An ignored `host` would look as if another peer had done the work.
+pub(crate) fn check_plain(query: Option<&str>) -> Answer<()> {
+    match query {
+        None | Some("") => Ok(()),
+        Some(_) => Err(Problem::bad_request("This path takes no parameters. Nothing changed.")),
+    }
+}
+
+pub(crate) async fn log(view: &View<'_>, query: Option<&str>) -> Answer<Value> {
+    let [after, host] = parameters(query, ["after", "host"])?;
+    let after = after.map(|raw| params::time("after", raw)).transpose()?.map_or(0, |time| time.0);
+    let host = relay::host_or_own(view, host)?;
+    // These lines name users, addresses and keys, as `/admin/audit` does.
+    let with_audit = view.user().allows(&Action::Access);
+    let lines: Value = relay::ask(view, host, PeerRequest::Log { after, with_audit }).await?;
+    Ok(json!({ "host": host, "lines": lines }))
+}
+
+/// Asks the peer that the parameter `host` names, or all. Returns their answers, and the members
+/// that say whose they are.
+async fn ask_some<T: DeserializeOwned>(
+    view: &View<'_>,
+    host: Option<&str>,
+    request: PeerRequest,
+) -> Answer<(Vec<T>, Value)> {
+    if host == Some("all") {
+        let (answers, missing) = relay::ask_all(view, &request).await?;
+        return Ok((answers, json!({ "host": "all", "missing": missing })));
+    }
+    let host = relay::host_or_own(view, host)?;
+    Ok((vec![relay::ask(view, host, request).await?], json!({ "host": host, "missing": [] })))
+}
+
+/// The names in the parameter `of`, each of which has to be known.
+fn chosen(raw: &str, known: &[&str]) -> Answer<Vec<String>> {
+    let check = |name: &str| match known.contains(&name) {
+        true => Ok(name.to_owned()),
+        false => Err(Problem::bad_request(format!(
+            "The parameter of names {:?}, which does not exist. Choose from {}.",
+            clip(name),
+            known.join(", ")
+        ))),
+    };
+    let mut names = params::text("of", raw)?.split(',').map(check).collect::<Answer<Vec<_>>>()?;
+    names.sort_unstable();
+    names.dedup();
+    Ok(names)
+}
+
+/// An estimate for JSON, with five significant digits.
+fn estimate(value: f64) -> Value {
+    crate::monitor::samples::number(format!("{value:.4e}").parse().unwrap_or(value))
+}
+
+/// The series of this peer.
+#[derive(Clone, Default)]
+pub(crate) struct SharedHistory(Arc<Mutex<history::History>>);
+
+/// The job `record-series`. It ends a window whenever the wall clock shows a multiple of the step,
+/// so that the points of all peers can be added.
+pub(crate) struct RecordSeries {
+    server: Weak<State>,
+    history: SharedHistory,
+    /// The metrics at the start of the window.
+    before: Option<(Samples, Instant)>,
+}
+
+impl RecordSeries {
+    pub(crate) fn new(server: Weak<State>, history: SharedHistory) -> RecordSeries {
+        RecordSeries { server, history, before: None }
+    }
+}
+
+impl Job for RecordSeries {
+    const NAME: &str = "record-series";
+
+    async fn step(&mut self, cell: &Cell, _: &JobReport) -> JobResult {
+        const STEP: u64 = history::STEP_SECONDS * 1_000_000;
+        /// Rates over a shorter time would be noise.
+        const WINDOW_MICROS_MIN: u64 = 1_000_000;
+        let Some(server) = self.server.upgrade() else { return Ok(Next::Done) };
+        let user = Principal::internal("monitor");
+        let view = server.internal_view(&user);
+        let (samples, ended) = (Samples::parse(&view.registered_metrics()), Instant::now());
+        if let Some((before, began)) = &self.before {
+            let seconds = (ended - *began).as_secs_f64();
+            let load = view.monitor().hot.finish_window(seconds);
+            let mut points = history::points(before, &samples, seconds);
+            points.extend(history::cohort_points(&load, cell.atlas().cohorts.len()));
+            let slot = ((wall_micros() + STEP / 2) / STEP).saturating_sub(1);
+            locked(&self.history.0).push(slot, points);
+        }
+        self.before = Some((samples, ended));
+        let now = wall_micros();
+        Ok(Next::After(Duration::from_micros((now + WINDOW_MICROS_MIN).next_multiple_of(STEP) - now)))
+    }
+}

@@ -1,0 +1,58 @@
+//! `/admin/facts/NAME`: facts that other programs publish about this host.
+
+use http::StatusCode;
+use skein_api::status::FactValue;
+use skein_cell::FactError;
+use skein_server::View;
+use skein_server::http::headers::{RequestHeaders, clip};
+use skein_server::http::params::{Place, decoded};
+use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::reply::empty;
+use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
+use std::time::Duration;
+
+pub(crate) async fn put(
+    view: &View<'_>,
+    name: &str,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer {
+    let name = decoded("the path", name, Place::Path)?;
+    let name = String::from_utf8_lossy(&name);
+    let lifetime = headers.lifetime()?.flatten();
+    if lifetime.is_some_and(|lifetime| lifetime.idle) {
+        return Err(Problem::bad_request("Reads do not prolong a fact, so leave out idle. Nothing changed."));
+    }
+    let limit = BodyLimit { what: "A fact", bytes_max: 4 << 10 };
+    let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    let value = parse(&body).ok_or_else(|| refused(&name, FactError::Value))?;
+    let lasts = lifetime.map(|lifetime| Duration::from_secs(lifetime.seconds.into()));
+    view.cell()?.monitor().publish_fact(&name, value, lasts).map_err(|error| refused(&name, error))?;
+    Ok(empty(StatusCode::NO_CONTENT))
+}
+
+pub(crate) fn delete(view: &View<'_>, name: &str) -> Answer {
+    let name = decoded("the path", name, Place::Path)?;
+    let name = String::from_utf8_lossy(&name);
+    view.cell()?.monitor().retract_fact(&name).map_err(|error| refused(&name, error))?;
+    Ok(empty(StatusCode::NO_CONTENT))
+}
+
+/// Reads JSON, or else plain text. An empty body is refused: it is what a failed sensor sends.
+fn parse(body: &[u8]) -> Option<FactValue> {
+    let text = std::str::from_utf8(body).ok()?.trim();
+    if text.is_empty() || text.starts_with(['{', '[', '"']) {
+        return serde_json::from_str(text).ok();
+    }
+    // This also reads `+41.5` and `.5`, as `sensors` and `bc` print them.
+    let number = text.parse().map(FactValue::Int).or_else(|_| text.parse().map(FactValue::Float));
+    Some(number.unwrap_or_else(|_| FactValue::Text(text.to_owned())))
+}
+
+fn refused(name: &str, error: FactError) -> Box<Problem> {
+    let kind = match error {
+        FactError::TooMany | FactError::TooLarge => Kind::TooLarge,
+        FactError::Name | FactError::Reserved | FactError::Value => Kind::BadRequest,
+    };
+    Problem::new(kind, format!("The fact {:?} is refused: {error}. Nothing changed.", clip(name)))
+}

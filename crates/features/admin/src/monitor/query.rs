@@ -1,0 +1,94 @@
+//! `POST /admin/query`: a question about the facts of all peers. Every answer is a table.
+
+use serde_json::{Value, json};
+use skein_cell::query::{self, Aggregate, Found, Number, Question};
+use skein_server::View;
+use skein_server::http::headers::RequestHeaders;
+use skein_server::http::problem::{Answer, Problem};
+use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
+use std::time::Duration;
+
+/// After this time a query answers without the peers that are silent.
+const WITHIN: Duration = Duration::from_secs(3);
+
+pub(crate) async fn post(
+    view: &View<'_>,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer<Value> {
+    let limit = BodyLimit { what: "A query", bytes_max: 4 << 10 };
+    let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    let text = std::str::from_utf8(&body).map_err(|_| Problem::bad_request("The query is not UTF-8."))?;
+    let (aggregate, filter) = Aggregate::parse_question(text).map_err(|error| {
+        let detail = format!(
+            "An example of a query is \"top 3 disk.free where zone = north\". This one has an error {error}"
+        );
+        Problem::bad_request(detail).member("at", error.at as u64)
+    })?;
+    let answer =
+        view.cell()?.monitor().query(Question { filter, aggregate, within: WITHIN }).await.ok_or_else(
+            || Problem::overloaded("This peer has too many open queries. Try again.", Duration::ZERO),
+        )?;
+    let (columns, rows) = table(&answer);
+    let coverage = &answer.coverage;
+    Ok(json!({
+        "columns": columns,
+        "rows": rows,
+        "matched": answer.tally.matched,
+        "valued": answer.question.aggregate.key().map(|_| answer.tally.valued),
+        "seconds": answer.took.as_secs_f64(),
+        "coverage": {
+            "complete": coverage.is_complete(),
+            "counted": coverage.counted,
+            "known": coverage.known,
+            "missing": coverage.missing_named,
+            "text": coverage.to_string(),
+        },
+    }))
+}
+
+fn number(number: &Number) -> Value {
+    match *number {
+        Number::Int(number) => number.into(),
+        Number::Float(number) => number.into(),
+    }
+}
+
+/// The names of the columns, and the rows.
+fn table(answer: &query::Answer) -> (Vec<&str>, Vec<Value>) {
+    let aggregate = &answer.question.aggregate;
+    let key = aggregate.key().unwrap_or_default();
+    match &answer.tally.found {
+        Found::Count => (vec!["count"], vec![json!([answer.tally.matched])]),
+        Found::List(hosts) => (vec!["host"], hosts.iter().map(|host| json!([host])).collect()),
+        Found::Sum { ints, floats } => {
+            // A sum of integers stays exact.
+            let exact = i64::try_from(*ints).ok().filter(|_| floats.to_f64() == 0.0);
+            (
+                vec!["sum", "mean"],
+                vec![json!([exact.map_or(json!(answer.sum()), Value::from), answer.mean()])],
+            )
+        }
+        Found::Range(ends) => {
+            let ends = ends.iter().flat_map(|(min, max)| [("min", min), ("max", max)]);
+            (vec!["end", "host", key], ends.map(|(end, (it, host))| json!([end, host, number(it)])).collect())
+        }
+        Found::Histogram(counts) => {
+            let bounds = if let Aggregate::Histogram { bounds, .. } = aggregate { &bounds[..] } else { &[] };
+            let bound = |at: Option<usize>| bounds.get(at?).map(number);
+            let row = |(at, count): (usize, &u64)| json!([bound(at.checked_sub(1)), bound(Some(at)), count]);
+            (vec!["from", "below", "peers"], counts.iter().enumerate().map(row).collect())
+        }
+        Found::TopPeers(peers) => {
+            (vec!["host", key], peers.iter().map(|(it, host)| json!([host, number(it)])).collect())
+        }
+        Found::TopLabels(totals) => {
+            let k = if let Aggregate::TopLabels { k, .. } = aggregate { usize::from(*k) } else { 0 };
+            let capped = |count: u128| u64::try_from(count).unwrap_or(u64::MAX);
+            let row = |(label, count): (String, u128)| {
+                json!([label, capped(count), capped(count.saturating_add(totals.short()))])
+            };
+            (vec!["label", "at least", "at most"], totals.top(k).into_iter().map(row).collect())
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! `GET /admin/stats`: the metrics as JSON by category, hot rows and slow requests.
+
+use super::{ask_some, chosen, estimate};
+use crate::monitor::samples::Samples;
+use crate::relay::{self, PeerRequest};
+use base64::Engine as _;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use skein_cell::Cell;
+use skein_model::TableId;
+use skein_model::access::{Action, TableRef};
+use skein_server::View;
+use skein_server::http::params::parameters;
+use skein_server::http::problem::{Answer, Problem};
+use skein_server::metric_names;
+use skein_server::monitor::SeenRow;
+use skein_server::monitor::hot::Load;
+use skein_server::monitor::slow::{SLOW_REQUESTS_MAX, SlowRequest};
+
+/// The name and meaning of each category, and how the names of its metrics begin. A metric belongs
+/// to the first category that fits.
+#[rustfmt::skip]
+const CATEGORIES: [(&str, &str, &[&str]); 13] = [
+    ("load", "Requests, connections, transactions and scans.", &["http_", "forwards", "follower_", "entr", "batches_", "transactions_", "scan_", "chunks_"]),
+    ("memory", "The budget, caches and write buffers.", &["memory_", "cache_", "process_", "request_memory", "store_memtable", "rows_evicted"]),
+    ("disk", "Drives, the log and the stores.", &["disk_", "drive", "log_", "store_", "checkpoint_", "versions_", "rows_expired"]),
+    ("replicas", "The replicas on this peer, and the cohorts that it leads.", &["replica", "cohorts", "rows_led", "handovers", "raft_"]),
+    ("copies", "Copies of rows for new replicas.", &["cop"]),
+    ("peers", "Connections to other peers, gossip and clocks.", &["peer", "flock_", "clock_"]),
+    ("backups", "Backups that this peer makes.", &["backup_"]),
+    ("watches", "Open watches, and what they are sent.", &["watch"]),
+    ("server", "Alerts, the release and certificates.", &[""]),
+    ("facts", "Facts that other programs have published on this peer.", &[]),
+    ("cohorts", "Rows read and written per second in each cohort, by clients of this peer.", &[]),
+    ("hot", "The rows that clients of this peer use most.", &[]),
+    ("slow", "The latest slow requests for rows, with their phases.", &[]),
+];
+/// The categories that can be added up over peers.
+const OF_ALL: [&str; 3] = ["cohorts", "hot", "slow"];
+
+/// The statistics of one peer, with the keys that a client may not see.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct PeerStats {
+    /// The categories that need no further work.
+    plain: Map<String, Value>,
+    load: Load,
+    slow: Vec<SlowRequest>,
+}
+
+/// The statistics of this peer in these categories.
+pub(crate) fn collect(view: &View<'_>, cell: &Cell, categories: &[String]) -> PeerStats {
+    let mut stats = PeerStats::default();
+    let mut samples = None;
+    for category in categories {
+        match category.as_str() {
+            "cohorts" | "hot" => stats.load = view.monitor().hot.last(),
+            "slow" => stats.slow = view.monitor().slow.list(),
+            "facts" => drop(stats.plain.insert(category.clone(), json!(cell.monitor().facts()))),
+            _ => {
+                let samples = samples.get_or_insert_with(|| Samples::parse(&view.registered_metrics()));
+                let names = metric_names().filter(|name| category_of(name) == Some(category.as_str()));
+                let metrics = names.filter_map(|name| Some((name, samples.to_json(name)?)));
+                stats.plain.insert(category.clone(), metrics.collect());
+            }
+        }
+    }
+    stats
+}
+
+fn category_of(metric: &str) -> Option<&'static str> {
+    let fits = |starts: &[&str]| starts.iter().any(|start| metric.starts_with(start));
+    CATEGORIES.iter().find(|category| fits(category.2)).map(|category| category.0)
+}
+
+pub(crate) async fn get(view: &View<'_>, query: Option<&str>) -> Answer<Value> {
+    let [of, host] = parameters(query, ["of", "host"])?;
+    let Some(of) = of else {
+        let categories = CATEGORIES.map(|(name, meaning, _)| json!({ "name": name, "meaning": meaning }));
+        return Ok(json!({ "host": relay::host_or_own(view, host)?, "categories": categories }));
+    };
+    let categories = chosen(of, &CATEGORIES.map(|category| category.0))?;
+    if host == Some("all") && !categories.iter().all(|name| OF_ALL.contains(&name.as_str())) {
+        let detail =
+            format!("With host=all, the categories are {}. Ask each peer for the others.", OF_ALL.join(", "));
+        return Err(Problem::bad_request(detail));
+    }
+    let request = PeerRequest::Stats { categories: categories.clone() };
+    let (peers, mut answer) = ask_some::<PeerStats>(view, host, request).await?;
+    let mut all = PeerStats::default();
+    for peer in peers {
+        all.plain.extend(peer.plain);
+        all.load.merge(peer.load);
+        all.slow.extend(peer.slow);
+    }
+    all.slow.sort_by_key(|request| std::cmp::Reverse(request.time));
+    all.slow.truncate(SLOW_REQUESTS_MAX);
+    for name in categories {
+        answer[name.as_str()] = match name.as_str() {
+            "cohorts" => cohorts(view, &all.load),
+            "hot" => hot(view, &all.load),
+            "slow" => all.slow.iter().map(|request| slow(view, request)).collect(),
+            _ => all.plain.remove(&name).unwrap_or_default(),
+        };
+    }
+    Ok(answer)
+}
+
+fn cohorts(view: &View<'_>, load: &Load) -> Value {
+    let item = |cohort: usize| {
+        let rates = load.cohorts.get(&cohort).copied().unwrap_or_default();
+        json!({ "cohort": cohort, "reads": estimate(rates.reads), "writes": estimate(rates.writes) })
+    };
+    (0..view.catalog().shown_atlas().cohorts.len()).map(item).collect()
+}
+
+fn hot(view: &View<'_>, load: &Load) -> Value {
+    let total: f64 = load.cohorts.values().map(|rates| rates.total()).sum();
+    let items = load.rows.iter().map(|(cohort, row, rates)| {
+        let mut item = json!({
+            "cohort": cohort, "table": table_name(view, row.table), "reads": estimate(rates.reads),
+            "writes": estimate(rates.writes), "share": estimate(rates.total() / total),
+        });
+        put_key(view, &mut item, row);
+        item
+    });
+    items.collect()
+}
+
+fn slow(view: &View<'_>, request: &SlowRequest) -> Value {
+    let mut item = json!(request);
+    if let Some(members) = item.as_object_mut() {
+        members.remove("row");
+    }
+    item["table"] = request.table.map(|table| table_name(view, table)).into();
+    if let Some(row) = &request.row {
+        put_key(view, &mut item, row);
+    }
+    item
+}
+
+fn table_name(view: &View<'_>, table: TableId) -> String {
+    view.schema().name_of(table).map_or_else(|| table.to_string(), str::to_owned)
+}
+
+/// Adds the key of a row, if the user could find it by a scan.
+fn put_key(view: &View<'_>, item: &mut Value, row: &SeenRow) {
+    let end = [&row.key[..], &[0]].concat();
+    let read = Action::Read { table: TableRef::Table(row.table), start: &row.key, end: Some(&end[..]) };
+    if view.check(&read).is_err() {
+        item["keyHidden"] = true.into();
+        return;
+    }
+    match std::str::from_utf8(&row.key) {
+        Ok(key) => item["key"] = key.into(),
+        Err(_) => item["keyBase64"] = base64::engine::general_purpose::STANDARD.encode(&row.key).into(),
+    }
+    if row.clipped.is_some() {
+        item["keyClipped"] = true.into();
+    }
+}

@@ -1,0 +1,202 @@
+//! `/openapi.json`, generated from the route table, so that it lists exactly what is served.
+
+use serde_json::{Map, Value, json};
+use skein_server::http::problem::Kind;
+use skein_server::route::{Description, Parameter, Port, Resource, Routes};
+
+/// The OpenAPI document of a port, as JSON text.
+pub fn document(routes: &Routes, port: Port) -> String {
+    let paths: Map<_, _> = routes.of(port).map(|it| (it.path.to_owned(), path_item(it))).collect();
+    let title = match port {
+        Port::Data => "Skein: rows, scans and batches",
+        Port::Admin => "Skein: administration",
+    };
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": title,
+            "version": env!("CARGO_PKG_VERSION"),
+            "description": "A distributed, transactional key-value database. docs/HTTP.md tells the whole contract.",
+            "license": { "name": "MIT OR Apache-2.0" },
+        },
+        "paths": paths,
+        "components": { "schemas": schemas() },
+    })
+    .to_string()
+}
+
+fn path_item(resource: &Resource) -> Value {
+    let options = json!({
+        "summary": "List the methods.",
+        "responses": { "204": { "description": "The header Allow lists the methods." }, "default": problem() },
+    });
+    let mut item = json!({ "options": options });
+    let described = || resource.routes.iter().flat_map(|route| &route.description.parameters);
+    let segment = |name| match described().find(|it| it.place == "path" && it.name == name) {
+        Some(described) => parameter(described),
+        None => parameter(&Parameter::path(name, "")),
+    };
+    let names = resource.path.split('{').skip(1).filter_map(|rest| rest.split('}').next());
+    if resource.path.contains('{') {
+        item["parameters"] = names.map(segment).collect();
+    }
+    for route in &resource.routes {
+        for verb in route.verbs {
+            item[verb.name().to_ascii_lowercase()] = operation(&route.description);
+        }
+    }
+    item
+}
+
+fn operation(Description { summary, parameters, body, responses, returns }: &Description) -> Value {
+    let mut operation = json!({ "summary": summary, "responses": { "default": problem() } });
+    for (status, meaning) in responses {
+        let response = &mut operation["responses"][status.to_string()];
+        response["description"] = (*meaning).into();
+        if let (200, Some(returns)) = (status, returns) {
+            response["content"] = content(*returns);
+        }
+    }
+    let parameters: Vec<_> = parameters.iter().filter(|it| it.place != "path").map(parameter).collect();
+    if !parameters.is_empty() {
+        operation["parameters"] = parameters.into();
+    }
+    if let Some(body) = body {
+        operation["requestBody"] = json!({ "required": true, "content": content(*body) });
+    }
+    operation
+}
+
+fn parameter(Parameter { name, place, is_required, description }: &Parameter) -> Value {
+    json!({
+        "name": name, "in": place, "required": is_required, "description": description,
+        "schema": { "type": "string" },
+    })
+}
+
+fn problem() -> Value {
+    json!({ "description": "What went wrong.", "content": content(("application/problem+json", "Problem")) })
+}
+
+fn content((media_type, schema): (&str, &str)) -> Value {
+    json!({ media_type: { "schema": { "$ref": format!("#/components/schemas/{schema}") } } })
+}
+
+fn schemas() -> Value {
+    let kinds: Vec<String> =
+        Kind::ALL.iter().map(|kind| format!("urn:skein:problem:{}", kind.name())).collect();
+    let hosts = json!({ "type": "array", "items": { "type": ["string", "integer"] } });
+    json!({
+        "Problem": {
+            "type": "object",
+            "required": ["type", "title", "status", "detail", "instance", "requestId"],
+            "properties": {
+                "type": { "type": "string", "enum": kinds },
+                "title": { "type": "string" },
+                "status": { "type": "integer" },
+                "detail": { "type": "string" },
+                "instance": { "type": "string" },
+                "requestId": { "type": "string" },
+            },
+        },
+        "Value": {},
+        "Text": { "type": "string" },
+        "Rows": {
+            "type": "array",
+            "items": {
+                "type": "object",
+                "required": ["time", "value"],
+                "properties": {
+                    "key": { "type": "string" },
+                    "keyBase64": { "type": "string", "contentEncoding": "base64" },
+                    "time": { "type": "integer" },
+                    "clipped": { "type": "integer" },
+                    "value": {},
+                    "encoded": { "const": true },
+                },
+            },
+        },
+        "Table": {
+            "type": "object",
+            "properties": {
+                "id": { "type": "string" },
+                "name": { "type": "string" },
+                "created": { "type": "boolean" },
+            },
+        },
+        "Keys": {
+            "type": "array",
+            "items": {
+                "type": "object",
+                "required": ["key", "version", "value"],
+                "properties": {
+                    "key": { "type": "string" },
+                    "version": { "type": "integer" },
+                    "value": {},
+                    "encoded": { "const": true },
+                },
+            },
+        },
+        "Batch": {
+            "type": "array",
+            "items": {
+                "type": "object",
+                "required": ["table", "op"],
+                "properties": {
+                    "table": { "type": "string" },
+                    "key": { "type": "string" },
+                    "keyBase64": { "type": "string", "contentEncoding": "base64" },
+                    "op": { "enum": ["create", "hold", "update", "delete"] },
+                    "value": {},
+                    "base64": { "type": "string", "contentEncoding": "base64" },
+                    "contentType": { "type": "string" },
+                },
+            },
+        },
+        "Reclaim": {
+            "type": "object",
+            "properties": {
+                "table": { "type": "string" },
+                "running": { "type": "boolean" },
+                "freedBytes": { "type": "integer" },
+                "leftBytes": { "type": "integer" },
+                "readableBytes": { "type": "integer" },
+                "readableUntil": { "type": ["integer", "null"] },
+                "peers": {
+                    "type": "array",
+                    "items": {
+                        "type": "object",
+                        "properties": {
+                            "host": { "type": "string" },
+                            "running": { "type": "boolean" },
+                            "freedBytes": { "type": "integer" },
+                            "trouble": { "type": ["string", "null"] },
+                        },
+                    },
+                },
+            },
+        },
+        "Atlas": {
+            "type": "array",
+            "items": {
+                "type": "object",
+                "properties": {
+                    "state": { "enum": ["empty", "settled", "issuing", "moving"] },
+                    "hosts": hosts, "origin": hosts, "target": hosts,
+                },
+            },
+        },
+        "Peers": {
+            "type": "array",
+            "items": {
+                "type": "object",
+                "properties": {
+                    "weight": { "type": "integer" },
+                    "hostId": { "type": "string" },
+                    "addr": { "type": ["string", "null"] },
+                    "sslAddr": { "type": ["string", "null"] },
+                },
+            },
+        },
+    })
+}

@@ -1,0 +1,93 @@
+//! What an administrator does to peers: drain a peer, let it lead again, forget a lost directory,
+//! and force a recovery.
+
+use crate::relay::{self, PeerRequest};
+use skein_cell::RecoveryError;
+use skein_model::HostId;
+use skein_server::View;
+use skein_server::http::params::{only_parameter, parameters};
+use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::reply::{JSON, whole};
+
+/// Makes a peer hand over its leaderships, or lead again. Returns at once. `/admin/status` shows
+/// the progress.
+pub(crate) async fn drain(view: &View<'_>, query: Option<&str>, on: bool) -> Answer {
+    // If `hots=0xB` were ignored, this peer would be drained instead of the other one.
+    let host = relay::host_or_own(view, only_parameter(query, "host")?)?;
+    relay::ask::<()>(view, host, PeerRequest::Drain(on)).await?;
+    Ok(whole(JSON, format!("{{\"host\":\"{host}\",\"draining\":{on}}}\n")))
+}
+
+/// Makes the cell forget the directory of a host, so that the host can return with an empty one.
+pub(crate) async fn forget(view: &View<'_>, query: Option<&str>) -> Answer {
+    let host = host(query)?.ok_or_else(|| {
+        Problem::bad_request(
+            "The parameter host is missing, as in /admin/forget?host=0xF47F4AA7602F3857. Nothing changed.",
+        )
+    })?;
+    let forgotten = view.cell()?.admin().forget(host, view.deadline()).await?;
+    Ok(whole(JSON, format!("{{\"host\":\"{host}\",\"forgotten\":{forgotten}}}\n")))
+}
+
+/// Returns the plan for a forced recovery. With `confirms`, carries out the plan that the request
+/// names.
+pub(crate) async fn recovery(view: &View<'_>, query: Option<&str>, confirms: bool) -> Answer {
+    let [keep, confirmed] = match confirms {
+        true => parameters(query, ["keep", "plan"])?,
+        false => [only_parameter(query, "keep")?, None],
+    };
+    if confirms && confirmed.is_none() {
+        return Err(Problem::bad_request(
+            "The parameter plan is missing. GET /admin/recovery returns the plan and its ID. Nothing changed.",
+        ));
+    }
+    let keep = keep.iter().flat_map(|hosts| hosts.split(',')).map(relay::parse_host);
+    let keep: Vec<_> = keep.collect::<Result<_, _>>()?;
+    let admin = view.cell()?.admin();
+    let plan = match confirmed {
+        Some(confirmed) => admin.recover(&keep, confirmed).await,
+        None => admin.plan_recovery(&keep).await,
+    };
+    let plan = plan.map_err(|error| {
+        let (kind, next) = match error {
+            RecoveryError::Unsurveyed { .. } => {
+                (Kind::NotReady, "Nothing changed. Retry, or stop that host.")
+            }
+            RecoveryError::Rejected(_) => {
+                (Kind::NotInCell, "Nothing changed. Ask a peer of the running cell.")
+            }
+            RecoveryError::CannotKeep(_) => {
+                (Kind::BadRequest, "Nothing changed. Start it, or name another host.")
+            }
+            RecoveryError::PlanChanged => (Kind::Stale, "Nothing changed. Review the new plan."),
+            RecoveryError::Obstacle(_) => (Kind::LastCopies, "Nothing changed."),
+            RecoveryError::Incomplete(_) => (Kind::OutcomeUnknown, "A new plan shows what is left to do."),
+        };
+        Problem::new(kind, format!("{error}. {next}"))
+    })?;
+    let body = serde_json::to_vec(&plan).map_err(|why| Problem::new(Kind::Internal, why.to_string()))?;
+    Ok(whole(JSON, body))
+}
+
+/// The parameter `host`, if there is one.
+fn host(query: Option<&str>) -> Answer<Option<HostId>> {
+    only_parameter(query, "host")?.map(relay::parse_host).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_is_named_by_its_id_in_any_spelling() {
+        for query in ["host=0xF", "&host=15", "host=%23f", "host=0xF&host=0x1"] {
+            assert_eq!(host(Some(query)).unwrap(), Some(HostId(15)), "{query}");
+        }
+        for query in [None, Some("")] {
+            assert_eq!(host(query).unwrap(), None, "{query:?}");
+        }
+        for query in ["host", "host=", "host=me", "host=%zz", "hosts=1", "x=1&host=15"] {
+            assert!(host(Some(query)).is_err(), "{query}");
+        }
+    }
+}

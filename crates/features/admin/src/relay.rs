@@ -1,0 +1,203 @@
+//! `?host=`: requests about one peer, which any peer answers for it.
+//!
+//! The peer that a client asks checks the client's rights, and hides what the client may not see.
+//! It then runs the request itself, or passes it on as JSON.
+
+use crate::{drives, monitor};
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use skein_cell::{CallError, Service};
+use skein_model::HostId;
+use skein_model::access::{Action, Principal};
+use skein_server::http::headers::clip;
+use skein_server::http::params::text;
+use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::{State, View};
+use std::sync::Weak;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long a request that only looks waits for one peer.
+const LOOK_WITHIN: Duration = Duration::from_secs(2);
+/// How long a request for all peers waits for the slowest.
+const ALL_WITHIN: Duration = Duration::from_secs(1);
+
+/// What one peer is asked.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum PeerRequest {
+    Stats { categories: Vec<String> },
+    Series { of_day: bool, names: Vec<String> },
+    Log { after: u64, with_audit: bool },
+    Jobs,
+    Drives,
+    ChangeDrives(Value),
+    Drain(bool),
+}
+
+impl PeerRequest {
+    fn changes(&self) -> bool {
+        matches!(self, PeerRequest::ChangeDrives(_) | PeerRequest::Drain(_))
+    }
+
+    async fn run(self, view: &View<'_>) -> Answer<Value> {
+        Ok(match self {
+            PeerRequest::Stats { categories } => {
+                json!(monitor::stats::collect(view, &view.cell()?, &categories))
+            }
+            PeerRequest::Series { of_day, names } => {
+                json!(monitor::series::collect(view.shared()?, of_day, &names))
+            }
+            PeerRequest::Log { after, with_audit } => {
+                json!(view.server_config().log.lines(after, with_audit))
+            }
+            PeerRequest::Jobs => json!(view.cell()?.monitor().jobs()),
+            PeerRequest::Drives => json!(view.cell()?.admin().drives().await),
+            PeerRequest::ChangeDrives(change) => json!(drives::change(view, &change).await?),
+            PeerRequest::Drain(on) => {
+                view.cell()?.admin().drain(on);
+                Value::Null
+            }
+        })
+    }
+}
+
+/// A request on its way to another peer.
+#[derive(Serialize, Deserialize)]
+struct Relayed {
+    request: PeerRequest,
+    user: String,
+    from: HostId,
+    /// The version of the users and rights that allowed the request.
+    access: u64,
+}
+
+/// A problem on its way back.
+#[derive(Serialize, Deserialize)]
+struct RelayedProblem {
+    kind: String,
+    detail: String,
+    /// The member `errors`, as JSON.
+    errors: Option<String>,
+}
+
+/// The host that a parameter names, or this one without the parameter.
+pub(crate) fn host_or_own(view: &View<'_>, raw: Option<&str>) -> Answer<HostId> {
+    let Some(host) = raw.map(parse_host).transpose()?.filter(|host| *host != view.host()) else {
+        return Ok(view.host());
+    };
+    if view.cell()?.monitor().peers().iter().any(|peer| peer.host == host) {
+        return Ok(host);
+    }
+    Err(Problem::bad_request(format!(
+        "The cell has no peer {host}; /admin/status lists them. Nothing changed."
+    )))
+}
+
+/// The value of the parameter `host`.
+pub(crate) fn parse_host(raw: &str) -> Answer<HostId> {
+    let text = text("host", raw)?;
+    text.parse().map_err(|why| {
+        Problem::bad_request(format!("Bad host ID: {} ({why}). Nothing changed.", clip(&text)))
+    })
+}
+
+/// Asks a peer, which may be this one.
+pub(crate) async fn ask<T: DeserializeOwned>(
+    view: &View<'_>,
+    host: HostId,
+    request: PeerRequest,
+) -> Answer<T> {
+    let deadline = if request.changes() { view.deadline() } else { Instant::now() + LOOK_WITHIN };
+    ask_until(view, host, request, deadline).await
+}
+
+/// Asks all peers. Returns the answers, and the peers that gave none.
+pub(crate) async fn ask_all<T: DeserializeOwned>(
+    view: &View<'_>,
+    request: &PeerRequest,
+) -> Answer<(Vec<T>, Vec<HostId>)> {
+    let deadline = Instant::now() + ALL_WITHIN;
+    let hosts: Vec<HostId> = view.cell()?.monitor().peers().iter().map(|peer| peer.host).collect();
+    let asked = hosts.iter().map(|host| ask_until::<T>(view, *host, request.clone(), deadline));
+    let answers = futures_util::future::join_all(asked).await;
+    let missing =
+        hosts.iter().zip(&answers).filter(|(_, answer)| answer.is_err()).map(|(host, _)| *host).collect();
+    Ok((answers.into_iter().flatten().collect(), missing))
+}
+
+async fn ask_until<T: DeserializeOwned>(
+    view: &View<'_>,
+    host: HostId,
+    request: PeerRequest,
+    deadline: Instant,
+) -> Answer<T> {
+    let unreadable = |why: serde_json::Error| {
+        let detail =
+            format!("The answer of {host} has an unknown form: {why}. Give all peers the same release.");
+        Problem::new(Kind::Internal, detail)
+    };
+    if host == view.host() {
+        return serde_json::from_value(request.run(view).await?).map_err(unreadable);
+    }
+    // Read before the check, so that the version is never newer than the rights that were checked.
+    let access = view.catalog().access.version();
+    if request.changes() {
+        view.check(&Action::Operate)?;
+    }
+    let relayed = Relayed { request, user: view.user().name().to_owned(), from: view.host(), access };
+    let answer = ask_server(view, host, json!(relayed).to_string().into(), deadline).await?;
+    let answer: Result<T, RelayedProblem> = serde_json::from_slice(&answer).map_err(unreadable)?;
+    answer.map_err(|RelayedProblem { kind, detail, errors }| {
+        let kind = Kind::ALL.into_iter().find(|it| it.name() == kind).unwrap_or(Kind::Internal);
+        let mut problem = Problem::new(kind, detail);
+        problem.members.extend(errors.map(|errors| ("errors", errors.into())));
+        problem
+    })
+}
+
+/// Answers a request that another peer has passed on.
+pub(crate) async fn answer(state: Weak<State>, body: Bytes) -> Bytes {
+    let answer = run_relayed(&state, &body).await.map_err(|problem| RelayedProblem {
+        kind: problem.kind.name().to_owned(),
+        errors: drives::errors(&problem).map(|errors| String::from_utf8_lossy(&errors).into_owned()),
+        detail: problem.detail,
+    });
+    json!(answer).to_string().into()
+}
+
+async fn run_relayed(state: &Weak<State>, body: &[u8]) -> Answer<Value> {
+    let state = state.upgrade().ok_or_else(|| Problem::new(Kind::ShuttingDown, "That peer is stopping."))?;
+    let Relayed { request, user, from, access } = serde_json::from_slice(body).map_err(|why| {
+        Problem::bad_request(format!(
+            "That peer does not know the request: {why}. Give all peers the same release."
+        ))
+    })?;
+    let principal = Principal::internal(&user);
+    let view = state.internal_view(&principal);
+    if access < view.catalog().access.version() {
+        let detail =
+            "The rights were checked by an older access list than that peer has. Nothing changed. Try again.";
+        return Err(Problem::new(Kind::AccessChanged, detail));
+    }
+    if request.changes() {
+        tracing::info!(target: "audit", user, via = %from, ?request, "a change of this peer");
+    }
+    request.run(&view).await
+}
+
+/// Sends a request to the server of another peer.
+async fn ask_server(view: &View<'_>, host: HostId, body: Bytes, deadline: Instant) -> Answer<Bytes> {
+    let cell = view.cell()?;
+    let answer = tokio::time::timeout_at(deadline, cell.ask(Service::Relay, host, body, deadline)).await;
+    let unknown = "If the request was for a change, the peer may have made it.";
+    let detail = match answer {
+        Ok(Ok(answer)) => return Ok(answer),
+        Ok(Err(error @ CallError::NotSent { .. })) => format!("{error}. Nothing changed."),
+        Ok(Err(error @ CallError::NoAnswer { .. })) => format!("{error}. {unknown}"),
+        Ok(Err(CallError::Failed(why))) => format!("{host} cannot answer: {why}."),
+        Err(_) => format!("{host} did not respond in time. {unknown}"),
+    };
+    Err(Problem::new(Kind::PeerUnreachable, format!("The peer {detail} /admin/status shows its health.")))
+}

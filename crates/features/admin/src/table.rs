@@ -1,0 +1,206 @@
+//! `/admin/tables/{table}`: creates, changes, empties, drops, restores and purges one table.
+
+use crate::schema::changing_schema;
+use http::{Response, StatusCode};
+use skein_api::tables::TableEventBody;
+use skein_cell::{Admin, DroppedTable, TableError, TablePut, TableSpec};
+use skein_model::{TableId, TableSettings, TxClock};
+use skein_server::View;
+use skein_server::handlers::table_names;
+use skein_server::http::body::Body;
+use skein_server::http::conditions::refuse_conditions_of_rows;
+use skein_server::http::headers::{RequestHeaders, clip};
+use skein_server::http::params::{Place, decoded, flag, only_parameter, text};
+use skein_server::http::problem::{Answer, Kind, Problem, json_answer};
+use skein_server::http::reply::{JSON, whole};
+use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
+use std::collections::BTreeMap;
+
+/// Longest body, in bytes.
+const BODY_BYTES_MAX: usize = 64 << 10;
+
+/// A member of the body. Indexes have names, as in `"index": {"city": "/address/city"}`.
+#[derive(serde::Deserialize)]
+#[serde(untagged, expecting = "a setting is a string, null, or an object of these")]
+enum Setting {
+    One(Option<String>),
+    Named(BTreeMap<String, Option<String>>),
+}
+
+/// Parses the body of a PUT. An empty one wishes nothing.
+fn spec(body: &[u8]) -> Answer<TableSpec> {
+    if body.is_empty() {
+        return Ok(TableSpec::default());
+    }
+    let given: BTreeMap<String, Setting> = serde_json::from_slice(body).map_err(|why| {
+        Problem::bad_request(format!(
+            "The body is not like {{\"retain\":\"7d\"}}: {why}. It may also be empty. Nothing changed."
+        ))
+    })?;
+    let mut settings = TableSettings::new();
+    for (field, setting) in given {
+        match setting {
+            Setting::One(value) => _ = settings.insert(field, value),
+            Setting::Named(values) => {
+                settings.extend(values.into_iter().map(|(name, value)| (format!("{field} {name}"), value)));
+            }
+        }
+    }
+    let id = |text: String| {
+        text.parse::<TableId>().map_err(|why| {
+            Problem::bad_request(format!("Bad table ID: {} ({why}). Nothing changed.", clip(&text)))
+        })
+    };
+    let id = settings.remove("id").flatten().map(id).transpose()?;
+    let name = settings.remove("name").flatten();
+    Ok(TableSpec { id, name, settings, exists: None })
+}
+
+/// Creates the table, or changes its settings if the schema has one of this name. With
+/// `must_exist`, which a PATCH asks for, it creates none.
+pub(crate) async fn put(
+    view: &View<'_>,
+    must_exist: bool,
+    table: &str,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer {
+    refuse_conditions_of_rows(headers)?;
+    let name = name(table)?;
+    let limit = BodyLimit { what: "The body", bytes_max: BODY_BYTES_MAX };
+    let spec = spec(&read_body(view.config(), body, limit, headers.expects_continue).await?)?;
+    let exists = match (&headers.if_match[..], &headers.if_none_match[..]) {
+        ([], []) => must_exist.then_some(true),
+        ([any], []) if *any == "*" => Some(true),
+        ([], [any]) if *any == "*" => Some(false),
+        _ => {
+            let what =
+                "A table has no version: only If-Match: * and If-None-Match: * work here. Nothing changed.";
+            return Err(Problem::bad_request(what));
+        }
+    };
+    let shown = spec.name.clone().unwrap_or_else(|| name.clone());
+    let TablePut { id, created } = changing_schema(
+        view,
+        view.cell()?.admin().put_table(&name, &TableSpec { exists, ..spec }, view.deadline()),
+    )
+    .await??;
+    let text = serde_json::json!({ "id": id.to_string(), "name": shown, "created": created });
+    let mut response: Response<Body> = whole(JSON, format!("{text}\n"));
+    if created {
+        *response.status_mut() = StatusCode::CREATED;
+    }
+    Ok(response)
+}
+
+fn name(segment: &str) -> Answer<String> {
+    Ok(String::from_utf8_lossy(&decoded("the path", segment, Place::Path)?).into_owned())
+}
+
+/// Drops the table and, with the parameter `now`, purges it.
+pub(crate) async fn drop(view: &View<'_>, table: &str, query: Option<&str>) -> Answer {
+    let now = flag("now", only_parameter(query, "now")?)?;
+    let dropped = match table_names::newest_id(view, table).await {
+        Ok(id) => for_deleting(view, id)?.drop_table(id, view.deadline()).await?,
+        // The request may repeat one that was interrupted.
+        Err(unknown) if unknown.kind == Kind::TableNotFound => {
+            find_dropped(view, table).await.or(Err(unknown))?
+        }
+        Err(problem) => return Err(problem),
+    };
+    if now {
+        return purged(view, &dropped).await;
+    }
+    let restorable_until = dropped.kept.readable_until(dropped.time).map(|time| time.0);
+    json_answer(&TableEventBody {
+        restorable_until,
+        ..event(dropped.id, dropped.name.as_deref(), dropped.time)
+    })
+}
+
+/// Deletes all rows at one time and, with the parameter `now`, their history.
+pub(crate) async fn empty(view: &View<'_>, table: &str, query: Option<&str>) -> Answer {
+    let now = flag("now", only_parameter(query, "now")?)?;
+    let id = table_names::newest_id(view, table).await?;
+    let time = for_deleting(view, id)?.empty_table(id, now, view.deadline()).await?;
+    json_answer(&event(id, view.schema().name_of(id), time))
+}
+
+/// Returns a dropped table to use. The parameter `as` gives it another name.
+pub(crate) async fn restore(view: &View<'_>, table: &str, query: Option<&str>) -> Answer {
+    let name = only_parameter(query, "as")?.map(|name| text("as", name)).transpose()?;
+    let dropped = find_dropped(view, table).await?;
+    match changing_schema(
+        view,
+        view.cell()?.admin().restore_table(&dropped, name.as_deref(), view.deadline()),
+    )
+    .await?
+    {
+        Err(error @ TableError::Exists { .. }) => Err(Problem::new(
+            Kind::TableExists,
+            format!("{error}. Nothing changed. Choose another name with --as NAME, or ?as=NAME."),
+        )),
+        time => json_answer(&event(dropped.id, view.schema().name_of(dropped.id), time?)),
+    }
+}
+
+/// Deletes the rows of a dropped table for good.
+pub(crate) async fn purge(view: &View<'_>, table: &str) -> Answer {
+    purged(view, &find_dropped(view, table).await?).await
+}
+
+async fn purged(view: &View<'_>, table: &DroppedTable) -> Answer {
+    json_answer(&event(
+        table.id,
+        table.name.as_deref(),
+        for_deleting(view, table.id)?.purge_table(table, view.deadline()).await?,
+    ))
+}
+
+fn event(id: TableId, name: Option<&str>, time: TxClock) -> TableEventBody {
+    TableEventBody { id: id.to_string(), name: name.map(str::to_owned), time: time.0, restorable_until: None }
+}
+
+/// The dropped table with this former name, or with this ID.
+async fn find_dropped(view: &View<'_>, segment: &str) -> Answer<DroppedTable> {
+    let name = name(segment)?;
+    let mut found = view.cell()?.admin().dropped_tables(view.deadline()).await?;
+    found.retain(|table| table.name.as_ref() == Some(&name) || name.parse() == Ok(table.id));
+    let name = clip(&name);
+    if 1 < found.len() {
+        let ids = found.iter().map(|table| table.id.to_string()).collect::<Vec<_>>().join(", ");
+        return Err(Problem::bad_request(format!(
+            "Several dropped tables were called {name}: {ids}, the latest last. Name one by its ID."
+        )));
+    }
+    found.pop().ok_or_else(|| {
+        Problem::new(
+            Kind::TableNotFound,
+            format!("There is no dropped table {name}. `skein table list` shows the dropped tables."),
+        )
+    })
+}
+
+/// The handle for a command that deletes all rows of a table, if that accepts writes.
+fn for_deleting(view: &View<'_>, table: TableId) -> Answer<Admin> {
+    let admin = view.cell()?.admin();
+    view.check_writable(table).map(|()| admin)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_body_has_an_id_a_name_and_settings_or_nothing() {
+        assert_eq!(spec(b"").unwrap(), TableSpec::default());
+        assert_eq!(spec(b"{}").unwrap(), TableSpec::default());
+        let all = spec(b"{\"id\":\"0x77\",\"name\":\"b\",\"retain\":null}").unwrap();
+        assert_eq!((all.id, all.name.as_deref()), (Some(TableId(0x77)), Some("b")));
+        assert_eq!(all.settings, TableSettings::from([("retain".to_owned(), None)]));
+        for bad in ["[]", "{\"id\":7}", "{\"id\":\"seven\"}", "{"] {
+            let problem = spec(bad.as_bytes()).unwrap_err();
+            assert!(problem.detail.contains("Nothing changed"), "{}", problem.detail);
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! `GET /flock`: the leaders of the catalog and of all cohorts, for clients that send each request
+//! to the right peer.
+
+use http::StatusCode;
+use http::header::{CACHE_CONTROL, ETAG, HeaderValue};
+use serde::{Deserialize, Serialize};
+use skein_api::status::{CatalogStatus, CellStatus};
+use skein_model::access::{Principal, TableRef};
+use skein_model::{CellId, HostId, Schema, TableId, TxClock};
+use skein_server::View;
+use skein_server::http::conditions::Conditions;
+use skein_server::http::headers::RequestHeaders;
+use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::reply::{empty, whole};
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long this peer waits for the leaders of other cohorts. A late answer is replaced by the last
+/// known state.
+const PATIENCE: Duration = Duration::from_millis(500);
+/// How old the leaders' answers may be. Many clients ask, and leaders seldom change.
+const AGE_MAX: Duration = Duration::from_millis(500);
+
+/// Where the cell's rows and catalog are, as far as one peer knows.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct TopologyBody {
+    /// The cell.
+    pub cell: CellId,
+    /// Version of the atlas, or 0 without one.
+    pub atlas_version: u64,
+    /// The group that keeps the catalog.
+    pub catalog: CatalogStatus,
+    /// The cohorts in the order of the atlas. The hash of a row modulo their number gives its
+    /// cohort.
+    pub cohorts: Vec<Led>,
+    /// Where the peers serve HTTP. Peers that have not announced an address are left out.
+    pub peers: Vec<Reach>,
+    /// IDs of the tables by name, if the user has a right to them. The hash of a row uses the
+    /// table's ID.
+    pub tables: BTreeMap<String, TableId>,
+}
+
+/// One cohort.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Led {
+    /// Its position in the atlas.
+    pub index: usize,
+    /// Its leader, if known.
+    pub leader: Option<HostId>,
+    /// Raft's term, or 0 if not known.
+    pub term: u64,
+    /// The hosts that hold its rows.
+    pub hosts: BTreeSet<HostId>,
+}
+
+/// One peer.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Reach {
+    /// Its host ID.
+    pub host: HostId,
+    /// Where it serves HTTP.
+    pub http_addr: String,
+}
+
+impl TopologyBody {
+    fn new(status: CellStatus, schema: &Schema, user: &Principal) -> TopologyBody {
+        let cohorts = status.cohorts.into_iter().map(|cohort| Led {
+            index: cohort.index,
+            leader: cohort.leader,
+            term: cohort.term,
+            hosts: cohort.origin,
+        });
+        let peers = status
+            .peers
+            .into_iter()
+            .filter_map(|peer| Some(Reach { host: peer.host, http_addr: peer.http_addr? }));
+        TopologyBody {
+            cell: status.cell,
+            atlas_version: status.atlas_version,
+            catalog: status.catalog,
+            cohorts: cohorts.collect(),
+            peers: peers.collect(),
+            tables: schema
+                .tables()
+                .filter(|(_, table)| user.knows(TableRef::Table(table.id)))
+                .map(|(name, table)| (name.to_owned(), table.id))
+                .collect(),
+        }
+    }
+
+    /// A hash of everything but the catalog's commit index and version, which change with every
+    /// commit.
+    fn digest(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        let members = self.catalog.members.iter().map(|m| (&m.host, m.votes, &m.peer_addr, &m.http_addr));
+        (&self.cell, self.atlas_version, self.catalog.term, &self.catalog.leader).hash(&mut hasher);
+        members.collect::<Vec<_>>().hash(&mut hasher);
+        (&self.cohorts, &self.peers, &self.tables).hash(&mut hasher);
+        hasher.finish()
+    }
+}
+
+/// Answers `GET /flock`.
+pub(crate) async fn topology(view: &View<'_>, headers: &RequestHeaders<'_>) -> Answer {
+    let conditions = Conditions::parse(headers)?;
+    let status = view.cell()?.monitor().status_lately(Instant::now() + PATIENCE, AGE_MAX).await;
+    let body = TopologyBody::new(status, &view.schema(), view.user());
+    let digest = body.digest();
+    let known = conditions.if_none_match.is_some_and(|tags| tags.contain(TxClock(digest)));
+    let mut response = if known {
+        empty(StatusCode::NOT_MODIFIED)
+    } else {
+        // Strings, numbers and lists of them always have a JSON form.
+        let bytes = serde_json::to_vec(&body)
+            .map_err(|error| Problem::new(Kind::Internal, format!("write the flock: {error}")))?;
+        whole("application/json", bytes)
+    };
+    // The tag is weak, because two answers with the same tag may differ in the commit index.
+    if let Ok(tag) = HeaderValue::try_from(format!("W/\"0x{digest:X}\"")) {
+        response.headers_mut().insert(ETAG, tag);
+    }
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+    Ok(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skein_api::status::CatalogMember;
+
+    fn body() -> TopologyBody {
+        let member = CatalogMember {
+            host: HostId(1),
+            votes: Some(true),
+            peer_addr: None,
+            http_addr: Some("a:1".into()),
+        };
+        TopologyBody {
+            cell: CellId(12),
+            atlas_version: 3,
+            catalog: CatalogStatus {
+                voters_changing: false,
+                version: 9,
+                schema_version: 1,
+                term: 2,
+                commit_index: Some(9),
+                leader: Some(HostId(1)),
+                members: vec![member],
+            },
+            cohorts: vec![Led { index: 0, leader: None, term: 4, hosts: BTreeSet::from([HostId(1)]) }],
+            peers: vec![Reach { host: HostId(1), http_addr: "a:1".into() }],
+            tables: BTreeMap::new(),
+        }
+    }
+
+    #[test]
+    fn the_tag_changes_with_leaders_members_and_addresses_and_not_with_every_commit() {
+        let tag = body().digest();
+        let mut later = body();
+        later.catalog.commit_index = Some(10);
+        later.catalog.version = 10;
+        assert_eq!(later.digest(), tag);
+        let changes: [fn(&mut TopologyBody); 7] = [
+            |b| b.atlas_version += 1,
+            |b| b.catalog.term += 1,
+            |b| b.catalog.leader = None,
+            |b| b.catalog.members.clear(),
+            |b| b.cohorts[0].leader = Some(HostId(1)),
+            |b| b.peers[0].http_addr = "b:1".into(),
+            |b| b.tables = BTreeMap::from([("fruit".into(), TableId(7))]),
+        ];
+        for change in changes {
+            let mut changed = body();
+            change(&mut changed);
+            assert_ne!(changed.digest(), tag, "{changed:?}");
+        }
+    }
+}

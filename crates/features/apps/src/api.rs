@@ -1,0 +1,187 @@
+//! `/APP@HANDLER`, `/admin/apps` and `/admin/work`.
+
+mod admin;
+mod calls;
+mod permissions;
+mod problems;
+mod work;
+
+use crate::machine::Machine;
+use crate::runtime::Apps;
+use admin::Operation;
+use skein_cell::Cell;
+use skein_model::access::Action::{Access, Observe};
+use skein_server::Extensions;
+use skein_server::http::problem::Answer;
+use skein_server::route::Verb::{Delete, Post, Put};
+use skein_server::route::{
+    ADMIN, DATA, FROM_PAGE, IF_ABSENT, IF_MATCH, Needs, PREFER, Parameter, READ, READ_TXCLOCK, Request,
+    Route, SINCE, TRANSACTION_ID, app_and_handler,
+};
+
+const ANY: &str = "*/*";
+const CALLED: &[(u16, &str)] =
+    &[(200, "Done."), (202, "Durable, and not over yet."), (204, "Done, without a reply.")];
+const SEE: Needs = Needs::OneOf(&[Observe]);
+/// An app acts as a user, and its code, log and events may show any of that user's rows.
+const ACCESS: Needs = Needs::OneOf(&[Access]);
+/// The permission names the app, so the handler checks it.
+const OF_APP: Needs = Needs::User;
+
+const APP: Parameter = Parameter::path("app", "The app's name.");
+const HANDLER: Parameter =
+    Parameter::path("handler", "The name of a handler, or of an event that handlers are on.");
+const KEY: Parameter = Parameter::path("key", "The row's key, percent-encoded once; a slash is %2F.");
+const DELAY: Parameter = Parameter::query("in", "Run it after this time, such as 10m.");
+const DUE: Parameter = Parameter::query("at", "Run it at this time.");
+const RUN: Parameter = Parameter::query("run", "The ID of the run, from the header Location.");
+const RUN_WAIT: Parameter = Parameter::query("wait", "How many seconds to wait for the end of the run.");
+const CALL: Parameter = Parameter::header("Call", "The attempt that the body reports on.");
+const LOG_AFTER: Parameter = Parameter::query("after", "Only lines after this time.");
+const TO_VERSION: Parameter = Parameter::query("to", "The version. Without it, the previous one.");
+const DEAD_ID: Parameter = Parameter::query("id", "Only this event.");
+const TRIGGER: Parameter = Parameter::query("handler", "The handler.").required();
+const TRIGGER_TABLE: Parameter = Parameter::query("table", "The table, if the handler is on several.");
+
+/// This crate's rows of the route table.
+pub fn routes() -> Vec<Route> {
+    vec![
+        Route::new(DATA, READ, &["/{app}@{handler}", "/{app}@{handler}/{key}"], OF_APP, |r| {
+            Box::pin(call(r))
+        })
+        .summary("Run a handler that only reads. The parameters are its data.")
+        .parameters(&[APP, HANDLER, KEY, READ_TXCLOCK])
+        .responses(CALLED)
+        .returns(ANY, "Value")
+        .label("call")
+        .takes_timestamps(),
+        Route::new(DATA, &[Post], &["/{app}@{handler}", "/{app}@{handler}/{key}"], OF_APP, |r| {
+            Box::pin(call(r))
+        })
+        .summary("Run a handler, or send an event.")
+        .parameters(&[APP, HANDLER, KEY, TRANSACTION_ID, PREFER, DELAY, DUE])
+        .body(ANY, "Value")
+        .responses(CALLED)
+        .returns(ANY, "Value")
+        .label("call")
+        .takes_timestamps(),
+        Route::new(DATA, READ, &["/{app}@"], OF_APP, |r| Box::pin(run(r)))
+            .summary("The replies of a run, or the status of the app.")
+            .parameters(&[APP, RUN, RUN_WAIT])
+            .responses(CALLED)
+            .returns(ANY, "Value")
+            .label("run")
+            .may_wait(),
+        Route::new(DATA, &[Delete], &["/{app}@"], OF_APP, |r| Box::pin(run(r)))
+            .summary("Drop the remaining events of a run.")
+            .parameters(&[APP, RUN])
+            .responses(CALLED)
+            .returns(ANY, "Value")
+            .label("run")
+            .may_wait(),
+        Route::new(ADMIN, &[Post], &["/admin/work/{app}"], OF_APP, |r| {
+            Box::pin(work::work(r.view, r.name, r.query, r.headers, r.body))
+        })
+        .summary("For external workers: report on a call, and take the next one.")
+        .parameters(&[APP, CALL])
+        .body(ANY, "Value")
+        .responses(&[(200, "Done."), (204, "No call has come.")])
+        .returns(ANY, "Value")
+        .may_wait(),
+        Route::new(ADMIN, READ, &["/admin/apps"], SEE, |r| Box::pin(admin::answer(Operation::List, r)))
+            .summary("The apps.")
+            .refreshes_catalog(),
+        Route::new(ADMIN, READ, &["/admin/apps/{app}"], SEE, |r| {
+            Box::pin(admin::answer(Operation::Document, r))
+        })
+        .summary("The manifest and the versions of an app.")
+        .parameters(&[APP])
+        .refreshes_catalog(),
+        Route::new(ADMIN, &[Put], &["/admin/apps/{app}"], OF_APP, |r| {
+            Box::pin(admin::answer(Operation::Document, r))
+        })
+        .summary("Upload JavaScript, WebAssembly or a manifest.")
+        .parameters(&[APP, IF_MATCH, IF_ABSENT])
+        .body(ANY, "Value")
+        .refreshes_catalog(),
+        Route::new(ADMIN, &[Delete], &["/admin/apps/{app}"], ACCESS, |r| {
+            Box::pin(admin::answer(Operation::Document, r))
+        })
+        .summary("Remove an app, and drop its events.")
+        .parameters(&[APP])
+        .refreshes_catalog(),
+        Route::new(ADMIN, READ, &["/admin/apps/{app}/code"], ACCESS, |r| {
+            Box::pin(admin::answer(Operation::Code, r))
+        })
+        .summary("The code of an app.")
+        .parameters(&[APP])
+        .returns("application/octet-stream", "Value")
+        .label("apps")
+        .shows_values()
+        .refreshes_catalog(),
+        Route::new(ADMIN, READ, &["/admin/apps/{app}/status"], SEE, |r| {
+            Box::pin(admin::answer(Operation::Status, r))
+        })
+        .summary("The queues, rates and durations of an app's handlers.")
+        .parameters(&[APP])
+        .label("apps"),
+        Route::new(ADMIN, READ, &["/admin/apps/{app}/log"], ACCESS, |r| {
+            Box::pin(admin::answer(Operation::Log, r))
+        })
+        .summary("The latest lines of an app's log.")
+        .parameters(&[APP, LOG_AFTER])
+        .label("apps"),
+        Route::new(ADMIN, &[Post], &["/admin/apps/{app}/rollback"], ACCESS, |r| {
+            Box::pin(admin::answer(Operation::Rollback, r))
+        })
+        .summary("Put an earlier version in force again.")
+        .parameters(&[APP, TO_VERSION])
+        .label("apps"),
+        Route::new(ADMIN, READ, &["/admin/apps/{app}/dead"], ACCESS, |r| {
+            Box::pin(admin::answer(Operation::Dead, r))
+        })
+        .summary("The events that have failed for good.")
+        .parameters(&[APP])
+        .label("apps"),
+        Route::new(ADMIN, &[Post], &["/admin/apps/{app}/dead"], ACCESS, |r| {
+            Box::pin(admin::answer(Operation::Dead, r))
+        })
+        .summary("Retry dead events.")
+        .parameters(&[APP, DEAD_ID])
+        .label("apps"),
+        Route::new(ADMIN, &[Delete], &["/admin/apps/{app}/dead"], ACCESS, |r| {
+            Box::pin(admin::answer(Operation::Dead, r))
+        })
+        .summary("Drop dead events.")
+        .parameters(&[APP, DEAD_ID])
+        .label("apps"),
+        Route::new(ADMIN, &[Post], &["/admin/apps/{app}/replay"], ACCESS, |r| {
+            Box::pin(admin::answer(Operation::Replay, r))
+        })
+        .summary("Send the next old rows to a trigger.")
+        .parameters(&[APP, TRIGGER, TRIGGER_TABLE, SINCE, FROM_PAGE])
+        .label("apps")
+        .refreshes_catalog(),
+    ]
+}
+
+/// Starts the runtime of apps, and adds its routes to a server.
+///
+/// Built-in workers are this program with the argument `work`. An app gets more than one only while
+/// the memory limits of all workers stay below `worker_bytes`.
+pub fn install(cell: &Cell, server: &mut Extensions, worker_bytes: u64) {
+    let apps = Apps::start(cell.clone(), Box::new(Machine::new("/proc/self/exe".into(), worker_bytes)));
+    server.routes.extend(routes());
+    server.shared.insert(apps.clone());
+    server.on_stop.push(Box::new(move || apps.stop()));
+}
+
+async fn call(r: Request<'_>) -> Answer {
+    let (app, handler) = app_and_handler(r.name).unwrap_or_default();
+    calls::call(r.view, r.verb, (app, handler, r.key), r.query, r.headers, r.body).await
+}
+
+async fn run(r: Request<'_>) -> Answer {
+    let (app, _) = app_and_handler(r.name).unwrap_or_default();
+    calls::run(r.view, r.verb, app, r.query, r.headers).await
+}

@@ -1,0 +1,127 @@
+//! `/admin/apps`. `skein app` parses the answers with the same types.
+
+use super::permissions;
+use crate::{AppDocument, Upload, describe};
+use skein_api::apps::{AppInfo, Cleared, ReplayPage, VersionInfo};
+use skein_model::access::Action;
+use skein_model::apps::App;
+use skein_model::limits::VALUE_BYTES_MAX;
+use skein_server::View;
+use skein_server::http::headers::{RequestHeaders, clip};
+use skein_server::http::params::{Place, encode, key_bytes, parameters, text, time};
+use skein_server::http::problem::{Answer, Kind, Problem, json_answer};
+use skein_server::http::reply::{put_version_tag, whole};
+use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
+use skein_server::http::versions::version_wanted;
+use skein_server::route::{Request, Verb};
+
+fn app_info(app: &App) -> AppInfo<AppDocument> {
+    AppInfo {
+        name: app.name.clone(),
+        version: app.version.number,
+        handlers: describe(&app.version),
+        built_in: app.version.code.is_some(),
+        manifest: AppDocument::of(&app.version.manifest),
+        versions: app.versions().map(|it| VersionInfo { version: it.number, time: it.time.0 }).collect(),
+    }
+}
+
+fn shown(app: &App) -> Answer {
+    let mut response = json_answer(&app_info(app))?;
+    put_version_tag(&mut response, app.version.number);
+    Ok(response)
+}
+
+/// The resource that a request is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Operation {
+    List,
+    Document,
+    Code,
+    Status,
+    Log,
+    Rollback,
+    Dead,
+    Replay,
+}
+
+pub(super) async fn answer(route: Operation, request: Request<'_>) -> Answer {
+    let Request { view, verb, name, query, headers, body, .. } = request;
+    if !matches!(route, Operation::Log | Operation::Rollback | Operation::Dead | Operation::Replay) {
+        parameters(query, [])?;
+    }
+    let apps = match (route, verb) {
+        (Operation::List, _) => {
+            return json_answer(
+                &permissions::all_apps(view)?.iter().map(|it| app_info(it)).collect::<Vec<_>>(),
+            );
+        }
+        (Operation::Document, Verb::Put) => return put(view, name, headers, body).await,
+        (Operation::Document | Operation::Status, Verb::Get | Verb::Head) => {
+            permissions::apps(view, &Action::Observe)?
+        }
+        _ => permissions::apps(view, &Action::Access)?,
+    };
+    let app = apps.app(name, view.deadline()).await?;
+    match (route, verb) {
+        (Operation::Document, Verb::Delete) if !headers.if_match.is_empty() => {
+            Err(Problem::bad_request("A DELETE of an app takes no condition. Nothing changed."))
+        }
+        (Operation::Document, Verb::Delete) => permissions::remove_app(view, name).await.and(shown(&app)),
+        (Operation::Status, _) => json_answer(&apps.status(name).await?),
+        (Operation::Code, _) => match apps.code(&app).await? {
+            Some(code) => Ok(whole("application/octet-stream", code)),
+            None => Err(Problem::new(
+                Kind::NotFound,
+                format!("App {name} has external workers, and no code here."),
+            )),
+        },
+        (Operation::Log, _) => {
+            let [after] = parameters(query, ["after"])?;
+            json_answer(
+                &apps.log(name, after.map(|it| time("after", it)).transpose()?.unwrap_or_default().0).await?,
+            )
+        }
+        (Operation::Rollback, _) => {
+            let number = |to: &str| {
+                to.parse().map_err(|_| Problem::bad_request(format!("{:?} is no version.", clip(to))))
+            };
+            let [to] = parameters(query, ["to"])?;
+            shown(&*permissions::roll_app_back(view, name, to.map(number).transpose()?).await?)
+        }
+        (Operation::Dead, Verb::Post | Verb::Delete) => {
+            let [id] = parameters(query, ["id"])?;
+            json_answer(&Cleared { events: apps.clear_dead(&app, id, verb == Verb::Post).await? })
+        }
+        (Operation::Dead, _) => json_answer(&apps.dead(&app).await?),
+        (Operation::Replay, _) => {
+            let [handler, table, since, from] = parameters(query, ["handler", "table", "since", "from"])?;
+            let (handler, table) = (
+                text("handler", handler.unwrap_or_default())?,
+                table.map(|it| text("table", it)).transpose()?,
+            );
+            let since = since.map(|it| time("since", it)).transpose()?.unwrap_or_default();
+            let from = from
+                .map(|it| key_bytes("the parameter from", it, Place::Query))
+                .transpose()?
+                .unwrap_or_default();
+            let page = apps.replay(&app, (&handler, table.as_deref()), since, from).await?;
+            json_answer(&ReplayPage { rows: page.rows, next: page.next.map(|key| encode(&key).to_string()) })
+        }
+        _ => shown(&app),
+    }
+}
+
+async fn put(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer {
+    let known = permissions::apps_for_worker(view, name)?.app(name, view.deadline()).await;
+    let if_version = version_wanted(headers, "the app", known.map_or(0, |app| app.version.number))?;
+    let limit = BodyLimit { what: "The code of an app", bytes_max: VALUE_BYTES_MAX };
+    let bytes = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    // curl names no useful type, and no module begins with a brace.
+    let upload = if bytes.trim_ascii_start().starts_with(b"{") {
+        Upload::Manifest(bytes)
+    } else {
+        Upload::Code(bytes)
+    };
+    shown(&*permissions::put_app(view, name, upload, if_version).await?)
+}

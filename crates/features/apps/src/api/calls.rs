@@ -1,0 +1,226 @@
+//! Calls of handlers, events that clients send, and the replies of their runs.
+
+use super::permissions;
+use crate::{CallMode, CallRequest, Called, Due, RunId, parse_delay};
+use base64::Engine as _;
+use bytes::Bytes;
+use http::header::{CACHE_CONTROL, LOCATION};
+use http::{HeaderValue, StatusCode};
+use skein_model::access::Action;
+use skein_model::limits::VALUE_BYTES_MAX;
+use skein_model::{ContentType, Value};
+use skein_server::View;
+use skein_server::http::headers::{RequestHeaders, clip};
+use skein_server::http::params::{Place, key_bytes, pairs, parameters, text, time};
+use skein_server::http::problem::{Answer, Kind, Problem, json_answer};
+use skein_server::http::reply::{empty, whole};
+use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
+use skein_server::http::value::{checked_value, content_type, counted, put_value};
+use skein_server::route::Verb;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The longest wait for a run that a client may ask for, in seconds.
+const WAIT_SECONDS_MAX: u64 = 300;
+const NDJSON: &str = "application/x-ndjson";
+
+pub(super) async fn call(
+    view: &View<'_>,
+    verb: Verb,
+    (app, name, key): (&str, &str, &str),
+    query: Option<&str>,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer {
+    view.check(&Action::Call(app))?;
+    let has_condition =
+        headers.condition.or(headers.if_unmodified_since).is_some() || !headers.if_match.is_empty();
+    if has_condition || headers.after.is_some() || (verb == Verb::Post && headers.read.is_some()) {
+        return Err(Problem::bad_request(
+            "A call takes no conditions, and only a GET takes Read-TxClock. Let the handler check. Nothing changed.",
+        ));
+    }
+    let key = Some(key)
+        .filter(|key| !key.is_empty())
+        .map(|key| key_bytes("the path", key, Place::Path))
+        .transpose()?;
+    let (mode, data, id) = match verb {
+        Verb::Post => {
+            (mode_of(query, headers)?, data_of(view, headers, body).await?, headers.transaction_id()?)
+        }
+        _ => (CallMode::Read(headers.read_clock()?), parameters_as_data(query)?, None),
+    };
+    let (name, user, deadline) =
+        (text("the handler", name)?.into_owned(), view.user().name().to_owned(), view.deadline());
+    let wait = preferred_wait(headers)?;
+    let is_admin = view.user().check(&Action::Access).is_ok();
+    let request = CallRequest { app: app.to_owned(), name, key, data, user, is_admin, id, mode };
+    let run = match permissions::call_app(view, request, deadline).await? {
+        Called::Replied(replies) => return gathered(view, replies, headers),
+        Called::Queued => return Ok(empty(StatusCode::ACCEPTED)),
+        Called::Began(run) => run,
+    };
+    let is_queued = matches!(mode, CallMode::Queued { .. });
+    let Some(until) = wait.map(|wait| Instant::now() + wait).or((!is_queued).then_some(deadline)) else {
+        return Ok(accepted(app, run));
+    };
+    let is_result = |kind| {
+        matches!(
+            kind,
+            Kind::AppRefused | Kind::AppFailed | Kind::RunFailed | Kind::TooLarge | Kind::BadRequest
+        )
+    };
+    let problem = match permissions::replies(view, app, run, until).await {
+        Ok(Some(replies)) => return gathered(view, replies, headers),
+        Err(problem) if is_result(problem.kind) => problem,
+        // The request is durable, so no other error may say that it has failed.
+        _ if is_queued => return Ok(accepted(app, run)),
+        _ => Problem::new(
+            Kind::OutcomeUnknown,
+            format!("The run goes on. GET /{app}@?run={run}&wait=30 waits for its replies."),
+        ),
+    };
+    Err(problem.header(LOCATION, location(app, run)))
+}
+
+fn mode_of(query: Option<&str>, headers: &RequestHeaders<'_>) -> Answer<CallMode> {
+    let due = match parameters(query, ["in", "at"])? {
+        [None, None] => None,
+        [Some(delay), None] => {
+            Some(Due::After(parse_delay(&text("in", delay)?).map_err(Problem::bad_request)?))
+        }
+        [None, Some(at)] => Some(Due::At(time("at", at)?)),
+        _ => return Err(Problem::bad_request("Give one of the parameters in and at. Nothing changed.")),
+    };
+    Ok(match due.is_some() || headers.prefers("respond-async") {
+        true => CallMode::Queued { due, has_record: !headers.prefers("return=minimal") },
+        false => CallMode::Now,
+    })
+}
+
+/// The time in `Prefer: wait=5`.
+fn preferred_wait(headers: &RequestHeaders<'_>) -> Answer<Option<Duration>> {
+    let mut all = headers.prefer.iter().filter_map(|it| it.to_str().ok()).flat_map(|it| it.split(','));
+    all.find_map(|it| it.trim().strip_prefix("wait=")).map(wait_of).transpose()
+}
+
+fn wait_of(seconds: &str) -> Answer<Duration> {
+    let wait = seconds.parse().ok().filter(|seconds| *seconds <= WAIT_SECONDS_MAX).map(Duration::from_secs);
+    wait.ok_or_else(|| {
+        Problem::bad_request(format!("wait is 0 to {WAIT_SECONDS_MAX} seconds, not {:?}.", clip(seconds)))
+    })
+}
+
+async fn data_of(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer<Value> {
+    // The row of an event has more than its data.
+    let limit = BodyLimit { what: "The data of a call", bytes_max: VALUE_BYTES_MAX - (64 << 10) };
+    let content_type = content_type(headers.content_type)?;
+    let bytes = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    let is_absent = bytes.is_empty() && content_type == ContentType::Json;
+    checked_value(content_type, if is_absent { Bytes::from_static(b"null") } else { bytes })
+}
+
+/// The parameters of a URL as an object of texts.
+fn parameters_as_data(query: Option<&str>) -> Answer<Value> {
+    let decoded = pairs(query)
+        .filter(|(name, _)| !name.is_empty())
+        .map(|(name, value)| Ok((text("a name", name)?, text(name, value)?)));
+    let bytes = serde_json::to_vec(&decoded.collect::<Answer<BTreeMap<_, _>>>()?).unwrap_or_default().into();
+    Ok(Value { content_type: ContentType::Json, bytes })
+}
+
+fn location(app: &str, run: RunId) -> HeaderValue {
+    // The name has come in a path, and belongs to an app.
+    HeaderValue::try_from(format!("/{app}@?run={run}")).unwrap_or(HeaderValue::from_static("/"))
+}
+
+fn accepted(app: &str, run: RunId) -> http::Response<skein_server::http::body::Body> {
+    let mut response = empty(StatusCode::ACCEPTED);
+    response.headers_mut().insert(LOCATION, location(app, run));
+    response
+}
+
+/// No reply is 204, and one is itself. Several are one body if they are bytes of one type, and
+/// otherwise a JSON array. A client that accepts NDJSON always gets one line for each.
+fn gathered(view: &View<'_>, mut replies: Vec<Value>, headers: &RequestHeaders<'_>) -> Answer {
+    let as_json = |reply: &Value| match &reply.content_type {
+        ContentType::Json => reply.bytes.to_vec(),
+        ContentType::Other(name) | ContentType::Large(name) => {
+            let base64 = base64::engine::general_purpose::STANDARD.encode(&reply.bytes);
+            serde_json::json!({ "base64": base64, "contentType": name }).to_string().into_bytes()
+        }
+    };
+    let wants_lines = headers.accept.iter().any(|it| it.to_str().is_ok_and(|it| it.contains(NDJSON)));
+    let value = match &replies[..] {
+        _ if wants_lines => {
+            // In JSON a line break is only white space.
+            let line = |reply| {
+                as_json(reply)
+                    .into_iter()
+                    .map(|it| if b"\r\n".contains(&it) { b' ' } else { it })
+                    .chain([b'\n'])
+            };
+            Value {
+                content_type: ContentType::Other(NDJSON.into()),
+                bytes: replies.iter().flat_map(line).collect(),
+            }
+        }
+        [] => return Ok(empty(StatusCode::NO_CONTENT)),
+        [_] => replies.remove(0),
+        [first, ..]
+            if first.content_type != ContentType::Json
+                && replies.iter().all(|it| it.content_type == first.content_type) =>
+        {
+            let bytes = replies.iter().map(|it| &it.bytes[..]).collect::<Vec<_>>().concat().into();
+            Value { content_type: first.content_type.clone(), bytes }
+        }
+        _ => {
+            let items = replies.iter().map(as_json).collect::<Vec<_>>().join(&b',');
+            Value { content_type: ContentType::Json, bytes: [&b"["[..], &items, b"]"].concat().into() }
+        }
+    };
+    let mut response = whole("", "");
+    // The call has taken effect, so a lack of memory must not refuse it any more.
+    put_value(&mut response, counted(view.config().memory, value.clone()).unwrap_or(value));
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    Ok(response)
+}
+
+/// `/APP@`: a run, or the status of the app.
+pub(super) async fn run(
+    view: &View<'_>,
+    verb: Verb,
+    app: &str,
+    query: Option<&str>,
+    headers: &RequestHeaders<'_>,
+) -> Answer {
+    let [run, wait] = parameters(query, ["run", "wait"])?;
+    if run.is_none() && verb != Verb::Delete {
+        return json_answer(&permissions::apps(view, &Action::Observe)?.status(app).await?);
+    }
+    let run = run.and_then(RunId::parse);
+    let run = run.ok_or_else(|| {
+        Problem::bad_request("The parameter run needs the 32 digits from the header Location.")
+    })?;
+    if verb == Verb::Delete {
+        return match permissions::apps(view, &Action::Call(app))?
+            .cancel(app, run, permissions::owner_of_runs(view))
+            .await?
+        {
+            true => Ok(empty(StatusCode::NO_CONTENT)),
+            false => Err(Problem::new(Kind::TooLate, "The run is over. Nothing changed.")),
+        };
+    }
+    match permissions::replies(
+        view,
+        app,
+        run,
+        Instant::now() + wait.map(wait_of).transpose()?.unwrap_or_default(),
+    )
+    .await?
+    {
+        Some(replies) => gathered(view, replies, headers),
+        None => Ok(accepted(app, run)),
+    }
+}

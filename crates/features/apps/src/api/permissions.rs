@@ -1,0 +1,85 @@
+//! The runtime as one user may use it. Each function checks the user's present permissions.
+
+use crate::{AppDocument, Apps, CallMode, CallRequest, Called, RunId, Upload};
+use skein_model::Value;
+use skein_model::access::Action;
+use skein_model::apps::App;
+use skein_server::View;
+use skein_server::http::problem::Answer;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// The runtime, for a user with this right.
+pub(super) fn apps<'a>(view: &View<'a>, right: &Action<'_>) -> Answer<&'a Apps> {
+    view.check(right).and_then(|()| view.shared())
+}
+
+/// The runtime, for a worker of an app: the app's own user, or an administrator.
+pub(super) fn apps_for_worker<'a>(view: &View<'a>, app: &str) -> Answer<&'a Apps> {
+    let user = view.present_user()?;
+    if user.number().is_some() && user.name() == app { view.shared() } else { apps(view, &Action::Access) }
+}
+
+pub(super) fn all_apps(view: &View<'_>) -> Answer<Vec<Arc<App>>> {
+    view.check(&Action::Observe)?;
+    Ok(view.catalog().apps.apps.values().cloned().collect())
+}
+
+pub(super) async fn call_app(view: &View<'_>, request: CallRequest, deadline: Instant) -> Answer<Called> {
+    let apps = apps(view, &Action::Call(&request.app))?;
+    if let CallMode::Read(at) = request.mode {
+        view.check_not_undone([at])?;
+    }
+    Ok(apps.call(request, deadline).await?)
+}
+
+/// The user whose runs this one may see; `None` for all.
+pub(super) fn owner_of_runs<'a>(view: &View<'a>) -> Option<&'a str> {
+    view.check(&Action::Access).is_err().then(|| view.user().name())
+}
+
+/// The replies of a run; `None` if it is not over by `until`, or when the server stops.
+pub(super) async fn replies(
+    view: &View<'_>,
+    app: &str,
+    run: RunId,
+    until: Instant,
+) -> Answer<Option<Vec<Value>>> {
+    let replies = tokio::select! {
+        biased;
+        replies = apps(view, &Action::Call(app))?.replies(app, run, owner_of_runs(view), until) => replies,
+        () = view.stopped() => Ok(None),
+    };
+    // The user may have lost the right while it waited.
+    view.check(&Action::Call(app))?;
+    Ok(replies?)
+}
+
+/// Uploads an app. Its workers may send the manifest that is in force, which changes nothing.
+pub(super) async fn put_app(
+    view: &View<'_>,
+    name: &str,
+    upload: Upload,
+    if_version: Option<u64>,
+) -> Answer<Arc<App>> {
+    if let Err(forbidden) = view.check(&Action::Access) {
+        let app = apps_for_worker(view, name)?.app(name, view.deadline()).await.ok();
+        let is_same = |app: &Arc<App>| match &upload {
+            Upload::Manifest(json) => {
+                app.version.code.is_none()
+                    && AppDocument::parse(json).is_ok_and(|it| it == app.version.manifest)
+            }
+            Upload::Code(_) => false,
+        };
+        return app.filter(is_same).ok_or(forbidden);
+    }
+    Ok(view.shared::<Apps>()?.put(&view.cell()?, name, upload, if_version).await?)
+}
+
+pub(super) async fn roll_app_back(view: &View<'_>, name: &str, to: Option<u64>) -> Answer<Arc<App>> {
+    Ok(apps(view, &Action::Access)?.roll_back(&view.cell()?, name, to).await?)
+}
+
+pub(super) async fn remove_app(view: &View<'_>, name: &str) -> Answer<()> {
+    Ok(apps(view, &Action::Access)?.remove(&view.cell()?, name).await?)
+}

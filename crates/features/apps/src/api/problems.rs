@@ -1,0 +1,47 @@
+//! The errors of apps as problems.
+
+use crate::{AdminError, AppError};
+use http::StatusCode;
+use skein_server::http::problem::{Kind, Problem};
+use std::time::Duration;
+
+impl From<AppError> for Box<Problem> {
+    fn from(error: AppError) -> Self {
+        let said = error.to_string();
+        let nothing = |kind| Problem::new(kind, format!("{said}. This request wrote nothing."));
+        match error {
+            AppError::NotFound(_) => nothing(Kind::AppNotFound),
+            AppError::Invalid(_) => Problem::new(Kind::InvalidApp, format!("{said}. Nothing changed.")),
+            AppError::BadRequest(_) => nothing(Kind::BadRequest),
+            AppError::Refused { status, .. } => {
+                let mut problem = Problem::new(Kind::AppRefused, said);
+                problem.status = StatusCode::from_u16(status).unwrap_or(problem.status);
+                problem
+            }
+            AppError::Failed(_) => nothing(Kind::AppFailed),
+            AppError::TooLarge(_) => nothing(Kind::TooLarge),
+            AppError::RunFailed(_) => {
+                Problem::new(Kind::RunFailed, format!("{said}. What its other events wrote stays."))
+            }
+            AppError::QueueFull(_) => nothing(Kind::QueueFull).retry_after(Duration::from_secs(1)),
+            AppError::TimedOut(_) => nothing(Kind::TimedOut),
+            AppError::Unknown(_) => Problem::new(
+                Kind::OutcomeUnknown,
+                format!(
+                    "{said}. It may yet take effect. A call can be sent again safely if it has a Transaction-ID."
+                ),
+            ),
+            AppError::IdReused => nothing(Kind::TransactionIdReused),
+            AppError::Rows(error) => error.into(),
+        }
+    }
+}
+
+impl From<AdminError> for Box<Problem> {
+    fn from(error: AdminError) -> Self {
+        match error {
+            AdminError::App(error) => error.into(),
+            AdminError::Catalog(error) => error.into(),
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! `/admin/work/APP`: external workers take calls and report on them. See `docs/WORKERS.md`.
+
+use super::permissions;
+use crate::{Call, CallId, REPORT_BYTES_MAX, Reported};
+use http::{HeaderValue, StatusCode};
+use skein_server::View;
+use skein_server::http::headers::RequestHeaders;
+use skein_server::http::params::{encode, parameters};
+use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::reply::{JSON, empty, whole};
+use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
+use skein_server::http::value::put_value;
+use std::time::Duration;
+
+/// How long a request waits for a call.
+const WAIT: Duration = Duration::from_secs(30);
+
+pub(super) async fn work(
+    view: &View<'_>,
+    app: &str,
+    query: Option<&str>,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer {
+    let (apps, []) = (permissions::apps_for_worker(view, app)?, parameters(query, [])?);
+    let limit = BodyLimit { what: "The report of a worker", bytes_max: REPORT_BYTES_MAX };
+    let report = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    match headers.call.map(|id| id.to_str().ok().and_then(|id| CallId::from_str_radix(id, 16).ok())) {
+        None => drop(report),
+        Some(id) => match apps.report(app, id.unwrap_or_default(), report).await {
+            Reported::Ended => {}
+            Reported::Answer(json) => return Ok(whole(JSON, json)),
+            Reported::Malformed(why) => {
+                return Err(Problem::bad_request(format!("{why}. The attempt has failed.")));
+            }
+            Reported::Unknown => {
+                let detail =
+                    "This peer does not wait for this report. It counts for nothing; take the next call.";
+                return Err(Problem::new(Kind::CallGone, detail));
+            }
+        },
+    }
+    let taken = tokio::select! {
+        biased;
+        () = view.stopped() => None,
+        taken = apps.take_call(app, WAIT) => taken?,
+    };
+    let Some((id, Call { handler, key, time, seed, data, .. })) = taken else {
+        return Ok(empty(StatusCode::NO_CONTENT));
+    };
+    // The user may have been revoked while it waited.
+    permissions::apps_for_worker(view, app)?;
+    let mut response = empty(StatusCode::OK);
+    put_value(&mut response, data);
+    let named = [
+        ("call", format!("{id:032x}")),
+        ("handler", handler),
+        ("call-time", time.0.to_string()),
+        ("call-seed", format!("{seed:032x}")),
+    ];
+    for (name, text) in named.into_iter().chain(key.map(|key| ("key", encode(&key).to_string()))) {
+        HeaderValue::try_from(text).map(|value| response.headers_mut().insert(name, value)).ok();
+    }
+    Ok(response)
+}

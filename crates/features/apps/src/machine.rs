@@ -1,0 +1,161 @@
+//! What apps get from this machine: worker processes, and connections to other servers.
+
+mod fetch;
+
+use crate::{Fetch, Fetched, Platform, REPORT_BYTES_MAX, ToWorker, Worker, WorkerError};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use skein_model::apps::AppLimits;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
+
+/// How long a worker may take to start and to load its code.
+const LOADS_WITHIN: Duration = Duration::from_millis(4500);
+
+/// Starts `PROGRAM work` for each built-in worker. `docs/internals/workers.md` has its frames.
+pub(crate) struct Machine {
+    program: PathBuf,
+    /// The sum of the memory limits of all workers, and what it should stay below.
+    reserved: Arc<AtomicU64>,
+    budget: u64,
+    /// The most workers of one app.
+    workers_max: usize,
+    client: fetch::Fetcher,
+}
+
+impl Machine {
+    pub(crate) fn new(program: PathBuf, budget: u64) -> Machine {
+        // A worker waits for half of its time: for its peer, for rows, and for commits of steps.
+        let workers_max = 2 * std::thread::available_parallelism().map_or(1, |cores| cores.get());
+        Machine { program, reserved: Arc::default(), budget, workers_max, client: fetch::Fetcher::default() }
+    }
+
+    fn start(&self, memory: u64) -> io::Result<Process> {
+        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+        ours.set_nonblocking(true)?;
+        let (input, output) = (OwnedFd::from(theirs.try_clone()?), OwnedFd::from(theirs));
+        // The environment may hold secrets. In its own group, the worker outlasts a Ctrl-C.
+        let mut command = Command::new(&self.program);
+        command.arg0("skein").arg("work").env_clear().current_dir("/").process_group(0).kill_on_drop(true);
+        let child = command.stdin(input).stdout(output).stderr(Stdio::null()).spawn()?;
+        let socket = BufReader::new(UnixStream::from_std(ours)?);
+        self.reserved.fetch_add(memory, Ordering::Relaxed);
+        Ok(Process { child, socket, reserved: self.reserved.clone(), memory })
+    }
+}
+
+impl Platform for Machine {
+    fn launch<'a>(
+        &'a self,
+        app: &'a str,
+        code: Bytes,
+        limits: AppLimits,
+    ) -> BoxFuture<'a, Result<(Box<dyn Worker>, Bytes), String>> {
+        #[derive(serde::Deserialize)]
+        struct Refusal {
+            error: String,
+        }
+        Box::pin(async move {
+            let mut process =
+                self.start(limits.memory_bytes).map_err(|why| format!("cannot start a worker: {why}"))?;
+            let settings = serde_json::json!({ "name": app, "memoryBytes": limits.memory_bytes, "cpuMillis": limits.cpu_millis });
+            let loading = async {
+                // A worker that refuses to run says why, and does not read on.
+                let _ = (process.send(settings.to_string().as_bytes()).await, process.send(&code).await);
+                process.receive().await
+            };
+            let manifest = match timeout(LOADS_WITHIN, loading).await {
+                Ok(Ok(manifest)) => manifest,
+                Ok(Err(error)) => {
+                    return Err(format!(
+                        "the worker has ended while it loaded the code: {}",
+                        process.cause(error).await
+                    ));
+                }
+                Err(_) => return Err(format!("the code did not load within {LOADS_WITHIN:?}")),
+            };
+            match serde_json::from_slice::<Refusal>(&manifest) {
+                Ok(Refusal { error }) => Err(error.chars().take(2000).collect()),
+                Err(_) => Ok((Box::new(process) as Box<dyn Worker>, manifest)),
+            }
+        })
+    }
+
+    fn has_room(&self, workers: usize, limits: AppLimits) -> bool {
+        workers < self.workers_max
+            && self.reserved.load(Ordering::Relaxed) + limits.memory_bytes <= self.budget
+    }
+
+    fn fetch(&self, request: Fetch) -> BoxFuture<'_, Result<Fetched, String>> {
+        Box::pin(self.client.fetch(request))
+    }
+}
+
+/// A built-in worker. Dropping it kills it.
+struct Process {
+    child: Child,
+    socket: BufReader<UnixStream>,
+    reserved: Arc<AtomicU64>,
+    memory: u64,
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        self.reserved.fetch_sub(self.memory, Ordering::Relaxed);
+    }
+}
+
+impl Process {
+    async fn send(&mut self, frame: &[u8]) -> io::Result<()> {
+        self.socket.write_all(&[&(frame.len() as u32).to_le_bytes(), frame].concat()).await
+    }
+
+    async fn receive(&mut self) -> io::Result<Bytes> {
+        let length = self.socket.read_u32_le().await? as usize;
+        if REPORT_BYTES_MAX < length {
+            return Err(io::Error::other(format!("its report has more than {REPORT_BYTES_MAX} bytes")));
+        }
+        let mut frame = vec![0; length];
+        self.socket.read_exact(&mut frame).await?;
+        Ok(frame.into())
+    }
+
+    /// Why an exchange has failed: how the process has ended, if it has.
+    async fn cause(&mut self, error: io::Error) -> String {
+        match timeout(Duration::from_millis(100), self.child.wait()).await {
+            Ok(Ok(status)) => status.to_string(),
+            _ => error.to_string(),
+        }
+    }
+}
+
+impl Worker for Process {
+    fn exchange(&mut self, message: ToWorker) -> BoxFuture<'_, Result<Bytes, WorkerError>> {
+        Box::pin(async move {
+            let begins = matches!(message, ToWorker::Call(_));
+            let error = match self.send(&message.into_json()).await {
+                Err(_) if begins => return Err(WorkerError::Gone),
+                Err(error) => error,
+                Ok(()) => match self.receive().await {
+                    Ok(report) => return Ok(report),
+                    Err(error) => error,
+                },
+            };
+            Err(WorkerError::Died(self.cause(error).await))
+        })
+    }
+
+    fn is_usable(&mut self) -> bool {
+        // A worker that has sent more than it was asked for would answer the next call with that.
+        self.socket.buffer().is_empty()
+    }
+}

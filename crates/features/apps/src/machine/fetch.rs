@@ -1,0 +1,140 @@
+//! Sends the requests of workflows, to the hosts that their app names.
+//!
+//! The name is looked up once, and the connection goes to an address that was checked. So a name
+//! cannot lead to this machine or its network, unless the app names that very address, too.
+
+use crate::{Fetch, Fetched};
+use bytes::Bytes;
+use http::header::{CONTENT_TYPE, HOST, USER_AGENT};
+use http::{Request, Uri};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper_util::rt::TokioIo;
+use skein_model::ContentType;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::ClientConfig;
+use tokio_rustls::rustls::pki_types::ServerName;
+
+const WITHIN: Duration = Duration::from_secs(10);
+const BODY_BYTES_MAX: usize = 8 << 20;
+/// These describe the connection or the framing, which the peer decides.
+const OWN_HEADERS: [&str; 5] = ["host", "content-length", "transfer-encoding", "connection", "upgrade"];
+
+type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+#[derive(Default)]
+pub(super) struct Fetcher(OnceLock<Result<Arc<ClientConfig>, String>>);
+
+impl Fetcher {
+    /// Follows no redirect: the workflow gets it as the response.
+    pub(super) async fn fetch(&self, request: Fetch) -> Result<Fetched, String> {
+        let url: String = request.url.split('?').next().unwrap_or_default().chars().take(200).collect();
+        let fetched = tokio::time::timeout(WITHIN, self.send(request)).await;
+        let fetched = fetched.unwrap_or_else(|_| Err(format!("no answer within {WITHIN:?}").into()));
+        fetched.map_err(|why| format!("cannot fetch {url}: {why}"))
+    }
+
+    async fn send(&self, Fetch { url, method, headers, body, allowed }: Fetch) -> Result<Fetched, Failure> {
+        let url: Uri = url.parse()?;
+        let authority =
+            url.authority().filter(|it| url.scheme_str() == Some("https") && !it.as_str().contains('@'));
+        let authority = authority.ok_or("the URL has to begin with https:// and a host")?;
+        let (host, port) = (authority.host().trim_matches(['[', ']']), authority.port_u16().unwrap_or(443));
+        if !is_named(&allowed, host, port) {
+            return Err(format!("add {authority} to the app's allow.fetch").into());
+        }
+        let addrs: Vec<SocketAddr> = tokio::net::lookup_host((host, port)).await?.collect();
+        let is_allowed =
+            |addr: &&SocketAddr| is_public(addr.ip()) || is_named(&allowed, &addr.ip().to_string(), port);
+        let reachable: Vec<SocketAddr> = addrs.iter().filter(is_allowed).copied().collect();
+        if let (Some(addr), []) = (addrs.first(), &reachable[..]) {
+            return Err(format!(
+                "{host} leads to {addr}, which is not public; add that to the app's allow.fetch, too"
+            )
+            .into());
+        }
+        let tls = self
+            .0
+            .get_or_init(|| skein_transport::public_tls().map(Arc::new).map_err(|why| why.to_string()))
+            .clone()?;
+        let stream = TcpStream::connect(&reachable[..]).await?;
+        let stream = TlsConnector::from(tls).connect(ServerName::try_from(host.to_owned())?, stream).await?;
+        let path = url.path_and_query().map_or("/", |it| it.as_str());
+        let mut request = Request::builder().method(&method[..]).uri(path).header(HOST, authority.as_str());
+        let has = |name: &str| headers.keys().any(|it| it.eq_ignore_ascii_case(name));
+        if let Some(body) = body.as_ref().filter(|_| !has("content-type")) {
+            let name =
+                if let ContentType::Other(name) = &body.content_type { name } else { "application/json" };
+            request = request.header(CONTENT_TYPE, name);
+        }
+        if !has("user-agent") {
+            request = request.header(USER_AGENT, concat!("skein/", env!("CARGO_PKG_VERSION")));
+        }
+        for (name, value) in
+            headers.iter().filter(|(name, _)| !OWN_HEADERS.contains(&&*name.to_ascii_lowercase()))
+        {
+            request = request.header(name, value);
+        }
+        let request = request.body(Full::new(body.map_or_else(Bytes::new, |body| body.bytes)))?;
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+        let exchange = async move {
+            let (head, body) = sender.send_request(request).await?.into_parts();
+            let headers = head
+                .headers
+                .iter()
+                .map(|(name, value)| (name.to_string(), String::from_utf8_lossy(value.as_bytes()).into()));
+            let body = Limited::new(body, BODY_BYTES_MAX).collect().await?.to_bytes();
+            Ok(Fetched { status: head.status.as_u16(), headers: headers.collect(), body })
+        };
+        // The connection ends when its sender is dropped.
+        tokio::join!(exchange, connection).0
+    }
+}
+
+/// Whether a list has this host and port. An entry without a port stands for 443.
+fn is_named(allowed: &[String], host: &str, port: u16) -> bool {
+    let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
+    let names = [Some(format!("{host}:{port}")), (port == 443).then_some(host)];
+    allowed.iter().any(|entry| names.iter().flatten().any(|name| name.eq_ignore_ascii_case(entry)))
+}
+
+fn is_public(ip: IpAddr) -> bool {
+    match ip.to_canonical() {
+        IpAddr::V4(ip) => {
+            // This network, addresses that providers share, protocol assignments, benchmarks, and
+            // everything from multicast on.
+            let is_special = matches!(
+                ip.octets(),
+                [0 | 224.., ..] | [100, 64..=127, ..] | [192, 0, 0, _] | [198, 18..=19, ..]
+            );
+            !(is_special || ip.is_private() || ip.is_loopback() || ip.is_link_local())
+        }
+        // Global unicast, without the tunnels that can carry any IPv4 address.
+        IpAddr::V6(ip) => {
+            matches!(ip.segments(), [0x2000..=0x3fff, ..])
+                && !matches!(ip.segments(), [0x2002, ..] | [0x2001, 0, ..])
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_addresses_of_the_internet_are_public() {
+        let private = "127.0.0.1 0.0.0.0 10.1.2.3 169.254.169.254 100.100.100.200 ::1 ::ffff:127.0.0.1 fd00::1 fe80::1 64:ff9b::a00:1 2002:a00:1::";
+        assert!(private.split(' ').all(|ip| !is_public(ip.parse().unwrap())));
+        assert!(["9.9.9.9", "2620:fe::9"].iter().all(|ip| is_public(ip.parse().unwrap())));
+    }
+
+    #[test]
+    fn a_host_is_allowed_on_one_port() {
+        let allowed = ["Post.example".to_owned(), "[::1]:8443".to_owned()];
+        assert!(is_named(&allowed, "post.example", 443) && is_named(&allowed, "::1", 8443));
+        assert!(!is_named(&allowed, "post.example", 9990) && !is_named(&allowed, "a.post.example", 443));
+    }
+}

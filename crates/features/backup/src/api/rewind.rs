@@ -1,0 +1,208 @@
+//! Returns rows to an earlier state by ordinary writes: from the table's own history, or from a
+//! backup. Only differences are written, so a request can be repeated, and can itself be rewound.
+
+use crate::api::{message, not_from_skein};
+use crate::block;
+use crate::source::Replacement;
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use skein_api::tables::RewindBody;
+use skein_cell::{ScanRequest, ScanRow, ScanWindow, TxOutcome};
+use skein_model::large::{CHUNK_BYTES, LARGE_BYTES_MAX};
+use skein_model::limits::VALUE_BYTES_MAX;
+use skein_model::{ContentType, KeyRange, Lifetime, Pick, Refusal, RowOp, TableId, TxClock, Value, WriteOp};
+use skein_server::View;
+use skein_server::handlers::row::{aborted, unchanged};
+use skein_server::http::headers::RequestHeaders;
+use skein_server::http::params::{Place, encode, key_bytes, pairs, time, unknown_parameter};
+use skein_server::http::problem::{Answer, Problem, json_answer};
+use skein_server::http::request_body::RequestBody;
+use skein_server::http::rows::RowName;
+use skein_server::http::value::{checked_value, content_type_of};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The size of one transaction, and of one chunk of a scan.
+const ROWS_AT_ONCE: usize = 1000;
+const BYTES_AT_ONCE: usize = 256 << 10;
+/// How many old values are read at the same time.
+const READS_AT_ONCE: usize = 16;
+/// How long a request goes on.
+const GO_ON_FOR: Duration = Duration::from_secs(10);
+
+/// Gives the rows that have changed since the time `to` their values of that time.
+pub(crate) async fn rewind(view: &View<'_>, table: TableId, query: Option<&str>) -> Answer {
+    let (mut to, mut key) = (TxClock::ZERO, Bytes::new());
+    for (name, value) in pairs(query).filter(|pair| *pair != ("", "")) {
+        match name {
+            "to" => to = time("to", value)?,
+            "key" => key = key_bytes("the parameter key", value, Place::Query)?,
+            _ => return Err(unknown_parameter(name, &["to", "key"])),
+        }
+    }
+    view.await_timestamp(to).await?;
+    if to == TxClock::ZERO {
+        return Err(Problem::bad_request(
+            "The parameter to needs a time in the past, in microseconds since 1970. Nothing changed.",
+        ));
+    }
+    view.check_written_here(table, KeyRange { start: key.clone(), end: None }).await?;
+    let window = ScanWindow { pick: Pick::Between, since: to, until: None };
+    let mut scan =
+        view.scan(ScanRequest { window, keys_only: false, ..ScanRequest::keys(table, key, None) }).await?;
+    let (mut writer, until, mut last) =
+        (Differences::new(view, table, scan.until()), Instant::now() + GO_ON_FOR, None);
+    loop {
+        let mut changed = scan.next(ROWS_AT_ONCE, BYTES_AT_ONCE).await?;
+        if changed.is_empty() {
+            return writer.finish(None).await;
+        }
+        let has_progressed = last.is_some();
+        // The first version of each row is its present one.
+        changed.retain(|row| last.replace(row.key.clone()).as_ref() != Some(&row.key));
+        if let Some(next) = changed.first().filter(|_| has_progressed && until <= Instant::now()) {
+            return writer.finish(Some(encode(&next.key).to_string())).await;
+        }
+        let read = |row: ScanRow| async move { (view.read_row(table, row.key.clone(), Some(to)).await, row) };
+        let mut rows = stream::iter(changed).map(read).buffered(READS_AT_ONCE);
+        while let Some((old, present)) = rows.next().await {
+            let old = old?;
+            writer
+                .put(
+                    ScanRow { key: present.key.clone(), time: old.time, value: old.value, info: old.info },
+                    Some(present),
+                )
+                .await?;
+        }
+    }
+}
+
+/// Makes a range of a table equal to the rows in the body.
+pub(crate) async fn replace(
+    view: &View<'_>,
+    table: TableId,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer {
+    let Replacement { start, end, blocks, chunk } = message(view, headers, body).await?;
+    if let Some(chunk) = chunk {
+        RowName { table, key: chunk.key.clone() }.check()?;
+        if CHUNK_BYTES < chunk.bytes.len() || LARGE_BYTES_MAX <= u64::from(chunk.number) * CHUNK_BYTES as u64
+        {
+            return Err(not_from_skein());
+        }
+        skein_values::restore_chunk(view, table, chunk).await?;
+    }
+    view.check_written_here(table, KeyRange { start: start.clone(), end: end.clone() }).await?;
+    let mut memory = view.config().memory.try_reserve(0).ok_or_else(Problem::no_memory_for_answer)?;
+    let mut wanted = BTreeMap::new();
+    for block in blocks {
+        for mut row in block::decode(&block).ok_or_else(not_from_skein)? {
+            RowName { table, key: row.key.clone() }.check()?;
+            let Value { content_type, bytes } =
+                row.value.filter(|it| it.bytes.len() <= VALUE_BYTES_MAX).ok_or_else(not_from_skein)?;
+            if !memory.try_grow(size_of::<ScanRow>() + row.key.len() + bytes.len()) {
+                return Err(Problem::no_memory_for_answer());
+            }
+            if let ContentType::Other(name) | ContentType::Large(name) = &content_type {
+                content_type_of(name)?;
+            }
+            row.value =
+                Some(checked_value(content_type, bytes)?).filter(|value| value.large_size() != Some(0));
+            row.value.as_ref().ok_or_else(not_from_skein)?;
+            wanted.insert(row.key.clone(), row);
+        }
+    }
+    let mut scan =
+        view.scan(ScanRequest { keys_only: false, ..ScanRequest::keys(table, start, end) }).await?;
+    let mut writer = Differences::new(view, table, scan.until());
+    while let rows @ [_, ..] = &scan.next(ROWS_AT_ONCE, BYTES_AT_ONCE).await?[..] {
+        for present in rows {
+            let old =
+                wanted.remove(&present.key).unwrap_or_else(|| ScanRow { value: None, ..present.clone() });
+            writer.put(old, Some(present.clone())).await?;
+        }
+    }
+    for old in wanted.into_values() {
+        writer.put(old, None).await?;
+    }
+    writer.finish(None).await
+}
+
+/// Writes differences, some hundred at a time.
+struct Differences<'a> {
+    view: &'a View<'a>,
+    table: TableId,
+    now: TxClock,
+    ops: Vec<RowOp>,
+    bytes: usize,
+    written: u64,
+}
+
+impl<'a> Differences<'a> {
+    fn new(view: &'a View<'a>, table: TableId, now: TxClock) -> Differences<'a> {
+        Differences { view, table, now, ops: Vec::new(), bytes: 0, written: 0 }
+    }
+
+    /// Returns a row to an old version. A value that expires keeps its end, to the second.
+    async fn put(&mut self, old: ScanRow, present: Option<ScanRow>) -> Answer<()> {
+        let left = |row: &ScanRow| {
+            row.info.ends(row.time).map(|end| end.0.saturating_sub(self.now.0).div_ceil(1_000_000))
+        };
+        let value = old.value.clone().filter(|_| left(&old) != Some(0));
+        let is_same = match &present {
+            Some(present) => present.value == value && (value.is_none() || left(present) == left(&old)),
+            None => value.is_none(),
+        };
+        if is_same {
+            return Ok(());
+        }
+        let rest = |(lifetime, left): (Lifetime, u64)| match lifetime.idle {
+            true => lifetime,
+            false => Lifetime { seconds: left.min(lifetime.seconds.into()) as u32, idle: false },
+        };
+        let lifetime = old.info.lifetime.zip(left(&old)).map(rest);
+        self.bytes += old.key.len() + value.as_ref().map_or(0, |value| value.bytes.len());
+        self.ops.push(RowOp {
+            lifetime,
+            ..RowOp::new(self.table, old.key, value.map_or(WriteOp::Delete, WriteOp::Update))
+        });
+        if ROWS_AT_ONCE <= self.ops.len() || BYTES_AT_ONCE <= self.bytes {
+            self.flush().await
+        } else {
+            Ok(())
+        }
+    }
+
+    async fn flush(&mut self) -> Answer<()> {
+        let ops = std::mem::take(&mut self.ops);
+        if ops.is_empty() {
+            return Ok(());
+        }
+        (self.written, self.bytes) = (self.written + ops.len() as u64, 0);
+        let mut problem = match self.view.commit_apart(&ops).await {
+            Ok(None) => return Ok(()),
+            Ok(Some((TxOutcome::Refused(Refusal::Change { op, why }), ops))) => {
+                let row = ops.get(op as usize).map(|op| RowName { table: op.table, key: op.key.clone() });
+                let mut problem = unchanged(&row.map_or_else(String::new, |row| row.display(self.view)), why);
+                problem.detail.push_str(
+                    " Earlier rows may be written already. Remove the unique index, repeat the request, and add \
+                     the index again.",
+                );
+                return Err(problem);
+            }
+            Ok(Some(_)) => aborted(),
+            Err(problem) => problem,
+        };
+        problem
+            .detail
+            .push_str(" Earlier rows may be written already. Repeat the request to write the rest.");
+        Err(problem)
+    }
+
+    async fn finish(mut self, next: Option<String>) -> Answer {
+        self.flush().await?;
+        json_answer(&RewindBody { rows: self.written, before: self.now.0, next })
+    }
+}

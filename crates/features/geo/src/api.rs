@@ -1,0 +1,321 @@
+//! `/admin/groups` and `/flock/groups`. `skein group` parses the answers with the same types.
+
+mod checks;
+mod headers;
+mod rows;
+
+use crate::QUESTION_BYTES_MAX;
+use crate::rules::messages::Links;
+use crate::runtime::{Geo, GeoError};
+use skein_api::geo::document::GeoDocument;
+use skein_api::geo::status::GeoLine;
+use skein_catalog::geo::group::GeoGroup;
+use skein_cell::Cell;
+use skein_model::TableId;
+use skein_model::access::Action;
+use skein_model::access::Action::{Access, Observe, Operate};
+use skein_server::http::conditions::Conditions;
+use skein_server::http::headers::{RequestHeaders, clip};
+use skein_server::http::params::{parameters, text};
+use skein_server::http::problem::{Answer, Kind, Problem, json_answer};
+use skein_server::http::reply::{JSON, put_version_tag, whole};
+use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
+use skein_server::http::versions::{FACT_BYTES_MAX, unless_known, version_wanted};
+use skein_server::route::Verb::{Delete, Post, Put};
+use skein_server::route::{
+    ADMIN, DATA, FROM_PAGE, IF_ABSENT, IF_MATCH, IF_NONE_MATCH, Needs, Parameter, READ, Route,
+};
+use skein_server::{Extensions, View};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// What a request of a link counts for in the memory budget until the size of its answer is known.
+const LINK_RESERVED_BYTES: usize = 256 << 10;
+
+/// The least time that a request gets if it waits for other cells or for all cohorts.
+const PATIENCE: Duration = Duration::from_secs(30);
+const BINARY: &str = "application/octet-stream";
+
+const SEE: Needs = Needs::OneOf(&[Observe, Operate]);
+/// A document lets other machines read and write tables, as a new user would. Plans, checks and
+/// lists show or change rows of all tables of the group.
+const ACCESS: Needs = Needs::OneOf(&[Access]);
+
+const GROUP: Parameter = Parameter::path("group", "The group's name.");
+const TO_CELL: Parameter = Parameter::query("to", "The name of the new writer.").required();
+const GROUP_TABLE: Parameter = Parameter::query("table", "Only the ranges of this table.");
+const AT_CELL: Parameter =
+    Parameter::query("at", "The name of this cell. Any other cell refuses the request.").required();
+const LOST: Parameter =
+    Parameter::query("lost", "The names of the lost cells, separated by commas.").required();
+const SUMS_AT: Parameter =
+    Parameter::query("at", "The time of the rows. Without it, the answer only names a time.");
+
+/// This crate's rows of the route table.
+pub fn routes() -> Vec<Route> {
+    let routes = [
+        Route::new(ADMIN, READ, &["/admin/groups"], SEE, |r| {
+            Box::pin(async move {
+                json_answer(&geo(r.view)?.groups().iter().map(|it| geo_line(it)).collect::<Vec<_>>())
+            })
+        })
+        .summary("The groups of this cell.")
+        .refreshes_catalog(),
+        Route::new(ADMIN, READ, &["/admin/groups/{group}"], SEE, |r| {
+            Box::pin(async move { get(r.view, r.name, r.headers) })
+        })
+        .summary("The document of a group; ETag is its version.")
+        .parameters(&[GROUP, IF_NONE_MATCH])
+        .refreshes_catalog(),
+        Route::new(ADMIN, &[Put], &["/admin/groups/{group}"], ACCESS, |r| {
+            Box::pin(put(r.view, r.name, r.headers, r.body))
+        })
+        .summary("Join a group, or replace its document.")
+        .parameters(&[GROUP, IF_MATCH, IF_ABSENT])
+        .body(JSON, "Value")
+        .refreshes_catalog(),
+        Route::new(ADMIN, &[Delete], &["/admin/groups/{group}"], ACCESS, |r| {
+            Box::pin(remove(r.view, r.name, r.headers))
+        })
+        .summary("Leave a group. The rows stay.")
+        .parameters(&[GROUP])
+        .refreshes_catalog(),
+        Route::new(ADMIN, READ, &["/admin/groups/{group}/status"], SEE, |r| {
+            Box::pin(async move { json_answer(&geo(r.view)?.group_status(r.name, r.view.deadline()).await?) })
+        })
+        .summary("The writers of a group, and its links into this cell.")
+        .parameters(&[GROUP]),
+        Route::new(ADMIN, &[Post], &["/admin/groups/{group}/plan"], ACCESS, |r| {
+            Box::pin(plan(r.view, r.name, r.headers, r.body))
+        })
+        .summary("What a document would copy. Changes nothing.")
+        .parameters(&[GROUP])
+        .body(JSON, "Value"),
+        Route::new(ADMIN, READ, &["/admin/groups/{group}/routes"], SEE, |r| {
+            Box::pin(
+                async move { json_answer(&geo(r.view)?.group_routes(r.name, group_deadline(r.view)).await?) },
+            )
+        })
+        .summary("The cohorts, leaders and lag of all cells of a group.")
+        .parameters(&[GROUP]),
+        Route::new(ADMIN, &[Post], &["/admin/groups/{group}/hand-over"], Needs::OneOf(&[Operate]), |r| {
+            Box::pin(hand_over(r.view, r.name, r.query))
+        })
+        .summary("Make another cell the writer.")
+        .parameters(&[GROUP, TO_CELL, GROUP_TABLE])
+        .refreshes_catalog(),
+        Route::new(ADMIN, &[Post], &["/admin/groups/{group}/take-over"], Needs::OneOf(&[Operate]), |r| {
+            Box::pin(take_over(r.view, r.name, r.query))
+        })
+        .summary("Make this cell the writer in place of lost ones.")
+        .parameters(&[GROUP, AT_CELL, LOST, GROUP_TABLE])
+        .refreshes_catalog(),
+        Route::new(ADMIN, &[Post], &["/admin/groups/{group}/check"], ACCESS, |r| {
+            Box::pin(checks::step(r.view, false, r.name, r.headers, r.body))
+        })
+        .summary("Compare the next rows with those of another cell.")
+        .parameters(&[GROUP])
+        .body(JSON, "Value")
+        .unaudited(),
+        Route::new(ADMIN, READ, &["/admin/groups/{group}/sums"], ACCESS, |r| {
+            Box::pin(checks::sums(r.view, r.name, r.query))
+        })
+        .summary("Sums of the rows in this peer's own replicas.")
+        .parameters(&[GROUP, SUMS_AT]),
+        Route::new(ADMIN, &[Post], &["/admin/groups/{group}/repair"], ACCESS, |r| {
+            Box::pin(checks::step(r.view, true, r.name, r.headers, r.body))
+        })
+        .summary("Fetch the next rows that this cell lacks or has older.")
+        .parameters(&[GROUP])
+        .body(JSON, "Value"),
+        Route::new(ADMIN, &[Post], &["/admin/groups/{group}/allow-deletions"], ACCESS, |r| {
+            Box::pin(async move {
+                json_answer(&for_user(r.view)?.allow_deletions(r.name, r.view.deadline()).await?)
+            })
+        })
+        .summary("Let waiting merges delete their rows.")
+        .parameters(&[GROUP]),
+        Route::new(ADMIN, READ, &["/admin/groups/{group}/conflicts"], ACCESS, |r| {
+            Box::pin(checks::list(r.view, true, r.name, r.query))
+        })
+        .summary("A page of the conflicts in all cells.")
+        .parameters(&[GROUP, FROM_PAGE]),
+        Route::new(ADMIN, READ, &["/admin/groups/{group}/strays"], ACCESS, |r| {
+            Box::pin(checks::list(r.view, false, r.name, r.query))
+        })
+        .summary("A page of the open stray writes in all cells.")
+        .parameters(&[GROUP, FROM_PAGE]),
+        Route::new(ADMIN, &[Post], &["/admin/groups/{group}/strays"], ACCESS, |r| {
+            Box::pin(checks::decide(r.view, r.name, r.headers, r.body))
+        })
+        .summary("Take or drop stray writes.")
+        .parameters(&[GROUP])
+        .body(JSON, "Value"),
+    ];
+    // The permission names the group, so the handler checks it.
+    let link = Route::new(DATA, &[Post], &["/flock/groups/{group}/link"], Needs::User, |r| {
+        Box::pin(link(r.view, r.name, r.headers, r.body))
+    })
+    .summary("For the other cells of a group: its changes.")
+    .parameters(&[GROUP])
+    .body(BINARY, "Value")
+    .returns(BINARY, "Value")
+    .between_cells();
+    routes.into_iter().map(|route| route.label("groups")).chain([link]).collect()
+}
+
+/// Starts replication, and adds its routes and its headers for rows to a server. `links` reaches
+/// the other cells.
+pub fn install(cell: &Cell, server: &mut Extensions, links: Arc<dyn Links>) {
+    let geo = Geo::start(cell.clone(), links);
+    server.routes.extend(routes());
+    server.replication = Some(Box::new(geo.clone()));
+    server.shared.insert(geo);
+}
+
+fn geo<'a>(view: &View<'a>) -> Answer<&'a Geo> {
+    view.shared()
+}
+
+/// The handle for changes that the audit trail records under the user's name.
+fn for_user(view: &View<'_>) -> Answer<Geo> {
+    Ok(geo(view)?.with(view.cell()?))
+}
+
+fn group_deadline(view: &View<'_>) -> Instant {
+    view.deadline().max(Instant::now() + PATIENCE)
+}
+
+fn get(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>) -> Answer {
+    let group = geo(view)?.group(name)?;
+    let document = json_answer(&group.document)?;
+    unless_known(headers, group.number, || document)
+}
+
+async fn plan(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer {
+    let document = document(view, headers, body).await?;
+    json_answer(&geo(view)?.plan_group(name, document, Instant::now() + PATIENCE).await?)
+}
+
+fn geo_line(group: &GeoGroup) -> GeoLine {
+    let others = group.others().cloned().collect();
+    GeoLine { name: group.name.clone(), cell: group.me.clone(), others, version: group.number }
+}
+
+async fn link(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer {
+    view.check(&Action::Copy(name))?;
+    let limit = BodyLimit { what: "A request of a link", bytes_max: QUESTION_BYTES_MAX };
+    let request = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    let memory = view.config().memory;
+    let mut permit =
+        memory.try_reserve_for_answer(LINK_RESERVED_BYTES).ok_or_else(Problem::no_memory_for_answer)?;
+    view.check(&Action::Copy(name))?;
+    let answer = geo(view)?.answer_link(name, request).await;
+    // The user may have lost the right while it waited for changes.
+    view.check(&Action::Copy(name))?;
+    // An answer cannot split a transaction, so the largest ones must fit, too.
+    let counted = answer.len().min(memory.limit() / 4);
+    if !permit.try_grow(counted.saturating_sub(LINK_RESERVED_BYTES)) {
+        return Err(Problem::no_memory_for_answer());
+    }
+    Ok(whole(BINARY, permit.hold(answer)))
+}
+
+async fn document(
+    view: &View<'_>,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer<GeoDocument> {
+    let limit = BodyLimit { what: "The document of a group", bytes_max: FACT_BYTES_MAX };
+    let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    serde_json::from_slice(&body).map_err(|why| {
+        Problem::new(
+            Kind::InvalidGroup,
+            format!("The body is not the document of a group: {why}. Nothing changed."),
+        )
+    })
+}
+
+async fn put(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer {
+    let if_version = version_wanted(headers, "the group", geo(view)?.group(name).map_or(0, |it| it.number))?;
+    let document = document(view, headers, body).await?;
+    let group = for_user(view)?.put_group(name, document, if_version, group_deadline(view)).await?;
+    let mut response = json_answer(&geo_line(&group))?;
+    put_version_tag(&mut response, group.number);
+    Ok(response)
+}
+
+async fn remove(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>) -> Answer {
+    let conditions = Conditions::parse(headers)?;
+    if conditions.if_match.is_some() || conditions.if_none_match.is_some() {
+        return Err(Problem::bad_request("A DELETE of a group takes no condition. Nothing changed."));
+    }
+    json_answer(&match for_user(view)?.remove_group(name, view.deadline()).await? {
+        Some(group) => geo_line(&group),
+        None => GeoLine {
+            name: name.to_owned(),
+            cell: "the restored cell".to_owned(),
+            others: Vec::new(),
+            version: 0,
+        },
+    })
+}
+
+async fn hand_over(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {
+    let [to, table] = parameters(query, ["to", "table"])?;
+    let (to, group) = (required("to", to)?, geo(view)?.group(name)?);
+    json_answer(&for_user(view)?.hand_over(name, &to, table_of(&group, table)?, group_deadline(view)).await?)
+}
+
+async fn take_over(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {
+    let [at, lost, table] = parameters(query, ["at", "lost", "table"])?;
+    let (at, lost, group) = (required("at", at)?, required("lost", lost)?, geo(view)?.group(name)?);
+    if at != group.me {
+        let detail = format!("This cell is {}, not {}. Nothing changed.", group.me, clip(&at));
+        return Err(Problem::new(Kind::OtherCell, detail));
+    }
+    let lost = lost.split(',').map(str::to_owned).collect();
+    json_answer(&for_user(view)?.take_over(name, lost, table_of(&group, table)?, group_deadline(view)).await?)
+}
+
+/// The value of a parameter that names cells.
+fn required(name: &str, raw: Option<&str>) -> Answer<String> {
+    match raw.filter(|raw| !raw.is_empty()) {
+        Some(raw) => Ok(text(name, raw)?.into_owned()),
+        None => Err(Problem::bad_request(format!(
+            "The parameter {name} needs the name of a cell. Nothing changed."
+        ))),
+    }
+}
+
+/// The table of a group that the parameter `table` names.
+fn table_of(group: &GeoGroup, raw: Option<&str>) -> Answer<Option<TableId>> {
+    let Some(name) = raw.map(|raw| text("table", raw)).transpose()? else { return Ok(None) };
+    match group.ranges.iter().find(|range| range.share.name == name) {
+        Some(range) => Ok(Some(range.share.table)),
+        None => Err(Problem::new(
+            Kind::TableNotFound,
+            format!("Group {} has no table {:?}. Nothing changed.", group.name, clip(&name)),
+        )),
+    }
+}
+
+impl From<GeoError> for Box<Problem> {
+    fn from(error: GeoError) -> Self {
+        let said = error.to_string();
+        match error {
+            GeoError::NoGroup(name) => {
+                Problem::new(Kind::GroupNotFound, format!("None of its groups has the name {name}."))
+            }
+            GeoError::Refused(_) => Problem::new(Kind::InGroup, format!("{said}. Nothing changed.")),
+            GeoError::Unfinished(_) => Problem::new(Kind::Behind, format!("{said}.")),
+            GeoError::Link { cell, .. } => {
+                Problem::new(Kind::CellUnreachable, format!("{said}.")).text("cell", &cell)
+            }
+            GeoError::Changed => Problem::overloaded(format!("{said}."), Duration::from_secs(1)),
+            GeoError::Rows(error) => error.into(),
+            GeoError::Catalog(error) => error.into(),
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Checks and repairs of a group, and its lists of conflicts and divergent writes.
+
+use super::geo;
+use serde::de::DeserializeOwned;
+use skein_model::TxClock;
+use skein_server::View;
+use skein_server::http::headers::RequestHeaders;
+use skein_server::http::params::{parameters, text};
+use skein_server::http::problem::{Answer, Problem, json_answer};
+use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
+
+/// Has room for a few thousand names of rows.
+const BODY_BYTES_MAX: usize = 4 << 20;
+
+async fn request<T: DeserializeOwned>(
+    view: &View<'_>,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer<T> {
+    let limit = BodyLimit { what: "A request about a group", bytes_max: BODY_BYTES_MAX };
+    let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    serde_json::from_slice(&body).map_err(|why| {
+        Problem::bad_request(format!("The body does not fit this path: {why}. Nothing changed."))
+    })
+}
+
+/// Runs one step of a check or a repair.
+pub(super) async fn step(
+    view: &View<'_>,
+    repairs: bool,
+    name: &str,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer {
+    let request = request(view, headers, body).await?;
+    json_answer(&match repairs {
+        true => geo(view)?.repair_group(name, request).await?,
+        false => geo(view)?.check_group(name, request).await?,
+    })
+}
+
+/// Answers with the sums of this peer's replicas.
+pub(super) async fn sums(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {
+    let [at] = parameters(query, ["at"])?;
+    let at = at
+        .map(str::parse)
+        .transpose()
+        .map_err(|_| Problem::bad_request("The parameter at needs a time in microseconds since 1970."))?;
+    json_answer(&geo(view)?.sum_replicas(name, at.map(TxClock)).await?)
+}
+
+/// Answers with a page of conflicts or of divergent writes.
+pub(super) async fn list(view: &View<'_>, of_conflicts: bool, name: &str, query: Option<&str>) -> Answer {
+    let [from] = parameters(query, ["from"])?;
+    let from = from.map(|raw| text("from", raw)).transpose()?;
+    match of_conflicts {
+        true => json_answer(&geo(view)?.group_conflicts(name, from.as_deref()).await?),
+        false => json_answer(&geo(view)?.group_divergent_writes(name, from.as_deref()).await?),
+    }
+}
+
+pub(super) async fn decide(
+    view: &View<'_>,
+    name: &str,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer {
+    let decision = request(view, headers, body).await?;
+    json_answer(&geo(view)?.decide_divergent_writes(name, decision).await?)
+}

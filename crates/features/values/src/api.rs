@@ -1,0 +1,265 @@
+//! Large values, and chunks of values: streamed PUTs, ranges, appending, and uploads that resume.
+
+mod download;
+mod permissions;
+mod query;
+mod resume;
+mod splice;
+
+pub use permissions::restore_chunk;
+
+use crate::Upload;
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join};
+use http::Response;
+use serde::{Deserialize, Serialize};
+use skein_cell::{Cell, Permit, codec};
+use skein_model::large::{CHUNK_BYTES, Extent, LARGE_BYTES_MAX, LargeManifest};
+use skein_model::limits::VALUE_BYTES_MAX;
+use skein_model::{ContentType, Expect, RowOp, Value};
+use skein_server::handlers::row;
+use skein_server::http::body::Body;
+use skein_server::http::headers::RequestHeaders;
+use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::request_body::{Pieces, RequestBody};
+use skein_server::http::rows::{RowName, WriteOptions};
+use skein_server::route::Verb;
+use skein_server::{Extensions, ValueRequest, ValueRequests, View};
+use std::sync::Arc;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+/// The first byte of an encoded session.
+const FORMAT: u8 = 1;
+/// What a transfer of chunks counts for in the memory budget.
+const TRANSFER_BYTES: usize = 4 * CHUNK_BYTES;
+
+/// Starts the jobs, and has a server pass on its requests about large values and indexes.
+pub fn install(cell: &Cell, server: &mut Extensions) {
+    crate::start(cell);
+    server.values = Some(Box::new(Handlers));
+}
+
+struct Handlers;
+
+impl ValueRequests for Handlers {
+    fn answer<'a>(
+        &self,
+        view: &'a View<'a>,
+        headers: &'a RequestHeaders<'a>,
+        request: ValueRequest<'a>,
+    ) -> BoxFuture<'a, Answer> {
+        match request {
+            ValueRequest::Put(row, options, media_type, body) => {
+                Box::pin(put(view, row, media_type, options, headers, body))
+            }
+            ValueRequest::BeginUpload(row, options, (path, content_type), body) => {
+                Box::pin(resume::begin(view, (row, path), content_type, options, headers, body))
+            }
+            ValueRequest::Upload(row, verb, id, body) => {
+                Box::pin(resume::answer(view, verb, (row, id), headers, body))
+            }
+            ValueRequest::Splice(row, options, place, body) => {
+                Box::pin(splice::splice(view, row, place, options, headers, body))
+            }
+            ValueRequest::Download(row, verb, found, head) => {
+                Box::pin(
+                    async move { download::send(view, &row, found, headers, verb == Verb::Get, head).await },
+                )
+            }
+            ValueRequest::Query(table, path, query) => {
+                Box::pin(query::query(view, table, path, query, headers))
+            }
+        }
+    }
+
+    fn recover_chunks<'a>(&self, view: &'a View<'a>, ops: Vec<RowOp>) -> BoxFuture<'a, Answer<Vec<RowOp>>> {
+        Box::pin(permissions::recover_chunks(view, ops))
+    }
+}
+
+/// A body that has been received.
+enum Received {
+    /// It fits into a row.
+    Whole(Bytes),
+    /// Its chunks are stored.
+    Stored(Box<Upload>, StoredBytes),
+}
+
+/// How much of an upload is stored.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+struct StoredBytes {
+    size: u64,
+    /// The hashes of its chunks, combined by exclusive or.
+    digest: u64,
+}
+
+impl StoredBytes {
+    /// The number of the chunk with the next byte.
+    fn next_number(self) -> u32 {
+        (self.size / CHUNK_BYTES as u64) as u32
+    }
+
+    /// With a further chunk. All earlier ones have to be whole.
+    fn with(self, chunk: &[u8]) -> StoredBytes {
+        let digest = self.digest ^ xxh3_64_with_seed(chunk, self.next_number().into());
+        StoredBytes { size: self.size + chunk.len() as u64, digest }
+    }
+
+    /// Without its last chunk, which is not whole.
+    fn without(self, chunk: &[u8]) -> StoredBytes {
+        let size = self.size - chunk.len() as u64;
+        StoredBytes { size, ..StoredBytes { size, ..self }.with(chunk) }
+    }
+
+    fn extent(self, upload: &Upload) -> Extent {
+        Extent { upload: upload.id(), bytes: 0..self.size }
+    }
+}
+
+/// Writes a value that is not JSON, and may be too long for its row.
+pub(crate) async fn put(
+    view: &View<'_>,
+    row: RowName,
+    media_type: Arc<str>,
+    options: WriteOptions,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> Answer {
+    let mut pieces = Pieces::new(view.config(), body);
+    let first = match receive_small(&mut pieces).await? {
+        Ok(bytes) => {
+            let value = Value { content_type: ContentType::Other(media_type), bytes };
+            return options.commit(view, headers, &row, value, Vec::new()).await;
+        }
+        Err(first) => first,
+    };
+    check_early(&options, view, &row).await?;
+    let (upload, stored) = receive_large(view, &row, first, &mut pieces).await?;
+    let options = standing_for(options, &row, (stored, &*media_type));
+    let value = LargeManifest(vec![stored.extent(&upload)]).into_value(media_type);
+    options.commit(view, headers, &row, value, vec![upload.closing()]).await
+}
+
+/// The whole body if it fits into a row. Otherwise the error has what was read to find that out.
+async fn receive_small(pieces: &mut Pieces<'_>) -> Answer<Result<Bytes, Bytes>> {
+    match pieces.declared() {
+        Some(size) if LARGE_BYTES_MAX < size => Err(too_large()),
+        Some(size) if (VALUE_BYTES_MAX as u64) < size => Ok(Err(Bytes::new())),
+        _ => {
+            let first = pieces.next(Bytes::new(), VALUE_BYTES_MAX + 1).await?;
+            Ok(if first.len() <= VALUE_BYTES_MAX { Ok(first) } else { Err(first) })
+        }
+    }
+}
+
+/// Stores `first` and the rest of a body as a new upload.
+async fn receive_large(
+    view: &View<'_>,
+    row: &RowName,
+    first: Bytes,
+    pieces: &mut Pieces<'_>,
+) -> Answer<(Upload, StoredBytes)> {
+    let mut upload = permissions::begin_upload(view, row.table, &row.key, false).await?;
+    let stored = store(view, &mut upload, StoredBytes::default(), first, Some(pieces), |_| Ok(None)).await?;
+    Ok((upload, stored))
+}
+
+/// Adds `first` and then the rest of a body to the whole chunks that are stored. `session` gives
+/// the session to store together with each chunk, or refuses the chunk.
+async fn store<'a>(
+    view: &View<'_>,
+    upload: &mut Upload,
+    mut stored: StoredBytes,
+    mut first: Bytes,
+    mut pieces: Option<&mut Pieces<'_>>,
+    session: impl Fn(StoredBytes) -> Answer<Option<(&'a [u8], Value)>>,
+) -> Answer<StoredBytes> {
+    let _memory = transfer_memory(view)?;
+    let mut chunk = next_chunk(&mut first, pieces.as_deref_mut()).await?;
+    while !chunk.is_empty() {
+        let number = stored.next_number();
+        stored = stored.with(&chunk);
+        if LARGE_BYTES_MAX < stored.size {
+            return Err(too_large());
+        }
+        // The next chunk arrives while this one is written.
+        let writing = upload.put(Some((number, chunk)), session(stored)?);
+        let (written, next) = join(writing, next_chunk(&mut first, pieces.as_deref_mut())).await;
+        written?;
+        chunk = next?;
+    }
+    Ok(stored)
+}
+
+/// A whole chunk, or the last bytes.
+async fn next_chunk(first: &mut Bytes, pieces: Option<&mut Pieces<'_>>) -> Answer<Bytes> {
+    let start = if first.len() <= CHUNK_BYTES { std::mem::take(first) } else { first.split_to(CHUNK_BYTES) };
+    match pieces {
+        Some(pieces) if start.len() < CHUNK_BYTES => pieces.next(start, CHUNK_BYTES).await,
+        _ => Ok(start),
+    }
+}
+
+/// Encodes a session, or a request for its digest.
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    [&[FORMAT][..], &codec::encode(value).unwrap_or_default()].concat()
+}
+
+fn transfer_memory(view: &View<'_>) -> Answer<Permit> {
+    view.config().memory.try_reserve(TRANSFER_BYTES).ok_or_else(Problem::no_memory_for_request)
+}
+
+fn too_large() -> Box<Problem> {
+    Problem::new(
+        Kind::TooLarge,
+        format!("A value is limited to {LARGE_BYTES_MAX} bytes; nothing was written."),
+    )
+    .member("limit", LARGE_BYTES_MAX)
+    .closing()
+}
+
+/// Makes the write stand for its request, which has this content besides these options. Each
+/// request stores chunks of its own, so its operations would not show a repetition.
+fn standing_for(mut options: WriteOptions, row: &RowName, content: impl Serialize) -> WriteOptions {
+    let request =
+        (row.table, &row.key, options.condition, &options.expect, options.lifetime, options.creates, content);
+    options.expect.push(Expect::StandsFor(xxh3_64(&encode(&request))));
+    options
+}
+
+/// The recorded answer, if the request's ID is decided. The options have to stand for it.
+async fn repeated(
+    options: &WriteOptions,
+    view: &View<'_>,
+    headers: &RequestHeaders<'_>,
+    row: &RowName,
+) -> Answer<Option<Response<Body>>> {
+    let Some(id) = &options.id else { return Ok(None) };
+    if Box::pin(view.transaction_status(id)).await??.is_none() {
+        return Ok(None);
+    }
+    // This write cannot happen. The cohort answers with its record.
+    let (mut options, nothing) =
+        (options.clone(), Value { content_type: ContentType::binary(), bytes: Bytes::new() });
+    options.expect.push(Expect::VersionIn(Vec::new()));
+    options.commit(view, headers, row, nothing, Vec::new()).await.map(Some)
+}
+
+/// Refuses a write whose conditions do not hold, before its body is sent. The commit checks
+/// them again. The outcome for a client's ID has to be recorded, so only the commit gives it.
+async fn check_early(options: &WriteOptions, view: &View<'_>, row: &RowName) -> Answer<()> {
+    if options.id.is_some() || (options.expect.is_empty() && options.condition.is_none() && !options.creates)
+    {
+        return Ok(());
+    }
+    let read = permissions::read_for_write(view, row.table, &row.key).await?;
+    let (time, is_live) = (read.time, read.value.is_some());
+    let has_changed = !options.creates && options.condition.is_some_and(|condition| condition < time);
+    if options.creates && is_live {
+        Err(row::collision(&row.display(view)))
+    } else if has_changed || !options.expect.iter().all(|expect| expect.holds(time, is_live)) {
+        Err(row::stale(&row.display(view), &options.expect, options.condition, time))
+    } else {
+        Ok(())
+    }
+}

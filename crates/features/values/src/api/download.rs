@@ -1,0 +1,131 @@
+//! Sends a large value, or a range of any value.
+
+use super::{TRANSFER_BYTES, permissions};
+use crate::Download;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::header::{CONTENT_LENGTH, CONTENT_RANGE};
+use http::{Response, StatusCode};
+use http_body::{Frame, SizeHint};
+use skein_cell::{Permit, RequestError};
+use skein_model::Value;
+use skein_model::large::LargeManifest;
+use skein_server::http::body::{Body, BrokenOff};
+use skein_server::http::headers::RequestHeaders;
+use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::ranges;
+use skein_server::http::reply::number_value;
+use skein_server::http::rows::RowName;
+use skein_server::http::value::{counted, put_value};
+use skein_server::{FoundValue, View};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+/// Completes the answer to a GET or, without `has_body`, to a HEAD.
+pub(crate) async fn send(
+    view: &View<'_>,
+    row: &RowName,
+    FoundValue { mut value, time, read_time }: FoundValue,
+    headers: &RequestHeaders<'_>,
+    has_body: bool,
+    mut response: Response<Body>,
+) -> Answer {
+    let size = value.large_size().unwrap_or(value.bytes.len() as u64);
+    let range = if has_body { ranges::requested(headers, time, size)? } else { None };
+    if let Some(range) = &range {
+        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+        response.headers_mut().extend(ranges::content_range(range, size).map(|it| (CONTENT_RANGE, it)));
+    }
+    let range = range.unwrap_or(0..size);
+    if value.large_size().is_none() {
+        value = counted(view.config().memory, value)?;
+        value.bytes = value.bytes.slice(range.start as usize..range.end as usize);
+        put_value(&mut response, value);
+        return Ok(response);
+    }
+    let manifest = manifest_of(&value)?.slice(range.clone());
+    put_value(&mut response, Value { bytes: Bytes::new(), ..value });
+    response.headers_mut().insert(CONTENT_LENGTH, number_value(range.end - range.start));
+    if has_body {
+        let permit = view
+            .config()
+            .memory
+            .try_reserve_for_answer(TRANSFER_BYTES)
+            .ok_or_else(Problem::no_memory_for_answer)?;
+        // The first chunk is read before the answer begins, so that an early error has a status.
+        let (download, first) =
+            read_next(Box::new(permissions::download(view, row.table, &row.key, manifest, read_time)?)).await;
+        let ready = first?;
+        let body = DownloadBody {
+            ready,
+            reading: Some(read_next(download)),
+            read: None,
+            left: range.end - range.start,
+            _permit: permit,
+        };
+        *response.body_mut() = Body::stream(body);
+    }
+    Ok(response)
+}
+
+pub(super) fn manifest_of(value: &Value) -> Answer<LargeManifest> {
+    LargeManifest::of(value)
+        .ok_or_else(|| Problem::new(Kind::Damaged, "The manifest of a large value is malformed."))
+}
+
+type ChunkRead = (Box<Download>, Result<Option<Bytes>, RequestError>);
+
+fn read_next(mut download: Box<Download>) -> BoxFuture<'static, ChunkRead> {
+    Box::pin(async move {
+        let chunk = download.next().await;
+        (download, chunk)
+    })
+}
+
+/// Reads one chunk ahead of the connection, and no further.
+struct DownloadBody {
+    /// The chunk to send next.
+    ready: Option<Bytes>,
+    reading: Option<BoxFuture<'static, ChunkRead>>,
+    /// The result of `reading`, if it has come while the previous chunk was sent.
+    read: Option<ChunkRead>,
+    left: u64,
+    _permit: Permit,
+}
+
+impl http_body::Body for DownloadBody {
+    type Data = Bytes;
+    type Error = BrokenOff;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BrokenOff>>> {
+        let this = self.get_mut();
+        loop {
+            if let Some(reading) = &mut this.reading
+                && let Poll::Ready(read) = reading.as_mut().poll(cx)
+            {
+                (this.reading, this.read) = (None, Some(read));
+            }
+            if let Some(chunk) = this.ready.take() {
+                this.left -= chunk.len() as u64;
+                return Poll::Ready(Some(Ok(Frame::data(chunk))));
+            }
+            match ready!(this.read.take().map_or(Poll::Pending, Poll::Ready)) {
+                (download, Ok(Some(chunk))) => {
+                    (this.ready, this.reading) = (Some(chunk), Some(read_next(download)))
+                }
+                (_, Ok(None)) => return Poll::Ready(None),
+                (_, Err(error)) => {
+                    tracing::warn!(%error, "a download broke off");
+                    return Poll::Ready(Some(Err(BrokenOff(error.to_string()))));
+                }
+            }
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.left)
+    }
+}

@@ -1,0 +1,117 @@
+//! Large values and indexes as one user may use them. Each function checks the user's permissions.
+
+use crate::{Download, Upload, UploadError, Values};
+use bytes::Bytes;
+use skein_cell::{IndexQuery, IndexScan, ReadReply, RequestError};
+use skein_model::access::{Action, TableRef};
+use skein_model::large::{LargeManifest, SavedChunk, UploadId};
+use skein_model::{KeyRange, RowOp, TableId, TxClock, Value};
+use skein_server::View;
+use skein_server::handlers::row::upload_overtaken;
+use skein_server::http::problem::{Answer, Kind, Problem};
+use std::time::Duration;
+
+fn values(view: &View<'_>) -> Answer<Values> {
+    view.cell().map(Values::new)
+}
+
+/// Starts a query by the index with this name. It needs the right to read the whole table.
+pub(crate) async fn query_index(view: &View<'_>, name: &str, query: IndexQuery) -> Answer<IndexScan> {
+    view.check_range(query.table, b"", None).await?;
+    view.check_not_undone([query.at])?;
+    values(view)?.query_index(query, view.deadline()).await?.map_err(|state| {
+        let state = state.map_or_else(|| "is about to be built".to_owned(), |state| state.describe(true));
+        Problem::new(Kind::IndexBuilding, format!("The index {name} {state}. Try again later."))
+            .retry_after(Duration::from_secs(1))
+    })
+}
+
+/// Refuses early what the write of a row would refuse in the end.
+pub(crate) async fn check_upload(view: &View<'_>, table: TableId, key: &Bytes) -> Answer<()> {
+    view.check(&Action::Write(TableRef::Table(table), key))?;
+    view.check_writable(table)?;
+    if view.schema().memory(table).is_some() {
+        return Err(Problem::new(
+            Kind::TooLarge,
+            "A table in memory has neither large values nor uploads. Nothing changed.",
+        ));
+    }
+    view.check_written_here(
+        table,
+        KeyRange { start: key.clone(), end: Some([key, &[0][..]].concat().into()) },
+    )
+    .await
+}
+
+pub(crate) async fn begin_upload(
+    view: &View<'_>,
+    table: TableId,
+    key: &Bytes,
+    is_resumable: bool,
+) -> Answer<Upload> {
+    check_upload(view, table, key).await?;
+    Ok(values(view)?.begin_upload(table, key.clone(), is_resumable)?)
+}
+
+/// A session, and its upload while that is open.
+pub(crate) async fn resume_upload(
+    view: &View<'_>,
+    (table, key): (TableId, &Bytes),
+    name: &[u8],
+    upload_of: fn(&Value) -> Option<UploadId>,
+) -> Answer<Option<(Value, Option<Upload>)>> {
+    check_upload(view, table, key).await?;
+    Ok(Box::pin(values(view)?.resume_upload((table, key.clone()), name, upload_of, view.deadline())).await?)
+}
+
+/// Reads bytes of a large value that a read has returned.
+pub(crate) fn download(
+    view: &View<'_>,
+    table: TableId,
+    key: &Bytes,
+    manifest: LargeManifest,
+    at: TxClock,
+) -> Answer<Download> {
+    Ok(values(view)?.download(table, key.clone(), manifest, at)?)
+}
+
+/// The present version of a row, for a user who may write it. This does not count as its use.
+pub(crate) async fn read_for_write(view: &View<'_>, table: TableId, key: &Bytes) -> Answer<ReadReply> {
+    view.check(&Action::Write(TableRef::Table(table), key))?;
+    Ok(Box::pin(view.cell()?.read_boxed(table, key.clone(), None, view.deadline())).await?)
+}
+
+/// Stores a chunk from a backup.
+pub async fn restore_chunk(view: &View<'_>, table: TableId, chunk: SavedChunk) -> Answer<()> {
+    check_upload(view, table, &chunk.key).await?;
+    Ok(Box::pin(values(view)?.restore_chunk(table, chunk)).await?)
+}
+
+/// The operations that keep the chunks of old large values, so that `ops` may write them again.
+pub(crate) async fn recover_chunks(view: &View<'_>, mut ops: Vec<RowOp>) -> Answer<Vec<RowOp>> {
+    let count = ops.len();
+    for op in &ops {
+        check_upload(view, op.table, &op.key).await?;
+    }
+    match values(view)?.recover_chunks(&mut ops).await {
+        Err(UploadError::Rows(RequestError::Gone { .. })) => Err(Problem::new(
+            Kind::HistoryGone,
+            "The cell no longer has the parts of a large value. Restore the table from a backup.",
+        )),
+        recovered => Ok(recovered.map(|()| ops.split_off(count))?),
+    }
+}
+
+impl From<UploadError> for Box<Problem> {
+    fn from(error: UploadError) -> Box<Problem> {
+        match error {
+            UploadError::Overtaken => upload_overtaken(),
+            // The ID is that of a chunk, and the row is not in doubt.
+            UploadError::Rows(RequestError::Unknown { why, .. }) => Problem::new(
+                Kind::TimedOut,
+                format!("A part may not have been stored: {why}. The row is unchanged. Try again."),
+            ),
+            UploadError::Rows(error) => error.into(),
+        }
+    }
+}

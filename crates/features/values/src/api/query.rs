@@ -1,0 +1,112 @@
+//! Queries by index: `GET /T?by=NAME`. They answer as scans do.
+
+use super::permissions;
+use bytes::Bytes;
+use serde_json::value::RawValue;
+use skein_cell::IndexQuery;
+use skein_model::index::{Index, IndexKey, ORDERED_BYTES_MAX};
+use skein_model::{KeyRange, Order, TableId};
+use skein_server::View;
+use skein_server::handlers::scan::{Rows, Shape, respond};
+use skein_server::http::headers::{RequestHeaders, clip};
+use skein_server::http::params::{
+    Place, clip_bytes, decode, encode, flag, integer, key_bytes, pairs, parameters, same_path, text, time,
+};
+use skein_server::http::problem::{Answer, Kind, Problem};
+
+const PARAMETERS: [&str; 11] =
+    ["by", "is", "from", "to", "keys", "count", "reverse", "limit", "until", "clip", "next"];
+
+/// Answers a query. `path` is the path of the request, for the link.
+pub(crate) async fn query(
+    view: &View<'_>,
+    table: TableId,
+    path: &str,
+    query: Option<&str>,
+    headers: &RequestHeaders<'_>,
+) -> Answer {
+    let [by, _, from, to, keys, count, reverse, limit, until, clipped, next] = parameters(query, PARAMETERS)?;
+    let name = text("by", by.unwrap_or_default())?;
+    let index = index_named(view, table, &name).await?;
+    let equal = pairs(query).filter(|(name, _)| *name == "is").map(|(_, raw)| index_key("is", raw));
+    let mut also = equal.collect::<Answer<Vec<_>>>()?;
+    let (from, to) = (
+        from.map(|raw| index_key("from", raw)).transpose()?,
+        to.map(|raw| index_key("to", raw)).transpose()?,
+    );
+    if !also.is_empty() && (from.is_some() || to.is_some()) {
+        return Err(Problem::bad_request("A query has either is, or from and to."));
+    }
+    let mut range = if also.is_empty() {
+        IndexKey::keys_between(from.as_ref(), to.as_ref())
+    } else {
+        also.remove(0).keys()
+    };
+    let order = if flag("reverse", reverse)? { Order::Descending } else { Order::Ascending };
+    if let Some(next) = next.map(|next| key_bytes("the parameter next", next, Place::Query)).transpose()? {
+        let after: Bytes = [&next[..], &[0]].concat().into();
+        match order {
+            Order::Ascending => range.start = range.start.max(next),
+            Order::Descending => range.end = Some(range.end.map_or(after.clone(), |end| end.min(after))),
+        }
+    }
+    range.end = range.end.map(|end| end.max(range.start.clone()));
+    let at = until.map(|until| time("until", until)).transpose()?.or(headers.read_clock()?);
+    let shape = Shape::new(
+        flag("count", count)?,
+        limit.map(|it| integer("limit", it)).transpose()?,
+        flag("keys", keys)?,
+        clip_bytes(clipped)?,
+    )?;
+    let more = view.prepare_range(table, KeyRange::ALL, headers).await?;
+    let scan =
+        permissions::query_index(view, &name, IndexQuery { table, index, keys: range, also, order, at })
+            .await?;
+    let until = scan.until();
+    let link = |position: &Bytes, _: &_| {
+        let kept = pairs(query).filter(|(name, _)| !matches!(*name, "" | "until" | "next"));
+        let again =
+            |(name, raw)| format!("{name}={}&", encode(&decode(raw, Place::Query).unwrap_or_default()));
+        let kept: String = kept.map(again).collect();
+        format!("<{}?{kept}until={until}&next={}>; rel=\"next\"", same_path(path), encode(position))
+    };
+    respond(view, Rows::Index(Box::new(scan)), (table, KeyRange::ALL), shape, &link, headers, more).await
+}
+
+async fn index_named(view: &View<'_>, table: TableId, name: &str) -> Answer<Index> {
+    view.check_may_read_all(table)?;
+    let find = || view.schema().indexes(table).find(|it| it.0 == name).map(|(_, index)| index.clone());
+    if find().is_none() {
+        view.refresh_catalog(view.deadline()).await?;
+    }
+    find().ok_or_else(|| {
+        let schema = view.schema();
+        let names: Vec<_> = schema.indexes(table).map(|(name, _)| name).collect();
+        let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+        let detail = format!(
+            "The table has no index {:?}; it has {known}. `skein table set TABLE --index NAME` adds one.",
+            clip(name)
+        );
+        Problem::new(Kind::IndexNotFound, detail)
+    })
+}
+
+/// The index key of a parameter. Text that is not JSON is a string.
+fn index_key(name: &str, raw: &str) -> Answer<IndexKey> {
+    let text = text(name, raw)?;
+    let json = serde_json::from_str::<&RawValue>(&text).ok().map(RawValue::get);
+    let size = json
+        .and_then(|json| serde_json::from_str::<String>(json).ok())
+        .map_or(text.len(), |string| string.len());
+    if name != "is" && ORDERED_BYTES_MAX < size {
+        return Err(Problem::bad_request(format!(
+            "An index orders by the first {ORDERED_BYTES_MAX} bytes, so {name} may have no more."
+        )));
+    }
+    json.map_or_else(|| Some(IndexKey::of_text(&*text)), IndexKey::of).ok_or_else(|| {
+        Problem::bad_request(format!(
+            "Bad value for {name}: {}. An index has strings, numbers and booleans. Put quotes around a string that looks like JSON.",
+            clip(&text)
+        ))
+    })
+}

@@ -1,0 +1,193 @@
+//! The routes of rows, scans, batches and transactions.
+
+use crate::handlers::{batch, batch_read, tx_status};
+use crate::http::reply::JSON;
+use crate::http::route::Verb::{Delete, Patch, Post, Put};
+use crate::http::route::{
+    BOTH, DATA, IF_MATCH, IF_NONE_MATCH, LIMIT, Needs, PREFER, PREFIX, Parameter, Port, READ, READ_TXCLOCK,
+    SCAN_KEY, SINCE, TABLE, TIMESTAMP, TRANSACTION_ID, Verb,
+};
+use crate::state::routes::{Route, Routes, RowPath};
+
+const TABLE_NAME: Parameter = Parameter::path("name", "The table's name in the schema.");
+const CELL: Parameter = Parameter::header("Cell", "The ID of the cell that is meant; others answer 412.");
+const AFTER: Parameter = Parameter::header("After", "The Origin-TxClock of a write to wait for.");
+const END: Parameter = Parameter::query("end", "Stop before this key.");
+const CONDITION_TXCLOCK: Parameter = Parameter::header("Condition-TxClock", TIMESTAMP);
+const COPIES: Parameter = Parameter::header("Copies", "The cells to wait for, as in quorum; within=2s.");
+const NAMED_TRANSACTION: Parameter =
+    Parameter::header("Transaction-ID", "Which transaction is meant.").required();
+const LOOK: Parameter = Parameter::query("look", "Of any value: only look, and abort nothing.");
+const KEYS: Parameter = Parameter::query("keys", "Only keys and times, without values. Needs no value.");
+const COUNT: Parameter = Parameter::query("count", "Answer only how many there are. Needs no value.");
+const REVERSE: Parameter = Parameter::query("reverse", "The highest key first. Needs no value.");
+const TIME: Parameter =
+    Parameter::query("time", "On the first key, begin at its newest version at or before this time.");
+const UNTIL: Parameter = Parameter::query("until", "Versions at or before this time only.");
+const PICK: Parameter = Parameter::query("pick", "latest, between or through.");
+const SLICE: Parameter = Parameter::query("slice", "Which of nslices shares of the table.");
+const NSLICES: Parameter =
+    Parameter::query("nslices", "Into how many shares the table is cut: a power of two.");
+const WATCH: Parameter =
+    Parameter::query("watch", "Stream the changes after since, without end, instead of scanning.");
+const CLIP: Parameter =
+    Parameter::query("clip", "Most bytes of each value; clipped is the size of a longer one.");
+const BY: Parameter = Parameter::query("by", "Find rows by the index with this name.");
+const IS: Parameter = Parameter::query("is", "With by: only this value, as JSON or as plain text.");
+const FROM: Parameter = Parameter::query("from", "With by: only this value and greater ones.");
+const TO_VALUE: Parameter = Parameter::query("to", "With by: only lesser values.");
+const NEXT: Parameter = Parameter::query("next", "With by: where a page begins, as Link tells.");
+const ACCEPT: Parameter =
+    Parameter::header("Accept", "application/x-ndjson for one JSON object to the line.");
+const CACHE_CONTROL: Parameter =
+    Parameter::header("Cache-Control", "max-age=N: as it was at most N seconds ago.");
+const IF_MODIFIED_SINCE: Parameter = Parameter::header("If-Modified-Since", "An HTTP date.");
+const IF_UNMODIFIED_SINCE: Parameter = Parameter::header("If-Unmodified-Since", "An HTTP date.");
+const RANGE: Parameter = Parameter::header("Range", "Only these bytes, as in bytes=100-199.");
+const IF_RANGE: Parameter =
+    Parameter::header("If-Range", "Range counts only for the version with this ETag.");
+const UPLOAD: Parameter =
+    Parameter::query("upload", "The Transaction-ID of the request that began an upload.");
+const KEY: Parameter = Parameter::path("key", "The row's key, percent-encoded once; a slash is %2F.");
+const ROW_KEY: Parameter = Parameter::query("key", "The row's key.").required();
+const CONTENT_RANGE: Parameter =
+    Parameter::header("Content-Range", "Overwrite these bytes, as in bytes 100-199/*.");
+const UPLOAD_COMPLETE: Parameter = Parameter::header("Upload-Complete", "?0 if more bytes follow, else ?1.");
+const UPLOAD_LENGTH: Parameter = Parameter::header("Upload-Length", "The size of the whole value in bytes.");
+const UPLOAD_OFFSET: Parameter = Parameter::header("Upload-Offset", "The bytes that the upload has so far.");
+
+const SCAN: &[Parameter] = &[
+    SCAN_KEY, PREFIX, KEYS, COUNT, REVERSE, TIME, END, SINCE, UNTIL, PICK, SLICE, NSLICES, LIMIT, WATCH,
+    CLIP, BY, IS, FROM, TO_VALUE, NEXT, ACCEPT,
+];
+const READ_ROW: &[Parameter] = &[
+    CELL,
+    AFTER,
+    PREFER,
+    READ_TXCLOCK,
+    CACHE_CONTROL,
+    CONDITION_TXCLOCK,
+    IF_MATCH,
+    IF_NONE_MATCH,
+    IF_MODIFIED_SINCE,
+    IF_UNMODIFIED_SINCE,
+    RANGE,
+    IF_RANGE,
+    UPLOAD,
+];
+const WRITE_ROW: &[Parameter] =
+    &[CELL, COPIES, TRANSACTION_ID, CONDITION_TXCLOCK, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE];
+const TOO_FEW_COPIES: (u16, &str) = (202, "Written here, but not in all cells that Copies asks for.");
+
+/// The server's own routes.
+fn routes() -> Vec<Route> {
+    let routes = [
+        Route::rows(DATA, READ, &["/{name}"], RowPath::Scan)
+            .summary("Scan the table.")
+            .parameters(&[TABLE_NAME, CELL, AFTER])
+            .parameters(SCAN)
+            .responses(&[(200, "The selected versions, in key order; Link leads to the next page.")])
+            .returns(JSON, "Rows"),
+        Route::rows(DATA, &[Delete], &["/{name}"], RowPath::Scan)
+            .summary("Delete the rows of a range.")
+            .parameters(&[TABLE_NAME, SCAN_KEY, PREFIX, END])
+            .responses(&[(200, "How many rows there were; with more, repeat the request.")]),
+        Route::new(BOTH, &[Post], &["/batch-write"], Needs::User, |r| {
+            Box::pin(async move {
+                r.headers.read_clock()?;
+                batch::batch_write(r.view, r.headers, r.body).await
+            })
+        })
+        .summary("Write many rows whole or not at all.")
+        .parameters(&[TRANSACTION_ID, CONDITION_TXCLOCK, CELL, COPIES])
+        .body(JSON, "Batch")
+        .responses(&[(200, "Written; Value-TxClock is the time of all new versions."), TOO_FEW_COPIES])
+        .returns_nothing()
+        .about_rows(),
+        Route::new(BOTH, &[Post], &["/batch-read"], Needs::User, |r| {
+            Box::pin(batch_read::batch_read(r.view, r.headers, r.body))
+        })
+        .summary("Read many rows as they are at one time.")
+        .parameters(&[READ_TXCLOCK, CELL, AFTER])
+        .body(JSON, "Value")
+        .responses(&[(200, "The rows in the order of the request, with null for each that is missing.")])
+        .returns(JSON, "Rows")
+        .takes_timestamps()
+        .shows_values(),
+        Route::new(BOTH, READ, &["/tx-status"], Needs::User, |r| {
+            Box::pin(async move {
+                r.headers.read_clock()?;
+                tx_status::tx_status(r.view, r.query, r.headers).await
+            })
+        })
+        .summary("The outcome of a transaction. Aborts an undecided one, unless look is set.")
+        .parameters(&[NAMED_TRANSACTION, LOOK])
+        .responses(&[
+            (200, "Committed; Value-TxClock is its time."),
+            (404, "With look: not decided."),
+            (409, "Aborted."),
+        ])
+        .returns_nothing()
+        .about_rows(),
+    ];
+    let by_name = of_rows(DATA, &["/{name}/{key}"], RowPath::Row, &[TABLE_NAME, KEY]);
+    let [read, writes @ ..] = of_rows(BOTH, &["/table/{table}"], RowPath::Table, &[TABLE]);
+    let read = read.summary("Read the row of a key, or scan the table.").parameters(SCAN);
+    by_name
+        .into_iter()
+        .chain([read])
+        .chain(writes.map(|it| it.parameters(&[ROW_KEY])))
+        .chain(routes)
+        .collect()
+}
+
+/// The read and the four writes of one row.
+fn of_rows(
+    ports: &'static [Port],
+    paths: &'static [&str],
+    path: RowPath,
+    segments: &[Parameter],
+) -> [Route; 5] {
+    let route = |verbs, summary| Route::rows(ports, verbs, paths, path).summary(summary).parameters(segments);
+    let write = |verbs: &'static [Verb], summary, upload| {
+        let written = (200, "Written; Value-TxClock is the time of the new version.");
+        route(verbs, summary)
+            .parameters(WRITE_ROW)
+            .responses(&[written, TOO_FEW_COPIES, upload])
+            .returns_nothing()
+    };
+    let begun = (201, "An upload has begun; Location is its address.");
+    [
+        route(READ, "Read a row.").parameters(READ_ROW).responses(&[
+            (200, "The value, as it was stored."),
+            (204, "With upload: Upload-Offset tells how far it is."),
+            (206, "The bytes that Range asks for."),
+            (304, "The value is the one known."),
+        ]),
+        write(&[Put], "Write a row, whether or not it exists.", begun)
+            .parameters(&[CONTENT_RANGE, UPLOAD_COMPLETE, UPLOAD_LENGTH])
+            .body(JSON, "Value"),
+        write(&[Post], "Create a row that does not exist.", begun)
+            .parameters(&[UPLOAD_COMPLETE, UPLOAD_LENGTH])
+            .body(JSON, "Value"),
+        write(
+            &[Patch],
+            "Change a row's value: merge, JSON Patch, add or append.",
+            (204, "The upload has got the bytes."),
+        )
+        .parameters(&[UPLOAD, UPLOAD_OFFSET, UPLOAD_COMPLETE])
+        .body(JSON, "Value"),
+        write(&[Delete], "Delete a row.", (204, "The upload is cancelled.")).parameters(&[UPLOAD]),
+    ]
+}
+
+impl Routes {
+    /// The server's own routes, and those of features.
+    ///
+    /// # Panics
+    ///
+    /// If two routes have the same port, path and method, or a table could hide a route.
+    pub fn with(features: Vec<Route>) -> Routes {
+        Routes::new(routes().into_iter().chain(features))
+    }
+}

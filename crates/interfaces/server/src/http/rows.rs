@@ -1,0 +1,52 @@
+//! What a request says about one row, and the headers about other cells that its response gets.
+
+use crate::http::body::Body;
+use bytes::Bytes;
+use http::Response;
+use http::header::{HeaderName, HeaderValue};
+use serde::{Deserialize, Serialize};
+use skein_model::{Expect, Lifetime, TableId, TxClock, TxId};
+
+/// The cell that a request is meant for, or that a response comes from.
+pub(crate) const CELL: HeaderName = HeaderName::from_static("cell");
+/// The origin of a version: its site and its timestamp there.
+pub const ORIGIN_TX_CLOCK: HeaderName = HeaderName::from_static("origin-txclock");
+
+/// The table and the key of a row.
+#[derive(Debug, Clone)]
+pub struct RowName {
+    /// The table.
+    pub table: TableId,
+    /// The key.
+    pub key: Bytes,
+}
+
+/// What the head of a request says about the write of one row.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct WriteOptions {
+    /// The ID that the client has chosen.
+    pub id: Option<TxId>,
+    /// The header `Condition-TxClock`.
+    pub condition: Option<TxClock>,
+    /// The other conditional headers.
+    pub expect: Vec<Expect>,
+    /// The TTL.
+    pub lifetime: Option<Lifetime>,
+    /// Whether the row must have no value yet.
+    pub creates: bool,
+}
+
+/// The headers that a response about replicated rows has in addition.
+pub type GeoHeaders = Vec<(HeaderName, HeaderValue)>;
+
+/// A header, unless the text is no valid value.
+pub fn header(name: HeaderName, value: impl ToString) -> Option<(HeaderName, HeaderValue)> {
+    Some((name, HeaderValue::try_from(value.to_string()).ok()?))
+}
+
+/// Adds headers to an answer.
+pub(crate) fn add_headers(response: &mut Response<Body>, headers: GeoHeaders) {
+    for (name, value) in headers {
+        response.headers_mut().append(name, value);
+    }
+}

@@ -1,0 +1,37 @@
+//! The timestamps that a restore has undone.
+
+use super::View;
+use crate::http::problem::{Answer, Kind, Problem};
+use skein_model::{Expect, Transaction, TxClock};
+
+impl View<'_> {
+    /// Whether a client that saw a row at this time may have seen writes that a restore has undone.
+    pub(crate) fn is_undone(&self, time: TxClock) -> bool {
+        self.state.catalog.borrow().backups.is_undone(time)
+    }
+
+    /// Refuses to read at such times, or from them on.
+    pub fn check_not_undone<const N: usize>(&self, times: [Option<TxClock>; N]) -> Answer<()> {
+        let backups = &self.state.catalog.borrow().backups;
+        let undone = times.into_iter().flatten().find(|time| backups.is_undone(*time));
+        let Some((time, restored)) = undone.zip(backups.restored.as_ref()) else { return Ok(()) };
+        let (at, start) = (restored.at, restored.start);
+        let detail = format!(
+            "The time {time} was undone by a restore to {at}. The history continues at {start}; read the rows again."
+        );
+        Err(Problem::new(Kind::HistoryGone, detail).member("oldest", start.0))
+    }
+
+    /// Makes conditions on such times fail.
+    pub(super) fn distrust_undone_times(&self, transaction: &mut Transaction) {
+        let of_rows =
+            transaction.ops.iter_mut().flat_map(|op| &mut op.expect).filter_map(|expect| match expect {
+                Expect::NotAfter(time) => Some(time),
+                _ => None,
+            });
+        for time in of_rows.chain(&mut transaction.condition).filter(|time| self.is_undone(**time)) {
+            // Every row is later, and so is the horizon, which stands for a missing one.
+            *time = TxClock(1);
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Wires the features into the server and the command line. A new feature is added here.
+
+use crate::links::HttpLinks;
+use clap::Subcommand;
+use skein_cell::Cell;
+use skein_cli::args::{AppArgs, GeoArgs, apps, backups, groups};
+use skein_cli::error::{CliError, Exit};
+use skein_server::Extensions;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// What the features need from the server's configuration.
+pub struct FeatureSettings {
+    /// The directory with the credentials for other cells.
+    pub credentials: PathBuf,
+    /// The target of scheduled backups.
+    pub backups: Option<skein_backup::Target>,
+    /// The memory for the built-in workers of apps.
+    pub worker_bytes: u64,
+}
+
+/// Starts the jobs of all features, and returns their routes and hooks.
+pub fn install(cell: &Cell, settings: FeatureSettings) -> Extensions {
+    let mut server = Extensions::default();
+    skein_admin::install(cell, &mut server);
+    skein_values::install(cell, &mut server);
+    skein_backup::install(cell, &mut server, settings.backups);
+    skein_geo::install(cell, &mut server, Arc::new(HttpLinks::new(settings.credentials)));
+    skein_apps::install(cell, &mut server, settings.worker_bytes);
+    server
+}
+
+/// The commands of features.
+#[derive(Debug, Subcommand)]
+pub enum FeatureCommand {
+    /// Back up a cell to a directory or to S3; list, verify and prune backups
+    #[command(after_help = backups::BACKUP_HELP)]
+    Backup(backups::BackupArgs),
+    /// Restore a cell into a new directory, or one table into a running cell
+    #[command(after_help = backups::RESTORE_HELP)]
+    Restore(backups::RestoreArgs),
+    /// Give the rows of a table the values that they had at a time; needs no backup
+    #[command(after_help = "Example:\n  skein rewind --table orders --to '2026-12-24 01:59:00'")]
+    Rewind(backups::RewindArgs),
+    /// Upload code that runs beside the rows; watch its handlers, its log and its events
+    #[command(after_help = apps::APP_HELP)]
+    App(AppArgs),
+    /// Copy tables between cells, and change which cell writes them
+    #[command(after_help = groups::GROUP_HELP)]
+    Group(GeoArgs),
+}
+
+/// Runs the command of a feature.
+pub fn run(command: FeatureCommand) -> Result<Exit, CliError> {
+    match command {
+        FeatureCommand::Backup(args) => crate::run(Box::pin(crate::backup::run(args))),
+        FeatureCommand::Restore(args) => crate::restore::run(&args),
+        FeatureCommand::Rewind(args) => crate::run(Box::pin(crate::restore::rewind(args))),
+        FeatureCommand::App(args) => crate::run(Box::pin(skein_cli::apps::run(args))),
+        FeatureCommand::Group(args) => crate::run(Box::pin(skein_cli::groups::run(args))),
+    }
+}
+
+#[cfg(test)]
+mod tests;

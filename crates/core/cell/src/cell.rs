@@ -16,8 +16,6 @@ mod scans;
 mod shutdown;
 mod startup;
 mod status;
-mod table_events;
-mod tables;
 mod watch;
 pub use crate::peer::handle::Cell;
 pub use access::AccessChanged;
@@ -29,7 +27,6 @@ pub use indexes::{IndexQuery, IndexScan};
 pub use recovery::RecoveryError;
 pub use scans::Scan;
 pub use scans::meter::MemoryMeter;
-pub use tables::{TableError, TablePut, TableSpec};
 pub use watch::{Watch, WatchEvent, WatchRequest};
 
 use crate::peer::phases::RequestPhase;

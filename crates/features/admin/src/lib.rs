@@ -10,6 +10,8 @@ mod atlas;
 mod audit;
 mod balancer;
 mod catalog_keys;
+mod console;
+mod ddl;
 mod drives;
 mod health;
 mod jobs;
@@ -23,7 +25,9 @@ mod status;
 mod table;
 mod tables;
 mod topology;
+mod welcome;
 
+pub use ddl::{TableError, TablePut, TableSpec, Tables};
 pub use openapi::document as openapi_document;
 pub use routes::routes;
 
@@ -35,6 +39,7 @@ pub fn install(cell: &Cell, server: &mut Extensions) {
     let (history, rescheduled) = (monitor::SharedHistory::default(), balancer::Rescheduled::default());
     cell.start_job(balancer::BalanceAtlas::new(rescheduled.clone()));
     server.routes.extend(routes());
+    server.pages = Some(console::page);
     server.shared.insert(rescheduled);
     server.shared.insert(history.clone());
     let cell = cell.clone();

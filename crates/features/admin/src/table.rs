@@ -1,9 +1,10 @@
 //! `/admin/tables/{table}`: creates, changes, empties, drops, restores and purges one table.
 
 use crate::schema::changing_schema;
+use crate::{TableError, TablePut, TableSpec, Tables};
 use http::{Response, StatusCode};
 use skein_api::tables::TableEventBody;
-use skein_cell::{Admin, DroppedTable, TableError, TablePut, TableSpec};
+use skein_cell::DroppedTable;
 use skein_model::{TableId, TableSettings, TxClock};
 use skein_server::View;
 use skein_server::handlers::table_names;
@@ -82,7 +83,7 @@ pub(crate) async fn put(
     let shown = spec.name.clone().unwrap_or_else(|| name.clone());
     let TablePut { id, created } = changing_schema(
         view,
-        view.cell()?.admin().put_table(&name, &TableSpec { exists, ..spec }, view.deadline()),
+        Tables(view.cell()?.admin()).put_table(&name, &TableSpec { exists, ..spec }, view.deadline()),
     )
     .await??;
     let text = serde_json::json!({ "id": id.to_string(), "name": shown, "created": created });
@@ -132,7 +133,7 @@ pub(crate) async fn restore(view: &View<'_>, table: &str, query: Option<&str>) -
     let dropped = find_dropped(view, table).await?;
     match changing_schema(
         view,
-        view.cell()?.admin().restore_table(&dropped, name.as_deref(), view.deadline()),
+        Tables(view.cell()?.admin()).restore_table(&dropped, name.as_deref(), view.deadline()),
     )
     .await?
     {
@@ -164,7 +165,7 @@ fn event(id: TableId, name: Option<&str>, time: TxClock) -> TableEventBody {
 /// The dropped table with this former name, or with this ID.
 async fn find_dropped(view: &View<'_>, segment: &str) -> Answer<DroppedTable> {
     let name = name(segment)?;
-    let mut found = view.cell()?.admin().dropped_tables(view.deadline()).await?;
+    let mut found = Tables(view.cell()?.admin()).dropped_tables(view.deadline()).await?;
     found.retain(|table| table.name.as_ref() == Some(&name) || name.parse() == Ok(table.id));
     let name = clip(&name);
     if 1 < found.len() {
@@ -182,9 +183,9 @@ async fn find_dropped(view: &View<'_>, segment: &str) -> Answer<DroppedTable> {
 }
 
 /// The handle for a command that deletes all rows of a table, if that accepts writes.
-fn for_deleting(view: &View<'_>, table: TableId) -> Answer<Admin> {
+fn for_deleting(view: &View<'_>, table: TableId) -> Answer<Tables> {
     let admin = view.cell()?.admin();
-    view.check_writable(table).map(|()| admin)
+    view.check_writable(table).map(|()| Tables(admin))
 }
 
 #[cfg(test)]

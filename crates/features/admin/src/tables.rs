@@ -1,6 +1,7 @@
 //! `/admin/tables` lists the tables, and `/admin/tables/{table}/reclaim` frees the disk space of a
 //! table's deleted data. `skein table` parses the answers with the same types.
 
+use crate::Tables;
 use http::StatusCode;
 use skein_api::status::PeerReclaim;
 use skein_api::tables::{PeerReclaimBody, ReclaimBody, TableLine};
@@ -42,7 +43,9 @@ pub(crate) async fn list(view: &View<'_>, only: Option<TableId>, query: Option<&
         (line.oldest, line.disk_bytes, line.history_bytes) = (oldest.0, disk_bytes, history_bytes);
     }
     // Without the cohorts the list shows what this peer knows: dropped tables then have no name.
-    for table in view.cell()?.admin().dropped_tables(Instant::now() + QUICKLY).await.unwrap_or_default() {
+    for table in
+        Tables(view.cell()?.admin()).dropped_tables(Instant::now() + QUICKLY).await.unwrap_or_default()
+    {
         let line = tables.entry(table.id).or_default();
         (line.name, line.settings, line.dropped) = (table.name, table.settings, Some(table.time.0));
         line.restorable_until = table.kept.readable_until(table.time).map(|time| time.0);

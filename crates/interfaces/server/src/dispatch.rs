@@ -5,7 +5,7 @@ use crate::config::ServerConfig;
 use crate::connection::Handler;
 use crate::connection::limits::Connection;
 use crate::connection::quota::Requester;
-use crate::handlers::{console, delete_range, row, scan, slow, table_names, watch, welcome};
+use crate::handlers::{delete_range, row, scan, slow, table_names, watch};
 use crate::http::body::Body;
 use crate::http::conditions::latest_in_headers;
 use crate::http::headers::{RequestHeaders, SERVER_TX_CLOCK, X_REQUEST_ID, clip, sane_request_id};
@@ -21,7 +21,7 @@ use crate::state::extensions::ValueRequest;
 use crate::state::routes::{self, Found, Route, RowPath, Target};
 use crate::state::view::View;
 use bytes::Bytes;
-use http::header::{ALLOW, CONNECTION, EXPECT, HOST, HeaderValue};
+use http::header::{ALLOW, CONNECTION, EXPECT, HeaderValue};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use http_body::Body as _;
@@ -223,20 +223,13 @@ async fn answer<'a>(
         if verb == Verb::Options && path == "*" {
             return Ok(empty(StatusCode::NO_CONTENT));
         }
-        let is_start = path == "/" && welcome::is_wanted(&parts.headers);
-        let page = match port {
-            _ if !matches!(verb, Verb::Get | Verb::Head) => None,
-            Port::Admin if is_start => Some(console::redirect()),
-            Port::Admin => console::get(&state.config, path, &headers.if_none_match),
-            Port::Data => is_start.then(|| {
-                let user = authenticate(state, conn, &headers, &mut seen.memory);
-                let user = user.unwrap_or_else(|_| Principal::without_rights());
-                welcome::page(
-                    &state.view(&user, &Needs::NoUser, memory_of(state, conn, &mut seen.memory)),
-                    parts.headers.get(HOST),
-                )
-            }),
-        };
+        // Only the start page shows more to a user.
+        let user = (port == Port::Data && path == "/")
+            .then(|| authenticate(state, conn, &headers, &mut seen.memory));
+        let user = user.and_then(Result::ok).unwrap_or_else(Principal::without_rights);
+        let view = state.view(&user, &Needs::NoUser, memory_of(state, conn, &mut seen.memory));
+        let pages = state.extensions.pages.filter(|_| matches!(verb, Verb::Get | Verb::Head));
+        let page = pages.and_then(|page| page(&view, port, path, &parts.headers));
         return page.ok_or_else(|| nothing_here(&state.config, port, path));
     };
     if port == Port::Admin && route.shows_values {

@@ -4,7 +4,6 @@
 
 pub(crate) mod batch;
 pub(crate) mod batch_read;
-pub(crate) mod console;
 pub(crate) mod delete_range;
 pub(crate) mod patch;
 mod routes;
@@ -14,4 +13,3 @@ pub mod slow;
 pub mod table_names;
 pub(crate) mod tx_status;
 pub(crate) mod watch;
-pub(crate) mod welcome;

@@ -52,7 +52,7 @@ pub struct State {
     pub(crate) slow_log: LogLimit,
     monitor: monitor::Monitor,
     pub(crate) routes: Routes,
-    extensions: Extensions,
+    pub(crate) extensions: Extensions,
     in_flight: AtomicUsize,
     stopping: watch::Sender<bool>,
     gauges: Gauges,

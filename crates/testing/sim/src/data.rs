@@ -15,6 +15,7 @@ use super::system::{NoStart, Place, System};
 use super::trace::Trace;
 use super::whole::{Whole, WholePeer};
 use super::world::{Failure, Outcome, run};
+use skein_admin::Tables;
 use skein_cell::{Cell, RequestError, ScanRequest, ScanRow, TxOutcome};
 use skein_model::{RowOp, TableId, Transaction, TxClock};
 use skein_values::Values;
@@ -118,7 +119,7 @@ impl DataSite {
             sleep(Duration::from_millis(rng.between(1500, if has_tags { 8000 } else { 2500 }))).await;
             if rng.one_in(4) {
                 let table = if rng.one_in(2) { DOCUMENTS } else { FILES };
-                let emptied = self.cell.admin().empty_table(table, rng.one_in(2), soon()).await;
+                let emptied = Tables(self.cell.admin()).empty_table(table, rng.one_in(2), soon()).await;
                 self.shared.trace.say(|| format!("operator: emptied {table}: {emptied:?}"));
             } else {
                 has_tags = !has_tags;

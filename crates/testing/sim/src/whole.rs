@@ -12,6 +12,7 @@ use super::workload::{TABLE, has_its_author};
 use super::world::{Failure, Outcome, run};
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
+use skein_admin::Tables;
 use skein_api::alerts::AlertKind;
 use skein_backup::CellSource;
 use skein_catalog::{CatalogError, Command, Freshness, KeyExpect, Refusal as CatalogRefusal};
@@ -263,7 +264,7 @@ impl Peer for WholePeer {
         event: TableEvent,
         deadline: Instant,
     ) -> Option<Transaction> {
-        Box::pin(self.cell.admin().table_event(id, table, event, deadline)).await.ok()?
+        Box::pin(Tables(self.cell.admin()).table_event(id, table, event, deadline)).await.ok()?
     }
 
     async fn add_in_memory(&self, tx: Transaction, deadline: Instant) -> Option<(TxClock, u64)> {

@@ -3,9 +3,10 @@
 
 use crate::cell::{Admin, Cell, Monitor};
 use crate::rules::api::HostWeight;
+use crate::rules::table_events::DroppedTable;
 use futures_util::future::BoxFuture;
 use skein_catalog::{CatalogError, Command, Outcome, Refusal};
-use skein_model::{AtlasError, Cohort, HostId, Schema, SchemaError, Slice};
+use skein_model::{AtlasError, Cohort, HostId, Schema, SchemaError, Slice, TableId};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
@@ -134,6 +135,16 @@ impl Admin {
             let outcome = self.change_catalog(command, deadline).await?;
             Ok(outcome.changed)
         })
+    }
+
+    /// Waits until all peers that can be reached use a version of the catalog.
+    pub async fn spread_catalog(&self, version: u64, deadline: Instant) {
+        self.catch_up(Outcome { version, changed: true, index: version }, deadline).await;
+    }
+
+    /// What would be kept of a table if it were dropped now.
+    pub fn record_of(&self, table: TableId) -> DroppedTable {
+        DroppedTable::of(&self.schema(), table, self.peer.options.dropped_kept_for)
     }
 
     /// Starts or ends draining: a draining peer leads nothing. Remembered across restarts.

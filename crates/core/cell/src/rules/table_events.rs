@@ -42,19 +42,19 @@ impl DroppedTable {
     }
 
     /// The key of a table's row in [`DROPPED_TABLES`].
-    pub(crate) fn key(id: TableId) -> Bytes {
+    pub fn key(id: TableId) -> Bytes {
         Bytes::copy_from_slice(&id.0.to_be_bytes())
     }
 
     /// Decodes a version of that row.
-    pub(crate) fn decode(time: TxClock, value: &Value) -> Result<DroppedTable, RequestError> {
+    pub fn decode(time: TxClock, value: &Value) -> Result<DroppedTable, RequestError> {
         Ok(DroppedTable { time, ..wire::from_value("dropped table", value)? })
     }
 
     /// The transaction for an event of this table, with one marker for each of `slices` slices.
     ///
     /// It is refused unless the table was dropped at `self.time`, or is in use if that is zero.
-    pub(crate) fn transaction(&self, id: TxId, event: TableEvent, slices: usize) -> Transaction {
+    pub fn transaction(&self, id: TxId, event: TableEvent, slices: usize) -> Transaction {
         let is_dropped = self.time != TxClock::ZERO;
         let op = match event {
             TableEvent::Dropped => WriteOp::Create(wire::to_value(self)),

@@ -1,6 +1,7 @@
 //! A cell of one host in a real directory: accepted and refused requests, and what a restart keeps.
 
 use bytes::Bytes;
+use skein_admin::Tables;
 use skein_cell::{
     Cell, CellOptions, PutAtlasError, Readiness, RequestError, ScanRequest, ScanWindow, TxOutcome, TxStatus,
     WatchRequest,
@@ -474,9 +475,9 @@ async fn a_dropped_table_is_purged_when_its_time_is_over() {
         .unwrap();
     commit(&cell, put(&cell, "a", "1")).await;
     let (began, deadline) = (Instant::now(), soon());
-    cell.admin().drop_table(T, soon()).await.unwrap();
-    let kept = [cell.admin().drop_table(TableId(2), soon()).await.unwrap()];
-    while cell.admin().dropped_tables(deadline).await.unwrap() != kept {
+    Tables(cell.admin()).drop_table(T, soon()).await.unwrap();
+    let kept = [Tables(cell.admin()).drop_table(TableId(2), soon()).await.unwrap()];
+    while Tables(cell.admin()).dropped_tables(deadline).await.unwrap() != kept {
         assert!(Instant::now() < deadline);
         tokio::time::sleep(horizon_interval).await;
     }

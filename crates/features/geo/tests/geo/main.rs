@@ -4,6 +4,7 @@ mod checks;
 mod copies;
 mod world;
 
+use skein_admin::Tables;
 use skein_cell::RequestError;
 use skein_model::system_tables::CONFLICTS;
 use skein_model::{Conflict, Lifetime, RowOp, WriteOp};
@@ -25,7 +26,7 @@ async fn rows_from_before_and_after_the_group_reach_all_cells() {
 
     let refusal = world::put(nyc, ORDERS, "18", Some("4")).await.unwrap_err();
     assert_eq!(refusal, RequestError::WrittenElsewhere { group: "shop".into(), writer: "ams".into() });
-    let refusal = ams.admin().empty_table(CARTS, false, soon()).await.unwrap_err();
+    let refusal = Tables(ams.admin()).empty_table(CARTS, false, soon()).await.unwrap_err();
     assert!(refusal.to_string().contains("is in group shop"), "{refusal}");
 
     // A value expires in all cells, and the third cell passes on what the second one cannot get.
@@ -140,7 +141,7 @@ async fn two_groups_share_a_table_and_a_cell_that_was_emptied_gets_its_own_rows_
     for group in ["shop", "more"] {
         nyc.remove_group(group, soon()).await.unwrap();
     }
-    nyc.admin().empty_table(CARTS, false, soon()).await.unwrap();
+    Tables(nyc.admin()).empty_table(CARTS, false, soon()).await.unwrap();
     nyc.put_group("shop", low, None, soon()).await.unwrap();
     nyc.put_group("more", high, None, soon()).await.unwrap();
     world::put(nyc, CARTS, "b", Some("2")).await.unwrap();

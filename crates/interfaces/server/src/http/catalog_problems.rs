@@ -5,7 +5,7 @@ use crate::http::reply::version_tag;
 use http::header::ETAG;
 use skein_catalog::command::{KEY_BYTES_MAX, KEYS_BYTES_MAX, KEYS_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX};
 use skein_catalog::{CatalogError, Refusal};
-use skein_cell::{PutSchemaError, TableError};
+use skein_cell::PutSchemaError;
 use skein_model::SchemaError;
 use skein_model::access::AccessRefusal;
 use skein_model::limits::CONTENT_TYPE_BYTES_MAX;
@@ -106,24 +106,6 @@ impl From<PutSchemaError> for Box<Problem> {
         match error {
             PutSchemaError::Schema(why) => invalid(&why),
             PutSchemaError::Catalog(error) => error.into(),
-            other => Problem::new(Kind::Internal, other.to_string()),
-        }
-    }
-}
-
-impl From<TableError> for Box<Problem> {
-    fn from(error: TableError) -> Self {
-        let said = format!("{error}. Nothing changed.");
-        match error {
-            TableError::Name { .. } => Problem::new(Kind::InvalidSchema, said),
-            TableError::Exists { .. }
-            | TableError::IdTaken { .. }
-            | TableError::NoId
-            | TableError::IdInUse { .. } => Problem::new(Kind::TableExists, said),
-            TableError::Missing { .. } => Problem::new(Kind::TableNotFound, said),
-            TableError::Overtaken { .. } => Problem::new(Kind::TableNotFound, format!("{error}.")),
-            TableError::Rows(error) => error.into(),
-            TableError::Schema(error) => error.into(),
             other => Problem::new(Kind::Internal, other.to_string()),
         }
     }

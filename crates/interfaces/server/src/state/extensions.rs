@@ -7,14 +7,15 @@ use crate::http::body::Body;
 use crate::http::headers::RequestHeaders;
 use crate::http::problem::Answer;
 use crate::http::request_body::RequestBody;
-use crate::http::route::Verb;
+use crate::http::route::{Port, Verb};
 use crate::http::rows::{GeoHeaders, RowName, WriteOptions};
 use futures_util::future::BoxFuture;
-use http::{HeaderValue, Response};
+use http::{HeaderMap, HeaderValue, Response};
 use skein_cell::ReadReply;
 use skein_model::{ContentType, KeyRange, RowOp, TableId, TxClock, Value};
 use std::sync::{Arc, Weak};
 
+type Pages = fn(&View<'_>, Port, &str, &HeaderMap) -> Option<Response<Body>>;
 type StartHook = Box<dyn FnOnce(Weak<State>) + Send + Sync>;
 
 /// What features add to a server. Each feature has a function `install` that fills it.
@@ -28,6 +29,8 @@ pub struct Extensions {
     pub replication: Option<Box<dyn Replication>>,
     /// Without it, a request that concerns a large value or an index is rejected.
     pub values: Option<Box<dyn ValueRequests>>,
+    /// Answers a GET of a path without a route with a web page, if there is one.
+    pub pages: Option<Pages>,
     /// Called once the ports are bound, for work that needs a [`View`] outside of a request.
     pub on_start: Vec<StartHook>,
     /// Called when the data port has no connections left.

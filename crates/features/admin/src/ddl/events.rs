@@ -3,31 +3,16 @@
 //! The rows and the schema change one after the other. The order is chosen so that a command that
 //! was interrupted can be repeated.
 
-use crate::cell::administration::PutSchemaError;
-use crate::cell::tables::TableError;
-use crate::cell::{Admin, Cell};
-use crate::rules::api::{ScanRequest, TxOutcome};
-use crate::rules::table_events::DroppedTable;
+use super::Tables;
+use crate::ddl::TableError;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
-use skein_cohort::RequestError;
+use skein_cell::{DroppedTable, PutSchemaError, RequestError, ScanRequest, TxOutcome};
 use skein_model::system_tables::DROPPED_TABLES;
 use skein_model::{RowOp, Slice, TableEvent, TableId, Transaction, TxClock, TxId, WriteOp, is_table_name};
 use tokio::time::Instant;
 
-impl Cell {
-    /// The record of a table, if it is dropped and can be restored.
-    pub async fn dropped_table(
-        &self,
-        table: TableId,
-        deadline: Instant,
-    ) -> Result<Option<DroppedTable>, RequestError> {
-        let read = self.read(DROPPED_TABLES, DroppedTable::key(table), None, deadline).await?;
-        read.value.map(|value| DroppedTable::decode(read.time, &value)).transpose()
-    }
-}
-
-impl Admin {
+impl Tables {
     /// Deletes all rows of a table at one time, and returns that time. With `purge`, their history
     /// goes, too, and their disk space is free within seconds.
     pub fn empty_table(
@@ -38,7 +23,7 @@ impl Admin {
     ) -> BoxFuture<'_, Result<TxClock, TableError>> {
         Box::pin(async move {
             let event = if purge { TableEvent::Purged } else { TableEvent::Emptied };
-            let emptied = self.commit_event(&self.in_use(table), event, deadline).await?;
+            let emptied = self.commit_event(&self.record_of(table), event, deadline).await?;
             emptied.ok_or(RequestError::TableDropped { table }.into())
         })
     }
@@ -52,7 +37,7 @@ impl Admin {
         Box::pin(async move {
             // The name and the settings to keep must be the newest ones.
             self.refresh(deadline).await?;
-            let kept = self.in_use(table);
+            let kept = self.record_of(table);
             let dropped = match self.commit_event(&kept, TableEvent::Dropped, deadline).await? {
                 Some(time) => DroppedTable { time, ..kept },
                 None => {
@@ -61,7 +46,7 @@ impl Admin {
             };
             loop {
                 // A restore that commits after this check changes the schema's version afterwards.
-                let state = self.peer.catalog.read_linearizable(deadline).await?;
+                let state = self.catalog().read_linearizable(deadline).await?;
                 let is_dropped = self.dropped_table(table, deadline).await?.is_some();
                 let Some(name) = state.schema.name_of(table).filter(|_| is_dropped) else {
                     return Ok(dropped);
@@ -105,7 +90,7 @@ impl Admin {
         let settings =
             table.settings.iter().map(|(field, value)| (field.clone(), Some(value.clone()))).collect();
         loop {
-            let state = self.peer.catalog.read_linearizable(deadline).await?;
+            let state = self.catalog().read_linearizable(deadline).await?;
             let schema = match (state.schema.name_of(table.id), state.schema.table(name)) {
                 (Some(_), _) => (*state.schema).clone(),
                 (None, Some(other)) => {
@@ -140,7 +125,7 @@ impl Admin {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<DroppedTable>, RequestError>> {
         Box::pin(async move {
-            let slices = self.peer.router.routes(deadline).await?.len() as i64;
+            let slices = self.slices(deadline).await?.len() as i64;
             // Each cohort is read by itself, because a common time needs room on the disk.
             let read = |slice| async move {
                 let request = ScanRequest {
@@ -169,13 +154,8 @@ impl Admin {
     ) -> Result<Option<Transaction>, RequestError> {
         let dropped = self.dropped_table(table, deadline).await?;
         let fits = event == TableEvent::Purged || dropped.is_some() == (event == TableEvent::Restored);
-        let slices = self.peer.router.routes(deadline).await?.len();
-        Ok(fits.then(|| dropped.unwrap_or_else(|| self.in_use(table)).transaction(id, event, slices)))
-    }
-
-    /// What would be kept of a table that is not dropped.
-    fn in_use(&self, table: TableId) -> DroppedTable {
-        DroppedTable::of(&self.schema(), table, self.peer.options.dropped_kept_for)
+        let slices = self.slices(deadline).await?.len();
+        Ok(fits.then(|| dropped.unwrap_or_else(|| self.record_of(table)).transaction(id, event, slices)))
     }
 
     /// Returns the time of the event; `None` if the table is not in the expected state.
@@ -185,11 +165,11 @@ impl Admin {
         event: TableEvent,
         deadline: Instant,
     ) -> Result<Option<TxClock>, RequestError> {
-        let slices = self.peer.router.routes(deadline).await?.len();
+        let slices = self.slices(deadline).await?.len();
         let id = self.draw_tx_id(&[RowOp::new(DROPPED_TABLES, DroppedTable::key(table.id), WriteOp::Hold)]);
         match self.write(table.transaction(id, event, slices), deadline).await? {
             TxOutcome::Committed(time) => {
-                tracing::info!(target: "audit", user = self.user.as_deref(), table = %table.id, %time, "a table was {}", event.name());
+                tracing::info!(target: "audit", user = self.user(), table = %table.id, %time, "a table was {}", event.name());
                 Ok(Some(time))
             }
             TxOutcome::Refused(_) => Ok(None),

@@ -1,16 +1,16 @@
 //! The page at `/` of the data port: whether the server is well, its tables, and first steps.
 //! Programs get a 404, as at any unknown path.
 
-use crate::http::body::Body;
-use crate::http::headers::{RequestHeaders, clip};
-use crate::http::reply::whole;
-use crate::state::view::View;
 use http::Response;
 use http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderMap, HeaderValue, VARY, X_CONTENT_TYPE_OPTIONS,
 };
 use skein_cell::Readiness;
 use skein_model::access::{Action, TableRef};
+use skein_server::View;
+use skein_server::http::body::Body;
+use skein_server::http::headers::{RequestHeaders, clip};
+use skein_server::http::reply::whole;
 use std::fmt::Write as _;
 
 /// Most tables in the list.

@@ -1,14 +1,14 @@
-//! Adds tables to the schema, assigns their IDs, and changes or removes them.
+//! Data definition: creates tables, assigns their IDs, and changes their settings.
 
-use crate::cell::Admin;
-use crate::cell::administration::PutSchemaError;
-use crate::rules::api::{ScanRequest, ScanWindow};
+mod events;
+
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_catalog::state::table_ids::TableIds;
-use skein_catalog::{CatalogError, Outcome, Refusal};
-use skein_cohort::RequestError;
+use skein_catalog::{CatalogError, Refusal};
+use skein_cell::{Admin, PutSchemaError, RequestError, ScanRequest, ScanWindow};
 use skein_model::{Order, Pick, Schema, Slice, TableId, TableSettings, TxClock, is_table_name};
+use skein_server::http::problem::{Kind, Problem};
 use tokio::time::Instant;
 
 /// What a table shall be like.
@@ -25,7 +25,7 @@ pub struct TableSpec {
     pub exists: Option<bool>,
 }
 
-/// The result of [`Admin::put_table`].
+/// The result of [`Tables::put_table`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TablePut {
     /// The table's ID.
@@ -34,7 +34,18 @@ pub struct TablePut {
     pub created: bool,
 }
 
-impl Admin {
+/// The administration of a cell, with the commands for single tables.
+pub struct Tables(pub Admin);
+
+impl std::ops::Deref for Tables {
+    type Target = Admin;
+
+    fn deref(&self) -> &Admin {
+        &self.0
+    }
+}
+
+impl Tables {
     /// Creates a table, or changes the one of this name. Everything that the wish does not name
     /// stays.
     ///
@@ -52,7 +63,7 @@ impl Admin {
                 return Err(TableError::Name { name: name.to_owned() });
             }
             loop {
-                let state = self.peer.catalog.read_linearizable(deadline).await?;
+                let state = self.catalog().read_linearizable(deadline).await?;
                 let (schema, known) = (&state.schema, state.schema.table(name));
                 let (id, changed) = match (known, spec.exists) {
                     (Some(table), Some(false)) => {
@@ -91,8 +102,7 @@ impl Admin {
                 };
                 if changed.text() == schema.text() {
                     // Requests through this peer should find the table at once.
-                    let known = Outcome { version: state.version, changed: true, index: state.version };
-                    self.catch_up(known, deadline).await;
+                    self.spread_catalog(state.version, deadline).await;
                 } else if !self.replace_schema(&changed, state.schema_version, deadline).await? {
                     continue;
                 }
@@ -230,5 +240,22 @@ pub enum TableError {
 impl From<CatalogError> for TableError {
     fn from(error: CatalogError) -> TableError {
         TableError::Schema(error.into())
+    }
+}
+
+impl From<TableError> for Box<Problem> {
+    fn from(error: TableError) -> Self {
+        let said = format!("{error}. Nothing changed.");
+        match error {
+            TableError::Name { .. } => Problem::new(Kind::InvalidSchema, said),
+            TableError::Exists { .. }
+            | TableError::IdTaken { .. }
+            | TableError::NoId
+            | TableError::IdInUse { .. } => Problem::new(Kind::TableExists, said),
+            TableError::Missing { .. } => Problem::new(Kind::TableNotFound, said),
+            TableError::Overtaken { .. } => Problem::new(Kind::TableNotFound, format!("{error}.")),
+            TableError::Rows(error) => error.into(),
+            TableError::Schema(error) => error.into(),
+        }
     }
 }

@@ -1,21 +1,33 @@
 //! The files of the web console, below `/console/` on the admin port. They are the same for every
 //! cell, so they need no user. The page sends its token with each request of its own.
 
-use crate::config::ServerConfig;
-use crate::http::body::Body;
-use crate::http::reply::{TEXT, empty, whole};
+use crate::welcome;
 use http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, ETAG, HeaderValue, LOCATION, REFERRER_POLICY, VARY,
-    X_CONTENT_TYPE_OPTIONS,
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, ETAG, HOST, HeaderMap, HeaderValue, IF_NONE_MATCH, LOCATION,
+    REFERRER_POLICY, VARY, X_CONTENT_TYPE_OPTIONS,
 };
 use http::{Response, StatusCode};
+use skein_server::http::body::Body;
+use skein_server::http::reply::{TEXT, empty, whole};
+use skein_server::route::Port;
+use skein_server::{ServerConfig, View};
 
 /// The page loads nothing from other hosts, runs no inline script, and shows in no frame.
 const POLICY: &str = "default-src 'none'; script-src 'self'; connect-src 'self'; style-src 'self'; \
      img-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
+/// A page for a browser: the console on the admin port, and the start page on the data port.
+pub(crate) fn page(view: &View<'_>, port: Port, path: &str, headers: &HeaderMap) -> Option<Response<Body>> {
+    let is_start = path == "/" && welcome::is_wanted(headers);
+    match port {
+        Port::Admin if is_start => Some(redirect()),
+        Port::Admin => get(view.server_config(), path, &Vec::from_iter(headers.get_all(IF_NONE_MATCH))),
+        Port::Data => is_start.then(|| welcome::page(view, headers.get(HOST))),
+    }
+}
+
 /// The answer to a GET of this path, if it belongs to the console. `known` is `If-None-Match`.
-pub(crate) fn get(config: &ServerConfig, path: &str, known: &[&HeaderValue]) -> Option<Response<Body>> {
+fn get(config: &ServerConfig, path: &str, known: &[&HeaderValue]) -> Option<Response<Body>> {
     let name = match path.strip_prefix("/console")? {
         "" => return Some(redirect()),
         "/" => "index.html",
@@ -39,7 +51,7 @@ pub(crate) fn get(config: &ServerConfig, path: &str, known: &[&HeaderValue]) -> 
 
 /// Leads from `/` or `/console` to the console. The link is relative, so it also works below the
 /// path prefix of a proxy.
-pub(crate) fn redirect() -> Response<Body> {
+fn redirect() -> Response<Body> {
     let mut response = empty(StatusCode::TEMPORARY_REDIRECT);
     response.headers_mut().insert(LOCATION, HeaderValue::from_static("console/"));
     response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));

@@ -26,6 +26,7 @@ mod known;
 pub mod link;
 pub mod machine;
 mod recovery;
+pub mod recovery_plan;
 pub mod state;
 pub mod supervisor;
 

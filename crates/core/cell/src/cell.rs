@@ -284,7 +284,7 @@ impl Cell {
     /// recorded outcome.
     ///
     /// If all rows and the ID belong to one cohort, the transaction is one log entry there.
-    /// Otherwise a coordinator runs it over several cohorts; see `rules/coordinator.rs`.
+    /// Otherwise a coordinator runs it over several cohorts; see [`skein_cohort::coordinator`].
     pub async fn write(&self, mut tx: Transaction, mut deadline: Instant) -> Result<TxOutcome, RequestError> {
         // No replica could read such a row back from its log.
         tx.ops.iter().try_for_each(RowOp::check_size).map_err(|detail| RequestError::TooLarge { detail })?;

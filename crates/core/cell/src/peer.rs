@@ -19,7 +19,6 @@ pub(crate) mod handle;
 pub(crate) mod issued;
 pub(crate) mod jobs;
 pub(crate) mod marks;
-pub(crate) mod memory;
 pub(crate) mod options;
 pub(crate) mod phases;
 pub(crate) mod random;

@@ -1,11 +1,9 @@
 //! Decisions, errors and messages: no clock, no randomness, no IO.
 
 pub(crate) mod api;
-pub(crate) mod coordinator;
 pub(crate) mod drives;
 pub(crate) mod facts;
 pub(crate) mod progress;
-pub(crate) mod recovery;
 pub(crate) mod retention;
 pub(crate) mod table_events;
 pub(crate) mod wire;

@@ -36,6 +36,7 @@ pub use replica::rows_machine::rows_rest_on;
 pub use replica::shared::WallClock;
 pub use replica::write_pause::WRITE_PAUSE_MAX;
 pub use rules::closed::{Closed, ClosedTime};
+pub use rules::coordinator;
 pub use rules::cut::{CutError, CutRequest, CutResponse, find_cut};
 pub use rules::entry::Outcome;
 pub use rules::error::RequestError;

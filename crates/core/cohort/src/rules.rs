@@ -2,6 +2,7 @@
 
 pub mod clock;
 pub mod closed;
+pub mod coordinator;
 pub mod cut;
 pub mod entry;
 pub mod error;

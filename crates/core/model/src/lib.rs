@@ -26,6 +26,7 @@ pub mod language;
 pub mod large;
 pub mod limits;
 mod lock;
+pub mod memory;
 pub mod number;
 pub mod origin;
 pub mod patch;

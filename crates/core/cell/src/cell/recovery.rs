@@ -5,12 +5,12 @@
 
 use crate::cell::Admin;
 use crate::peer::recovery::{PeerSurvey, RecoveryStep, SurveyedReplica};
-use crate::rules::recovery::{ExpectedGroup, ReplicaReports, conflicting_with, kept_catalog, plan};
 use crate::rules::wire::{self, Service};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use skein_api::recovery::{GroupRecovery, RecoveryAction, RecoveryPlan, ReplicaCondition};
+use skein_catalog::recovery_plan::{ExpectedGroup, ReplicaReports, conflicting_with, kept_catalog, plan};
 use skein_catalog::{CatalogLink as _, CatalogState, Command, ForcedCatalog, RecoveryRecord, Requester};
 use skein_model::{HostId, RaftGroupId};
 use skein_transport::CallError;
@@ -340,8 +340,8 @@ struct StepError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rules::recovery::tests::{COHORT, OLD, reports};
     use skein_catalog::CohortFacts;
+    use skein_catalog::recovery_plan::tests::{COHORT, OLD, reports};
     use skein_model::Atlas;
 
     #[test]

@@ -1,9 +1,9 @@
 //! The options of a cell, and why a cell might not open.
 
-use crate::peer::memory::MemoryBudget;
 use skein_catalog::OpenCatalogError;
 use skein_catalog::file::FileError;
 use skein_cohort::RequestError;
+use skein_model::memory::MemoryBudget;
 use skein_model::{CellId, HostId, StoreId};
 use skein_raft::{CopyRate, Failure, GroupError, SuspendClock, Timing};
 use skein_storage::disk::{Disk, HeldDir};

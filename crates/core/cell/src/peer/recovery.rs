@@ -3,11 +3,11 @@
 
 use crate::peer::marks::Distrust;
 use crate::peer::state::PeerState;
-use crate::rules::recovery::ReplicaReport;
 use crate::rules::wire;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skein_api::recovery::{ReplicaCondition, TERM_GAP};
+use skein_catalog::recovery_plan::ReplicaReport;
 use skein_catalog::{CatalogState, ForcedCatalog};
 use skein_model::{HostId, RaftGroupId, ReplicaId};
 use skein_raft::{Failure, ReplicaSummary};

@@ -1,10 +1,10 @@
 //! Memory accounting for scans and watches. A merge holds rows of every cohort before it returns
 //! one, so large values count from the moment they are read until their last reference is dropped.
 
-use crate::peer::memory::{Permit, holding};
 use bytes::Bytes;
 use skein_cohort::RequestError;
 use skein_model::locked;
+use skein_model::memory::{Permit, holding};
 use skein_storage::rows::ScanRow;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

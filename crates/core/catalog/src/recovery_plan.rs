@@ -13,28 +13,28 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// A peer's report of one of its replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ReplicaReport {
-    pub(crate) condition: ReplicaCondition,
+pub struct ReplicaReport {
+    pub condition: ReplicaCondition,
     /// `None` if the replica cannot be opened.
-    pub(crate) summary: Option<ReplicaSummary>,
+    pub summary: Option<ReplicaSummary>,
     /// See [`PlannedReplica::ceiling`].
-    pub(crate) ceiling: Option<TxClock>,
+    pub ceiling: Option<TxClock>,
 }
 
 /// The reports of all reachable peers. A reachable peer without replicas has an empty entry.
-pub(crate) type ReplicaReports = BTreeMap<HostId, BTreeMap<RaftGroupId, ReplicaReport>>;
+pub type ReplicaReports = BTreeMap<HostId, BTreeMap<RaftGroupId, ReplicaReport>>;
 
 /// A group that has begun, according to the catalog that stays.
-pub(crate) struct ExpectedGroup {
-    pub(crate) group: RaftGroupId,
-    pub(crate) name: String,
+pub struct ExpectedGroup {
+    pub group: RaftGroupId,
+    pub name: String,
     /// Empty if the catalog no longer has the group, but a peer still has a replica.
-    pub(crate) hosts: BTreeSet<HostId>,
+    pub hosts: BTreeSet<HostId>,
 }
 
 /// The replicas of a group that are not discarded, although their committed entries conflict with
 /// those on `source`.
-pub(crate) fn conflicting_with(
+pub fn conflicting_with(
     source: HostId,
     group: RaftGroupId,
     reports: &ReplicaReports,
@@ -51,7 +51,7 @@ pub(crate) fn conflicting_with(
 
 /// Decides what to do with each group; the catalog's comes first. Where replicas conflict, those
 /// stay that agree with the first host in `keep` that has one. `members` are all hosts of the cell.
-pub(crate) fn plan(
+pub fn plan(
     expected: &[ExpectedGroup],
     members: &BTreeSet<HostId>,
     reports: &ReplicaReports,
@@ -78,7 +78,7 @@ pub(crate) fn plan(
 }
 
 /// The host whose catalog stays, if that of another host is discarded.
-pub(crate) fn kept_catalog(reports: &ReplicaReports, keep: &[HostId]) -> Option<HostId> {
+pub fn kept_catalog(reports: &ReplicaReports, keep: &[HostId]) -> Option<HostId> {
     match decide(RaftGroupId::CATALOG, &readable_replicas(RaftGroupId::CATALOG, reports), keep)? {
         (RecoveryAction::Force { source }, discarded) if !discarded.is_empty() => Some(source),
         _ => None,
@@ -233,4 +233,4 @@ fn decide(
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+pub mod tests;

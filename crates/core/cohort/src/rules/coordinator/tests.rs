@@ -6,7 +6,7 @@
 //! and once, or not at all.
 
 use super::*;
-use skein_cohort::two_phase::{TxAttempt, TxDecision, TxKnowledge, TxRequest, rule};
+use crate::two_phase::{TxAttempt, TxDecision, TxKnowledge, TxRequest, rule};
 use std::collections::{BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 

@@ -253,7 +253,7 @@ fn add_within(count: &AtomicUsize, more: usize, limit: usize) -> bool {
 }
 
 /// Returns the same bytes, which keep `guard` until all references to them are dropped.
-pub(crate) fn holding(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
+pub fn holding(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
     Bytes::from_owner(Held { bytes, _guard: guard })
 }
 

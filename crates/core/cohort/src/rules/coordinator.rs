@@ -19,11 +19,11 @@
 //! same rows. So a later attempt waits only for the requests that came before it. Each of these
 //! ends, or `tasks/transaction_recovery.rs` ends it.
 //!
-//! [`skein_cohort::two_phase`] explains what follows from which replies, and why two clients never
+//! [`crate::two_phase`] explains what follows from which replies, and why two clients never
 //! receive different outcomes.
 
-use skein_cohort::Outcome;
-use skein_cohort::two_phase::TxState;
+use crate::Outcome;
+use crate::two_phase::TxState;
 use skein_model::{Refusal, TxClock};
 
 /// After this many attempts the transaction is aborted.
@@ -31,16 +31,16 @@ const ATTEMPTS_MAX: u32 = 64;
 
 /// A cohort that takes part in the transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct Site {
+pub struct Site {
     /// Whether it has rows of the transaction.
-    pub(crate) rows: bool,
+    pub rows: bool,
     /// Whether it is the anchor, which keeps the outcome.
-    pub(crate) anchor: bool,
+    pub anchor: bool,
 }
 
 /// A request to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Send {
+pub enum Send {
     /// Asks a cohort to take part in an attempt.
     Begin {
         /// The cohort's position among the sites.
@@ -70,7 +70,7 @@ pub(crate) enum Send {
 
 /// The reply to a request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum SiteReply<E> {
+pub enum SiteReply<E> {
     /// The state of the transaction at that cohort. A refusal numbers the operations as in the
     /// whole transaction.
     TxState(TxState),
@@ -84,7 +84,7 @@ pub(crate) enum SiteReply<E> {
 
 /// The next step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum NextStep<E> {
+pub enum NextStep<E> {
     /// Send these requests, and pass each reply to [`Coordinator::receive`].
     Send(Vec<Send>),
     /// Wait for the remaining replies.
@@ -104,7 +104,7 @@ pub(crate) enum NextStep<E> {
 
 /// The end of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum End<E> {
+pub enum End<E> {
     /// The attempt is staged, and all participants have prepared it. So the transaction is
     /// committed, though the anchor has not recorded that yet.
     Committed {
@@ -141,7 +141,7 @@ enum Phase<E> {
 
 /// The state of one run.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Coordinator<E> {
+pub struct Coordinator<E> {
     sites: Vec<Site>,
     anchor: usize,
     attempt: u32,
@@ -153,7 +153,7 @@ pub(crate) struct Coordinator<E> {
 impl<E: Clone + PartialEq> Coordinator<E> {
     /// Starts a transaction with these sites, one of which is the anchor. They are in the order in
     /// which all transactions go through cohorts. Also returns the first requests.
-    pub(crate) fn new(sites: Vec<Site>) -> (Coordinator<E>, Vec<Send>) {
+    pub fn new(sites: Vec<Site>) -> (Coordinator<E>, Vec<Send>) {
         let anchor = sites.iter().position(|site| site.anchor).unwrap_or(0);
         let send = sites.iter().enumerate().map(|(to, site)| Send::Begin {
             to,
@@ -168,12 +168,12 @@ impl<E: Clone + PartialEq> Coordinator<E> {
     }
 
     /// The number of the current attempt.
-    pub(crate) fn attempt(&self) -> u32 {
+    pub fn attempt(&self) -> u32 {
         self.attempt
     }
 
     /// The outcome that the anchor is asked to record.
-    pub(crate) fn ending(&self) -> Option<&Outcome> {
+    pub fn ending(&self) -> Option<&Outcome> {
         match &self.phase {
             Phase::Deciding { outcome, .. } => Some(outcome),
             _ => None,
@@ -181,7 +181,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
     }
 
     /// Processes a site's reply to the last request that it was sent.
-    pub(crate) fn receive(&mut self, to: usize, reply: SiteReply<E>) -> NextStep<E> {
+    pub fn receive(&mut self, to: usize, reply: SiteReply<E>) -> NextStep<E> {
         if let SiteReply::TxState(TxState::Decided(outcome)) = &reply
             && !matches!(self.phase, Phase::Deciding { .. })
         {
@@ -244,7 +244,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
     }
 
     /// Aborts the transaction, because no time is left for another attempt or for waiting.
-    pub(crate) fn give_up(&mut self, because: E) -> NextStep<E> {
+    pub fn give_up(&mut self, because: E) -> NextStep<E> {
         match self.phase {
             Phase::Over | Phase::Deciding { .. } => NextStep::Wait,
             _ => self.decide(Outcome::Aborted, Some(because)),
@@ -252,12 +252,12 @@ impl<E: Clone + PartialEq> Coordinator<E> {
     }
 
     /// Continues after the attempt of another coordinator that was given up.
-    pub(crate) fn take_over(&mut self, given_up: u32) -> NextStep<E> {
+    pub fn take_over(&mut self, given_up: u32) -> NextStep<E> {
         self.go_on(given_up)
     }
 
     /// Continues with the next attempt at these sites, which have the rows now.
-    pub(crate) fn replanned(&mut self, sites: Vec<Site>) -> NextStep<E> {
+    pub fn replanned(&mut self, sites: Vec<Site>) -> NextStep<E> {
         self.anchor = sites.iter().position(|site| site.anchor).unwrap_or(0);
         self.replies = vec![None; sites.len()];
         self.sites = sites;
@@ -386,7 +386,7 @@ fn merged<'a>(states: impl Iterator<Item = &'a TxState> + Clone) -> Option<Refus
 
 /// What the participants' replies mean for an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Conclusion {
+pub enum Conclusion {
     /// The transaction is committed at this time.
     Committed(TxClock),
     /// The attempt will never be committed.
@@ -396,7 +396,7 @@ pub(crate) enum Conclusion {
 }
 
 /// Draws the conclusion from the replies of all participants. `None` stands for a missing reply.
-pub(crate) fn conclude(answers: &[Option<TxState>]) -> Conclusion {
+pub fn conclude(answers: &[Option<TxState>]) -> Conclusion {
     let committed = answers.iter().flatten().find_map(|state| match state {
         TxState::Decided(Outcome::Committed(time)) => Some(*time),
         _ => None,
@@ -429,7 +429,7 @@ pub(crate) fn conclude(answers: &[Option<TxState>]) -> Conclusion {
 /// prepared until it learns the outcome. So a participant that holds nothing of it has written its
 /// rows. It may not remember the outcome: the record may be too old, or may have stayed with the
 /// anchor's cohort in a resharding.
-pub(crate) fn knows_outcome(state: &TxState) -> bool {
+pub fn knows_outcome(state: &TxState) -> bool {
     match state {
         TxState::Decided(_) | TxState::GivenUp(_) | TxState::Nothing { .. } => true,
         TxState::Prepared { .. } | TxState::Refused(_) | TxState::Staged { .. } | TxState::Busy => false,

@@ -317,56 +317,76 @@ impl Cell {
                 let running = transactions::run(self.peer.clone(), routes, tx, Some(reserve), deadline);
                 return self.finish_write(Box::pin(running).await?);
             };
-            if let Some(cohort) = routes.local(slice_index)
-                && cohort.leader().borrow().leading
-            {
-                match cohort.write(tx.clone(), ambiguous.is_some(), deadline).await {
-                    Ok(outcome) => return self.finish_write(outcome.into()),
-                    Err(RequestError::IdReused { id }) => return Err(RequestError::IdReused { id }),
-                    Err(RequestError::Unreserved { index_keys }) => {
-                        let id = tx.id.clone();
-                        let unknown = |why| RequestError::Unknown { id, why };
-                        let reserved = self.reserve(tx, index_keys, deadline).await;
-                        tx = reserved.map_err(|error| ambiguous.clone().map_or(error, unknown))?;
-                        continue;
+            let obstacle = 'attempt: {
+                if let Some(cohort) = routes.local(slice_index)
+                    && cohort.leader().borrow().leading
+                {
+                    match cohort.write(tx.clone(), ambiguous.is_some(), deadline).await {
+                        Ok(outcome) => return self.finish_write(outcome.into()),
+                        Err(
+                            error @ (RequestError::IdReused { .. }
+                            | RequestError::Unreserved { .. }
+                            | RequestError::Fenced),
+                        ) => break 'attempt error,
+                        Err(error) => {
+                            let alone = routes.is_alone(slice_index, self.host())
+                                && !cohort.is_relocating()
+                                && ambiguous.is_none();
+                            let next = self.unless_elsewhere(error, alone);
+                            ambiguous =
+                                next.map_err(|it| after_attempt(it, &tx.id, &ambiguous))?.or(ambiguous);
+                        }
                     }
+                }
+                let (place, request) = (router.place(&routes, slice_index)?, RowRequest::Write(tx.clone()));
+                match Box::pin(router.ask(&place, request, Some(&tx.id), deadline, ambiguous.take())).await {
+                    Ok(RowResponse::Written(outcome)) => return self.finish_write(outcome),
+                    Ok(other) => return Err(unexpected(&other)),
                     Err(RequestError::Fenced) => {
-                        Box::pin(self.pass_fence(&admission, &mut pause, deadline)).await?;
-                        continue;
+                        ambiguous = Some("the group of its table changed while it was sent".to_owned());
+                        RequestError::Fenced
                     }
-                    Err(error) => {
-                        let alone = routes.is_alone(slice_index, self.host())
-                            && !cohort.is_relocating()
-                            && ambiguous.is_none();
-                        // An error of this attempt says nothing about an earlier one.
-                        let unknown = |why| RequestError::Unknown { id: tx.id.clone(), why };
-                        let next = self.unless_elsewhere(error, alone);
-                        ambiguous =
-                            next.map_err(|error| ambiguous.clone().map_or(error, unknown))?.or(ambiguous);
-                    }
+                    Err(error) => error,
                 }
-            }
-            let place = router.place(&routes, slice_index)?;
-            let id = tx.id.clone();
-            let request = RowRequest::Write(tx.clone());
-            match Box::pin(router.ask(&place, request, Some(&id), deadline, ambiguous.take())).await {
-                Ok(RowResponse::Written(outcome)) => return self.finish_write(outcome),
-                Ok(other) => return Err(unexpected(&other)),
-                // The rows belong to several cohorts now.
-                Err(RequestError::Moved { ambiguous: why }) if Instant::now() < deadline => ambiguous = why,
-                Err(RequestError::Moved { ambiguous: Some(why) }) => {
-                    return Err(RequestError::Unknown { id, why });
-                }
-                Err(RequestError::Unreserved { index_keys }) => {
-                    tx = self.reserve(tx, index_keys, deadline).await?
-                }
-                Err(RequestError::Fenced) => {
-                    Box::pin(self.pass_fence(&admission, &mut pause, deadline)).await?;
-                    ambiguous = Some("the group of its table changed while it was sent".to_owned());
-                }
-                Err(error) => return Err(error),
-            }
+            };
+            let retry = self.prepare_retry(tx, obstacle, &admission, (&mut ambiguous, &mut pause), deadline);
+            tx = Box::pin(retry).await?;
         }
+    }
+
+    /// Removes the obstacle that an attempt has met, on this peer or on another one, and returns
+    /// the transaction for the next attempt. Any other error is final.
+    async fn prepare_retry(
+        &self,
+        tx: Transaction,
+        obstacle: RequestError,
+        admission: &Admission,
+        (ambiguous, pause): (&mut Option<String>, &mut Backoff),
+        deadline: Instant,
+    ) -> Result<Transaction, RequestError> {
+        let is_late = deadline <= Instant::now();
+        match obstacle {
+            // The rows belong to several cohorts now.
+            RequestError::Moved { ambiguous: why } if !is_late => *ambiguous = why,
+            RequestError::Moved { ambiguous: Some(why) } => {
+                return Err(RequestError::Unknown { id: tx.id, why });
+            }
+            RequestError::Unreserved { index_keys } => {
+                let id = tx.id.clone();
+                let reserved = self.reserve(tx, index_keys, deadline).await;
+                return reserved.map_err(|error| after_attempt(error, &id, ambiguous));
+            }
+            RequestError::Fenced => {
+                admission.after_fence()?;
+                if is_late {
+                    return Err(RequestError::Fenced);
+                }
+                self.refresh(deadline).await?;
+                self.peer.router.await_news(pause, deadline).await;
+            }
+            error => return Err(error),
+        }
+        Ok(tx)
     }
 
     /// Runs operations of the server itself as one transaction, which has no author and a new ID.
@@ -389,22 +409,6 @@ impl Cell {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<ReadReply, RequestError>> {
         Box::pin(self.read(table, key, at, deadline))
-    }
-
-    /// Prepares another attempt of a transaction that a fence has stopped, or returns its error.
-    async fn pass_fence(
-        &self,
-        admission: &Admission,
-        pause: &mut Backoff,
-        deadline: Instant,
-    ) -> Result<(), RequestError> {
-        admission.after_fence()?;
-        if deadline <= Instant::now() {
-            return Err(RequestError::Fenced);
-        }
-        self.refresh(deadline).await?;
-        self.peer.router.await_news(pause, deadline).await;
-        Ok(())
     }
 
     /// Runs a transaction with one row of a table in memory, whose size is `size` bytes. Also
@@ -453,4 +457,9 @@ impl Cell {
     pub async fn tx_look(&self, id: TxId, deadline: Instant) -> Result<Option<TxStatus>, RequestError> {
         self.peer.tx_look(&id, deadline).await
     }
+}
+
+/// The error for the client. If an earlier attempt is `ambiguous`, a later failure says nothing.
+fn after_attempt(error: RequestError, id: &TxId, ambiguous: &Option<String>) -> RequestError {
+    ambiguous.clone().map_or(error, |why| RequestError::Unknown { id: id.clone(), why })
 }

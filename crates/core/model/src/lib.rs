@@ -17,6 +17,7 @@ pub mod atlas;
 mod backoff;
 pub mod budget;
 pub mod clock;
+pub mod duration;
 pub mod failpoint;
 pub mod frames;
 pub mod ids;

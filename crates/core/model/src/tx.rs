@@ -96,16 +96,8 @@ impl Lifetime {
         if first == "never" && !idle {
             return Some(None);
         }
-        let unit = first.trim_start_matches(|c: char| c.is_ascii_digit());
-        let factor = match unit {
-            "" | "s" => 1,
-            "m" => 60,
-            "h" => 3_600,
-            "d" => 86_400,
-            "w" => 604_800,
-            _ => return None,
-        };
-        let seconds = first[..first.len() - unit.len()].parse::<u64>().ok()?.checked_mul(factor)?;
+        let seconds =
+            crate::duration::parse_or_seconds(first).ok().filter(|it| it.subsec_nanos() == 0)?.as_secs();
         let seconds = if idle { seconds.checked_add(seconds.div_ceil(2))? } else { seconds };
         let seconds = u32::try_from(seconds).ok()?;
         (1..=Lifetime::SECONDS_MAX).contains(&seconds).then_some(Some(Lifetime { seconds, idle }))

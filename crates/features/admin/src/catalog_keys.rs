@@ -106,17 +106,7 @@ impl<'a> Params<'a> {
 
 /// A time such as `30s`, `500ms` or `1m`. A number alone means seconds.
 fn span(text: &str) -> Answer<Duration> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let millis = match unit {
-        "ms" => Some(1),
-        "" | "s" => Some(1000),
-        "m" => Some(60_000),
-        _ => None,
-    };
-    let whole =
-        number.parse::<u64>().ok().zip(millis).and_then(|(number, millis)| number.checked_mul(millis));
-    whole.map(Duration::from_millis).ok_or_else(|| {
+    skein_model::duration::parse_or_seconds(text).map_err(|_| {
         Problem::bad_request(format!(
             "Bad time for timeout: {}. Write for example 30s, 500ms or 1m; a watch waits at most 60s.",
             clip(text)

@@ -16,7 +16,7 @@ use skein_catalog::backups::BackupSchedule;
 use skein_cell::{Cell, JobReport, JobResult, Next, ScanRequest, codec, step_deadline};
 use skein_cohort::RequestError;
 use skein_model::system_tables::BACKUPS;
-use skein_model::{ContentType, KeyRange, TxClock, Value, WriteOp, locked};
+use skein_model::{Backoff, ContentType, KeyRange, TxClock, Value, WriteOp, locked};
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -258,7 +258,7 @@ impl Scheduler<'_> {
     }
 
     async fn back_up(&self) {
-        let mut pause = RENEW_EVERY;
+        let mut backoff = Backoff::new(RENEW_EVERY, RETRY_MAX);
         loop {
             let newest = locked(&self.newest).clone();
             if !self.schedule().paused
@@ -267,14 +267,14 @@ impl Scheduler<'_> {
                 locked(&self.status).running = true;
                 let trouble = trouble("backup", self.back_up_once(newest).await);
                 let mut status = locked(&self.status);
-                pause = if trouble.is_some() || status.needs_full {
-                    RETRY_MAX.min(pause * 3 / 2)
-                } else {
-                    RENEW_EVERY
-                };
+                if trouble.is_none() && !status.needs_full {
+                    backoff.reset();
+                }
                 (status.running, status.backup_trouble) = (false, trouble);
+            } else {
+                backoff.reset();
             }
-            sleep(pause).await;
+            sleep(backoff.pause()).await;
         }
     }
 

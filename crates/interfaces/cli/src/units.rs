@@ -124,7 +124,7 @@ pub struct Span(pub Duration);
 impl FromStr for Span {
     type Err = UnitError;
     fn from_str(text: &str) -> Result<Span, UnitError> {
-        humantime::parse_duration(text.trim()).map(Span).map_err(|e| {
+        skein_model::duration::parse(text.trim()).map(Span).map_err(|e| {
             UnitError(format!("{text:?} is not a duration ({e}); write, for example, 5s or 250ms"))
         })
     }

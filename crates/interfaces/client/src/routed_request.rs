@@ -16,7 +16,7 @@ use crate::rows::{Written, written};
 use crate::topology::Topology;
 use bytes::Bytes;
 use http::Method;
-use skein_model::{CellId, TxId};
+use skein_model::{Backoff, CellId, TxId};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::Instrument as _;
@@ -110,7 +110,7 @@ impl Inner {
             return Err(self.give_up(request, progress));
         };
         let number = self.next_number();
-        let mut pause = PAUSE_MIN;
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
             if request.deadline <= Instant::now() {
                 return Err(self.give_up(request, progress));
@@ -154,8 +154,7 @@ impl Inner {
             {
                 return Err(Error::WrongCell { address, found, wanted });
             }
-            let wait = asked_for.unwrap_or_default().max(jitter(pause));
-            pause = (2 * pause).min(PAUSE_MAX);
+            let wait = asked_for.unwrap_or_default().max(jitter(backoff.pause()));
             sleep_until(request.deadline.min(Instant::now() + wait)).await;
         }
     }
@@ -169,13 +168,13 @@ impl Inner {
         given: Option<&TxId>,
         deadline: Instant,
     ) -> Result<(Written, Bytes), Error> {
-        let mut pause = PAUSE_MIN;
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
             let id = given.map_or_else(|| draw_tx_id(scope), |id| Ok(id.clone()))?;
             let call = call.clone().header("transaction-id", &id);
             let request =
                 RoutedRequest { call, scope, write: Some(id.clone()), repeated: given.is_some(), deadline };
-            let again = Instant::now() + jitter(pause);
+            let again = Instant::now() + jitter(backoff.pause());
             let answer = self.run(&request).await?;
             match written(&answer, id) {
                 // The cohorts aborted this attempt, and with it the generated ID. No other client
@@ -183,7 +182,6 @@ impl Inner {
                 Err(Error::Aborted { .. }) if given.is_none() && again < deadline => sleep_until(again).await,
                 settled => return settled.map(|written| (written, answer.body)),
             }
-            pause = (2 * pause).min(PAUSE_MAX);
         }
     }
 

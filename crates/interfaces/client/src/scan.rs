@@ -17,7 +17,7 @@ use hyper::body::Incoming;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use skein_model::large::{Extent, LargeManifest};
-use skein_model::{ContentType, KeyRange, Pick, TxClock, Value};
+use skein_model::{Backoff, ContentType, KeyRange, Pick, TxClock, Value};
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -280,7 +280,7 @@ impl SliceTask {
     async fn run(mut self) {
         let number = self.inner.next_number();
         let mut deadline = Instant::now() + self.patience;
-        let mut pause = PAUSE_MIN;
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         let begun = Instant::now();
         let mut tried = 0;
         let failed = loop {
@@ -313,7 +313,8 @@ impl SliceTask {
             }
             if self.at != before {
                 // There was progress, so start again with the best peer, without a pause.
-                (tried, pause) = (0, PAUSE_MIN);
+                tried = 0;
+                backoff.reset();
             } else {
                 // Incomplete rows must not extend the deadline.
                 deadline = due;
@@ -323,8 +324,7 @@ impl SliceTask {
                 break Error::Unavailable { tried, waited: begun.elapsed(), last };
             }
             if 0 < tried {
-                sleep_until(deadline.min(now + jitter(pause))).await;
-                pause = (2 * pause).min(PAUSE_MAX);
+                sleep_until(deadline.min(now + jitter(backoff.pause()))).await;
             }
         };
         let _ = self.door.send(Part::Failed(failed)).await;

@@ -61,7 +61,7 @@ pub struct LoadArgs {
     pub keys: u64,
 
     /// Length of a measurement, after the warm-up
-    #[arg(long, default_value = "10s", value_parser = humantime::parse_duration, conflicts_with = "ops")]
+    #[arg(long, default_value = "10s", value_parser = skein_model::duration::parse, conflicts_with = "ops")]
     pub duration: Duration,
 
     /// Number of operations to measure, instead of a duration
@@ -69,7 +69,7 @@ pub struct LoadArgs {
     pub ops: Option<u64>,
 
     /// Time to send requests before the measurement starts
-    #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "2s", value_parser = skein_model::duration::parse)]
     pub warmup: Duration,
 
     /// Send this many requests per second, on a fixed schedule. Latency then counts from the
@@ -84,7 +84,7 @@ pub struct LoadArgs {
     pub load_percent: Vec<u64>,
 
     /// Time after which a request is abandoned and counted as failed
-    #[arg(long, default_value = "30s", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "30s", value_parser = skein_model::duration::parse)]
     pub timeout: Duration,
 
     /// Seed of all random numbers; the same seed produces the same requests

@@ -7,7 +7,7 @@ use crate::link::{self, CatalogCall, CatalogReply, LinkError};
 use crate::state::CatalogState;
 use crate::supervisor::Report;
 use bytes::Bytes;
-use skein_model::{HostId, locked};
+use skein_model::{Backoff, HostId, locked};
 use skein_raft::{GroupError, ProposalResult};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -56,7 +56,7 @@ impl Inner {
         mut ask: CatalogCall,
         deadline: Instant,
     ) -> Result<CatalogReply, CatalogError> {
-        let mut pause = PAUSE;
+        let mut backoff = Backoff::new(PAUSE, PAUSE_MAX);
         // Whether an attempt without a reply may have taken effect.
         let mut uncertain = false;
         let mut why = "no host with the catalog is known".to_owned();
@@ -105,7 +105,7 @@ impl Inner {
                     }
                 }
             }
-            let wait = pause.mul_f64(0.5 + ((self.random)() >> 11) as f64 / (1u64 << 54) as f64);
+            let wait = backoff.pause().mul_f64(0.5 + ((self.random)() >> 11) as f64 / (1u64 << 54) as f64);
             if deadline <= Instant::now() + wait {
                 return Err(match ask {
                     CatalogCall::Change(_) if uncertain => CatalogError::Unknown { why },
@@ -113,7 +113,6 @@ impl Inner {
                 });
             }
             tokio::time::sleep(wait).await;
-            pause = PAUSE_MAX.min(pause * 2);
         }
     }
 

@@ -3,6 +3,7 @@
 //! After a fault the parser continues at the next field or clause, so one run finds all faults.
 
 use super::{RESERVED_NAMES, Retain, SchemaError, SchemaFault, TableSchema};
+use crate::duration::{self, DurationError};
 use crate::index::{INDEXES_MAX, Index};
 use crate::language::{Cursor, Token};
 use crate::number::{NumberError, parse_bytes, parse_u64};
@@ -317,21 +318,13 @@ pub(super) fn improper(field: &str) -> SchemaFault {
     }
 }
 
-/// A whole number and its unit, such as `7d`, in microseconds.
+/// A duration of whole seconds, such as `7d`, in microseconds.
 fn duration_micros(text: &str) -> Result<u64, SchemaFault> {
-    let seconds = match text.as_bytes().last() {
-        Some(b's') => 1,
-        Some(b'm') => 60,
-        Some(b'h') => 3_600,
-        Some(b'd') => 86_400,
-        Some(b'w') => 604_800,
+    let micros = match duration::parse(text) {
+        Ok(duration) if duration.subsec_nanos() == 0 => duration.as_secs().checked_mul(1_000_000),
+        Err(DurationError::TooLong) => None,
         _ => return Err(SchemaFault::Duration),
     };
-    let digits = &text[..text.len() - 1];
-    if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
-        return Err(SchemaFault::Duration);
-    }
-    let micros = digits.parse::<u64>().ok().and_then(|n| n.checked_mul(seconds * 1_000_000));
     match micros {
         Some(0) => Err(SchemaFault::DurationZero),
         Some(micros) => Ok(micros),

@@ -370,7 +370,7 @@ fn typed(name: Option<&str>, bytes: Bytes) -> Result<Value, AppError> {
 /// Reads a delay such as `10m`. The error is for its author.
 pub fn parse_delay(text: &str) -> Result<Duration, String> {
     const TEN_YEARS: Duration = Duration::from_secs(3653 * 86_400);
-    let delay = humantime::parse_duration(text).ok().filter(|delay| *delay <= TEN_YEARS);
+    let delay = skein_model::duration::parse(text).ok().filter(|delay| *delay <= TEN_YEARS);
     delay.ok_or_else(|| {
         format!("{:?} is no delay; write 500ms, 10m or 3d, up to ten years", clipped(text.into()))
     })

@@ -23,7 +23,7 @@ impl Schedule {
     pub(crate) fn parse(text: &str) -> Result<Schedule, String> {
         match text.split_ascii_whitespace().collect::<Vec<_>>()[..] {
             ["every", period] => {
-                let period = humantime::parse_duration(period).ok();
+                let period = skein_model::duration::parse(period).ok();
                 let period = period.filter(|it| (1..=366 * 86_400).contains(&it.as_secs()));
                 Ok(Schedule::Every(period.ok_or("a period is a time from 1s to 366d")?.as_micros() as u64))
             }

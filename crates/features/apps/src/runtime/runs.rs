@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use skein_cell::ScanRequest;
 use skein_model::limits::BATCH_BYTES_MAX;
 use skein_model::system_tables::APP_RUNS;
-use skein_model::{Slice, Value, locked};
+use skein_model::{Backoff, Slice, Value, locked};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -94,7 +94,7 @@ impl Apps {
     /// What a run has come to; `None` if it is not over by `until`.
     pub(super) async fn await_run(&self, run: RunId, until: Instant) -> Result<Option<Ending>, AppError> {
         let mut news = locked(&self.0.watchers.0).entry(run).or_default().subscribe();
-        let mut pause = LOOK.start;
+        let mut backoff = Backoff::new(LOOK.start, LOOK.end);
         loop {
             let began = Instant::now();
             if let Some(ending) = self.ending_of(run).await? {
@@ -108,8 +108,7 @@ impl Apps {
             if LOOK.start < now - began {
                 sleep_until(until.min(now + (now - began) * 3)).await;
             }
-            let _ = timeout_at(until.min(now + pause), news.changed()).await;
-            pause = LOOK.end.min(pause * 3 / 2);
+            let _ = timeout_at(until.min(now + backoff.pause()), news.changed()).await;
         }
     }
 

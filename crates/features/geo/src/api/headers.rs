@@ -2,7 +2,7 @@
 
 use crate::{CopiesReport, CopiesWanted, CopyState};
 use http::header::{HeaderName, HeaderValue};
-use skein_model::Origin;
+use skein_model::{Origin, duration};
 use skein_server::http::headers::clip;
 use skein_server::http::problem::{Answer, Problem};
 use std::time::Duration;
@@ -44,7 +44,9 @@ fn with_limit<T>(
     let text = String::from_utf8_lossy(value.as_bytes());
     let (first, within) = match text.split_once(';') {
         None => (&*text, Some(WITHIN_DEFAULT)),
-        Some((first, rest)) => (first, rest.trim().strip_prefix("within=").and_then(duration)),
+        Some((first, rest)) => {
+            (first, rest.trim().strip_prefix("within=").and_then(|it| duration::parse(it).ok()))
+        }
     };
     parse(first.trim()).zip(within.filter(|it| *it <= WITHIN_MAX)).ok_or_else(|| {
         Problem::bad_request(format!(
@@ -53,13 +55,6 @@ fn with_limit<T>(
             clip(&text)
         ))
     })
-}
-
-fn duration(text: &str) -> Option<Duration> {
-    match text.strip_suffix("ms") {
-        Some(millis) => millis.parse().ok().map(Duration::from_millis),
-        None => text.strip_suffix('s')?.parse().ok().map(Duration::from_secs),
-    }
 }
 
 /// The value of `Copies` in an answer: `ams=written, nyc=behind;lag=4100ms`.

@@ -11,7 +11,7 @@ use skein_catalog::geo::group::GeoGroup;
 use skein_cell::step_deadline;
 use skein_cohort::RequestError;
 use skein_model::schedule::DAY;
-use skein_model::{CellId, TxClock};
+use skein_model::{Backoff, CellId, TxClock};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -43,9 +43,9 @@ impl ScheduledCheck {
         else {
             return;
         };
-        let mut pause = LOOK;
+        let mut backoff = Backoff::new(LOOK, AGAIN);
         loop {
-            sleep(pause).await;
+            sleep(backoff.peek()).await;
             let Ok(last) = self.cell.last_check(&self.group, other.cell).await else { continue };
             let due = last.map_or(0, |last| match last.differing {
                 0 => time.after(TxClock(last.ended)),
@@ -53,8 +53,12 @@ impl ScheduledCheck {
                 _ => last.ended.saturating_add(AGAIN.as_micros() as u64),
             });
             let outcome = if due <= self.cell.wall().0 { self.check(with).await } else { Ok(()) };
-            pause = if outcome.is_ok() { LOOK } else { AGAIN.min(pause * 2) };
+            if outcome.is_ok() {
+                backoff.reset();
+            }
             if let Err(error) = outcome {
+                backoff.pause();
+                let pause = backoff.peek();
                 tracing::warn!(group = self.group.name, with, %error, "the scheduled check is repeated in {pause:?}");
             }
         }

@@ -13,7 +13,7 @@ use futures_util::future::{BoxFuture, try_join_all};
 use skein_cohort::RequestError;
 use skein_model::index::{UniqueReservation, Unreserved};
 use skein_model::system_tables::UNIQUE_RESERVATIONS;
-use skein_model::{ContentType, Expect, Lifetime, Order, RowOp, Transaction, TxId, Value, WriteOp};
+use skein_model::{Backoff, ContentType, Expect, Lifetime, Order, RowOp, Transaction, TxId, Value, WriteOp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -160,15 +160,14 @@ impl Cell {
     /// decided.
     async fn await_holder(&self, id: &TxId, holder: TxId, deadline: Instant) -> Result<bool, RequestError> {
         let aborts = Instant::now() + if *id < holder { ABORT_AFTER } else { ABORT_AFTER + HEAD_START };
-        let mut pause = Duration::from_millis(1);
+        let mut backoff = Backoff::new(Duration::from_millis(1), LOOK_MAX);
         while Instant::now() < deadline {
             if self.tx_look(holder.clone(), deadline).await?.is_some() {
                 return Ok(true);
             } else if aborts <= Instant::now() {
                 return self.tx_status(holder, deadline).await.map(|_| true);
             }
-            sleep(pause).await;
-            pause = LOOK_MAX.min(2 * pause);
+            sleep(backoff.pause()).await;
         }
         Ok(false)
     }

@@ -16,8 +16,7 @@ use crate::peer::stopping::stopped;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use skein_cohort::RequestError;
-use skein_model::locked;
-use skein_model::{HostId, RaftGroupId, TxId};
+use skein_model::{Backoff, HostId, RaftGroupId, TxId, locked};
 use skein_raft::Role;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Mutex, MutexGuard};
@@ -146,7 +145,7 @@ impl Leaders {
         let RoutedRequest { group, hosts, id, deadline, ambiguous, news: listen } = request;
         let started = Instant::now();
         let mut heard = Attempts { ambiguous, busy: None, last: None };
-        let (mut pause, mut timeout) = (PAUSE_MIN, TIMEOUT_MIN);
+        let (mut backoff, mut timeout) = (Backoff::new(PAUSE_MIN, PAUSE_MAX), TIMEOUT_MIN);
         let mut round = Round::new(self.known(group), hosts);
         let (mut news, mut leaving) = (None, self.leaving.subscribe());
         loop {
@@ -154,7 +153,7 @@ impl Leaders {
                 if *leaving.borrow() {
                     break;
                 }
-                let next = Instant::now() + self.jitter(pause);
+                let next = Instant::now() + self.jitter(backoff.peek());
                 if deadline <= next {
                     break;
                 }
@@ -164,7 +163,7 @@ impl Leaders {
                     leader = next_leader(news) => self.learn(group, leader),
                     // All hosts are asked once more.
                     () = stopped(&mut leaving) => {}
-                    () = tokio::time::sleep_until(next) => pause = PAUSE_MAX.min(pause * 2),
+                    () = tokio::time::sleep_until(next) => _ = backoff.pause(),
                 }
                 // The new round already uses what is known by now.
                 note(news);

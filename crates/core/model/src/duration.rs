@@ -1,0 +1,53 @@
+//! The one grammar of durations, for flags, headers, parameters, the schema and apps.
+
+use std::time::Duration;
+
+/// Why a text is not a duration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum DurationError {
+    /// It does not follow the grammar.
+    #[error("a duration is a whole number with the unit ms, s, m, h, d or w, as in 500ms or 1h 30m")]
+    Malformed,
+    /// It does not fit into 64 bits of seconds.
+    #[error("the duration is too long")]
+    TooLong,
+}
+
+/// Parses whole numbers with units, such as `500ms`, `7d` or `1m 30s`. Units may be spelled out, as
+/// in `2days`. Months and years are rejected, because their length varies.
+pub fn parse(text: &str) -> Result<Duration, DurationError> {
+    let mut units = text.split(|c: char| c.is_ascii_digit() || c.is_whitespace());
+    if units.any(|unit| unit.starts_with(['.', 'M', 'y']) || unit.starts_with("mo")) {
+        return Err(DurationError::Malformed);
+    }
+    humantime::parse_duration(text).map_err(|error| match error {
+        humantime::DurationError::NumberOverflow => DurationError::TooLong,
+        _ => DurationError::Malformed,
+    })
+}
+
+/// Like [`parse`], where HTTP has the custom that a number alone means seconds.
+pub fn parse_or_seconds(text: &str) -> Result<Duration, DurationError> {
+    match text.parse() {
+        Ok(seconds) if !text.starts_with('+') => Ok(Duration::from_secs(seconds)),
+        _ => parse(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_duration_has_whole_numbers_with_units_of_a_fixed_length() {
+        for (text, millis) in [("500ms", 500), ("1m 30s", 90_000), ("1h", 3_600_000), ("2days", 172_800_000)]
+        {
+            assert_eq!(parse(text), Ok(Duration::from_millis(millis)), "{text}");
+        }
+        for text in ["", "7", "s", "-1s", "1.5h", "1y", "1M", "2 months", "7dd"] {
+            assert_eq!(parse(text), Err(DurationError::Malformed), "{text}");
+        }
+        assert_eq!(parse("99999999999999999999w"), Err(DurationError::TooLong));
+        assert_eq!(parse_or_seconds("7"), parse_or_seconds("7s"));
+    }
+}

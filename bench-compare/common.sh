@@ -113,10 +113,10 @@ serve() {
     --ready-file ready skein
   pause=0.005 within 60 test -e ready
 }
-# puts TABLE RATE: sets $answers, $rate and $p99 (µs). wrk cannot send on a schedule, so skein bench
+# puts TABLE RATE: sets $answers, $rate and $p99 (µs). wrk cannot send on a schedule, so skein-tools bench
 # does.
 puts() {
-  "$skein" bench --direct --table "$1" --workload put --clients "$CLIENTS" --keys "$KEYS" --rate "$2" --warmup 0s \
+  "${SKEIN_TOOLS:-$skein-tools}" bench --direct --table "$1" --workload put --clients "$CLIENTS" --keys "$KEYS" --rate "$2" --warmup 0s \
     --duration "${DURATION}s" --seed $((++seed)) --json puts.json >puts.log 2>&1 || die "$(cat puts.log)"
   jq -e '.runs[0].errors == {}' puts.json >/dev/null || die "FAILED: $(cat puts.log)"
   read -r answers rate p99 < <(jq -r '.runs[0] | "\(.ops) \(.ops_per_second) \(.latency_us.p99)"' puts.json)

@@ -32,7 +32,7 @@ struct Cli {
 enum Command {
     /// Asks another system, each through its own client.
     Ask(AskArgs),
-    /// Asks Skein over HTTP, as `skein bench` does.
+    /// Asks Skein over HTTP, as `skein-tools bench` does.
     Skein(BenchArgs),
     /// Reads the rounds of all and prints tables with their ratios.
     Summary(SummaryArgs),

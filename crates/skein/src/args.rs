@@ -117,17 +117,9 @@ pub enum Command {
         after_help = "Example:\n  skein doctor ./data\n\nThe exit code is 0 if the directory is healthy, and 5 if it is damaged."
     )]
     Doctor(DoctorArgs),
-    /// Measure the throughput and latency of a running server, and the limits of this machine
-    #[command(
-        after_help = "Examples:\n  skein bench --workload put --clients 1,64 --duration 10s\n  skein bench --direct --url http://db1:7070,http://db2:7070"
-    )]
-    Bench(skein_bench::BenchArgs),
     /// Ask all peers about their facts, such as their free disk space
     #[command(after_help = skein_cli::flock::HELP)]
     Flock(skein_cli::flock::FlockArgs),
-    /// Simulate the gossip between peers on a web page, step by step
-    #[command(after_help = FLOCK_LAB_HELP)]
-    FlockLab(FlockLabArgs),
     /// Print the script with which a shell completes these commands
     #[command(after_help = tools::COMPLETIONS_HELP)]
     Completions(CompletionsArgs),
@@ -136,29 +128,11 @@ pub enum Command {
     Man(ManArgs),
 }
 
-const FLOCK_LAB_HELP: &str = "\
-Examples:
-  skein flock-lab                           then open http://127.0.0.1:7080/
-  skein flock-lab --addr 127.0.0.1:0        use any free port
-
-The page simulates the gossip of up to 1000 peers, with the same code that a server runs. You can
-add, kill, restart and slow down peers, broadcast, and step forwards or backwards. The page's address
-contains the seed and all actions, so you can share a simulation as a link. The page stores nothing
-and loads nothing from other sites.";
-
 /// Arguments of `skein doctor`.
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
     /// Directory to check
     pub dir: PathBuf,
-}
-
-/// Arguments of `skein flock-lab`.
-#[derive(Debug, Args)]
-pub struct FlockLabArgs {
-    /// Address of the web page; port 0 picks a free port
-    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7080", env = "SKEIN_FLOCK_LAB_ADDR")]
-    pub addr: std::net::SocketAddr,
 }
 
 /// Rewrites the single-dash flags of the published user guide, such as `-init -httpAddr=:7070`,

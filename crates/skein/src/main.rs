@@ -17,7 +17,6 @@ mod demo;
 mod doctor;
 mod drive;
 mod features;
-mod flock_lab;
 mod init;
 mod links;
 mod log;
@@ -89,19 +88,7 @@ fn main() -> ExitCode {
         Command::Cert(args) => cert::run(&args),
         Command::Tickets(args) => tickets::run(&args),
         Command::Doctor(args) => doctor::run(&args),
-        Command::Bench(args) => small_runtime().and_then(|runtime| {
-            runtime
-                .block_on(skein_bench::run(args))
-                .map(|()| Exit::Done)
-                .map_err(|e| CliError::new(Exit::Failed, "the benchmark failed").because_of(&e))
-        }),
         Command::Flock(args) => run(Box::pin(flock::run(args))),
-        Command::FlockLab(args) => small_runtime().and_then(|runtime| {
-            let outcome = runtime.block_on(flock_lab::run(args));
-            // Do not wait for a simulation that is still running: its result has no reader.
-            runtime.shutdown_background();
-            outcome
-        }),
     };
     match outcome {
         Ok(exit) => exit.into(),

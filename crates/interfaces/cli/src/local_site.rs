@@ -1,4 +1,4 @@
-//! What the small web servers of `skein demo` and `skein flock-lab` share.
+//! What the small web servers of `skein demo` and `skein-tools gossip-lab` share.
 
 use bytes::Bytes;
 use http::header::{

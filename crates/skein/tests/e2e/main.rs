@@ -6,7 +6,7 @@ mod cli;
 mod client;
 mod contract;
 mod field;
-mod flock_lab;
+mod gossip_lab;
 mod hostile;
 mod import;
 mod readme_tour;

@@ -1,4 +1,4 @@
-//! The options of `skein bench`. [`LoadArgs`] has those that the comparison benchmarks share.
+//! The options of `skein-tools bench`. [`LoadArgs`] has those that the comparison benchmarks share.
 
 use crate::drive::Length;
 use crate::error::BenchError;
@@ -6,9 +6,9 @@ use crate::workload::{Values, Workload};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Options of `skein bench`.
+/// Options of `skein-tools bench`.
 ///
-/// Example: `skein bench --workload put,get --clients 1,64 --prefill --json bench.json`
+/// Example: `skein-tools bench --workload put,get --clients 1,64 --prefill --json bench.json`
 #[derive(Clone, Debug, clap::Args)]
 pub struct BenchArgs {
     /// URL of a peer, or several, separated by commas. In a cell of several peers, requests go

@@ -1,5 +1,5 @@
-//! The load generator of `skein bench`. It measures the throughput and latency of a database with a
-//! given number of clients, and the limits that disk and network alone would allow.
+//! The load generator of `skein-tools bench`. It measures the throughput and latency of a database
+//! with a given number of clients, and the limits that disk and network alone would allow.
 //!
 //! It shares the machine with the server under test, so it is designed to use little CPU time:
 //!

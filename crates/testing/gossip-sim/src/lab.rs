@@ -1,4 +1,4 @@
-//! An interactive overlay, shown by `skein flock-lab`.
+//! An interactive overlay, shown by `skein-tools gossip-lab`.
 //!
 //! A session consists of a seed and a list of [`Actions`] only. These determine the complete
 //! history, so a session can be rewound, shared and compared. [`Sessions`] answers a [`Question`]

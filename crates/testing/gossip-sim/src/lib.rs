@@ -12,7 +12,7 @@
 //! * [`scenario`]: files with events and targets; [`run`] executes them and [`measure`] lists what
 //!   is measured.
 //! * [`engine_speed`]: the speed of the engine alone.
-//! * [`lab`]: an interactive overlay for `skein flock-lab`.
+//! * [`lab`]: an interactive overlay for `skein-tools gossip-lab`.
 #![forbid(unsafe_code)]
 
 pub mod cluster;

@@ -1,5 +1,5 @@
-//! Tests of the commands that use the client: `skein import` and `skein bench`, against cells whose
-//! leaders die and whose rows move.
+//! Tests of the commands that use the client: `skein import` and `skein-tools bench`, against cells
+//! whose leaders die and whose rows move.
 
 use crate::support::peers::{FIRST, Ground, Peer, SECOND, THIRD, settled, wait_for_atlas};
 use crate::support::{run, said, skein, within};
@@ -104,7 +104,7 @@ fn a_benchmark_of_several_peers_goes_through_the_client_unless_told_to_ask_direc
     let bench = |url: &str, more: &[&str]| {
         let json = json.to_str().unwrap();
         let fixed = ["bench", "--warmup", "0s", "--prefill", "--json", json, "--url", url];
-        let done = run(&[&fixed[..], &load, more].concat());
+        let done = crate::support::tools().args([&fixed[..], &load, more].concat()).output().unwrap();
         assert_eq!(done.status.code(), Some(0), "{}", said(&done));
         let output: serde_json::Value = serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap();
         let runs = output["runs"].as_array().unwrap().clone();

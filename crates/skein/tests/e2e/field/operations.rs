@@ -193,7 +193,11 @@ fn addresses_need_no_http_and_the_wrong_port_names_the_right_one() {
         &["bench", "--clients", "1", "--ops", "1", "--warmup", "0s", "--url", &server.http],
     ];
     for words in right {
-        let output = run(words);
+        let output = if words[0] == "bench" {
+            crate::support::tools().args(words).output().unwrap()
+        } else {
+            run(words)
+        };
         assert_eq!(output.status.code(), Some(0), "{words:?}: {}", said(&output));
     }
     for command in ["status", "drain"] {

@@ -26,6 +26,13 @@ pub fn skein() -> Command {
     without_settings(Command::new(env!("CARGO_BIN_EXE_skein")))
 }
 
+/// The binary `skein-tools`, which `cargo test --workspace` builds beside `skein`.
+pub fn tools() -> Command {
+    let path = std::path::Path::new(env!("CARGO_BIN_EXE_skein")).with_file_name("skein-tools");
+    assert!(path.exists(), "this test needs skein-tools; run it with cargo test --workspace");
+    without_settings(Command::new(path))
+}
+
 /// Removes all `SKEIN_*` variables from the environment of the command.
 pub fn without_settings(mut command: Command) -> Command {
     for (name, _) in std::env::vars_os() {

@@ -1,4 +1,4 @@
-//! `skein flock-lab`: a web page that simulates gossip step by step.
+//! `skein-tools gossip-lab`: a web page that simulates gossip step by step.
 //!
 //! The page is embedded in the binary and loads nothing from elsewhere. The simulation runs in the
 //! server, in `skein_gossip_sim::lab`. The page sends a seed and the list of all actions so far,
@@ -20,7 +20,7 @@
 
 mod assets;
 
-use crate::args::FlockLabArgs;
+use crate::GossipLabArgs;
 use bytes::Bytes;
 use http::header::{ALLOW, CONTENT_TYPE, HOST, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
@@ -63,8 +63,8 @@ struct Lab {
     local_only: bool,
 }
 
-/// Runs `skein flock-lab` until SIGTERM or SIGINT.
-pub async fn run(args: FlockLabArgs) -> Result<Exit, CliError> {
+/// Runs `skein-tools gossip-lab` until SIGTERM or SIGINT.
+pub async fn run(args: GossipLabArgs) -> Result<Exit, CliError> {
     let mut stops = Stops::listen();
     let cannot = |e: &std::io::Error| {
         CliError::new(Exit::Failed, format!("cannot listen on {}", args.addr))

@@ -1,8 +1,8 @@
-//! Tests of `skein flock-lab`, over HTTP and in a real browser.
+//! Tests of `skein-tools gossip-lab`, over HTTP and in a real browser.
 
 use crate::support::start::Process;
 use crate::support::wire::{self, Connection, Reply};
-use crate::support::{run, said, skein, within};
+use crate::support::{said, tools, within};
 use serde_json::json;
 use skein_testkit::or_skip;
 use std::io::{BufRead as _, BufReader};
@@ -18,7 +18,7 @@ struct Lab {
 impl Lab {
     fn start() -> Lab {
         let mut child =
-            skein().args(["flock-lab", "--addr", "127.0.0.1:0"]).stdout(Stdio::piped()).spawn().unwrap();
+            tools().args(["gossip-lab", "--addr", "127.0.0.1:0"]).stdout(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
         let process = Process(child);
@@ -137,7 +137,7 @@ fn sigterm_ends_it_with_success_also_while_a_browser_is_connected() {
 #[test]
 fn a_taken_address_is_told_with_what_to_do() {
     let lab = Lab::start();
-    let second = run(&["flock-lab", "--addr", &lab.addr]);
+    let second = tools().args(["gossip-lab", "--addr", &lab.addr]).output().unwrap();
     assert_eq!(second.status.code(), Some(1));
     assert!(said(&second).contains("--addr 127.0.0.1:7081"), "{}", said(&second));
 }
@@ -171,7 +171,7 @@ fn the_page_works_in_a_real_browser() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lab");
     let Some(browser) = or_skip("browser", browser(&folder)) else { return };
     let lab = Lab::start();
-    let pictures = Path::new(env!("CARGO_TARGET_TMPDIR")).join("flock-lab");
+    let pictures = Path::new(env!("CARGO_TARGET_TMPDIR")).join("gossip-lab");
     std::fs::create_dir_all(&pictures).unwrap();
     let driven = Command::new("node")
         .arg(folder.join("drive.mjs"))

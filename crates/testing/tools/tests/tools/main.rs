@@ -1,0 +1,9 @@
+//! The binary's command line. The tests that need a cell or a browser are in `crates/skein`, and
+//! Cargo builds the binary for them because this test exists.
+
+#[test]
+fn the_help_names_both_tools() {
+    let help = std::process::Command::new(env!("CARGO_BIN_EXE_skein-tools")).arg("--help").output().unwrap();
+    let text = String::from_utf8_lossy(&help.stdout);
+    assert!(help.status.success() && text.contains("  bench ") && text.contains("  gossip-lab "), "{text}");
+}

@@ -203,13 +203,12 @@ impl RunId {
     }
 
     fn change_head(self, fields: serde_json::Value) -> RowOp {
-        self.if_kept(Patch::Merge(fields.to_string().into()))
+        RowOp { or_skip: true, ..self.patch_head(Patch::Merge(fields.to_string().into())) }
     }
 
-    /// Patches the head, unless it has been deleted.
-    fn if_kept(self, patch: Patch) -> RowOp {
-        let op = RowOp::new(APP_RUNS, self.key(&[]), WriteOp::Change(patch));
-        RowOp { expect: vec![Expect::Live], or_skip: true, ..op }
+    /// Patches the head. Refused if it has been deleted.
+    fn patch_head(self, patch: Patch) -> RowOp {
+        RowOp { expect: vec![Expect::Live], ..RowOp::new(APP_RUNS, self.key(&[]), WriteOp::Change(patch)) }
     }
 
     /// Schedules the deletion of the run's rows for when this write is `kept` old.
@@ -303,7 +302,7 @@ impl RunPlace {
     /// Counts more events. It is refused beyond the limit.
     pub(crate) fn grow(&self, events: usize) -> RowOp {
         let max = Some(self.limit.into());
-        self.run.if_kept(Patch::Add { by: events as i64, min: None, max, at: "/events".into() })
+        self.run.patch_head(Patch::Add { by: events as i64, min: None, max, at: "/events".into() })
     }
 
     /// Writes what the event at this place has come to.

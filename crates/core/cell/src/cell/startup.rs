@@ -194,7 +194,10 @@ impl Cell {
         self.start_job(tasks::facts::ExpireFacts);
         if let Some(gossip) = gossip {
             locked(&peer.tasks).push(gossip);
-            lan.into_iter().for_each(|lan| self.start_job(tasks::lan_search::SearchLan::new(lan)));
+            if let Some(lan) = lan.map(Arc::new) {
+                self.start_job(tasks::lan_search::AnswerLan(lan.clone()));
+                self.start_job(tasks::lan_search::SearchLan::new(lan));
+            }
             if peer.options.hails_names() {
                 self.start_job(tasks::hailed_names::ResolveSeeds::default());
             }

@@ -32,23 +32,29 @@ impl Job for SearchLan {
 
     async fn step(&mut self, cell: &Cell, _: &JobReport) -> JobResult {
         let peer = &cell.peer;
-        let Some(transport) = peer.client.transport().cloned() else { return Ok(Next::Done) };
-        let (lan, is_fixed) = (self.lan.clone(), peer.options.share_peer_addr.is_some());
-        let next = Instant::now() + PERIOD;
-        tokio::select! {
-            biased;
-            () = self.search(peer, &transport) => {}
-            () = lan.answer(|| transport.advertised_addr(), is_fixed) => return Ok(Next::Done),
-        }
-        Ok(Next::When(Box::pin(async move {
-            let _ = tokio::time::timeout_at(next, lan.answer(|| transport.advertised_addr(), is_fixed)).await;
-        })))
+        let Some(transport) = peer.client.transport() else { return Ok(Next::Done) };
+        self.search(peer, transport).await;
+        Ok(Next::Every(PERIOD))
+    }
+}
+
+/// The job `answer-lan`, which answers the searches of other peers.
+pub(crate) struct AnswerLan(pub(crate) Arc<Lan>);
+
+impl Job for AnswerLan {
+    const NAME: &str = "answer-lan";
+
+    async fn step(&mut self, cell: &Cell, _: &JobReport) -> JobResult {
+        let Some(transport) = cell.peer.client.transport().cloned() else { return Ok(Next::Done) };
+        let (lan, is_fixed) = (self.0.clone(), cell.peer.options.share_peer_addr.is_some());
+        // This never ends, and must not keep the peer alive.
+        Ok(Next::When(Box::pin(async move { lan.answer(|| transport.advertised_addr(), is_fixed).await })))
     }
 }
 
 impl SearchLan {
-    pub(crate) fn new(lan: Lan) -> SearchLan {
-        SearchLan { lan: Arc::new(lan), has_found: false, due: Instant::now() }
+    pub(crate) fn new(lan: Arc<Lan>) -> SearchLan {
+        SearchLan { lan, has_found: false, due: Instant::now() }
     }
 
     async fn search(&mut self, peer: &PeerState, transport: &Transport) {

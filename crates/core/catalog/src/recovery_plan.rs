@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// A peer's report of one of its replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaReport {
+    /// Whether its data can be trusted.
     pub condition: ReplicaCondition,
     /// `None` if the replica cannot be opened.
     pub summary: Option<ReplicaSummary>,
@@ -26,7 +27,9 @@ pub type ReplicaReports = BTreeMap<HostId, BTreeMap<RaftGroupId, ReplicaReport>>
 
 /// A group that has begun, according to the catalog that stays.
 pub struct ExpectedGroup {
+    /// The Raft group.
     pub group: RaftGroupId,
+    /// Its name for the operator.
     pub name: String,
     /// Empty if the catalog no longer has the group, but a peer still has a replica.
     pub hosts: BTreeSet<HostId>,
@@ -233,4 +236,4 @@ fn decide(
 }
 
 #[cfg(test)]
-pub mod tests;
+mod tests;

@@ -29,13 +29,11 @@ pub mod codec {
 
 pub use cell::{
     AccessChanged, Admin, Cell, Displaced, IndexQuery, IndexScan, LedSlice, MemoryMeter, Monitor,
-    PutAtlasError, PutSchemaError, RecoveryError, Scan, TableError, TablePut, TableSpec, Watch, WatchEvent,
-    WatchRequest, step_deadline,
+    PutAtlasError, PutSchemaError, RecoveryError, Scan, Watch, WatchEvent, WatchRequest, step_deadline,
 };
 pub use peer::alerts::Alerts;
 pub use peer::drives::DirectoryRecovery;
 pub use peer::jobs::JobReport;
-pub use peer::memory::{MemoryBudget, Permit, ShareKind};
 pub use peer::options::{CellOptions, LogOpener, OpenError, OwnerCheck};
 pub use peer::phases::{PhaseTimes, RequestPhase};
 pub use peer::registry::PeerRequest;
@@ -50,6 +48,7 @@ pub use rules::table_events::DroppedTable;
 pub use rules::wire::Service;
 pub use skein_cohort::{EventArrivals, RequestError};
 pub use skein_gossip::query;
+pub use skein_model::memory::{MemoryBudget, Permit, ShareKind};
 pub use skein_raft::CopyRate;
 pub use skein_storage::blocking_if_large;
 pub use skein_storage::rows::ScanRow;

@@ -5,7 +5,7 @@
 //! to. Integers are little-endian base-128 varints unless a layout says otherwise. The transport
 //! frames messages, so their length is known from outside. [`VERSION`] covers the whole set of
 //! messages; the transport exchanges it in its handshake, once per connection
-//! (`cell/src/gossip.rs`). `tests/gossip/wire_form.rs` has one message of each kind as bytes.
+//! (`cell/src/peer/gossip.rs`). `tests/gossip/wire_form.rs` has one message of each kind as bytes.
 
 mod frame;
 

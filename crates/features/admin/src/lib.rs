@@ -29,7 +29,6 @@ mod welcome;
 
 pub use ddl::{TableError, TablePut, TableSpec, Tables};
 pub use openapi::document as openapi_document;
-pub use routes::routes;
 
 use skein_cell::{Cell, Service};
 use skein_server::Extensions;
@@ -38,7 +37,7 @@ use skein_server::Extensions;
 pub fn install(cell: &Cell, server: &mut Extensions) {
     let (history, rescheduled) = (monitor::SharedHistory::default(), balancer::Rescheduled::default());
     cell.start_job(balancer::BalanceAtlas::new(rescheduled.clone()));
-    server.routes.extend(routes());
+    server.routes.extend(routes::routes());
     server.pages = Some(console::page);
     server.shared.insert(rescheduled);
     server.shared.insert(history.clone());

@@ -51,7 +51,7 @@ const USER: Parameter = Parameter::query("user", "The name of a user.");
 const PLAIN: &str = "text/plain";
 
 /// This crate's rows of the route table.
-pub fn routes() -> Vec<Route> {
+pub(crate) fn routes() -> Vec<Route> {
     let routes = [
         Route::new(BOTH, READ, &["/catalog/{catalogKey}"], Needs::User, |r| {
             Box::pin(catalog_keys::get(r.view, r.name, r.query, r.headers))

@@ -44,7 +44,7 @@ const TRIGGER: Parameter = Parameter::query("handler", "The handler.").required(
 const TRIGGER_TABLE: Parameter = Parameter::query("table", "The table, if the handler is on several.");
 
 /// This crate's rows of the route table.
-pub fn routes() -> Vec<Route> {
+fn routes() -> Vec<Route> {
     vec![
         Route::new(DATA, READ, &["/{app}@{handler}", "/{app}@{handler}/{key}"], OF_APP, |r| {
             Box::pin(call(r))

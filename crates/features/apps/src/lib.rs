@@ -18,7 +18,7 @@ mod rules;
 mod runtime;
 mod workers;
 
-pub use api::{install, routes};
+pub use api::install;
 pub use rules::error::AppError;
 pub use rules::manifest::{AppDocument, describe};
 pub use rules::protocol::{Call, Fetch, Fetched, REPORT_BYTES_MAX, ToWorker, parse_delay};

@@ -27,7 +27,7 @@ const SEE: Needs = Needs::OneOf(&[Observe, Backup]);
 const TO: Parameter = Parameter::query("to", "A time in the past, in microseconds since 1970.");
 
 /// This crate's rows of the route table.
-pub fn routes() -> Vec<Route> {
+fn routes() -> Vec<Route> {
     vec![
         Route::new(ADMIN, READ, &["/admin/backups"], SEE, |r| Box::pin(status(r.view)))
             .summary("The state of each target of scheduled backups."),

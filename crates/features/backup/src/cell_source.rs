@@ -45,7 +45,7 @@ impl Source for CellSource {
                 if let Request::Rows { window, .. } = &request { window.until } else { TxClock::ZERO };
             let answer = self.answer_backup(request).await;
             if let Err(RequestError::TableDropped { table }) = answer
-                && let Ok(Some(dropped)) = self.dropped_table(table, step_deadline()).await
+                && let Ok(Some(dropped)) = self.admin().dropped_table(table, step_deadline()).await
                 && dropped.time <= until
             {
                 return Err(SourceError::Dropped(dropped.time));

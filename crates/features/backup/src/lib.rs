@@ -22,7 +22,7 @@ mod target;
 mod timeline;
 mod verify;
 
-pub use api::{install, routes};
+pub use api::install;
 pub use cell_source::CellSource;
 pub use create::{Job, Plan, Progress};
 pub use error::BackupError;

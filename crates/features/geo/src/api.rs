@@ -53,7 +53,7 @@ const SUMS_AT: Parameter =
     Parameter::query("at", "The time of the rows. Without it, the answer only names a time.");
 
 /// This crate's rows of the route table.
-pub fn routes() -> Vec<Route> {
+fn routes() -> Vec<Route> {
     let routes = [
         Route::new(ADMIN, READ, &["/admin/groups"], SEE, |r| {
             Box::pin(async move {

@@ -10,7 +10,7 @@ mod api;
 mod rules;
 mod runtime;
 
-pub use api::{install, routes};
+pub use api::install;
 pub use rules::copies::{Arrival, CopiesReport, CopiesWanted, CopyState};
 pub use rules::messages::{ANSWER_BYTES_MAX, Links, QUESTION_BYTES_MAX, is_refusal};
 pub use runtime::{CopiesPlan, Geo, GeoError};

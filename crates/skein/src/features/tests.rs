@@ -1,16 +1,28 @@
 //! The route table with the rows of all features.
 
+use super::{FeatureSettings, install};
 use serde_json::Value;
+use skein_cell::{Cell, CellOptions};
+use skein_model::{CellId, HostId};
 use skein_server::route::{Port, Routes};
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
+use std::time::Duration;
 
 const PORTS: [Port; 2] = [Port::Data, Port::Admin];
 
+/// The routes that [`super::install`] adds, so that a new feature is tested without further work.
 static ROUTES: LazyLock<Routes> = LazyLock::new(|| {
-    Routes::with(
-        [skein_admin::routes(), skein_backup::routes(), skein_geo::routes(), skein_apps::routes()].concat(),
-    )
+    let (dir, runtime) = (tempfile::tempdir().unwrap(), tokio::runtime::Runtime::new().unwrap());
+    let options = CellOptions::new(dir.path().to_owned(), HostId(1), CellId(1));
+    let options = CellOptions { disk_reserve_bytes: 0, log_segment_bytes: 8 << 20, ..options };
+    runtime.block_on(async {
+        let cell = Cell::open(options).await.unwrap();
+        let settings = FeatureSettings { credentials: dir.path().to_owned(), backups: None, worker_bytes: 0 };
+        let routes = install(&cell, settings).routes;
+        cell.shutdown(Duration::from_secs(60)).await;
+        Routes::with(routes)
+    })
 });
 
 fn data(path: &str) -> Option<(&str, &str, &str)> {

@@ -17,7 +17,7 @@ enum Command {
     #[command(
         after_help = "Examples:\n  skein-tools bench --workload put --clients 1,64 --duration 10s\n  skein-tools bench --direct --url http://db1:7070,http://db2:7070"
     )]
-    Bench(skein_bench::BenchArgs),
+    Bench(Box<skein_bench::BenchArgs>),
     /// Simulate the gossip between peers on a web page, step by step
     #[command(after_help = GOSSIP_LAB_HELP)]
     GossipLab(GossipLabArgs),
@@ -48,7 +48,7 @@ fn main() -> ExitCode {
     let outcome = runtime.and_then(|runtime| {
         let outcome = match command {
             Command::Bench(args) => runtime
-                .block_on(skein_bench::run(args))
+                .block_on(skein_bench::run(*args))
                 .map(|()| Exit::Done)
                 .map_err(|error| CliError::new(Exit::Failed, "the benchmark failed").because_of(&error)),
             Command::GossipLab(args) => runtime.block_on(gossip_lab::run(args)),

@@ -5,9 +5,9 @@ use skein_api::recovery::TERM_GAP;
 use skein_model::ReplicaId;
 use skein_raft::Lineage;
 
-pub(crate) const COHORT: RaftGroupId = RaftGroupId::FIRST;
+const COHORT: RaftGroupId = RaftGroupId::FIRST;
 /// Logs, as the number of entries in each term. `ORIGINAL` and `FORK` both continue `OLD`.
-pub(crate) const OLD: &[(u64, u64)] = &[(1, 10)];
+const OLD: &[(u64, u64)] = &[(1, 10)];
 const ORIGINAL: &[(u64, u64)] = &[(1, 20)];
 const FORK: &[(u64, u64)] = &[(1, 10), (2, 30)];
 
@@ -20,7 +20,7 @@ fn planned(group: RaftGroupId, replicas: &[Replica], keep: Option<u64>) -> Recov
     plan(&expected, &hosts, &reports(group, replicas), keep.map(HostId).as_slice())
 }
 
-pub(crate) fn reports(group: RaftGroupId, replicas: &[Replica]) -> ReplicaReports {
+fn reports(group: RaftGroupId, replicas: &[Replica]) -> ReplicaReports {
     let hosts: BTreeSet<HostId> = [1, 2, 3].map(HostId).into();
     let report = |(host, condition, log): &Replica| {
         let committed = Lineage::of_terms(log);

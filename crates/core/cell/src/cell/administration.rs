@@ -6,6 +6,8 @@ use crate::rules::api::HostWeight;
 use crate::rules::table_events::DroppedTable;
 use futures_util::future::BoxFuture;
 use skein_catalog::{CatalogError, Command, Outcome, Refusal};
+use skein_cohort::RequestError;
+use skein_model::system_tables::DROPPED_TABLES;
 use skein_model::{AtlasError, Cohort, HostId, Schema, SchemaError, Slice, TableId};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
@@ -140,6 +142,16 @@ impl Admin {
     /// Waits until all peers that can be reached use a version of the catalog.
     pub async fn spread_catalog(&self, version: u64, deadline: Instant) {
         self.catch_up(Outcome { version, changed: true, index: version }, deadline).await;
+    }
+
+    /// The record of a table, if it is dropped and can be restored.
+    pub async fn dropped_table(
+        &self,
+        table: TableId,
+        deadline: Instant,
+    ) -> Result<Option<DroppedTable>, RequestError> {
+        let read = self.read_boxed(DROPPED_TABLES, DroppedTable::key(table), None, deadline).await?;
+        read.value.map(|value| DroppedTable::decode(read.time, &value)).transpose()
     }
 
     /// What would be kept of a table if it were dropped now.

@@ -4,15 +4,13 @@ use crate::cell::Cell;
 use crate::peer::alerts::Alerts;
 use crate::peer::registry::PeerRequest;
 use crate::peer::stopping::stopped;
-use crate::rules::table_events::DroppedTable;
 use crate::rules::wire::Service;
 use crate::tasks::runner::{Job, OnStop};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use skein_cohort::{EventArrivals, RequestError};
-use skein_model::system_tables::DROPPED_TABLES;
-use skein_model::{HostId, RaftGroupId, Retain, Slice, TableId, TxClock, locked};
+use skein_model::{HostId, RaftGroupId, Retain, Slice, TxClock, locked};
 use skein_transport::CallError;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -28,16 +26,6 @@ pub struct LedSlice {
 }
 
 impl Cell {
-    /// The record of a table, if it is dropped and can be restored.
-    pub async fn dropped_table(
-        &self,
-        table: TableId,
-        deadline: Instant,
-    ) -> Result<Option<DroppedTable>, RequestError> {
-        let read = self.read_boxed(DROPPED_TABLES, DroppedTable::key(table), None, deadline).await?;
-        read.value.map(|value| DroppedTable::decode(read.time, &value)).transpose()
-    }
-
     /// The slices of all cohorts.
     pub fn slices(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Slice>, RequestError>> {
         Box::pin(async move {

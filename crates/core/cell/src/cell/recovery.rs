@@ -1,5 +1,5 @@
 //! Forced recovery, as an operator asks for it with `skein recover`: surveys the reachable peers,
-//! makes a plan (`rules/recovery.rs`), and carries it out once it is confirmed.
+//! makes a plan (`catalog/src/recovery_plan.rs`), and carries it out once it is confirmed.
 //!
 //! Every step is durable on its own. After a crash, a new plan contains what is left to do.
 
@@ -341,8 +341,11 @@ struct StepError {
 mod tests {
     use super::*;
     use skein_catalog::CohortFacts;
-    use skein_catalog::recovery_plan::tests::{COHORT, OLD, reports};
-    use skein_model::Atlas;
+    use skein_catalog::recovery_plan::ReplicaReport;
+    use skein_model::{Atlas, ReplicaId};
+    use skein_raft::{Lineage, ReplicaSummary};
+
+    const COHORT: RaftGroupId = RaftGroupId::FIRST;
 
     #[test]
     fn a_cohort_with_entries_is_recovered_although_the_catalog_has_not_recorded_its_start() {
@@ -352,10 +355,19 @@ mod tests {
         let targets = Atlas::parse_targets(br#"[{"hosts":["0x1","0x2","0x3"]}]"#).unwrap();
         let atlas = Arc::new(Atlas { version: 1, cohorts: targets });
         let state = CatalogState { atlas, cohorts, ..CatalogState::default() };
-        let hosts = |log| -> Vec<usize> {
-            let expected = expected_groups(&state, &reports(COHORT, &[(1, ReplicaCondition::Sound, log)]));
+        let hosts = |log: &[(u64, u64)]| -> Vec<usize> {
+            let summary = log.last().map(|&(term, entries)| ReplicaSummary {
+                replica_id: ReplicaId(1),
+                term,
+                last: (term, entries),
+                committed: Lineage::of_terms(log),
+                voters: vec![[1, 2, 3].map(ReplicaId).into()],
+                hosts: [1, 2, 3].map(HostId).into(),
+            });
+            let report = ReplicaReport { condition: ReplicaCondition::Sound, summary, ceiling: None };
+            let expected = expected_groups(&state, &[(HostId(1), [(COHORT, report)].into())].into());
             expected.iter().map(|it| it.hosts.len()).collect()
         };
-        assert_eq!((hosts(&[]), hosts(OLD)), (vec![], vec![3]));
+        assert_eq!((hosts(&[]), hosts(&[(1, 10)])), (vec![], vec![3]));
     }
 }

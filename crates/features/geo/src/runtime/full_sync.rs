@@ -1,4 +1,4 @@
-//! Runs the full sync of a range, page by page. `rules/geo/merge.rs` has the rules.
+//! Runs the full sync of a range, page by page. `rules/full_sync.rs` has the rules.
 
 use super::link::{GeoLink, TURN};
 use super::progress::{ProgressKey, ProgressRow};

@@ -1,4 +1,5 @@
 //! Cells of one host each that form a group, with links that the test can cut.
+#![allow(clippy::unwrap_used, reason = "a helper of a test that cannot go on says where")]
 
 mod checks;
 mod copies;

@@ -240,7 +240,7 @@ impl<'a> RequestHeaders<'a> {
     }
 
     /// Whether the client asks for HTML, as browsers do.
-    pub(crate) fn wants_pages(&self) -> bool {
+    pub fn wants_pages(&self) -> bool {
         self.wants("text/html")
     }
 

@@ -406,7 +406,7 @@ impl View<'_> {
         let state = self.state.cell.state();
         let has_lost_its_name = !state.schema.has(table) && state.table_ids.has(table);
         if has_lost_its_name
-            && Box::pin(self.state.cell.dropped_table(table, self.deadline())).await?.is_some()
+            && Box::pin(self.state.cell.admin().dropped_table(table, self.deadline())).await?.is_some()
         {
             return Err(RequestError::TableDropped { table });
         }

@@ -163,7 +163,9 @@ impl Leaders {
                     leader = next_leader(news) => self.learn(group, leader),
                     // All hosts are asked once more.
                     () = stopped(&mut leaving) => {}
-                    () = tokio::time::sleep_until(next) => _ = backoff.pause(),
+                    () = tokio::time::sleep_until(next) => {
+                        backoff.pause();
+                    }
                 }
                 // The new round already uses what is known by now.
                 note(news);

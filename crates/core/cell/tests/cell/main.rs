@@ -4,6 +4,7 @@
 
 mod batches;
 mod drives;
+mod jobs;
 mod long_watch;
 mod many;
 mod one;

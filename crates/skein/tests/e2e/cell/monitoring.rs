@@ -198,3 +198,25 @@ fn a_hot_row_and_a_frozen_leader_show_on_any_peer() {
         "{slow}"
     );
 }
+
+#[test]
+fn any_peer_lists_the_jobs_of_all_and_names_a_peer_that_does_not_respond() {
+    let ground = Ground::new();
+    let [first, second, third] = three(&ground);
+    let builders = || {
+        let jobs = ok(&first, "GET", "/admin/jobs", "")["jobs"].as_array().unwrap().clone();
+        jobs.into_iter().filter(|job| job["name"] == "build-indexes").collect::<Vec<_>>()
+    };
+    within(|| {
+        let jobs = builders();
+        (jobs.len() == 3 && jobs.iter().filter(|job| job["state"] == "standby").count() == 2).then_some(())
+    });
+    let listed = said(&run(&["job", "list", "--host", THIRD, "--admin-url", &second.server.admin]));
+    let line =
+        listed.lines().find(|line| line.starts_with("manage-replicas")).unwrap_or_else(|| panic!("{listed}"));
+    assert!(line.contains(THIRD) && line.contains(" replicas") && !listed.contains(FIRST), "{listed}");
+
+    drop(third);
+    let listed = said(&run(&["job", "list", "--admin-url", &first.server.admin]));
+    assert!(listed.contains(&format!("peer {THIRD} did not respond")) && listed.contains(SECOND), "{listed}");
+}

@@ -134,9 +134,11 @@ async fn change_access(view: &View<'_>, change: AccessChange) -> Answer<AccessCh
              Nothing changed.",
         ));
     }
+    // The first administrator ends the permissions of an anonymous user.
+    let admin = view.cell()?.admin();
     add_first_admin(view).await?;
     let deadline = view.deadline().min(Instant::now() + SEEN_WITHIN);
-    Ok(view.cell()?.admin().change_access(change, deadline).await?)
+    Ok(admin.change_access(change, deadline).await?)
 }
 
 /// Puts the first administrator into the access list, unless that has ever been changed.

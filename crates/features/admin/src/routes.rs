@@ -205,19 +205,22 @@ pub(crate) fn routes() -> Vec<Route> {
         })
         .summary("Statistics by category, or the categories.")
         .parameters(&[OF, HOST])
-        .label("status"),
+        .label("status")
+        .unaudited(),
         Route::new(ADMIN, READ, &["/admin/series"], SEE, |r| {
             Box::pin(async move { monitor::line(monitor::series::get(r.view, r.query).await) })
         })
         .summary("The main figures over time.")
         .parameters(&[SPAN, OF, HOST])
-        .label("status"),
+        .label("status")
+        .unaudited(),
         Route::new(ADMIN, READ, &["/admin/log"], SEE, |r| {
             Box::pin(async move { monitor::line(monitor::log(r.view, r.query).await) })
         })
         .summary("The last lines of a peer's log.")
         .parameters(&[AFTER_TIME, HOST])
-        .label("status"),
+        .label("status")
+        .unaudited(),
         Route::new(ADMIN, &[Post], &["/admin/query"], SEE, |r| {
             Box::pin(async move {
                 monitor::check_plain(r.query)?;

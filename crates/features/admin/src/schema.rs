@@ -130,9 +130,10 @@ pub(crate) async fn changing_schema<T, E>(
     view: &View<'_>,
     change: impl Future<Output = Result<T, E>>,
 ) -> Answer<Result<T, E>> {
-    let (before, changed) = (view.schema(), change.await);
+    let (values, before) = (Values::new(view.cell()?), view.schema());
+    let changed = change.await;
     if changed.is_ok() && !(before.configs().is_empty() && view.schema().configs().is_empty()) {
-        Values::new(view.cell()?).settle_indexes(Instant::now() + BUILT_WITHIN).await.map_err(|error| {
+        values.settle_indexes(Instant::now() + BUILT_WITHIN).await.map_err(|error| {
             let detail = format!(
                 "The schema has changed, but its indexes are not in force yet: {error}. The cell keeps trying, and \
                  `skein table list` shows them."

@@ -254,7 +254,7 @@ impl Resource {
         let Some(suffix) = self.pattern.1 else { return matches!(rest, "" | "/").then_some("") };
         let is_key = self.path.ends_with("Key}");
         let name = if is_key { rest } else { rest.strip_suffix('/').unwrap_or(rest).strip_suffix(suffix)? };
-        (!name.is_empty() && !name.contains('/') && (is_key || !name.contains('{'))).then_some(name)
+        (!name.is_empty() && !name.contains('/')).then_some(name)
     }
 }
 

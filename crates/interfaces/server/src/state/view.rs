@@ -91,7 +91,8 @@ impl<'a> View<'a> {
 
     /// The cell, which records changes under the user's name. Checks the route's permission again,
     /// because the user may have lost it while the body arrived. If the route needs none, the
-    /// caller has to call [`View::check`].
+    /// caller has to call [`View::check`]. The error says that nothing has changed, so a handler
+    /// calls this before its first change.
     pub fn cell(&self) -> Answer<Cell> {
         self.check_route().map(|()| self.state.cell.on_behalf_of(self.user.name()))
     }

@@ -22,7 +22,7 @@ pub struct FeatureSettings {
 /// Starts the jobs of all features, and returns their routes and hooks.
 pub fn install(cell: &Cell, settings: FeatureSettings) -> Extensions {
     let mut server = Extensions::default();
-    skein_admin::install(cell, &mut server);
+    skein_admin::install(cell, &mut server, crate::log::RECENT.clone());
     skein_values::install(cell, &mut server);
     skein_backup::install(cell, &mut server, settings.backups);
     skein_geo::install(cell, &mut server, Arc::new(HttpLinks::new(settings.credentials)));

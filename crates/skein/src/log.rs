@@ -2,8 +2,8 @@
 
 use crate::args::LogFormat;
 use crate::config::CheckedConfig;
+use skein_admin::RecentLog;
 use skein_cli::error::{CliError, Exit};
-use skein_server::RecentLog;
 use std::io;
 use std::sync::LazyLock;
 use tracing_subscriber::filter::{LevelFilter, Targets};

@@ -353,7 +353,6 @@ async fn serve(
         console: skein_console::FILES,
         request_timeout: config.request_timeout,
         slow_request: config.slow_request,
-        log: crate::log::RECENT.clone(),
         memory,
         shutdown_grace: GRACE,
         ..ServerConfig::default()

@@ -18,6 +18,7 @@ mod jobs;
 mod monitor;
 mod openapi;
 mod peers;
+mod recent_log;
 mod relay;
 mod routes;
 mod schema;
@@ -29,15 +30,18 @@ mod welcome;
 
 pub use ddl::{TableError, TablePut, TableSpec, Tables};
 pub use openapi::document as openapi_document;
+pub use recent_log::RecentLog;
 
 use skein_cell::{Cell, Service};
 use skein_server::Extensions;
 
 /// Adds the routes to a server, and starts the jobs that record metrics and balance the atlas.
-pub fn install(cell: &Cell, server: &mut Extensions) {
+/// `/admin/log` shows the lines in `log`.
+pub fn install(cell: &Cell, server: &mut Extensions, log: RecentLog) {
     let (history, rescheduled) = (monitor::SharedHistory::default(), balancer::Rescheduled::default());
     cell.start_job(balancer::BalanceAtlas::new(rescheduled.clone()));
     server.routes.extend(routes::routes());
+    server.shared.insert(log);
     server.pages = Some(console::page);
     server.shared.insert(rescheduled);
     server.shared.insert(history.clone());

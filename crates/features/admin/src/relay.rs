@@ -3,6 +3,7 @@
 //! The peer that a client asks checks the client's rights, and hides what the client may not see.
 //! It then runs the request itself, or passes it on as JSON.
 
+use crate::recent_log::RecentLog;
 use crate::{drives, monitor};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -50,7 +51,7 @@ impl PeerRequest {
                 json!(monitor::series::collect(view.shared()?, of_day, &names))
             }
             PeerRequest::Log { after, with_audit } => {
-                json!(view.server_config().log.lines(after, with_audit))
+                json!(view.shared::<RecentLog>()?.lines(after, with_audit))
             }
             PeerRequest::Jobs => json!(view.cell()?.monitor().jobs()),
             PeerRequest::Drives => json!(view.cell()?.admin().drives().await),

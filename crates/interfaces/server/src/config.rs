@@ -1,6 +1,5 @@
 //! Settings of the HTTP server and their defaults.
 
-use crate::recent_log::RecentLog;
 use skein_cell::MemoryBudget;
 use skein_model::access::{SecretHash, TokenId};
 use skein_transport::Https;
@@ -52,8 +51,6 @@ pub struct ServerConfig {
     pub request_timeout: Duration,
     /// Requests that take at least this long are logged, and listed in `/admin/stats`.
     pub slow_request: Duration,
-    /// The lines that `/admin/log` shows. The subscriber of the process has to record them.
-    pub log: RecentLog,
     /// Memory for request bodies, answers and scans in progress. If the cell has the same budget,
     /// requests of other peers count, too. Each user gets a share of it.
     pub memory: MemoryBudget,
@@ -102,7 +99,6 @@ impl Default for ServerConfig {
             // It stays the running program, even if an upgrade replaces the file.
             request_timeout: Duration::from_secs(5),
             slow_request: Duration::from_secs(1),
-            log: RecentLog::default(),
             memory: MemoryBudget::new(64 << 20),
             idle_timeout: Duration::from_secs(120),
             header_timeout: Duration::from_secs(10),

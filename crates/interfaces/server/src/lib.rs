@@ -29,12 +29,10 @@ mod dispatch;
 pub mod fuzzing;
 pub mod handlers;
 pub mod http;
-mod recent_log;
 mod server;
 mod state;
 
 pub use config::{Access, RequestConfig, ServerConfig};
-pub use recent_log::{LogLine, RecentLog, wall_micros};
 pub use server::{BindError, Server};
 pub use state::State;
 pub use state::extensions::{AwaitCopies, Extensions, FoundValue, Replication, ValueRequest, ValueRequests};

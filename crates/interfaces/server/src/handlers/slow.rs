@@ -3,10 +3,9 @@
 use crate::handlers::table_names;
 use crate::http::params::{Place, RawParams, decoded, key_bytes};
 use crate::http::route::{Label, Port, Verb};
-use crate::recent_log::wall_micros;
 use crate::state::State;
-use crate::state::monitor::SeenRow;
 use crate::state::monitor::slow::{SlowRequest, explain_phases};
+use crate::state::monitor::{SeenRow, wall_micros};
 use crate::state::routes::{RowPath, Target};
 use http::request::Parts;
 use http::{HeaderValue, StatusCode};

@@ -5,6 +5,7 @@ pub mod hot;
 pub mod slow;
 
 use skein_model::TableId;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The recent past of one server.
 pub struct Monitor {
@@ -18,6 +19,11 @@ impl Monitor {
     pub(crate) fn new() -> Monitor {
         Monitor { hot: hot::HotRows::new(), slow: slow::SlowRequests::default() }
     }
+}
+
+/// This machine's clock, in microseconds since 1970.
+pub fn wall_micros() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64)
 }
 
 /// The name of a row, as far as it is remembered.

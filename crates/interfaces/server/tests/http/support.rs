@@ -59,7 +59,7 @@ impl Running {
         let (cell, server) = runtime.block_on(async move {
             let cell = Cell::open(options).await.unwrap();
             let mut extensions = Extensions::default();
-            skein_admin::install(&cell, &mut extensions);
+            skein_admin::install(&cell, &mut extensions, Default::default());
             skein_values::install(&cell, &mut extensions);
             let server = Server::bind(shared, cell.clone(), extensions, metrics).unwrap();
             (cell, server)

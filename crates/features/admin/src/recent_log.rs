@@ -2,10 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 use skein_model::locked;
+use skein_server::monitor::wall_micros;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::{Arc, Mutex};
-use std::time::{SystemTime, UNIX_EPOCH};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 
@@ -16,14 +16,9 @@ const TEXT_BYTES_MAX: usize = 1000;
 /// The target of the lines that name users and keys.
 const AUDIT: &str = "audit";
 
-/// This machine's clock, in microseconds since 1970.
-pub fn wall_micros() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64)
-}
-
 /// One line of the log.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct LogLine {
+pub(crate) struct LogLine {
     /// Microseconds since 1970. Each line has a later time than the one before.
     time: u64,
     level: String,
@@ -84,7 +79,7 @@ impl RecentLog {
     }
 
     /// The last lines after a time, the oldest first.
-    pub fn lines(&self, after: u64, with_audit: bool) -> Vec<LogLine> {
+    pub(crate) fn lines(&self, after: u64, with_audit: bool) -> Vec<LogLine> {
         let kept = locked(&self.0);
         let all = kept.plain.iter().chain(kept.audit.iter().filter(|_| with_audit));
         let mut lines: Vec<&LogLine> = all.filter(|line| after < line.time).collect();

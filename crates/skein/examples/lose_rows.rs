@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a tool for measurements that cannot go on says where")]
 
 #[allow(dead_code, reason = "the tests use the rest")]
-#[path = "../tests/e2e/cell/groups/damage.rs"]
+#[path = "../tests/e2e/cell/geo/damage.rs"]
 mod damage;
 
 fn main() {

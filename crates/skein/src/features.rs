@@ -3,7 +3,7 @@
 use crate::links::HttpLinks;
 use clap::Subcommand;
 use skein_cell::Cell;
-use skein_cli::args::{AppArgs, GeoArgs, apps, backups, groups};
+use skein_cli::args::{AppArgs, GeoArgs, apps, backups, geo};
 use skein_cli::error::{CliError, Exit};
 use skein_server::Extensions;
 use std::path::PathBuf;
@@ -46,7 +46,7 @@ pub enum FeatureCommand {
     #[command(after_help = apps::APP_HELP)]
     App(AppArgs),
     /// Copy tables between cells, and change which cell writes them
-    #[command(after_help = groups::GROUP_HELP)]
+    #[command(after_help = geo::GROUP_HELP)]
     Group(GeoArgs),
 }
 
@@ -57,7 +57,7 @@ pub fn run(command: FeatureCommand) -> Result<Exit, CliError> {
         FeatureCommand::Restore(args) => crate::restore::run(&args),
         FeatureCommand::Rewind(args) => crate::run(Box::pin(crate::restore::rewind(args))),
         FeatureCommand::App(args) => crate::run(Box::pin(skein_cli::apps::run(args))),
-        FeatureCommand::Group(args) => crate::run(Box::pin(skein_cli::groups::run(args))),
+        FeatureCommand::Group(args) => crate::run(Box::pin(skein_cli::geo::run(args))),
     }
 }
 

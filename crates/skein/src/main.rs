@@ -30,10 +30,7 @@ mod tickets;
 use args::{Cli, Command};
 use clap::Parser as _;
 use skein_cli::error::{CliError, Exit};
-use skein_cli::{
-    atlas, audit, export, flock, import, jobs, open_console, output, peers, recover, rows, status, table,
-    users,
-};
+use skein_cli::{atlas, audit, export, gossip, import, jobs, open_console, output, peers, recover, rows, status, table, users};
 use std::pin::Pin;
 use std::process::ExitCode;
 use tokio::runtime::{Builder, Runtime};
@@ -88,7 +85,7 @@ fn main() -> ExitCode {
         Command::Cert(args) => cert::run(&args),
         Command::Tickets(args) => tickets::run(&args),
         Command::Doctor(args) => doctor::run(&args),
-        Command::Flock(args) => run(Box::pin(flock::run(args))),
+        Command::Flock(args) => run(Box::pin(gossip::run(args))),
     };
     match outcome {
         Ok(exit) => exit.into(),

@@ -22,7 +22,7 @@ pub async fn run(args: StatusArgs) -> Result<Exit, CliError> {
         output::out(json)
     } else {
         output::out(render(&status).trim_end());
-        crate::groups::summary(&mut admin).await.into_iter().for_each(output::out);
+        crate::geo::summary(&mut admin).await.into_iter().for_each(output::out);
     }
     Ok(if args.check && !diagnose(&status).well { Exit::Failed } else { Exit::Done })
 }

@@ -8,7 +8,7 @@ mod commands;
 mod dashboards;
 mod demo;
 mod finding;
-mod groups;
+mod geo;
 mod hails;
 mod indexes;
 mod large;

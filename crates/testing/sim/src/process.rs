@@ -3,7 +3,7 @@
 
 use super::trace::Trace;
 use super::world::{Failure, Outcome};
-use super::{Plan, apps, cohorts, data, groups, rollbacks, whole};
+use super::{Plan, apps, cohorts, data, geo, rollbacks, whole};
 use crate::say;
 use serde::{Deserialize, Serialize};
 use skein_model::planted::{self, Bug};
@@ -60,7 +60,7 @@ impl What {
     pub fn plan(self, seed: u64) -> String {
         match self {
             What::Cell | What::Cohorts => Plan::draw(seed).brief(),
-            What::Groups | What::Loss | What::Drills => groups::brief(self, seed),
+            What::Groups | What::Loss | What::Drills => geo::brief(self, seed),
             What::Apps => apps::plan(seed).brief(),
             What::Data => data::plan(seed).brief(),
             What::Rollbacks => rollbacks::plan(seed).brief(),
@@ -166,7 +166,7 @@ fn here(what: What, seed: u64, print: Print, moved: Arc<AtomicU64>) -> Report {
     let result = match what {
         What::Cell => whole::simulate(plan, trace),
         What::Cohorts => cohorts::simulate(plan, trace),
-        What::Groups | What::Loss | What::Drills => groups::simulate(what, seed, trace),
+        What::Groups | What::Loss | What::Drills => geo::simulate(what, seed, trace),
         What::Apps => apps::simulate(seed, trace),
         What::Data => data::simulate(seed, trace),
         What::Rollbacks => whole::simulate(rollbacks::plan(seed), trace),

@@ -24,15 +24,15 @@ http. The last line says which peers the answer covers. The exit code is 1 if so
 
 /// Arguments of `skein flock`.
 #[derive(Debug, Args)]
-pub struct FlockArgs {
+pub struct GossipArgs {
     #[command(flatten)]
     admin: AdminArgs,
     #[command(subcommand)]
-    verb: FlockVerb,
+    verb: GossipVerb,
 }
 
 #[derive(Debug, Subcommand)]
-enum FlockVerb {
+enum GossipVerb {
     /// Ask a question, and show the answer as a table
     #[command(after_help = HELP)]
     Query {
@@ -61,8 +61,8 @@ struct QueryCoverage {
 }
 
 /// Runs `skein flock`.
-pub async fn run(args: FlockArgs) -> Result<Exit, CliError> {
-    let FlockVerb::Query { query, json } = args.verb;
+pub async fn run(args: GossipArgs) -> Result<Exit, CliError> {
+    let GossipVerb::Query { query, json } = args.verb;
     let what = "cannot query the peers";
     let mut admin = connection(&args.admin, what)?;
     let call =

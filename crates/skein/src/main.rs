@@ -30,7 +30,10 @@ mod tickets;
 use args::{Cli, Command};
 use clap::Parser as _;
 use skein_cli::error::{CliError, Exit};
-use skein_cli::{atlas, audit, export, gossip, import, jobs, open_console, output, peers, recover, rows, status, table, users};
+use skein_cli::{
+    atlas, audit, export, gossip, import, jobs, open_console, output, peers, recover, rows, status, table,
+    users,
+};
 use std::pin::Pin;
 use std::process::ExitCode;
 use tokio::runtime::{Builder, Runtime};

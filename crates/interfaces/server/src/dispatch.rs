@@ -272,6 +272,9 @@ async fn answer<'a>(
             row_or_scan(&view, verb, (&found, rows), path, query, headers, body, &mut seen.label).await
         }
         Target::Handler(handler) => {
+            if route.shows_server_clock {
+                headers.read_clock()?;
+            }
             check_verb(&found, verb)?;
             if verb == Verb::Options {
                 return Ok(options(&found));

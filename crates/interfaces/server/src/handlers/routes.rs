@@ -93,10 +93,7 @@ fn routes() -> Vec<Route> {
             .parameters(&[TABLE_NAME, SCAN_KEY, PREFIX, END])
             .responses(&[(200, "How many rows there were; with more, repeat the request.")]),
         Route::new(BOTH, &[Post], &["/batch-write"], Needs::User, |r| {
-            Box::pin(async move {
-                r.headers.read_clock()?;
-                batch::batch_write(r.view, r.headers, r.body).await
-            })
+            Box::pin(batch::batch_write(r.view, r.headers, r.body))
         })
         .summary("Write many rows whole or not at all.")
         .parameters(&[TRANSACTION_ID, CONDITION_TXCLOCK, CELL, COPIES])
@@ -115,10 +112,7 @@ fn routes() -> Vec<Route> {
         .takes_timestamps()
         .shows_values(),
         Route::new(BOTH, READ, &["/tx-status"], Needs::User, |r| {
-            Box::pin(async move {
-                r.headers.read_clock()?;
-                tx_status::tx_status(r.view, r.query, r.headers).await
-            })
+            Box::pin(tx_status::tx_status(r.view, r.query, r.headers))
         })
         .summary("The outcome of a transaction. Aborts an undecided one, unless look is set.")
         .parameters(&[NAMED_TRANSACTION, LOOK])

@@ -17,7 +17,7 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
         "/admin/backups" | "/admin/backup-schedule" if reads => &["observe", "backup"],
         "/admin/backups" | "/admin/backup-schedule" => &["backup"],
         "/admin/status" | "/metrics" | "/admin/stats" | "/admin/series" => &["observe"],
-        "/admin/log" | "/admin/query" => &["observe"],
+        "/admin/log" | "/admin/query" | "/admin/jobs" => &["observe"],
         "/admin/facts/{fact}" | "/admin/atlas/plan" | "/admin/atlas/cancel" => &["operate"],
         "/admin/atlas/balance" if reads => &["observe", "operate"],
         "/admin/atlas/balance" => &["operate"],

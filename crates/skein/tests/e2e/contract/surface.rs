@@ -60,6 +60,7 @@ const ADMIN: &[(&str, &str)] = &[
     ("/admin/stats", "GET HEAD"),
     ("/admin/series", "GET HEAD"),
     ("/admin/log", "GET HEAD"),
+    ("/admin/jobs", "GET HEAD"),
     ("/admin/query", "POST"),
     ("/admin/facts/{fact}", "PUT DELETE"),
     ("/admin/atlas/plan", "POST"),

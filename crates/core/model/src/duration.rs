@@ -16,14 +16,25 @@ pub enum DurationError {
 /// Parses whole numbers with units, such as `500ms`, `7d` or `1m 30s`. Units may be spelled out, as
 /// in `2days`. Months and years are rejected, because their length varies.
 pub fn parse(text: &str) -> Result<Duration, DurationError> {
-    let mut units = text.split(|c: char| c.is_ascii_digit() || c.is_whitespace());
-    if units.any(|unit| unit.starts_with(['.', 'M', 'y']) || unit.starts_with("mo")) {
-        return Err(DurationError::Malformed);
+    let (mut sum, mut rest) = (Duration::ZERO, text.trim());
+    loop {
+        // One component at a time, because `humantime` panics on some sums that overflow.
+        let unit = rest.trim_start_matches(|c: char| c.is_ascii_digit()).trim_start();
+        if unit.starts_with(['.', 'M', 'y']) || unit.starts_with("mo") {
+            return Err(DurationError::Malformed);
+        }
+        let next = unit.trim_start_matches(|c: char| !c.is_ascii_digit());
+        let component = humantime::parse_duration(&rest[..rest.len() - next.len()]);
+        let component = component.map_err(|error| match error {
+            humantime::DurationError::NumberOverflow => DurationError::TooLong,
+            _ => DurationError::Malformed,
+        })?;
+        sum = sum.checked_add(component).ok_or(DurationError::TooLong)?;
+        if next.is_empty() {
+            return Ok(sum);
+        }
+        rest = next;
     }
-    humantime::parse_duration(text).map_err(|error| match error {
-        humantime::DurationError::NumberOverflow => DurationError::TooLong,
-        _ => DurationError::Malformed,
-    })
 }
 
 /// Like [`parse`], where HTTP has the custom that a number alone means seconds.
@@ -44,10 +55,12 @@ mod tests {
         {
             assert_eq!(parse(text), Ok(Duration::from_millis(millis)), "{text}");
         }
-        for text in ["", "7", "s", "-1s", "1.5h", "1y", "1M", "2 months", "7dd"] {
+        for text in ["", "7", "s", "-1s", "1.5h", "1y", "1M", "2 months", "7dd", "1 2s", "1h 30"] {
             assert_eq!(parse(text), Err(DurationError::Malformed), "{text}");
         }
-        assert_eq!(parse("99999999999999999999w"), Err(DurationError::TooLong));
+        for text in ["99999999999999999999w", "18446744073709551615s1000ms"] {
+            assert_eq!(parse(text), Err(DurationError::TooLong), "{text}");
+        }
         assert_eq!(parse_or_seconds("7"), parse_or_seconds("7s"));
     }
 }

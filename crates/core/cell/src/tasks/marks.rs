@@ -23,6 +23,7 @@ const PERIOD: Duration = Duration::from_secs(2);
 pub(crate) struct MarkDirectory {
     /// When the next mark is added.
     due: Option<Instant>,
+    is_failing: bool,
 }
 
 impl Job for MarkDirectory {
@@ -40,7 +41,11 @@ impl Job for MarkDirectory {
         };
         let due = *self.due.insert(self.due.filter(|_| !is_due).unwrap_or(now + PERIOD));
         // There is no backoff, because other peers rely on the interval.
+        let was_failing = std::mem::replace(&mut self.is_failing, saved.is_err());
         if let Err(error) = saved {
+            if !was_failing {
+                tracing::warn!(%error, "cannot save the marks of this peer and others; retrying");
+            }
             report.error(format!("cannot save the marks of this peer and others: {error}"));
         } else if !witnesses.is_empty() {
             // A data directory that is recovered from a drive must not pass for an older copy.

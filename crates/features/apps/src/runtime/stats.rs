@@ -6,6 +6,7 @@ use super::{Apps, WeakApps, step_deadline, with_prefix};
 use crate::rules::error::AppError;
 use crate::rules::manifest::sources;
 use crate::rules::protocol::clipped;
+use crate::rules::schedule::Schedule;
 use futures_util::future::{BoxFuture, try_join_all};
 use metrics::{Counter, counter, gauge};
 use serde::{Deserialize, Serialize};
@@ -327,6 +328,13 @@ impl Apps {
                 let detail =
                     "the table of a trigger does not exist; create it, or upload the app without the trigger";
                 alerts.insert(format!("{}, table {table}", app.name), detail.to_owned());
+            }
+            // An earlier version of Skein may have accepted a schedule that this one rejects.
+            for (name, handler) in &app.version.manifest.handlers {
+                if let Some(Err(error)) = handler.schedule.as_deref().map(Schedule::parse) {
+                    let detail = format!("the schedule does not run: {error}; deploy the app again");
+                    alerts.insert(format!("{}@{name}, schedule", app.name), detail);
+                }
             }
         }
         Ok(alerts)

@@ -25,6 +25,9 @@ pub(super) fn stopping() -> Failure {
     fail(failure::NOT_READY, "the peer is stopping")
 }
 
+/// The longest delay of requests that a transfer to the preferred leader may cause by applying.
+const APPLIES_WITHIN: Duration = Duration::from_millis(500);
+
 /// Answers up to this size are sent without a reservation of memory.
 const SMALL_ANSWER_BYTES: usize = 4 << 10;
 
@@ -58,6 +61,10 @@ impl PeerState {
         register(Service::Reclaim, |peer, request| {
             let ask = wire::decode("question about space", &request.body).map_err(refused);
             Box::pin(async move { encode(&peer.reclaim_here(ask?)) })
+        });
+        register(Service::ReadyToLead, |peer, request| {
+            let ask = wire::decode("question about leadership", &request.body).map_err(refused);
+            Box::pin(async move { encode(&peer.is_ready_to_lead(ask?).await) })
         });
         register(Service::Recovery, |peer, request| {
             // A task of its own completes the step even if the connection breaks.
@@ -93,6 +100,17 @@ impl PeerState {
             // The peer that runs the scan has reserved memory for it.
             None => Ok(answer),
         }
+    }
+
+    /// Whether this peer is willing to lead, and its replica applies so many entries soon. A new
+    /// leader serves no request until it has applied its whole log.
+    async fn is_ready_to_lead(&self, (group, committed_end): (RaftGroupId, u64)) -> bool {
+        let Some(cohort) = self.groups.get(group) else { return false };
+        let until = Instant::now() + APPLIES_WITHIN;
+        while cohort.status().applied_end < committed_end && Instant::now() < until {
+            tokio::time::sleep(APPLIES_WITHIN / 25).await;
+        }
+        committed_end <= cohort.status().applied_end && !self.leads_nothing()
     }
 
     /// Handles a mark that another peer knows and this directory lacks. Stops all replicas at once,

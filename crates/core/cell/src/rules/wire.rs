@@ -60,6 +60,8 @@ pub enum Service {
     Apps = 11,
     /// The steps of `skein recover`.
     Recovery = 12,
+    /// Whether a replica can take over the leadership of its cohort without delaying requests.
+    ReadyToLead = 13,
 }
 
 /// The largest number of rows in one chunk of a scan.

@@ -2,17 +2,21 @@
 //! stops, or has a bad disk or clock.
 
 use crate::peer::state::PeerState;
+use crate::rules::wire::{self, Service};
 use skein_api::leaders::preferred_leaders;
 use skein_cohort::Cohort;
-use skein_model::{HostId, StoreId};
+use skein_model::{HostId, RaftGroupId, StoreId};
 use skein_raft::{MemberStatus, RaftGroupStatus, ReplicaAddr};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// A voter that has been silent for longer does not take over.
 const WITHIN: Duration = Duration::from_secs(5);
 /// A voter that lacks more entries than this does not take over, because writes would wait for it.
 const LAG_MAX: u64 = 1000;
+/// The timeout of the question whether a voter is ready.
+const ASK_WITHIN: Duration = Duration::from_secs(2);
 
 impl PeerState {
     /// The hosts that drain, are about to stop, or have a wrong clock.
@@ -55,9 +59,9 @@ impl PeerState {
         view.unwell.keys().copied().chain(bad_disk).chain(me).chain(away).collect()
     }
 
-    /// Hands leadership to the preferred leader once that has nearly all entries. A peer that
-    /// should lead nothing hands over to any suitable voter.
-    pub(crate) async fn hand_over(&self, cohort: &Cohort, preferred: Option<HostId>) {
+    /// Hands leadership to the preferred leader once that has applied nearly all entries. A peer
+    /// that should lead nothing hands over to any suitable voter.
+    pub(crate) async fn hand_over(&self, group: RaftGroupId, cohort: &Cohort, preferred: Option<HostId>) {
         let me = self.me();
         // While the disk hangs, this peer cannot save the vote for a successor.
         let stuck = self.disk_health.hangs() && !cohort.others_suffice();
@@ -72,12 +76,21 @@ impl PeerState {
                 && member.silent.is_some_and(|silent| silent < WITHIN)
         });
         let transferees = match ready.map(|member| member.replica) {
-            None if self.leads_nothing() => self.transferees(&status, false),
-            ready => Vec::from_iter(ready),
+            Some(ready) if self.agrees_to_lead(ready.host, group, &status).await => vec![ready],
+            _ if self.leads_nothing() => self.transferees(&status, false),
+            _ => Vec::new(),
         };
         if transfer_to_first(transferees, |store| cohort.transfer(store)).await {
             metrics::counter!("skein_handovers_total").increment(1);
         }
+    }
+
+    /// Asks a host whether it is ready to lead. The leader cannot tell: it does not know how much a
+    /// follower has applied, and gossip may not have told it yet that the host drains.
+    async fn agrees_to_lead(&self, host: HostId, group: RaftGroupId, status: &RaftGroupStatus) -> bool {
+        let Ok(body) = wire::encode(&(group, status.committed_end)) else { return false };
+        let response = self.client.request(host, Service::ReadyToLead, body, Instant::now() + ASK_WITHIN);
+        response.await.is_ok_and(|body| wire::decode("readiness to lead", &body) == Ok(true))
     }
 
     /// Hands over all groups that this peer leads, for a peer that is about to stop.

@@ -48,7 +48,7 @@ impl PeerState {
         // A draining peer does not wait for a membership change, which may never finish. The next
         // leader continues it.
         if self.reconcile_members(group, cohort).await || self.leads_nothing() {
-            self.hand_over(cohort, preferred).await;
+            self.hand_over(group, cohort, preferred).await;
         }
     }
 

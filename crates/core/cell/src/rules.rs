@@ -4,6 +4,5 @@ pub(crate) mod api;
 pub(crate) mod drives;
 pub(crate) mod facts;
 pub(crate) mod progress;
-pub(crate) mod retention;
 pub(crate) mod table_events;
 pub(crate) mod wire;

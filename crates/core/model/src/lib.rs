@@ -11,6 +11,7 @@
 mod named;
 
 pub mod access;
+pub mod ages;
 pub mod anchor;
 pub mod apps;
 pub mod atlas;

@@ -1,6 +1,7 @@
 //! The runtime of apps on one peer.
 
 mod admin;
+mod ages;
 mod attempt;
 mod calls;
 mod dead;
@@ -97,6 +98,7 @@ impl Apps {
         cell.start_job(dispatcher::DispatchEvents::new(weak()));
         cell.start_job(admin::SettleDeployments(weak()));
         cell.start_job(stats::WatchQueues::new(weak()));
+        cell.start_job(ages::MeasureAges { apps: weak(), seen: None });
         cell.start_job(expiry::ExpireRuns(weak()));
         apps
     }

@@ -10,9 +10,8 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use skein_cohort::{EventArrivals, RequestError};
-use skein_model::{HostId, RaftGroupId, Retain, Slice, TxClock, locked};
+use skein_model::{HostId, RaftGroupId, Slice, TxClock};
 use skein_transport::CallError;
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// Rows of a cohort that this peer leads. Another term or another number of slices gives another
@@ -48,14 +47,6 @@ impl Cell {
     /// The events that are written to a slice from now on. `None` if its replica has gone.
     pub fn event_arrivals(&self, led: LedSlice) -> Option<EventArrivals> {
         Some(self.peer.router.replica(led.group)?.event_arrivals(led.slice))
-    }
-
-    /// The latest timestamp of a slice that is certain to be `age` old, even if wall clocks have
-    /// jumped. Zero if there is none. History is removed on the same evidence.
-    pub fn older_than(&self, led: LedSlice, age: Duration) -> TxClock {
-        let (retain, clock) = (Retain::Micros(age.as_micros() as u64), self.peer.clocks.settled());
-        let ages = locked(&self.peer.ages);
-        ages.get(&led.group).map_or(TxClock::ZERO, |ages| ages.oldest_readable(retain, clock, Instant::now()))
     }
 
     /// The alerts that are present on this peer.

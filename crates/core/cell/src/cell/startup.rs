@@ -100,7 +100,6 @@ impl Cell {
             marks,
             rebuilds: Rebuilds::default(),
             clocks,
-            ages: Mutex::default(),
             catalog,
             catalog_refresh: CatalogRefresh::default(),
             drives,

@@ -22,7 +22,6 @@ use crate::peer::registry::Registry;
 use crate::peer::reports::LeaderReports;
 use crate::peer::routing::router::Router;
 use crate::peer::routing::routes::Routes;
-use crate::rules::retention::Ages;
 use skein_catalog::{Catalog, CatalogState};
 use skein_cohort::{Cohort, LookUpPool};
 use skein_model::{HostId, HybridClock, RaftGroupId, TxClock, locked};
@@ -43,8 +42,6 @@ pub(crate) struct PeerState {
     pub(crate) check_results: CheckResults,
     /// The wall clocks of this machine and of other peers.
     pub(crate) clocks: Arc<Clocks>,
-    /// The age of each local replica's timestamps.
-    pub(crate) ages: Mutex<BTreeMap<RaftGroupId, Ages>>,
     pub(crate) catalog: Catalog,
     /// Limits how often this peer asks for a newer catalog.
     pub(crate) catalog_refresh: CatalogRefresh,

@@ -8,16 +8,16 @@ use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
 use crate::rules::api::TxOutcome;
-use crate::rules::retention::Ages;
 use crate::rules::table_events::DroppedTable;
 use crate::tasks::runner::{Job, JobResult, Next};
 use crate::tasks::transactions;
 use skein_api::alerts::AlertKind;
 use skein_cohort::{Cohort, RequestError};
+use skein_model::ages::Ages;
 use skein_model::apps::APP_TABLES;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::{DROPPED_TABLES, GEO_PROGRESS, INDEX_STATES};
-use skein_model::{RaftGroupId, Retain, TableEvent, TableId, TxClock, TxId, locked, row_hash};
+use skein_model::{RaftGroupId, Retain, TableEvent, TableId, TxClock, TxId, row_hash};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +37,9 @@ const APPS_RETAIN: Retain = Retain::Micros(10_000_000);
 #[derive(Default)]
 pub(crate) struct ApplyRetention {
     warned: Option<Instant>,
+    /// The origin of the clock that measures `ages`.
+    began: Option<Instant>,
+    ages: BTreeMap<RaftGroupId, Ages>,
 }
 
 impl Job for ApplyRetention {
@@ -63,14 +66,17 @@ impl Job for ApplyRetention {
         }
         // A resharding is identified by the version in which it began.
         let over = if state.resharding.is_none() { state.version } else { 0 };
-        let (clock, now) = (peer.clocks.settled(), Instant::now());
+        let (clock, now) = (peer.clocks.settled(), self.began.get_or_insert_with(Instant::now).elapsed());
         let (pinned, keeps_for_groups) = (peer.pinned_history(), peer.keeps_history_for_groups());
-        let ages = peer.record_ages(&cohorts, now);
+        self.ages.retain(|group, _| cohorts.iter().any(|(it, _)| it == group));
+        for (group, cohort) in &cohorts {
+            self.ages.entry(*group).or_default().pass(cohort.close_at_once().unwrap_or_default(), now);
+        }
         for (group, cohort) in cohorts {
             if *peer.stopping.borrow() {
                 return Ok(Next::Done);
             }
-            let ages = &ages[&group];
+            let ages = &self.ages[&group];
             if cohort.ownership().is_changing() || state.new_cohort(group).is_some() {
                 // A cohort that is importing rows does not know which history clients are reading
                 // in the old cohort.
@@ -111,16 +117,6 @@ impl Job for ApplyRetention {
 }
 
 impl PeerState {
-    /// Records the timestamp that each replica has reached. Returns all records.
-    fn record_ages(&self, cohorts: &[(RaftGroupId, Cohort)], now: Instant) -> BTreeMap<RaftGroupId, Ages> {
-        let mut ages = locked(&self.ages);
-        ages.retain(|group, _| cohorts.iter().any(|(it, _)| it == group));
-        for (group, cohort) in cohorts {
-            ages.entry(*group).or_default().pass(cohort.close_at_once().unwrap_or_default(), now);
-        }
-        ages.clone()
-    }
-
     /// The oldest time that backups need. Their pins do not count while disk space is short.
     fn pinned_history(&self) -> TxClock {
         let pinned = self.catalog_state().backups.pinned(self.now());

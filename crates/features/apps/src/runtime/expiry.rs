@@ -2,7 +2,7 @@
 //!
 //! A TTL would not do, because it follows the wall clock. If that jumped ahead, the record of a
 //! call would expire, and a retry of the call would run it again. So the wall clock only selects
-//! candidates here, and [`Cell::older_than`](skein_cell::Cell::older_than) decides.
+//! candidates here, and the [stopwatch](super::ages) decides.
 
 use super::runs::rows_of;
 use super::{Apps, WeakApps, step_deadline};
@@ -50,7 +50,7 @@ impl Job for ExpireRuns {
 impl Apps {
     /// One pass over a slice. The next pass repeats a transaction that has met a conflict.
     async fn delete_expired(&self, led: LedSlice) -> Result<(), AppError> {
-        let cell = &self.0.cell;
+        let (stopwatch, _) = self.stopwatch().await?;
         let due = self.now().0.to_be_bytes().to_vec().into();
         let runs = ScanRequest {
             keys_only: false,
@@ -62,7 +62,7 @@ impl Apps {
                 let (rows, _) = self.scan(request.clone(), (PAGE, usize::MAX), step_deadline()).await?;
                 let mut ops = Vec::new();
                 for row in &rows {
-                    let is_older_than = |age| row.time <= cell.older_than(led, age);
+                    let is_older_than = |age| row.time <= stopwatch.older_than(age);
                     if request.table == DEAD_LETTERS {
                         ops.extend(is_older_than(DEAD_LETTERS_KEPT).then(|| deletion(DEAD_LETTERS, row)));
                     } else if let Some(kept) = &row.value

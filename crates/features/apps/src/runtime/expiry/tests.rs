@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_cell::CellOptions;
 use skein_model::apps::AppLimits;
-use skein_model::{CellId, HostId, TxClock};
+use skein_model::{CellId, HostId};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -48,14 +48,13 @@ async fn open(dir: &Path, day: &Arc<AtomicU64>) -> Apps {
         ..CellOptions::new(dir.to_owned(), HostId(1), CellId(1))
     };
     let apps = Apps::start(Cell::open(options).await.unwrap(), Box::new(NoWorkers));
-    let has_evidence = |led| apps.0.cell.older_than(led, RunPlace::KEPT) != TxClock::ZERO;
     for _ in 0..6000 {
-        if apps.0.cell.led_slices().into_iter().any(has_evidence) {
+        if !apps.0.cell.led_slices().is_empty() {
             return apps;
         }
         sleep(Duration::from_millis(10)).await;
     }
-    panic!("retention has not run");
+    panic!("the peer does not lead");
 }
 
 async fn write(apps: &Apps, ops: Vec<RowOp>) {
@@ -91,14 +90,18 @@ async fn a_run_expires_by_age_and_not_by_a_clock_that_jumps() {
     let mut counts = Vec::new();
     for days in [10, 2, 3] {
         let before = rows_after_pass(&apps).await;
+        let first = apps.advance_stopwatch(None, Instant::now()).await.unwrap();
         day.fetch_add(days, Ordering::SeqCst);
-        write(&apps, vec![RowOp::new(TableId(1), "row".into(), WriteOp::Delete)]).await;
+        apps.advance_stopwatch(first, Instant::now()).await.unwrap();
         assert_eq!(rows_after_pass(&apps).await, before, "a jump is no evidence of age");
-        // A process that starts has to trust the timestamps of the writes before it.
         apps.stop();
         apps.0.cell.shutdown(PERIOD).await;
         drop(apps);
         apps = open(dir.path(), &day).await;
+        let days_later = Instant::now() + Duration::from_micros(days * DAY);
+        let seen = apps.advance_stopwatch(first, days_later).await.unwrap();
+        assert_eq!(rows_after_pass(&apps).await, before, "nor is a restart, or an outdated version");
+        apps.advance_stopwatch(seen, days_later).await.unwrap();
         counts.push(rows_after_pass(&apps).await);
     }
     assert_eq!(counts, [[3, 2, 1], [1, 0, 1], [1, 0, 0]]);

@@ -1,20 +1,21 @@
-//! How far back history has to be readable. Pure.
+//! The age of timestamps, measured on a monotonic clock, and how far back history has to be
+//! readable.
 //!
 //! A wrong clock must not erase history, so retention uses two kinds of evidence:
 //! * *Age*: a write that was made while this process ran is as old as the time that the process has
 //!   run since. No wall clock can be wrong about that.
 //! * *The clock*, for older writes: a time on which the clocks have agreed for an hour
-//!   (`peer/clocks.rs`). It may say that even the last write before this process began has passed
-//!   the table's retention. Then either the server was off for long, or the clock is ahead. These
-//!   cannot be told apart, so the time between the last write and the start does not count.
+//!   (`cell/src/peer/clocks.rs`). It may say that even the last write before this process began has
+//!   passed the table's retention. Then either the server was off for long, or the clock is ahead.
+//!   These cannot be told apart, so the time between the last write and the start does not count.
 //!
 //! If a cohort's clock was ahead, its times stay ahead for long. Its history is still removed by
 //! age.
 
-use skein_model::{Retain, TxClock};
+use crate::{Retain, TxClock};
+use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::time::Duration;
-use tokio::time::Instant;
 
 const DAY: Duration = Duration::from_secs(86_400);
 /// Ages are known to one part in so many, and to one second.
@@ -22,14 +23,16 @@ const PRECISION: u32 = 16;
 
 /// When certain times of a cohort had passed. Every write at or before such a time is at least that
 /// old.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Ages {
-    passed: VecDeque<(Instant, TxClock)>,
+///
+/// Each `now` is the reading of one monotonic clock, from any origin.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Ages {
+    passed: VecDeque<(Duration, TxClock)>,
 }
 
 impl Ages {
     /// Every write from now on gets a time after this one. Zero says nothing.
-    pub(crate) fn pass(&mut self, time: TxClock, now: Instant) {
+    pub fn pass(&mut self, time: TxClock, now: Duration) {
         if time == TxClock::ZERO {
             return;
         }
@@ -48,14 +51,14 @@ impl Ages {
     }
 
     /// The latest time that had passed `age` ago. Zero if none is known.
-    fn before(&self, age: Duration, now: Instant) -> TxClock {
+    pub fn before(&self, age: Duration, now: Duration) -> TxClock {
         let older = self.passed.partition_point(|(at, _)| *at + age <= now);
         older.checked_sub(1).map_or(TxClock::ZERO, |last| self.passed[last].1)
     }
 
     /// The oldest time at which a table has to be readable. `clock` is the time on which the clocks
     /// have agreed for long, if there is one.
-    pub(crate) fn oldest_readable(&self, retain: Retain, clock: Option<TxClock>, now: Instant) -> TxClock {
+    pub fn oldest_readable(&self, retain: Retain, clock: Option<TxClock>, now: Duration) -> TxClock {
         let by_clock = clock.map_or(TxClock::ZERO, |clock| retain.oldest_readable(clock));
         let length = match (retain, clock) {
             (Retain::Forever, _) => return TxClock::ZERO,
@@ -91,14 +94,14 @@ mod tests {
     /// A cohort that is looked at for so long, with its clock by so many microseconds ahead.
     struct World {
         ages: Ages,
-        now: Instant,
+        now: Duration,
         truth: u64,
         ahead: u64,
     }
 
     impl World {
         fn new() -> World {
-            World { ages: Ages::default(), now: Instant::now(), truth: EPOCH, ahead: 0 }
+            World { ages: Ages::default(), now: Duration::ZERO, truth: EPOCH, ahead: 0 }
         }
 
         fn run(&mut self, length: Duration, step: Duration) {

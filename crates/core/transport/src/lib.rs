@@ -24,7 +24,6 @@ pub mod lan;
 pub mod memory;
 mod network;
 mod options;
-mod public_tls;
 mod refusal;
 mod secret;
 mod send_queues;
@@ -40,7 +39,6 @@ pub use api::{
 pub use https::{ClientCertificate, HANDSHAKE_BYTE, Https};
 pub use network::{Io, Listener, Network, Tcp};
 pub use options::{Limits, Options, Timeouts, VERSION_MAX, VERSION_MIN};
-pub use public_tls::public_tls;
 pub use refusal::{DuplicateHost, Reason};
 pub use secret::{Nonce, Proof, Secret};
 pub use serve::HANDLER_BROKE;

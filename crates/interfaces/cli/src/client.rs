@@ -7,9 +7,8 @@ use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::rt::TokioIo;
-use skein_client::{Address, Connector, Token, host_of};
+use hyper::client::conn::http1::SendRequest;
+use skein_client::{Address, Connector, Token, host_of, http1};
 use skein_model::TxClock;
 use std::net::IpAddr;
 use std::path::Path;
@@ -312,15 +311,7 @@ impl Connection {
             .await
             .map_err(|_| failed(io::ErrorKind::TimedOut.into()))?
             .map_err(failed)?;
-        let (sender, connection) = http1::handshake(TokioIo::new(socket))
-            .await
-            .map_err(|source| ClientError::Broken { target: self.target.clone(), source })?;
-        // The task ends when the sender is dropped or the server closes the connection. The sender
-        // gets the error.
-        tokio::spawn(async move {
-            let _ = connection.await;
-        });
-        Ok(sender)
+        Ok(http1(socket).await.map_err(failed)?.0)
     }
 }
 

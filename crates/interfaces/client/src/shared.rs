@@ -6,13 +6,13 @@
 //! with the same number.
 
 use crate::config::Token;
-use crate::socket::{Connector, Socket};
-use bytes::{Buf, Bytes, BytesMut};
+use crate::socket::{Connector, Socket, http1};
+use bytes::{Bytes, BytesMut};
 use futures_util::task::AtomicWaker;
 use http::header::{AUTHORIZATION, CONNECTION, HOST, HeaderName, HeaderValue, UPGRADE};
 use http::{Method, Request, StatusCode};
 use http_body_util::Full;
-use hyper::client::conn::http1::{self, SendRequest};
+use hyper::client::conn::http1::SendRequest;
 use hyper_util::rt::TokioIo;
 use skein_model::frames::{self, PROTOCOL};
 use skein_model::limits::VALUE_BYTES_MAX;
@@ -190,11 +190,7 @@ impl SharedConnection {
 /// Opens a connection that starts with HTTP/1.1. It closes when the sender and all pending answers
 /// are dropped.
 pub(crate) async fn connect(connector: &Connector, address: &str) -> io::Result<SendRequest<Full<Bytes>>> {
-    let socket = connector.connect(address).await?;
-    let (sender, connection) = http1::handshake(TokioIo::new(socket)).await.map_err(io::Error::other)?;
-    // The task's result can be ignored, because pending requests receive the error.
-    tokio::spawn(connection.with_upgrades());
-    Ok(sender)
+    Ok(http1(connector.connect(address).await?).await?.0)
 }
 
 /// The headers with which a request asks to share its connection.

@@ -1,16 +1,28 @@
-//! Connections to peers: TCP, with TLS on top of it for `https` addresses.
+//! The HTTP connector: TCP, optional TLS, and the HTTP/1.1 handshake. The client, the commands,
+//! replication links, backups and the requests of apps all open their connections here.
 
+use bytes::Bytes;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use http_body_util::Full;
+use hyper::client::conn::http1::SendRequest;
+use hyper_util::client::legacy::connect::{Connected, Connection};
+use hyper_util::rt::TokioIo;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
-use std::fmt;
-use std::io;
+use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
+use tokio::task::JoinHandle;
 use tokio_rustls::TlsConnector;
 
+/// How long one address is tried alone.
+const HEAD_START: Duration = Duration::from_millis(250);
 /// Longest address that is accepted, in bytes.
 const ADDRESS_BYTES_MAX: usize = 256;
 
@@ -88,14 +100,24 @@ impl Connector {
                     return Err(named(&"it contains no certificate"));
                 }
             }
-            None => {
-                // Certificates that cannot be read are not trusted.
-                roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            }
+            None => roots = system_roots(),
         }
+        Connector::with_tls(roots, &[&rustls::version::TLS13])
+    }
+
+    /// A connector for HTTPS servers other than Skein. It trusts the system's certificates, and
+    /// also accepts TLS 1.2.
+    pub fn public() -> io::Result<Connector> {
+        Connector::with_tls(system_roots(), rustls::DEFAULT_VERSIONS)
+    }
+
+    fn with_tls(
+        roots: RootCertStore,
+        versions: &[&'static SupportedProtocolVersion],
+    ) -> io::Result<Connector> {
         let mut config =
             ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-                .with_protocol_versions(&[&rustls::version::TLS13])
+                .with_protocol_versions(versions)
                 .map_err(io::Error::other)?
                 .with_root_certificates(roots)
                 .with_no_client_auth();
@@ -103,7 +125,8 @@ impl Connector {
         Ok(Connector { tls: Some(TlsConnector::from(Arc::new(config))) })
     }
 
-    /// The same with the CA in the file that the variable `SKEIN_CA` names, if it is set.
+    /// Like [`Connector::new`], with the CA in the file that the variable `SKEIN_CA` names, if it
+    /// is set.
     pub fn from_env(is_tls: bool) -> io::Result<Connector> {
         Connector::new(is_tls, ca_from_env().as_deref())
     }
@@ -113,16 +136,60 @@ impl Connector {
         self.tls.is_some()
     }
 
-    /// Connects to `host:port`.
+    /// Connects to a Skein server at `host:port`.
     pub async fn connect(&self, host_port: &str) -> io::Result<Box<dyn Socket>> {
-        let stream = TcpStream::connect(host_port).await?;
+        let addrs: Vec<SocketAddr> = lookup_host(host_port).await?.collect();
+        self.connect_to(host_of(host_port), &addrs).await.map_err(explained)
+    }
+
+    /// Connects to one of these addresses of `host`, which the certificate has to name. If an
+    /// address is slow to respond, the next one is tried in parallel (Happy Eyeballs, RFC 8305).
+    pub async fn connect_to(&self, host: &str, addrs: &[SocketAddr]) -> io::Result<Box<dyn Socket>> {
+        let stream = first_to_connect(addrs, TcpStream::connect).await?;
         // With Nagle's algorithm a request may wait for an acknowledgement. The connection also
         // works if this fails.
         let _ = stream.set_nodelay(true);
         let Some(tls) = &self.tls else { return Ok(Box::new(stream)) };
-        let name = ServerName::try_from(host_of(host_port).to_owned()).map_err(io::Error::other)?;
-        Ok(Box::new(tls.connect(name, stream).await.map_err(explained)?))
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        Ok(Box::new(tls.connect(name, stream).await?))
     }
+}
+
+/// Certificates that cannot be read are not trusted.
+fn system_roots() -> RootCertStore {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    roots
+}
+
+/// Starts an attempt for each address in turn, after the previous one has failed or has had its
+/// head start. Returns the first success, or the last error.
+async fn first_to_connect<S, F: Future<Output = io::Result<S>>>(
+    addrs: &[SocketAddr],
+    connect: impl Fn(SocketAddr) -> F,
+) -> io::Result<S> {
+    let (mut left, mut attempts) = (addrs.iter(), FuturesUnordered::new());
+    let mut error = io::Error::new(io::ErrorKind::InvalidInput, "the name has no address");
+    loop {
+        attempts.extend(left.next().copied().map(&connect));
+        tokio::select! {
+            biased;
+            ended = attempts.next() => match ended {
+                Some(Ok(stream)) => return Ok(stream),
+                Some(Err(why)) => error = why,
+                None => return Err(error),
+            },
+            () = tokio::time::sleep(HEAD_START), if left.len() != 0 => {}
+        }
+    }
+}
+
+/// Starts HTTP/1.1 on a socket. The returned task ends when the server closes the connection, or
+/// when the sender and all its responses are dropped. Errors reach the pending requests.
+pub async fn http1(socket: Box<dyn Socket>) -> io::Result<(SendRequest<Full<Bytes>>, JoinHandle<()>)> {
+    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(socket));
+    let (sender, connection) = handshake.await.map_err(io::Error::other)?;
+    Ok((sender, tokio::spawn(connection.with_upgrades().map(drop))))
 }
 
 /// The name or IP address in `host:port`, without the brackets of IPv6.
@@ -152,6 +219,13 @@ pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send + fmt::Debug {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + fmt::Debug> Socket for S {}
 
+/// Lets the connection pool of `hyper-util` use these sockets.
+impl Connection for Box<dyn Socket> {
+    fn connected(&self) -> Connected {
+        Connected::new()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -179,6 +253,23 @@ mod tests {
             let address = Address::parse(text).map(|address| address.to_string());
             assert_eq!(address.as_deref(), wanted, "{text:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_address_that_is_silent_or_refuses_does_not_hide_the_next_one() {
+        let addrs = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let connect = |addr: SocketAddr| async move {
+            match addr.port() {
+                1 => std::future::pending().await,
+                2 => Err(io::ErrorKind::ConnectionRefused.into()),
+                port => Ok(port),
+            }
+        };
+        let began = tokio::time::Instant::now();
+        assert_eq!(first_to_connect(&addrs, connect).await.unwrap(), 3);
+        assert_eq!(began.elapsed(), HEAD_START);
+        let refused = first_to_connect(&addrs[1..2], connect).await.unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
     }
 
     #[test]

@@ -157,17 +157,13 @@ async fn connect(peer: DemoPeer) -> std::io::Result<hyper::client::conn::http1::
     let stream = TcpStream::connect(peer.addrs.admin).await?.into_std()?;
     stream.set_nodelay(true)?;
     let handle = stream.try_clone()?;
-    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(TcpStream::from_std(stream)?));
-    let (sender, connection) = handshake.await.map_err(std::io::Error::other)?;
+    let (sender, connection) = skein_client::http1(Box::new(TcpStream::from_std(stream)?)).await?;
     tokio::spawn(async move {
-        let mut connection = std::pin::pin!(connection);
         tokio::select! {
-            _ = &mut connection => return,
-            () = peer.down() => {}
+            _ = connection => {}
+            // The connection sees an early end, and passes that error to the request or its body.
+            () = peer.down() => drop(handle.shutdown(Shutdown::Both)),
         }
-        // The connection now sees an early end, and passes that error to the request or its body.
-        let _ = handle.shutdown(Shutdown::Both);
-        let _ = connection.await;
     });
     Ok(sender)
 }

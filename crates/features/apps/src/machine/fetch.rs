@@ -8,15 +8,11 @@ use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HOST, USER_AGENT};
 use http::{Request, Uri};
 use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::rt::TokioIo;
+use skein_client::Connector;
 use skein_model::ContentType;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::Duration;
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::ClientConfig;
-use tokio_rustls::rustls::pki_types::ServerName;
 
 const WITHIN: Duration = Duration::from_secs(10);
 const BODY_BYTES_MAX: usize = 8 << 20;
@@ -26,7 +22,7 @@ const OWN_HEADERS: [&str; 5] = ["host", "content-length", "transfer-encoding", "
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 #[derive(Default)]
-pub(super) struct Fetcher(OnceLock<Result<Arc<ClientConfig>, String>>);
+pub(super) struct Fetcher(OnceLock<Result<Connector, String>>);
 
 impl Fetcher {
     /// Follows no redirect: the workflow gets it as the response.
@@ -56,12 +52,8 @@ impl Fetcher {
             )
             .into());
         }
-        let tls = self
-            .0
-            .get_or_init(|| skein_transport::public_tls().map(Arc::new).map_err(|why| why.to_string()))
-            .clone()?;
-        let stream = TcpStream::connect(&reachable[..]).await?;
-        let stream = TlsConnector::from(tls).connect(ServerName::try_from(host.to_owned())?, stream).await?;
+        let connector = self.0.get_or_init(|| Connector::public().map_err(|why| why.to_string())).clone()?;
+        let socket = connector.connect_to(host, &reachable).await?;
         let path = url.path_and_query().map_or("/", |it| it.as_str());
         let mut request = Request::builder().method(&method[..]).uri(path).header(HOST, authority.as_str());
         let has = |name: &str| headers.keys().any(|it| it.eq_ignore_ascii_case(name));
@@ -79,18 +71,14 @@ impl Fetcher {
             request = request.header(name, value);
         }
         let request = request.body(Full::new(body.map_or_else(Bytes::new, |body| body.bytes)))?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        let exchange = async move {
-            let (head, body) = sender.send_request(request).await?.into_parts();
-            let headers = head
-                .headers
-                .iter()
-                .map(|(name, value)| (name.to_string(), String::from_utf8_lossy(value.as_bytes()).into()));
-            let body = Limited::new(body, BODY_BYTES_MAX).collect().await?.to_bytes();
-            Ok(Fetched { status: head.status.as_u16(), headers: headers.collect(), body })
-        };
-        // The connection ends when its sender is dropped.
-        tokio::join!(exchange, connection).0
+        let (mut sender, _) = skein_client::http1(socket).await?;
+        let (head, body) = sender.send_request(request).await?.into_parts();
+        let headers = head
+            .headers
+            .iter()
+            .map(|(name, value)| (name.to_string(), String::from_utf8_lossy(value.as_bytes()).into()));
+        let body = Limited::new(body, BODY_BYTES_MAX).collect().await?.to_bytes();
+        Ok(Fetched { status: head.status.as_u16(), headers: headers.collect(), body })
     }
 }
 

@@ -1,7 +1,7 @@
 //! Backups in a directory. Each one is restored, and compared with what the cell had.
 
-use crate::cell::tables::{reshard, take_leader, three_peers};
-use crate::support::peers::{Ground, Peer};
+use crate::cell::tables::take_leader;
+use crate::support::peers::{Ground, Peer, replicate};
 use crate::support::shared::{etag, written};
 use crate::support::wire::ask;
 use crate::support::{Server, run, said, skein, within, without_settings};
@@ -68,7 +68,7 @@ pub fn status(peer: &Peer) -> Value {
 #[test]
 fn backups_under_load_across_a_resharding_and_a_death_restore_any_moment() {
     let ground = Ground::new();
-    let (mut peers, target) = (three_peers(&ground), path(&ground, "backups"));
+    let (mut peers, target) = (Vec::from(ground.cell_of_three(&[])), path(&ground, "backups"));
     peers[0].load(2000);
     let (stop, mut times) = (AtomicBool::new(false), Vec::new());
     std::thread::scope(|scope| {
@@ -85,7 +85,7 @@ fn backups_under_load_across_a_resharding_and_a_death_restore_any_moment() {
         times.push(back_up(&peers[1], &[&target]).1);
         peers[0].put_atlas(&[&[peers[0].host, peers[1].host, peers[2].host][..]; 4]);
         times.push(back_up(&peers[2], &[&target]).1);
-        reshard(&peers, 4);
+        replicate(&peers, 4);
         stop.store(true, Ordering::Relaxed);
     });
     take_leader(&mut peers).server.kill();

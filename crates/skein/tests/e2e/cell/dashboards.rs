@@ -2,7 +2,6 @@
 
 use crate::support::peers::{FIRST, Ground, SECOND, THIRD};
 use crate::support::wire::ask;
-use crate::support::within;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -46,9 +45,8 @@ fn every_metric_of_the_board_and_the_rules_exists_in_a_live_cell() {
     assert!(25 < missing.len(), "{missing:?}");
 
     let ground = Ground::new();
-    let first = ground.start_with(FIRST, None, &["--backup-to", ground.path("backups").to_str().unwrap()]);
-    let _others = [SECOND, THIRD].map(|host| ground.start(host, Some(&first)));
-    within(|| (first.status()["peers"].as_array().unwrap().len() == 3).then_some(()));
+    let [first, _second, _third] =
+        ground.start_three(&["--backup-to", ground.path("backups").to_str().unwrap()]);
     first.put_atlas(&[&[FIRST, SECOND, THIRD]]);
     first.put("/table/0x1?key=a", "1");
     assert_eq!(ask(&first.server.admin, "PUT", "/admin/facts/zone", &[], b"north").status, 204);

@@ -1,8 +1,8 @@
 //! Indexes in cells of several peers and cohorts.
 
 use crate::cell::backups::{back_up, path, restored};
-use crate::cell::tables::{reshard, take_leader, three_peers};
-use crate::support::peers::{Ground, Peer};
+use crate::cell::tables::take_leader;
+use crate::support::peers::{Ground, Peer, replicate};
 use crate::support::within;
 use serde_json::json;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,8 +18,8 @@ fn addresses(peer: &Peer, query: &str) -> Vec<String> {
 #[test]
 fn sixty_four_clients_with_thirty_two_addresses_create_thirty_two_users() {
     let ground = Ground::new();
-    let mut peers = three_peers(&ground);
-    reshard(&peers, 4);
+    let mut peers = Vec::from(ground.cell_of_three(&[]));
+    replicate(&peers, 4);
     peers[0].command(&["table", "create", "users", "--unique", "mail"]);
     let (leader, created) = (take_leader(&mut peers), AtomicUsize::new(0));
     let create = |peer: &Peer, user: usize, id: &str| {

@@ -1,8 +1,8 @@
 //! Large values, in cells of real processes.
 
 use crate::cell::backups::{back_up, ends, files, path, restored, solo};
-use crate::cell::tables::{reshard, take_leader, three_peers};
-use crate::support::peers::{Ground, Peer};
+use crate::cell::tables::take_leader;
+use crate::support::peers::{Ground, Peer, replicate};
 use crate::support::shared::{problem, written};
 use crate::support::small_disk::SmallDisk;
 use crate::support::wire::{Connection, Headers, Reply, ask, head};
@@ -44,7 +44,7 @@ pub fn deleted_parts(server: &Server) -> usize {
 #[test]
 fn a_film_goes_up_and_down_through_a_follower_and_survives_resharding_and_a_death() {
     let ground = Ground::new();
-    let mut peers = three_peers(&ground);
+    let mut peers = Vec::from(ground.cell_of_three(&[]));
     peers[0].command(&["table", "create", "films"]);
     let (leader, film) = (take_leader(&mut peers), noise(1, 20 * MIB + 7));
     let time = written(&send(&peers[0], "PUT", ROW, &[FILM], &film));
@@ -70,7 +70,7 @@ fn a_film_goes_up_and_down_through_a_follower_and_survives_resharding_and_a_deat
         assert_eq!(connection.reply_to(method).unwrap().status, status);
     }
     peers.push(leader);
-    reshard(&peers, 4);
+    replicate(&peers, 4);
     take_leader(&mut peers).server.kill();
     has(&peers[0], ROW, &[], &film);
 }
@@ -78,7 +78,7 @@ fn a_film_goes_up_and_down_through_a_follower_and_survives_resharding_and_a_deat
 #[test]
 fn an_upload_that_is_cut_a_hundred_times_ends_with_the_same_bytes() {
     let ground = Ground::new();
-    let mut peers = three_peers(&ground);
+    let mut peers = Vec::from(ground.cell_of_three(&[]));
     peers[0].command(&["table", "create", "films"]);
     peers[0].put(ROW, "\"old\"");
     let (film, chance) = (noise(2, 40 * MIB + 3), noise(3, 100));

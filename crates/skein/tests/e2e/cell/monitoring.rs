@@ -105,9 +105,7 @@ fn one_peer_answers_for_the_others_and_says_which_are_missing() {
 #[test]
 fn a_plan_is_that_of_the_command_and_can_be_applied_and_cancelled() {
     let ground = Ground::new();
-    let first = ground.start(FIRST, None);
-    let [second, third] = [SECOND, THIRD].map(|host| ground.start(host, Some(&first)));
-    within(|| (first.status()["peers"].as_array().unwrap().len() == 3).then_some(()));
+    let [first, second, third] = ground.start_three(&[]);
     assert_eq!(first.status()["problems"][0]["name"], "not-serving");
     first.command(&["atlas", "apply", "--hosts", FIRST, "--yes"]);
     first.put("/table/0x1?key=a", "1");

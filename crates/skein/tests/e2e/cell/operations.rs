@@ -7,9 +7,7 @@ use crate::support::{run, said, within};
 
 /// Starts three peers with a common cohort, created by `skein atlas apply`.
 pub fn three(ground: &Ground) -> [Peer; 3] {
-    let first = ground.start(FIRST, None);
-    let [second, third] = [SECOND, THIRD].map(|host| ground.start(host, Some(&first)));
-    within(|| (first.status()["peers"].as_array().unwrap().len() == 3).then_some(()));
+    let [first, second, third] = ground.start_three(&[]);
     let hosts = [FIRST, SECOND, THIRD].join(",");
     let planned = first.command(&["atlas", "plan", "--hosts", &hosts]);
     assert!(planned.contains("first atlas"), "{planned}");
@@ -23,9 +21,7 @@ pub fn three(ground: &Ground) -> [Peer; 3] {
 #[test]
 fn an_atlas_is_proposed_for_the_peers_there_are_and_stays_when_it_is_proposed_again() {
     let ground = Ground::new();
-    let first = ground.start(FIRST, None);
-    let _others = [SECOND, THIRD].map(|host| ground.start(host, Some(&first)));
-    within(|| (first.status()["peers"].as_array().unwrap().len() == 3).then_some(()));
+    let [first, _second, _third] = ground.start_three(&[]);
     let spread = format!("{FIRST}=2TB@north,{SECOND}=1TB@south,{THIRD}=1TB@south");
     let words = ["atlas", "apply", "--spread", &spread, "--replicas", "1", "--cohorts", "8", "--yes"];
     assert!(first.command(&words).contains("settled: 8 cohorts"));

@@ -1,8 +1,7 @@
 //! What a restored cell knows besides its rows, and the ways to rehearse a backup or a restore.
 
 use crate::cell::backups::{back_up, ends, files, path, restored, rows, solo};
-use crate::cell::tables::{reshard, three_peers};
-use crate::support::peers::{Ground, Peer};
+use crate::support::peers::{Ground, Peer, replicate};
 use crate::support::shared::written;
 use crate::support::wire::Reply;
 use crate::support::{said, skein, within};
@@ -26,7 +25,7 @@ fn tx_status(peer: &Peer, id: &str) -> Reply {
 #[test]
 fn a_repeated_write_is_done_once_whether_it_came_before_or_after_the_restored_moment() {
     let ground = Ground::new();
-    let (peers, target) = (three_peers(&ground), path(&ground, "backups"));
+    let (peers, target) = (Vec::from(ground.cell_of_three(&[])), path(&ground, "backups"));
     // Each batch has rows in several cohorts, and would collide with itself.
     let batch = |peer: &Peer, n: usize| {
         let op = |part| json!({"table": "0x2", "op": "create", "key": format!("{n}-{part}"), "value": n});
@@ -38,7 +37,7 @@ fn a_repeated_write_is_done_once_whether_it_came_before_or_after_the_restored_mo
     back_up(&peers[0], &[&target]);
     times.extend(send(8..16));
     peers[0].put_atlas(&[&[peers[0].host, peers[1].host, peers[2].host][..]; 4]);
-    reshard(&peers, 4);
+    replicate(&peers, 4);
     let drawn = peers[0].put("/table/0x2?key=drawn", "1").said("transaction-id").to_owned();
     times.extend(send(16..24));
     back_up(&peers[1], &[&target]);

@@ -1,8 +1,7 @@
 //! The archive, against Garage, a real S3-compatible server.
 
 use crate::cell::backups::{path, rows, solo, status};
-use crate::cell::tables::{HOSTS, reshard};
-use crate::support::peers::{Ground, Peer};
+use crate::support::peers::{Ground, HOSTS, Peer, replicate};
 use crate::support::shared::written;
 use crate::support::start::own_loopback;
 use crate::support::{said, skein, within};
@@ -82,7 +81,7 @@ fn the_archive_has_every_moment_although_the_target_fills_up_and_dies_and_so_doe
     for host in HOSTS {
         peers.push(ground.start_as(garage.skein(), host, peers.first(), &["--backup-to", TARGET]));
     }
-    reshard(&peers, 2);
+    replicate(&peers, 2);
     within(|| status(&peers[0])["verified"].as_u64());
     peers[0].command(&["table", "create", "t", "--id", "2", "--retain", "1s"]);
     peers[0].load(1000);

@@ -1,25 +1,11 @@
 //! Tables as a whole, in a cell of real processes.
 
-use crate::support::peers::{Ground, Peer, settled, wait_for_atlas};
+use crate::support::peers::{Ground, Peer, replicate};
 use crate::support::shared::{etag, problem, written};
 use crate::support::within;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 pub const HOSTS: [&str; 3] = ["0x0000000000000001", "0x0000000000000002", "0x0000000000000003"];
-
-pub fn three_peers(ground: &Ground) -> Vec<Peer> {
-    let first = ground.start(HOSTS[0], None);
-    let others = [ground.start(HOSTS[1], Some(&first)), ground.start(HOSTS[2], Some(&first))];
-    let peers: Vec<Peer> = [first].into_iter().chain(others).collect();
-    reshard(&peers, 1);
-    peers
-}
-
-pub fn reshard(peers: &[Peer], cohorts: usize) {
-    let atlas = vec![&HOSTS[..]; cohorts];
-    peers[0].put_atlas(&atlas);
-    wait_for_atlas(&peers.iter().collect::<Vec<_>>(), &settled(&atlas));
-}
 
 /// Removes the peer that leads the first cohort.
 pub fn take_leader(peers: &mut Vec<Peer>) -> Peer {
@@ -31,7 +17,7 @@ pub fn take_leader(peers: &mut Vec<Peer>) -> Peer {
 #[test]
 fn emptied_and_dropped_tables_and_sessions_stay_so_from_one_cohort_to_sixteen_and_back() {
     let ground = Ground::new();
-    let peers = three_peers(&ground);
+    let peers = Vec::from(ground.cell_of_three(&[]));
     let get = |path: &str| within(|| Some(peers[1].get(path)).filter(|reply| reply.status < 500));
     peers[0].command(&["table", "create", "t", "--id", "2"]);
     written(&peers[0].ask("PUT", "/table/0x9?key=s", &[("Expires-In", "1h idle")], "1"));
@@ -40,14 +26,14 @@ fn emptied_and_dropped_tables_and_sessions_stay_so_from_one_cohort_to_sixteen_an
     peers[0].load(200);
     let rows = get("/t").json();
     peers[2].command(&["table", "drop", "t", "--yes"]);
-    reshard(&peers, 16);
+    replicate(&peers, 16);
     problem(&get("/table/0x2?key=00000007"), 404, "table-not-found");
     peers[1].command(&["table", "restore", "t"]);
     assert_eq!((get("/t").json(), get("/t?count").json()["count"].as_u64()), (rows, Some(200)));
     assert_eq!(get("/t?reverse&limit=2").json()[1]["key"], "00000198");
     peers[2].command(&["table", "empty", "t", "--yes"]);
     peers[0].load(3);
-    reshard(&peers, 1);
+    replicate(&peers, 1);
     assert_eq!(get("/t?count").json()["count"], 3);
     assert!((5000..=5400).contains(&get("/table/0x9?key=s").number("expires-in")));
 }
@@ -55,7 +41,7 @@ fn emptied_and_dropped_tables_and_sessions_stay_so_from_one_cohort_to_sixteen_an
 #[test]
 fn a_table_in_memory_keeps_the_rows_used_last_until_its_leader_changes() {
     let ground = Ground::new();
-    let mut peers = three_peers(&ground);
+    let mut peers = Vec::from(ground.cell_of_three(&[]));
     peers[0].command(&["table", "create", "cache", "--keep", "memory", "--size", "8KiB"]);
     // The first leader may still hand over to the preferred one, which starts empty.
     within(|| {
@@ -91,7 +77,7 @@ fn a_table_in_memory_keeps_the_rows_used_last_until_its_leader_changes() {
 #[test]
 fn two_hundred_articles_are_sold_exactly_once_while_the_leader_dies() {
     let ground = Ground::new();
-    let mut peers = three_peers(&ground);
+    let mut peers = Vec::from(ground.cell_of_three(&[]));
     written(&peers[0].put("/table/0x1?key=stock", "200"));
     let (leader, ids, sold) = (take_leader(&mut peers), AtomicUsize::new(1), AtomicUsize::new(0));
     let sell = || loop {

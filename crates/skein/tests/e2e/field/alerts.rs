@@ -1,22 +1,11 @@
 //! Tests of alerts for dead peers, lost majorities and unreachable addresses.
 
-use crate::support::peers::{CELL, FIRST, Ground, Peer, SECOND, THIRD, settled, wait_for_atlas};
+use crate::support::peers::{CELL, FIRST, Ground, Peer, SECOND, THIRD};
 use crate::support::start::Process;
 use crate::support::wire::ask;
 use crate::support::{Server, run, said, skein, within};
 use skein_testkit::skip;
 use std::process::{Command, Stdio};
-
-/// Starts three peers with a common cohort. The first one gets additional flags.
-fn three(ground: &Ground, more: &[&str]) -> [Peer; 3] {
-    let first = ground.start_with(FIRST, None, more);
-    let [second, third] = [SECOND, THIRD].map(|host| ground.start(host, Some(&first)));
-    within(|| (first.status()["peers"].as_array().unwrap().len() == 3).then_some(()));
-    first.command(&["atlas", "apply", "--hosts", &[FIRST, SECOND, THIRD].join(","), "--yes"]);
-    let all = [first, second, third];
-    wait_for_atlas(&[&all[0], &all[1], &all[2]], &settled(&[&[FIRST, SECOND, THIRD]]));
-    all
-}
 
 /// Status and text of the readiness check.
 fn ready(server: &Server) -> (u16, String) {
@@ -39,7 +28,7 @@ fn signal(peer: &Peer, signal: rustix::process::Signal) {
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn a_dead_peer_and_a_lost_majority_are_reported_until_they_are_back() {
     let ground = Ground::new();
-    let [first, second, third] = three(&ground, &[]);
+    let [first, second, third] = ground.cell_of_three(&[]);
     first.put("/table/0x1?key=a", "1");
     within(|| (checked(&first.server).0 == 0).then_some(()));
     assert!(checked(&first.server).1.starts_with("All is well. One more peer may fail.\n"));
@@ -94,7 +83,7 @@ fn a_dead_peer_and_a_lost_majority_are_reported_until_they_are_back() {
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn a_peer_that_is_cut_off_is_not_ready_and_the_others_are() {
     let ground = Ground::new();
-    let peers = three(&ground, &[]);
+    let peers = ground.cell_of_three(&[]);
     peers[0].put("/table/0x1?key=a", "1");
     // A stopped process sends nothing, like a peer behind a cut link.
     peers[1..].iter().for_each(|peer| signal(peer, rustix::process::Signal::STOP));
@@ -281,7 +270,7 @@ fn the_rules_about_backups_have_metrics_that_follow_the_target() {
 fn the_rules_about_peers_fire_when_peers_are_killed() {
     let ground = Ground::new();
     let nobody = "0xBAD=127.0.0.1:1";
-    let [first, second, third] = three(&ground, &["--hail", nobody]);
+    let [first, second, third] = ground.cell_of_three(&["--hail", nobody]);
     let prometheus = Prometheus::start(&ground, &[&first, &second, &third]);
     let metrics = || ask(&first.server.admin, "GET", "/metrics", &[], b"").text().to_owned();
     let mut rules = rules();

@@ -1,7 +1,7 @@
 //! Tests of replicas that lost acknowledged entries, and of cells that restart without one of their
 //! peers.
 
-use crate::support::peers::{FIRST, Ground, Peer, SECOND, THIRD, settled, wait_for_atlas};
+use crate::support::peers::{FIRST, Ground, Peer, SECOND, THIRD, settled, start_all, wait_for_atlas};
 use crate::support::start::own_loopback;
 use crate::support::{run, said, within};
 use std::fs;
@@ -20,12 +20,7 @@ impl Cell {
     fn new(hosts: &[&'static str]) -> (Cell, Vec<Peer>) {
         let addrs = hosts.iter().map(|host| (*host, format!("{}:6278", own_loopback())));
         let cell = Cell { ground: Ground::new(), addrs: addrs.collect() };
-        let mut peers: Vec<Peer> = Vec::new();
-        for (host, addr) in &cell.addrs {
-            let flags = ["--peer-addr", addr, "--request-timeout", "2s"];
-            peers.push(cell.ground.start_with(host, peers.first(), &flags));
-        }
-        within(|| (peers[0].status()["peers"].as_array()?.len() == hosts.len()).then_some(()));
+        let peers = start_all(hosts, |host, hail| cell.start_hailing(host, hail));
         peers[0].command(&["atlas", "apply", "--hosts", &hosts.join(","), "--yes"]);
         wait_for_atlas(&peers.iter().collect::<Vec<_>>(), &settled(&[hosts]));
         (cell, peers)
@@ -33,8 +28,12 @@ impl Cell {
 
     /// Restarts a host, which must find the other peers by itself.
     fn start(&self, host: &str) -> Peer {
+        self.start_hailing(host, None)
+    }
+
+    fn start_hailing(&self, host: &str, hail: Option<&Peer>) -> Peer {
         let (host, addr) = self.addrs.iter().find(|(it, _)| *it == host).unwrap();
-        self.ground.start_with(host, None, &["--peer-addr", addr, "--request-timeout", "2s"])
+        self.ground.start_with(host, hail, &["--peer-addr", addr, "--request-timeout", "2s"])
     }
 
     fn dir(&self, host: &str) -> PathBuf {

@@ -1,7 +1,7 @@
 //! Tests that a hanging, slow, failing or full disk on one machine interrupts the cell for a few
 //! seconds at most, and is reported. A machine that was paused must not return stale data.
 
-use crate::support::peers::{FIRST, Ground, Peer, SECOND, THIRD};
+use crate::support::peers::{FIRST, Ground, HOSTS, Peer, SECOND, THIRD, replicate, start_all};
 use crate::support::wire::{Connection, ask, head};
 use crate::support::{run, said, skein, within};
 use serde_json::{Value, json};
@@ -52,19 +52,16 @@ impl Cell {
     }
 
     fn start_in(ground: Ground, cohorts: usize, more: &[&str]) -> Cell {
-        let mut peers: Vec<Peer> = Vec::new();
-        for host in [FIRST, SECOND, THIRD] {
+        let peers = start_all(&HOSTS, |host, hail| {
             let (disk, clock) =
                 (ground.path(host).with_extension("disk"), ground.path(host).with_extension("clock"));
             std::fs::write(&clock, 0u64.to_ne_bytes()).unwrap();
             let mut binary = skein();
             binary.env("LD_PRELOAD", faults()).env("FAULT_DISK", disk).env("FAULT_CLOCK", clock);
             let flags = [&["--request-timeout", "2s"], more].concat();
-            let peer = ground.start_as(binary, host, peers.first(), &flags);
-            peers.push(peer);
-        }
-        within(|| (peers[0].status()["peers"].as_array()?.len() == 3).then_some(()));
-        peers[0].put_atlas(&vec![&[FIRST, SECOND, THIRD][..]; cohorts]);
+            ground.start_as(binary, host, hail, &flags)
+        });
+        replicate(&peers, cohorts);
         within(|| {
             let status = peers[0].status();
             let members = status["catalog"]["members"].as_array()?;

@@ -9,23 +9,10 @@ use crate::support::{Server, within};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use skein_testkit::{assert_latency, skip};
-use std::io::{BufRead, BufReader, Write};
+use std::io::BufReader;
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-
-/// Starts a cell of three peers that all hold the rows.
-fn cell_of_three(ground: &Ground) -> [Peer; 3] {
-    let first = ground.start(FIRST, None);
-    let second = ground.start(SECOND, Some(&first));
-    let third = ground.start(THIRD, Some(&first));
-    within(|| (first.status()["peers"].as_array().unwrap().len() == 3).then_some(()));
-    let all = [FIRST, SECOND, THIRD];
-    first.put_atlas(&[&all]);
-    let peers = [first, second, third];
-    wait_for_atlas(&[&peers[0], &peers[1], &peers[2]], &settled(&[&all]));
-    peers
-}
 
 fn put_schema(peer: &Peer, text: &str) {
     // `If-Match` permits the new schema to drop tables.
@@ -36,7 +23,7 @@ fn put_schema(peer: &Peer, text: &str) {
 #[test]
 fn what_one_peer_acknowledged_the_others_know() {
     let ground = Ground::new();
-    let peers = cell_of_three(&ground);
+    let peers = ground.cell_of_three(&[]);
     let mut schema = String::new();
     for i in 0..20 {
         let (one, other, last) = (&peers[i % 3], &peers[(i + 1) % 3], &peers[(i + 2) % 3]);
@@ -75,7 +62,7 @@ fn what_one_peer_acknowledged_the_others_know() {
 #[test]
 fn many_wrong_names_are_answered_quickly() {
     let ground = Ground::new();
-    let peers = cell_of_three(&ground);
+    let peers = ground.cell_of_three(&[]);
     let began = Instant::now();
     std::thread::scope(|scope| {
         for crowd in 0..16 {

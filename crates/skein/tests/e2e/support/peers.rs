@@ -1,4 +1,4 @@
-//! The peers of a cell, each a process with its own directory.
+//! The test cluster: the peers of a cell, each a process with its own directory.
 
 use crate::support::start::Starting;
 use crate::support::wire::{Reply, ask};
@@ -13,6 +13,7 @@ pub const CELL: &str = "0x3B69376FF6CE2141";
 pub const FIRST: &str = "0xF47F4AA7602F3857";
 pub const SECOND: &str = "0x4A348994B2B21DA3";
 pub const THIRD: &str = "0x4FC3013EE2AE1737";
+pub const HOSTS: [&str; 3] = [FIRST, SECOND, THIRD];
 
 /// A running peer.
 pub struct Peer {
@@ -40,6 +41,26 @@ impl Ground {
         self.root.path().join(name)
     }
 
+    /// Starts the [`HOSTS`] without an atlas. The first one gets additional flags.
+    pub fn start_three(&self, more: &[&str]) -> [Peer; 3] {
+        let peers = start_all(&HOSTS, |host, hail| {
+            self.start_with(host, hail, if hail.is_none() { more } else { &[] })
+        });
+        peers.try_into().unwrap_or_else(|_| unreachable!("there are three hosts"))
+    }
+
+    /// Like [`Ground::start_three`], with one cohort and the catalog on all of them.
+    pub fn cell_of_three(&self, more: &[&str]) -> [Peer; 3] {
+        let peers = self.start_three(more);
+        replicate(&peers, 1);
+        within(|| {
+            let status = peers[0].status();
+            let voters = status["catalog"]["members"].as_array()?.iter().filter(|it| it["votes"] == true);
+            (voters.count() == peers.len()).then_some(())
+        });
+        peers
+    }
+
     /// Starts a peer that hails another one. Initialises its directory if necessary.
     pub fn start(&self, host: &'static str, hail: Option<&Peer>) -> Peer {
         self.start_with(host, hail, &[])
@@ -53,7 +74,6 @@ impl Ground {
     }
 
     /// Like [`Ground::start_with`], with a command that runs the binary.
-    #[allow(dead_code, reason = "only the tests of faults need it")]
     pub fn start_as(&self, binary: Command, host: &'static str, hail: Option<&Peer>, more: &[&str]) -> Peer {
         let flags = flags(host, hail, more);
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
@@ -61,6 +81,24 @@ impl Ground {
         let refused = |refused| panic!("the server did not become ready: {refused:?}");
         Peer { host, server: started.unwrap_or_else(refused) }
     }
+}
+
+/// Starts each host with `start`, which gets the peer to hail. Returns when that peer knows all.
+pub fn start_all(hosts: &[&'static str], start: impl Fn(&'static str, Option<&Peer>) -> Peer) -> Vec<Peer> {
+    let mut peers = Vec::new();
+    for host in hosts {
+        peers.push(start(host, peers.first()));
+    }
+    within(|| (peers[0].status()["peers"].as_array()?.len() == hosts.len()).then_some(()));
+    peers
+}
+
+/// Puts this number of cohorts on all the peers, and waits until each has the settled atlas.
+pub fn replicate(peers: &[Peer], cohorts: usize) {
+    let hosts: Vec<&str> = peers.iter().map(|peer| peer.host).collect();
+    let atlas = vec![&hosts[..]; cohorts];
+    peers[0].put_atlas(&atlas);
+    wait_for_atlas(&peers.iter().collect::<Vec<_>>(), &settled(&atlas));
 }
 
 fn flags(host: &str, hail: Option<&Peer>, more: &[&str]) -> Vec<String> {

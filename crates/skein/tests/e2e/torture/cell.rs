@@ -2,7 +2,8 @@
 //! clients work. No acknowledged write may be lost.
 
 use crate::support::nets::Nets;
-use crate::support::start::{Refused, Starting, own_loopback};
+use crate::support::peers::{Ground, HOSTS};
+use crate::support::start::own_loopback;
 use crate::support::wire::ask;
 use crate::support::{Server, within, without_settings};
 use crate::torture::kill::settle;
@@ -18,14 +19,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const UNDER_TEST: &str = env!("CARGO_BIN_EXE_skein");
-const PEERS: usize = 3;
+const PEERS: usize = HOSTS.len();
 const CLIENTS: u64 = 8;
 /// Small limits, so that segments and checkpoints change all the time.
 const SMALL: [&str; 4] = ["--log-segment", "64KiB", "--checkpoint-every", "96KiB"];
 
 /// A cell and its environment.
 struct Cell {
-    root: tempfile::TempDir,
+    ground: Ground,
     nets: Option<Nets>,
     /// The common address of all peers, if network namespaces are not available.
     loopback: String,
@@ -63,12 +64,12 @@ impl Cell {
             })
             .collect();
         let peers = (0..PEERS).map(|_| None).collect();
-        let (root, binaries) = (tempfile::tempdir().unwrap(), vec![binary.to_owned(); PEERS]);
-        let mut cell = Cell { root, nets, loopback, ports, binaries, peers };
+        let (ground, binaries) = (Ground::new(), vec![binary.to_owned(); PEERS]);
+        let mut cell = Cell { ground, nets, loopback, ports, binaries, peers };
         for peer in 0..PEERS {
             cell.boot(peer);
         }
-        let hosts: Vec<String> = (0..PEERS).map(|peer| format!("\"{}\"", host(peer))).collect();
+        let hosts: Vec<String> = (0..PEERS).map(|peer| format!("\"{}\"", HOSTS[peer])).collect();
         let cohort = format!("{{\"hosts\":[{}]}}", hosts.join(","));
         let atlas = format!("[{}]", vec![cohort; cohorts].join(","));
         let first = cell.server(0);
@@ -91,7 +92,7 @@ impl Cell {
     }
 
     fn dir(&self, peer: usize) -> PathBuf {
-        self.root.path().join(format!("peer{peer}"))
+        self.ground.dir(HOSTS[peer])
     }
 
     fn server(&self, peer: usize) -> &Server {
@@ -101,11 +102,9 @@ impl Cell {
     fn boot(&mut self, peer: usize) {
         let addr = |peer: usize, port: usize| format!("{}:{}", self.ip(peer), self.ports[peer][port]);
         let others = (0..PEERS).filter(|other| *other != peer);
-        let hail: Vec<String> = others.map(|other| format!("{}={}", host(other), addr(other, 0))).collect();
+        let hail: Vec<String> = others.map(|other| format!("{}={}", HOSTS[other], addr(other, 0))).collect();
         let mut flags: Vec<String> = SMALL.iter().map(|flag| (*flag).to_owned()).collect();
         for (name, value) in [
-            ("--host", host(peer)),
-            ("--cell", "0xCE11".to_owned()),
             ("--peer-addr", addr(peer, 0)),
             ("--http-addr", addr(peer, 1)),
             ("--admin-addr", addr(peer, 2)),
@@ -113,15 +112,14 @@ impl Cell {
         ] {
             flags.extend([name.to_owned(), value]);
         }
-        flags.extend(["--init", "--open"].map(str::to_owned));
+        flags.push("--open".to_owned());
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
         let mut command = match &self.nets {
             Some(nets) => nets.within(peer),
             None => Command::new("env"),
         };
         command.arg(&self.binaries[peer]);
-        let server = Starting::spawn_as(without_settings(command), &flags, &self.dir(peer)).ready();
-        let server = server.unwrap_or_else(|Refused { status, said }| panic!("{status}: {said}"));
+        let server = self.ground.start_as(without_settings(command), HOSTS[peer], None, &flags).server;
         self.peers[peer] = Some(server);
     }
 
@@ -169,10 +167,6 @@ impl Cell {
             _ => Fault::Deaf((peer + 1 + rng.below(PEERS as u64 - 1) as usize) % PEERS),
         }
     }
-}
-
-fn host(peer: usize) -> String {
-    format!("0x{:016X}", 0xA0 + peer)
 }
 
 /// Exposes a cell to a number of faults. With `from`, starts the cell with that binary and upgrades

@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::cell::backups::{back_up, path, restored};
-use crate::cell::tables::{reshard, take_leader, three_peers};
+use crate::cell::tables::take_leader;
+use crate::support::peers::replicate;
 use skein_testkit::assert_latency;
 use std::sync::RwLock;
 use std::time::Instant;
@@ -29,7 +30,7 @@ fn insist(addrs: &RwLock<Vec<String>>, target: &str, id: u64, data: &str) -> Rep
 fn each_event_counts_once_while_workers_leaders_and_all_peers_are_killed() {
     let events = std::env::var("SKEIN_TEST_EVENTS").map_or(EVENTS, |it| it.parse().unwrap());
     let ground = Ground::new();
-    let mut peers = three_peers(&ground);
+    let mut peers = Vec::from(ground.cell_of_three(&[]));
     create(&peers[0], &["t", "seen", "watched"]);
     let code = LAB.replace(
         "db.create(\"seen\", at, 1)",
@@ -83,7 +84,7 @@ fn each_event_counts_once_while_workers_leaders_and_all_peers_are_killed() {
         write(&peers);
         peers.push(ground.start(leader.host, Some(&peers[0])));
         write(&peers);
-        reshard(&peers, 4);
+        replicate(&peers, 4);
         write(&peers);
         let hosts: Vec<_> = peers.drain(..).map(|peer| (peer.host, peer.server.kill()).0).collect();
         for host in hosts {

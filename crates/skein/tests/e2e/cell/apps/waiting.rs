@@ -1,7 +1,7 @@
 //! Events that wait: for their time, for code, for a leader, or for space on the disk.
 
 use super::*;
-use crate::cell::tables::{take_leader, three_peers};
+use crate::cell::tables::take_leader;
 use crate::support::Server;
 use crate::support::clock::Clock;
 use crate::support::small_disk::{MIB, SmallDisk};
@@ -39,7 +39,7 @@ fn waiting_events_run_as_soon_as_their_app_gets_code() {
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn events_for_tomorrow_delay_neither_a_new_leader_nor_a_start() {
     let ground = Ground::new();
-    let mut peers = three_peers(&ground);
+    let mut peers = Vec::from(ground.cell_of_three(&[]));
     let code = "export function job() { return 1 }
         export function now(_, db) { db.emit('job') }
         export function postpone(_, db) { for (let n = 0; n < 2000; n++) db.emit('job', n, { in: '1d' }) }";
@@ -213,7 +213,7 @@ fn a_tick_that_runs_while_the_clock_is_set_back_has_successors() {
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn no_tick_comes_twice_while_leaders_are_killed() {
     let ground = Ground::new();
-    let mut peers = three_peers(&ground);
+    let mut peers = Vec::from(ground.cell_of_three(&[]));
     create(&peers[0], &["t"]);
     let code = "export const on = { tick: 'every 1s' }
         export function tick({ time }, db) { db.put('t', 'ticks', [...(db.get('t', 'ticks') ?? []), time]) }";

@@ -3,14 +3,12 @@
 use super::commands::has;
 use super::damage::lose_row_of_replica;
 use super::world::{SCHEMA, Stop, ended, eventually};
-use crate::support::peers::{CELL, FIRST, Ground, Peer, SECOND, THIRD, settled, wait_for_atlas};
+use crate::support::peers::{CELL, Ground, HOSTS, Peer, THIRD, replicate, start_all};
 use crate::support::start::own_loopback;
 use crate::support::{Server, get, http, run, within};
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-
-const HOSTS: [&str; 3] = [FIRST, SECOND, THIRD];
 
 /// Starts a peer with its addresses for clients, operators and peers.
 fn start(ground: &Ground, host: &'static str, hail: Option<&Peer>, [data, admin, peer]: [&str; 3]) -> Peer {
@@ -44,14 +42,10 @@ fn scan(server: &Server, query: &str) -> Vec<(Value, Value)> {
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn kills_of_the_peer_that_runs_the_link_repeat_no_version_and_a_check_finds_a_damaged_replica() {
     let kills = std::env::var("GROUP_KILLS").map_or(5, |kills| kills.parse().unwrap());
-    let (ground, any, mut peers) = (Ground::new(), format!("{}:0", own_loopback()), Vec::new());
+    let (ground, any) = (Ground::new(), format!("{}:0", own_loopback()));
     let ams = Server::start(&["--solo", "--init", "--cell", "0xA1"], &ground.path("ams"));
-    for host in HOSTS {
-        peers.push(start(&ground, host, peers.first(), [&any; 3]));
-    }
-    within(|| (peers[0].status()["peers"].as_array()?.len() == 3).then_some(()));
-    peers[0].put_atlas(&[&HOSTS, &HOSTS]);
-    wait_for_atlas(&[&peers[0]], &settled(&[&HOSTS, &HOSTS]));
+    let mut peers = start_all(&HOSTS, |host, hail| start(&ground, host, hail, [&any; 3]));
+    replicate(&peers, 2);
     let at: Vec<String> = peers.iter().map(|peer| peer.server.url()).collect();
     let document = json!({
         "cells": {"ams": {"cell": "0xA1", "at": [ams.url()]}, "osl": {"cell": CELL, "at": at}},

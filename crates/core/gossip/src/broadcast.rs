@@ -39,6 +39,7 @@ use bytes::Bytes;
 use cache::Cache;
 use seen::{Seen, Sight};
 use skein_model::HostId;
+use skein_model::splitmix::mix;
 use std::sync::Arc;
 use trees::Trees;
 use wanted::{Want, Wanted};
@@ -112,14 +113,6 @@ impl MessageId {
     pub fn short(self) -> Short {
         Short { tag: self.tag(), seq: self.seq, mark: self.mark }
     }
-}
-
-/// Mixes all bits (the finaliser of splitmix64).
-fn mix(value: u64) -> u64 {
-    let value = value.wrapping_add(0x9E37_79B9_7F4A_7C15);
-    let value = (value ^ value >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    let value = (value ^ value >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
-    value ^ value >> 31
 }
 
 /// An event for the other components of the node; see [`next_event`].

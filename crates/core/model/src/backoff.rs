@@ -28,6 +28,11 @@ impl Backoff {
         self.next
     }
 
+    /// The pause after so many failures in a row, for a caller that counts them itself.
+    pub fn after(&self, failures: u32) -> Duration {
+        self.first.saturating_mul(1 << failures.saturating_sub(1).min(20)).min(self.longest)
+    }
+
     /// Starts again with the first pause, after an attempt has succeeded.
     pub fn reset(&mut self) {
         self.next = self.first;
@@ -42,6 +47,7 @@ mod tests {
     fn pauses_double_up_to_the_limit_until_a_reset() {
         let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5));
         assert_eq!([(); 5].map(|()| backoff.pause().as_secs()), [1, 2, 4, 5, 5]);
+        assert_eq!([1, 3, 99].map(|failures| backoff.after(failures).as_secs()), [1, 4, 5]);
         backoff.reset();
         assert_eq!(backoff.pause().as_secs(), 1);
     }

@@ -37,6 +37,7 @@ pub mod probe;
 pub mod row;
 pub mod schedule;
 pub mod schema;
+pub mod splitmix;
 pub mod system_tables;
 pub mod table_events;
 pub mod tx;

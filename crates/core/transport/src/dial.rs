@@ -7,7 +7,7 @@ use crate::greet::{self, Greeted, Refused};
 use crate::options::Timeouts;
 use crate::refusal::{By, Reason};
 use bytes::Bytes;
-use skein_model::HostId;
+use skein_model::{Backoff, HostId, splitmix};
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
@@ -87,19 +87,9 @@ impl Drop for Running<'_> {
 /// The delay after `times` consecutive failures: doubles from `min` to `max`, plus a random part of
 /// up to a half, but never more than `max`.
 fn backoff(times: u32, min: Duration, max: Duration, rng_state: &mut u64) -> Duration {
-    let base = min.saturating_mul(1 << times.saturating_sub(1).min(20)).min(max);
-    let jitter = base.mul_f64(draw(rng_state) as f64 / u64::MAX as f64 / 2.0);
+    let base = Backoff::new(min, max).after(times);
+    let jitter = base.mul_f64(splitmix::next(rng_state) as f64 / u64::MAX as f64 / 2.0);
     (base + jitter).min(max)
-}
-
-/// SplitMix64, after Steele, Lea and Flood, "Fast splittable pseudorandom number generators"
-/// (2014).
-pub(crate) fn draw(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut z = *state;
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
 }
 
 impl Connections {

@@ -16,10 +16,9 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
-use skein_model::CellId;
 use skein_model::frames::{OWN_CONNECTION, REQUEST_BYTES_MAX};
 use skein_model::limits::VALUE_BYTES_MAX;
-use skein_model::locked;
+use skein_model::{Backoff, CellId, locked};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -228,8 +227,7 @@ impl Pool {
             endpoint.shared.clear();
             endpoint.plain = false;
             endpoint.failures = endpoint.failures.saturating_add(1);
-            let rest =
-                REST_MIN.saturating_mul(1 << endpoint.failures.min(10).saturating_sub(1)).min(REST_MAX);
+            let rest = Backoff::new(REST_MIN, REST_MAX).after(endpoint.failures);
             endpoint.rest_until = Some(Instant::now() + rest);
         });
     }

@@ -10,11 +10,12 @@
 use crate::engine::{Death, Node, Sim};
 use crate::gossip_peer::{GossipPeer, World};
 use crate::graph::Graph;
-use crate::network::{Network, mix};
+use crate::network::Network;
 use crate::subject::{Report, Subject, payload};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use skein_gossip::Time;
+use skein_model::splitmix::mix;
 use std::time::Duration;
 
 /// The interval at which reports are collected, so that they do not accumulate.

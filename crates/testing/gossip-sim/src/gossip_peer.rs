@@ -1,7 +1,6 @@
 //! Runs [`GossipNode`] in the simulator, as a [`Protocol`] and a [`Subject`].
 
 use crate::engine::{Event, Io, Node, Protocol};
-use crate::network::mix;
 use crate::subject::{Class, Report, Subject, number, payload};
 use bytes::Bytes;
 use skein_gossip::io::{Down, GossipEvent};
@@ -9,6 +8,7 @@ use skein_gossip::node::{GossipConfig, Remembered};
 use skein_gossip::query::{Aggregate, Filter, Question};
 use skein_gossip::{Addr, Effect, Frame, GossipNode, Input, Outbox, Peer, Refused, Time};
 use skein_model::HostId;
+use skein_model::splitmix::mix;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;

@@ -1,6 +1,7 @@
 //! The model of the network: latency, loss and connection failures.
 
 use crate::engine::Node;
+use skein_model::splitmix::mix;
 use std::time::Duration;
 
 /// The one-way latency between two peers that are not slowed down. It is equal in both directions
@@ -107,14 +108,6 @@ impl Delays {
 
 pub(crate) fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
-}
-
-/// The finaliser of SplitMix64: each output bit depends on all input bits.
-pub(crate) fn mix(mut x: u64) -> u64 {
-    x = x.wrapping_add(0x9E37_79B9_7F4A_7C15);
-    x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    x = (x ^ (x >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    x ^ (x >> 31)
 }
 
 /// The `p`-quantile of the standard normal distribution, to within 0.00045.

@@ -5,6 +5,7 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use skein_catalog::{Catalog, CatalogLink, CatalogOptions, CatalogState, LinkError};
+use skein_model::splitmix::mix;
 use skein_model::{Cohort, ContentType, HostId, RaftGroupId, StoreId, Value};
 use skein_raft::{GroupOptions, MessageOrder, PeerError, Peers, ReplicaAddr, Timing};
 use skein_storage::disk::MemDisk;
@@ -305,12 +306,6 @@ fn group_options(me: ReplicaAddr, peers: Arc<dyn Peers>) -> GroupOptions {
         confirm_reads: false,
         on_failure: Arc::new(|_| {}),
     }
-}
-
-fn mix(z: u64) -> u64 {
-    let z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    let z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    z ^ (z >> 31)
 }
 
 /// Stands for gossip: tells all peers of newer versions, and which host uses which.

@@ -8,9 +8,8 @@ use crate::replica::replica_id::Beginning;
 use crate::replica::rows_machine::RowsMachine;
 use crate::replica::shared::{Shared, WallClock};
 use crate::rules::error::RequestError;
-use skein_model::{RaftGroupId, ReplicaId};
-use skein_raft::{Failure, Group, GroupOptions, SuspendClock, Throttle, Timing};
-use skein_raft::{Peers, ReplicaAddr};
+use skein_model::{RaftGroupId, ReplicaId, splitmix};
+use skein_raft::{Failure, Group, GroupOptions, Peers, ReplicaAddr, SuspendClock, Throttle, Timing};
 use skein_storage::blocking;
 use skein_storage::drives::Drives;
 use skein_storage::log::GroupLog;
@@ -97,7 +96,7 @@ impl Cohort {
             log: &options.log,
             store: options.me.store,
             founder: options.founder,
-            drawn: ReplicaId(mixed(options.run)),
+            drawn: ReplicaId(splitmix::mix(options.run)),
         };
         let replica_id = replica_id.begin().await?;
         let opened = blocking(move || -> Result<Rows, RequestError> { Ok(Rows::open(drives.open(id)?)?) });
@@ -172,13 +171,4 @@ async fn follow_room(mut room: tokio::sync::watch::Receiver<Option<String>>, sha
     while room.changed().await.is_ok() {
         shared.set_store_full(room.borrow_and_update().clone());
     }
-}
-
-/// A number derived from `n` that differs from it and is as unique (SplitMix64's finaliser, Steele
-/// et al. 2014).
-fn mixed(n: u64) -> u64 {
-    let z = n.wrapping_add(0x9E37_79B9_7F4A_7C15);
-    let z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    let z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    z ^ (z >> 31)
 }

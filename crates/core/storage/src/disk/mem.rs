@@ -1,11 +1,10 @@
 //! A disk in memory that can fail in the ways that real disks do.
 
-use skein_model::locked;
+use skein_model::{locked, splitmix};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
+use std::{fmt, io};
 
 use super::{Disk, DiskFile};
 
@@ -63,15 +62,6 @@ fn missing(name: &str) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("no file {name} on the disk in memory"))
 }
 
-/// SplitMix64: random bits for each sector, the same for the same seed.
-fn next_random(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut z = *state;
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
-}
-
 impl MemDisk {
     /// An empty disk without a limit.
     pub fn new() -> MemDisk {
@@ -82,7 +72,7 @@ impl MemDisk {
     /// file's last sync whether it survives. This disk itself is not affected.
     pub fn crash(&self, seed: u64) -> MemDisk {
         let mut random = seed;
-        self.image(|| next_random(&mut random) & 1 == 0)
+        self.image(|| splitmix::next(&mut random) & 1 == 0)
     }
 
     /// The disk after a power loss now that destroys everything unsynced.

@@ -2,11 +2,12 @@
 
 use super::connections::{Connection, Connections};
 use super::{Counters, Death, Node, Protocol, Tally};
-use crate::network::{Delays, Network, micros, mix};
+use crate::network::{Delays, Network, micros};
 use crate::wheel::Wheel;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use skein_gossip::Time;
+use skein_model::splitmix::mix;
 
 /// What a sender needs to know about a peer; stored apart from the peers' states, so that the
 /// look-up is cheap.

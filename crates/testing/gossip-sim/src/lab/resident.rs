@@ -3,12 +3,12 @@
 use super::actions::PeerNo;
 use super::ledger::{Arrived, Ledger, LedgerKind, number};
 use crate::gossip_peer::{addr_of, node_at, peer_of};
-use crate::network::mix;
 use crate::{Event, Io, Node, Protocol};
 use skein_gossip::broadcast::{BroadcastMessage, Channel};
 use skein_gossip::node::{GossipConfig, Remembered};
 use skein_gossip::wire::Reader;
 use skein_gossip::{Addr, Effect, Frame, GossipNode, Input, Outbox, Time};
+use skein_model::splitmix::mix;
 use std::sync::Arc;
 
 /// The length prefix that the transport adds to each message, in bytes.

@@ -6,13 +6,13 @@ use super::resident::{Resident, Shared, kind_of_tag};
 use super::view::Sent;
 use crate::engine::{Death, Stepped};
 use crate::gossip_peer::addr_of;
-use crate::network::mix;
 use crate::{Latency, Network, Node, Sim};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use skein_gossip::node::GossipConfig;
 use skein_gossip::{Addr, Input, Time};
+use skein_model::splitmix::mix;
 use std::sync::Arc;
 use std::time::Duration;
 

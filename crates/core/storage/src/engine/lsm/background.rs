@@ -7,6 +7,7 @@ use crate::disk::shown;
 use crate::engine::{EngineStats, Keyspace};
 use lsm_tree::AbstractTree;
 use lsm_tree::compaction::Leveled;
+use skein_model::Backoff;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -36,7 +37,7 @@ const RETRY_FIRST: Duration = Duration::from_millis(500);
 
 /// Waiting time after a failure that followed `failures` others in a row.
 fn pause_after(failures: u32) -> Duration {
-    RETRY_FIRST.saturating_mul(1 << failures.min(8)).min(RETRY_MAX)
+    Backoff::new(RETRY_FIRST, RETRY_MAX).after(failures.min(8) + 1)
 }
 
 /// Main function of the checkpoint threads.

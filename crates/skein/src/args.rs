@@ -119,7 +119,8 @@ pub enum Command {
     Doctor(DoctorArgs),
     /// Ask all peers about their facts, such as their free disk space
     #[command(after_help = skein_cli::gossip::HELP)]
-    Flock(skein_cli::gossip::GossipArgs),
+    #[command(name = "flock")]
+    Gossip(skein_cli::gossip::GossipArgs),
     /// Print the script with which a shell completes these commands
     #[command(after_help = tools::COMPLETIONS_HELP)]
     Completions(CompletionsArgs),

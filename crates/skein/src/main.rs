@@ -88,7 +88,7 @@ fn main() -> ExitCode {
         Command::Cert(args) => cert::run(&args),
         Command::Tickets(args) => tickets::run(&args),
         Command::Doctor(args) => doctor::run(&args),
-        Command::Flock(args) => run(Box::pin(gossip::run(args))),
+        Command::Gossip(args) => run(Box::pin(gossip::run(args))),
     };
     match outcome {
         Ok(exit) => exit.into(),

@@ -158,7 +158,7 @@ fn reshard(state: &CatalogState, change: &Resharding, observed: &Observed) -> Op
         opened: reports()
             .filter(|(it, _)| !it.is_lost())
             .flat_map(|(_, report)| report.opened.iter().copied())
-            .filter(|part| !change.opened.contains(part))
+            .filter(|slice| !change.opened.contains(slice))
             .collect(),
         dropped: reports()
             .filter(|(it, report)| {

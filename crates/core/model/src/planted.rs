@@ -79,8 +79,8 @@ named! {
         /// The row of an index lies in another cohort than its row.
         MisplacedIndexRow = "misplaced-index-row",
         /// A write adds a key to a unique index without a reservation.
-        UnclaimedTerm = "unclaimed-term",
-        /// Parts are deleted although their row refers to them.
+        UnreservedKey = "unreserved-key",
+        /// Chunks are deleted although their row refers to them.
         LostPart = "lost-part",
         /// A replica from an older copy of its directory votes again after 20 s without a leader.
         TimedTrust = "timed-trust",

@@ -112,8 +112,8 @@ impl Arrivals {
             Frame::OneWay { id, total, service, chunk } => {
                 self.call(id, total, chunk, CallKind::OneWay { service })?;
             }
-            Frame::CallPart { id, chunk } => {
-                // Parts of a refused or cancelled call may still be in flight.
+            Frame::CallChunk { id, chunk } => {
+                // Chunks of a refused or cancelled call may still be in flight.
                 let Some(partial) = self.calls.get_mut(&id) else { return Ok(()) };
                 if partial.add(chunk)?
                     && let Some(Partial { kind, total, body }) = self.calls.remove(&id)
@@ -136,7 +136,7 @@ impl Arrivals {
                     None => {}
                 }
             }
-            Frame::ReplyPart { id, chunk } => {
+            Frame::ReplyChunk { id, chunk } => {
                 let Some(partial) = self.replies.get_mut(&id) else { return Ok(()) };
                 if partial.add(chunk)?
                     && let Some(Partial { kind, total, body }) = self.replies.remove(&id)

@@ -504,7 +504,7 @@ impl SendQueues {
                     self.one_way_bytes -= message.body.len();
                 }
                 if begun {
-                    Frame::CallPart { id, chunk }
+                    Frame::CallChunk { id, chunk }
                 } else {
                     Frame::OneWay { id, total, service, chunk }
                 }
@@ -521,7 +521,7 @@ impl SendQueues {
                 call.begun = true;
                 call.sent = last;
                 match message.kind {
-                    _ if begun => Frame::CallPart { id, chunk },
+                    _ if begun => Frame::CallChunk { id, chunk },
                     Kind::Stream { service, credit, .. } => {
                         Frame::Stream { id, total, service, credit, chunk }
                     }
@@ -533,7 +533,7 @@ impl SendQueues {
                     Kind::Reply { .. } | Kind::Item { .. } | Kind::OneWay { .. } => return None,
                 }
             }
-            Kind::Reply { id, .. } | Kind::Item { id } if begun => Frame::ReplyPart { id, chunk },
+            Kind::Reply { id, .. } | Kind::Item { id } if begun => Frame::ReplyChunk { id, chunk },
             Kind::Reply { id, status } => Frame::Reply { id, total, status, chunk },
             Kind::Item { id } => Frame::Item { id, total, chunk },
         };

@@ -52,10 +52,10 @@ pub enum Frame<'a> {
     Ordered { more: bool, chunk: &'a [u8] },
     Request { id: u64, total: u32, service: u8, millis: u32, chunk: &'a [u8] },
     Stream { id: u64, total: u32, service: u8, credit: u32, chunk: &'a [u8] },
-    CallPart { id: u64, chunk: &'a [u8] },
+    CallChunk { id: u64, chunk: &'a [u8] },
     Reply { id: u64, total: u32, status: Status, chunk: &'a [u8] },
     Item { id: u64, total: u32, chunk: &'a [u8] },
-    ReplyPart { id: u64, chunk: &'a [u8] },
+    ReplyChunk { id: u64, chunk: &'a [u8] },
     Cancel { id: u64 },
     Credit { id: u64, bytes: u32 },
     Ping { sent: u64 },
@@ -109,7 +109,7 @@ impl<'a> Frame<'a> {
                 out.put_u32_le(credit);
                 chunk
             }
-            Frame::CallPart { id, chunk } => {
+            Frame::CallChunk { id, chunk } => {
                 out.put_u8(4);
                 out.put_u64_le(id);
                 chunk
@@ -127,7 +127,7 @@ impl<'a> Frame<'a> {
                 out.put_u32_le(total);
                 chunk
             }
-            Frame::ReplyPart { id, chunk } => {
+            Frame::ReplyChunk { id, chunk } => {
                 out.put_u8(7);
                 out.put_u64_le(id);
                 chunk
@@ -217,7 +217,7 @@ impl<'a> Frame<'a> {
                 credit: fields.u32()?,
                 chunk: fields.chunk()?,
             },
-            4 => Frame::CallPart { id: fields.u64()?, chunk: fields.chunk()? },
+            4 => Frame::CallChunk { id: fields.u64()?, chunk: fields.chunk()? },
             5 => {
                 let (id, total) = (fields.u64()?, fields.u32()?);
                 let status = match fields.u8()? {
@@ -229,7 +229,7 @@ impl<'a> Frame<'a> {
                 Frame::Reply { id, total, status, chunk: fields.chunk()? }
             }
             6 => Frame::Item { id: fields.u64()?, total: fields.u32()?, chunk: fields.chunk()? },
-            7 => Frame::ReplyPart { id: fields.u64()?, chunk: fields.chunk()? },
+            7 => Frame::ReplyChunk { id: fields.u64()?, chunk: fields.chunk()? },
             8 => Frame::Cancel { id: fields.u64()? },
             9 => Frame::Credit { id: fields.u64()?, bytes: fields.u32()? },
             10 => Frame::Ping { sent: fields.u64()? },
@@ -263,7 +263,7 @@ impl<'a> Frame<'a> {
             | Frame::Item { total, chunk, .. } => {
                 chunk.len() <= total as usize && (!chunk.is_empty() || total == 0)
             }
-            Frame::CallPart { chunk, .. } | Frame::ReplyPart { chunk, .. } => !chunk.is_empty(),
+            Frame::CallChunk { chunk, .. } | Frame::ReplyChunk { chunk, .. } => !chunk.is_empty(),
             Frame::Ordered { more, chunk } => !more || !chunk.is_empty(),
             _ => true,
         };
@@ -347,12 +347,12 @@ mod tests {
             Frame::Ordered { more: false, chunk: b"" },
             Frame::Request { id: 1, total, service: 2, millis: 3, chunk },
             Frame::Stream { id: u64::MAX, total, service: 255, credit: 4, chunk },
-            Frame::CallPart { id: 5, chunk },
+            Frame::CallChunk { id: 5, chunk },
             Frame::Reply { id: 6, total: 10, status: Status::Done, chunk },
             Frame::Reply { id: 6, total: 0, status: Status::Failed, chunk: b"" },
             Frame::Reply { id: 6, total: 10, status: Status::NotTaken, chunk },
             Frame::Item { id: 7, total: 11, chunk },
-            Frame::ReplyPart { id: 8, chunk },
+            Frame::ReplyChunk { id: 8, chunk },
             Frame::Cancel { id: 9 },
             Frame::Credit { id: 10, bytes: 11 },
             Frame::Ping { sent: 12 },
@@ -384,7 +384,7 @@ mod tests {
     #[test]
     fn a_frame_is_awaited_until_it_is_whole() {
         let mut bytes = BytesMut::new();
-        Frame::CallPart { id: 1, chunk: &[7; CHUNK_BYTES_MAX] }.encode(&mut bytes, true);
+        Frame::CallChunk { id: 1, chunk: &[7; CHUNK_BYTES_MAX] }.encode(&mut bytes, true);
         for end in [0, 1, HEAD_BYTES - 1, HEAD_BYTES, 100, bytes.len() - 1] {
             assert_eq!(Frame::decode(&bytes[..end], true), Ok(None), "{end} bytes");
         }

@@ -69,7 +69,7 @@ impl Timeline {
         let eventful: Vec<_> =
             self.all.iter().filter(|id| id.kind == Kind::Archive && id.coverage != Coverage::Exact).collect();
         let is_calm =
-            |id: &BackupId| eventful.iter().all(|part| part.until <= id.since || id.until <= part.since);
+            |id: &BackupId| eventful.iter().all(|span| span.until <= id.since || id.until <= span.since);
         let exact = self
             .without_archive()
             .filter(|id| id.coverage == Coverage::Exact && self.is_complete(id) && is_calm(id));

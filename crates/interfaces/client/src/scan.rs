@@ -106,7 +106,7 @@ pub struct ScannedRow {
 /// A running scan. Dropping it cancels it.
 pub struct Scan {
     until: TxClock,
-    parts: mpsc::Receiver<Part>,
+    chunks: mpsc::Receiver<Chunk>,
     rows: VecDeque<ScannedRow>,
     /// The number of slices that have not ended.
     open: u32,
@@ -114,7 +114,7 @@ pub struct Scan {
     _slices: JoinSet<()>,
 }
 
-enum Part {
+enum Chunk {
     Rows(Vec<ScannedRow>),
     End,
     Failed(Error),
@@ -137,7 +137,7 @@ impl Client {
             Some(until) => until,
             None => self.settle(table, options.since, self.deadline()).await?,
         };
-        let (door, parts) = mpsc::channel(slices as usize);
+        let (sender, chunks) = mpsc::channel(slices as usize);
         let mut tasks = JoinSet::new();
         for slice in 0..slices {
             let task = SliceTask {
@@ -148,11 +148,11 @@ impl Client {
                 slice,
                 patience: self.deadline().saturating_duration_since(Instant::now()),
                 at: None,
-                door: door.clone(),
+                sender: sender.clone(),
             };
             tasks.spawn(task.run());
         }
-        Ok(Scan { until, parts, rows: VecDeque::new(), open: slices, _slices: tasks })
+        Ok(Scan { until, chunks, rows: VecDeque::new(), open: slices, _slices: tasks })
     }
 
     /// Counts the rows that a scan would return.
@@ -232,16 +232,16 @@ impl Scan {
             if self.open == 0 {
                 return Poll::Ready(None);
             }
-            let error = match std::task::ready!(self.parts.poll_recv(cx)) {
-                Some(Part::Rows(rows)) => {
+            let error = match std::task::ready!(self.chunks.poll_recv(cx)) {
+                Some(Chunk::Rows(rows)) => {
                     self.rows = rows.into();
                     continue;
                 }
-                Some(Part::End) => {
+                Some(Chunk::End) => {
                     self.open -= 1;
                     continue;
                 }
-                Some(Part::Failed(error)) => error,
+                Some(Chunk::Failed(error)) => error,
                 // A task ended without a message. This must not look like the end of the table.
                 None => Error::Unusable { detail: "a slice of the scan was lost".to_owned() },
             };
@@ -262,7 +262,7 @@ struct SliceTask {
     patience: Duration,
     /// The last row that was passed on.
     at: Option<(Bytes, TxClock)>,
-    door: mpsc::Sender<Part>,
+    sender: mpsc::Sender<Chunk>,
 }
 
 /// How an attempt to fetch a slice ended.
@@ -298,7 +298,7 @@ impl SliceTask {
                 match self.attempt(address, &id, &mut deadline).await {
                     Ended::Whole => {
                         // The scan may have been dropped.
-                        let _ = self.door.send(Part::End).await;
+                        let _ = self.sender.send(Chunk::End).await;
                         return;
                     }
                     Ended::Deaf => return,
@@ -327,7 +327,7 @@ impl SliceTask {
                 sleep_until(deadline.min(now + jitter(backoff.pause()))).await;
             }
         };
-        let _ = self.door.send(Part::Failed(failed)).await;
+        let _ = self.sender.send(Chunk::Failed(failed)).await;
     }
 
     async fn attempt(&mut self, address: &str, id: &str, deadline: &mut Instant) -> Ended {
@@ -419,7 +419,7 @@ impl SliceTask {
                 }
                 if CHUNK_BYTES <= bytes {
                     bytes = 0;
-                    if self.door.send(Part::Rows(std::mem::take(&mut rows))).await.is_err() {
+                    if self.sender.send(Chunk::Rows(std::mem::take(&mut rows))).await.is_err() {
                         return Ended::Deaf;
                     }
                 }
@@ -428,7 +428,7 @@ impl SliceTask {
             if LINE_BYTES_MAX < searched {
                 return Ended::Broken(format!("{address} sent a row that exceeds the size limit"));
             }
-            if !rows.is_empty() && self.door.send(Part::Rows(rows)).await.is_err() {
+            if !rows.is_empty() && self.sender.send(Chunk::Rows(rows)).await.is_err() {
                 return Ended::Deaf;
             }
             if ended {
@@ -442,7 +442,7 @@ impl SliceTask {
 
     /// Passes on the rows before an invalid one, because `at` already counts them.
     async fn unusable(&self, address: &str, rows: Vec<ScannedRow>, why: String) -> Ended {
-        if !rows.is_empty() && self.door.send(Part::Rows(rows)).await.is_err() {
+        if !rows.is_empty() && self.sender.send(Chunk::Rows(rows)).await.is_err() {
             return Ended::Deaf;
         }
         Ended::Broken(format!("{address} sent an invalid row: {why}"))

@@ -97,7 +97,7 @@ fn execute(stage: &Rc<Stage>) -> Result<(), String> {
                     stage.machines.borrow_mut()[index].starts += 1;
                     sim.bounce(name(index));
                 }
-                Act::Part(one, other) => sim.partition(name(one), name(other)),
+                Act::Partition(one, other) => sim.partition(name(one), name(other)),
                 Act::Repair(one, other) => sim.repair(name(one), name(other)),
                 Act::Mend(from, to) => stage.wan.cut(from, to, false),
                 Act::Jump(index, micros) => stage.machines.borrow()[index].clock.jump(micros),

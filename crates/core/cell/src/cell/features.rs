@@ -29,16 +29,16 @@ impl Cell {
     pub fn slices(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Slice>, RequestError>> {
         Box::pin(async move {
             let routes = self.peer.router.routes(deadline).await?;
-            (0..routes.len()).map(|part| Ok(routes.place(part)?.slice)).collect()
+            (0..routes.len()).map(|index| Ok(routes.place(index)?.slice)).collect()
         })
     }
 
     /// The slices that this peer leads.
     pub fn led_slices(&self) -> Vec<LedSlice> {
         let routes = self.peer.routes.borrow().clone();
-        let led = |part| {
-            let role = Some(*routes.local(part)?.leader().borrow()).filter(|role| role.leading)?;
-            let place = routes.place(part).ok()?;
+        let led = |index| {
+            let role = Some(*routes.local(index)?.leader().borrow()).filter(|role| role.leading)?;
+            let place = routes.place(index).ok()?;
             Some(LedSlice { slice: place.slice, group: place.group, term: role.term })
         };
         (0..routes.len()).filter_map(led).collect()

@@ -59,10 +59,10 @@ impl Job for ApplyRetention {
             // A query of the past checks that its index was ready then.
             tables.insert(INDEX_STATES, Retain::Forever);
         }
-        for parts in cohorts.iter().flat_map(|(_, cohort)| cohort.rows().chunks_tables()) {
-            let owner = parts.owner_of_chunks().filter(|owner| state.schema.has(*owner));
+        for chunks in cohorts.iter().flat_map(|(_, cohort)| cohort.rows().chunks_tables()) {
+            let owner = chunks.owner_of_chunks().filter(|owner| state.schema.has(*owner));
             // Without a name, a table that has a horizon of its own keeps it.
-            tables.extend(owner.map(|owner| (parts, state.schema.retain(owner))));
+            tables.extend(owner.map(|owner| (chunks, state.schema.retain(owner))));
         }
         // A resharding is identified by the version in which it began.
         let over = if state.resharding.is_none() { state.version } else { 0 };

@@ -97,15 +97,17 @@ impl Cohort {
         }
         let open: Vec<TxId> = if beyond && shared.has_locks() {
             let locks = shared.locks();
-            let open = locks.iter().filter(|part| part.attempt.prepared.is_some_and(|time| time <= at));
-            open.map(|part| part.id.clone()).collect()
+            let open = locks
+                .iter()
+                .filter(|held_intent| held_intent.attempt.prepared.is_some_and(|time| time <= at));
+            open.map(|held_intent| held_intent.id.clone()).collect()
         } else {
             Vec::new()
         };
         // This confirms that the state read above belonged to the latest term.
         self.confirm(&leadership, deadline).await?;
         let is_open = |locks: &AppliedLocks, id: &TxId| {
-            locks.get(id).is_some_and(|part| part.attempt.prepared.is_some())
+            locks.get(id).is_some_and(|held_intent| held_intent.attempt.prepared.is_some())
         };
         for id in open {
             self.wait_for_locks(|locks| is_open(locks, &id), deadline).await?;

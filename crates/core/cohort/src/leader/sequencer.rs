@@ -342,8 +342,8 @@ impl Sequencer {
         if let Some(verdict) = self.known(&tx.id, fingerprint, tx.id_from_client) {
             return verdict;
         }
-        if let Some(part) = self.locks.get(&tx.id) {
-            let reused = tx.id_from_client && part.fingerprint != fingerprint;
+        if let Some(held_intent) = self.locks.get(&tx.id) {
+            let reused = tx.id_from_client && held_intent.fingerprint != fingerprint;
             return if reused { Verdict::IdReused } else { Verdict::Undecided };
         }
         if self.is_blocked(tx) {

@@ -87,16 +87,17 @@ impl<'a, E: Element> FactsAnswer<'a, E> {
                 self.lists.push(List { prefix, elements });
             }
         } else if self.talks(60) {
-            let parts = self.forest.parts(prefix).map(|sum| (sum != 0).then(|| short(sum, self.salt)));
-            self.ranges.push(Range { prefix, parts });
+            let subranges =
+                self.forest.subranges(prefix).map(|sum| (sum != 0).then(|| short(sum, self.salt)));
+            self.ranges.push(Range { prefix, subranges });
         }
     }
 
     /// Responds to the sums of a range's sixteen parts. They are shortened with the salt that came
     /// with them.
     pub fn compare(&mut self, range: &Range, salt: u16) {
-        let ours = self.forest.parts(range.prefix).map(|sum| (sum != 0).then(|| short(sum, salt)));
-        for (at, (ours, theirs)) in ours.into_iter().zip(range.parts).enumerate() {
+        let ours = self.forest.subranges(range.prefix).map(|sum| (sum != 0).then(|| short(sum, salt)));
+        for (at, (ours, theirs)) in ours.into_iter().zip(range.subranges).enumerate() {
             if let (true, Some(child)) = (ours != theirs, range.prefix.child(at)) {
                 self.differ(child, theirs.is_none());
             }

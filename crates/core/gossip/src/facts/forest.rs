@@ -155,22 +155,22 @@ impl<V: Element> Forest<V> {
     }
 
     /// The sums of the sixteen parts of a range.
-    pub fn parts(&self, prefix: Prefix) -> [u64; 16] {
-        let mut parts = [0_u64; 16];
+    pub fn subranges(&self, prefix: Prefix) -> [u64; 16] {
+        let mut subranges = [0_u64; 16];
         if prefix.depth < 2 && !self.buckets.is_empty() {
             let first = (prefix.bits >> 56) as usize;
             let (count, shift) = if prefix.depth == 0 { (256, 4) } else { (16, 0) };
             for (at, sum) in self.buckets[first..first + count].iter().enumerate() {
-                parts[at >> shift] = parts[at >> shift].wrapping_add(*sum);
+                subranges[at >> shift] = subranges[at >> shift].wrapping_add(*sum);
             }
-            return parts;
+            return subranges;
         }
         let shift = 60 - 4 * u32::from(prefix.depth);
         for (place, element) in self.elements.range(prefix.range()) {
-            let part = &mut parts[(place >> shift & 15) as usize];
+            let part = &mut subranges[(place >> shift & 15) as usize];
             *part = part.wrapping_add(element.fingerprint());
         }
-        parts
+        subranges
     }
 
     /// The elements of a range, in ascending order of places.
@@ -246,8 +246,8 @@ mod tests {
             for at in 0..depth {
                 prefix = prefix.child((somewhere >> (4 * at) & 15) as usize).unwrap();
             }
-            let parts = forest.parts(prefix);
-            for (at, part) in parts.into_iter().enumerate() {
+            let subranges = forest.subranges(prefix);
+            for (at, part) in subranges.into_iter().enumerate() {
                 let child = prefix.child(at).unwrap();
                 let sum = forest.range(child).fold(0_u64, |sum, (_, it)| sum.wrapping_add(it.fingerprint()));
                 prop_assert_eq!(part, sum, "part {} of {:?}", at, prefix);

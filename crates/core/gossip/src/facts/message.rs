@@ -60,7 +60,7 @@ pub struct Range {
     /// The range.
     pub prefix: Prefix,
     /// Three bytes of the sum of each part; `None` if it is empty.
-    pub parts: [Option<u32>; 16],
+    pub subranges: [Option<u32>; 16],
 }
 
 /// All elements that one peer has in a range: places in ascending order, each with three bytes of
@@ -298,9 +298,9 @@ impl Range {
     fn write(&self, writer: &mut Writer) {
         self.prefix.write(writer);
         let present =
-            self.parts.iter().enumerate().fold(0, |mask, (at, it)| mask | u16::from(it.is_some()) << at);
+            self.subranges.iter().enumerate().fold(0, |mask, (at, it)| mask | u16::from(it.is_some()) << at);
         writer.raw(&present.to_le_bytes());
-        self.parts.iter().flatten().for_each(|sum| write_three(*sum, writer));
+        self.subranges.iter().flatten().for_each(|sum| write_three(*sum, writer));
     }
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
@@ -309,13 +309,13 @@ impl Range {
             return Err(DecodeError::Range("a depth"));
         }
         let present = u16::from_le_bytes(reader.array("which parts there are")?);
-        let mut parts = [None; 16];
-        for (at, part) in parts.iter_mut().enumerate() {
+        let mut subranges = [None; 16];
+        for (at, part) in subranges.iter_mut().enumerate() {
             if present & 1 << at != 0 {
                 *part = Some(read_three(reader)?);
             }
         }
-        Ok(Range { prefix, parts })
+        Ok(Range { prefix, subranges })
     }
 }
 

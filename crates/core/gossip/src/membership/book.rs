@@ -116,7 +116,7 @@ impl Book {
             return false;
         }
         let mut at = self.entries.len() - 1;
-        at = self.swap_into(at, Part::Idle);
+        at = self.swap_into(at, Section::Idle);
         if usize::from(self.passive) < limits.passive {
             self.entries.swap(at, usize::from(self.passive));
             self.passive += 1;
@@ -129,7 +129,7 @@ impl Book {
     /// A message came from the contact, so it is no longer doubtful.
     pub(crate) fn trust(&mut self, addr: Addr) {
         if let Some(at) = self.find(addr).filter(|at| *at >= self.trusted()) {
-            self.swap_into(at, Part::Idle);
+            self.swap_into(at, Section::Idle);
         }
     }
 
@@ -225,20 +225,20 @@ impl Book {
     }
 
     fn doubt_at(&mut self, at: usize) {
-        self.swap_into(at, Part::Doubtful);
+        self.swap_into(at, Section::Doubtful);
     }
 
     /// Moves the entry across the section boundary and returns its new position.
-    fn swap_into(&mut self, mut at: usize, part: Part) -> usize {
+    fn swap_into(&mut self, mut at: usize, part: Section) -> usize {
         match part {
-            Part::Idle => {
+            Section::Idle => {
                 if at >= self.trusted() {
                     self.entries.swap(at, usize::from(self.doubtful));
                     at = usize::from(self.doubtful);
                     self.doubtful += 1;
                 }
             }
-            Part::Doubtful => {
+            Section::Doubtful => {
                 if at < usize::from(self.passive) {
                     self.passive -= 1;
                     self.entries.swap(at, usize::from(self.passive));
@@ -263,7 +263,7 @@ impl Book {
     }
 
     fn remove(&mut self, at: usize) {
-        let at = self.swap_into(at, Part::Doubtful);
+        let at = self.swap_into(at, Section::Doubtful);
         let upper = self.entries.swap_remove(at) >> 16;
         if upper >= ODD && self.entries.iter().all(|entry| entry >> 16 != upper) {
             self.networks[(upper - ODD) as usize] = None;
@@ -339,7 +339,7 @@ pub(crate) struct Limits {
     pub(crate) doubtful: usize,
 }
 
-enum Part {
+enum Section {
     Idle,
     Doubtful,
 }

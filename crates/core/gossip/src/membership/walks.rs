@@ -243,7 +243,7 @@ impl Membership {
             && let Some(neighbour) = self.take_down(link, Down::Dropped, step)
         {
             self.counters.entered += 1;
-            self.part_from(neighbour.peer, Some(to), step);
+            self.unlink_from(neighbour.peer, Some(to), step);
         }
     }
 
@@ -268,12 +268,12 @@ impl Membership {
                 return;
             };
             self.counters.introduced += 1;
-            self.part_from(one.peer, Some(other.peer), step);
-            self.part_from(other.peer, None, step);
+            self.unlink_from(one.peer, Some(other.peer), step);
+            self.unlink_from(other.peer, None, step);
         }
     }
 
-    fn part_from(&mut self, peer: Peer, instead: Option<Peer>, step: &mut Step<'_>) {
+    fn unlink_from(&mut self, peer: Peer, instead: Option<Peer>, step: &mut Step<'_>) {
         // The other end closes the connection, so that its messages in flight still arrive.
         self.send(peer.addr, &MembershipMessage::Unlink { instead }, step);
         self.book.make_passive(peer.addr, self.config.limits(), step.rng);

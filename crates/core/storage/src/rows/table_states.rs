@@ -23,7 +23,7 @@ impl Rows {
         self.meta_read().horizons.states.get(&table).cloned()
     }
 
-    /// Whether the new values of a table are compressed. Parts follow their table.
+    /// Whether the new values of a table are compressed. Chunks follow their table.
     pub(super) fn compresses(&self, table: TableId) -> bool {
         self.table_state(table.owner_of_chunks().unwrap_or(table))
             .is_some_and(|state| state.config().compresses)

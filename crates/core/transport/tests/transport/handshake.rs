@@ -305,10 +305,10 @@ async fn a_peer_that_breaks_the_rules_loses_its_connection_and_nobody_else_does(
         // More bytes than announced.
         vec![
             part(1),
-            Frame::CallPart { id: 1, chunk },
+            Frame::CallChunk { id: 1, chunk },
             Frame::Ping { sent: 1 },
             part(2),
-            Frame::CallPart { id: 2, chunk: &[0; 101] },
+            Frame::CallChunk { id: 2, chunk: &[0; 101] },
         ],
         // The same ID twice.
         vec![part(1), part(1)],
@@ -348,8 +348,8 @@ async fn what_belongs_to_nothing_that_is_known_is_passed_over() {
     let mut bytes = BytesMut::new();
     let chunk = b"late";
     for frame in [
-        Frame::CallPart { id: 9, chunk },
-        Frame::ReplyPart { id: 9, chunk },
+        Frame::CallChunk { id: 9, chunk },
+        Frame::ReplyChunk { id: 9, chunk },
         Frame::Reply { id: 9, total: 4, status: Status::Done, chunk },
         Frame::Item { id: 9, total: 4, chunk },
         Frame::Cancel { id: 9 },
@@ -412,7 +412,7 @@ async fn answers_that_were_given_up_in_their_midst_take_no_room_from_later_ones(
         let mut bytes = BytesMut::new();
         begin(3).encode(&mut bytes, true);
         for chunk in vec![7; total as usize - 16].chunks(32 << 10) {
-            Frame::ReplyPart { id: 3, chunk }.encode(&mut bytes, true);
+            Frame::ReplyChunk { id: 3, chunk }.encode(&mut bytes, true);
         }
         io.write_all(&bytes).await.unwrap();
     };

@@ -46,7 +46,7 @@ struct FullSync<'a> {
 impl GeoLink<'_> {
     /// Begins or continues the full sync of a range for one turn. Returns whether a needed one is
     /// done; `None` if it is the turn of another link. Unless the link needs a full sync, a new one
-    /// is a anti-entropy pass.
+    /// is an anti-entropy pass.
     pub(super) async fn full_sync(
         &self,
         group: &GeoGroup,

@@ -171,7 +171,7 @@ impl GeoLink<'_> {
 
     /// For each range, the time after which this cell wants the writes of a site.
     fn after(&self, group: &GeoGroup, progress: &SiteProgress) -> Vec<TxClock> {
-        // A valid write might lose to a divergent write one, so such a range waits for its full
+        // A valid write might lose to a divergent one, so such a range waits for its full
         // sync.
         let after = |it: &GeoRange| {
             if it.awaits_cleaning(&group.me) { TxClock::MAX } else { progress.of(it.id).watermark }

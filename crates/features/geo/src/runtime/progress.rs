@@ -80,8 +80,8 @@ pub(super) struct Arrived {
     pub(super) watermark: TxClock,
     /// Writes up to this time came by a full sync, so the index by origin lacks some of them.
     pub(super) synced: TxClock,
-    /// A [anti-entropy pass](RangeSync::is_anti_entropy) against the site's cell is due once it has
-    /// these writes.
+    /// An [anti-entropy pass](RangeSync::is_anti_entropy) against the site's cell is due once it
+    /// has these writes.
     pub(super) anti_entropy: Option<[Origin; 2]>,
     /// A full sync that was abandoned may have brought some writes up to this time.
     pub(super) abandoned: TxClock,

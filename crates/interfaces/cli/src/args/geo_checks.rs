@@ -1,4 +1,4 @@
-//! The arguments of `skein group check`, `repair` and `divergent_writes`.
+//! The arguments of `skein group check`, `repair` and `strays`.
 
 use clap::Args;
 use std::path::PathBuf;

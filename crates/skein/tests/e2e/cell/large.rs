@@ -37,7 +37,7 @@ fn with_films(dir: &str, settings: &[&str]) -> Peer {
     peer
 }
 
-pub fn deleted_parts(server: &Server) -> usize {
+pub fn deleted_chunks(server: &Server) -> usize {
     server.metric("skein_parts_deleted_total") as usize
 }
 
@@ -200,7 +200,7 @@ fn a_download_keeps_its_version_while_the_row_is_replaced() {
     download.send(&head("GET", ROW, &[], b"")).unwrap();
     download.wait_for_bytes();
     peer.put(ROW, "\"new\"");
-    within(|| (deleted_parts(&peer.server) == 30).then_some(()));
+    within(|| (deleted_chunks(&peer.server) == 30).then_some(()));
     // The parts outlive their retention. Then the witness shows that retention has been applied.
     std::thread::sleep(Duration::from_secs(2));
     peer.command(&["table", "set", "witness", "--retain", "1s"]);
@@ -218,17 +218,17 @@ fn the_parts_of_expired_rows_and_of_abandoned_uploads_are_deleted() {
     let peer = with_films(&path(&ground, "data"), &[]);
     let film = noise(6, 17 * MIB);
     let time = written(&send(&peer, "PUT", ROW, &[FILM, ("Expires-In", "1")], &film));
-    within(|| (deleted_parts(&peer.server) == 17).then_some(()));
+    within(|| (deleted_chunks(&peer.server) == 17).then_some(()));
     has(&peer, ROW, &[("Read-TxClock", &time.to_string())], &film);
 
     let mut cut = Connection::open(&peer.server.http);
     cut.send(&[&head("PUT", ROW, &[FILM], &film)[..], &film[..2 * MIB + 1]].concat()).unwrap();
     cut.finish();
-    within(|| (deleted_parts(&peer.server) == 19).then_some(()));
+    within(|| (deleted_chunks(&peer.server) == 19).then_some(()));
     let begun = send(&peer, "PUT", ROW, &[FILM, ("Upload-Complete", "?0")], &film[..MIB]);
     let upload = format!("/films/{}", begun.said("location"));
     assert_eq!(send(&peer, "DELETE", &upload, &[], b"").status, 204);
-    within(|| (deleted_parts(&peer.server) == 20).then_some(()));
+    within(|| (deleted_chunks(&peer.server) == 20).then_some(()));
     problem(&send(&peer, "GET", &upload, &[], b""), 404, "upload-not-found");
     problem(&peer.get(ROW), 404, "row-not-found");
 }
@@ -254,7 +254,7 @@ fn backups_have_each_part_once_and_every_way_back_brings_the_film() {
     has(&peer, "/copy/dune", &[], &film);
 
     written(&send(&peer, "DELETE", ROW, &[], b""));
-    within(|| (deleted_parts(&peer.server) == 18).then_some(()));
+    within(|| (deleted_chunks(&peer.server) == 18).then_some(()));
     peer.command(&["rewind", "--table", "films", "--to", &at.to_string()]);
     has(&peer, ROW, &[], &film);
     peer.command(&["table", "drop", "films", "--yes"]);

@@ -156,7 +156,7 @@ pub struct Region {
 pub enum Act {
     Stop(usize),
     Start(usize),
-    Part(usize, usize),
+    Partition(usize, usize),
     Repair(usize, usize),
     Jump(usize, i64),
     /// Lets the first region pull from the second one again.

@@ -159,7 +159,7 @@ impl Stage {
     fn part_a_peer(&self, region: usize, millis: u64) {
         let machine = self.machine_of(region);
         for other in self.regions[region].machines.clone().filter(|it| *it != machine) {
-            self.act_in(0, Act::Part(machine, other));
+            self.act_in(0, Act::Partition(machine, other));
             self.act_in(millis, Act::Repair(machine, other));
         }
     }

@@ -135,7 +135,7 @@ impl IndexChange {
             for index_key in new.iter().filter(|index_key| renews || old.binary_search(index_key).is_err()) {
                 write(index_key, Some(Marker::value()));
                 // Another cell has accepted a copy, so this one cannot refuse it.
-                if !index.is_unique || !Origin::is_local(op.origin) || planted::is(Bug::UnclaimedTerm) {
+                if !index.is_unique || !Origin::is_local(op.origin) || planted::is(Bug::UnreservedKey) {
                     continue;
                 }
                 // An older search may have met an index that was incomplete.

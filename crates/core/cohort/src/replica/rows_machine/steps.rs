@@ -102,9 +102,9 @@ impl Steps {
                 continue;
             }
             let kept = held.as_ref().map(Intent::encode);
-            let part =
+            let held_intent =
                 held.zip(kept.as_ref()).map(|(held, kept)| Arc::new(PreparedTx::of(&held, kept.len())));
-            locks.push((id.clone(), part));
+            locks.push((id.clone(), held_intent));
             undecided.insert(id, kept);
         }
         (EndedSteps { locks, committed, given_up }, undecided)
@@ -120,7 +120,7 @@ fn held_in(rows: &Rows, id: &TxId) -> Result<Option<Intent>, MachineError> {
 impl EndedSteps {
     /// The prepared times of the resulting intents.
     pub(super) fn prepared(&self) -> impl Iterator<Item = TxClock> {
-        self.locks.iter().filter_map(|(_, part)| part.as_ref()?.attempt.prepared)
+        self.locks.iter().filter_map(|(_, held_intent)| held_intent.as_ref()?.attempt.prepared)
     }
 
     pub(super) fn put<'a>(&'a self, changes: &mut Changes<'a>) {

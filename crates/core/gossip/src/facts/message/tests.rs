@@ -75,7 +75,7 @@ fn rising<T>(mut things: Vec<T>, prefix: impl Fn(&T) -> Prefix) -> Vec<T> {
 fn messages() -> impl Strategy<Value = FactsMessage> {
     let three = 0_u32..1 << 24;
     let range = (prefixes(DEPTH_MAX - 1), prop::array::uniform16(prop::option::of(three.clone())))
-        .prop_map(|(prefix, parts)| Range { prefix, parts });
+        .prop_map(|(prefix, subranges)| Range { prefix, subranges });
     let list = (prefixes(DEPTH_MAX), prop::collection::btree_map(any::<u64>(), three, 0..5)).prop_map(
         |(prefix, elements)| {
             let within: BTreeMap<u64, u32> = elements
@@ -167,7 +167,7 @@ fn what_follows_a_message_makes_it_none() {
 
 #[test]
 fn ranges_that_overlap_or_fall_are_refused() {
-    let range = |bits, depth| Range { prefix: Prefix { bits, depth }, parts: [None; 16] };
+    let range = |bits, depth| Range { prefix: Prefix { bits, depth }, subranges: [None; 16] };
     let message = |ranges| FactsMessage::Ranges { set: Set::Records, salt: 1, ranges }.encode();
     let (a, b, inside) = (range(0x1 << 60, 1), range(0x2 << 60, 1), range(0x12 << 56, 2));
     assert!(decode(&message(vec![a.clone(), b.clone()])).is_ok());

@@ -1,4 +1,4 @@
-//! `skein group check`, `repair`, `conflicts` and `divergent_writes`.
+//! `skein group check`, `repair`, `conflicts` and `strays`.
 
 use super::commands::has;
 use super::damage::lose_rows;

@@ -1,7 +1,7 @@
 //! Large values and indexes in groups.
 
 use super::world::{World, ended, eventually};
-use crate::cell::large::deleted_parts;
+use crate::cell::large::deleted_chunks;
 use crate::support::shared::written;
 use crate::support::wire::ask;
 use crate::support::{get, http, noise, put, said};
@@ -59,13 +59,13 @@ fn a_divergent_write_append_keeps_the_parts_that_it_shares_with_a_value_that_is_
     arrives(&ams.http, &film);
     put(&osl.http, "/orders/k", "1");
     arrives(&ams.http, b"1");
-    eventually("the writer deletes the parts", || deleted_parts(osl) == 17);
+    eventually("the writer deletes the parts", || deleted_chunks(osl) == 17);
     // A sweep visits the orders before the notes. So once the 18 parts of a note are gone, the
     // stray's parts have survived a sweep.
     write("PUT", "/notes/witness", &noise(4, 18 << 20));
     put(&ams.http, "/notes/witness", "1");
-    eventually("a sweep has ended", || 18 <= deleted_parts(ams));
-    assert_eq!(deleted_parts(ams), 18);
+    eventually("a sweep has ended", || 18 <= deleted_chunks(ams));
+    assert_eq!(deleted_chunks(ams), 18);
     ended(0, &world.group("osl", &["strays", "shop", "--take", "all"]));
     arrives(&osl.http, &[&film[..], b"end"].concat());
 }

@@ -1,4 +1,4 @@
-//! The leader's part: it judges transactions and proposes entries.
+//! The leader's write path: validates transactions and proposes Raft entries.
 
 pub(crate) mod lock_queue;
 pub(crate) mod memory_tables;

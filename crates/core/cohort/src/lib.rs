@@ -1,4 +1,4 @@
-//! One cohort: the replicas that store a share of the rows, as one Raft group.
+//! One cohort (a shard): the replicas that store a share of the rows, as one Raft group.
 //!
 //! A write passes through these modules in this order:
 //!

@@ -1,4 +1,5 @@
-//! Pure rules: no clock, no random numbers, no IO.
+//! The cohort's protocol logic as pure functions and state machines: no clock, no random numbers,
+//! no I/O.
 
 pub mod clock;
 pub mod closed;

@@ -1,4 +1,5 @@
-//! Writing a file beside the one that it replaces.
+//! Atomic file replacement: writes a temporary file beside the target, syncs it, and renames it
+//! over the target.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

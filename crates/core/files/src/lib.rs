@@ -1,4 +1,5 @@
-//! Small files that are replaced whole: after a crash there is the old one or the new one.
+//! Small checksummed files that are replaced atomically: a crash leaves either the old file or the
+//! new one.
 //!
 //! ```text
 //! KIND FORMAT CRC32C BYTES\n

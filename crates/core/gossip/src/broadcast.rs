@@ -1,4 +1,4 @@
-//! Broadcasts: Plumtree with one tree per origin.
+//! Epidemic broadcast trees (Plumtree), with one tree per origin.
 //!
 //! Every peer has a place in the tree of each origin from which it recently received a broadcast: a
 //! parent link that brings the origin's messages, and child links to forward them. All other links

@@ -1,4 +1,5 @@
-//! Small versioned facts about each peer, and settings, replicated to all peers.
+//! Small versioned node attributes (*facts*) and settings, replicated to all peers by broadcast and
+//! anti-entropy.
 //!
 //! A peer publishes facts about itself under keys. All its facts together are one [`Record`] with
 //! one [`Version`], which grows with each change. A change is broadcast at once, as the difference

@@ -1,4 +1,4 @@
-//! Failure detection by agreement of several peers.
+//! Quorum-based failure detection, with suspicion and refutation as in SWIM.
 //!
 //! The owner reports which peers it could not reach, and which it reached again
 //! ([`Health::report`]). A peer broadcasts which others it cannot reach; this is an *accusation*.

@@ -1,5 +1,5 @@
-//! The gossip layer: how the peers of a cell find each other and share small pieces of state,
-//! without IO.
+//! The gossip layer (HyParView, Plumtree and anti-entropy) as a sans-I/O state machine: how the
+//! peers of a cell find each other and share small pieces of state.
 //!
 //! Every peer runs one [`GossipNode`]: a state machine that takes [`Input`]s and returns
 //! [`Effect`]s. It owns no clock, no socket and no random number generator: the same inputs, times

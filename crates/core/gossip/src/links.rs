@@ -1,4 +1,5 @@
-//! The active links of a peer, identified by small numbers so that sets of them are cheap.
+//! HyParView's active view: the links of a peer, identified by small numbers so that sets of them
+//! are cheap.
 
 use crate::addr::{Addr, Peer};
 use crate::time::Time;

@@ -1,4 +1,5 @@
-//! Distributed queries over the facts of all peers, aggregated up the asker's broadcast tree.
+//! Distributed queries over the facts of all peers, with in-network aggregation up the asker's
+//! broadcast tree.
 //!
 //! The question travels as a broadcast ([`Channel::Query`](crate::broadcast::Channel)). The
 //! neighbour that forwarded it to a peer is the peer's parent. The neighbours to which the peer

@@ -1,6 +1,6 @@
-//! The rules of Raft for one replica (Ongaro, "Consensus: Bridging Theory and Practice", 2014). The
-//! core opens nothing, spawns nothing and reads no clock. All its random numbers come from one
-//! seed.
+//! The Raft consensus algorithm for one replica, as a sans-I/O state machine (Ongaro, "Consensus:
+//! Bridging Theory and Practice", 2014). The core opens nothing, spawns nothing and reads no clock.
+//! All its random numbers come from one seed.
 //!
 //! The owner reports events: a message has arrived, a write is durable, [`Core::next_deadline`] has
 //! passed, a client proposes a command. It then carries out the effects that [`Core::next_effect`]

@@ -1,4 +1,4 @@
-//! Raft for many groups in one process.
+//! Multi-Raft: the Raft consensus algorithm for many groups in one process.
 //!
 //! A [`Group`] is one replica: it keeps a log, has a [`Machine`] apply committed entries, and
 //! exchanges messages with the other replicas through [`Peers`]. The crate has three layers, from

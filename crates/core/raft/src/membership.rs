@@ -1,4 +1,4 @@
-//! The members of a group, and which of them vote.
+//! A Raft group's configuration: its voters and learners, and quorums under joint consensus.
 //!
 //! Voters change through a joint configuration (Ongaro, "Consensus: Bridging Theory and Practice",
 //! 2014, 4.3): while there are two sets of voters, a majority of each has to agree. A member that

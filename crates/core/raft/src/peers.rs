@@ -1,4 +1,5 @@
-//! How the replicas of a group reach each other. The cell implements it with the transport.
+//! The network interface between the replicas of a group. The cell implements it with the
+//! transport.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;

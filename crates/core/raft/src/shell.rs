@@ -1,5 +1,5 @@
-//! Carries out the core's effects: the log, messages, snapshots, and the machine that applies the
-//! log.
+//! The I/O shell around the sans-I/O core: carries out its effects on the log, the network,
+//! snapshots and the state machine.
 
 pub(crate) mod applier;
 pub(crate) mod engine;

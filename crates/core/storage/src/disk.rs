@@ -1,5 +1,5 @@
-//! The seam between the log and stable storage: one directory of files that can be preallocated,
-//! written at an offset and synced.
+//! The file system abstraction under the write-ahead log: one directory of files that can be
+//! preallocated, written at an offset and synced.
 //!
 //! [`RealDisk`] is a directory of the machine. [`MemDisk`] lives in memory and can misbehave on
 //! request: it forgets what was not synced, fails or delays a sync, flips a bit, cuts a file and

@@ -1,4 +1,5 @@
-//! The seam between rows and the disk: four ordered keyspaces, written in atomic batches.
+//! The key-value storage engine interface under the rows: four ordered keyspaces, written in atomic
+//! batches.
 //!
 //! An [`Engine`] never syncs on the write path, because its contents are an image of the durable
 //! log. After a crash it is back at some [`Engine::durable_position`], and the owner of the log

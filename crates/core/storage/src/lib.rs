@@ -1,4 +1,4 @@
-//! Durable storage of a peer: the log, and the rows with their history.
+//! Durable storage of a peer: a write-ahead log, and a multi-version (MVCC) row store on LSM trees.
 //!
 //! The log is the truth and the rows are its image. Everything acknowledged is in [`log`]; after a
 //! crash, the entries that the row store lost are applied again from there. Read in this order:

@@ -1,5 +1,5 @@
-//! The durable log: one per drive, shared by all Raft groups on it, and the truth about what was
-//! acknowledged.
+//! A write-ahead log with group commit: one per drive, shared by all Raft groups on it, and the
+//! source of truth for what was acknowledged.
 //!
 //! Callers append entries, votes, truncations and purges through a [`GroupLog`]. A callback reports
 //! when each is on stable storage. One writer thread takes everything that has arrived, writes it

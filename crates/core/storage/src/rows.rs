@@ -1,4 +1,4 @@
-//! Rows with their history, over an [`Engine`].
+//! Multi-version (MVCC) row storage: rows with their history, over an [`Engine`].
 //!
 //! The keyspace `Head` has the newest version of every row. `Past` has the superseded versions,
 //! each with the time of its successor. So a read of the latest version never meets dead ones, and

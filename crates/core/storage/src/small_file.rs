@@ -1,5 +1,5 @@
-//! The small files of a peer's directory, through the seam that lets tests keep them in memory.
-//! [`skein_files`] has their format.
+//! Reads and atomically replaces the small files of a peer's directory, through the disk
+//! abstraction that lets tests keep them in memory. [`skein_files`] has their format.
 
 use crate::disk::Disk;
 use std::io;

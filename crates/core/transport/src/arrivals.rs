@@ -1,5 +1,6 @@
-//! Incoming frames of one connection: joins the parts of each body and dispatches complete ones.
-//! `Limits::inbound_bytes_max` bounds the memory, whatever the other end announces or sends.
+//! Reassembly of one connection's incoming frames: joins the chunks of each body and dispatches
+//! complete bodies. `Limits::inbound_bytes_max` bounds the memory, whatever the other end announces
+//! or sends.
 
 use crate::api::{ClockReading, Handler};
 use crate::conn::{Conn, End};

@@ -1,4 +1,4 @@
-//! The caller's side of requests and streams.
+//! The client side of RPCs: outgoing requests and streams.
 
 use crate::api::{CallError, Chunks, Failure};
 use crate::arrivals::ITEM_COST;

@@ -1,5 +1,5 @@
-//! Certificates for cells without a CA of their own: one CA for a cell, and a certificate for each
-//! peer.
+//! Generates X.509 certificates for cells without a CA of their own: a self-signed CA for the cell,
+//! and a certificate for each peer.
 
 use crate::tls::host_name;
 use rcgen::{

@@ -1,5 +1,5 @@
-//! One connection after the handshake: a task that reads, writes and checks for silence until one
-//! of these ends it.
+//! One connection after the handshake: a task that reads, writes and sends keepalive pings until
+//! the connection closes, fails or times out.
 
 use crate::api::{Handler, PeerInfo};
 use crate::arrivals::Arrivals;

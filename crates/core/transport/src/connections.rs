@@ -1,5 +1,5 @@
-//! The connected peers, the known addresses, and the connections being opened. One lock guards all
-//! of it. It is never held while the owner's code runs.
+//! The connection pool: the connected peers, the known addresses, and the connections being opened.
+//! One lock guards all of it. It is never held while the owner's code runs.
 
 use crate::api::{Handler, PeerInfo, Unreachable};
 use crate::conn::{Conn, End};

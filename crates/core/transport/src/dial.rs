@@ -1,4 +1,5 @@
-//! Opens connections: at most one attempt per address at a time, with a backoff after failures.
+//! Opens connections, with exponential backoff and jitter after failures, and at most one attempt
+//! per address at a time.
 
 use crate::api::{SendError, Unreachable};
 use crate::conn::{Conn, End, Origin};

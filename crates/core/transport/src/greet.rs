@@ -1,5 +1,6 @@
-//! The handshake: both ends introduce themselves and check each other before they exchange anything
-//! else.
+//! The connection handshake: both ends identify themselves and check each other before they
+//! exchange anything else, with challenge-response authentication if they use a shared secret
+//! without TLS.
 //!
 //! The connector speaks first. The listener answers with its own hello or with a refusal. The
 //! connector confirms with its first bytes.

@@ -1,5 +1,5 @@
-//! The greetings that both ends exchange before any frame. Their layout is the same in all wire
-//! versions: new fields are appended, and older releases skip them.
+//! The wire format of the handshake messages, which both ends exchange before any frame. Their
+//! layout is the same in all wire versions: new fields are appended, and older releases skip them.
 //!
 //! ```text
 //! | magic: 8 bytes | kind: u8 | len of body: u16 le | crc32c of kind, len and body: u32 le | body |

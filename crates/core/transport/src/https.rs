@@ -1,4 +1,5 @@
-//! The certificate that a server shows to its HTTP clients.
+//! TLS for the HTTP server: a certificate that can be replaced at run time, and optional client
+//! certificates.
 
 use crate::tls::{TlsError, certificates, private_key, roots};
 use rustls::ServerConfig;

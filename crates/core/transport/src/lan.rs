@@ -1,4 +1,4 @@
-//! Finds the peers of a cell by multicast.
+//! Peer discovery on the local network by UDP multicast.
 //!
 //! A peer sends a request to a group on each interface. The other peers answer to its address
 //! alone. An answer only names an address: the handshake decides whether the peers accept each

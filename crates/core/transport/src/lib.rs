@@ -1,4 +1,5 @@
-//! Messages, requests and streams between the peers of a cell, over one connection to each peer.
+//! RPC between the peers of a cell: messages, requests and streams, multiplexed over one connection
+//! to each peer.
 //!
 //! [`Transport`] is the interface for the owner, and calls the owner's [`Handler`]. A simulator
 //! also provides a [`Network`].

@@ -1,5 +1,5 @@
-//! A network within the process, for tests. Connections are pipes that a test can cut, pause or
-//! refuse by address.
+//! An in-memory network with fault injection, for tests. Connections are pipes that a test can cut,
+//! pause or refuse by address.
 
 use crate::network::{Io, Listener, Network};
 use futures_util::future::BoxFuture;

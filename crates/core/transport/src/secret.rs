@@ -1,4 +1,5 @@
-//! The secret that the peers of a cell may share, and the proofs that are made with it.
+//! HMAC-SHA256 authentication with a pre-shared key: the secret that the peers of a cell may share,
+//! and the proofs that are made with it.
 
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};

@@ -1,6 +1,6 @@
-//! The outgoing data of one connection, and the calls in progress on it. This module does no IO and
-//! never waits: the connection's task takes the next bytes from [`SendQueues::gather`], and all
-//! other tasks add to the queues.
+//! Stream multiplexing with priorities: the outgoing data of one connection, and the calls in
+//! progress on it. This module does no IO and never waits: the connection's task takes the next
+//! bytes from [`SendQueues::gather`], and all other tasks add to the queues.
 //!
 //! Small messages go before large ones, and large bodies alternate chunk by chunk, so a heartbeat
 //! waits for at most one batch. Ordered messages are a single queue, in order.

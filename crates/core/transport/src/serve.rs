@@ -1,4 +1,5 @@
-//! The callee's side of a request or stream: a task that runs the handler and sends its answer.
+//! The server side of an RPC (a request or a stream): a task that runs the handler and sends its
+//! response.
 
 use crate::api::{Chunks, Failure};
 use crate::arrivals::ITEM_COST;

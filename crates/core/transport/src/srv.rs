@@ -1,5 +1,5 @@
-//! Looks up the addresses of peers in DNS. The system's resolver knows no SRV records, so this
-//! module asks the name servers of `/etc/resolv.conf` for them.
+//! Peer discovery through DNS: looks up host names and SRV records. The system's resolver knows no
+//! SRV records, so this module asks the name servers of `/etc/resolv.conf` for them.
 
 use crate::lan::any_like;
 use crate::secret::nonce;

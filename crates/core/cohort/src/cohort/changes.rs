@@ -1,4 +1,4 @@
-//! Recent changes, for watchers.
+//! The change feed: serves recent writes to watchers by long polling.
 
 use super::Cohort;
 use crate::replica::arrivals::EventArrivals;

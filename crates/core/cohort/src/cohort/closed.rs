@@ -1,4 +1,5 @@
-//! Closes times on the leader, and reads at closed times on any replica.
+//! Closed timestamps and follower reads: the leader closes timestamps, and any replica serves reads
+//! at them.
 
 use super::{Cohort, Read, read_chunk};
 use crate::rules::closed::Closed;

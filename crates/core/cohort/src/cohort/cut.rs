@@ -1,4 +1,4 @@
-//! Answers the requests that lead to a cut; see `rules/cut.rs`.
+//! Handles the requests that establish a consistent cut across cohorts; see `rules/cut.rs`.
 
 use super::Cohort;
 use crate::leader::proposer::Rise;

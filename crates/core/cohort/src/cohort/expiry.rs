@@ -1,5 +1,5 @@
-//! Deletes rows whose values have expired. Readers no longer see them. The deletion frees their
-//! space, and tells watchers.
+//! TTL expiry: deletes rows whose values have expired. Readers no longer see them. The deletion
+//! frees their space, and tells watchers.
 
 use super::Cohort;
 use crate::rules::error::RequestError;

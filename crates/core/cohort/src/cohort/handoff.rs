@@ -1,6 +1,6 @@
-//! The cohort's part in moving rows between cohorts: the calls that the import makes to the leaders
-//! of the importer and the exporter. [`crate::rules::ownership`] explains why they are safe in any
-//! order and when repeated.
+//! The cohort's interface for resharding (moving rows between cohorts): the calls that the import
+//! makes to the leaders of the importer and the exporter. [`crate::rules::ownership`] explains why
+//! they are safe in any order and when repeated.
 
 use crate::cohort::Submitted;
 use crate::cohort::{At, Cohort};

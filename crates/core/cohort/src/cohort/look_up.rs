@@ -1,5 +1,5 @@
-//! The look-up of a transaction: reads its rows, applies its patches and extracts its index keys,
-//! so that the sequencer only has to compare and append.
+//! The read phase (*look-up*) of a transaction: reads its rows, applies its patches and extracts
+//! its index keys, so that the sequencer only has to compare and append.
 //!
 //! All of that is charged to one [`Budget`]. A look-up starts on the caller's thread with a small
 //! budget. If that is exhausted, it is repeated on a blocking thread with a larger one, whose

@@ -1,5 +1,5 @@
-//! The cohort's leader as participant and anchor of transactions over several cohorts. It answers
-//! coordinators and transaction recovery, and makes readers wait where necessary.
+//! The cohort's leader as participant and anchor in two-phase commit. It answers coordinators and
+//! transaction recovery, and makes readers wait where necessary.
 //!
 //! **Reads beside undecided writes.** An attempt that a cohort prepared at time p commits, if at
 //! all, at a time t at or after p. A read at a named time before p is not affected. A read at or

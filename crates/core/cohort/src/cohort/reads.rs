@@ -1,4 +1,4 @@
-//! Reads of single rows, and the times at which a cohort may be read.
+//! Point reads, and the timestamps at which a cohort may be read.
 
 use super::{At, Cohort, Read};
 use crate::cohort::participant::LOOK;

@@ -1,4 +1,5 @@
-//! Requests that wait for locked rows, in the order of their arrival.
+//! A FIFO wait queue for row locks: requests that wait for locked rows, in the order of their
+//! arrival.
 //!
 //! No request overtakes an earlier one with a common row. So small transactions cannot block a
 //! large one for ever: it waits only for the current locks and for earlier requests.

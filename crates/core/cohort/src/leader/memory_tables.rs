@@ -1,4 +1,4 @@
-//! The rows of tables that are kept in memory only. They live with the leader of their cohort.
+//! In-memory tables with LRU eviction. Their rows live with the leader of their cohort.
 //!
 //! A pure core. One peer has one [`MemoryTables`] for all cohorts that it leads, so that the size
 //! of a table limits what the peer keeps.

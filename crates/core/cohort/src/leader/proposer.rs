@@ -1,5 +1,6 @@
-//! The driver of the sequencer: a single task that takes all waiting requests, has them judged, and
-//! proposes the decisions as one Raft entry. Earlier entries may still be under way.
+//! Group commit with pipelined Raft proposals: a single task takes all waiting requests, has the
+//! sequencer validate them, and proposes the decisions as one Raft entry. Earlier entries may still
+//! be under way.
 //!
 //! The same task begins and ends this replica's leaderships, so no entry spans two of them. A
 //! leadership ends when the replica loses its role as leader. It also ends when the log refuses one

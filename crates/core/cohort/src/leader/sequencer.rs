@@ -1,5 +1,5 @@
-//! Orders the writes of one cohort: checks conditions, assigns times, and adds decided transactions
-//! to entries.
+//! Optimistic concurrency control for the writes of one cohort: orders them, checks their
+//! conditions, assigns timestamps, and adds decided transactions to entries.
 //!
 //! A pure core. Its caller passes requests with the results of their look-ups, the wall clock, and
 //! reports of applied entries.

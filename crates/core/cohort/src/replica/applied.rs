@@ -1,4 +1,5 @@
-//! What a replica records when entries are applied.
+//! Bookkeeping after entries are applied: updates the recent writes and the closed timestamp, and
+//! wakes waiting tasks.
 
 use super::recent::Recent;
 use super::shared::Shared;

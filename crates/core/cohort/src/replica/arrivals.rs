@@ -1,4 +1,4 @@
-//! Tells the dispatchers on this peer of new events, so that they need not search for them.
+//! Notifies the dispatchers on this peer of new events, so that they need not poll for them.
 
 use crate::rules::entry::Write;
 use skein_model::apps::EventKey;

@@ -1,4 +1,4 @@
-//! How long requests wait for the sequencer.
+//! Measures the queueing delay of requests to the sequencer, for load shedding.
 //!
 //! The sequencer takes requests in the order in which they arrive. So a new one waits about as long
 //! as the first in the queue has waited already, or longer. When that is too long, an early refusal

@@ -1,5 +1,6 @@
-//! The changes to a slice while its rows are copied to another cohort. The replica that the rows
-//! are read from keeps them in memory until the importer has fetched them.
+//! The catch-up log of a live migration: the changes to a slice while its rows are copied to
+//! another cohort. The replica that the rows are read from keeps them in memory until the importer
+//! has fetched them.
 //!
 //! A change log begins before the first chunk is read. From then on it records every applied change
 //! in log order, up to the freeze. Chunks and change log come from the same replica, so together

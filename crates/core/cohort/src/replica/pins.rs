@@ -1,4 +1,5 @@
-//! Which history running scans need, and which horizons are about to rise. No horizon passes a pin.
+//! Snapshot pins, which hold back MVCC garbage collection: the timestamps that running scans need,
+//! and the horizons that are about to rise. No horizon passes a pin.
 //!
 //! A pin lasts as long as one request. Between two requests of a scan, the replica does not know
 //! whether another one will come. So it *keeps* the history at the scan's time for a while, by

@@ -1,5 +1,5 @@
-//! The names of recently written rows in the order of their times. Watchers get changes from here
-//! without a scan of the table.
+//! The change feed's in-memory buffer: the names (table and key) of recently written rows, in
+//! timestamp order. Watchers get changes from here without a scan of the table.
 //!
 //! This contains only names and times; the values are in the store. Names are recorded only while
 //! there are watchers, and up to [`BYTES_MAX`] bytes. Older changes must be found in the history.

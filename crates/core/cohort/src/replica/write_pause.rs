@@ -1,4 +1,4 @@
-//! Write pauses: short times in which the leader issues no times, so that scans can begin.
+//! Write pauses: short intervals in which the leader issues no timestamps, so that scans can begin.
 
 use std::time::Duration;
 use tokio::time::Instant;

@@ -1,5 +1,5 @@
-//! The cohort's clock: which times it may issue and promise, and for which writes a read has to
-//! wait.
+//! The cohort's hybrid logical clock: which timestamps it may issue and promise, and for which
+//! writes a read has to wait.
 //!
 //! It combines four facts:
 //! * `hybrid`: the latest time issued or promised. It never falls.

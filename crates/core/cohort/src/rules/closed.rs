@@ -1,4 +1,5 @@
-//! Closed time: the time up to which any replica may answer reads by itself.
+//! Closed timestamps for follower reads, as in CockroachDB: the timestamp up to which any replica
+//! may serve reads without contacting the leader.
 //!
 //! A time is *closed* for a cohort when no later write gets a time at or before it, whichever
 //! replica leads. A replica that has applied all writes up to a closed time reads there what the

@@ -1,5 +1,5 @@
-//! Decides the steps of a transaction over several cohorts, from the first request to the client's
-//! answer.
+//! The coordinator of two-phase commit: decides the steps of a transaction over several cohorts,
+//! from the first request to the client's response.
 //!
 //! [`Coordinator`] is pure: it receives replies and returns what to send next.
 //! `tasks/transactions.rs` sends it.

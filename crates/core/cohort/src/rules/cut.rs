@@ -1,5 +1,5 @@
-//! A cohort's contribution to a *cut*: one time for several cohorts at which a scan of the present
-//! is consistent with the order of acknowledged writes.
+//! A cohort's contribution to a *consistent cut*: one timestamp for several cohorts at which a scan
+//! of the present is consistent with the real-time order of acknowledged writes.
 //!
 //! A time at or after the present of each cohort is not sufficient. Suppose a scan reads at time r.
 //! Write T1 in one cohort gets the time t1 > r and is acknowledged. *After that*, write T2 begins

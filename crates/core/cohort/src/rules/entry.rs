@@ -1,4 +1,4 @@
-//! The content of a cohort's Raft entry: decided transactions, in the order of their times.
+//! The content of a cohort's Raft entry: decided transactions, in timestamp order.
 //!
 //! The sequencer checks conditions before it proposes. So an entry holds outcomes, and the state of
 //! the rows cannot make its application fail. Layout (all integers little-endian), also drawn in

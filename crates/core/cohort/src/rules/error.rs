@@ -1,4 +1,4 @@
-//! The one error of all requests about rows.
+//! The error type shared by all requests about rows.
 
 use serde::{Deserialize, Serialize};
 use skein_model::{FutureTime, TableId, TxClock, TxId};

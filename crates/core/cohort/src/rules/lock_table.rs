@@ -1,4 +1,4 @@
-//! The intents of a cohort in memory: which rows they lock, and since when.
+//! The lock table: a cohort's intents in memory, with the rows that they lock, and since when.
 //!
 //! The values to write stay in the store. There are two tables. The sequencer's [`LockTable`]
 //! reflects the proposed entries and decides which transactions must wait. `AppliedLocks` in

@@ -1,5 +1,5 @@
-//! Which rows a cohort owns, and how rows move between cohorts when the number of cohorts changes
-//! (resharding).
+//! Online resharding with epochs as fencing tokens: which rows a cohort owns, and how rows move
+//! between cohorts when the number of cohorts changes.
 //!
 //! By default a cohort owns all rows that it is asked for. During a resharding, new cohorts
 //! **import** slices of the rows from the old ones, one slice at a time. The rows are divided into

@@ -1,4 +1,5 @@
-//! The stored record of a transaction, and how a repeated transaction is recognised.
+//! Idempotent retries: the stored record of a transaction, and the fingerprint by which a retry is
+//! recognised.
 
 use crate::rules::entry::Outcome;
 use crate::rules::error::RequestError;

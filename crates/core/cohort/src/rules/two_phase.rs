@@ -1,4 +1,5 @@
-//! Two-phase commit: the rules of one cohort for a transaction over several cohorts.
+//! Two-phase commit with parallel commits: the rules of one cohort for a transaction over several
+//! cohorts.
 //!
 //! Such a transaction has *participants*, which are the cohorts of its rows, and an *anchor*, which
 //! is the cohort that its ID hashes to. Its coordinator runs numbered *attempts*. Each participant

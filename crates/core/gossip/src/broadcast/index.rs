@@ -1,5 +1,5 @@
-//! An index over a list of rows: it holds one byte of each row's key. So a search reads one piece
-//! of memory and then, nearly always, only the row that it wants.
+//! A fingerprint index over a list of rows: it holds one byte of each row's key. So a search reads
+//! one piece of memory and then, nearly always, only the row that it wants.
 
 /// Bytes stored in the index itself: enough for the number of active origins in most overlays.
 const INLINE: usize = 24;

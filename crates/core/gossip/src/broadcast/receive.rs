@@ -1,4 +1,4 @@
-//! The handling of each kind of broadcast message.
+//! The handlers for each kind of Plumtree message.
 
 use super::cache::Kept;
 use super::*;

@@ -1,4 +1,5 @@
-//! Which broadcasts have been received: a window of sequence numbers per run of an origin.
+//! Duplicate detection for broadcasts: a sliding window of received sequence numbers per
+//! incarnation of an origin.
 
 use super::MessageId;
 use super::index::Index;

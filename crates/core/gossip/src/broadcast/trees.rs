@@ -1,6 +1,7 @@
-//! This peer's place in each broadcast tree, one small row per tree. When there is no room for
-//! another, the neighbour that is the parent of most trees loses the least recently used of them.
-//! So a neighbour that forges origins displaces no trees of other neighbours.
+//! This peer's parent and children in each Plumtree broadcast tree, one small row per tree. When
+//! there is no room for another, the neighbour that is the parent of most trees loses the least
+//! recently used of them. So a neighbour that forges origins displaces no trees of other
+//! neighbours.
 
 use super::index::Index;
 use crate::links::{LINKS_MAX, Link, LinkSet};

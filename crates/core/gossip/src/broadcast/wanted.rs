@@ -1,5 +1,5 @@
-//! Broadcasts that were announced and have not arrived: which neighbours have them, which were
-//! asked, and when to ask again.
+//! Plumtree's missing messages, which were announced and have not arrived: which neighbours have
+//! them, which were asked, and when to retry.
 
 use super::message::Short;
 use crate::links::{Link, LinkSet};

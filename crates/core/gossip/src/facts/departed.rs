@@ -1,4 +1,4 @@
-//! Detection of departed peers.
+//! Detection of departed peers by round-robin probing, as in SWIM.
 //!
 //! If every peer announced periodically that it is alive, each would pay for all others: for ten
 //! thousand peers with one announcement per hour, that is more than all other idle traffic. So

@@ -1,4 +1,5 @@
-//! Elements ordered by a hash of their names, with the sum of their fingerprints over any range.
+//! The index for range-based set reconciliation: elements ordered by a hash of their names, with
+//! the sum of their fingerprints over any range.
 //!
 //! Two peers find their differences by comparing the sums of sixteen subranges, then of sixteen
 //! within each that differs. Ranges are as in Meyer, "Range-Based Set Reconciliation" (2023). Sums

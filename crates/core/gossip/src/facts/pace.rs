@@ -1,4 +1,5 @@
-//! When to compare state with which neighbour, and how many bytes a neighbour may cost.
+//! Schedules anti-entropy exchanges with neighbours, and limits the bytes that each neighbour may
+//! cost with a token bucket.
 
 use super::config::FactsConfig;
 use crate::links::{Link, Links};

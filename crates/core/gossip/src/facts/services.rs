@@ -1,5 +1,5 @@
-//! A directory of services: which peers offer which service, at which address, and in what health.
-//! A service is a fact like any other.
+//! Service discovery: which peers offer which service, at which address, and in what health. A
+//! service is a fact like any other.
 
 use super::Facts;
 use crate::addr::Addr;

@@ -1,4 +1,5 @@
-//! Settings: named values that are the same at all peers; the highest version wins.
+//! Settings: a last-writer-wins map of named values, replicated to all peers, in which the highest
+//! version wins.
 //!
 //! A deleted setting keeps its name and version for ever: a peer that was away for a year has to
 //! learn that it was deleted, and settings are few. So deleted settings count towards the limits,

@@ -1,4 +1,5 @@
-//! Versions order a peer's changes, including across restarts.
+//! Version numbers (an incarnation and a counter) that order a peer's changes, including across
+//! restarts.
 
 use crate::wire::{DecodeError, Reader, Writer};
 

@@ -1,4 +1,5 @@
-//! When a peer broadcasts its accusations, and when it stays silent.
+//! Feedback suppression with random timers: when a peer broadcasts its accusations, and when it
+//! stays silent.
 
 use super::Health;
 use super::case::Case;

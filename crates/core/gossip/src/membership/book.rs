@@ -1,5 +1,5 @@
-//! The address book: some hundreds of contacts, two bytes each if they are in one network and on
-//! the same port.
+//! The address book, which extends HyParView's passive view: some hundreds of contacts, two bytes
+//! each if they are in one network and on the same port.
 //!
 //! It is one list in three sections, `| passive | idle | doubtful |`. The front is HyParView's
 //! passive view: recently learnt contacts. A contact that a newer one displaces moves to the idle

@@ -1,5 +1,5 @@
-//! Acquiring links when there are too few: by walks in normal operation, by dialling growing
-//! numbers of contacts after failures.
+//! Repair of HyParView's active view when it has too few links: by random walks in normal
+//! operation, and by dialling growing numbers of contacts after failures.
 //!
 //! A round of dials keeps a certain number of dials in flight. A refused dial is replaced at once.
 //! Silent ones are abandoned at the end of the round, and the next round has twice as many. When

@@ -1,4 +1,4 @@
-//! Shuffles: contacts exchanged with random peers, and new attempts to reach doubtful ones.
+//! HyParView's shuffle: exchanges contacts with random peers, and retries doubtful contacts.
 
 use super::{ADDRS_MAX, Membership, MembershipMessage, Step, WalkGoal};
 use crate::addr::{Addr, Peer};

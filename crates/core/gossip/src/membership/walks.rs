@@ -1,5 +1,5 @@
-//! How links are created: a newcomer's request spreads over the network, random walks look for
-//! places, and an existing link is split to insert the newcomer.
+//! Joining the overlay by random walks: a newcomer's request spreads over the network, the walks
+//! look for places, and an existing link is split to insert the newcomer.
 
 use super::{Membership, MembershipMessage, Phase, Step, WalkGoal};
 use crate::addr::Peer;

@@ -1,4 +1,5 @@
-//! Limits on trust: how much this peer does because another peer named a third one.
+//! Limits on trust in unverified referrals: how much this peer does because another peer named a
+//! third one.
 //!
 //! Walks name a joiner, unlinks name a substitute, and shuffles name dozens of contacts. An honest
 //! joiner waits for a link from the peer where its walk ended, and asking it first would add two

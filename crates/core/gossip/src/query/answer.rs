@@ -1,4 +1,4 @@
-//! The final answer to a query.
+//! The final result of a query.
 
 use super::exact::ExactSum;
 use super::message::Question;

@@ -1,4 +1,5 @@
-//! Exact sums of floating-point numbers, independent of the order of addition.
+//! Exact sums of floating-point numbers with a Kulisch accumulator, independent of the order of
+//! addition.
 
 use super::value::Number;
 use crate::wire::{DecodeError, Reader, Writer};

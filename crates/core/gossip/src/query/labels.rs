@@ -1,4 +1,5 @@
-//! Totals per label over many peers in bounded memory, with an error bound.
+//! Heavy hitters with a mergeable Misra-Gries summary: totals per label over many peers in bounded
+//! memory, with an error bound.
 
 use super::value::{LABEL_BYTES_MAX, text};
 use crate::wire::{DecodeError, Reader, Writer};

@@ -1,4 +1,4 @@
-//! The text syntax of filters and questions.
+//! A recursive-descent parser for the text syntax of filters and questions.
 //!
 //! ```text
 //! question  = aggregate ["where" filter]

@@ -1,4 +1,5 @@
-//! The aggregate over the peers that answered so far. The order of merges does not matter.
+//! A mergeable partial aggregate over the peers that have responded so far. The order of merges
+//! does not matter.
 
 use super::aggregate::{Aggregate, End};
 use super::exact::ExactSum;

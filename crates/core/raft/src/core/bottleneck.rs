@@ -1,5 +1,5 @@
-//! Whether a leader's own disk delays its group, and whether the other replicas suffice without
-//! this one.
+//! Slow-disk detection: whether a leader's own disk delays commits, and whether the other replicas
+//! form a quorum without this one.
 
 use super::{Core, Role};
 use std::time::Duration;

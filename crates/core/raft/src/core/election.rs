@@ -1,4 +1,5 @@
-//! Elections: when a replica starts one, and for which candidate it votes.
+//! Raft leader election with pre-vote: when a replica starts an election, and for which candidate
+//! it votes.
 //!
 //! A follower that has received a message from its leader votes for no other replica for one lease,
 //! whatever the term (thesis, 4.2.3). Leases of leaders rest on this promise. So a follower

@@ -1,4 +1,4 @@
-//! The follower: how it processes its leader's entries and heartbeats.
+//! The follower's side of Raft log replication: processes the leader's entries and heartbeats.
 
 use super::{Core, Effect, Message, Role};
 use crate::types::{LogEntry, LogId, Member, Vote};

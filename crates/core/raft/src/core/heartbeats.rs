@@ -1,4 +1,5 @@
-//! Timing: shared moments for all groups of a process, and random timeouts.
+//! Heartbeat timers that are aligned across all groups of a process (timer coalescing), and random
+//! numbers for randomised timeouts.
 
 use std::time::Duration;
 use tokio::time::Instant;

@@ -1,5 +1,5 @@
-//! The leader: it replicates its log, finds the entries that a majority has, and knows how long no
-//! other replica can lead.
+//! The leader's side of Raft log replication: sends entries, advances the commit index to what a
+//! majority has, and tracks the leader lease.
 
 use super::heartbeats::heartbeat_after;
 use super::progress::Progress;

@@ -1,5 +1,5 @@
-//! The term and leader of each entry: all that Raft's rules need to know of a log. Terms change
-//! rarely, so a few numbers describe a log of any length.
+//! The term and leader of each log entry, run-length encoded: all that Raft's rules need to know of
+//! a log. Terms change rarely, so a few numbers describe a log of any length.
 
 use crate::lineage::Lineage;
 use crate::types::{LeaderId, LogId};

@@ -1,4 +1,5 @@
-//! The leader's state for one follower.
+//! The leader's replication progress for one follower: next index, match index, and flow control
+//! for pipelined appends.
 
 use crate::types::{LogId, Member};
 use skein_model::planted::{self, Bug};

@@ -1,5 +1,5 @@
-//! Shares one request to the quorum among all readers that arrive while the previous one is under
-//! way.
+//! Batched ReadIndex: all readers that arrive while one quorum check is in progress share the next
+//! one.
 
 use super::{Group, GroupError};
 use crate::machine::Machine;

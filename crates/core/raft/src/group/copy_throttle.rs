@@ -1,6 +1,6 @@
-//! Limits the speed of outgoing copies: snapshots of replicas, and rows that move to another
-//! cohort. Without writes, copies run at full speed. During writes, they run only as fast as the
-//! writers tolerate.
+//! Adaptive rate limiting (multiplicative increase, multiplicative decrease) of outgoing copies:
+//! snapshots of replicas, and rows that move to another cohort. Without writes, copies run at full
+//! speed. During writes, they run only as fast as the writers tolerate.
 //!
 //! The measure is the time from an entry's proposal to its application, which suffers when the
 //! disk, the processor or the network is busy. The throttle learns the usual time while nothing is

@@ -1,5 +1,5 @@
-//! Calls the core when its deadline has passed. A follower sleeps until its leader is overdue, and
-//! a leader until the next heartbeat.
+//! The timer task of a replica: ticks the core when its deadline has passed. A follower sleeps
+//! until its leader is overdue, and a leader until the next heartbeat.
 
 use crate::shell::engine::Engine;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Checkpoints the machine and then purges the log.
+//! Raft log compaction: checkpoints the state machine and then purges the log.
 
 use crate::core::heartbeats::heartbeat_after;
 use crate::machine::{Machine, MachineError};

@@ -1,5 +1,5 @@
-//! Leases: a leader may answer reads without asking a quorum while the quorum has promised to vote
-//! for no other replica.
+//! Leader leases: a leader may serve reads without contacting a quorum while the quorum has
+//! promised to vote for no other replica.
 //!
 //! A follower that receives a message from its leader votes for no other replica for
 //! [`Timing::lease`](super::Timing::lease). After a restart it votes for none for the same time,

@@ -1,5 +1,5 @@
-//! Changes the members of a group step by step towards a target set. Every step can be repeated:
-//! each new leader continues, and the target may change at any time.
+//! Raft membership changes with learners and joint consensus, step by step towards a target set.
+//! Every step can be repeated: each new leader continues, and the target may change at any time.
 //!
 //! New members start as learners and become voters once they have nearly all entries. The voters
 //! then change together through a joint configuration (Ongaro, "Consensus: Bridging Theory and

@@ -1,4 +1,4 @@
-//! Transfers the leadership to another replica.
+//! Raft leadership transfer to another replica.
 
 use super::{Group, GroupError, MemberStatus, RaftGroupStatus};
 use crate::core::CommitWait;

@@ -1,4 +1,4 @@
-//! Whether a replica has failed, and why.
+//! The failure state of a replica: whether it has stopped permanently, and why.
 
 use crate::machine::MachineError;
 use skein_storage::log::LogError;

@@ -1,5 +1,5 @@
-//! The incoming snapshot. A separate task fetches it, while the leader regularly asks for its
-//! progress.
+//! The follower's side of Raft snapshot transfer (InstallSnapshot). A separate task fetches the
+//! snapshot, while the leader regularly asks for its progress.
 
 use super::applier::Received;
 use super::engine::Engine;

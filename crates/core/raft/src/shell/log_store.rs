@@ -1,4 +1,4 @@
-//! Raft's records in the durable log that all groups of a drive share.
+//! Stores Raft's records in the write-ahead log that all groups of a drive share.
 
 use crate::codec::{
     decode_leader, decode_lineage, decode_log_id, decode_vote, encode_lineage, encode_log_id, encode_vote,

@@ -1,6 +1,6 @@
-//! Outgoing snapshots. The leader creates a view and asks a follower to fetch it. The follower
-//! reads chunk by chunk at its own pace and resumes after a broken connection. The leader stores no
-//! chunks.
+//! The leader's side of Raft snapshot transfer (InstallSnapshot). The leader creates a view and
+//! asks a follower to fetch it. The follower reads chunk by chunk at its own pace and resumes after
+//! a broken connection. The leader stores no chunks.
 
 use super::engine::Engine;
 use super::rpc::{Endpoints, Fetch, Install, Installing, Piece, Request};

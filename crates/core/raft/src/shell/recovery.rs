@@ -1,4 +1,4 @@
-//! What a replica recovers from its log and its store at startup.
+//! Crash recovery: the state that a replica restores from its log and its store at startup.
 
 use super::health::Failure;
 use super::log_store::{LogStore, READ_BYTES_MAX, ReadError};

@@ -1,4 +1,4 @@
-//! The recent rate of a growing counter.
+//! Estimates the rate of a growing counter over a sliding window.
 
 use std::collections::VecDeque;
 use std::time::Duration;

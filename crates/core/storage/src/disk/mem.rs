@@ -1,4 +1,4 @@
-//! A disk in memory that can fail in the ways that real disks do.
+//! An in-memory disk with fault injection: it can fail in the ways that real disks do.
 
 use skein_model::{locked, splitmix};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Drives in memory that can simulate crashes and failures.
+//! In-memory drives with fault injection, which simulate crashes and failures.
 
 use super::{Drives, DrivesError, Mounts, ReplicaRecord};
 use crate::disk::{Disk, MemDisk};

@@ -1,4 +1,4 @@
-//! Drives of this machine: one directory.
+//! The on-disk layout of a peer's data directory, and the drives that are backed by it.
 //!
 //! ```text
 //! DIR/log/                               the log

@@ -1,5 +1,5 @@
-//! The engine on disk: four LSM trees (crate `lsm-tree`, the engine inside fjall 3) under one
-//! sequence counter.
+//! The on-disk storage engine: four log-structured merge (LSM) trees under one sequence counter,
+//! from the crate `lsm-tree` (the engine inside fjall 3).
 //!
 //! A write goes into the [`buffer`]s of all keyspaces under one sequence number. Raising
 //! [`LsmShared::visible`] then publishes it, because views read below that number. A checkpoint

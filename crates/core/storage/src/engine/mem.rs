@@ -1,4 +1,4 @@
-//! An engine in memory that can simulate crashes, failures and a full drive.
+//! An in-memory engine with fault injection, which simulates crashes, failures and a full drive.
 
 use super::{
     DropFilter, DropRule, ENGINE_KEY, Engine, EngineError, EngineStats, Keyspace, Load, Range, VerifyReport,

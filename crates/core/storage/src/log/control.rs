@@ -1,4 +1,5 @@
-//! The control file: what has to exist, so that a missing file is noticed.
+//! The log's control file: records which segments have to exist, so that a missing file is
+//! detected.
 //!
 //! Two slots of 4096 bytes, written in turn and in place. So a full disk cannot prevent an update,
 //! and a crash during a write leaves the other slot. A [small file](crate::small_file), which is

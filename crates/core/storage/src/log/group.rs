@@ -1,5 +1,5 @@
-//! One Raft group's share of the log in memory: where each entry is, and the payloads of recent
-//! ones.
+//! The in-memory index of one Raft group's entries in the log: the location of each entry, and a
+//! cache of recent payloads.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};

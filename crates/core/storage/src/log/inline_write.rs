@@ -1,4 +1,4 @@
-//! A round of the writer in the caller's thread.
+//! A fast path that runs one round of the writer (a write and a sync) in the caller's thread.
 //!
 //! A caller that is alone with the log, and has nothing else to do until its entry is durable,
 //! saves two thread switches this way: to the writer and back.

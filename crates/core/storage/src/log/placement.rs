@@ -1,5 +1,5 @@
-//! Plans where queued records will go, before they are accepted. So an append that does not fit is
-//! refused while nothing has been written.
+//! Space reservation in the log: plans where queued records will go, before they are accepted. So
+//! an append that does not fit is refused while nothing has been written.
 //!
 //! The plan uses the writer's own rule (next fit), but assumes the largest possible state at the
 //! start of each segment. So the writer is never further than the plan: what fits here fits there.

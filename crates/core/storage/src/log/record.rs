@@ -1,4 +1,4 @@
-//! Records, of which segments consist: encoding and decoding.
+//! The encoding of the write-ahead log's checksummed records, of which segments consist.
 //!
 //! ```text
 //! | crc32c: u32 | length: u32 | sequence: u64 | mark: u64 | group: u64 | kind: u8 | zero: 7 bytes | body | pad |

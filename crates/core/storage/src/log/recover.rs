@@ -1,4 +1,5 @@
-//! Reads a stopped log: its contents, where it ends, and whether it is complete.
+//! Crash recovery of the write-ahead log: reads a stopped log, finds its end, and distinguishes a
+//! torn write from corruption.
 //!
 //! The records are walked in sequence, from segment to segment. The place where the walk stops is
 //! the end of the log, or a torn tail (the last writes before a crash, of which the disk kept any

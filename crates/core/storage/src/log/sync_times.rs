@@ -1,4 +1,4 @@
-//! Measures how long the log waits for its disk. Pure: the time is an argument.
+//! Measures the log's sync latency: how long it waits for its disk. Pure: the time is an argument.
 
 use std::collections::VecDeque;
 use std::time::Duration;

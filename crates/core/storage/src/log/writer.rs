@@ -1,4 +1,4 @@
-//! The writer: writes everything that has arrived with one write and one sync, then runs the
+//! Group commit: the writer persists all queued records with one write and one sync, then runs the
 //! callbacks.
 
 use skein_model::planted::{self, Bug};

@@ -1,5 +1,5 @@
-//! Entries of a store on their way to another one. Snapshots and resharding send the same chunks,
-//! which are fit for files, too.
+//! The format of the chunks in which a store's entries are transferred to another store. Snapshots
+//! and resharding send the same chunks, which are fit for files, too.
 //!
 //! Entries travel as they are stored, in ascending order of keys. A chunk has those of one
 //! keyspace, in little-endian order:

@@ -1,4 +1,4 @@
-//! A fingerprint of a store, for comparing replicas.
+//! A checksum of a whole store, for consistency checks between replicas.
 
 use super::transfer::is_left_behind;
 use super::{Rows, RowsError, codec, meta, retention::Horizons};

@@ -1,4 +1,5 @@
-//! Counts the bytes that a raised horizon frees, so that a reclaim runs only when it is worthwhile.
+//! MVCC garbage statistics: counts the bytes that a raised horizon frees, so that garbage
+//! collection (a reclaim) runs only when it is worthwhile.
 //!
 //! Applying changes adds to the counts, and each compaction of a whole keyspace recounts what it
 //! keeps. So the counts cannot drift, and after a restart one compaction restores them. They are

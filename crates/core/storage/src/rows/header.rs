@@ -1,4 +1,4 @@
-//! What precedes the value of a version, in the store as well as in log entries.
+//! The header that precedes the value of a row version, in the store as well as in log entries.
 //!
 //! ```text
 //! | flags u8 | flag 2: length u16, media type | flag 4: author u32 | flag 8: lifetime u32 |

@@ -1,4 +1,5 @@
-//! The versions of rows in groups by their origin, as the rows of a table that only scans can read.
+//! A secondary index of row versions by their origin, exposed as a virtual table that only scans
+//! can read.
 //!
 //! Each version that has an [`Origin`] gets an entry in the keyspace `Tx`. Like an outcome, the
 //! entry stays until the default horizon passes it.

@@ -1,4 +1,4 @@
-//! The outcomes that backups keep, as the rows of a table that only scans can read.
+//! The transaction outcomes that backups keep, exposed as a virtual table that only scans can read.
 //!
 //! These are the commits of transactions whose ID the client chose. A row's key is the ID, its time
 //! that of the commit, and its value the fingerprint as a number. Each participant stores the

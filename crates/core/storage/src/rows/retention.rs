@@ -1,4 +1,5 @@
-//! Horizons: how far back rows can be read, and therefore what compaction may drop.
+//! MVCC garbage collection thresholds (*horizons*): the oldest readable timestamps, and therefore
+//! which versions compaction may drop.
 
 use super::codec::{decode_stamp, decode_time, made_at, split_end_key, split_head_key, split_past_key};
 use super::garbage::{Recount, Superseded, lock};

@@ -1,4 +1,4 @@
-//! Scans, one chunk at a time.
+//! Paginated range scans of an MVCC snapshot, one chunk at a time.
 //!
 //! Each chunk opens its own view, so that a slow reader holds back neither flushes nor compactions.
 //! The chunks of a scan still form one snapshot, because they read by time. Once `until` is a

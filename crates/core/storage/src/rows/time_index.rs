@@ -1,5 +1,6 @@
-//! Tells from which of the engine's sequence numbers on versions after a time may have been
-//! written. With it, a scan of recent changes takes time in proportion to them, not to the table.
+//! A sparse index from timestamps to the engine's sequence numbers: for a timestamp, the lowest
+//! sequence number that a later version can have. With it, a scan of recent changes takes time in
+//! proportion to them, not to the table.
 //!
 //! The index is kept in memory only. A scan since a time before the store was opened reads all.
 

@@ -1,5 +1,5 @@
-//! Copies a whole store to another replica: [`Export`] reads a consistent view in chunks, and
-//! [`Import`] writes them to an empty engine.
+//! Snapshot transfer of a whole store to another replica: [`Export`] reads a consistent view in
+//! chunks, and [`Import`] writes them to an empty engine.
 //!
 //! Entries are sent as they are stored, in ascending order of keys, keyspace by keyspace with
 //! `Meta` last. Entries that the horizons have passed are left out, so replicas that compacted at

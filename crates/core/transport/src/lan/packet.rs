@@ -1,5 +1,5 @@
-//! The packets by which peers find each other, and the rule for which requests get an answer.
-//! Pure. `docs/FORMAT.md` has the layout.
+//! The packets of multicast peer discovery, and the rule for which requests get a response (HMAC
+//! authentication, replay protection and a rate limit). Pure. `docs/FORMAT.md` has the layout.
 
 use crate::secret::{Nonce, Proof, Purpose, Secret};
 use skein_model::{CellId, HostId};

@@ -1,4 +1,5 @@
-//! Builds one entry: judges requests, and answers them once the entry is applied.
+//! Builds one Raft entry: validates a batch of requests, and responds to them once the entry is
+//! applied.
 
 use super::report::Report;
 use super::request::{Command, Request, Rise, rows_of};

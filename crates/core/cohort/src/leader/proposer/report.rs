@@ -1,4 +1,4 @@
-//! The result of an entry.
+//! Reports the result of a proposed Raft entry.
 
 use crate::replica::shared::Shared;
 use skein_raft::{ProposalResult, Throttle};

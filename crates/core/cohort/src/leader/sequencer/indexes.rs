@@ -1,4 +1,4 @@
-//! Adds the rows of indexes to the writes that change them.
+//! Secondary index maintenance: adds index rows to the writes that change them.
 
 use super::{Changed, Observed, Plan, Sequencer, Stop, Verdict};
 use crate::rules::entry::Write;

@@ -1,5 +1,5 @@
-//! The sequencer's part in transactions over several cohorts. It carries out the decisions of
-//! [`rule`] in the entry being built.
+//! The sequencer's role in two-phase commit, for transactions over several cohorts. It carries out
+//! the decisions of [`rule`] in the entry being built.
 //!
 //! A lock is in force from its proposal to the proposal of its release. Every request judged after
 //! a release is in the same entry or a later one, and that entry counts only if the release does.

@@ -1,4 +1,5 @@
-//! The sequencer's part in moving rows between cohorts; see [`crate::rules::ownership`].
+//! The sequencer's role in resharding (moving rows between cohorts); see
+//! [`crate::rules::ownership`].
 //!
 //! An import or export is in force from its proposal. Every request judged after a freeze is in the
 //! same entry or a later one, and that entry counts only if the freeze does. Imported slices work

@@ -1,4 +1,5 @@
-//! Adds the events of triggers to the writes that fire them, and assigns due times to events.
+//! A transactional outbox for triggers: adds their events to the writes that fire them, and assigns
+//! due times to events.
 
 use crate::rules::entry::Write;
 use skein_model::apps::{ChangedValue, EventKey, QueueId, RowChange};

@@ -1,4 +1,4 @@
-//! Whether it is worthwhile to repeat a copy of the rows that did not fit on the drive.
+//! Backoff before a copy of the rows is retried, after it did not fit on the drive.
 
 use skein_model::locked;
 use skein_model::probe::{self, Probe};

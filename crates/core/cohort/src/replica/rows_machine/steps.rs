@@ -1,4 +1,4 @@
-//! Applies the steps and decisions of entries to the intents.
+//! Applies the two-phase commit steps and the decisions of entries to the intents.
 
 use super::{commit_of, machine_error};
 use crate::rules::entry::{Intent, Step, WriteEntry};

@@ -1,4 +1,5 @@
-//! Finds one time for a scan of the present over several cohorts, in three rounds of requests.
+//! Finds a consistent cut, which is one timestamp for a scan of the present over several cohorts,
+//! in three rounds of requests.
 
 use super::{CutRequest, CutResponse};
 use futures_util::future::try_join_all;

@@ -1,4 +1,5 @@
-//! Steps of transactions over several cohorts: how this cohort's state of their attempts changes.
+//! The two-phase commit steps in an entry: how this cohort's state of a transaction's attempts
+//! changes.
 //!
 //! ```text
 //! step:      | kind u8 | id length u16 | id | fingerprint u64 | attempt u32 | by kind |

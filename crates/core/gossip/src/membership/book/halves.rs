@@ -1,5 +1,5 @@
-//! A compact list of 32-bit numbers with few distinct upper halves, such as the addresses of one
-//! network.
+//! A list of 32-bit numbers whose upper halves are dictionary-encoded, which is compact when few
+//! are distinct, as in the addresses of one network.
 
 /// After this many removals the list checks whether fewer bits suffice.
 const REMOVALS: u8 = 255;

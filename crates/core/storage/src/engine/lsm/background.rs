@@ -1,4 +1,4 @@
-//! The work of the pool's threads: checkpoints and compactions.
+//! The background jobs of the pool's threads: checkpoints (memtable flushes) and compactions.
 
 use super::pool::Core;
 use super::{LsmShared, checkpoint, lock};

@@ -1,4 +1,4 @@
-//! Resizes the trees' cache of blocks while it is in use.
+//! Resizes the trees' block cache while it is in use, by inserting dummy entries as ballast.
 //!
 //! That cache has a fixed capacity, and trusts each block about its size. So empty blocks that
 //! claim to be large take the place of real ones: the cache counts as full while it uses less

@@ -1,4 +1,4 @@
-//! Entries written to a keyspace that are not in a table yet.
+//! The memtable: entries written to a keyspace that are not yet flushed to an SSTable.
 //!
 //! Designed for a single writer that should do little work. The writer appends entries in the order
 //! of writing. A hash table of whole keys leads to the newest entry of each key, and each entry

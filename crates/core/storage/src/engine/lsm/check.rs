@@ -1,5 +1,5 @@
-//! Tests the checksums that the trees write but never test, and the marker file of a complete
-//! store: `STORE`, a [small file](skein_files) without a body.
+//! Integrity checks of a store: verifies the checksums that the trees write but never verify, and
+//! the marker file of a complete store: `STORE`, a [small file](skein_files) without a body.
 
 use super::version_file;
 use crate::disk::shown;

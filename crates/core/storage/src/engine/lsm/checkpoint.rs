@@ -1,4 +1,4 @@
-//! Checkpoints: all four buffers are frozen at one point, and flushed with `Meta` last.
+//! Checkpoints: all four memtables (buffers) are frozen at one point, and flushed with `Meta` last.
 
 use super::buffer::Buffer;
 use super::merge::{Merge, of_buffers};

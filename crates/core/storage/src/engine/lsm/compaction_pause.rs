@@ -1,4 +1,4 @@
-//! Compactions pause while there are writes.
+//! Compaction throttling: compactions pause at intervals while there are writes.
 //!
 //! Writers wait for one another and leave the processors partly idle. Yet a compaction that fills
 //! the gaps, at whatever priority, costs them up to two fifths of their throughput. All compactions

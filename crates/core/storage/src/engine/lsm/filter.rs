@@ -1,4 +1,4 @@
-//! The drop rule as a compaction filter of the trees.
+//! The compaction filter of the trees, which garbage-collects entries by the drop rule.
 
 use super::LsmShared;
 use super::compaction_pause::CompactionPause;

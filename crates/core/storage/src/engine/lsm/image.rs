@@ -1,4 +1,5 @@
-//! What readers of a keyspace search: its buffers, and its tables.
+//! The copy-on-write set of memtables (buffers) and SSTables that readers of a keyspace search,
+//! like RocksDB's `SuperVersion`.
 //!
 //! An image has its own references to the tables, because a tree holds its lock while it syncs a
 //! new list of tables. With the dirty pages of a compaction in the drive's queue, that often takes

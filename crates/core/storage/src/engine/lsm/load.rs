@@ -1,4 +1,5 @@
-//! Bulk loads: sorted entries become tables without passing through buffers.
+//! Bulk loading: sorted entries are written directly to SSTables, bypassing the memtables
+//! (buffers).
 //!
 //! The trees' own loader borrows its tree. So it lives on the stack of its own thread, which ends
 //! with the load. The tables of an abandoned load are in no list, and are removed like those of a

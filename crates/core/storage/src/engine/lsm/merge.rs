@@ -1,4 +1,4 @@
-//! Merges several sorted sources into one.
+//! A k-way merge iterator over sorted sources, in which the newest entry of each key wins.
 
 use super::buffer::{Buffer, BufferEntry};
 use lsm_tree::SeqNo;

@@ -1,4 +1,5 @@
-//! A cache of the newest values of recently written rows that are already flushed, by hash.
+//! A row cache: the newest values of recently written rows that are already flushed, in a sharded
+//! hash table.
 //!
 //! Applying a new version of a row needs the version that it supersedes, and recently written rows
 //! are read often. A look-up in the tables searches filters, indexes and blocks; here it is one

@@ -1,4 +1,4 @@
-//! Removes the table files that failed flushes and compactions leave behind.
+//! Removes the orphaned SSTable files that failed flushes and compactions leave behind.
 //!
 //! A table that could not be finished on a full drive stays in its directory, unlisted, until the
 //! next open. Flushes and compactions are retried, so such files would use up all space that is

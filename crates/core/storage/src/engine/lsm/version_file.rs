@@ -1,5 +1,5 @@
-//! The files that list the tables of a tree, read and tested here because `lsm-tree` does not test
-//! them.
+//! The manifests (version files) that list the SSTables of a tree, parsed and verified here because
+//! `lsm-tree` does not verify them.
 //!
 //! `current: | id: u64 | xxh3-128 of v<id>: u128 | 0: u8 |`, all integers little-endian
 //!

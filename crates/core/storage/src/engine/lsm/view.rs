@@ -1,5 +1,5 @@
-//! All keyspaces as of one moment: the buffers below a sequence number, and the tables as they
-//! were.
+//! A consistent read snapshot of all keyspaces: the buffers below a sequence number, and the tables
+//! as they were at that moment.
 //!
 //! A view holds its own references to the tables. So compactions need not preserve what it reads,
 //! and delete the tables that they replace at once, except those that the view holds.

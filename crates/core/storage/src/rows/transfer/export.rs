@@ -1,4 +1,4 @@
-//! Reading a store in chunks.
+//! The sending side of a snapshot transfer: reads a consistent view of a store in chunks.
 
 use super::ExportPosition;
 use crate::engine::{ENGINE_KEY, Keyspace, View};

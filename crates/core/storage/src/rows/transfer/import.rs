@@ -1,4 +1,4 @@
-//! Fills an empty engine with the chunks of an export.
+//! The receiving side of a snapshot transfer: fills an empty engine with the chunks of an export.
 
 use super::ExportPosition;
 use crate::engine::{Engine, EngineError, Keyspace, Load, WriteBatch};

@@ -1,4 +1,5 @@
-//! The documents of `/admin/access`, and the hash by which a server knows a token.
+//! The request and response bodies of `/admin/access`, and the hash by which a server identifies a
+//! token.
 
 use serde::{Deserialize, Serialize};
 use skein_model::access::{AccessToken, SecretHash};

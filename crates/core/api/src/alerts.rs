@@ -1,4 +1,4 @@
-//! The kinds of faults that a peer reports.
+//! Alert kinds: the faults that a peer can report.
 
 use serde::{Deserialize, Serialize};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The documents of `/admin/apps`. Timestamps are microseconds since 1970.
+//! The JSON bodies of the `/admin/apps` endpoints. Timestamps are microseconds since 1970.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

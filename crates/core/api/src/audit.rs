@@ -1,4 +1,4 @@
-//! The documents of `/admin/audit`.
+//! The response bodies of `/admin/audit`, which returns the audit trail.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Numbers, hosts, sizes and timestamps as people read them.
+//! Human-readable formatting of numbers, hosts, sizes and timestamps.
 
 use skein_model::{HostId, TxClock};
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! The documents of replication between cells.
+//! The request and response bodies of geo-replication (replication between cells).
 
 pub mod checks;
 pub mod document;

@@ -1,5 +1,5 @@
-//! Chooses the preferred leader of each cohort, so that all hosts lead about the same number. Every
-//! peer computes the same result from the atlas.
+//! Leader balancing: chooses the preferred leader of each cohort, so that all hosts lead about the
+//! same number of cohorts. Every peer computes the same result from the atlas.
 
 use skein_model::{Atlas, Cohort, HostId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

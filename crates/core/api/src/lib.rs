@@ -1,6 +1,6 @@
-//! The documents of Skein's status and administration, as the server writes them in JSON and the
-//! commands read them. Some also travel between peers in a binary form, so the order of fields and
-//! variants is part of the wire format.
+//! The request and response types of Skein's status and administration API, which the server writes
+//! as JSON and the CLI reads. Some also travel between peers in a binary form, so the order of
+//! fields and variants is part of the wire format.
 //!
 //! [`operating`] has the pure functions that interpret a status. Nothing here does I/O.
 #![forbid(unsafe_code)]

@@ -1,6 +1,7 @@
-//! What a status means to an operator, and what another atlas would change. These are pure
-//! functions of a [`CellStatus`](crate::status::CellStatus). The HTTP interface and the commands of
-//! `skein` share them, so both give the same figures in the same words.
+//! Health diagnosis and atlas planning: what a status means to an operator, and what another atlas
+//! would change. These are pure functions of a [`CellStatus`](crate::status::CellStatus). The HTTP
+//! interface and the commands of `skein` share them, so both give the same figures in the same
+//! words.
 
 mod balance;
 mod cancel;

@@ -1,4 +1,4 @@
-//! The plan of a forced recovery: the body of `/admin/recovery`.
+//! The plan of a forced recovery (loss-of-quorum recovery): the body of `/admin/recovery`.
 
 use serde::{Deserialize, Serialize};
 use skein_model::{HostId, RaftGroupId, TxClock};

@@ -1,4 +1,4 @@
-//! How the cell is doing, as one peer knows it: for `skein status`, `GET /flock` and the health
+//! The status of the cell as one peer sees it, for `skein status`, `GET /flock` and the health
 //! pages.
 //!
 //! The server writes these types as JSON, and the commands of `skein` read them back. Some of them

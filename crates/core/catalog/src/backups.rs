@@ -1,5 +1,5 @@
-//! What the catalog knows about backups: their schedule, the history that they need, and from which
-//! backup the cell was restored.
+//! The catalog's backup metadata: the schedule, the history that backups need, and the backup from
+//! which the cell was restored.
 
 use serde::{Deserialize, Serialize};
 use skein_model::TxClock;

@@ -1,4 +1,4 @@
-//! Why the catalog could not be opened, read or changed.
+//! Errors from opening, reading or changing the catalog.
 
 use crate::command::Refusal;
 use crate::file::FileError;

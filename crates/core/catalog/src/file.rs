@@ -1,4 +1,4 @@
-//! The files of the catalog: a first line that people can read, then the content in binary.
+//! The catalog's file format: a human-readable first line, then the content in binary.
 //!
 //! ```text
 //! skein-catalog 13 CRC32C BYTES\n     see [`small_file`]

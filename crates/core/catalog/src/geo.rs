@@ -1,5 +1,6 @@
-//! The replicated state of replication between cells: which tables are shared with which cells, and
-//! who writes them. Pure. `docs/internals/groups.md` describes the protocol.
+//! The catalog's metadata for geo-replication (replication between cells): which tables are shared
+//! with which cells, and which cell writes them. Pure. `docs/internals/groups.md` describes the
+//! protocol.
 
 pub mod epochs;
 pub mod group;

@@ -1,5 +1,5 @@
-//! The catalog as one peer sees it: the newest known state, this peer's replica of the catalog's
-//! group, and the way to the leader.
+//! A peer's handle on the catalog: the newest known state, this peer's replica of the catalog's
+//! Raft group, and request routing to the leader.
 
 mod bootstrap;
 mod driver;

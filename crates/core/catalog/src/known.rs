@@ -1,4 +1,4 @@
-//! The newest state that this peer knows, from whichever source, and its file.
+//! A persistent cache of the newest catalog state that this peer has learned from any source.
 //!
 //! A peer that is no member of the catalog's group learns states from other peers. A member's own
 //! replica may be behind what the peer learned before a restart. In both cases the newest state

@@ -1,4 +1,5 @@
-//! What a forced recovery changes in the catalog. These rules are pure.
+//! The changes that a forced recovery (loss-of-quorum recovery) makes to the catalog. These rules
+//! are pure.
 
 use crate::command::{Command, RecoveryRecord, Request, Requester};
 use crate::file::Saved;

@@ -1,4 +1,4 @@
-//! What every peer knows of the cell: the atlas, the schema and the members.
+//! The cell's metadata, which every peer has: the atlas, the schema and the members.
 
 pub mod peer_keys;
 pub mod resharding;

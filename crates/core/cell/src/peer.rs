@@ -1,4 +1,4 @@
-//! What one peer of a cell knows, and how it talks to the others.
+//! The state of one peer of a cell, and its communication with the other peers.
 //!
 //! [`state::PeerState`] holds all of it. Modules of the same name in `tasks` do the periodic work:
 //! `peer/clocks.rs` compares clocks, for example, and `tasks/clocks.rs` reports wrong ones.

@@ -1,4 +1,4 @@
-//! Decisions, errors and messages: no clock, no randomness, no IO.
+//! The cell's pure (sans-I/O) decision logic, errors and messages: no clock, no randomness, no I/O.
 
 pub(crate) mod api;
 pub(crate) mod drives;

@@ -1,4 +1,5 @@
-//! Users and their rights: the access list, who a token belongs to, and what a request may do.
+//! Role-based access control (RBAC): the access list of users and their permissions, who a token
+//! belongs to, and what a request may do.
 //!
 //! ```text
 //! role clerk { read patients; write visits; };

@@ -1,5 +1,5 @@
-//! Which cohort is the anchor of a transaction, that is, keeps its record. A hash of the
-//! transaction's ID picks the cohort in the same way as a row's hash does.
+//! Chooses the anchor of a transaction: the cohort that stores its transaction record. A hash of
+//! the transaction's ID picks the cohort in the same way as a row's hash does.
 //!
 //! The hash is MurmurHash3_x86_32 (A. Appleby, public domain) over the ID in 32-bit words,
 //! big-endian, without leading zero words but with at least one word. Its steps are invertible, so

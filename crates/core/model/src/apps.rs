@@ -1,4 +1,4 @@
-//! What the catalog knows about apps. `docs/internals/apps.md` tells how they run.
+//! The metadata of apps in the catalog. `docs/internals/apps.md` tells how they run.
 
 mod event;
 

@@ -1,4 +1,5 @@
-//! The atlas: which peers replicate which slice of the rows, and the rules by which that changes.
+//! The atlas (shard map): which peers replicate which slice of the rows, and the rules by which
+//! that changes.
 //!
 //! The atlas is an array of cohorts whose length is a power of two. The cohort at index `row_hash &
 //! (length - 1)` owns the row. An administrator submits the target cohorts, and [`Atlas::next`]

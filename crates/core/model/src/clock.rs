@@ -1,4 +1,5 @@
-//! Times: the [`TxClock`] that orders the versions of a row, and the hybrid clock that issues them.
+//! Timestamps: the [`TxClock`] that orders the versions of a row, and the hybrid logical clock that
+//! issues them (Kulkarni et al., "Logical Physical Clocks", 2014).
 
 use crate::limits::FUTURE_MAX_MICROS;
 use crate::number::{NumberError, parse_u64};

@@ -1,4 +1,5 @@
-//! The framing of shared connections: numbered frames, each with a whole HTTP/1.1 message.
+//! Request multiplexing on a shared connection: numbered, length-prefixed frames, each with a whole
+//! HTTP/1.1 message.
 //!
 //! HTTP/1.1 answers requests in order, so a client with many concurrent requests needs as many
 //! connections, and each message costs both sides a system call. Frames travel together, and

@@ -1,5 +1,6 @@
-//! What the languages of administrators share: tokens, comments, recovery after a fault, and errors
-//! that show the line and a caret. [`crate::schema`] and [`crate::access`] are such languages.
+//! Parsing support that the configuration languages share: tokens, comments, error recovery, and
+//! diagnostics that show the line and a caret. [`crate::schema`] and [`crate::access`] are such
+//! languages.
 //!
 //! ```text
 //! table fruit { id : 0x1; };     // a clause begins with its keyword, and fields end with ;

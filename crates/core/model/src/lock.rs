@@ -1,4 +1,5 @@
-//! Locks whose state is valid after every step. They are taken even if an earlier holder panicked.
+//! Lock helpers that ignore poisoning: they take a lock even if an earlier holder panicked. They
+//! are for locks whose state is valid after every step.
 
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 

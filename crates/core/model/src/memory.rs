@@ -1,5 +1,5 @@
-//! A memory budget for requests. Bytes are reserved before they are read. The server reserves for
-//! its clients' requests, and the cell for requests that other peers forward.
+//! Admission control by a memory budget for requests. Bytes are reserved before they are read. The
+//! server reserves for its clients' requests, and the cell for requests that other peers forward.
 //!
 //! Responses may use at most half of the budget, so that slow readers and watchers cannot prevent
 //! writes.

@@ -1,4 +1,4 @@
-//! Enums whose variants have names.
+//! A macro that defines an enum with a string name for each variant.
 
 /// Defines an enum with a list of all variants and a name for each, for people and command lines.
 #[macro_export]

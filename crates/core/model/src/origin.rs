@@ -1,4 +1,5 @@
-//! Where and when a client wrote a version, for tables that a group copies between cells.
+//! Last-writer-wins conflict resolution between cells, by a version's origin: the timestamp and the
+//! site at which a client wrote it.
 //!
 //! A copy gets a new time in each cell, and keeps its *origin*. Of two versions of a row, the one
 //! with the greater origin wins everywhere. `docs/internals/groups.md` has the whole picture.

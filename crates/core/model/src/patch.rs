@@ -1,5 +1,5 @@
-//! Changes that the leader computes from a row's present value: counters, JSON merge patch (RFC
-//! 7396), JSON Patch (RFC 6902), and appended bytes.
+//! Atomic read-modify-write operations, which the leader computes from a row's current value:
+//! counters, JSON merge patch (RFC 7396), JSON Patch (RFC 6902), and appended bytes.
 //!
 //! What a change does not name keeps its bytes. So long numbers survive, which parsing and printing
 //! would round.

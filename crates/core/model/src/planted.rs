@@ -1,6 +1,6 @@
-//! Bugs planted on purpose, to check that the tests find them. They exist only in builds with the
-//! feature `planted`, which the simulator of the whole cell and the tests of the Raft core use. In
-//! all other builds [`is`] is a constant `false`.
+//! Mutation testing with hand-written mutants: bugs planted on purpose, to check that the tests
+//! find them. They exist only in builds with the feature `planted`, which the simulator of the
+//! whole cell and the tests of the Raft core use. In all other builds [`is`] is a constant `false`.
 
 named! {
     /// A planted bug.

@@ -1,6 +1,6 @@
-//! Rare code paths that need several coincidences. The simulator counts how often each one is
-//! taken. A test campaign that misses one is incomplete. Builds without the feature `planted` count
-//! nothing.
+//! Coverage probes for rare code paths that need several coincidences. The simulator counts how
+//! often each one is taken. A test campaign that misses one is incomplete. Builds without the
+//! feature `planted` count nothing.
 
 named! {
     /// A rare code path.

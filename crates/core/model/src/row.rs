@@ -1,4 +1,4 @@
-//! Which slice and which cohort a row belongs to, by its hash.
+//! Hash partitioning: maps a row to its slice and its cohort by MurmurHash3.
 
 use crate::TableId;
 use serde::{Deserialize, Serialize};

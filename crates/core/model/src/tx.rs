@@ -1,4 +1,4 @@
-//! What a client can write: values, operations on rows, and transactions of such operations.
+//! The data model of writes: values, operations on rows, and transactions of such operations.
 
 use crate::access::UserNumber;
 use crate::index::UniqueReservation;

@@ -1,4 +1,4 @@
-//! Which versions of a row a scan selects.
+//! The timestamp window of a scan, which selects among the MVCC versions of each row.
 
 use crate::TxClock;
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,5 @@
-//! A whole cell as a target. Requests go through the Rust client, as in an application. It sends
-//! each request to the leader of the row and retries after failures.
+//! A benchmark target for a whole cell. Requests go through the Rust client, as in an application.
+//! It sends each request to the leader of the row and retries after failures.
 //!
 //! This target and [`crate::http`] coexist because the client costs more CPU time per request
 //! (`docs/BENCHMARKS.md` has the figure), and the load generator shares its machine with the

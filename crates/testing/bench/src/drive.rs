@@ -1,4 +1,5 @@
-//! Runs a number of concurrent clients for a given time, and counts the results.
+//! The load driver: runs a number of concurrent clients for a given duration, and counts the
+//! results.
 
 use crate::error::BenchError;
 use crate::schedule::Arrivals;

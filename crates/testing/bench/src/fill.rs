@@ -1,4 +1,4 @@
-//! Fills a table: decides which rows share a request.
+//! Batching for the bulk load of a table: decides which rows share a request.
 //!
 //! Rows of one cohort share a request, because a transaction over hundreds of cohorts is slower
 //! than a few requests in sequence. If the table is given by name, its ID and thus the cohorts of

@@ -1,5 +1,5 @@
-//! One or more Skein servers as a target. Each client has its own HTTP/1.1 connection with one
-//! request at a time, or the clients share a few connections.
+//! A benchmark target for one or more Skein servers. Each client has its own HTTP/1.1 connection
+//! with one request at a time, or the clients share a few connections.
 //!
 //! This code uses sockets directly. A general HTTP client costs several microseconds more per
 //! request, at the expense of the server under test, which shares the machine. [`crate::cell`] uses

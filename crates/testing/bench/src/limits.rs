@@ -1,5 +1,5 @@
-//! Limits of the machine, measured with the same clients and clocks as the databases: a fixed HTTP
-//! response, a TCP echo, and a synced append.
+//! Baseline benchmarks for the limits of the machine, measured with the same clients and clocks as
+//! the databases: a fixed HTTP response, a TCP echo, and a synced append.
 
 pub mod echo;
 pub mod fsync;

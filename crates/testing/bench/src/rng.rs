@@ -1,4 +1,5 @@
-//! The random numbers of a workload: one small generator per client, seeded from the run's seed.
+//! The SplitMix64 pseudorandom number generator of a workload: one per client, seeded from the
+//! run's seed.
 
 /// SplitMix64: eight bytes of state, a few instructions per number, and the same sequence on every
 /// machine.

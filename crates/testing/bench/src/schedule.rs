@@ -1,4 +1,5 @@
-//! The schedule of an open-loop run: arrivals at a fixed rate, independent of the server.
+//! The schedule of an open-loop run, which avoids coordinated omission: arrivals at a fixed rate,
+//! independent of the server.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The results of requests: latencies of the successful ones, and counts of the failed ones.
+//! The results of requests: an HDR histogram of the latencies of successful requests, and counts of
+//! the failed ones.
 
 use hdrhistogram::Histogram;
 use std::collections::BTreeMap;

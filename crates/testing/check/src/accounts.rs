@@ -1,5 +1,5 @@
-//! Checks transfers between accounts: they preserve the total amount, and none overwrites another
-//! that it did not see.
+//! The bank test, as in Jepsen: checks that transfers between accounts preserve the total amount,
+//! and that no update is lost.
 //!
 //! The value of an account contains its balance and the time of the version from which it was
 //! computed. The check uses only the present versions. It depends neither on the answers to clients

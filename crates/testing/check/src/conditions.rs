@@ -1,5 +1,5 @@
-//! Checks that a transaction with the condition that its rows are unchanged was not written if they
-//! had changed.
+//! Checks optimistic concurrency control: a transaction that requires its rows to be unchanged must
+//! not commit if they have changed.
 //!
 //! This follows directly from the present versions. [`super::serial`] detects such an anomaly only
 //! if another transaction completes the cycle. Examples are a lost update, a write skew, and a held

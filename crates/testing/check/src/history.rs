@@ -1,4 +1,4 @@
-//! The calls of the clients, their times and their answers.
+//! The history of a test: the clients' calls, their start and end times, and their responses.
 
 use bytes::Bytes;
 use skein_model::{Slice, TableId, TxClock, TxId};

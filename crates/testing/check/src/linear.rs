@@ -1,5 +1,5 @@
-//! Checks the linearizability of the calls on one row: whether they could have happened one at a
-//! time, each between its start and its answer.
+//! A linearizability checker for the calls on one row: whether they could have happened one at a
+//! time, each between its invocation and its response.
 //!
 //! The search is that of Wing and Gong, "Testing and Verifying Concurrent Objects" (1993): choose a
 //! call such that no pending call was answered before it started, apply it, and continue. Two

@@ -1,5 +1,5 @@
-//! Checks that acknowledged writes are present at their time exactly once, that refused ones are
-//! absent, and that all versions come from a known transaction.
+//! Checks that acknowledged writes are present exactly once at their timestamp, that rejected
+//! writes are absent, and that all versions come from a known transaction.
 
 use super::{Answer, Asked, Change, History, Row, Truth, Violation};
 use bytes::Bytes;

@@ -1,5 +1,5 @@
-//! Checks that every read and scan is a snapshot at its time, and that this time is not before the
-//! writes that it must include.
+//! Checks that every read and scan is a consistent snapshot at its timestamp, and that this
+//! timestamp is not before the writes that it must include.
 
 use super::{Answer, Asked, Call, History, Moment, Row, Truth, Violation, When};
 use bytes::Bytes;

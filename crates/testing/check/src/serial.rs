@@ -1,5 +1,5 @@
-//! Checks strict serializability: all operations could have happened one at a time, each between
-//! its start and its answer.
+//! Checks strict serializability by cycle detection in a dependency graph: all operations could
+//! have happened one at a time, each between its invocation and its response.
 //!
 //! The required orderings form a graph, in which a cycle is a contradiction (Adya, "Weak
 //! Consistency: A Generalized Theory", 1999; Kingsbury and Alvaro, "Elle", 2020). No ordering has

@@ -1,4 +1,4 @@
-//! Every version of every row, as read from the cell at the end.
+//! The ground truth for the checkers: every version of every row, as read from the cell at the end.
 
 use super::{Row, Violation};
 use bytes::Bytes;

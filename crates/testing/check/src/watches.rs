@@ -1,4 +1,5 @@
-//! Checks that watchers receive every version between two closed times exactly once, and no others.
+//! Checks that watchers receive every version between two closed timestamps exactly once, and no
+//! others.
 
 use super::{Row, Truth, Violation};
 use bytes::Bytes;

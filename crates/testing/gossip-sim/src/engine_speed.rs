@@ -1,4 +1,5 @@
-//! The speed of the engine alone: a flood over a random graph, by peers that do almost nothing.
+//! A benchmark of the simulation engine alone: flooding over a random graph, by peers that do
+//! almost nothing.
 
 use crate::engine::{Event, Io, Node, Protocol, Sim};
 use crate::graph::Graph;

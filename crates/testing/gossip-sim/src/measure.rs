@@ -1,4 +1,4 @@
-//! The measures of scenarios, by name.
+//! The metrics that scenarios measure, by name.
 
 use serde::{Deserialize, Serialize};
 

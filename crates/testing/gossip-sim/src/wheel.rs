@@ -1,4 +1,5 @@
-//! The event queue: ordered by time, and first in, first out within a microsecond.
+//! The event queue, a hierarchical timing wheel: ordered by time, and first in, first out within a
+//! microsecond.
 //!
 //! It is a hierarchy of timing wheels with 2048 slots each. Insertion and removal take constant
 //! time, whereas a binary heap costs a logarithmic number of cache misses. The events of a slot lie

@@ -1,4 +1,5 @@
-//! The whole cell with an app, under the faults of the [nemesis](crate::nemesis).
+//! Deterministic simulation of the whole cell with an app, under the faults of the
+//! [nemesis](crate::nemesis).
 //!
 //! The app has no code. Its handlers run in tasks that speak the protocol of workers. Each attempt
 //! of a handler writes an *effect*: a row under a key that no other attempt uses. So the rows tell

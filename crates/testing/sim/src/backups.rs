@@ -1,5 +1,6 @@
-//! Backups under faults. Any peer may write one at any time, and may die while it does. At the end,
-//! each restored moment counts as a scan, so the checkers compare it with what clients did.
+//! Tests backup and restore under fault injection. Any peer may write a backup at any time, and may
+//! die while it does. At the end, each restored moment counts as a scan, so the checkers compare it
+//! with what clients did.
 
 use super::shared::Shared;
 use super::system::Peer;

@@ -1,5 +1,5 @@
-//! Replicated cohorts only: the real log, Raft, rows and transport of each peer, with a perfect
-//! catalog, which is a map outside of all faults.
+//! Deterministic simulation of replicated cohorts only: the real log, Raft, rows and transport of
+//! each peer, with a fake catalog, which is a map outside of all faults.
 //!
 //! This simulation finds bugs below the cell layer without the cell's routing and catalog, and
 //! works independently of them.

@@ -1,4 +1,4 @@
-//! Output for people.
+//! Console output that tolerates a closed pipe.
 
 use std::io::Write as _;
 

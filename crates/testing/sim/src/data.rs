@@ -1,5 +1,5 @@
-//! The whole cell with indexes and large values, under the faults of the
-//! [nemesis](crate::nemesis).
+//! Deterministic simulation of the whole cell with indexes and large values, under the faults of
+//! the [nemesis](crate::nemesis).
 //!
 //! Each query is compared with a filtered scan at the same time. Each large value is read whole,
 //! and in the end the cell must keep no part that it does not need.

@@ -1,4 +1,5 @@
-//! Values that the cell computes or ends by itself: counters, and rows that expire.
+//! The workload and checks for values that the cell changes automatically: atomic counters, and
+//! rows with a TTL.
 
 use super::shared::Shared;
 use super::system::{Peer, Trouble};

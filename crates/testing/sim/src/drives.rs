@@ -1,4 +1,5 @@
-//! An operator who keeps replacing the drives of a peer, so that faults meet replicas on the move.
+//! A simulated operator who keeps replacing the drives of a peer, so that faults occur while
+//! replicas move between drives.
 
 use super::machine::Machine;
 use super::rng::Rng;

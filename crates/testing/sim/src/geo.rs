@@ -1,4 +1,4 @@
-//! Two or three whole cells in a group.
+//! Deterministic simulation of geo-replication: two or three whole cells in a replication group.
 //!
 //! The seed chooses a story, the shapes of the cells, and the faults. The story is a future that
 //! the run polls between two steps of the network. It acts through jobs that run on peers.

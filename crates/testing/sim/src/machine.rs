@@ -1,5 +1,5 @@
-//! The parts of a server that outlive a process: its drives, the ID of its directory, and a wall
-//! clock that may be wrong.
+//! A simulated machine, with the parts of a server that outlive a process: its drives, the ID of
+//! its directory, and a wall clock that may be wrong.
 
 use super::rng::Rng;
 use skein_model::{HostId, StoreId};

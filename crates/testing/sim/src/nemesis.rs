@@ -1,4 +1,4 @@
-//! Injects faults, as the seed determines, and ends them.
+//! Fault injection: the nemesis (Jepsen's term) starts and heals faults, as the seed determines.
 //!
 //! The nemesis is outside of the simulated machines. Between two ticks it changes the network, the
 //! disks, the clocks, and which machines run.

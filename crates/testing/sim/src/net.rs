@@ -1,5 +1,5 @@
-//! The network of turmoil behind the interface of the transport. All received bytes are part of the
-//! run's trace.
+//! Adapts turmoil's simulated network to the interface of the transport. All received bytes are
+//! part of the run's trace.
 
 use super::trace::Trace;
 use futures_util::future::BoxFuture;

@@ -1,4 +1,4 @@
-//! A panic in a task ends only that task. This module makes it end the run.
+//! Makes a panic in any task fail the run, instead of ending only that task.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Once;

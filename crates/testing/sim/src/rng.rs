@@ -1,4 +1,5 @@
-//! The random numbers of a run.
+//! The seeded pseudorandom number generator of a run: SplitMix64, with an independent stream for
+//! each component.
 
 /// A stream of random numbers. Each part of a run forks a stream of its own by name, so that the
 /// numbers of one part do not depend on what the others do.

@@ -1,5 +1,5 @@
-//! Incidents in which peers return from snapshots of their machines, or not at all, while the peers
-//! with the newest writes are down for a long time.
+//! Fault scenarios (incidents) in which peers are rolled back to snapshots of their machines, or
+//! never return, while the peers with the newest writes are down for a long time.
 //!
 //! Every incident leaves an intact copy of each acknowledged write. So the usual checkers apply
 //! without any allowance: nothing may be lost, whether or not an operator has to step in.

@@ -1,5 +1,5 @@
-//! A table that is emptied, dropped, restored and purged while clients use it, and one that is kept
-//! in memory only.
+//! The workload and checks for a table that is truncated, dropped, restored and purged while
+//! clients use it, and for an in-memory table.
 
 use super::shared::Shared;
 use super::system::{Peer, Trouble};

@@ -1,5 +1,5 @@
-//! A hash of all events. If two runs of one seed have different hashes, the simulator is not
-//! deterministic.
+//! The determinism check: a hash of all events of a run. If two runs of one seed have different
+//! hashes, the simulator is not deterministic.
 
 use crate::say;
 use skein_model::locked;

@@ -1,5 +1,5 @@
-//! Watchers: each receives changes, sometimes disconnects, and resumes from a closed time, either
-//! its own or that of another watcher.
+//! Simulated watch clients: each receives changes, sometimes disconnects, and resumes from a closed
+//! timestamp, either its own or that of another watcher.
 
 use super::rng::Rng;
 use super::shared::{Phase, Shared};

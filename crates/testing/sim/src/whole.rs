@@ -1,5 +1,5 @@
-//! The whole cell: every peer runs the server's own `Cell` on the simulated network, drives and
-//! clock.
+//! The whole cell as the system under test: every peer runs the server's own `Cell` on the
+//! simulated network, drives and clock.
 
 use super::machine::Machine;
 use super::plan::Plan;

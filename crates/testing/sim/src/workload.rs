@@ -1,4 +1,5 @@
-//! Clients: each sends a request, waits for the answer, pauses, and sends the next one.
+//! The workload of closed-loop clients: each sends a request, waits for the response, pauses, and
+//! sends the next one.
 
 use super::machine::EPOCH_MICROS;
 use super::plan::Request;

@@ -1,4 +1,4 @@
-//! Executes and judges the plan of a seed.
+//! Runs the simulation of one seed's plan, and checks the result.
 
 use super::finale;
 use super::nemesis::Nemesis;

@@ -1,4 +1,5 @@
-//! The requests and results of checks and repairs. Timestamps are microseconds since 1970.
+//! The requests and results of anti-entropy checks and repairs between cells. Timestamps are
+//! microseconds since 1970.
 
 use serde::{Deserialize, Serialize};
 use skein_model::{CellId, HostId, RaftGroupId};

@@ -1,4 +1,4 @@
-//! The document that names the cells and the tables of a group.
+//! The configuration document of a replication group, which names its cells and tables.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

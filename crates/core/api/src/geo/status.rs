@@ -1,4 +1,5 @@
-//! What a cell reports about a group. Times are microseconds since 1970.
+//! The status of a replication group, as one cell reports it. Timestamps are microseconds since
+//! 1970.
 
 use crate::geo::checks::GeoFindings;
 use serde::{Deserialize, Serialize};

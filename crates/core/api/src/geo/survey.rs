@@ -1,4 +1,5 @@
-//! What operators see of all cells of a group: the plan for a document, and the routes.
+//! Operator views across all cells of a replication group: the plan for a configuration document,
+//! and the routes.
 
 use serde::{Deserialize, Serialize};
 use skein_model::{CellId, HostId, TableId};

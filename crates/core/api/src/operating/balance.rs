@@ -1,4 +1,5 @@
-//! `skein atlas balance`: a limited step towards the atlas that `--spread` proposes.
+//! Incremental rebalancing (`skein atlas balance`): a limited step towards the atlas that
+//! `--spread` proposes.
 
 use super::spread::{BYTES_MIN, shares, sites};
 use super::{Over, PlanError, Proposal, SpreadRequest, propose};

@@ -1,4 +1,4 @@
-//! How to cancel the moves or the resharding that a status shows.
+//! Plans the cancellation of the cohort moves or the resharding that a status shows in progress.
 
 use super::{PlanError, reshard};
 use crate::format::count;

@@ -1,4 +1,5 @@
-//! What a new atlas would move: rows and bytes of each cohort, and its leader before and after.
+//! A dry run of an atlas change: the rows and bytes that each cohort would move, and its leader
+//! before and after.
 
 use super::reshard;
 use super::spread::held_after;

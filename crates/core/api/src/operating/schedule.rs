@@ -1,4 +1,4 @@
-//! The schedule by which a cell balances its atlas, and when a run is due.
+//! The schedule for automatic rebalancing of the atlas, and when a run is due.
 
 use super::PlanError;
 use super::balance::{MoveLimit, peers_of};

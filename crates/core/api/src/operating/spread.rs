@@ -1,5 +1,5 @@
-//! `skein atlas plan --spread`: proposes an atlas for the given peers, by their capacity and their
-//! failure domains.
+//! Replica placement (`skein atlas plan --spread`): proposes an atlas for the given peers, by their
+//! capacity and their failure domains.
 
 use super::PlanError;
 use crate::alerts::AlertKind;

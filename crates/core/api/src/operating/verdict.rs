@@ -1,4 +1,5 @@
-//! Whether a cell is well, what to do if it is not, and how many peers may fail.
+//! Health diagnosis: whether a cell is healthy, what to do if it is not, and how many peer failures
+//! it can tolerate.
 
 use crate::alerts::{Alert, AlertKind};
 use crate::format::count;

@@ -1,5 +1,5 @@
-//! Who has changed the cell: the latest changes that users made to the atlas, the schema, the
-//! access list and the members.
+//! The audit trail: the latest changes that users made to the atlas, the schema, the access list
+//! and the members, and who made them.
 
 use crate::command::{AccessChange, Bootstrap, Command, Requester};
 use crate::state::CatalogState;

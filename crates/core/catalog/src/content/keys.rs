@@ -1,4 +1,5 @@
-//! The users' small replicated store: text keys, and values with a media type and a version.
+//! The catalog's small replicated key-value store for users: text keys, and values with a media
+//! type and a version.
 
 use crate::command::{KEY_BYTES_MAX, KEYS_BYTES_MAX, KEYS_MAX, KeyExpect, Refusal, Subject, VALUE_BYTES_MAX};
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! The latest requests, so that a repeated one takes effect once.
+//! Request deduplication: remembers the latest requests, so that a retry takes effect only once.
 //!
 //! The number of remembered requests is limited. A request names a log index that was committed
 //! before it was sent for the first time. If requests after that index have been forgotten, this

@@ -1,4 +1,5 @@
-//! Which cell writes a range, and which writes are divergent.
+//! Writer epochs, which determine the cell that writes a range, and the writes that are divergent
+//! after a failover.
 //!
 //! Each change of the writer adds an epoch that names its parent. Cells that are cut off from each
 //! other may add different ones, so the epochs form a tree. Cells merge their trees. The greatest

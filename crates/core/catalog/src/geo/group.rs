@@ -1,4 +1,4 @@
-//! What the catalog of one cell knows about one group.
+//! The metadata of one replication group, as the catalog of one cell stores it.
 
 use super::epochs::{DivergentSpan, Epochs};
 use super::watermarks::Watermarks;

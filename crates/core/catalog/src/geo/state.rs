@@ -1,4 +1,5 @@
-//! The groups of a cell: how they change, and which writes they allow.
+//! The replication groups of a cell: how they change, and how fencing rejects writes that an
+//! outdated configuration allowed.
 //!
 //! Each peer decides with the catalog that it knows, which may be old. So each write names the
 //! version of the groups that has allowed it. After a change, a marker raises the *fence* of the

@@ -1,4 +1,5 @@
-//! What a cell has of the writes of each site.
+//! Replication watermarks, a version vector: for each site, the origin timestamp up to which a cell
+//! has applied all of that site's writes.
 
 use serde::{Deserialize, Serialize};
 use skein_model::{Origin, SiteId, TxClock};

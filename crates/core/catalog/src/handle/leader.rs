@@ -1,4 +1,4 @@
-//! Finds the catalog's leader and sends it requests, and answers them as the leader.
+//! Leader discovery and retries for catalog requests, and their handling on the leader.
 
 use crate::command::{Command, Outcome, Refusal, Request, Requester};
 use crate::errors::CatalogError;

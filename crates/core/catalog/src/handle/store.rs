@@ -1,4 +1,5 @@
-//! The users' store as one peer offers it: reads from a member or from the leader, and watches.
+//! A peer's interface to the users' key-value store: possibly stale reads from any member,
+//! linearizable reads from the leader, and watches.
 
 use crate::Catalog;
 use crate::command::{Command, KeyExpect, Outcome, Refusal};

@@ -1,5 +1,5 @@
-//! The keys in the peers' certificates. When a host is forgotten, its keys are barred: its disk may
-//! be in other hands.
+//! The keys in the peers' certificates, and their revocation. When a host is forgotten, its keys
+//! are barred: its disk may be in other hands.
 
 use serde::{Deserialize, Serialize};
 use skein_model::{HostId, PeerKey};

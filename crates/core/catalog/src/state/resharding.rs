@@ -1,4 +1,4 @@
-//! Resharding, which changes the number of cohorts: what the catalog records of it.
+//! The catalog's record of an online resharding, which changes the number of cohorts.
 //!
 //! While the number changes from n to m, the rows are divided into numbered *slices*, as
 //! many as the larger of the two numbers. Each slice moves by itself from an old cohort to a new

@@ -1,5 +1,5 @@
-//! The table IDs that the schema ever had. A new table must not get the ID, and with it the rows,
-//! of a dropped one.
+//! Table ID allocation: the set of all IDs that the schema has ever used. A new table must not get
+//! the ID, and with it the rows, of a dropped one.
 
 use serde::{Deserialize, Serialize};
 use skein_model::TableId;

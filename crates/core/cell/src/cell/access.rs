@@ -1,4 +1,4 @@
-//! Users, their rights and their tokens.
+//! Administration of users, their permissions and their tokens.
 
 use crate::cell::Admin;
 use futures_util::future::BoxFuture;

@@ -1,4 +1,5 @@
-//! Asks the leaders of cohorts whether a host's directory can be forgotten.
+//! The safety check for decommissioning a host: asks the leaders of cohorts whether they keep a
+//! quorum if its directory is forgotten.
 //!
 //! The catalog itself counts hosts: it does not forget one without which a cohort has no majority
 //! ([`Refusal::LastCopies`]). But a host that returned with an empty directory does not vote until

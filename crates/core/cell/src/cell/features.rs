@@ -1,4 +1,5 @@
-//! What features need from a peer besides rows: slices, clocks, alerts, jobs and peer services.
+//! The interface that features use on a peer besides rows: slices, clocks, alerts, jobs and peer
+//! services.
 
 use crate::cell::Cell;
 use crate::peer::alerts::Alerts;

@@ -1,4 +1,5 @@
-//! Reads of the recent past, which this peer's replica answers if it is fresh enough.
+//! Follower reads with bounded staleness: this peer's replica serves a read at a closed timestamp
+//! if that is recent enough.
 
 use crate::cell::Cell;
 use crate::peer::follower_reads::{recent, shows};

@@ -1,5 +1,5 @@
-//! The state of this peer: its tables, whether it serves rows, and the metrics that are measured
-//! when they are read.
+//! The health and status of this peer: its tables, whether it serves rows, and the metrics that are
+//! computed on demand.
 
 use crate::cell::{Admin, Monitor};
 use crate::peer::routing::router::unexpected;

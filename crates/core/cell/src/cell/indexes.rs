@@ -1,4 +1,4 @@
-//! Searches of secondary indexes. `docs/internals/indexes.md` tells how indexes work.
+//! Queries on secondary indexes. `docs/internals/indexes.md` tells how indexes work.
 
 mod reservations;
 

@@ -1,5 +1,5 @@
-//! Facts that other programs publish, queries over the facts of all peers, and requests between
-//! the HTTP servers of peers.
+//! The monitoring interface: node attributes (facts) that other programs publish, queries over the
+//! attributes of all peers, and requests between the HTTP servers of peers.
 
 use crate::cell::Monitor;
 use crate::rules::facts::{FactError, fact};

@@ -1,4 +1,5 @@
-//! `skein table reclaim`: has all peers free the space of a table's deleted data now.
+//! On-demand garbage collection (`skein table reclaim`): makes all peers free the space of a
+//! table's deleted data.
 
 use crate::cell::Admin;
 use crate::peer::state::PeerState;

@@ -1,5 +1,6 @@
-//! Forced recovery, as an operator asks for it with `skein recover`: surveys the reachable peers,
-//! makes a plan (`catalog/src/recovery_plan.rs`), and carries it out once it is confirmed.
+//! Coordinates a forced recovery (loss-of-quorum recovery, `skein recover`): surveys the reachable
+//! peers, makes a plan (`catalog/src/recovery_plan.rs`), and carries it out once the operator
+//! confirms it.
 //!
 //! Every step is durable on its own. After a crash, a new plan contains what is left to do.
 

@@ -1,5 +1,5 @@
-//! Scans: one consistent time for all cohorts that have rows of the slice, and their chunks merged
-//! by key.
+//! Snapshot scans by scatter-gather: chooses one consistent timestamp for all cohorts that have
+//! rows of the slice, and merges their chunks by key.
 
 pub(crate) mod cohort_rows;
 pub(crate) mod merge;

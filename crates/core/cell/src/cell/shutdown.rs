@@ -1,4 +1,5 @@
-//! How a peer stops.
+//! Graceful shutdown of a peer: transfers its leaderships, waits for running work, and closes the
+//! log and the store.
 
 use crate::cell::{Admin, Cell};
 use futures_util::future::BoxFuture;

@@ -1,4 +1,5 @@
-//! How a peer starts: drives, log, catalog and replicas, and then the connections to other peers.
+//! The startup sequence of a peer: drives, log, catalog and replicas, and then the connections to
+//! other peers.
 
 use crate::cell::Cell;
 use crate::peer::alerts::Alerts;

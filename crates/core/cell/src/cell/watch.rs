@@ -1,5 +1,5 @@
-//! Watches: the writes to a table or a range of keys, in the order of time, from some time on and
-//! without end.
+//! Watches (change feeds): an unbounded stream of the writes to a table or a key range, in
+//! timestamp order, from a given timestamp on.
 //!
 //! A watcher first receives the versions in the stored history after its start time, in one pass
 //! over the rows (`catch_up`); the oldest version of each row comes first. Then it follows new

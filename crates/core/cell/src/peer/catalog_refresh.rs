@@ -1,5 +1,6 @@
-//! Asks the catalog's leader for changes that this peer may have missed. A peer does so before it
-//! answers that something is unknown.
+//! On-demand refresh of this peer's copy of the catalog from the leader, with request coalescing
+//! and a rate limit. A peer refreshes before it responds that something is unknown, because it may
+//! have missed a change.
 //!
 //! A change of the catalog is acknowledged when a majority of its members has it; the other peers
 //! receive it a moment later. One question at a time is under way, and all requests that arrived

@@ -1,4 +1,4 @@
-//! Sends requests and messages to other peers.
+//! The RPC client, which sends requests and one-way messages to other peers.
 
 use crate::peer::gossip::Gossip;
 use crate::rules::wire::{Envelope, Service, failure};

@@ -1,4 +1,4 @@
-//! Compares this machine's wall clock with the clocks of the connected peers.
+//! Clock skew detection: compares this machine's wall clock with the clocks of the connected peers.
 //!
 //! Each clock is represented by its *origin*: the time that it showed, or would have shown, when
 //! this process began. The origin changes only when the clock is set. So a peer's clock need not be

@@ -1,5 +1,5 @@
-//! The drives of this peer. Each has its own log and stores; `docs/internals/drives.md` has the
-//! rules.
+//! Multi-drive storage (JBOD): the set of this peer's drives. Each has its own log and stores;
+//! `docs/internals/drives.md` has the rules.
 
 mod files;
 mod placement;

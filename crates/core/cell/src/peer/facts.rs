@@ -1,4 +1,5 @@
-//! The facts that other programs have published on this peer. They are kept in memory only.
+//! The node attributes (facts) that other programs have published on this peer. They are kept in
+//! memory only.
 
 use crate::peer::state::PeerState;
 use crate::rules::facts::{FactError, check_name, check_room, decode_fact, encode_fact};

@@ -1,5 +1,5 @@
-//! Reads that a replica answers without its leader: in which cohorts clients want them here, and
-//! how fresh a replica is.
+//! Bookkeeping for follower reads: the cohorts for which clients request them on this peer, and
+//! whether a replica meets a staleness bound.
 
 use skein_cohort::Cohort;
 use skein_model::locked;

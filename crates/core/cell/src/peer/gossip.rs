@@ -1,5 +1,5 @@
-//! Runs this peer's part of the gossip protocol (the `skein_gossip` crate): one task brings it
-//! messages, the time and this peer's facts, and carries out its effects.
+//! The I/O driver of the gossip protocol (HyParView and Plumtree, in the `skein_gossip` crate): one
+//! task passes it messages, the time and this peer's node attributes, and carries out its effects.
 //!
 //! The results are published as a [`View`]. The addresses of peers are passed to the transport. A
 //! small file keeps what has to survive a restart. The incarnation of a run is durable in it before

@@ -1,4 +1,5 @@
-//! Marks that reveal an older copy of this peer's directory.
+//! Rollback detection: random marks reveal that this peer's directory was replaced by an older
+//! copy.
 //!
 //! A peer writes a numbered random mark to its directory at each start, and every few seconds while
 //! it is connected to other peers. They remember the latest mark and name it in each handshake. If

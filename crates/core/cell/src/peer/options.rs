@@ -1,4 +1,4 @@
-//! The options of a cell, and why a cell might not open.
+//! The options for opening a cell, and the errors that opening can return.
 
 use skein_catalog::OpenCatalogError;
 use skein_catalog::file::FileError;

@@ -1,4 +1,4 @@
-//! Where the time of a request goes.
+//! The latency breakdown of a request, by phase.
 //!
 //! A request notes when it enters another phase. The usual paths pass on a time that they have read
 //! anyway, so a fast request costs no further clock reading, lock or allocation.

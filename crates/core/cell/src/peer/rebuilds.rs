@@ -1,4 +1,4 @@
-//! Which replicas of this peer are being rebuilt; see `tasks/rebuild.rs`.
+//! The status of the replica rebuilds on this peer; see `tasks/rebuild.rs`.
 
 use skein_model::RaftGroupId;
 use skein_model::locked;

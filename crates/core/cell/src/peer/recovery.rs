@@ -1,5 +1,5 @@
-//! One peer's part in a forced recovery: it reports its replicas, and carries out the orders of the
-//! peer that the operator asked (`cell/recovery.rs`).
+//! One peer's part in a forced recovery (loss-of-quorum recovery): it reports its replicas, and
+//! carries out the orders of the coordinating peer (`cell/recovery.rs`).
 
 use crate::peer::marks::Distrust;
 use crate::peer::state::PeerState;

@@ -1,4 +1,4 @@
-//! Creates this peer's report, and collects the reports of the others.
+//! Creates this peer's status report, and collects the reports of the other peers.
 
 use crate::peer::reports::Reports;
 use crate::peer::state::PeerState;

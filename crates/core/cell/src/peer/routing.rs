@@ -1,4 +1,4 @@
-//! Brings requests about rows to the leader of their cohort.
+//! Request routing: sends each request for rows to the leader of their cohort.
 //!
 //! [`routes`] says which cohort has a row, [`find_leader`] asks its replicas until the leader
 //! answers, and [`router`] does both for each request, here or on another peer.

@@ -1,4 +1,4 @@
-//! Receives the messages of other peers, and passes each one to its service.
+//! The RPC server, which receives the messages of other peers and dispatches each to its service.
 
 use crate::peer::clocks::Clocks;
 use crate::peer::gossip::Gossip;

@@ -1,4 +1,4 @@
-//! The cell's own services for other peers.
+//! The RPC handlers of the cell's own services for other peers.
 
 use crate::peer::follower_reads::{GROUPS_MAX, WITHIN};
 use crate::peer::reclaims::Progress;

@@ -1,4 +1,4 @@
-//! Waits for the end of a peer.
+//! Waits for a peer's shutdown signal.
 
 use tokio::sync::watch;
 

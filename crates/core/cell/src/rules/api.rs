@@ -1,4 +1,4 @@
-//! The requests and replies of a cell.
+//! The request and response types of a cell.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,5 @@
-//! The drives of a peer: what it records about them, what an operator may ask for, and where
-//! replicas belong.
+//! The pure rules for a peer's drives: the drive table, the changes that an operator may request,
+//! and the placement of replicas on drives.
 
 use serde::{Deserialize, Serialize};
 use skein_model::{RaftGroupId, ReplicaId, StoreId};

@@ -1,4 +1,4 @@
-//! Facts that other programs publish about a host, and their limits.
+//! Node attributes (facts) that other programs publish about a host, and their limits.
 
 use bytes::Bytes;
 use skein_api::status::FactValue;

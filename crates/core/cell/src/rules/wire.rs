@@ -1,4 +1,4 @@
-//! The messages between the peers of a cell, and their encoding.
+//! The wire protocol between the peers of a cell: its messages and their encoding.
 //!
 //! The transport carries bytes for a *service*. Each service has one layout. Its version is that of
 //! the connection, which the handshake settles. Decoding accepts any bytes, and returns a

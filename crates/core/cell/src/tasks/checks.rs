@@ -1,4 +1,5 @@
-//! Checks this peer and its cell for faults once a second, and raises or clears alerts.
+//! Health checks: checks this peer and its cell for faults once a second, and raises or clears
+//! alerts.
 //!
 //! [`faults`] decides, and the other functions collect its input. A fault is reported after it has
 //! lasted for [`GRACE`], so that elections and quick restarts cause no alert.

@@ -1,4 +1,4 @@
-//! Raises alerts about clocks that are wrong, and about rows with times in the future.
+//! Raises alerts about clock skew, and about rows with timestamps in the future.
 
 use crate::peer::gossip::fact;
 use crate::peer::handle::Cell;

@@ -1,5 +1,4 @@
-//! Fetches closed times from leaders, so that this peer's replicas can answer reads of the recent
-//! past by themselves.
+//! Fetches closed timestamps from leaders, so that this peer's replicas can serve follower reads.
 //!
 //! Only the leader of a cohort knows which times are closed. This task asks each leader a few times
 //! a second for all of its cohorts in one message, but only while clients read here. In a cell

@@ -1,4 +1,4 @@
-//! Hands over leaderships when this peer's disk slows the cell down.
+//! Slow-disk detection: transfers this peer's leaderships away when its disk slows the cell down.
 //!
 //! A leader commits only what is on its own disk. So the peer hands over, and asks the others to
 //! avoid it, if the drive is full or has failed, if a write to the log hangs, or if writes take

@@ -1,5 +1,6 @@
-//! Watches the additional drives: finds failures, measures free space, and raises their marks. Each
-//! drive is checked by a task of its own, so a drive that hangs does not hide faults of the others.
+//! Health checks of the additional drives: detects failures, measures free space, and advances the
+//! marks that reveal a rollback. Each drive is checked by a task of its own, so a drive that hangs
+//! does not hide faults of the others.
 
 use crate::peer::drives::{DEAD_AFTER, Drive, in_words};
 use crate::peer::handle::Cell;

@@ -1,4 +1,4 @@
-//! Deletes the rows of the cohorts that this peer leads once their values have expired.
+//! TTL expiry: deletes the expired rows of the cohorts that this peer leads.
 
 use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;

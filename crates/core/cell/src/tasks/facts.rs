@@ -1,4 +1,4 @@
-//! Retracts published facts when their time has passed.
+//! Retracts published node attributes (facts) when their TTL expires.
 
 use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;

@@ -1,4 +1,4 @@
-//! The file of `--hail-file`: one address per line. `#` begins a comment.
+//! Reads the seed addresses of `--hail-file`, one per line. `#` begins a comment.
 
 use skein_storage::blocking;
 use std::io::{self, Read as _};

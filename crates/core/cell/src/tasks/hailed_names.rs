@@ -1,4 +1,5 @@
-//! Finds the hosts behind `--hail` and `--hail-file`, where these name no host ID.
+//! DNS-based seed discovery: finds the hosts behind the entries of `--hail` and `--hail-file` that
+//! name no host ID.
 //!
 //! The task looks each name up and asks every address who answers there. It never ends, because a
 //! name may get its addresses one by one, as in a StatefulSet of Kubernetes. An address that has

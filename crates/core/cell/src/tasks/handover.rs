@@ -1,5 +1,5 @@
-//! Hands leadership over: to the preferred leader of each cohort, or away from a peer that drains,
-//! stops, or has a bad disk or clock.
+//! Raft leadership transfer: to the preferred leader of each cohort, or away from a peer that
+//! drains, stops, or has a bad disk or clock.
 
 use crate::peer::state::PeerState;
 use crate::rules::wire::{self, Service};

@@ -1,4 +1,5 @@
-//! `--find lan`: asks for peers by multicast while this peer needs one, and answers other peers.
+//! Peer discovery by multicast (`--find lan`): searches while this peer needs other peers, and
+//! responds to their searches.
 
 use crate::peer::gossip::HAIL_ADDRS_MAX;
 use crate::peer::handle::Cell;

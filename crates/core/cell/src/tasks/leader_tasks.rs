@@ -1,5 +1,5 @@
-//! What the leader of a cohort does besides serving requests: it brings the members in line with
-//! the atlas, reports progress to the catalog, and hands leadership to the preferred leader.
+//! The reconciliation loop of a cohort's leader: changes the Raft membership to match the atlas,
+//! reports progress to the catalog, and transfers leadership to the preferred leader.
 
 use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;

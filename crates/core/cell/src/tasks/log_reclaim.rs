@@ -1,4 +1,4 @@
-//! Checkpoints quiet groups, so that the log can reuse its segments.
+//! Log compaction: checkpoints idle Raft groups, so that the shared log can reuse its segments.
 //!
 //! The groups of a drive share one log, which reuses its segments from the oldest on. A single old
 //! entry of a quiet group keeps everything after it. A group checkpoints by itself only after many

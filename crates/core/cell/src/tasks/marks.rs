@@ -1,5 +1,5 @@
-//! Adds a mark to this peer's directory at regular intervals, and tells the other peers; see
-//! `peer/marks.rs`.
+//! Adds a mark for rollback detection to this peer's directory at regular intervals, and sends it
+//! to the other peers; see `peer/marks.rs`.
 
 use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;

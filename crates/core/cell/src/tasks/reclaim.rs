@@ -1,5 +1,5 @@
-//! Frees the disk space of deleted and replaced data that retention has passed. Each replica does
-//! so for its own store.
+//! MVCC garbage collection: frees the disk space of deleted and replaced versions that are past
+//! their retention. Each replica does so for its own store.
 //!
 //! A reclaim rewrites a whole keyspace of a store, so it has to be worth the cost. A large amount
 //! of garbage is reclaimed at once. A small amount waits until its space, multiplied by the time,

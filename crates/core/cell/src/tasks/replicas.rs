@@ -1,4 +1,5 @@
-//! Opens, begins and removes this peer's replicas of cohorts.
+//! The reconciliation loop that opens, creates and removes this peer's replicas of cohorts to match
+//! the catalog.
 //!
 //! One task brings the replicas in line with the catalog, after every change of the catalog and at
 //! regular intervals. Only then does this peer publish, in the fact `seen`, that it uses that

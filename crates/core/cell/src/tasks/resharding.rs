@@ -1,4 +1,5 @@
-//! Imports rows into a new cohort during a resharding. This task runs on the new cohort's leader.
+//! Online resharding by bulk copy, change-log catch-up and cutover: imports rows into a new cohort.
+//! This task runs on the new cohort's leader.
 //!
 //! The slices are imported one after the other. For each slice, this leader first copies the stored
 //! rows from the old cohort, and then the writes that were made meanwhile (the change log), in

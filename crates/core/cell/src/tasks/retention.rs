@@ -1,5 +1,5 @@
-//! Raises the oldest readable times (horizons) of the cohorts that this peer leads, according to
-//! the retention of their tables. Purges dropped tables whose time is over.
+//! MVCC retention: advances the oldest readable timestamps (horizons) of the cohorts that this peer
+//! leads, according to the retention of their tables. Purges dropped tables that have expired.
 //!
 //! Each replica then frees the space by itself; see `tasks/reclaim.rs`.
 

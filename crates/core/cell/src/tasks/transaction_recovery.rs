@@ -1,4 +1,5 @@
-//! Ends transactions over several cohorts whose coordinator seems to be gone.
+//! Transaction recovery for two-phase commit: resolves in-doubt transactions whose coordinator
+//! seems to have failed.
 //!
 //! The leader of each cohort checks its pending transactions. If one has been pending for a while,
 //! the leader asks the anchor about it and, if the attempt is staged, all participants.

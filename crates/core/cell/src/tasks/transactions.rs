@@ -1,5 +1,5 @@
-//! Runs transactions over several cohorts: sends the requests of the [`Coordinator`], and passes it
-//! the replies.
+//! Drives two-phase commit with parallel commits for transactions over several cohorts: sends the
+//! requests of the [`Coordinator`], and passes it the responses.
 
 use crate::peer::routing::router::unexpected;
 use crate::peer::routing::routes::{Place, Routes};

@@ -1,4 +1,5 @@
-//! An accepted access list: its rights are bound to table IDs, so a renamed table moves no right.
+//! An accepted access list, with its permissions bound to table IDs, so that renaming a table
+//! transfers no permission.
 
 use super::parse::{CATALOG, parse};
 use super::right::{CellRight, Right, RowRight, RowScope};

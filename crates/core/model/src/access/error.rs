@@ -1,4 +1,4 @@
-//! What can be wrong with the text of an access list.
+//! Syntax and validation errors in the text of an access list.
 
 use crate::language::{LanguageFault, TextError, TextProblem};
 use crate::limits::{ACCESS_BYTES_MAX, ACCESS_NAME_BYTES_MAX, USERS_MAX};

@@ -1,4 +1,5 @@
-//! The parser of access lists. After a fault it continues at the next field or clause.
+//! A recursive-descent parser for access lists, with panic-mode error recovery. After an error it
+//! continues at the next field or clause.
 
 use super::right::unquote;
 use super::{

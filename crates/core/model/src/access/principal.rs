@@ -1,4 +1,4 @@
-//! Who makes a request, and what it may do.
+//! Principals and authorization checks: who makes a request, and what that principal may do.
 
 use super::IssuerRules;
 use super::bound::{BoundUser, Grants, TableRef, UserNumber};

@@ -1,4 +1,4 @@
-//! Why users, tokens and changes of the access list are refused.
+//! The errors with which users, tokens and changes of the access list are rejected.
 
 use super::{AccessError, TokenId};
 use crate::TxClock;

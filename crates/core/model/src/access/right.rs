@@ -1,4 +1,4 @@
-//! Rights as the access list writes them.
+//! Permissions, as they are written in the access list.
 
 use std::fmt::{self, Write};
 

@@ -1,4 +1,4 @@
-//! What the cell stores of users, and how commands change it.
+//! The stored state of users and tokens, and the commands that change it.
 //!
 //! Every command returns a new state, or is refused and changes nothing. The catalog replicates
 //! these states, so the commands take times as arguments and depend on nothing else.

@@ -1,4 +1,4 @@
-//! The tokens with which clients identify themselves.
+//! The bearer tokens with which clients authenticate.
 //!
 //! ```text
 //! skein_ | ID, 8 digits | secret, 32 | CRC-32C of all before it, 7 |

@@ -1,4 +1,4 @@
-//! The rows of events, as far as a cohort has to know them.
+//! The row format of queued events, as far as a cohort needs it.
 
 use super::QueueId;
 use crate::anchor::place;

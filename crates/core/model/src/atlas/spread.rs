@@ -1,5 +1,5 @@
-//! Proposes an atlas: which peers should hold which cohort, given their capacities and failure
-//! domains.
+//! Replica placement by greedy local search: proposes which peers should hold which cohort, given
+//! their capacities and failure domains.
 //!
 //! The goals, in this order: no two replicas of a cohort in one failure domain if that is
 //! avoidable; each peer with its fair share of the bytes, within [`TOLERANCE`]; and few moved rows.

@@ -1,4 +1,5 @@
-//! The tokenizer, which also collects faults and finds the next place to continue after one.
+//! The tokenizer, which also collects errors and skips to the next field or clause after one
+//! (panic-mode error recovery).
 //!
 //! It only moves forward and reads nothing twice, so the time is in proportion to the text.
 

@@ -1,4 +1,4 @@
-//! How faults in a text are shown to its author.
+//! Diagnostics: formats the errors in a configuration text for its author.
 
 use super::LanguageFault;
 use std::fmt;

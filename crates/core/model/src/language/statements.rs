@@ -1,4 +1,5 @@
-//! What a text says, whatever its layout.
+//! Normalises a configuration text to a set of statements, so that texts can be compared regardless
+//! of layout and comments.
 
 use super::{Cursor, LanguageFault, Token};
 use std::collections::BTreeSet;

@@ -1,4 +1,5 @@
-//! Changes of one table in the text of a schema. The rest stays as its authors wrote it.
+//! Format-preserving edits of one table in the text of a schema. The rest stays as its authors
+//! wrote it.
 
 use super::parse::improper;
 use super::{Schema, SchemaError, SchemaFault};

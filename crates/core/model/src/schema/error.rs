@@ -1,4 +1,4 @@
-//! What can be wrong with a schema text.
+//! Syntax and validation errors in a schema text.
 
 use crate::TableId;
 use crate::language::{LanguageFault, TextError, TextProblem};

@@ -1,4 +1,4 @@
-//! The schema parser: one function for each rule of the grammar.
+//! A recursive-descent parser for the schema, with one function for each rule of the grammar.
 //!
 //! After a fault the parser continues at the next field or clause, so one run finds all faults.
 

@@ -1,4 +1,4 @@
-//! Releases arrivals on schedule, with a precision of about 0.1 ms.
+//! The pacer of an open-loop run: releases requests on schedule, with a precision of about 0.1 ms.
 
 use super::{Moments, Queue};
 use crate::error::BenchError;

@@ -1,4 +1,4 @@
-//! A peer of a session, as the simulator runs it.
+//! A simulated peer of an interactive session.
 
 use super::actions::PeerNo;
 use super::ledger::{Arrived, Ledger, LedgerKind, number};

@@ -1,4 +1,4 @@
-//! Phases in which peers die or lose contact.
+//! Fault injection: the phases of a scenario in which peers crash or lose contact.
 
 use super::{LOOK_EVERY, Run};
 use crate::cluster::{Cluster, Dropped};

@@ -1,4 +1,4 @@
-//! The workers of the app, and its handlers. `docs/WORKERS.md` defines what they send.
+//! The simulated workers of the app, and its handlers. `docs/WORKERS.md` defines what they send.
 
 use super::{APP, Json, PAIR, STOCKS, Site, number, parsed, pause, text};
 use crate::plan::Fault;

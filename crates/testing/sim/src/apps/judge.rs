@@ -1,4 +1,5 @@
-//! Compares what the clients of the app were told with the rows that its handlers have left.
+//! The checker of the app simulation: compares the responses that clients received with the rows
+//! that the handlers wrote.
 
 use super::{Asked, Json, Ledger, PAIR, STOCKS, number, parsed, text};
 use crate::tally::Tally;

@@ -1,5 +1,5 @@
-//! The operator uploads the app, adds its triggers under load, and in the end waits for all events
-//! and has the rows judged. If its peer crashes, it goes on where the ledger says.
+//! The simulated operator, who deploys the app, adds its triggers under load, and finally waits for
+//! all events and runs the checker. If its peer crashes, it goes on where the ledger says.
 
 use super::handlers::manifest;
 use super::judge::{Evidence, Version, by_name};

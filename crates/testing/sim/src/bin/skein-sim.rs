@@ -1,5 +1,5 @@
-//! `skein-sim`: runs a cell from seeds, with faults, and checks that clients saw what the cell
-//! guarantees.
+//! `skein-sim`, the command for deterministic simulation testing: runs a cell from seeds, with
+//! fault injection, and checks that clients saw what the cell guarantees.
 //!
 //! ```sh
 //! cargo run -p skein-sim -- --seeds 100

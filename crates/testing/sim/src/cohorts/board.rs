@@ -1,4 +1,4 @@
-//! A perfect catalog: one map that all peers share, outside of all faults.
+//! A fake catalog that never fails: one map that all peers share.
 
 use skein_model::{Atlas, Cohort, HostId, StoreId};
 use skein_raft::ReplicaAddr;

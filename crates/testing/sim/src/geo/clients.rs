@@ -1,4 +1,5 @@
-//! The clients of a cell. Each value is written once, so it names its write.
+//! The simulated clients of one cell in a replication group. Each value is written once, so it
+//! identifies its write.
 
 use super::stage::{CARTS, OFFERS, ORDERS, Stage, TABLES, TICK_MICROS};
 use crate::system::Trouble;

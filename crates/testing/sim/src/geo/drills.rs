@@ -1,5 +1,5 @@
-//! Short stories without clients. Each makes a few writes, and checks one promise with its time
-//! limit.
+//! Drills: short geo-replication scenarios without background clients. Each makes a few writes, and
+//! checks one guarantee with its time limit.
 
 use super::ending::{HeldRows, equal_heads, heads};
 use super::stage::{Act, CARTS, Drill, GROUP, ORDERS, Stage, soon};

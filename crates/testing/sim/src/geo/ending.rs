@@ -1,4 +1,5 @@
-//! The end of a run: without faults and clients, the cells have to become equal and quiet.
+//! The convergence check at the end of a run: without faults and clients, the cells have to become
+//! equal and quiescent.
 
 use super::clients::scan;
 use super::stage::{GROUP, OFFERS, Stage, TABLES, soon};

@@ -1,4 +1,5 @@
-//! Compares what the cells have in the end with what their clients were told.
+//! The checker of the geo-replication simulation: compares the final contents of the cells with the
+//! responses that their clients received.
 
 use super::clients::ClientWrite;
 use super::ending::{Held, HeldRows, Remains};

@@ -1,4 +1,4 @@
-//! The plan of a run, and the state that its story, its peers and its clients share.
+//! The plan of a run, and the state that its scenario (story), its peers and its clients share.
 
 use super::clients::ClientWrite;
 use super::wan::Wan;

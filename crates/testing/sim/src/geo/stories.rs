@@ -1,4 +1,5 @@
-//! What operators and faults do to a group.
+//! The scenarios (stories) of the geo-replication simulation: sequences of operator actions and
+//! injected faults.
 
 use super::stage::{Act, GROUP, Stage, Story, TABLES, soon};
 use super::{ending, judge};

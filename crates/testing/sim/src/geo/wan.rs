@@ -1,4 +1,4 @@
-//! The network between regions: it delays and loses messages, and is cut in single directions.
+//! The simulated WAN between regions, with message delay, message loss and asymmetric partitions.
 
 use crate::rng::Rng;
 use bytes::Bytes;

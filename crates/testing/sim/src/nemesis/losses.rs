@@ -1,4 +1,5 @@
-//! The faults in which a machine loses data that it has acknowledged.
+//! Injection of disk loss and corruption: the faults in which a machine loses data that it has
+//! acknowledged.
 
 use super::{Amnesia, CALM_MILLIS, Cure, KNOWN_MILLIS, Nemesis, OLD_MILLIS};
 use crate::system::System;

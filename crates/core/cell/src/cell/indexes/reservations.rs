@@ -1,4 +1,4 @@
-//! Keeps unique indexes unique.
+//! Enforces unique constraints by reserving each new index key for one transaction at a time.
 //!
 //! A transaction that adds an index key first writes its ID into the index key's row in
 //! [`UNIQUE_RESERVATIONS`], and then searches the index. The reservation passes to another

@@ -1,4 +1,4 @@
-//! Merges the rows of several cohorts into one scan, in the order of keys.
+//! A k-way merge of the rows of several cohorts into one scan, in key order.
 //!
 //! All chunks are read at the same time of the database, so the result is a snapshot, however long
 //! it takes. A chunk is requested by position, so a change of leaders neither repeats nor skips a

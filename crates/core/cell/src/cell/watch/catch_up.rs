@@ -1,5 +1,5 @@
-//! A pass over the stored history for a watch. It returns the versions of each row after some time,
-//! the oldest first, until all rows are complete up to one time.
+//! The catch-up scan of a watch: a pass over the stored history. It returns the versions of each
+//! row after a given timestamp, the oldest first, until all rows are complete up to one timestamp.
 //!
 //! Reading a large table takes long, and the table changes meanwhile. So the pass has steps of
 //! about a second. Each step settles a time and reads the next rows up to it. Then it brings the

@@ -1,4 +1,5 @@
-//! Follows new writes: reads recent changes from each cohort, and merges them by time.
+//! The live phase of a watch: long-polls each cohort for recent changes, and merges them by
+//! timestamp.
 
 use super::HELD_BYTES;
 use super::catch_up::bytes_of;

@@ -1,5 +1,5 @@
-//! Copies of the data directory's small files on each additional drive, from which a new data
-//! directory is made when its disk has died.
+//! Redundant copies of the data directory's metadata files on each additional drive, from which the
+//! data directory is recreated after its disk fails.
 //!
 //! A copy is written before a replica opens, so it names the drive on which each replica has run
 //! last. The rest may be a second old. That is safe for the same reason as any older copy of a

@@ -1,4 +1,4 @@
-//! The hosts that an operator named in `--hail`, which this peer looks for.
+//! The seed hosts that an operator named in `--hail`, and the retries to reach them.
 
 use skein_model::HostId;
 use std::net::SocketAddr;

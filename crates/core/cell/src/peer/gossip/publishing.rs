@@ -1,4 +1,4 @@
-//! What this peer tells the others about itself.
+//! Publishes this peer's node attributes (facts) and its drain state by gossip.
 
 use super::{Gossip, fact};
 use bytes::Bytes;

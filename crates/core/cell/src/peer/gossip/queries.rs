@@ -1,4 +1,4 @@
-//! Queries over the facts of all peers.
+//! Distributed queries over the node attributes (facts) of all peers.
 
 use super::{Driver, Event, Gossip};
 use skein_gossip::Input;

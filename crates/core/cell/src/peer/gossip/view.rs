@@ -1,5 +1,5 @@
-//! What this peer knows about the others from gossip. All of it may be out of date, so nothing that
-//! must not be wrong may depend on it.
+//! This peer's eventually consistent view of the other peers, from gossip. All of it may be out of
+//! date, so nothing that must not be wrong may depend on it.
 
 use crate::rules::facts::{decode_fact, fact};
 use bytes::Bytes;

@@ -1,5 +1,5 @@
-//! Finds the leader of a cohort, and sends it a request until there is an answer or no time is
-//! left.
+//! Leader discovery with retries and exponential backoff: sends a request to the replicas of a
+//! cohort until its leader responds or the deadline passes.
 //!
 //! The last known leader is asked first. A replica that does not lead names the leader that it
 //! knows. That host is asked next, even if the atlas does not name it, because either side's atlas

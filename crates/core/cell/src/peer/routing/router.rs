@@ -1,4 +1,5 @@
-//! Sends each request about rows to the leader of their cohort, which is this peer or another one.
+//! The request router: sends each request for rows to the leader of their cohort, which is this
+//! peer or another one.
 
 use crate::peer::client::PeerClient;
 use crate::peer::phases::RequestPhase;

@@ -1,5 +1,4 @@
-//! The table that requests are routed by: which group answers for which rows, and which hosts may
-//! lead it.
+//! The routing table: which Raft group serves which rows, and which hosts may lead it.
 //!
 //! The rows are divided into numbered *slices*, one for each cohort of the atlas. While a
 //! resharding is under way, there are as many slices as the larger of the two numbers of cohorts. A

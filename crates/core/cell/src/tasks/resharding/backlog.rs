@@ -1,5 +1,5 @@
-//! Controls how fast an import reads a change log, so that writers come first and the import still
-//! catches up.
+//! Throttles how fast an import reads a change log, so that writers have priority and the import
+//! still catches up.
 
 use std::time::Duration;
 use tokio::time::Instant;

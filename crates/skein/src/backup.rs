@@ -1,4 +1,5 @@
-//! `skein backup`: creates, lists, verifies and prunes backups, and steers those of the servers.
+//! `skein backup`: creates, lists, verifies and prunes backups, and controls the servers' scheduled
+//! backups.
 
 use crate::config::CheckedConfig;
 use http::Method;

@@ -1,5 +1,5 @@
-//! The certificates of a running server. They are read at the start, and again when their files
-//! change.
+//! The TLS certificates of a running server, with hot reloading. They are read at the start, and
+//! again when their files change.
 
 use crate::cert::{read_pem, replace_pem};
 use crate::config::{CheckedConfig, HttpsFiles, TlsFiles};

@@ -1,5 +1,5 @@
-//! Completion in shells. The script from `skein completions` calls this binary at each Tab, so it
-//! can offer the host IDs and the tables of the running cell.
+//! Dynamic shell completion. The script from `skein completions` calls this binary at each Tab, so
+//! it can offer the host IDs and the tables of the running cell.
 
 use crate::args::Cli;
 use clap::{Command, CommandFactory as _};

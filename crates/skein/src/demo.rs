@@ -1,4 +1,4 @@
-//! `skein demo`: a cell of real processes with data and load, to be broken at a keystroke.
+//! `skein demo`: a cell of real processes with data and load, and fault injection at a keystroke.
 //!
 //! [`processes`] runs the peers, [`directory`] removes their files, and [`load`] fills and uses the
 //! cell. [`terminal`] and [`site`] take commands from the keyboard and from the web page, and

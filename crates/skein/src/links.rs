@@ -1,4 +1,5 @@
-//! Carries the requests of links to the other cells of a group, over HTTP.
+//! The HTTP transport of replication links to the other cells of a group, with connection pooling
+//! and failover between addresses.
 //!
 //! Each request goes to the address that has answered last, and then to the others. The credentials
 //! for a cell are two files, `CELL.token` and `CELL.pem`, which may change while the server runs.

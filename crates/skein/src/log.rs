@@ -1,4 +1,4 @@
-//! The log of a server.
+//! Sets up the server's logging: the level filter, and output to standard error and `/admin/log`.
 
 use crate::args::LogFormat;
 use crate::config::CheckedConfig;

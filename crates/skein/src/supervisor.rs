@@ -1,4 +1,5 @@
-//! What a server tells the program that started it: a ready file, and notifications for systemd.
+//! Readiness notification for the process supervisor: a ready file, and systemd's `sd_notify`
+//! protocol.
 
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 use skein_cell::{Cell, Readiness};

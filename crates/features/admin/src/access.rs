@@ -1,4 +1,4 @@
-//! `/admin/access`: the access list, and the tokens of its users.
+//! `/admin/access`: the access control list (ACL), and the tokens of its users.
 
 use http::Response;
 use skein_api::access::{NewTokenBody, TokenBody, UserBody};

@@ -1,4 +1,4 @@
-//! `/atlas`, `/peers` and `/hosts`: which peers hold which rows.
+//! `/atlas`, `/peers` and `/hosts`: the atlas (shard map), which assigns rows to peers.
 
 use crate::access::add_first_admin;
 use bytes::BytesMut;

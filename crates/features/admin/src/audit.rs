@@ -1,4 +1,4 @@
-//! `/admin/audit`: the latest changes of the cell by its users.
+//! `/admin/audit`: the audit log of the latest changes that users have made to the cell.
 
 use skein_api::audit::ChangeBody;
 use skein_server::View;

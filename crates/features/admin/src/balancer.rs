@@ -1,4 +1,4 @@
-//! Balances the atlas by the cell's schedule.
+//! Scheduled rebalancing of the atlas (shard map).
 //!
 //! One row holds the schedule and the time of the next run. Every server watches it. A server
 //! claims a run by advancing that time with a conditional write, so only one of them gets it.

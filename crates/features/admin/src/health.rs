@@ -1,4 +1,4 @@
-//! Health and metrics, for load balancers and monitoring.
+//! Liveness and readiness probes and Prometheus metrics, for load balancers and monitoring.
 
 use http::Response;
 use skein_api::status::FactValue;

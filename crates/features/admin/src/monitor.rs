@@ -1,5 +1,5 @@
-//! The routes for the console and for monitoring programs: statistics, series, the log, facts,
-//! queries, and plans for the atlas.
+//! The routes for the console and for monitoring programs: statistics, time series, the log, node
+//! attributes, queries, and rebalancing plans for the atlas.
 
 pub(crate) mod facts;
 mod history;

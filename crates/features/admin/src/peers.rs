@@ -1,4 +1,4 @@
-//! What an administrator does to peers: drain a peer, let it lead again, forget a lost directory,
+//! Administrative operations on peers: drain a peer, let it lead again, forget a lost directory,
 //! and force a recovery.
 
 use crate::relay::{self, PeerRequest};

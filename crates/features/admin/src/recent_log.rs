@@ -1,4 +1,4 @@
-//! The last lines of the log, for `GET /admin/log`.
+//! A bounded in-memory buffer of the latest log lines, for `GET /admin/log`.
 
 use serde::{Deserialize, Serialize};
 use skein_model::locked;

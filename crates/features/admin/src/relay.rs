@@ -1,4 +1,5 @@
-//! `?host=`: requests about one peer, which any peer answers for it.
+//! Request forwarding for `?host=`: any peer accepts a request about one peer, and proxies it to
+//! that peer.
 //!
 //! The peer that a client asks checks the client's rights, and hides what the client may not see.
 //! It then runs the request itself, or passes it on as JSON.

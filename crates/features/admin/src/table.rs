@@ -1,4 +1,4 @@
-//! `/admin/tables/{table}`: creates, changes, empties, drops, restores and purges one table.
+//! `/admin/tables/{table}`: creates, alters, truncates, drops, restores and purges one table.
 
 use crate::schema::changing_schema;
 use crate::{TableError, TablePut, TableSpec, Tables};

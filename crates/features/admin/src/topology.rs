@@ -1,5 +1,5 @@
-//! `GET /flock`: the leaders of the catalog and of all cohorts, for clients that send each request
-//! to the right peer.
+//! Topology discovery (`GET /flock`): the leaders of the catalog and of all cohorts, for clients
+//! that send each request to the right peer.
 
 use http::StatusCode;
 use http::header::{CACHE_CONTROL, ETAG, HeaderValue};

@@ -1,4 +1,4 @@
-//! The page at `/` of the data port: whether the server is well, its tables, and first steps.
+//! The landing page at `/` of the data port: the server's health, its tables, and first steps.
 //! Programs get a 404, as at any unknown path.
 
 use http::Response;

@@ -1,4 +1,4 @@
-//! `/APP@HANDLER`, `/admin/apps` and `/admin/work`.
+//! The HTTP routes of apps: `/APP@HANDLER`, `/admin/apps` and `/admin/work`.
 
 mod admin;
 mod calls;

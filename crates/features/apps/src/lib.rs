@@ -1,4 +1,5 @@
-//! Runs the handlers of apps beside their rows. `docs/internals/apps.md` tells how.
+//! Stored procedures, triggers and durable workflows: runs the handlers of apps beside their rows.
+//! `docs/internals/apps.md` tells how.
 //!
 //! The folders are floors. From the top:
 //!

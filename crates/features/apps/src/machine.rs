@@ -1,4 +1,4 @@
-//! What apps get from this machine: worker processes, and connections to other servers.
+//! The operating-system resources of apps: worker processes, and connections to other servers.
 
 mod fetch;
 

@@ -1,4 +1,5 @@
-//! `/admin/backups`, `/admin/backup-schedule`, and the routes that give a table its old rows.
+//! The HTTP routes of backups: `/admin/backups`, `/admin/backup-schedule`, and the routes that
+//! restore a table's earlier rows.
 
 mod rewind;
 

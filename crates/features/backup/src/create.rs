@@ -1,4 +1,4 @@
-//! Writes backups.
+//! Writes full and incremental backups, each at a consistent cut.
 
 use crate::manifest::Segment;
 use crate::source::{Cut, Page, Request, Response, Source, SourceError};

@@ -1,4 +1,4 @@
-//! The one error of backups.
+//! The error type of backups.
 
 use crate::source::SourceError;
 

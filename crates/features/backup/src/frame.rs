@@ -1,4 +1,5 @@
-//! Frames: pieces of a file that are checked, and decrypted, each by itself.
+//! Checksummed and optionally encrypted frames: pieces of a file that are verified and decrypted
+//! independently.
 //!
 //! ```text
 //! | length u32 le | xxh3-64 of the payload, seeded by the file's name and the offset | payload |

@@ -1,5 +1,6 @@
-//! Backups: their formats, the targets that keep them, and the jobs that write, read, check and
-//! prune them. `docs/internals/backups.md` tells how they work.
+//! Full and incremental backups with point-in-time recovery: their formats, the targets that store
+//! them, and the jobs that write, read, verify and prune them. `docs/internals/backups.md` tells
+//! how they work.
 //!
 //! The pure modules come first: [`block`], `frame`, `manifest`, `timeline`. Then `target` and
 //! [`source`], which are the two ends of a job. Then the jobs: `create`, `snapshot`, `verify`,

@@ -1,5 +1,5 @@
-//! Manifests. A backup exists if and only if its manifest does, and the manifest's name says which
-//! moments it can restore.
+//! Backup manifests. A backup exists if and only if its manifest does, and the manifest's name says
+//! which timestamps it can restore.
 
 use crate::BackupError;
 use crate::block::{Digest, decompress};

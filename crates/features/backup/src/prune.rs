@@ -1,4 +1,5 @@
-//! Deletes backups that are no longer needed, and the remains of jobs that died.
+//! Two-phase garbage collection of backups that are no longer needed, and of the files that failed
+//! jobs left behind.
 //!
 //! A prune only notes what is unneeded. A prune a day later deletes what was noted and is still
 //! unneeded. So it needs no lock against backups, restores or other prunes that run meanwhile.

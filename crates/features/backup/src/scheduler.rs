@@ -1,4 +1,5 @@
-//! Keeps a target up to date: the archive every few seconds, and an increment by the schedule.
+//! Continuous archiving and scheduled backups: writes the archive to a target every few seconds,
+//! and an incremental backup on the schedule.
 //!
 //! Several peers may have the same target. The one that holds its lease works, and another one
 //! takes over when the lease is no longer renewed. If two work at once, both write valid backups.

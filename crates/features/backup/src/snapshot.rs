@@ -1,4 +1,5 @@
-//! Reads the rows of one moment from a chain of backups.
+//! Point-in-time reads from backups: merges a full backup and its chain of increments into the rows
+//! at one timestamp.
 
 use crate::block::{self, Digest};
 use crate::frame::Framing;

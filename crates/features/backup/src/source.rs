@@ -1,5 +1,5 @@
-//! What a job asks of the cell. A server calls its cell directly, and `skein backup` sends the same
-//! requests to the admin port.
+//! The interface through which a backup job reads the cell. A server calls its cell directly, and
+//! `skein backup` sends the same requests to the admin port.
 
 use crate::block::Digest;
 use bytes::Bytes;

@@ -1,4 +1,5 @@
-//! Which backups restore a moment, and which ones are still needed. Pure: it sees only names.
+//! Point-in-time recovery windows and the retention policy: which backups restore a timestamp, and
+//! which are still needed. It does no I/O, and sees only the names of backups.
 
 use crate::BackupError;
 use crate::manifest::{BackupId, Coverage, Kind};

@@ -1,4 +1,4 @@
-//! Checks backups without restoring them.
+//! Verifies the integrity of backups without restoring them.
 
 use crate::block::Digest;
 use crate::snapshot::TableBackupReader;

@@ -1,4 +1,5 @@
-//! `/admin/groups` and `/flock/groups`. `skein group` parses the answers with the same types.
+//! The HTTP routes of replication between cells: `/admin/groups` and `/flock/groups`. `skein group`
+//! parses the responses with the same types.
 
 mod checks;
 mod headers;

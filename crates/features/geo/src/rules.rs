@@ -1,5 +1,6 @@
-//! The rules of groups, which copy tables between cells. The code says `geo`, because a group is a
-//! Raft group everywhere else. `docs/internals/groups.md` tells how they work.
+//! The protocol logic of groups, which replicate tables between cells, without I/O. The code says
+//! `geo`, because a group is a Raft group everywhere else. `docs/internals/groups.md` tells how
+//! they work.
 
 pub(crate) mod compare;
 pub(crate) mod copies;

@@ -1,4 +1,5 @@
-//! The cell as a member of groups. `docs/internals/groups.md` tells how they work.
+//! The runtime of replication between cells, which runs this cell as a member of its groups.
+//! `docs/internals/groups.md` tells how they work.
 
 mod checking;
 mod copies;

@@ -1,4 +1,5 @@
-//! Large values, and chunks of values: streamed PUTs, ranges, appending, and uploads that resume.
+//! The HTTP interface of large values and of parts of values: streamed PUTs, range requests,
+//! appends, and resumable uploads.
 
 mod download;
 mod permissions;

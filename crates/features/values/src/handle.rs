@@ -1,4 +1,4 @@
-//! The handle that has this crate's methods.
+//! `Values`, a handle on a cell with the methods for large values and indexes.
 
 use skein_cell::Cell;
 

@@ -1,4 +1,5 @@
-//! Writes and reads the chunks of large values. See `docs/internals/large-values.md`.
+//! Chunked storage of large values: writes and reads their chunks. See
+//! `docs/internals/large-values.md`.
 //!
 //! A manifest may be written only together with a condition on the version of a row that has the
 //! same chunks, or with the [closing](Upload::closing) of the uploads that have them.

@@ -1,4 +1,5 @@
-//! What the functions that `app!` exports do. Apps do not use this module themselves.
+//! The implementation of the WebAssembly exports that `app!` generates. Apps do not use this module
+//! themselves.
 
 use std::sync::Once;
 

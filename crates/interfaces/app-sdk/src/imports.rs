@@ -1,4 +1,5 @@
-//! The functions of the worker, as `docs/internals/workers.md` describes them.
+//! The host functions that the WebAssembly module imports from the worker, as described in
+//! `docs/internals/workers.md`.
 
 #![allow(unsafe_code, reason = "there is no safe way to call an imported function")]
 

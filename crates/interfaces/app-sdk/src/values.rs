@@ -1,4 +1,4 @@
-//! Values and keys in messages.
+//! The encoding of values and keys in the messages between an app and its worker.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Serialize;

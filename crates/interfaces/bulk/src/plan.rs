@@ -1,4 +1,5 @@
-//! Assigns rows to batches: the same for each run over the same file, and in order for each key.
+//! Hash partitioning of rows into batches, which is deterministic for each file and preserves the
+//! order of each key's rows.
 //!
 //! The hash of a row's key determines its lane, and each lane sends its batches one after the
 //! other. So batches are sent in parallel, but no row overtakes an earlier one with the same key. A

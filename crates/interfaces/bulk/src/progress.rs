@@ -1,5 +1,5 @@
-//! The progress of an import, saved in a small file beside its input, so that an interrupted import
-//! can resume.
+//! Checkpointing of an import: its progress is saved in a small file beside its input, so that an
+//! interrupted import can resume.
 
 use crate::complaints::Complaints;
 use crate::plan::{Deal, RunId};

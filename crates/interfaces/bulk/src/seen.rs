@@ -1,5 +1,5 @@
-//! Remembers the keys of a file in bounded memory. It may report a new key as seen, but never a
-//! seen key as new.
+//! A blocked Bloom filter that remembers the keys of a file in bounded memory. It may report a new
+//! key as seen, but never a seen key as new.
 
 use std::hash::Hasher as _;
 

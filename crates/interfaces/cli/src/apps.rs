@@ -1,4 +1,4 @@
-//! `skein app`: uploads apps, and looks after their versions and events.
+//! `skein app`: deploys apps, and manages their versions and events.
 
 mod follow;
 mod top;

@@ -1,4 +1,4 @@
-//! `skein atlas`: shows which peers hold which rows, and moves rows between them.
+//! `skein atlas`: shows the atlas (shard map), and moves rows between peers.
 
 mod balance;
 

@@ -1,4 +1,4 @@
-//! `skein audit`: shows who has changed the cell.
+//! `skein audit`: shows the audit log of changes to the cell.
 
 use crate::args::AuditArgs;
 use crate::client::Call;

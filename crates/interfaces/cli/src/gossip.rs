@@ -1,4 +1,4 @@
-//! `skein flock query`: asks all peers about their facts.
+//! `skein flock query`: queries the node attributes (facts) of all peers.
 
 use crate::args::AdminArgs;
 use crate::client::Call;

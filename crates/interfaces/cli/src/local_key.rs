@@ -1,7 +1,7 @@
-//! The local key: a token with all rights for clients on the server's machine. Whoever may read the
-//! server's directory can read all rows anyway, so the key gives no new rights. It replaces an
-//! administrator's token that was lost, and makes the first user of a server that nobody may use
-//! yet.
+//! The local key: a token with all permissions for clients on the server's machine. Whoever may
+//! read the server's directory can read all rows anyway, so the key grants no new permissions. It
+//! replaces an administrator's token that was lost, and makes the first user of a server that
+//! nobody may use yet.
 
 use skein_model::access::{AccessToken, SecretHash, TokenId};
 use std::fs;

@@ -1,4 +1,4 @@
-//! What the small web servers of `skein demo` and `skein-tools gossip-lab` share.
+//! HTTP helpers shared by the small web servers of `skein demo` and `skein-tools gossip-lab`.
 
 use bytes::Bytes;
 use http::header::{

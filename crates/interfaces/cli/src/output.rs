@@ -1,5 +1,5 @@
-//! Output for people. Unlike `println!`, these functions ignore write errors: a closed pipe or a
-//! full disk behind a redirection must not stop the command.
+//! Human-readable output of the commands. Unlike `println!`, these functions ignore write
+//! errors: a closed pipe or a full disk behind a redirection must not stop the command.
 
 pub use skein_api::format::count;
 use std::fmt::Display;

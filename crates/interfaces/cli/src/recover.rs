@@ -1,4 +1,5 @@
-//! `skein recover`: shows the plan for a forced recovery, asks, and has the cell carry it out.
+//! `skein recover`: shows the plan for a forced recovery, asks for confirmation, and has the cell
+//! execute the plan.
 
 use crate::args::RecoverArgs;
 use crate::atlas::confirmed;

@@ -1,4 +1,4 @@
-//! SIGINT and SIGTERM.
+//! Signal handling for SIGINT and SIGTERM.
 
 use crate::error::Exit;
 use tokio::signal::unix::{Signal, SignalKind, signal};

@@ -1,4 +1,4 @@
-//! `skein user`: manages users, their rights and their tokens.
+//! `skein user`: manages users, their permissions and their tokens.
 
 use crate::args::{AdminArgs, UserArgs, UserVerb};
 use crate::client::{Answer, Call, Connection, path_segment};

@@ -1,4 +1,4 @@
-//! Answers of peers, and what they mean for the request.
+//! Parses the responses of peers, and classifies them as final or retryable.
 
 use crate::error::Refused;
 use bytes::Bytes;

@@ -1,4 +1,5 @@
-//! A cache of rows, each with the time span over which it is known to be valid.
+//! An LRU cache of rows, each with its validity interval: the time span over which it is known to
+//! be valid.
 //!
 //! An entry means: from its version's time to its read time, the row had this value. The rows of
 //! several entries were valid together exactly if their spans intersect, that is, if the latest

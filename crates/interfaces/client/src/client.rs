@@ -1,4 +1,4 @@
-//! The client, and how it learns the topology of the cell.
+//! The `Client` type, and its discovery of the cell's topology.
 
 use crate::answer::Answer;
 use crate::cache::Cache;

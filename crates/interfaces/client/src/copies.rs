@@ -1,4 +1,4 @@
-//! Writes that wait for other cells of a group.
+//! Write concern: writes that wait for acknowledgements from other cells of a group.
 
 use crate::answer::Answer;
 use crate::error::Error;

@@ -1,5 +1,5 @@
-//! A client of several cells that form a group. It keeps a [`Client`] for each cell, and decides
-//! which of them gets a request.
+//! Client-side failover between the cells of a group. `GroupClient` keeps a [`Client`] for each
+//! cell, and decides which of them gets a request.
 
 pub(crate) mod cell_context;
 mod recent;

@@ -1,4 +1,5 @@
-//! Values of any size, as streams. Both directions go on through another peer if one fails.
+//! Resumable streaming uploads and downloads of values of any size. Both continue through another
+//! peer if one fails.
 
 use crate::answer::Answer;
 use crate::client::{Client, draw_tx_id};

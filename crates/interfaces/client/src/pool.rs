@@ -1,6 +1,6 @@
-//! Connections to peers. Small requests share a few connections ([`crate::shared`]) if the peer
-//! supports that. Scans and all other requests use HTTP/1.1 connections with one request at a time,
-//! which are kept open and reused.
+//! The connection pool for peers. Small requests share a few connections ([`crate::shared`]) if the
+//! peer supports that. Scans and all other requests use HTTP/1.1 connections with one request at a
+//! time, which are kept open and reused.
 //!
 //! Each connection starts with a request for the peer's cell ID. The address may belong to another
 //! cell by now, and a row must not end up in another database.

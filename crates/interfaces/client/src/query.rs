@@ -1,4 +1,4 @@
-//! Queries by index.
+//! Queries by secondary index.
 
 use crate::client::Client;
 use crate::error::Error;

@@ -1,4 +1,4 @@
-//! A connection to a peer that carries many concurrent requests, in frames
+//! Request multiplexing: a connection to a peer that carries many concurrent requests, in frames
 //! ([`skein_model::frames`]).
 //!
 //! Concurrent requests share one write, and so do their answers, which saves both sides most of the

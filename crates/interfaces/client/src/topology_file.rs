@@ -1,5 +1,5 @@
-//! The topology on disk between two runs: a [small file](skein_files) with JSON. If it is invalid,
-//! the client continues without it.
+//! An on-disk cache of the topology between runs: a [small file](skein_files) with JSON. If it is
+//! invalid, the client continues without it.
 
 use crate::topology::Topology;
 use serde::{Deserialize, Serialize};

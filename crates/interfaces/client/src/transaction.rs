@@ -1,5 +1,5 @@
-//! Optimistic transactions: read one snapshot, decide, and write if none of the rows read has
-//! changed; otherwise run again.
+//! Transactions with optimistic concurrency control: read one snapshot, decide, and write if none
+//! of the rows read has changed; otherwise retry.
 //!
 //! All rows that a transaction has read were valid together over a time span: from the latest of
 //! their version times to the earliest of their read times. The first read starts the span. Each

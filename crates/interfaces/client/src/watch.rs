@@ -1,5 +1,5 @@
-//! Watches: the changes of a table, without end. After a broken connection a watch continues where
-//! it was, through any peer.
+//! Watches: a change feed (change data capture) of a table. After a broken connection a watch
+//! continues where it was, through any peer.
 
 use crate::answer::{Answer, Verdict};
 use crate::client::{Client, Inner, jitter};

@@ -1,5 +1,5 @@
-//! Connections: accepting them, their number and time limits, and the two protocols they speak,
-//! HTTP/1.1 and many requests at a time, with or without TLS.
+//! Connection handling: accepting connections, their limits and timeouts, and their two protocols,
+//! HTTP/1.1 and multiplexed frames, with or without TLS.
 //!
 //! Requests go to a [`Handler`], so nothing here knows what the server serves. A connection is
 //! generic over its byte stream.

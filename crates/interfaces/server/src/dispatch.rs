@@ -1,5 +1,5 @@
-//! From a request to its answer: finds the route, checks the method, calls the handler, and adds
-//! the headers that every answer has.
+//! Request dispatch: finds the route, checks the method, calls the handler, and adds the headers
+//! that every response has.
 
 use crate::config::ServerConfig;
 use crate::connection::Handler;

@@ -1,6 +1,6 @@
-//! One module for each family of routes. A handler gets the typed parts of a request and a
-//! [`View`](crate::state::view::View) of the server, asks the cell through it, and gives an answer
-//! or a problem.
+//! The request handlers, with one module for each family of routes. A handler gets the typed parts
+//! of a request and a [`View`](crate::state::view::View) of the server, accesses the cell through
+//! it, and returns a response or a problem.
 
 pub(crate) mod batch;
 pub(crate) mod batch_read;

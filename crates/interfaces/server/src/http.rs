@@ -1,6 +1,6 @@
-//! HTTP as this server speaks it: typed headers, conditions and parameters, bodies, problems, JSON
-//! and the table of routes. Nothing here knows a connection or a cell; only the cell's errors have
-//! their answers here.
+//! The server's HTTP layer: typed headers, conditions and parameters, bodies, problem details, JSON
+//! and the route table. Nothing here depends on a connection or a cell, except that the cell's
+//! errors are mapped to responses here.
 
 pub mod body;
 mod catalog_problems;

@@ -1,4 +1,4 @@
-//! The server as a whole: it binds both ports, and runs until the last answer is sent.
+//! The server's lifecycle: binds both ports, and runs until the last response is sent.
 
 use crate::config::ServerConfig;
 use crate::connection::accept::accept;

@@ -1,4 +1,4 @@
-//! What the keys and the buttons do.
+//! The actions that the demo's keys and buttons trigger.
 
 use super::processes::{DemoPeer, ProcessState, Processes};
 use super::{Demo, patiently, this_binary};

@@ -1,4 +1,5 @@
-//! The demo's data and load: visitors who look airports up, and count their visits.
+//! The demo's data set and load generator: simulated visitors look up airports, and count their
+//! visits.
 
 use super::actions::admin;
 use super::patiently;

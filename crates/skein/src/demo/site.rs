@@ -1,4 +1,4 @@
-//! The demo's port.
+//! The demo's HTTP server: its control API, and a reverse proxy to a running peer.
 //!
 //! | request | response |
 //! | --- | --- |

@@ -1,4 +1,4 @@
-//! Single keys from standard input.
+//! Reads single keystrokes from standard input, without waiting for Enter.
 
 use std::io::{self, IsTerminal as _, Read as _};
 use std::process::{Command, Stdio};

@@ -1,4 +1,4 @@
-//! `skein drive recover`: makes a data directory from the copies on the further drives.
+//! `skein drive recover`: rebuilds a data directory from the copies on the additional drives.
 
 use super::{files, holds_store, is_same, table_in};
 use crate::data_dir::{self, DataDirError, Lock};

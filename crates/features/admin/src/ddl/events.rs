@@ -1,4 +1,4 @@
-//! Empties, drops, restores and purges tables.
+//! Truncates, drops, restores and purges tables.
 //!
 //! The rows and the schema change one after the other. The order is chosen so that a command that
 //! was interrupted can be repeated.

@@ -1,4 +1,4 @@
-//! `/admin/facts/NAME`: facts that other programs publish about this host.
+//! `/admin/facts/NAME`: node attributes (facts) that other programs publish about this host.
 
 use http::StatusCode;
 use skein_api::status::FactValue;

@@ -1,4 +1,5 @@
-//! The main figures of the last hour and the last day, for charts without Prometheus.
+//! In-memory time series of the main metrics over the last hour and the last day, for charts
+//! without Prometheus.
 
 use super::samples::{Sample, Samples, quantile};
 use serde::{Deserialize, Serialize};

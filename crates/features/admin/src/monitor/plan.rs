@@ -1,4 +1,5 @@
-//! `/admin/atlas/plan`, `cancel` and `balance`: what `skein atlas` does, for programs.
+//! `/admin/atlas/plan`, `cancel` and `balance`: the HTTP API for rebalancing, equivalent to
+//! `skein atlas`.
 
 use crate::{atlas, balancer};
 use serde::Deserialize;

@@ -1,4 +1,5 @@
-//! `POST /admin/query`: a question about the facts of all peers. Every answer is a table.
+//! `POST /admin/query`: a distributed aggregation query over the node attributes (facts) of all
+//! peers. Every result is a table.
 
 use serde_json::{Value, json};
 use skein_cell::query::{self, Aggregate, Found, Number, Question};

@@ -1,5 +1,5 @@
-//! The metrics as numbers. They are read back from the text of `/metrics`, because the registry
-//! offers no other way, and so statistics and series cannot disagree with it.
+//! Parses the Prometheus text format of `/metrics` into numeric samples. The registry offers no
+//! other way to read them, and this way statistics and series cannot disagree with `/metrics`.
 
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;

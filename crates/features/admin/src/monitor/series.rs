@@ -1,4 +1,4 @@
-//! `GET /admin/series`: the main figures of the last hour or day.
+//! `GET /admin/series`: time series of the main metrics over the last hour or day.
 
 use super::{SharedHistory, ask_some, chosen, estimate};
 use crate::monitor::history::{self, COHORT, Chart};

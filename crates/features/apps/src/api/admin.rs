@@ -1,4 +1,5 @@
-//! `/admin/apps`. `skein app` parses the answers with the same types.
+//! `/admin/apps`: deploys and administers apps. `skein app` parses the responses with the same
+//! types.
 
 use super::permissions;
 use crate::{AppDocument, Upload, describe};

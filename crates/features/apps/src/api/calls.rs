@@ -1,4 +1,4 @@
-//! Calls of handlers, events that clients send, and the replies of their runs.
+//! The HTTP endpoints for calling handlers, sending events, and fetching the replies of their runs.
 
 use super::permissions;
 use crate::{CallMode, CallRequest, Called, Due, RunId, parse_delay};

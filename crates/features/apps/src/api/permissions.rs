@@ -1,4 +1,4 @@
-//! The runtime as one user may use it. Each function checks the user's present permissions.
+//! Authorization for the app runtime. Each function checks the user's current permissions.
 
 use crate::{AppDocument, Apps, CallMode, CallRequest, Called, RunId, Upload};
 use skein_model::Value;

@@ -1,4 +1,4 @@
-//! The errors of apps as problems.
+//! Maps the errors of apps to RFC 9457 problem details.
 
 use crate::{AdminError, AppError};
 use http::StatusCode;

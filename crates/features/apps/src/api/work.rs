@@ -1,4 +1,5 @@
-//! `/admin/work/APP`: external workers take calls and report on them. See `docs/WORKERS.md`.
+//! `/admin/work/APP`: external workers fetch calls by long polling, and report on them. See
+//! `docs/WORKERS.md`.
 
 use super::permissions;
 use crate::{Call, CallId, REPORT_BYTES_MAX, Reported};

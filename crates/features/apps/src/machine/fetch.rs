@@ -1,4 +1,5 @@
-//! Sends the requests of workflows, to the hosts that their app names.
+//! The outbound HTTP client of workflows, protected against server-side request forgery (SSRF) by
+//! the app's allowlist of hosts.
 //!
 //! The name is looked up once, and the connection goes to an address that was checked. So a name
 //! cannot lead to this machine or its network, unless the app names that very address, too.

@@ -1,4 +1,4 @@
-//! Why a call has no reply.
+//! The error type of calls and other requests to apps.
 
 use serde::{Deserialize, Serialize};
 use skein_cell::RequestError;

@@ -1,4 +1,4 @@
-//! The document in which an app describes itself, and which handlers hear an event.
+//! The app manifest, in which an app describes itself, and the routing of events to handlers.
 
 use super::error::AppError;
 use super::schedule::Schedule;

@@ -1,4 +1,5 @@
-//! Decides which events of one handler run next, in one slice.
+//! An event queue with per-key FIFO ordering, which decides which events of one handler run next in
+//! one slice.
 //!
 //! The events with one hash form a *lane*, and run one after the other. Lanes run in parallel. Only
 //! the keys of due events are kept here. Every event before `unread` is among them, so the table is

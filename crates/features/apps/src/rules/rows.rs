@@ -1,4 +1,4 @@
-//! The rows of events and runs. `docs/FORMAT.md` draws them.
+//! The storage format of events and runs. `docs/FORMAT.md` shows the layout of their rows.
 
 use super::error::AppError;
 use super::protocol::json;

@@ -1,4 +1,5 @@
-//! When the ticks of a schedule come. All times are in UTC.
+//! Cron expressions and fixed intervals: parses a schedule and computes its next tick. All times
+//! are in UTC.
 
 use skein_model::TxClock;
 use std::ops::RangeInclusive;

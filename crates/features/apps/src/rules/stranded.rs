@@ -1,4 +1,4 @@
-//! Events that were written before the wall clock was set back.
+//! Recovery of delayed events that were written before the wall clock was set back.
 //!
 //! A delay that begins while the clock is five days ahead ends five days late. The key of such a
 //! *stranded* event shows that its delay began in the future. From the moment at which the event is

@@ -1,4 +1,4 @@
-//! Uploads, rollbacks and removals.
+//! Deployment, rollback and removal of apps.
 //!
 //! The catalog decides which version is in force. Then one transaction *settles* the change: it
 //! tells all cohorts of the triggers, and creates the first ticks of new schedules.

@@ -1,4 +1,4 @@
-//! One attempt of a handler: the conversation with its worker.
+//! One attempt to run a handler: the exchange of messages with its worker.
 
 use super::draft::{Draft, Emitted, Row, Seen};
 use super::stats::Running;

@@ -1,4 +1,5 @@
-//! Calls, and the events that clients send.
+//! Executes calls, with per-key serialization and group commit, and accepts the events that clients
+//! send.
 //!
 //! Calls with the same key take turns at the leader of its row. Those that wait together run one
 //! after the other, each on the writes of those before it, and share one commit.

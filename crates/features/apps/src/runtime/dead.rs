@@ -1,4 +1,5 @@
-//! Lists, retries and drops dead events, and sends old rows to a trigger.
+//! The dead-letter queue: lists, retries and drops dead letters. Also replays existing rows to a
+//! trigger.
 
 use super::{Apps, step_deadline, with_prefix};
 use crate::rules::error::AppError;

@@ -1,4 +1,4 @@
-//! Hands out the events of the slices that this peer leads.
+//! The event dispatcher, which schedules the queued events of the slices that this peer leads.
 //!
 //! A dispatcher reads the first event of each queue when it begins, and then hears of new events
 //! from its replica. It keeps nothing durable. Two dispatchers of one slice do no harm.

@@ -1,4 +1,5 @@
-//! A transaction that a handler is putting together.
+//! Optimistic concurrency control for handlers: the read set and the buffered writes of an
+//! uncommitted transaction.
 //!
 //! Reads see the present and take no locks. The commit requires that each row is still as it was
 //! read, so the transaction is strictly serializable at the time of its commit.

@@ -1,5 +1,7 @@
-//! Runs events. The transaction with a handler's effects also deletes its event, and requires that
-//! the event is as it was read. So the effects happen once, however often the handler runs.
+//! Event processing with at-least-once execution, exactly-once effects, and retries with
+//! exponential backoff. The transaction with a handler's effects also deletes its event, and
+//! requires that the event is as it was read. So the effects happen once, however often the handler
+//! runs.
 
 use super::attempt::{Attempt, Scope, Stop};
 use super::draft::{Draft, Emitted};

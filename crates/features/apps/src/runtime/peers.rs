@@ -1,4 +1,4 @@
-//! Requests between the runtimes of peers: forwarded calls, borrowed workers, and figures.
+//! RPCs between the runtimes of peers: forwarded calls, borrowed workers, and statistics.
 
 use super::calls::{Called, RoutedCall};
 use super::stats::PeerFigures;

@@ -1,4 +1,5 @@
-//! Keeps each pool supplied: starts built-in workers, borrows external ones, and ends idle ones.
+//! Autoscaling of worker pools: starts built-in workers, borrows external workers, and stops idle
+//! workers.
 
 use super::{Apps, step_deadline};
 use crate::workers::{Pool, WorkerKind};

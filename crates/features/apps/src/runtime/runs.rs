@@ -1,4 +1,4 @@
-//! Finds out whether a run is over, and gathers its replies.
+//! Detects the completion of a run, and collects its replies.
 
 use super::{Apps, value_bytes, with_prefix};
 use crate::rules::error::AppError;

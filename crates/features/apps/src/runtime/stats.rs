@@ -1,4 +1,4 @@
-//! The figures, logs and alerts of apps.
+//! The metrics, logs and alerts of apps.
 
 use super::attempt::Stop;
 use super::draft::Emitted;

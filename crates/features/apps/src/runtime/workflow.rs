@@ -1,5 +1,6 @@
-//! Runs workflows. Each finished step is committed into the row of the event. A workflow that has
-//! to wait gives up its worker, and later runs again from its beginning, past the finished steps.
+//! Durable execution of workflows, by checkpointing and replay. Each finished step is committed
+//! into the row of the event. A workflow that has to wait gives up its worker, and later runs again
+//! from its beginning, past the finished steps.
 
 use super::Apps;
 use super::attempt::{Attempt, Stop, failed};

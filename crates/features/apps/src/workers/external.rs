@@ -1,4 +1,5 @@
-//! Workers that ask for work over HTTP. Each open request is one worker for one call.
+//! External workers, which fetch calls by HTTP long polling. Each open request is one worker for
+//! one call.
 
 use super::{Pool, Worker, WorkerError, WorkerKind};
 use crate::rules::protocol::{Call, Report, STOP, ToWorker};

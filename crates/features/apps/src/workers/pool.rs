@@ -1,4 +1,4 @@
-//! The free workers of one app, and the calls and events that wait for them.
+//! A worker pool: the idle workers of one app, and the calls and events that wait for them.
 
 use super::{Worker, WorkerError};
 use crate::rules::protocol::{STOP, ToWorker};

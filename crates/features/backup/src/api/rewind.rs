@@ -1,5 +1,6 @@
-//! Returns rows to an earlier state by ordinary writes: from the table's own history, or from a
-//! backup. Only differences are written, so a request can be repeated, and can itself be rewound.
+//! In-place point-in-time recovery: returns rows to an earlier state by ordinary writes, from the
+//! table's own history or from a backup. Only differences are written, so a request can be
+//! repeated, and can itself be rewound.
 
 use crate::api::{message, not_from_skein};
 use crate::block;

@@ -1,4 +1,5 @@
-//! Checks and repairs of a group, and its lists of conflicts and divergent writes.
+//! The HTTP handlers for anti-entropy checks and repairs of a group, and for its lists of conflicts
+//! and divergent writes.
 
 use super::geo;
 use serde::de::DeserializeOwned;

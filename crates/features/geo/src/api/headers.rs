@@ -1,4 +1,5 @@
-//! The headers about other cells of a group: `Copies` and `After`.
+//! The HTTP headers for consistency across the cells of a group: `Copies` (write concern) and
+//! `After` (read-your-writes).
 
 use crate::{CopiesReport, CopiesWanted, CopyState};
 use http::header::{HeaderName, HeaderValue};

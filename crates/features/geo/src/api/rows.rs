@@ -1,4 +1,5 @@
-//! What requests for replicated rows wait for: the first copy, `After` and `Copies`.
+//! Consistency guarantees for requests on replicated rows: waits for the initial sync, for `After`
+//! (read-your-writes) and for `Copies` (write concern).
 
 use super::headers::{CELL_LAG, COPIES, copies_text, parse_after, parse_copies};
 use crate::rules::copies::Arrival;

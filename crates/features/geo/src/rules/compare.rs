@@ -1,5 +1,5 @@
-//! Finds the rows in which two cells differ, with little traffic. `docs/internals/repair.md` tells
-//! how.
+//! Anti-entropy between two cells: finds the rows that differ with little traffic, by comparing
+//! hashes of key ranges and then of buckets. `docs/internals/repair.md` describes the protocol.
 
 use super::listings::{DivergentWriteEntry, ListPage};
 use super::messages::at_most;

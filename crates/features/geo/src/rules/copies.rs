@@ -1,4 +1,5 @@
-//! Which cells have a write, and whether they are enough.
+//! Write concern across cells: which cells have acknowledged a write, and whether they satisfy the
+//! requested quorum.
 
 use serde::{Deserialize, Serialize};
 use skein_catalog::geo::group::{GeoGroup, GeoRange, WriterChange};

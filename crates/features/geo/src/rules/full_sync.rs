@@ -1,4 +1,5 @@
-//! Merges the rows of another cell into this one, without the history of either.
+//! Full sync by state-based merge: merges the rows of another cell into this one, without the
+//! history of either.
 //!
 //! A full sync makes the first copy, brings back a cell that was restored or is beyond retention,
 //! and replaces divergent writes. Watermarks tell a row that has not arrived from one that was

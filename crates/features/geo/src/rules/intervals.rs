@@ -1,4 +1,5 @@
-//! Cuts the writes of a site into intervals, each of which the target applies as one transaction.
+//! Batches the replicated writes of a site into intervals, each of which the target applies as one
+//! transaction.
 
 use super::messages::{Copied, Interval, PAGE_BYTES};
 use bytes::Bytes;

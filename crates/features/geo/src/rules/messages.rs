@@ -1,5 +1,5 @@
-//! What the cells of a group send each other. The target of a link asks, and the source answers.
-//! No request changes the source, and each can be repeated.
+//! The wire protocol of pull-based replication between the cells of a group. The target of a link
+//! sends requests, and the source responds. No request changes the source, and each can be retried.
 //!
 //! ```text
 //! | version u8 = 1 | 0: plain, 1: zstd | message, in postcard's encoding |

@@ -1,4 +1,5 @@
-//! Compares this cell with another one, and repairs it. `docs/internals/repair.md` tells how.
+//! Runs anti-entropy: compares this cell with another cell, and repairs this one.
+//! `docs/internals/repair.md` describes the protocol.
 
 use super::link::AHEAD_MAX;
 use super::progress::ProgressKey;

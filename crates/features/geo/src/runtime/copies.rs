@@ -1,4 +1,5 @@
-//! Waits until other cells have a write of this one, or until this cell has a write of another.
+//! Write concern and read-your-writes across cells: waits until other cells have a write of this
+//! cell, or until this cell has a write of another.
 
 use super::progress::{ProgressKey, ProgressRow, SiteProgress};
 use super::source::GeoCut;

@@ -1,5 +1,6 @@
-//! Sums up the rows of a group in this peer's own replicas, so that an operator can compare the
-//! replicas of one cell. They have the same rows at a time that is closed in all of them.
+//! Replica consistency check: computes checksums of a group's rows in this peer's own replicas, so
+//! that an operator can compare the replicas of one cell. They have the same rows at a timestamp
+//! that is closed in all of them.
 
 use super::source::CHUNK_BYTES;
 use super::{Geo, GeoError};

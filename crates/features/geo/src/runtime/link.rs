@@ -1,4 +1,4 @@
-//! Pulls the changes of one other cell, and applies them.
+//! Pull-based asynchronous replication: fetches the changes of one other cell, and applies them.
 
 use super::progress::{Arrived, ProgressKey, SiteProgress};
 use super::runner::GeoRun;

@@ -1,4 +1,5 @@
-//! The rows in which a cell keeps the progress of its links.
+//! Replication checkpoints: the rows in which a cell stores the watermarks and other progress of
+//! its links.
 //!
 //! A link changes its row in the same transaction as the copies, and only if the row is as it was
 //! read. So watermarks and rows always agree, and two peers that run the same link do no harm.

@@ -1,5 +1,5 @@
-//! What other cells have confirmed of this cell's writes. All writes that wait on this peer share
-//! the requests to one cell, and their answers.
+//! Tracks other cells' acknowledgements of this cell's writes, with request coalescing. All writes
+//! that wait on this peer share the requests to one cell, and their responses.
 
 use crate::rules::copies::{Arrival, CopyState, Receipt};
 use skein_model::{SiteId, TxClock, locked};

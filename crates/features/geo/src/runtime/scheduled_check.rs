@@ -1,5 +1,5 @@
-//! What the peer that runs a group does besides the links: it checks the other cells on the
-//! document's schedule, reports differences, and counts conflicts and divergent writes.
+//! Scheduled anti-entropy checks: the peer that runs a group compares this cell with the others on
+//! the document's schedule, reports differences, and counts conflicts and divergent writes.
 
 use super::progress::ProgressKey;
 use super::{Geo, GeoError};

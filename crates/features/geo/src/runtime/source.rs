@@ -1,4 +1,5 @@
-//! Answers the other cells of a group. Any peer can, and none keeps anything between requests.
+//! The source side of replication: serves the requests of the other cells of a group, with long
+//! polling for changes. Any peer can serve them, and none keeps state between requests.
 
 use super::progress::GeoProgress;
 use super::{Geo, GeoError, copied_scan};

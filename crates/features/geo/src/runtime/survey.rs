@@ -1,4 +1,5 @@
-//! Looks at all cells of a group for an operator. Changes nothing.
+//! Read-only inspection of all cells of a group for an operator: the dry run of a change, and the
+//! routes of each cell.
 
 use super::source::{CHUNK_BYTES, LEADS_ELSEWHERE};
 use super::{Geo, GeoError};

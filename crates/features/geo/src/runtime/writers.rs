@@ -1,4 +1,4 @@
-//! What operators do with a group: they change its writers, and allow large deletions.
+//! Switchover and failover of a group's writers, and the operator's approval of large deletions.
 
 use super::progress::{ProgressKey, ProgressRow};
 use super::{Geo, GeoError, copied_scan};

@@ -1,4 +1,4 @@
-//! Sends a large value, or a range of any value.
+//! Streaming downloads of large values, and HTTP range requests for any value.
 
 use super::{TRANSFER_BYTES, permissions};
 use crate::Download;

@@ -1,4 +1,4 @@
-//! Large values and indexes as one user may use them. Each function checks the user's permissions.
+//! Authorization for large values and indexes. Each function checks the user's permissions.
 
 use crate::{Download, Upload, UploadError, Values};
 use bytes::Bytes;

@@ -1,4 +1,5 @@
-//! Queries by index: `GET /T?by=NAME`. They answer as scans do.
+//! Secondary index queries: `GET /T?by=NAME`. Their responses have the same format as those of
+//! scans.
 
 use super::permissions;
 use bytes::Bytes;

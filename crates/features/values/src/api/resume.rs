@@ -1,4 +1,4 @@
-//! Uploads that can be resumed, after the IETF's draft "Resumable Uploads for HTTP".
+//! Resumable uploads, modelled on the IETF draft "Resumable Uploads for HTTP".
 //!
 //! A *session* is a hidden row with the options of the first request and the size so far. It
 //! changes in one transaction with each chunk, and with the row in the end.

@@ -1,4 +1,4 @@
-//! Appends to a value, or overwrites a range of it.
+//! Copy-on-write updates of a value: appends to it, or overwrites a range of it.
 //!
 //! Only the new bytes are stored as chunks, together with small neighbours. The new manifest also
 //! refers to the old chunks, so the write requires that the row is still as it was read.

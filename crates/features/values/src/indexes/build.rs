@@ -1,4 +1,5 @@
-//! Makes the cohorts follow the indexes and the compression in the schema, and builds new indexes.
+//! Online index backfill: applies the schema's indexes and compression settings to the cohorts, and
+//! builds new indexes while writes continue.
 //!
 //! The leader of the first slice does this. Each step requires that the table's state is as it was
 //! read, so any other peer may take steps, too.

@@ -1,4 +1,5 @@
-//! The state of a table's indexes, and the steps by which it follows the schema.
+//! The state machine of online index builds: the state of a table's indexes, and the transitions by
+//! which it follows the schema.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

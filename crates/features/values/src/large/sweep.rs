@@ -1,4 +1,5 @@
-//! Deletes the chunks that their row no longer refers to, in the slices that this peer leads.
+//! Garbage collection of the chunks that their row no longer refers to, in the slices that this
+//! peer leads.
 //!
 //! The deletion is an ordinary write after the row's change. So a read of an older version finds
 //! its chunks in the history, and retention frees both at about the same time.

@@ -1,4 +1,5 @@
-//! The life of a worker: sandbox, settings, code, calls.
+//! The lifecycle of a worker process: enters the sandbox, receives its settings and code, and
+//! serves calls.
 
 mod host;
 mod sandbox;

@@ -1,4 +1,5 @@
-//! The sandbox: what is left to code that breaks out of an engine.
+//! A seccomp-BPF sandbox: an allowlist of system calls that confines code which escapes from an
+//! engine.
 
 use std::collections::BTreeMap;
 use std::error::Error;

@@ -1,4 +1,4 @@
-//! A thread that ends the process when the app takes too much processor time or memory.
+//! A watchdog thread that terminates the process when the app uses too much CPU time or memory.
 //!
 //! An engine cannot check its limits everywhere: not while it compiles, and not within a long
 //! built-in function. The watchdog also saves WebAssembly the cost of counting fuel.

@@ -1,4 +1,5 @@
-//! `skein app log` and `skein app dev`.
+//! `skein app log` and `skein app dev`: tails an app's log, and redeploys the app when its file
+//! changes.
 
 use super::{AppAdmin, app_name, call, complain, harmless, read, upload};
 use crate::args::AppFileArgs;

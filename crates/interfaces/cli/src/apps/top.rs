@@ -1,4 +1,4 @@
-//! `skein app top`.
+//! `skein app top`: a live view of the metrics of apps and their handlers.
 
 use super::{AppAdmin, NO_APPS, call, harmless};
 use crate::error::{CliError, Exit};

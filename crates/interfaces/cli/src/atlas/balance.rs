@@ -1,4 +1,4 @@
-//! `skein atlas balance`: evens out the peers now, or manages the schedule by which the cell does.
+//! `skein atlas balance`: rebalances the peers now, or manages the cell's rebalancing schedule.
 
 use super::{apply, trouble};
 use crate::args::{AdminArgs, BalanceArgs};

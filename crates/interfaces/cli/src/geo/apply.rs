@@ -1,4 +1,5 @@
-//! `skein group plan` and `skein group apply`.
+//! `skein group plan` and `skein group apply`: validates a group's document in a dry run, and
+//! applies it to the cells.
 
 use super::{CellAdmin, call, go_on, thousands};
 use crate::args::GeoFileArgs;

@@ -1,4 +1,5 @@
-//! `skein group check` and `skein group repair`. They drive the short steps of the server.
+//! `skein group check` and `skein group repair`: anti-entropy between cells, on demand. They drive
+//! the short steps of the server.
 
 use super::{CellAdmin, call, go_on, thousands};
 use crate::args::CompareArgs;

@@ -1,4 +1,5 @@
-//! `skein group conflicts` and `skein group strays`.
+//! `skein group conflicts` and `skein group strays`: the lists of write conflicts and of divergent
+//! writes.
 
 use super::{CellAdmin, call, moment, thousands};
 use crate::args::DivergentWritesArgs;

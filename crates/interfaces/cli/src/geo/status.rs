@@ -1,4 +1,5 @@
-//! `skein group status` and `skein group routes`.
+//! `skein group status` and `skein group routes`: shows a group's writers and replication lag, and
+//! the topology of its cells.
 
 use super::{CellAdmin, call, go_on, thousands};
 use crate::client::{Call, Connection};

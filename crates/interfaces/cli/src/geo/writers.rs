@@ -1,4 +1,5 @@
-//! `skein group hand-over` and `skein group take-over`.
+//! `skein group hand-over` and `skein group take-over`: switchover and failover of a group's
+//! writer.
 
 use super::status::range_name;
 use super::{CellAdmin, call, moment};

@@ -1,5 +1,5 @@
-//! `skein serve --import`: loads a file once for the whole cell, even if several peers are started
-//! with that flag.
+//! `skein serve --import`: uses a lease to load a file once for the whole cell, even if several
+//! peers are started with that flag.
 //!
 //! A key in the catalog names the peer that loads the file and its progress. The peer that creates
 //! the key loads the file and updates the key regularly. If the key is not updated for a while,

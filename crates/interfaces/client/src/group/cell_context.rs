@@ -1,4 +1,5 @@
-//! What a [`Client`] adds to its requests while it works for a [`GroupClient`](super::GroupClient).
+//! The per-cell request context that a [`Client`] uses while it works for a
+//! [`GroupClient`](super::GroupClient).
 
 use super::Cells;
 use super::recent::PastWrite;

@@ -1,4 +1,5 @@
-//! The last writes of a client, which its reads in other cells wait for.
+//! Read-your-writes consistency across cells: tracks a client's latest writes, which its reads in
+//! other cells wait for.
 //!
 //! They are kept by row. A write that a lost cell has not passed on then holds up the reads of its
 //! own row only.

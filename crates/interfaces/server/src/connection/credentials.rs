@@ -1,4 +1,4 @@
-//! What a connection contributes to the authentication of its requests.
+//! Per-connection authentication state.
 //!
 //! A proxy sends the requests of many clients over one connection, so an earlier request says
 //! nothing about the next. A user can therefore be obtained from this module only by presenting its

@@ -1,4 +1,5 @@
-//! The limits of connections: how many there may be, and how long each may keep the server waiting.
+//! Connection limits and timeouts: how many connections there may be, and how long each may keep
+//! the server waiting (the defence against Slowloris and slow-read attacks).
 //!
 //! Requests set no timers. Each connection notes what it waits for and since when, in ticks of
 //! [`TICK`]. One sweeper for the whole server cuts the connections that take too long.

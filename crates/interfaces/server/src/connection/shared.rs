@@ -1,4 +1,4 @@
-//! A connection that many requests share.
+//! Request multiplexing: a connection that many concurrent requests share.
 //!
 //! A client that names [`PROTOCOL`] in the header `Upgrade` of a request continues in frames
 //! ([`skein_model::frames`]), provided that the request succeeds and its answer is whole. The first

@@ -1,4 +1,5 @@
-//! TLS on the same port as plain HTTP. The first byte of a connection tells which one it is.
+//! Protocol detection, which serves TLS on the same port as plain HTTP. The first byte of a
+//! connection tells which one it is.
 
 use crate::connection::ByteStream;
 use crate::connection::limits::{Connection, Order};

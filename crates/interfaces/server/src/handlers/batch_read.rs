@@ -1,4 +1,4 @@
-//! `/batch-read`: several rows as they are at one time.
+//! `/batch-read`: a snapshot read of several rows at one timestamp.
 
 use crate::handlers::table_names;
 use crate::http::headers::{READ_TX_CLOCK, RequestHeaders, clip};

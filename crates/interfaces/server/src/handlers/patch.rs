@@ -1,4 +1,5 @@
-//! PATCH of a row: the change that a request asks for.
+//! Parses the PATCH of a row: JSON Merge Patch (RFC 7396), JSON Patch (RFC 6902), an atomic
+//! increment, or an append.
 
 use crate::http::headers::{RequestHeaders, clip};
 use crate::http::json::check_json;

@@ -1,4 +1,5 @@
-//! Scans: the versions of a table in key order, as a stream or in pages that link to the next.
+//! Range scans: the versions of a table in key order, as a stream or with keyset pagination, where
+//! each page links to the next.
 
 use crate::http::body::{Body, BrokenOff};
 use crate::http::headers::{READ_TX_CLOCK, RequestHeaders};

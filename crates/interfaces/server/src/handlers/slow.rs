@@ -1,4 +1,4 @@
-//! Notes a slow request: in the log, and for `/admin/stats?of=slow`.
+//! The slow request log: records a slow request in the log, and for `/admin/stats?of=slow`.
 
 use crate::handlers::table_names;
 use crate::http::params::{Place, RawParams, decoded, key_bytes};

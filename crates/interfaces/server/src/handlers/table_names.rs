@@ -1,4 +1,4 @@
-//! Tables as requests name them: by a name of the schema, or by an ID.
+//! Name resolution for tables, which a request identifies by a name in the schema or by an ID.
 
 use crate::http::headers::clip;
 use crate::http::params::{Place, decoded};

@@ -1,4 +1,5 @@
-//! Watches: the versions of a table as they are written, as NDJSON or as events for browsers.
+//! Watches: a change feed of a table's versions as they are written, as NDJSON or as server-sent
+//! events.
 
 use crate::handlers::scan::counted_text;
 use crate::http::body::{Body, BrokenOff};

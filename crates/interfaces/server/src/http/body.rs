@@ -1,4 +1,4 @@
-//! The body of an answer: bytes that are all there, or a stream.
+//! The response body: either buffered bytes or a stream.
 
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};

@@ -1,4 +1,4 @@
-//! The catalog's errors as problem documents.
+//! Maps the catalog's errors to RFC 9457 problem details.
 
 use crate::http::problem::{Kind, Problem};
 use crate::http::reply::version_tag;

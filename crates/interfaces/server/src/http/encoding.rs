@@ -1,4 +1,5 @@
-//! zstd and gzip on the wire: for the answers to clients that ask, and for bodies that say so.
+//! HTTP content coding with zstd and gzip: compresses responses according to `Accept-Encoding`, and
+//! decompresses request bodies according to `Content-Encoding`.
 
 use crate::http::body::{Body, BrokenOff};
 use crate::http::headers::clip;

@@ -1,4 +1,4 @@
-//! Protection against requests from places that the administrator does not expect.
+//! Protection against cross-site request forgery (CSRF) and DNS rebinding.
 //!
 //! A page of any site can make its visitor's browser send a request to `localhost` or into a
 //! private network. For forms, pictures and plain text the browser needs no permission. Browsers

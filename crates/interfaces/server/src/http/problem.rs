@@ -1,4 +1,4 @@
-//! Errors as clients see them: RFC 9457 problem documents with stable types.
+//! Errors as clients see them: RFC 9457 problem details with stable types.
 
 use crate::http::body::Body;
 use crate::http::headers::{RETRY_AFTER, TRANSACTION_ID};

@@ -1,4 +1,4 @@
-//! The headers `Range`, `If-Range` and `Content-Range` (RFC 9110 §14).
+//! HTTP range requests: the headers `Range`, `If-Range` and `Content-Range` (RFC 9110 §14).
 
 use crate::http::headers::{RequestHeaders, clip};
 use crate::http::problem::{Answer, Kind, Problem};

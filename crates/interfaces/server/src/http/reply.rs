@@ -1,4 +1,4 @@
-//! Parts of answers: header values, dates, and answers without a stream.
+//! Helpers for building responses: header values, dates, and responses without a stream.
 
 use crate::http::body::Body;
 use crate::http::conditions::{ETAG_BYTES_MAX, write_etag};

@@ -1,4 +1,4 @@
-//! What a request says about one row, and the headers about other cells that its response gets.
+//! The row name and write options of a request, and the replication headers of its response.
 
 use crate::http::body::Body;
 use bytes::Bytes;

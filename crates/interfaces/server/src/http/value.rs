@@ -1,4 +1,5 @@
-//! Values of rows and of the catalog's keys: their types, and how they are sent.
+//! Media types of the values of rows and catalog keys: validates values, and sends them in
+//! responses.
 
 use crate::http::body::Body;
 use crate::http::headers::clip;

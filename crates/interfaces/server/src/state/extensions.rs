@@ -1,4 +1,5 @@
-//! The seams through which features add to the server. The server imports none of them.
+//! The extension points through which features add routes and hooks to the server. The server
+//! imports none of them.
 
 use super::State;
 use super::routes::Route;

@@ -1,6 +1,6 @@
-//! Limits on how often the log repeats itself. Under overload thousands of requests fail in the
-//! same way each second. A flood of equal lines would hide the first one, and cost CPU time that is
-//! short already.
+//! Rate limiting of repeated log lines. Under overload thousands of requests fail in the same way
+//! each second. A flood of equal lines would hide the first one, and cost CPU time that is short
+//! already.
 
 use crate::http::problem::Kind;
 use skein_model::locked;

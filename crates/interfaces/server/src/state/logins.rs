@@ -1,5 +1,5 @@
-//! Users whom another service has identified: tokens that it signed (JWT, RFC 7519). The access
-//! list names these issuers and the files with their public keys.
+//! Federated authentication with JSON Web Tokens (JWT, RFC 7519) that another service has signed.
+//! The access list names these issuers and the files with their public keys.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
 use jsonwebtoken::dangerous::insecure_decode_claims;

@@ -1,5 +1,5 @@
-//! What a server remembers about its recent past: hot rows and slow requests.
-//! All of it is bounded, and in memory only.
+//! The server's recent monitoring data: hot rows and slow requests. All of it is bounded, and in
+//! memory only.
 
 pub mod hot;
 pub mod slow;

@@ -1,4 +1,5 @@
-//! Limits how many requests a user makes in a second.
+//! Per-user rate limiting with the generic cell rate algorithm (GCRA), which is equivalent to a
+//! token bucket.
 
 use skein_model::access::{Principal, UserNumber};
 use skein_model::locked;

@@ -1,4 +1,4 @@
-//! Names for requests that arrive without an `X-Request-Id`.
+//! Generates request IDs for requests that arrive without an `X-Request-Id`.
 
 use http::header::HeaderValue;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! Finds the user of a request.
+//! Authentication: identifies the user of a request.
 
 use crate::config::Access;
 use crate::connection::limits::Connection;

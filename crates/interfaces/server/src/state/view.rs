@@ -1,4 +1,4 @@
-//! The server as one request may use it.
+//! Authorization: a permission-checked facade through which one request uses the server.
 //!
 //! Handlers get a [`View`] and nothing else, so each access to the cell passes a permission check.
 //! The methods for rows check each row. All other work goes through [`View::cell`], which checks

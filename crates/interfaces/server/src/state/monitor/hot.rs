@@ -1,5 +1,5 @@
-//! The hottest rows and the load of each cohort, from a sample of the rows that this server's
-//! clients read and write.
+//! Hot-key detection by adaptive sampling: estimates the hottest rows and the load of each cohort
+//! from the rows that this server's clients read and write.
 //!
 //! One access in `n` is sampled and counts `n` times. `n` follows the load, so that a window has a
 //! few thousand samples. Any other access costs one atomic load and one step of a random generator.

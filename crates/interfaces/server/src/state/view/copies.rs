@@ -1,4 +1,4 @@
-//! Rows that a group copies between cells, as one request may read and write them.
+//! A request's reads and writes of rows that a group replicates between cells.
 
 use super::View;
 use crate::http::body::Body;

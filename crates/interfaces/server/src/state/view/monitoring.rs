@@ -1,4 +1,4 @@
-//! The server's metrics and its recent past.
+//! A request's access to the server's metrics and recent monitoring data.
 
 use super::View;
 use crate::state::metrics::resident_bytes;

@@ -1,4 +1,4 @@
-//! The timestamps that a restore has undone.
+//! Rejects reads and fails conditions at timestamps that a restore has undone.
 
 use super::View;
 use crate::http::problem::{Answer, Kind, Problem};

@@ -1,10 +1,8 @@
 //! The command line. Every setting is an `Option`, so that [`crate::config`] can tell a flag that
 //! was not given from a default.
 
-mod serve;
-
-pub use serve::{Find, InitArgs, LogFormat, ServeArgs, Settings};
-
+use crate::serve_args;
+use crate::serve_args::{InitArgs, ServeArgs};
 use clap::{Args, Parser, Subcommand};
 use skein_cli::args::{
     AtlasArgs, AuditArgs, CertArgs, CompletionsArgs, ConsoleArgs, DeleteArgs, DemoArgs, DrainArgs,
@@ -40,7 +38,7 @@ pub enum Command {
     )]
     Init(InitArgs),
     /// Serve a directory over HTTP until SIGTERM or SIGINT
-    #[command(after_help = serve::SERVE_HELP)]
+    #[command(after_help = serve_args::SERVE_HELP)]
     Serve(Box<ServeArgs>),
     /// Open the web console of a cell in a browser
     #[command(after_help = tools::CONSOLE_HELP)]
@@ -187,8 +185,8 @@ pub fn modern_spelling(words: impl IntoIterator<Item = OsString>) -> Vec<OsStrin
 
 #[cfg(test)]
 mod tests {
-    use super::serve::IdArgs;
     use super::*;
+    use crate::serve_args::IdArgs;
     use clap::CommandFactory as _;
     use skein_cli::args::parse_time;
     use skein_model::{HostId, TableId, TxClock};

@@ -11,11 +11,11 @@ use skein_backup::{
     BackupError, BackupStatus, Depth, Job, Key, Manifest, Plan, Repository, Target, Timeline,
 };
 use skein_catalog::backups::BackupSchedule;
+use skein_cli::admin::{connection, parse, request};
 use skein_cli::args::backups::{BackupArgs, BackupVerb, RepositoryArgs, TargetArgs};
 use skein_cli::client::{Call, Connection};
 use skein_cli::error::{CliError, Exit};
 use skein_cli::output;
-use skein_cli::status::{connection, parse, request};
 use skein_cli::units::{CopyRate, Span, date_and_time};
 use skein_model::schedule::Keep;
 use skein_model::system_tables::{

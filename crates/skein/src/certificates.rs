@@ -14,8 +14,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// The folder in the data directory with the certificates that a ticket brings.
-pub const TLS_DIR: &str = "tls";
 /// The folder with the certificate that a server made for itself.
 const OWN_DIR: &str = "https";
 /// How often the files are checked for changes.

@@ -1,10 +1,10 @@
 //! The server's settings. Flags override the environment, which overrides `skein.toml`, which
 //! overrides [`Config::default`].
 
-use crate::args::{Find, LogFormat, Settings};
-use crate::certificates::TLS_DIR;
+use crate::data_dir::{CONFIG_FILE, TLS_DIR};
+use crate::joined::Joined;
 use crate::memory::{Available, BUDGET_BYTES_MIN, Split};
-use crate::tickets::Joined;
+use crate::serve_args::{Find, LogFormat, Settings};
 use serde::Deserialize;
 use skein_cli::client::is_this_machine;
 use skein_cli::units::{Bytes, CopyRate, Memory, Span};
@@ -19,8 +19,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-/// Name of the configuration file in the data directory.
-pub const CONFIG_FILE: &str = "skein.toml";
 /// Default address for connections of other peers.
 const PEER_ADDR: &str = ":6278";
 /// The way out of a missing or unfit secret.

@@ -13,9 +13,6 @@
 //! let another process in. Every second, it also [checks](Lock::check) that they are still the ones
 //! it locked.
 
-use crate::certificates::TLS_DIR;
-use crate::config::CONFIG_FILE;
-use crate::links::CREDENTIALS_DIR;
 use skein_files::{FileError, Kind};
 use skein_model::number::parse_u64;
 use skein_model::{CellId, HostId, StoreId};
@@ -408,6 +405,15 @@ fn decode(body: &[u8]) -> Result<Identity, String> {
         created_seconds: created.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |d| d.as_secs()),
     })
 }
+
+/// The folder in the data directory with the certificates that a ticket brings.
+pub const TLS_DIR: &str = "tls";
+
+/// The default directory of the credentials, within the data directory.
+pub const CREDENTIALS_DIR: &str = "groups";
+
+/// Name of the configuration file in the data directory.
+pub const CONFIG_FILE: &str = "skein.toml";
 
 #[cfg(test)]
 mod tests;

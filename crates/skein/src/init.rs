@@ -1,7 +1,7 @@
 //! `skein init`: prepares a data directory for a server.
 
-use crate::args::InitArgs;
 use crate::data_dir::{self, DataDirError, Identity, Initialised, Lock};
+use crate::serve_args::InitArgs;
 use skein_cli::error::{CliError, Exit};
 use skein_cli::output;
 use skein_files::FileError;

@@ -20,8 +20,6 @@ use std::time::Duration;
 use std::{fs, io};
 use tokio::time::{Instant, timeout};
 
-/// The default directory of the credentials, within the data directory.
-pub const CREDENTIALS_DIR: &str = "groups";
 /// The interval at which the credentials are read again.
 const READ_EVERY: Duration = Duration::from_secs(1);
 /// The timeout for a new connection while other addresses are left to try.

@@ -1,7 +1,7 @@
 //! Sets up the server's logging: the level filter, and output to standard error and `/admin/log`.
 
-use crate::args::LogFormat;
 use crate::config::CheckedConfig;
+use crate::serve_args::LogFormat;
 use skein_admin::RecentLog;
 use skein_cli::error::{CliError, Exit};
 use std::io;

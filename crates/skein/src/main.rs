@@ -18,12 +18,14 @@ mod doctor;
 mod drive;
 mod features;
 mod init;
+mod joined;
 mod links;
 mod log;
 mod man;
 mod memory;
 mod restore;
 mod serve;
+mod serve_args;
 mod supervisor;
 mod tickets;
 

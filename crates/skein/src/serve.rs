@@ -5,15 +5,17 @@
 //! starts an orderly shutdown: the server accepts no new requests, finishes those in flight, closes
 //! the cell and exits with 0. A second signal exits at once.
 
-use crate::args::{ServeArgs, Settings};
-use crate::certificates::{Certificates, TLS_DIR};
-use crate::config::{CONFIG_FILE, CheckedConfig, Config};
-use crate::data_dir::{self, DataDirError, Identity, Initialised, Lock};
+use crate::certificates::Certificates;
+use crate::config::{CheckedConfig, Config};
+use crate::data_dir::{
+    self, CONFIG_FILE, CREDENTIALS_DIR, DataDirError, Identity, Initialised, Lock, TLS_DIR,
+};
 use crate::features::{self, FeatureSettings};
-use crate::links::CREDENTIALS_DIR;
+use crate::joined::Joined;
 use crate::memory::{self, Available};
+use crate::serve_args::{ServeArgs, Settings};
 use crate::supervisor::{self, ReadyFile};
-use crate::tickets::{Joined, Ticket};
+use crate::tickets::Ticket;
 use crate::{backup, init, restore};
 use skein_catalog::OpenCatalogError;
 use skein_catalog::file::FileError;
@@ -620,7 +622,7 @@ fn cannot_open(dir: &Path, error: &OpenError) -> CliError {
     if let OpenError::Transport(error) = error {
         return trouble.next(match error {
             StartError::Tls(_) => "create a certificate for this host with skein cert peer HOST",
-            StartError::Multicast(_) => {
+            StartError::Multicast(..) => {
                 "stop the process that uses this port, or use --hail instead of --find"
             }
             _ => "stop the process that uses this address, or choose another port: --peer-addr :6279",

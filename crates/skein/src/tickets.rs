@@ -3,15 +3,16 @@
 //! it.
 
 use crate::cert::{self, keep_pem, read_pem, replace_pem};
-use crate::certificates::{TLS_DIR, names};
+use crate::certificates::names;
 use crate::config::TlsFiles;
-use crate::data_dir::read_identity;
+use crate::data_dir::{TLS_DIR, read_identity};
+use crate::joined::{JOINED_FILE, Joined, bracketed};
 use serde::{Deserialize, Serialize};
 use skein_cli::args::TicketsArgs;
 use skein_cli::error::{CliError, Exit};
 use skein_cli::local_key::draw;
 use skein_cli::output;
-use skein_model::access::{AccessToken, SecretHash, TokenId};
+use skein_model::access::AccessToken;
 use skein_model::{CellId, HostId};
 use skein_transport::cert::{Pem, make_ca, make_peer};
 use std::io::Read as _;
@@ -23,8 +24,6 @@ use std::{fs, io};
 const CELL_FILE: &str = "cell.json";
 /// Settings for the first administrator's shell.
 const ADMIN_FILE: &str = "admin.env";
-/// In a server's folder of certificates: what its ticket said.
-const JOINED_FILE: &str = "joined.json";
 /// Longest name of a host, in bytes. It is also part of a file's name.
 const NAME_BYTES_MAX: usize = 200;
 const PEER_PORT: u16 = 6278;
@@ -52,20 +51,6 @@ pub struct Ticket {
     ca: String,
     certificate: String,
     key: String,
-}
-
-/// What a ticket says about a host and its cell. The server's directory keeps it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Joined {
-    /// The name or IP address by which others reach the host.
-    pub name: String,
-    /// The port for connections of peers.
-    pub peer_port: u16,
-    /// The other peers, each as `ID=host:port`.
-    pub hail: Vec<String>,
-    /// The ID of the first administrator's token and the hash of its secret. Only the first hosts
-    /// of a cell know it: it may have been revoked when others join.
-    first_admin: Option<String>,
 }
 
 /// Runs `skein tickets`.
@@ -215,11 +200,6 @@ fn parse_host(text: &str) -> Result<(String, u16), String> {
     Ok((name.to_owned(), port))
 }
 
-/// A host as in a URL.
-fn bracketed(name: &str) -> String {
-    if name.contains(':') { format!("[{name}]") } else { name.to_owned() }
-}
-
 fn random() -> io::Result<u64> {
     let mut bytes = [0; 8];
     getrandom::fill(&mut bytes).map_err(io::Error::other)?;
@@ -276,30 +256,6 @@ impl Ticket {
             replace_pem(what, &path, text, mode)?;
         }
         Ok(())
-    }
-}
-
-impl Joined {
-    /// What the ticket of this directory said. `None` if the server has joined without one.
-    pub fn read(dir: &Path) -> Result<Option<Joined>, String> {
-        let path = dir.join(TLS_DIR).join(JOINED_FILE);
-        let damaged = |why: String| format!("{}: {why}", path.display());
-        match fs::read_to_string(&path) {
-            Ok(text) => serde_json::from_str(&text).map(Some).map_err(|error| damaged(error.to_string())),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(damaged(error.to_string())),
-        }
-    }
-
-    /// The address by which others reach a port of the host. `None` for port 0.
-    pub fn address(&self, port: u16) -> Option<String> {
-        (port != 0).then(|| format!("{}:{port}", bracketed(&self.name)))
-    }
-
-    /// The token of the first administrator.
-    pub fn first_admin(&self) -> Option<(TokenId, SecretHash)> {
-        let (id, hash) = self.first_admin.as_deref()?.split_once(' ')?;
-        Some((id.parse().ok()?, SecretHash::from_hex(hash)?))
     }
 }
 

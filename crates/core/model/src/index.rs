@@ -2,6 +2,7 @@
 //! `docs/internals/indexes.md` has the whole picture.
 
 use crate::anchor::place;
+use crate::limits::{INDEX_KEYS_MAX, ORDERED_BYTES_MAX};
 use crate::patch::reader::{STRING_WORK, Unescaped, for_each_element, get};
 use crate::system_tables::FIRST_INDEX;
 use crate::{Budget, ContentType, Cost, KeyRange, OverBudget, PatchFault, TableId, TxClock, Value, row_hash};
@@ -12,14 +13,6 @@ use xxhash_rust::xxh3::xxh3_128;
 
 /// The most indexes of a table.
 pub const INDEXES_MAX: usize = 16;
-/// The most distinct index keys of one row in one index.
-pub const INDEX_KEYS_MAX: usize = 1000;
-/// Strings, and the digits of numbers, are ordered by this many bytes. A hash tells longer ones
-/// apart.
-pub const ORDERED_BYTES_MAX: usize = 256;
-/// The most bytes that the key of an index row has besides the key of its row.
-pub const KEY_OVERHEAD_MAX: usize = 2 * ORDERED_BYTES_MAX + 64;
-
 /// The first byte of an index key.
 const BOOLEAN: u8 = 1;
 const NUMBER: u8 = 2;
@@ -221,6 +214,7 @@ pub struct UniqueReservation {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limits::KEY_OVERHEAD_MAX;
     use proptest::prelude::*;
 
     fn index_key(json: &str) -> IndexKey {

@@ -3,7 +3,7 @@
 /// Longest row key in bytes.
 pub const KEY_BYTES_MAX: usize = 16 << 10;
 /// Longest key of any stored row in bytes. The key of an index row contains that of its row.
-pub const STORED_KEY_BYTES_MAX: usize = KEY_BYTES_MAX + crate::index::KEY_OVERHEAD_MAX;
+pub const STORED_KEY_BYTES_MAX: usize = KEY_BYTES_MAX + KEY_OVERHEAD_MAX;
 /// Longest value that its row holds, in bytes. Longer ones are [large](crate::large).
 pub const VALUE_BYTES_MAX: usize = 16 << 20;
 /// Most operations in one batch.
@@ -41,3 +41,13 @@ pub const TOKENS_PER_USER_MAX: usize = 8;
 pub const ATLAS_BYTES_MAX: usize = 4 << 20;
 
 const _: () = assert!(VALUE_BYTES_MAX < BATCH_BYTES_MAX, "a full value has to fit in one batch");
+
+/// Strings, and the digits of numbers, are ordered by this many bytes. A hash tells longer ones
+/// apart.
+pub const ORDERED_BYTES_MAX: usize = 256;
+
+/// The most bytes that the key of an index row has besides the key of its row.
+pub const KEY_OVERHEAD_MAX: usize = 2 * ORDERED_BYTES_MAX + 64;
+
+/// The most distinct index keys of one row in one index.
+pub const INDEX_KEYS_MAX: usize = 1000;

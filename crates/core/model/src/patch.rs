@@ -72,7 +72,7 @@ pub enum PatchFault {
     #[error("the transaction exceeds its limit on work or memory")]
     TooMuchWork,
     /// The result does not fit into an index.
-    #[error("an indexed member would have more than {} distinct elements", crate::index::INDEX_KEYS_MAX)]
+    #[error("an indexed member would have more than {} distinct elements", crate::limits::INDEX_KEYS_MAX)]
     TooManyIndexKeys,
     /// A unique index does not allow the new value. This also refuses writes of whole values.
     #[error("another row has the same value in a unique member")]

@@ -1,15 +1,14 @@
 //! TLS for the HTTP server: a certificate that can be replaced at run time, and optional client
 //! certificates.
 
-use crate::tls::{TlsError, certificates, private_key, roots};
+use crate::tls::{TlsError, certificates, check_date, private_key, roots, valid};
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use skein_model::{read_locked, write_locked};
-use std::fmt;
-use std::io;
 use std::sync::{Arc, OnceLock, RwLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
+use std::{fmt, io};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -160,23 +159,6 @@ fn only_name(certificate: &CertificateDer<'_>) -> Option<String> {
         _ => None,
     });
     names.next().filter(|_| names.next().is_none()).map(str::to_owned)
-}
-
-/// Checks that a certificate is valid now.
-pub(crate) fn check_date(certificate: &CertificateDer<'_>, now: SystemTime) -> Result<(), TlsError> {
-    let (from, until) = valid(certificate)?;
-    if (from..until).contains(&now) { Ok(()) } else { Err(TlsError::OutOfDate) }
-}
-
-/// From when until when a certificate is valid.
-pub(crate) fn valid(certificate: &CertificateDer<'_>) -> Result<(SystemTime, SystemTime), TlsError> {
-    let (_, parsed) = x509_parser::parse_x509_certificate(certificate)
-        .map_err(|error| TlsError::Unusable(error.to_string()))?;
-    let time = |at: x509_parser::time::ASN1Time| match u64::try_from(at.timestamp()) {
-        Ok(seconds) => UNIX_EPOCH + Duration::from_secs(seconds),
-        Err(_) => UNIX_EPOCH,
-    };
-    Ok((time(parsed.validity.not_before), time(parsed.validity.not_after)))
 }
 
 #[cfg(test)]

@@ -105,7 +105,7 @@ impl Lan {
     pub fn open(me: Identity, listen: SocketAddr, secret: Secret, ttl: u8) -> Result<Lan, StartError> {
         let (v4, v6) = match (bind_group(GROUP_V4.into()), bind_group(GROUP_V6.into())) {
             (Err(source), v6) if v6.is_err() || source.kind() == io::ErrorKind::AddrInUse => {
-                return Err(StartError::Multicast(source));
+                return Err(StartError::Multicast(PORT, source));
             }
             (v4, v6) => (v4.ok(), v6.ok()),
         };

@@ -5,7 +5,6 @@
 //! does not know yet which host is at an address. The peer's host ID is in the greeting that
 //! follows, and the certificate has to name that host ([`Tls::names`]).
 
-use crate::https::{check_date, valid};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -17,7 +16,7 @@ use skein_model::{HostId, PeerKey, read_locked, write_locked};
 use std::fmt;
 use std::net::Ipv6Addr;
 use std::sync::{Arc, RwLock};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// The certificate of this peer and the CAs that it trusts. Clones share them, and they can be
@@ -237,4 +236,21 @@ impl ServerCertVerifier for Chain {
 /// The server name for connections to a host whose ID is not known yet.
 pub(crate) fn any_host() -> ServerName<'static> {
     ServerName::try_from("peer.skein").unwrap_or_else(|_| ServerName::IpAddress(Ipv6Addr::LOCALHOST.into()))
+}
+
+/// Checks that a certificate is valid now.
+pub(crate) fn check_date(certificate: &CertificateDer<'_>, now: SystemTime) -> Result<(), TlsError> {
+    let (from, until) = valid(certificate)?;
+    if (from..until).contains(&now) { Ok(()) } else { Err(TlsError::OutOfDate) }
+}
+
+/// From when until when a certificate is valid.
+pub(crate) fn valid(certificate: &CertificateDer<'_>) -> Result<(SystemTime, SystemTime), TlsError> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate)
+        .map_err(|error| TlsError::Unusable(error.to_string()))?;
+    let time = |at: x509_parser::time::ASN1Time| match u64::try_from(at.timestamp()) {
+        Ok(seconds) => UNIX_EPOCH + Duration::from_secs(seconds),
+        Err(_) => UNIX_EPOCH,
+    };
+    Ok((time(parsed.validity.not_before), time(parsed.validity.not_after)))
 }

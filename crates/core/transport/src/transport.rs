@@ -26,8 +26,8 @@ pub enum StartError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The socket for multicast cannot be opened.
-    #[error("cannot listen for multicast on UDP port {port}: {0}", port = crate::lan::PORT)]
-    Multicast(std::io::Error),
+    #[error("cannot listen for multicast on UDP port {0}: {1}")]
+    Multicast(u16, std::io::Error),
     /// The address is in use, or does not belong to this machine.
     #[error("cannot listen for peers on {addr}: {source}")]
     Listen {

@@ -2,6 +2,7 @@
 //! `geo`, because a group is a Raft group everywhere else. `docs/internals/groups.md` tells how
 //! they work.
 
+mod bounded;
 pub(crate) mod compare;
 pub(crate) mod copies;
 pub(crate) mod findings;

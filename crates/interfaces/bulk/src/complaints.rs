@@ -1,7 +1,6 @@
 //! Collects faulty lines of a file by reason, so that a thousand lines with the same fault take one
 //! line of the report.
 
-use crate::source::BadLine;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -75,6 +74,15 @@ impl fmt::Display for Complaints {
             more => write!(f, "\n  and {more} more"),
         }
     }
+}
+
+/// A line that is not a valid row and is skipped.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct BadLine {
+    /// Line number, from 1. For CSV, the line on which the record starts.
+    pub line: u64,
+    /// Why it is not a valid row.
+    pub reason: String,
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 pub mod complaints;
+mod counted;
 pub mod export;
 pub mod meter;
 pub mod plan;

@@ -1,14 +1,12 @@
 //! State shared by the lanes, the reader and the display of an import: the progress and the faulty
 //! lines.
 
-use crate::complaints::Complaints;
+use crate::complaints::{BadLine, Complaints};
 use crate::plan::Batch;
 use crate::progress::{Reached, Witness};
-use crate::source::{BadLine, clip};
+use crate::source::clip;
 use skein_model::locked;
-use std::io::{self, Read};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 
 /// Longest key that is saved for later checks, in bytes.
 const WITNESS_KEY_MAX: usize = 1024;
@@ -111,21 +109,5 @@ impl Meter {
         bad.merge(&reached.refused);
         repeated.merge(&reached.repeated);
         Summary { rows: reached.rows - self.rows_before, rows_before: self.rows_before, bad, repeated }
-    }
-}
-
-/// Counts the bytes read from the input, for the progress bar.
-pub(crate) struct Counted<R> {
-    /// The input.
-    pub inner: R,
-    /// Number of bytes read.
-    pub bytes: Arc<AtomicU64>,
-}
-
-impl<R: Read> Read for Counted<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let bytes = self.inner.read(buffer)?;
-        self.bytes.fetch_add(bytes as u64, Relaxed);
-        Ok(bytes)
     }
 }

@@ -230,7 +230,7 @@ fn now() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::source::BadLine;
+    use crate::complaints::BadLine;
 
     fn job() -> Job {
         let file = FileFacts { bytes: 10, checksum: 7, modified: 9 };

@@ -4,12 +4,13 @@
 //! The client finds the leader of the rows and retries after failures. A lane gives each batch a
 //! transaction ID that a resumed run repeats, so that no batch is applied twice.
 
+use crate::complaints::BadLine;
 use crate::meter::{BatchEnd, Meter, repeats};
 use crate::plan::{Batch, Deal, Dealt, Planner, RunId};
 use crate::progress::Witness;
 use crate::resume::{self, Found};
 use crate::seen::SeenKeys;
-use crate::source::{Ahead, BadLine, Row, Source};
+use crate::source::{Ahead, Row, Source};
 use futures_util::future::BoxFuture;
 use skein_client::{Client, Error, Table};
 use skein_model::TxClock;

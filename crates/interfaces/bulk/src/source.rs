@@ -1,7 +1,7 @@
 //! Parses a file into rows: JSON Lines, CSV, and the output of `skein export`.
 
-use crate::complaints::Complaints;
-use crate::meter::Counted;
+use crate::complaints::{BadLine, Complaints};
+use crate::counted::Counted;
 use crate::quotes::Quotes;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -48,15 +48,6 @@ pub struct Row {
     pub key: Bytes,
     /// The value.
     pub value: Value,
-}
-
-/// A line that is not a valid row and is skipped.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct BadLine {
-    /// Line number, from 1. For CSV, the line on which the record starts.
-    pub line: u64,
-    /// Why it is not a valid row.
-    pub reason: String,
 }
 
 /// Rows and bad lines in the order of the file.

@@ -3,13 +3,13 @@
 mod follow;
 mod top;
 
+use crate::admin::{connection, parse, request};
 use crate::args::{AdminArgs, AppArgs, AppFileArgs, AppVerb, DeadArgs, ReplayArgs};
-use crate::atlas::confirmed;
 use crate::client::{Answer, Call, Connection, path_segment};
 use crate::error::{CliError, Exit};
 use crate::output;
+use crate::output::{columns, confirmed};
 use crate::rows::printable;
-use crate::status::{columns, connection, parse, request};
 use crate::units::date_and_time;
 use http::Method;
 use serde::de::DeserializeOwned;

@@ -2,12 +2,14 @@
 
 mod balance;
 
+use crate::admin::{connection, unreachable};
 use crate::args::{AdminArgs, AtlasArgs, AtlasVerb, Wanted};
 use crate::client::{Call, Connection};
 use crate::error::{CliError, Exit};
 use crate::output;
+use crate::output::confirmed;
 use crate::signals::Stops;
-use crate::status::{connection, fetch, named, progress_text, unreachable, without_catalog};
+use crate::status::{fetch, named, progress_text, without_catalog};
 use http::Method;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use serde_json::json;
@@ -133,21 +135,6 @@ fn propose(status: &CellStatus, wanted: &Wanted) -> Result<Proposal, CliError> {
 
 fn trouble(exit: Exit, what: &str, error: PlanError) -> CliError {
     CliError::new(exit, what).because(error.because).next(error.next)
-}
-
-/// Asks on the terminal for confirmation.
-pub fn confirmed() -> Result<bool, CliError> {
-    if !io::stdin().is_terminal() {
-        return Err(CliError::new(Exit::Config, "cannot ask for confirmation")
-            .because("standard input is not a terminal")
-            .next("add --yes to continue without confirmation"));
-    }
-    output::out("continue? [y/N]");
-    let mut answer = String::new();
-    io::stdin()
-        .read_line(&mut answer)
-        .map_err(|e| CliError::new(Exit::Failed, "cannot read the answer").because_of(&e))?;
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }
 
 async fn put(

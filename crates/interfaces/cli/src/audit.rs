@@ -1,10 +1,10 @@
 //! `skein audit`: shows the audit log of changes to the cell.
 
+use crate::admin::{connection, parse, request};
 use crate::args::AuditArgs;
 use crate::client::Call;
 use crate::error::{CliError, Exit};
 use crate::output;
-use crate::status::{connection, parse, request};
 use crate::units::date_and_time;
 use http::Method;
 use skein_api::audit::ChangeBody;

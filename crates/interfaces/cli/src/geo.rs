@@ -9,12 +9,12 @@ mod writers;
 
 pub use status::summary;
 
+use crate::admin::{connection, parse, unreachable};
 use crate::args::{AdminArgs, GeoArgs, GeoVerb};
-use crate::atlas::confirmed;
 use crate::client::{Call, Connection, path_segment};
 use crate::error::{CliError, Exit};
 use crate::output;
-use crate::status::{connection, parse, unreachable};
+use crate::output::confirmed;
 use http::Method;
 use serde::de::DeserializeOwned;
 use skein_api::geo::status::GeoLine;

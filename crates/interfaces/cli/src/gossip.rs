@@ -1,10 +1,11 @@
 //! `skein flock query`: queries the node attributes (facts) of all peers.
 
+use crate::admin::{connection, parse, request};
 use crate::args::AdminArgs;
 use crate::client::Call;
 use crate::error::{CliError, Exit};
 use crate::output;
-use crate::status::{columns, connection, parse, request};
+use crate::output::columns;
 use clap::{Args, Subcommand};
 use http::Method;
 use serde::Deserialize;

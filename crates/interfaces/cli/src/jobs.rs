@@ -1,10 +1,11 @@
 //! `skein job list`: the background jobs of the peers.
 
+use crate::admin::{connection, parse, request};
 use crate::args::AdminArgs;
 use crate::client::Call;
 use crate::error::{CliError, Exit};
 use crate::output;
-use crate::status::{columns, connection, parse, request};
+use crate::output::columns;
 use crate::units::date_and_time;
 use clap::{Args, Subcommand};
 use http::Method;

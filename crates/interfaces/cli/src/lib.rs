@@ -5,6 +5,7 @@
 //! which returns an [exit code or an error](error) and prints through [`output`].
 #![forbid(unsafe_code)]
 
+pub mod admin;
 pub mod apps;
 pub mod args;
 pub mod atlas;

@@ -2,11 +2,11 @@
 //!
 //! A token travels behind `#`, a part of the address that browsers send to no server.
 
+use crate::admin::{connection, parse, unreachable};
 use crate::args::ConsoleArgs;
 use crate::client::{Call, Connection};
 use crate::error::{CliError, Exit};
 use crate::output;
-use crate::status::{connection, parse, unreachable};
 use crate::units::Span;
 use crate::users::{self, TOKENS};
 use http::{Method, StatusCode};

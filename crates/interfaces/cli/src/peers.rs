@@ -1,13 +1,14 @@
 //! `skein drain`, `skein rejoin` and `skein forget`: administration of one peer, before and after
 //! maintenance of its machine.
 
+use crate::admin::{connection, unreachable};
 use crate::args::{DrainArgs, ForgetArgs, RejoinArgs};
-use crate::atlas::confirmed;
 use crate::client::{Answer, Call, Connection};
 use crate::error::{CliError, Exit};
 use crate::output;
+use crate::output::confirmed;
 use crate::signals::Stops;
-use crate::status::{connection, fetch, unreachable};
+use crate::status::fetch;
 use http::{Method, StatusCode};
 use skein_api::status::{CellStatus, CohortStatus};
 use std::time::Duration;

@@ -1,12 +1,12 @@
 //! `skein recover`: shows the plan for a forced recovery, asks for confirmation, and has the cell
 //! execute the plan.
 
+use crate::admin::{connection, parse, request};
 use crate::args::RecoverArgs;
-use crate::atlas::confirmed;
 use crate::client::Call;
 use crate::error::{CliError, Exit};
 use crate::output;
-use crate::status::{columns, connection, parse, request};
+use crate::output::{columns, confirmed};
 use crate::units::date_and_time;
 use http::Method;
 use skein_api::recovery::{GroupRecovery, PlannedReplica, RecoveryAction, RecoveryPlan};

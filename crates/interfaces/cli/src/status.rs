@@ -1,11 +1,12 @@
 //! `skein status`: shows peers, cohorts, moves and the catalog, as one peer sees them.
 
+use crate::admin::{connection, parse, request};
 use crate::args::{AdminArgs, StatusArgs};
-use crate::client::{Answer, Call, Connection, Target};
+use crate::client::{Call, Connection};
 use crate::error::{CliError, Exit};
 use crate::output;
+use crate::output::columns;
 use http::Method;
-use serde::de::DeserializeOwned;
 use skein_api::format::{list, size};
 use skein_api::operating::{self, diagnose};
 use skein_api::status::{CellStatus, CohortState, CohortStatus, MoveStatus, PeerStatus};
@@ -25,43 +26,6 @@ pub async fn run(args: StatusArgs) -> Result<Exit, CliError> {
         crate::geo::summary(&mut admin).await.into_iter().for_each(output::out);
     }
     Ok(if args.check && !diagnose(&status).well { Exit::Failed } else { Exit::Done })
-}
-
-/// Creates a connection to the admin port in the arguments. It is opened on first use.
-pub fn connection(admin: &AdminArgs, what: &str) -> Result<Connection, CliError> {
-    let target: Target = admin.admin_url.parse().map_err(|e| CliError::new(Exit::Config, what).because(e))?;
-    Ok(Connection::new(target))
-}
-
-/// The error message for a server that did not respond.
-pub fn unreachable(admin: &AdminArgs, what: &str, error: &(dyn std::error::Error + 'static)) -> CliError {
-    CliError::new(Exit::Failed, what).because_of(error).next(format!(
-        "check that {} is the admin port of a running server; --admin-url selects another one",
-        admin.admin_url
-    ))
-}
-
-/// Makes a request to the admin port. A refusal is an error.
-pub async fn request(
-    admin: &mut Connection,
-    args: &AdminArgs,
-    what: &str,
-    call: Call,
-) -> Result<Answer, CliError> {
-    let answer = admin.call(call).await.map_err(|e| unreachable(args, what, &e))?;
-    if answer.status.is_success() {
-        return Ok(answer);
-    }
-    Err(CliError::new(Exit::Failed, what).because(answer.explanation()))
-}
-
-/// Parses the JSON of a response.
-pub fn parse<T: DeserializeOwned>(answer: &Answer, what: &str) -> Result<T, CliError> {
-    serde_json::from_slice(&answer.body).map_err(|e| {
-        CliError::new(Exit::Failed, what)
-            .because(format!("the server's response has an unknown form: {e}"))
-            .next("use a skein binary of the same release as the server")
-    })
 }
 
 /// Requests the current status.
@@ -247,24 +211,6 @@ pub fn progress_text(progress: &MoveStatus) -> String {
     }
     if let Some(waits_for) = &progress.waits_for {
         let _ = write!(text, "; {waits_for}");
-    }
-    text
-}
-
-/// Aligns cells in columns.
-pub fn columns(rows: &[impl AsRef<[String]>]) -> String {
-    let rows = || rows.iter().map(AsRef::<[String]>::as_ref);
-    let width =
-        |column: usize| rows().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();
-    let widths: Vec<usize> = (0..).map_while(width).collect();
-    let mut text = String::new();
-    for row in rows() {
-        let mut line = String::new();
-        for (cell, width) in row.iter().zip(&widths) {
-            let _ = write!(line, "{cell:<width$}  ");
-        }
-        text.push_str(line.trim_end());
-        text.push('\n');
     }
     text
 }

@@ -1,12 +1,12 @@
 //! `skein table`: administration of one table.
 
+use crate::admin::{connection, parse, request};
 use crate::args::{AdminArgs, TableArgs, TableDeletionArgs, TableSettingArgs, TableVerb};
-use crate::atlas::confirmed;
 use crate::client::{Call, Connection, path_segment};
 use crate::error::{CliError, Exit};
 use crate::output;
+use crate::output::confirmed;
 use crate::signals::Stops;
-use crate::status::{connection, parse, request};
 use crate::units::date_and_time;
 use http::Method;
 use serde::Deserialize;

@@ -1,9 +1,9 @@
 //! `skein user`: manages users, their permissions and their tokens.
 
+use crate::admin::{connection, parse, request};
 use crate::args::{AdminArgs, UserArgs, UserVerb};
 use crate::client::{Answer, Call, Connection, path_segment};
 use crate::error::{CliError, Exit};
-use crate::status::{connection, parse, request};
 use crate::units::{Span, date_and_time};
 use crate::{local_key, output};
 use http::Method;

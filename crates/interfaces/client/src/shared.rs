@@ -7,7 +7,7 @@
 
 use crate::config::Token;
 use crate::socket::{Connector, Socket, http1};
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use futures_util::task::AtomicWaker;
 use http::header::{AUTHORIZATION, CONNECTION, HOST, HeaderName, HeaderValue, UPGRADE};
 use http::{Method, Request, StatusCode};

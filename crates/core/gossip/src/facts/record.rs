@@ -1,6 +1,10 @@
 //! The facts of one peer, stored in their wire format.
 //!
 //! A body consists of its entries in ascending order of keys:
+//!
+//! ```text
+//! | key length u8 | key | counter varint | value length + 1, or 0 if retracted: varint | value |
+//! ```
 
 use super::forest::{Element, place_of};
 use super::item::Item;

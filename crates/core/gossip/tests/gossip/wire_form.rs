@@ -121,8 +121,8 @@ fn facts_and_settings_of_version_2() {
     // One fact, `a` = `1`, written by change 300.
     let body = Bytes::from_static(b"\x01a\xac\x02\x021");
     let prefix = Prefix { bits: 0xAB << 56, depth: 2 };
-    let mut parts = [None; 16];
-    parts[3] = Some(0x0001_0203);
+    let mut subranges = [None; 16];
+    subranges[3] = Some(0x0001_0203);
     let items = vec![
         Item::Whole { host, addr: peer(7).addr, version, floor: 1, body: body.clone() },
         Item::Changes { host, version, base: 299, floor: 1, changes: body },
@@ -133,7 +133,7 @@ fn facts_and_settings_of_version_2() {
     let messages = [
         ("digest", Digest { records: 1, settings: 2 }),
         ("same", Same),
-        ("ranges", Ranges { set: Set::Records, salt: 9, ranges: vec![Range { prefix, parts }] }),
+        ("ranges", Ranges { set: Set::Records, salt: 9, ranges: vec![Range { prefix, subranges }] }),
         (
             "listing",
             Listing {

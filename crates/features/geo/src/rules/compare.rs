@@ -2,7 +2,7 @@
 //! hashes of key ranges and then of buckets. `docs/internals/repair.md` describes the protocol.
 
 use super::listings::{DivergentWriteEntry, ListPage};
-use super::messages::at_most;
+use crate::rules::bounded::at_most;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skein_api::geo::checks::DifferenceKind;

@@ -3,7 +3,7 @@
 use super::{AppAdmin, NO_APPS, call, harmless};
 use crate::error::{CliError, Exit};
 use crate::output;
-use crate::status::columns;
+use crate::output::columns;
 use http::Method;
 use skein_api::apps::{AppInfo, AppStatus, HandlerStatus};
 use std::io::{self, IsTerminal as _};

@@ -1,11 +1,12 @@
 //! `skein atlas balance`: rebalances the peers now, or manages the cell's rebalancing schedule.
 
 use super::{apply, trouble};
+use crate::admin::{parse, request};
 use crate::args::{AdminArgs, BalanceArgs};
 use crate::client::{Call, Connection};
 use crate::error::{CliError, Exit};
 use crate::output;
-use crate::status::{fetch, parse, request};
+use crate::status::fetch;
 use http::Method;
 use serde_json::json;
 use skein_api::format::moment;

@@ -5,7 +5,7 @@ use super::{CellAdmin, call, go_on, thousands};
 use crate::args::GeoFileArgs;
 use crate::error::{CliError, Exit};
 use crate::output;
-use crate::status::columns;
+use crate::output::columns;
 use bytes::Bytes;
 use http::Method;
 use skein_api::format::size;

@@ -5,7 +5,7 @@ use super::{CellAdmin, call, go_on, thousands};
 use crate::client::{Call, Connection};
 use crate::error::{CliError, Exit};
 use crate::output;
-use crate::status::columns;
+use crate::output::columns;
 use crate::units::date_and_time;
 use http::Method;
 use skein_api::format::list;

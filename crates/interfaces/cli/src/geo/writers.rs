@@ -4,10 +4,10 @@
 use super::status::range_name;
 use super::{CellAdmin, call, moment};
 use crate::args::TakeOverArgs;
-use crate::atlas::confirmed;
 use crate::client::path_segment;
 use crate::error::{CliError, Exit};
 use crate::output;
+use crate::output::confirmed;
 use http::Method;
 use skein_api::geo::status::{GeoStatus, NewWriter};
 

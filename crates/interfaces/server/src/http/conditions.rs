@@ -220,23 +220,10 @@ fn entry_time(entry: &str) -> Option<TxClock> {
     parse_u64(inner).ok().map(TxClock)
 }
 
-/// Longest ETag in bytes: `"0x`, sixteen digits, `"`.
-pub(crate) const ETAG_BYTES_MAX: usize = 20;
-
-/// Writes the ETag of a version: its time in upper-case hexadecimal, quoted.
-pub(crate) fn write_etag(buffer: &mut [u8; ETAG_BYTES_MAX], time: TxClock) -> &[u8] {
-    let digits = (64 - time.0.leading_zeros() as usize).div_ceil(4).max(1);
-    buffer[..3].copy_from_slice(b"\"0x");
-    for (i, byte) in buffer[3..3 + digits].iter_mut().rev().enumerate() {
-        *byte = b"0123456789ABCDEF"[(time.0 >> (4 * i) & 15) as usize];
-    }
-    buffer[3 + digits] = b'"';
-    &buffer[..digits + 4]
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::http::reply::{ETAG_BYTES_MAX, write_etag};
     use http::HeaderMap;
     use proptest::prelude::*;
 

@@ -1,7 +1,6 @@
 //! Helpers for building responses: header values, dates, and responses without a stream.
 
 use crate::http::body::Body;
-use crate::http::conditions::{ETAG_BYTES_MAX, write_etag};
 use crate::http::headers::VALUE_TX_CLOCK;
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, ETAG, HeaderMap, HeaderValue, LAST_MODIFIED};
@@ -89,6 +88,20 @@ pub fn whole(content_type: &'static str, bytes: impl Into<Bytes>) -> Response<Bo
     let mut response = Response::new(Body::full(bytes));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
+}
+
+/// Longest ETag in bytes: `"0x`, sixteen digits, `"`.
+pub(crate) const ETAG_BYTES_MAX: usize = 20;
+
+/// Writes the ETag of a version: its time in upper-case hexadecimal, quoted.
+pub(crate) fn write_etag(buffer: &mut [u8; ETAG_BYTES_MAX], time: TxClock) -> &[u8] {
+    let digits = (64 - time.0.leading_zeros() as usize).div_ceil(4).max(1);
+    buffer[..3].copy_from_slice(b"\"0x");
+    for (i, byte) in buffer[3..3 + digits].iter_mut().rev().enumerate() {
+        *byte = b"0123456789ABCDEF"[(time.0 >> (4 * i) & 15) as usize];
+    }
+    buffer[3 + digits] = b'"';
+    &buffer[..digits + 4]
 }
 
 #[cfg(test)]

@@ -5,8 +5,6 @@ use crate::support::shared::{etag, problem, written};
 use crate::support::within;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-pub const HOSTS: [&str; 3] = ["0x0000000000000001", "0x0000000000000002", "0x0000000000000003"];
-
 /// Removes the peer that leads the first cohort.
 pub fn take_leader(peers: &mut Vec<Peer>) -> Peer {
     let leader =

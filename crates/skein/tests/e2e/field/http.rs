@@ -9,7 +9,7 @@ use crate::support::{Server, within};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use skein_testkit::{assert_latency, skip};
-use std::io::BufReader;
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};

@@ -3,7 +3,8 @@
 use super::{Changed, Observed, Plan, Sequencer, Stop, Verdict};
 use crate::rules::entry::Write;
 use crate::rules::error::RequestError;
-use skein_model::index::{INDEX_KEYS_MAX, Index, IndexKey, UniqueReservation, Unreserved};
+use skein_model::index::{Index, IndexKey, UniqueReservation, Unreserved};
+use skein_model::limits::INDEX_KEYS_MAX;
 use skein_model::planted::{self, Bug};
 use skein_model::{
     Budget, Expect, Marker, Origin, OverBudget, PatchFault, Refusal, RowOp, TableState, Transaction, TxClock,

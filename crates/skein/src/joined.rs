@@ -1,0 +1,53 @@
+//! The settings that a ticket has given to a server, kept in its data directory.
+
+use crate::data_dir::TLS_DIR;
+use serde::{Deserialize, Serialize};
+use skein_model::access::{SecretHash, TokenId};
+use std::path::Path;
+use std::{fs, io};
+
+/// In a server's folder of certificates: what its ticket said.
+pub const JOINED_FILE: &str = "joined.json";
+
+/// What a ticket says about a host and its cell. The server's directory keeps it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Joined {
+    /// The name or IP address by which others reach the host.
+    pub name: String,
+    /// The port for connections of peers.
+    pub peer_port: u16,
+    /// The other peers, each as `ID=host:port`.
+    pub hail: Vec<String>,
+    /// The ID of the first administrator's token and the hash of its secret. Only the first hosts
+    /// of a cell know it: it may have been revoked when others join.
+    pub first_admin: Option<String>,
+}
+
+impl Joined {
+    /// What the ticket of this directory said. `None` if the server has joined without one.
+    pub fn read(dir: &Path) -> Result<Option<Joined>, String> {
+        let path = dir.join(TLS_DIR).join(JOINED_FILE);
+        let damaged = |why: String| format!("{}: {why}", path.display());
+        match fs::read_to_string(&path) {
+            Ok(text) => serde_json::from_str(&text).map(Some).map_err(|error| damaged(error.to_string())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(damaged(error.to_string())),
+        }
+    }
+
+    /// The address by which others reach a port of the host. `None` for port 0.
+    pub fn address(&self, port: u16) -> Option<String> {
+        (port != 0).then(|| format!("{}:{port}", bracketed(&self.name)))
+    }
+
+    /// The token of the first administrator.
+    pub fn first_admin(&self) -> Option<(TokenId, SecretHash)> {
+        let (id, hash) = self.first_admin.as_deref()?.split_once(' ')?;
+        Some((id.parse().ok()?, SecretHash::from_hex(hash)?))
+    }
+}
+
+/// A host as in a URL.
+pub fn bracketed(name: &str) -> String {
+    if name.contains(':') { format!("[{name}]") } else { name.to_owned() }
+}

@@ -30,7 +30,7 @@ pub struct CellOptions {
     pub dir: PathBuf,
     /// The same directory, if it is open already. Its name may refer to another one by now.
     pub held: Option<Arc<HeldDir>>,
-    /// Called every second by [`Admin::displaced`](crate::Cell::displaced).
+    /// Called every second by [`Admin::displaced`](crate::Admin::displaced).
     pub owner: Option<OwnerCheck>,
     /// This host.
     pub host: HostId,

@@ -37,7 +37,7 @@ pub(crate) const PAGE_BYTES: usize = 4 << 20;
 /// Carries requests to other cells.
 pub trait Links: Send + Sync {
     /// Has any peer of the cell with this name pass the request to
-    /// [`Cell::answer_link`](skein_cell::Cell::answer_link), and returns the answer. The caller
+    /// [`Geo::answer_link`](crate::Geo::answer_link), and returns the answer. The caller
     /// drops the future at its deadline. The error tells an operator what failed.
     fn ask<'a>(
         &'a self,

@@ -40,7 +40,7 @@ pub struct RequestHeaders<'a> {
     pub accept: Vec<&'a HeaderValue>,
     pub cache_control: Vec<&'a HeaderValue>,
     pub last_event_id: Option<&'a HeaderValue>,
-    /// About groups; see [`skein_geo::api::headers`].
+    /// For geo-replication. The crate `geo` parses it.
     pub cell: Option<&'a HeaderValue>,
     pub copies: Option<&'a HeaderValue>,
     pub after: Option<&'a HeaderValue>,

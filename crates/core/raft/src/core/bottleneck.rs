@@ -10,8 +10,7 @@ use tokio::time::Instant;
 pub enum CommitWait {
     /// All of them are committed, or this replica does not lead.
     Nothing,
-    /// A quorum of the other replicas has some of them durably; only this replica's disk is
-    /// missing.
+    /// A quorum of the other replicas has all of them durably; only this replica's disk is missing.
     OwnDisk,
     /// The other replicas, or all replicas.
     Others,
@@ -19,27 +18,34 @@ pub enum CommitWait {
 
 impl Core {
     /// What this leader's uncommitted entries wait for.
+    ///
+    /// The newest entry decides. Disks of equal speed sync out of phase, so with several entries in
+    /// flight, the others may be ahead by an older entry nearly all the time.
     pub(crate) fn commit_wait(&self) -> CommitWait {
-        let Role::Leader(leading) = &self.role else { return CommitWait::Nothing };
-        if self.ids.end() <= self.committed {
-            return CommitWait::Nothing;
-        }
-        let matched = |node: u64| leading.followers.get(&node).map_or(0, |progress| progress.matched());
-        // This replica has no progress record of its own, so it counts as having nothing.
-        if self.durable < self.membership().reached(matched) {
-            CommitWait::OwnDisk
-        } else {
-            CommitWait::Others
+        match self.durable_on_others() {
+            Some(end) if self.committed < self.ids.end() => {
+                if self.ids.end() <= end {
+                    CommitWait::OwnDisk
+                } else {
+                    CommitWait::Others
+                }
+            }
+            _ => CommitWait::Nothing,
         }
     }
 
     /// Whether the group has committed entries that are not yet durable on this replica, or would
     /// have committed them but for this replica's disk.
     pub(crate) fn is_left_behind(&self) -> bool {
-        match &self.role {
-            Role::Leader(_) => self.commit_wait() == CommitWait::OwnDisk,
-            _ => self.durable < self.leader_committed,
-        }
+        self.durable < self.durable_on_others().unwrap_or(self.leader_committed)
+    }
+
+    /// The end of the entries that a quorum has without this replica. `None` unless it leads.
+    fn durable_on_others(&self) -> Option<u64> {
+        let Role::Leader(leading) = &self.role else { return None };
+        // This replica has no progress record of its own, so it counts as having nothing.
+        let matched = |node: u64| leading.followers.get(&node).map_or(0, |progress| progress.matched());
+        Some(self.membership().reached(matched))
     }
 
     /// Whether this replica leads and a quorum of the others has answered within a lease. They can

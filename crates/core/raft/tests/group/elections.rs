@@ -149,6 +149,26 @@ fn a_handover_to_a_replica_that_does_not_answer_is_refused_and_the_leader_goes_o
 }
 
 #[test]
+fn a_leader_does_not_blame_its_disk_while_the_others_are_still_writing() {
+    story(|| async {
+        let mut cluster = Cluster::founded(3, 11).await;
+        cluster.write(5).await;
+        let (leader, hosts) = (cluster.leader().await, cluster.up());
+        cluster.hang(leader, true);
+        cluster.propose_to(leader).await;
+        cluster.run(Duration::from_millis(100)).await;
+        hosts.iter().for_each(|host| cluster.hang(*host, true));
+        cluster.propose_to(leader).await;
+        cluster.run(Duration::from_millis(100)).await;
+        assert_eq!(cluster.group(leader).commit_wait(), CommitWait::Others);
+        assert!(cluster.group(leader).is_left_behind());
+        hosts.iter().for_each(|host| cluster.hang(*host, false));
+        cluster.converge(&hosts).await;
+        cluster.stop().await;
+    });
+}
+
+#[test]
 fn a_leader_whose_disk_hangs_is_not_needed_by_the_others_and_does_not_get_leadership_back_meanwhile() {
     story(|| async {
         let mut cluster = Cluster::founded(3, 11).await;

@@ -62,13 +62,20 @@ impl Cell {
             ground.start_as(binary, host, hail, &flags)
         });
         replicate(&peers, cohorts);
+        // Each peer computes the preferred leaders from its own view of the others. A leader whose
+        // view still differs, or that has not yet heard of its successor, has a transfer to finish.
+        let leaders = |peer: &Peer| {
+            let status = peer.status();
+            let voters = status["catalog"]["members"].as_array()?.iter().filter(|it| it["votes"] == true);
+            let leader = |cohort: &Value| {
+                cohort["leader"].as_str().filter(|it| cohort["preferred"] == *it).map(str::to_owned)
+            };
+            let leaders: Option<Vec<_>> = status["cohorts"].as_array()?.iter().map(leader).collect();
+            leaders.filter(|_| voters.count() == 3)
+        };
         within(|| {
-            let status = peers[0].status();
-            let members = status["catalog"]["members"].as_array()?;
-            let is_led =
-                |cohort: &Value| cohort["leader"].is_string() && cohort["leader"] == cohort["preferred"];
-            let settled = status["cohorts"].as_array()?.iter().all(is_led);
-            (settled && members.iter().filter(|it| it["votes"] == true).count() == 3).then_some(())
+            let views: Vec<_> = peers.iter().map(leaders).collect::<Option<_>>()?;
+            views.iter().all(|view| *view == views[0]).then_some(())
         });
         Cell { ground, peers }
     }
@@ -261,7 +268,7 @@ fn all_leaders_stay_when_all_disks_are_slow() {
         thread::sleep(Duration::from_secs(4));
     });
     let after = cell.peers.iter().map(|peer| peer.server.metric("skein_handovers_total")).sum::<f64>();
-    assert_eq!(before, after);
+    assert_eq!(before, after, "{}", cell.peers[0].status()["alerts"]);
 }
 
 #[test]

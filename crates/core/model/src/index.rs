@@ -2,6 +2,7 @@
 //! `docs/internals/indexes.md` has the whole picture.
 
 use crate::anchor::place;
+use crate::decimal::Decimal;
 use crate::limits::{INDEX_KEYS_MAX, ORDERED_BYTES_MAX};
 use crate::patch::reader::{STRING_WORK, Unescaped, for_each_element, get};
 use crate::system_tables::FIRST_INDEX;
@@ -105,8 +106,7 @@ impl IndexKey {
             b'f' => Some(IndexKey(Bytes::from_static(&[BOOLEAN, 0]))),
             b't' => Some(IndexKey(Bytes::from_static(&[BOOLEAN, 1]))),
             b'"' => serde_json::from_str(json).ok().map(|Unescaped(text)| IndexKey::of_text(text)),
-            b'-' | b'0'..=b'9' => Some(IndexKey::of_number(json)),
-            _ => None,
+            _ => Decimal::parse(json).map(IndexKey::of_number),
         }
     }
 
@@ -120,22 +120,14 @@ impl IndexKey {
     }
 
     /// `| 02 | sign | exponent i64 | significant digits |`, for 0.digits × 10^exponent.
-    fn of_number(json: &str) -> IndexKey {
-        let unsigned = json.trim_start_matches('-');
-        let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
-        let overflow = if exponent.starts_with('-') { i64::MIN } else { i64::MAX };
-        let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-        let digits = [whole, fraction].concat();
-        let significant = digits.trim_start_matches('0');
-        if significant.is_empty() {
+    fn of_number(Decimal { is_negative, exponent, digits }: Decimal) -> IndexKey {
+        if digits.is_empty() {
             return IndexKey(Bytes::from_static(&[NUMBER, 1]));
         }
-        let shift = significant.len() as i64 - fraction.len() as i64;
-        let exponent = exponent.parse().unwrap_or(overflow).saturating_add(shift);
         let mut out = vec![NUMBER, 2];
         out.put_u64((exponent as u64) ^ 1 << 63);
-        put_ordered(&mut out, significant.trim_end_matches('0').as_bytes());
-        if json.starts_with('-') {
+        put_ordered(&mut out, digits.as_bytes());
+        if is_negative {
             out[1] = 0;
             out[2..].iter_mut().for_each(|byte| *byte = !*byte);
         }

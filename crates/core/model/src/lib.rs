@@ -18,6 +18,7 @@ pub mod atlas;
 mod backoff;
 pub mod budget;
 pub mod clock;
+mod decimal;
 pub mod duration;
 pub mod failpoint;
 pub mod frames;

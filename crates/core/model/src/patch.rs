@@ -1,17 +1,21 @@
 //! Atomic read-modify-write operations, which the leader computes from a row's current value:
 //! counters, JSON merge patch (RFC 7396), JSON Patch (RFC 6902), and appended bytes.
 //!
-//! What a change does not name keeps its bytes. So long numbers survive, which parsing and printing
-//! would round.
+//! What a change does not name keeps its bytes, including white space, escapes and repeated names.
+//! Of repeated names, the last one counts.
 //!
 //! Every pass over JSON text and every allocation that depends on it is charged to a [`Budget`].
 
 pub(crate) mod reader;
 
+use crate::decimal::Decimal;
 use crate::limits::VALUE_BYTES_MAX;
 use crate::{Budget, ContentType, Cost, OverBudget, Value};
 use bytes::Bytes;
-use reader::{CHILD_WORK, STRING_WORK, Shape, for_each_element, for_each_field, get, index, shape, tokens};
+use reader::{
+    CHILD_WORK, Child, STRING_WORK, Shape, Unescaped, WHITE_SPACE, for_each_child, for_each_element,
+    for_each_field, get, index, shape, tokens,
+};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -278,55 +282,84 @@ fn merge_into(
     patch: &str,
     budget: &mut Budget,
 ) -> Result<(), PatchFault> {
-    let fits = |out: &String, more: usize| match out.len() + more <= VALUE_BYTES_MAX {
-        true => Ok(()),
-        false => Err(PatchFault::TooLarge),
+    let push = |out: &mut String, pieces: &[&str]| {
+        let fits = out.len() + pieces.iter().map(|it| it.len()).sum::<usize>() <= VALUE_BYTES_MAX;
+        fits.then(|| out.extend(pieces.iter().copied())).ok_or(PatchFault::TooLarge)
     };
     if shape(patch) != Shape::Object {
-        return fits(out, patch.len()).map(|()| out.push_str(patch));
+        return push(out, &[patch]);
     }
     budget.temporarily(|budget| {
         let changes = UniqueFields::parse(patch, budget)?;
-        let old = old.filter(|old| shape(old) == Shape::Object);
-        let old = old.map_or_else(|| Ok(UniqueFields::default()), |old| UniqueFields::parse(old, budget))?;
-        let kept = old.list.iter().map(|(name, value)| (name, Some(*value), changes.get(name)));
-        let added = changes.list.iter().filter(|(name, _)| old.get(name).is_none());
-        let fields = kept.chain(added.map(|(name, change)| (name, None, Some(*change))));
-        out.push('{');
-        for (number, (name, value, change)) in fields.filter(|field| field.2 != Some("null")).enumerate() {
-            fits(out, name_len(name))?;
-            push_name(out, number, name);
-            match (change, value.unwrap_or_default()) {
-                (Some(change), _) => merge_into(out, value, change, budget)?,
-                (None, value) => fits(out, value.len()).map(|()| out.push_str(value))?,
+        // For each change, the position of the last old field with its name.
+        let (mut fields, mut targets) = (Vec::new(), vec![None; changes.list.len()]);
+        let old = old.filter(|old| shape(old) == Shape::Object).unwrap_or("{}");
+        let [opening, closing] = for_each_field(old, budget, |field, budget| {
+            budget.work(STRING_WORK + field.name.len())?;
+            let change = changes.positions.get(&field.name).copied();
+            if let Some(change) = change {
+                targets[change] = Some(fields.len());
+            }
+            budget.allocate(2 * size_of::<(&str, &str, Option<usize>)>())?;
+            fields.push((field.lead, field.value, change));
+            Ok(())
+        })?;
+        push(out, &[opening])?;
+        let start = out.len();
+        for (position, (lead, value, change)) in fields.into_iter().enumerate() {
+            let lead = separated(lead, out.len() == start);
+            match change.map(|change| (changes.list[change].value, targets[change])) {
+                Some(("null", _)) => {}
+                Some((change, target)) if target == Some(position) => {
+                    push(out, &lead)?;
+                    merge_into(out, Some(value), change, budget)?;
+                }
+                _ => push(out, &lead).and_then(|()| push(out, &[value]))?,
             }
         }
-        out.push('}');
-        Ok(())
+        for (change, target) in changes.list.iter().zip(targets) {
+            if target.is_none() && change.value != "null" {
+                let quoted =
+                    change.lead.trim_matches(|it| matches!(it, ',' | ':') || WHITE_SPACE.contains(&it));
+                let [comma, quoted] = separated(quoted, out.len() == start);
+                push(out, &[comma, quoted, ":"])?;
+                merge_into(out, None, change.value, budget)?;
+            }
+        }
+        push(out, &[closing])
     })
+}
+
+/// A [lead](Child::lead) in two pieces, with a comma unless its child is now the first one.
+fn separated(lead: &str, is_first: bool) -> [&str; 2] {
+    match (lead.trim_start_matches(WHITE_SPACE).strip_prefix(','), is_first) {
+        (Some(after_comma), true) => ["", after_comma],
+        (None, false) => [",", lead],
+        _ => ["", lead],
+    }
 }
 
 /// The fields of an object, in their order. Of repeated names, only the last value counts.
 #[derive(Default)]
 struct UniqueFields<'a> {
-    list: Vec<(Cow<'a, str>, &'a str)>,
-    positions: HashMap<Cow<'a, str>, usize>,
+    list: Vec<Child<'a>>,
+    positions: HashMap<Cow<'a, [u8]>, usize>,
 }
 
 impl<'a> UniqueFields<'a> {
     /// The memory of one field in the list and in the map, including their spare capacity.
-    const FIELD_BYTES: usize = 160;
+    const FIELD_BYTES: usize = 208;
 
     fn parse(object: &'a str, budget: &mut Budget) -> Result<UniqueFields<'a>, PatchFault> {
         let UniqueFields { mut list, mut positions } = UniqueFields::default();
-        for_each_field(object, budget, |name, value, budget| {
-            budget.work(STRING_WORK + name.len())?;
-            match positions.entry(name) {
-                Entry::Occupied(entry) => list[*entry.get()].1 = value,
+        for_each_field(object, budget, |field, budget| {
+            budget.work(STRING_WORK + field.name.len())?;
+            match positions.entry(field.name.clone()) {
+                Entry::Occupied(entry) => list[*entry.get()] = field,
                 Entry::Vacant(entry) => {
-                    budget.allocate(UniqueFields::FIELD_BYTES + 2 * entry.key().len())?;
-                    list.push((entry.key().clone(), value));
-                    entry.insert(list.len() - 1);
+                    budget.allocate(UniqueFields::FIELD_BYTES + 2 * field.name.len())?;
+                    entry.insert(list.len());
+                    list.push(field);
                 }
             }
             Ok(())
@@ -334,8 +367,8 @@ impl<'a> UniqueFields<'a> {
         Ok(UniqueFields { list, positions })
     }
 
-    fn get(&self, name: &str) -> Option<&'a str> {
-        self.positions.get(name).map(|position| self.list[*position].1)
+    fn get(&self, name: &[u8]) -> Option<&'a str> {
+        self.positions.get(name).map(|position| self.list[*position].value)
     }
 }
 
@@ -350,17 +383,20 @@ enum Step<'a> {
 impl<'a> Step<'a> {
     fn parse(step: &'a str) -> Result<Step<'a>, &'static str> {
         const NAMES: [&str; 4] = ["op", "path", "from", "value"];
-        let mut fields = [None; NAMES.len()];
-        let position = |name: &str| NAMES.iter().position(|it| *it == name);
+        let (mut fields, mut is_ambiguous) = ([None; NAMES.len()], false);
+        let position = |name: &[u8]| NAMES.iter().position(|it| it.as_bytes() == name);
         // The caller has charged for the whole step.
-        let parsed = for_each_field(step, &mut Budget::new(Cost::UNLIMITED), |name, value, _| {
-            if let Some(position) = position(&name) {
-                fields[position] = Some(value);
+        let parsed = for_each_field(step, &mut Budget::new(Cost::UNLIMITED), |field, _| {
+            if let Some(position) = position(&field.name) {
+                is_ambiguous |= fields[position].replace(field.value).is_some();
             }
             Ok(())
         });
         parsed.map_err(|_| "it is not an object")?;
-        let raw = |name| fields[position(name)?];
+        if is_ambiguous {
+            return Err("it repeats op, path, from or value");
+        }
+        let raw = |name: &str| fields[position(name.as_bytes())?];
         let text = |name| raw(name).and_then(|member| serde_json::from_str::<String>(member).ok());
         let pointer = |name| text(name).filter(|text| is_pointer(text)).map(|text| tokens(&text));
         let path = pointer("path").ok_or("its path is not a JSON Pointer, such as /a/0")?;
@@ -370,7 +406,12 @@ impl<'a> Step<'a> {
             Some("add") => Step::Edit(path, Edit::Add(value?.into())),
             Some("replace") => Step::Edit(path, Edit::Replace(value?.into())),
             Some("remove") => Step::Edit(path, Edit::Remove),
-            Some("move") => Step::Move { from: from?, to: path },
+            Some("move") => match from? {
+                from if from.len() < path.len() && path.starts_with(&from) => {
+                    return Err("it moves a value into one of its own children");
+                }
+                from => Step::Move { from, to: path },
+            },
             Some("copy") => Step::Copy { from: from?, to: path },
             Some("test") => Step::Test(path, value?),
             _ => return Err("its op is none of add, remove, replace, move, copy and test"),
@@ -418,49 +459,68 @@ enum Edit<'a> {
 /// A JSON value of which only the levels that a patch has entered are taken apart.
 enum Tree<'a> {
     Text(Cow<'a, str>),
-    Object(Vec<(Cow<'a, str>, Tree<'a>)>),
-    Array(Vec<Tree<'a>>),
+    Open(Box<Level<'a>>),
+}
+
+/// An object or an array that has been taken apart.
+struct Level<'a> {
+    is_object: bool,
+    brackets: [Cow<'a, str>; 2],
+    nodes: Vec<Node<'a>>,
+}
+
+/// A [`Child`] that can be changed.
+struct Node<'a> {
+    lead: Cow<'a, str>,
+    name: Cow<'a, [u8]>,
+    value: Tree<'a>,
+}
+
+/// The memory of one field or element, including the spare capacity of its parent.
+const NODE_BYTES: usize = 2 * size_of::<Node<'_>>();
+
+impl<'a> Level<'a> {
+    /// Parses one level. `keep` converts the pieces of text, which borrow from `json`.
+    fn parse<'b>(
+        json: &'b str,
+        keep: impl Fn(&'b str) -> Cow<'a, str>,
+        budget: &mut Budget,
+    ) -> Result<Level<'a>, PatchFault> {
+        let mut nodes = Vec::new();
+        // A vector begins with room for four nodes.
+        budget.allocate(size_of::<Level<'_>>() + NODE_BYTES)?;
+        let brackets = for_each_child(json, shape(json), budget, &mut |child, budget| {
+            budget.allocate(NODE_BYTES + child.name.len())?;
+            let name = child.name.into_owned().into();
+            nodes.push(Node { lead: keep(child.lead), name, value: Tree::Text(keep(child.value)) });
+            Ok(())
+        })?;
+        Ok(Level { is_object: shape(json) == Shape::Object, brackets: brackets.map(keep), nodes })
+    }
+
+    /// The position that a token of a pointer names. The end stands for a child that is missing.
+    fn position(&self, token: &str, budget: &mut Budget) -> Result<usize, PatchFault> {
+        if !self.is_object {
+            return index(token, self.nodes.len());
+        }
+        budget.work(search_work(self.nodes.len(), token))?;
+        Ok(self.nodes.iter().rposition(|node| node.name == token.as_bytes()).unwrap_or(self.nodes.len()))
+    }
 }
 
 impl<'a> Tree<'a> {
-    /// The memory of one field or element, including the spare capacity of its parent.
-    const NODE_BYTES: usize = 96;
-
-    /// Parses one level. `keep` converts the names and children, which borrow from `json`.
-    fn parse<'b>(
-        json: &'b str,
-        keep: impl Fn(Cow<'b, str>) -> Cow<'a, str>,
-        budget: &mut Budget,
-    ) -> Result<Tree<'a>, PatchFault> {
-        if shape(json) == Shape::Object {
-            let mut members = Vec::new();
-            for_each_field(json, budget, |name, member, budget| {
-                budget.allocate(Tree::NODE_BYTES + name.len())?;
-                members.push((keep(name), Tree::Text(keep(member.into()))));
-                Ok(())
-            })?;
-            return Ok(Tree::Object(members));
-        }
-        let mut items = Vec::new();
-        for_each_element(json, budget, |item, budget| {
-            budget.allocate(Tree::NODE_BYTES)?;
-            items.push(Tree::Text(keep(item.into())));
-            Ok(())
-        })?;
-        Ok(Tree::Array(items))
-    }
-
-    /// Takes one level apart.
-    fn open(&mut self, budget: &mut Budget) -> Result<(), PatchFault> {
-        *self = match self {
-            Tree::Text(Cow::Borrowed(text)) => Tree::parse(text, |text| text, budget)?,
+    /// Takes one level apart, unless that has been done.
+    fn open(&mut self, budget: &mut Budget) -> Result<&mut Level<'a>, PatchFault> {
+        let level = match self {
+            Tree::Text(Cow::Borrowed(text)) => Level::parse(text, Cow::Borrowed, budget)?,
             Tree::Text(Cow::Owned(text)) => {
                 budget.allocate(text.len())?;
-                Tree::parse(text, |text| text.into_owned().into(), budget)?
+                Level::parse(text, |text| text.to_owned().into(), budget)?
             }
-            Tree::Object(_) | Tree::Array(_) => return Ok(()),
+            Tree::Open(level) => return Ok(level),
         };
-        Ok(())
+        *self = Tree::Open(Box::new(level));
+        self.open(budget)
     }
 
     fn at(&mut self, path: &[String], budget: &mut Budget) -> Result<&mut Tree<'a>, PatchFault> {
@@ -469,63 +529,49 @@ impl<'a> Tree<'a> {
             return Err(PatchFault::TooLarge);
         }
         let mut tree = self;
-        for name in path {
-            tree.open(budget)?;
-            tree = match tree {
-                Tree::Object(members) => {
-                    budget.work(search_work(members.len(), name))?;
-                    let found = members.iter_mut().rev().find(|(it, _)| it == name);
-                    &mut found.ok_or(PatchFault::NoMember)?.1
-                }
-                Tree::Array(items) => {
-                    let at = index(name, items.len())?;
-                    items.get_mut(at).ok_or(PatchFault::NoMember)?
-                }
-                Tree::Text(_) => return Err(PatchFault::NoMember),
-            };
+        for token in path {
+            let level = tree.open(budget)?;
+            let position = level.position(token, budget)?;
+            tree = &mut level.nodes.get_mut(position).ok_or(PatchFault::NoMember)?.value;
         }
         Ok(tree)
     }
 
     fn edit(&mut self, path: &[String], change: Edit<'a>, budget: &mut Budget) -> Result<(), PatchFault> {
-        let Some((name, parents)) = path.split_last() else {
+        let Some((token, parents)) = path.split_last() else {
             let (Edit::Add(value) | Edit::Set(value) | Edit::Replace(value)) = change else {
                 return Err(PatchFault::NoMember);
             };
             *self = Tree::Text(value);
             return Ok(());
         };
-        budget.allocate(Tree::NODE_BYTES + name.len())?;
-        let parent = self.at(parents, budget)?;
-        parent.open(budget)?;
-        match parent {
-            Tree::Object(members) => {
-                budget.work(search_work(members.len(), name))?;
-                let place = members.iter().rposition(|(it, _)| it == name);
-                match (place, change) {
-                    (Some(at), Edit::Add(value) | Edit::Set(value) | Edit::Replace(value)) => {
-                        members[at].1 = Tree::Text(value);
-                    }
-                    (Some(_), Edit::Remove) => members.retain(|(it, _)| it != name),
-                    (None, Edit::Add(value) | Edit::Set(value)) => {
-                        members.push((name.clone().into(), Tree::Text(value)));
-                    }
-                    (None, _) => return Err(PatchFault::NoMember),
-                }
+        let level = self.at(parents, budget)?.open(budget)?;
+        let position = level.position(token, budget)?;
+        let Level { is_object, nodes, .. } = level;
+        if !*is_object && matches!(change, Edit::Add(_) | Edit::Remove) {
+            budget.work(4 * (nodes.len() - position))?;
+        }
+        match change {
+            Edit::Add(value) if !*is_object => {
+                budget.allocate(NODE_BYTES)?;
+                nodes.insert(
+                    position,
+                    Node { lead: "".into(), name: Cow::default(), value: Tree::Text(value) },
+                );
             }
-            Tree::Array(items) => {
-                let at = index(name, items.len())?;
-                if matches!(change, Edit::Add(_) | Edit::Remove) {
-                    budget.work(4 * (items.len() - at))?;
-                }
-                match change {
-                    Edit::Add(value) => items.insert(at, Tree::Text(value)),
-                    _ if at == items.len() => return Err(PatchFault::NoMember),
-                    Edit::Set(value) | Edit::Replace(value) => items[at] = Tree::Text(value),
-                    Edit::Remove => _ = items.remove(at),
-                }
+            Edit::Add(value) | Edit::Set(value) if *is_object && position == nodes.len() => {
+                // An escape takes six bytes.
+                budget.allocate(NODE_BYTES + 13 * token.len())?;
+                // Text always has a JSON form.
+                let lead = (serde_json::to_string(token).unwrap_or_default() + ":").into();
+                nodes.push(Node { lead, name: token.as_bytes().to_vec().into(), value: Tree::Text(value) });
             }
-            Tree::Text(_) => return Err(PatchFault::NoMember),
+            _ if position == nodes.len() => return Err(PatchFault::NoMember),
+            Edit::Add(value) | Edit::Set(value) | Edit::Replace(value) => {
+                nodes[position].value = Tree::Text(value);
+            }
+            Edit::Remove if *is_object => nodes.retain(|node| node.name != token.as_bytes()),
+            Edit::Remove => _ = nodes.remove(position),
         }
         Ok(())
     }
@@ -539,17 +585,17 @@ impl<'a> Tree<'a> {
         Ok(out)
     }
 
-    /// The length of the text, with a comma after every field and element.
+    /// The length of the text, or slightly more.
     fn printed_len(&self, budget: &mut Budget) -> Result<usize, OverBudget> {
         budget.work(CHILD_WORK)?;
         match self {
             Tree::Text(text) => Ok(text.len()),
-            Tree::Object(members) => members.iter().try_fold(2, |len, (name, member)| {
-                budget.work(name.len())?;
-                Ok(len + name_len(name) + member.printed_len(budget)?)
-            }),
-            Tree::Array(items) => {
-                items.iter().try_fold(2, |len, item| Ok(len + 1 + item.printed_len(budget)?))
+            Tree::Open(level) => {
+                let brackets = level.brackets.iter().map(|it| it.len()).sum();
+                level.nodes.iter().try_fold(brackets, |len: usize, node| {
+                    budget.work(node.lead.len())?;
+                    Ok(len + 1 + node.lead.len() + node.value.printed_len(budget)?)
+                })
             }
         }
     }
@@ -557,23 +603,13 @@ impl<'a> Tree<'a> {
     fn print_to(&self, out: &mut String) {
         match self {
             Tree::Text(text) => out.push_str(text),
-            Tree::Object(members) => {
-                out.push('{');
-                for (number, (name, member)) in members.iter().enumerate() {
-                    push_name(out, number, name);
-                    member.print_to(out);
+            Tree::Open(level) => {
+                out.push_str(&level.brackets[0]);
+                for (position, node) in level.nodes.iter().enumerate() {
+                    out.extend(separated(&node.lead, position == 0));
+                    node.value.print_to(out);
                 }
-                out.push('}');
-            }
-            Tree::Array(items) => {
-                out.push('[');
-                for (number, item) in items.iter().enumerate() {
-                    if 0 < number {
-                        out.push(',');
-                    }
-                    item.print_to(out);
-                }
-                out.push(']');
+                out.push_str(&level.brackets[1]);
             }
         }
     }
@@ -584,32 +620,12 @@ fn search_work(fields: usize, name: &str) -> usize {
     fields.saturating_mul(4 + name.len() / 8)
 }
 
-/// The most bytes that [`push_name`] appends.
-fn name_len(name: &str) -> usize {
-    let escaped = |byte| match byte {
-        b'"' | b'\\' | b'\n' | b'\r' | b'\t' | 0x08 | 0x0c => 2,
-        ..0x20 => 6,
-        _ => 1,
-    };
-    4 + name.bytes().map(escaped).sum::<usize>()
-}
-
-/// Appends the name of a member, and what stands before and after it.
-fn push_name(out: &mut String, number: usize, name: &str) {
-    if 0 < number {
-        out.push(',');
-    }
-    // Text always has a JSON form.
-    out.push_str(&serde_json::to_string(name).unwrap_or_default());
-    out.push(':');
-}
-
 /// Whether two JSON values mean the same.
 fn is_same(a: &str, b: &str, budget: &mut Budget) -> Result<bool, PatchFault> {
     budget.temporarily(|budget| match (shape(a), shape(b)) {
         (Shape::Object, Shape::Object) => {
             let (a, b) = (UniqueFields::parse(a, budget)?, UniqueFields::parse(b, budget)?);
-            for (name, value) in &a.list {
+            for Child { name, value, .. } in &a.list {
                 if !b.get(name).map_or(Ok(false), |other| is_same(value, other, budget))? {
                     return Ok(false);
                 }
@@ -640,15 +656,12 @@ fn is_same(a: &str, b: &str, budget: &mut Budget) -> Result<bool, PatchFault> {
 }
 
 fn is_same_scalar(a: &str, b: &str) -> bool {
-    let string = |json: &str| json.starts_with('"').then(|| serde_json::from_str::<String>(json).ok())?;
-    let is_whole = |json: &str| !json.contains(['.', 'e', 'E']);
+    fn string(json: &str) -> Option<Cow<'_, [u8]>> {
+        serde_json::from_str(json).ok().map(|Unescaped(text)| text)
+    }
     a == b
-        || match (string(a), string(b)) {
-            (Some(a), Some(b)) => a == b,
-            (None, None) if is_whole(a) && is_whole(b) => false,
-            (None, None) => a.parse::<f64>().is_ok_and(|a| b.parse() == Ok(a)),
-            _ => false,
-        }
+        || Decimal::parse(a).is_some_and(|a| Decimal::parse(b) == Some(a))
+        || string(a).is_some_and(|a| string(b) == Some(a))
 }
 
 #[cfg(test)]

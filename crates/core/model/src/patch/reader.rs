@@ -19,8 +19,8 @@ pub(crate) fn get<'a>(mut json: &'a str, pointer: &str, budget: &mut Budget) -> 
     for token in tokens(pointer) {
         let mut found = None;
         if shape(json) == Shape::Object {
-            for_each_field(json, budget, |name, value, _| {
-                found = if name == token { Some(value) } else { found };
+            for_each_field(json, budget, |field, _| {
+                found = if field.name == token.as_bytes() { Some(field.value) } else { found };
                 Ok(())
             })?;
         } else {
@@ -70,13 +70,29 @@ pub(super) fn shape(json: &str) -> Shape {
     }
 }
 
-/// Visits the name and the text of each field. Fails with [`PatchFault::NoMember`] if `json` is not
-/// an object.
+/// The characters that JSON allows between tokens.
+pub(super) const WHITE_SPACE: [char; 4] = [' ', '\t', '\n', '\r'];
+
+/// A field of an object or an element of an array, as it is written.
+pub(super) struct Child<'a> {
+    /// The text between the previous value, or the opening bracket, and this value: the comma,
+    /// white space, and the quoted name with its colon.
+    pub(super) lead: &'a str,
+    /// The name without escapes; see [`Unescaped`]. Empty for an element.
+    pub(super) name: Cow<'a, [u8]>,
+    /// The value, without white space around it.
+    pub(super) value: &'a str,
+}
+
+/// The text of an object or an array before its first lead and after its last value.
+pub(super) type Brackets<'a> = [&'a str; 2];
+
+/// Visits each field. Fails with [`PatchFault::NoMember`] if `json` is not an object.
 pub(super) fn for_each_field<'a>(
     json: &'a str,
     budget: &mut Budget,
-    mut visit: impl FnMut(Cow<'a, str>, &'a str, &mut Budget) -> Result<(), PatchFault>,
-) -> Result<(), PatchFault> {
+    mut visit: impl FnMut(Child<'a>, &mut Budget) -> Result<(), PatchFault>,
+) -> Result<Brackets<'a>, PatchFault> {
     for_each_child(json, Shape::Object, budget, &mut visit)
 }
 
@@ -86,26 +102,27 @@ pub(crate) fn for_each_element<'a>(
     budget: &mut Budget,
     mut visit: impl FnMut(&'a str, &mut Budget) -> Result<(), PatchFault>,
 ) -> Result<(), PatchFault> {
-    for_each_child(json, Shape::Array, budget, &mut |_, item, budget| visit(item, budget))
+    for_each_child(json, Shape::Array, budget, &mut |item, budget| visit(item.value, budget)).map(drop)
 }
 
-/// Receives the name and the text of a child. The elements of an array have empty names.
-type Visit<'v, 'a> = &'v mut dyn FnMut(Cow<'a, str>, &'a str, &mut Budget) -> Result<(), PatchFault>;
+type Visit<'v, 'a> = &'v mut dyn FnMut(Child<'a>, &mut Budget) -> Result<(), PatchFault>;
 
 /// Parses one level of a JSON value as a stream, and charges for it. Stops at the first error.
-fn for_each_child<'a>(
+/// Together, the brackets, leads and values are exactly `json`.
+pub(super) fn for_each_child<'a>(
     json: &'a str,
     expected: Shape,
     budget: &mut Budget,
     visit: Visit<'_, 'a>,
-) -> Result<(), PatchFault> {
+) -> Result<Brackets<'a>, PatchFault> {
     budget.work(STRING_WORK + json.len())?;
-    if shape(json) != expected {
+    if shape(json) != expected || expected == Shape::Scalar {
         return Err(PatchFault::NoMember);
     }
-    let mut children = Children { visit, budget, fault: PatchFault::NoMember };
+    let (opening, rest) = json.split_at(json.len() - json.trim_start().len() + 1);
+    let mut children = Children { rest, visit, budget, fault: PatchFault::NoMember };
     let parsed = serde_json::Deserializer::from_str(json).deserialize_any(&mut children);
-    parsed.map_err(|_| children.fault)
+    parsed.map(|()| [opening, children.rest]).map_err(|_| children.fault)
 }
 
 /// The bytes of a JSON string. They are not UTF-8 if it has half of a surrogate pair.
@@ -114,6 +131,8 @@ pub(crate) struct Unescaped<'a>(#[serde(borrow)] pub(crate) Cow<'a, [u8]>);
 
 /// The serde visitor of [`for_each_child`].
 struct Children<'v, 'b, 'a> {
+    /// The text after the last value that was visited.
+    rest: &'a str,
     visit: Visit<'v, 'a>,
     budget: &'b mut Budget,
     /// Why the visit stopped.
@@ -122,9 +141,13 @@ struct Children<'v, 'b, 'a> {
 
 impl<'a> Children<'_, '_, 'a> {
     /// Returns whether to continue.
-    fn child(&mut self, name: Cow<'a, str>, child: &'a RawValue) -> bool {
+    fn child(&mut self, name: Cow<'a, [u8]>, value: &'a RawValue) -> bool {
+        // The value borrows from the text, so its address tells its position.
+        let value = value.get();
+        let (lead, rest) = self.rest.split_at(value.as_ptr().addr() - self.rest.as_ptr().addr());
+        self.rest = &rest[value.len()..];
         let charged = self.budget.work(CHILD_WORK).map_err(PatchFault::from);
-        let visited = charged.and_then(|()| (self.visit)(name, child.get(), self.budget));
+        let visited = charged.and_then(|()| (self.visit)(Child { lead, name, value }, self.budget));
         visited.map_err(|fault| self.fault = fault).is_ok()
     }
 }
@@ -138,10 +161,6 @@ impl<'de> Visitor<'de> for &mut Children<'_, '_, 'de> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         while let Some((Unescaped(name), member)) = map.next_entry::<Unescaped<'de>, &'de RawValue>()? {
-            let name = match name {
-                Cow::Borrowed(name) => String::from_utf8_lossy(name),
-                Cow::Owned(name) => String::from_utf8_lossy(&name).into_owned().into(),
-            };
             if !self.child(name, member) {
                 return Err(A::Error::custom("stopped"));
             }
@@ -151,7 +170,7 @@ impl<'de> Visitor<'de> for &mut Children<'_, '_, 'de> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
         while let Some(item) = items.next_element::<&'de RawValue>()? {
-            if !self.child("".into(), item) {
+            if !self.child(Cow::Borrowed(&[]), item) {
                 return Err(A::Error::custom("stopped"));
             }
         }

@@ -125,14 +125,46 @@ fn the_cases_of_rfc_6902_come_out_right() {
 #[test]
 fn what_a_change_does_not_name_keeps_its_bytes() {
     let old = r#"{"id": 1234567890123456789012, "x": { "y" : [1.50, "é" ] } , "n":1}"#;
-    assert_eq!(
-        merged(old, r#"{"n":2}"#),
-        r#"{"id":1234567890123456789012,"x":{ "y" : [1.50, "é" ] },"n":2}"#
-    );
-    let added = after(&add(1, "/n"), Some(old)).unwrap();
-    assert!(
-        added.contains("1234567890123456789012") && added.contains("1.50") && added.ends_with("\"n\":2}")
-    );
+    let new = old.replace(r#""n":1"#, r#""n":2"#);
+    assert_eq!(merged(old, r#"{"n":2}"#), new);
+    assert_eq!(after(&add(1, "/n"), Some(old)).unwrap(), new);
+    assert_eq!(patched(old, r#"[{"op":"replace","path":"/n","value":2}]"#).unwrap(), new);
+}
+
+#[test]
+fn names_white_space_and_repeated_fields_survive_every_kind_of_patch() {
+    let old = " {\n \"a\\ud83d\" : 1 ,\n \"a\\ud83e\":2, \"\\u00e9\": [ 1 , 2 ], \"r\":1,\"r\":2\n}\n";
+    let added = old.replace("2\n}", "2,\"n\":1\n}");
+    assert_eq!(merged(old, "{ \"n\" : 1 }"), added);
+    assert_eq!(after(&add(1, "/n"), Some(old)).unwrap(), added);
+    assert_eq!(patched(old, r#"[{"op":"add","path":"/n","value":1}]"#).unwrap(), added);
+    assert_eq!(patched(old, r#"[{"op":"test","path":"/é/1","value":2}]"#).unwrap(), old);
+    assert_eq!(patched(old, r#"[{"op":"remove","path":"/é/0"}]"#).unwrap(), old.replace("[ 1 ,", "["));
+    assert_eq!(patched(old, r#"[{"op":"add","path":"/é/0","value":0}]"#).unwrap(), old.replace("[", "[0,"));
+    assert_eq!(merged(old, r#"{"a\ud83e":null}"#), old.replace(" ,\n \"a\\ud83e\":2", ""));
+    assert_eq!(merged("{}", r#"{"\ud83d":1, ",:":2}"#), r#"{"\ud83d":1,",:":2}"#);
+}
+
+#[test]
+fn a_test_and_an_index_agree_on_which_scalars_are_equal() {
+    let classes = [
+        &["0", "-0", "0.0", "-0e7"][..],
+        &["100", "1e2", "1.00E+2", "1000e-1"],
+        &["1.000000000000000001"],
+        &["1.000000000000000002"],
+        &["1e400", "10e399"],
+        &["2e400"],
+        &["1e-400"],
+        &[r#""\ud83d""#, r#""\uD83D""#],
+        &[r#""\ud83e""#],
+        &[r#""100""#],
+        &["true"],
+    ];
+    let all = || classes.iter().enumerate().flat_map(|(class, all)| all.iter().map(move |it| (class, it)));
+    for ((class_a, a), (class_b, b)) in all().flat_map(|a| all().map(move |b| (a, b))) {
+        assert_eq!(same(a, b), class_a == class_b, "{a} {b}");
+        assert_eq!(crate::index::IndexKey::of(a) == crate::index::IndexKey::of(b), class_a == class_b);
+    }
 }
 
 #[test]
@@ -181,6 +213,9 @@ fn a_malformed_patch_is_refused_with_its_place() {
         (r#"[{"op":"delete","path":"/a"}]"#, "none of add"),
         (r#"[{"op":"move","path":"/a"}]"#, "from"),
         ("[7]", "object"),
+        (r#"[{"op":"move","from":"/0","path":"/0/child"}]"#, "own children"),
+        (r#"[{"op":"move","from":"","path":"/a"}]"#, "own children"),
+        (r#"[{"op":"add","path":"/a","value":1,"op":"remove"}]"#, "repeats"),
     ] {
         let told = check_json_patch(patch).unwrap_err();
         assert!(told.contains(place), "{patch}: {told}");
@@ -226,7 +261,7 @@ proptest! {
     fn a_merge_is_that_of_parsed_values(old in any_json(), patch in any_json()) {
         let mut expected = old.clone();
         naive(&mut expected, &patch);
-        let new: serde_json::Value = serde_json::from_str(&merged(&old.to_string(), &patch.to_string())).unwrap();
+        let new: serde_json::Value = serde_json::from_str(&merged(&format!("{old:#}"), &format!("{patch:#}"))).unwrap();
         prop_assert_eq!(new, expected);
     }
 
@@ -247,7 +282,7 @@ proptest! {
 #[test]
 fn a_removed_member_does_not_come_back_if_it_was_there_twice() {
     assert_eq!(merged("{\"a\":1,\"a\":2,\"b\":3}", "{\"a\":null}"), "{\"b\":3}");
-    assert_eq!(merged("{\"a\":1,\"a\":2}", "{\"b\":3}"), "{\"a\":2,\"b\":3}");
+    assert_eq!(merged("{\"a\":1,\"a\":2}", "{\"a\":3}"), "{\"a\":1,\"a\":3}");
 }
 
 #[test]

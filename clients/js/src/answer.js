@@ -71,6 +71,9 @@ export class Answer {
     // One peer's catalog has decided these. Another peer may have accepted an earlier attempt.
     if (status === 409 && GROUP_REFUSALS.includes(this.refusal().kind)) return "final";
     if ((status >= 200 && status < 300) || [304, 409, 412, 422].includes(status)) return "settled";
+    // A write's recorded outcome, like a 409.
+    if (status === 404 && this.refusal().kind === "row-not-found") return "settled";
+    if (status === 415 && this.refusal().kind === "needs-json") return "settled";
     if (status === 408 || status === 429) return "not-done";
     if (status < 500 || status === 501) return "final";
     if (![503, 504, 507].includes(status)) return "ambiguous";

@@ -6,7 +6,7 @@ import { Binary, checkOptions, conditionOf, contentOf, patchOf, suffixOf, whole 
 
 /** @import { Key } from "./keys.js" */
 /** @import { CallOptions, Limit, Router, TableName } from "./router.js" */
-/** @import { AddOptions, Conditions, Expiry, Table } from "./table.js" */
+/** @import { AddOptions, Conditions, Creation, Expiry, Table } from "./table.js" */
 /** @import { Content, RawJson } from "./values.js" */
 
 /**
@@ -16,6 +16,7 @@ import { Binary, checkOptions, conditionOf, contentOf, patchOf, suffixOf, whole 
  * @property {Uint8Array} key
  * @property {Content} [content]
  * @property {string | number} [expires]
+ * @property {boolean} [create]
  * @property {AddOptions & {by: number | bigint}} [sum]
  */
 
@@ -23,9 +24,9 @@ const OPS_MAX = 10_000;
 const BYTES_MAX = 32 << 20;
 
 /** @param {Op} operation */
-function encode({ op, table, key, content, expires, sum }) {
+function encode({ op, table, key, content, expires, create, sum }) {
   /** @type {Record<string, unknown>} */
-  const members = { ...rowMembers(table.name, key), op, expiresIn: expires?.toString() };
+  const members = { ...rowMembers(table.name, key), op, expiresIn: expires?.toString(), create };
   // These members are JSON text already.
   let raw = "";
   if (content instanceof Binary) {
@@ -113,17 +114,20 @@ export class Batch {
 
   /**
    * @param {Table} table @param {Key} key @param {number | bigint} by
-   * @param {AddOptions & Expiry} [options]
+   * @param {AddOptions & Creation & Expiry} [options]
    */
   add(table, key, by, options = {}) {
-    const { expires, min, max, at } = checkOptions(options, "expires", "min", "max", "at");
-    return this.#push("add", table, key, { sum: { by, min, max, at }, expires });
+    const { expires, create, min, max, at } = checkOptions(options, "expires", "create", "min", "max", "at");
+    return this.#push("add", table, key, { sum: { by, min, max, at }, expires, create });
   }
 
-  /** @param {Table} table @param {Key} key @param {object} patch @param {Expiry} [options] */
+  /**
+   * @param {Table} table @param {Key} key @param {object} patch
+   * @param {Creation & Expiry} [options]
+   */
   patch(table, key, patch, options = {}) {
-    const { expires } = checkOptions(options, "expires");
-    return this.#push("merge", table, key, { content: patchOf(patch), expires });
+    const { expires, create } = checkOptions(options, "expires", "create");
+    return this.#push("merge", table, key, { content: patchOf(patch), expires, create });
   }
 
   /**

@@ -39,6 +39,12 @@ import { Watch } from "./watch.js";
  * @property {string} [at] A JSON Pointer to the number inside an object, such as `/left`.
  */
 
+/**
+ * @typedef {object} Creation
+ * @property {boolean} [create] A missing row counts as `{}`. Otherwise a change of one of its
+ *   fields throws `Refused`.
+ */
+
 /** @typedef {CallOptions & Conditions & Expiry} WriteOptions */
 /** @typedef {CallOptions & {at?: number}} ReadOptions */
 
@@ -117,12 +123,13 @@ export class Table {
    * Adds to a whole number without conflicts, and returns the new one. A missing row counts as 0.
    * Pass a bigint to get a bigint, which is exact beyond 53 bits.
    * @template {number | bigint} N
-   * @param {Key} key @param {N} by @param {WriteOptions & AddOptions} [options]
+   * @param {Key} key @param {N} by @param {WriteOptions & AddOptions & Creation} [options]
    * @returns {Promise<N extends bigint ? bigint : number>}
    */
   async add(key, by, options = {}) {
     const [min, max] = [whole("min", options.min), whole("max", options.max)];
-    const params = { add: whole("the amount", by ?? NaN), min, max, at: options.at };
+    const create = options.create ? "" : undefined;
+    const params = { add: whole("the amount", by ?? NaN), min, max, at: options.at, create };
     const { written, body } = await this.#write("PATCH", keyBytes(key), params, options);
     const text = textOf(body).trim();
     if (!/^-?\d+$/.test(text)) {
@@ -135,11 +142,12 @@ export class Table {
 
   /**
    * Replaces the members that the patch names, and removes those that are null (RFC 7396).
-   * @param {Key} key @param {object} patch @param {WriteOptions} [options]
+   * @param {Key} key @param {object} patch @param {WriteOptions & Creation} [options]
    */
   async patch(key, patch, options = {}) {
     const body = new Binary(utf8(patchOf(patch).text), "application/merge-patch+json");
-    return (await this.#write("PATCH", keyBytes(key), {}, options, body)).written;
+    const create = options.create ? "" : undefined;
+    return (await this.#write("PATCH", keyBytes(key), { create }, options, body)).written;
   }
 
   /**
@@ -240,8 +248,8 @@ export class Table {
    * @param {WriteOptions} options @param {Binary} [body]
    */
   #write(method, key, params, options, body) {
-    const ofSum = "add" in params ? ["min", "max", "at"] : [];
-    const { expires } = checkOptions(options, "unchanged", "expires", "id", "signal", "timeout", ...ofSum);
+    const own = ["min", "max", "at", "create"].filter((name) => name in params);
+    const { expires } = checkOptions(options, "unchanged", "expires", "id", "signal", "timeout", ...own);
     const headers = {
       "content-type": body?.contentType,
       "condition-txclock": conditionOf(options),

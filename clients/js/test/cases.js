@@ -126,7 +126,9 @@ export const cases = {
     same(await t.add("n", 5), 5);
     await fails("ChangeRefused", () => t.add("n", -6, { min: 0 }));
     same(String(await t.add("big", 2n ** 60n + 1n)), "1152921504606846977");
-    await t.patch("o", { a: 1, b: 2 });
+    await fails("Refused", () => t.patch("o", { a: 1 }));
+    await db.batch().add(t, "p", 1, { at: "/a", create: true }).commit();
+    await t.patch("o", { a: 1, b: 2 }, { create: true });
     await t.jsonPatch("o", [{ op: "remove", path: "/b" }]);
     same(await t.add("o", 2, { at: "/a" }), 3);
     await t.append("log", Uint8Array.of(1));

@@ -325,17 +325,26 @@ class Table(TableName, Generic[V]):
         min: int | None = None,
         max: int | None = None,
         at: str = "",
+        create: bool = False,
         expires: Expires = None,
     ) -> int:
         """Adds to a whole number, or to the member at a JSON Pointer, and returns the sum.
 
-        A missing row counts as 0. A sum beyond `min` or `max` raises `ChangeRefused`.
+        A missing row counts as 0. With `at`, it raises `Refused` unless `create` is set. A sum
+        beyond `min` or `max` raises `ChangeRefused`.
         """
-        return await self._client._do(rows.add, batch.add(self, key, by, min, max, at, expires))
+        change = batch.add(self, key, by, min, max, at, expires)._replace(create=create)
+        return await self._client._do(rows.add, change)
 
-    async def patch(self, key: Key, patch: MergeOrSteps, *, expires: Expires = None) -> Written:
-        """Applies a dict as a merge patch (RFC 7396), or a list as a JSON Patch (RFC 6902)."""
-        return await self._write(op(self, key, "patch", patch, None, expires))
+    async def patch(
+        self, key: Key, patch: MergeOrSteps, *, create: bool = False, expires: Expires = None
+    ) -> Written:
+        """Applies a dict as a merge patch (RFC 7396), or a list as a JSON Patch (RFC 6902).
+
+        A missing row raises `Refused`. With `create`, a merge patch begins with an empty object.
+        """
+        change = op(self, key, "patch", patch, None, expires)._replace(create=create)
+        return await self._write(change)
 
     async def append(self, key: Key, data: bytes | Blob, *, expires: Expires = None) -> Written:
         """Appends to a value that is not JSON."""

@@ -80,7 +80,10 @@ async def test_the_cell_changes_parts_of_values(connect, solo, table):
     assert await done(table.add("n", 5)) == 5
     with pytest.raises(skeindb.ChangeRefused):
         await done(table.add("n", -6, min=0))
-    await done(table.patch("o", {"left": 3, "x": 1}))
+    with pytest.raises(skeindb.Refused, match="no value to patch"):
+        await done(table.add("o", at="/left"))
+    await done(db.commit(Batch().add(table, "p", at="/left", create=True)))
+    await done(table.patch("o", {"left": 3, "x": 1}, create=True))
     assert await done(table.add("o", -1, at="/left")) == 2
     await done(table.patch("o", [{"op": "remove", "path": "/x"}]))
     await done(table.append("log", b"ab"))

@@ -57,6 +57,7 @@ class Op(NamedTuple):
     expires: str | None = None
     numbers: dict[str, int] | None = None
     at: str = ""
+    create: bool = False
 
     def call(self) -> Call:
         """The operation as a request of its own."""
@@ -67,6 +68,8 @@ class Op(NamedTuple):
             path += f"&at={quote(self.at.encode())}"
         elif self.kind == "append":
             path += "&append"
+        if self.create:
+            path += "&create"
         if self.raw:
             headers += f"content-type: {_PATCH_TYPES.get(self.kind, self.raw.content_type)}\r\n"
         if self.unchanged is not None:
@@ -81,6 +84,8 @@ class Op(NamedTuple):
         members = {**row_name(self.table, self.key), "op": self.kind}
         if self.numbers:
             members.update(self.numbers, at=self.at)
+        if self.create:
+            members["create"] = True
         if self.unchanged is not None:
             members["conditionTxClock"] = self.unchanged
         if self.expires is not None:
@@ -190,14 +195,21 @@ class Batch:
         min: int | None = None,
         max: int | None = None,
         at: str = "",
+        create: bool = False,
         expires: Expires = None,
     ) -> Batch:
-        return self._with(add(table, key, by, min, max, at, expires))
+        return self._with(add(table, key, by, min, max, at, expires)._replace(create=create))
 
     def patch(
-        self, table: TableName, key: Key, patch: MergeOrSteps, *, expires: Expires = None
+        self,
+        table: TableName,
+        key: Key,
+        patch: MergeOrSteps,
+        *,
+        create: bool = False,
+        expires: Expires = None,
     ) -> Batch:
-        return self._with(op(table, key, "patch", patch, None, expires))
+        return self._with(op(table, key, "patch", patch, None, expires)._replace(create=create))
 
     def append(
         self, table: TableName, key: Key, data: bytes | Blob, *, expires: Expires = None

@@ -100,6 +100,9 @@ class Answer(NamedTuple):
             return Verdict.FINAL
         if 200 <= status < 300 or status in (304, 409, 412, 422):
             return Verdict.SETTLED
+        # A write's recorded outcome, like a 409.
+        if status in (404, 415) and self.refusal().kind in ("row-not-found", "needs-json"):
+            return Verdict.SETTLED
         if status in (408, 429):
             return Verdict.NOT_DONE
         if status in (503, 504, 507):

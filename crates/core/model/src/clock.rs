@@ -47,9 +47,33 @@ impl fmt::Debug for TxClock {
 
 impl FromStr for TxClock {
     type Err = NumberError;
+    /// Parses microseconds since the Unix epoch, or a date and time in the form of RFC 3339.
     fn from_str(text: &str) -> Result<Self, NumberError> {
-        parse_u64(text).map(TxClock)
+        match text.as_bytes().get(4) {
+            Some(b'-') => parse_rfc3339(text).ok_or(NumberError::BadDate),
+            _ => parse_u64(text).map(TxClock),
+        }
     }
+}
+
+/// Fractions of a microsecond are dropped. In a query string, the `+` of an offset arrives as a
+/// space.
+fn parse_rfc3339(text: &str) -> Option<TxClock> {
+    let text = text.to_ascii_uppercase();
+    let (local, offset) = match text.strip_suffix('Z') {
+        Some(local) => (local, "+00:00"),
+        None => text.split_at_checked(text.len().checked_sub(6)?)?,
+    };
+    let two_digits =
+        |high: u8, low: u8| Some(char::from(high).to_digit(10)? * 10 + char::from(low).to_digit(10)?);
+    let &[sign @ (b'+' | b' ' | b'-'), h0, h1, b':', m0, m1] = offset.as_bytes() else { return None };
+    let (hours, minutes) =
+        (two_digits(h0, h1).filter(|it| *it < 24)?, two_digits(m0, m1).filter(|it| *it < 60)?);
+    let offset = u64::from(hours * 60 + minutes) * 60_000_000;
+    let is_local_time = local.get(19..)?.bytes().all(|byte| byte == b'.' || byte.is_ascii_digit());
+    let time = humantime::parse_rfc3339_weak(local).ok().filter(|_| is_local_time)?;
+    let micros = u64::try_from(time.duration_since(std::time::UNIX_EPOCH).ok()?.as_micros()).ok()?;
+    if sign == b'-' { micros.checked_add(offset) } else { micros.checked_sub(offset) }.map(TxClock)
 }
 
 /// A request contains a timestamp that is too far ahead of the cell's clock.
@@ -114,6 +138,28 @@ impl HybridClock {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn a_timestamp_may_be_a_date_with_an_offset() {
+        for text in [
+            "2014-06-18T22:25:58.674001Z",
+            "2014-06-19t00:55:58.6740019+02:30",
+            "2014-06-18 21:25:58.674001-01:00",
+        ] {
+            assert_eq!(text.parse(), Ok(TxClock(1_403_130_358_674_001)), "{text}");
+        }
+        for text in [
+            "2014-06-18",
+            "2014-06-18T22:25:58",
+            "2014-06-18T22:25:58ZZ",
+            "2014-02-30T00:00:00Z",
+            "2014-06-18T22:25:58+24:00",
+            "1970-01-01T00:00:00+01:00",
+            "2014-éééé",
+        ] {
+            assert_eq!(text.parse::<TxClock>(), Err(NumberError::BadDate), "{text}");
+        }
+    }
 
     const WALL: u64 = 1_436_030_454_000_000;
 

@@ -8,6 +8,7 @@ use crate::patch::reader::{STRING_WORK, Unescaped, for_each_element, get};
 use crate::system_tables::FIRST_INDEX;
 use crate::{Budget, ContentType, Cost, KeyRange, OverBudget, PatchFault, TableId, TxClock, Value, row_hash};
 use bytes::{BufMut, Bytes};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use xxhash_rust::xxh3::xxh3_128;
@@ -35,6 +36,28 @@ impl Index {
     pub fn new(table: TableId, pointer: String, is_unique: bool) -> Index {
         let number = u64::from(row_hash(table, pointer.as_bytes())) % (u64::MAX - FIRST_INDEX.0);
         Index { rows: TableId(FIRST_INDEX.0 + number), pointer, is_unique }
+    }
+
+    /// The number by which a [`PatchFault`] names the index. It depends only on the table and the
+    /// pointer.
+    pub fn number(&self) -> u32 {
+        self.rows.0.wrapping_sub(FIRST_INDEX.0) as u32
+    }
+
+    /// Whether the index is unique, and would have an index key of the value if its media type said
+    /// that it is JSON.
+    pub fn misses(&self, value: &Value, budget: &mut Budget) -> Result<bool, OverBudget> {
+        let begins_like_json = matches!(value.bytes.trim_ascii_start().first(), Some(b'{' | b'['));
+        let is_candidate = self.is_unique && (begins_like_json || self.pointer.is_empty());
+        if !is_candidate || !matches!(value.content_type, ContentType::Other(_)) {
+            return Ok(false);
+        }
+        budget.work(value.bytes.len())?;
+        if serde_json::from_slice::<IgnoredAny>(&value.bytes).is_err() {
+            return Ok(false);
+        }
+        let json = Value { content_type: ContentType::Json, bytes: value.bytes.slice(..) };
+        Ok(self.index_keys_within(Some(&json), budget)?.is_none_or(|index_keys| !index_keys.is_empty()))
     }
 
     /// The distinct index keys of a value, in ascending order. `None` if there are more than
@@ -138,6 +161,15 @@ impl IndexKey {
     #[expect(clippy::len_without_is_empty, reason = "no term is empty")]
     pub fn len(&self) -> usize {
         self.0.len()
+    }
+
+    /// The JSON type: `boolean`, `number` or `string`.
+    pub fn type_name(&self) -> &'static str {
+        match self.0.first() {
+            Some(&BOOLEAN) => "boolean",
+            Some(&NUMBER) => "number",
+            _ => "string",
+        }
     }
 
     /// The keys of the index rows with this index key.

@@ -12,6 +12,9 @@ pub enum NumberError {
     /// The number needs more than 64 bits.
     #[error("the number does not fit in 64 bits")]
     TooLarge,
+    /// A timestamp begins like a date, but does not follow RFC 3339.
+    #[error("a date needs a time and a time zone, as in 2026-03-01T12:00:00Z")]
+    BadDate,
 }
 
 /// Parses `0x…`/`0X…`/`#…` as hexadecimal, a leading `0` as octal, anything else as decimal.

@@ -28,7 +28,7 @@ pub const JSON_DEPTH_MAX: usize = 128;
 /// A change of a value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Patch {
-    /// Adds to a whole number. A missing row or member counts as 0.
+    /// Adds to an integer. A missing field counts as 0, and so does a missing row if `at` is empty.
     Add {
         /// What to add.
         by: i64,
@@ -38,13 +38,18 @@ pub enum Patch {
         max: Option<i64>,
         /// The JSON Pointer (RFC 6901) of the number; empty for the whole value.
         at: String,
+        /// Whether a missing row counts as an empty object. Otherwise a change of one of its fields
+        /// fails with [`PatchFault::NoRow`].
+        create: bool,
     },
-    /// A JSON merge patch. A missing row counts as an empty object.
+    /// A JSON merge patch of a row that has a value.
     Merge(Bytes),
     /// A JSON Patch.
     Json(Bytes),
     /// Appends bytes to a value that is not JSON. A missing row gets this type.
     Append(Value),
+    /// A JSON merge patch for which a missing row counts as an empty object.
+    MergeOrCreate(Bytes),
 }
 
 /// Why a change was refused. The value stays as it was.
@@ -78,33 +83,63 @@ pub enum PatchFault {
     /// The result does not fit into an index.
     #[error("an indexed member would have more than {} distinct elements", crate::limits::INDEX_KEYS_MAX)]
     TooManyIndexKeys,
-    /// A unique index does not allow the new value. This also refuses writes of whole values.
-    #[error("another row has the same value in a unique member")]
-    Duplicate,
+    /// A unique index does not allow the new value. This also rejects writes of whole values.
+    #[error("another row has the same value in a unique index")]
+    Duplicate {
+        /// The [number](crate::index::Index::number) of the index.
+        index: u32,
+    },
+    /// The new value is JSON with a field that a unique index covers, but has another media type,
+    /// so the index would not see it. This also rejects writes of whole values.
+    #[error("a unique index cannot see JSON that has another media type than application/json")]
+    HiddenFromIndex {
+        /// The [number](crate::index::Index::number) of the index.
+        index: u32,
+    },
+    /// The patch changes a field, and the row has no value.
+    #[error("it has no value")]
+    NoRow,
 }
 
 impl PatchFault {
-    const ALL: [PatchFault; 10] = [
-        PatchFault::NotJson,
-        PatchFault::IsJson,
-        PatchFault::NotANumber,
-        PatchFault::OutOfBounds,
-        PatchFault::NoMember,
-        PatchFault::TestFailed,
-        PatchFault::TooLarge,
-        PatchFault::TooMuchWork,
-        PatchFault::TooManyIndexKeys,
-        PatchFault::Duplicate,
-    ];
-
-    /// The number that stands for it in stored records.
-    pub fn code(self) -> u8 {
-        self as u8
+    /// The number of the index that has caused the fault, if one has.
+    pub fn index(self) -> Option<u32> {
+        match self {
+            PatchFault::Duplicate { index } | PatchFault::HiddenFromIndex { index } => Some(index),
+            _ => None,
+        }
     }
 
-    /// The fault with this number.
-    pub fn of_code(code: u8) -> Option<PatchFault> {
-        PatchFault::ALL.get(usize::from(code)).copied()
+    /// All faults in the order of their codes, which is part of the stored format.
+    fn all(index: u32) -> [PatchFault; 12] {
+        [
+            PatchFault::NotJson,
+            PatchFault::IsJson,
+            PatchFault::NotANumber,
+            PatchFault::OutOfBounds,
+            PatchFault::NoMember,
+            PatchFault::TestFailed,
+            PatchFault::TooLarge,
+            PatchFault::TooMuchWork,
+            PatchFault::TooManyIndexKeys,
+            PatchFault::Duplicate { index },
+            PatchFault::HiddenFromIndex { index },
+            PatchFault::NoRow,
+        ]
+    }
+
+    /// The number that stands for the fault in stored records: its kind in the lowest byte, and
+    /// above that the number of its index.
+    pub fn code(self) -> u64 {
+        let index = self.index().unwrap_or_default();
+        let kind = PatchFault::all(index).iter().take_while(|fault| **fault != self).count();
+        u64::from(index) << 8 | kind as u64
+    }
+
+    /// The fault with this [code](PatchFault::code), if there is one.
+    pub fn of_code(code: u64) -> Option<PatchFault> {
+        let fault = *PatchFault::all((code >> 8) as u32).get(code as u8 as usize)?;
+        (fault.code() == code).then_some(fault)
     }
 }
 
@@ -143,9 +178,13 @@ impl Patch {
             Some(_) => Err(PatchFault::NotJson),
         };
         let new = match self {
-            Patch::Add { by, min, max, at } => add(json()?, *by, [*min, *max], at, budget)?,
-            Patch::Merge(patch) => merge(json()?, text(patch)?, budget)?,
-            Patch::Json(patch) => apply_steps(json()?.ok_or(PatchFault::NoMember)?, text(patch)?, budget)?,
+            Patch::Add { at, create: false, .. } if old.is_none() && !at.is_empty() => {
+                return Err(PatchFault::NoRow);
+            }
+            Patch::Add { by, min, max, at, .. } => add(json()?, *by, [*min, *max], at, budget)?,
+            Patch::Merge(patch) => merge(Some(json()?.ok_or(PatchFault::NoRow)?), text(patch)?, budget)?,
+            Patch::MergeOrCreate(patch) => merge(json()?, text(patch)?, budget)?,
+            Patch::Json(patch) => apply_steps(json()?.ok_or(PatchFault::NoRow)?, text(patch)?, budget)?,
             Patch::Append(added) => return append(old, added, budget),
         };
         if VALUE_BYTES_MAX < new.len() {
@@ -165,7 +204,7 @@ impl Patch {
     pub fn len(&self) -> usize {
         match self {
             Patch::Add { at, .. } => 32 + at.len(),
-            Patch::Merge(patch) | Patch::Json(patch) => patch.len(),
+            Patch::Merge(patch) | Patch::MergeOrCreate(patch) | Patch::Json(patch) => patch.len(),
             Patch::Append(value) => value.bytes.len(),
         }
     }
@@ -187,6 +226,12 @@ pub fn check_json_patch(patch: &str) -> Result<(), String> {
         })
     });
     checked.map_err(|_| error.unwrap_or_else(|| "a JSON Patch is an array of operations".to_owned()))
+}
+
+/// Whether JSON text may be meant as a JSON Patch or as a whole value, and not as a merge patch: it
+/// is no object, or it is one valid operation of a JSON Patch.
+pub fn is_doubtful_merge_patch(json: &str) -> bool {
+    shape(json) != Shape::Object || Step::parse(json).is_ok()
 }
 
 /// Whether this is a JSON Pointer.

@@ -167,6 +167,11 @@ impl Schema {
         self.indexes.get(&id).into_iter().flatten().map(|(name, index)| (name.as_str(), index))
     }
 
+    /// The name of the unique index of a table that has this [number](Index::number).
+    pub fn index_name(&self, id: TableId, number: u32) -> Option<&str> {
+        self.indexes(id).find(|(_, index)| index.is_unique && index.number() == number).map(|(name, _)| name)
+    }
+
     /// The original text, including comments.
     pub fn text(&self) -> &str {
         &self.text

@@ -10,7 +10,7 @@ use skein_model::limits::ACCESS_BYTES_MAX;
 use skein_server::View;
 use skein_server::http::body::Body;
 use skein_server::http::headers::{RequestHeaders, clip};
-use skein_server::http::params::{Place, decoded, pairs, unknown_parameter};
+use skein_server::http::params::{Place, decoded, parameter};
 use skein_server::http::problem::{Answer, Kind, Problem};
 use skein_server::http::reply::{JSON, TEXT, put_version_tag, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
@@ -105,11 +105,8 @@ fn token_id(text: &str) -> Answer<TokenId> {
 
 /// DELETE of one token, or of all tokens of a user.
 pub(crate) async fn revoke(view: &View<'_>, query: Option<&str>) -> Answer {
-    if let Some((unknown, _)) = pairs(query).find(|(name, _)| !matches!(*name, "id" | "user" | "")) {
-        return Err(unknown_parameter(unknown, &["id", "user"]));
-    }
     let find = |wanted: &str| -> Answer<Option<String>> {
-        let raw = pairs(query).find(|(name, _)| *name == wanted).map(|(_, raw)| raw);
+        let raw = parameter(query, wanted);
         let text = raw.map(|raw| decoded("the query", raw, Place::Query)).transpose()?;
         Ok(text.map(|text| String::from_utf8_lossy(&text).into_owned()))
     };

@@ -11,10 +11,10 @@ use skein_model::number::parse_u64;
 use skein_model::{KeyRange, TxClock, Value};
 use skein_server::View;
 use skein_server::http::body::Body;
-use skein_server::http::conditions::{Conditions, Tags, refuse_conditions_of_rows};
+use skein_server::http::conditions::{Conditions, Tags};
 use skein_server::http::headers::{CATALOG_READ, RequestHeaders, clip};
 use skein_server::http::json::push_entry;
-use skein_server::http::params::{Place, decoded, encode, pairs, same_path, unknown_parameter};
+use skein_server::http::params::{Place, decoded, encode, parameters, same_path};
 use skein_server::http::problem::{Answer, Kind, Problem};
 use skein_server::http::reply::{empty, put_version_tag, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
@@ -30,9 +30,7 @@ const PAGE_KEYS_MAX: usize = 1000;
 /// A page ends after this many bytes, whatever its limit.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
-const PARAMETERS: [&str; 6] = ["prefix", "after", "limit", "local", "watch", "timeout"];
-
-/// The query parameters, not decoded. The first of repeated ones counts.
+/// The query parameters, not decoded.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Params<'a> {
     local: Option<&'a str>,
@@ -44,22 +42,10 @@ struct Params<'a> {
 }
 
 impl<'a> Params<'a> {
-    fn parse(query: Option<&'a str>) -> Answer<Params<'a>> {
-        let mut params = Params::default();
-        for (name, value) in pairs(query) {
-            let slot = match name {
-                "local" => &mut params.local,
-                "watch" => &mut params.watch,
-                "timeout" => &mut params.timeout,
-                "prefix" => &mut params.prefix,
-                "after" => &mut params.after,
-                "limit" => &mut params.limit,
-                "" if value.is_empty() => continue,
-                unknown => return Err(unknown_parameter(unknown, &PARAMETERS)),
-            };
-            slot.get_or_insert(value);
-        }
-        Ok(params)
+    fn parse(query: Option<&'a str>) -> Params<'a> {
+        let [local, watch, timeout, prefix, after, limit] =
+            parameters(query, ["local", "watch", "timeout", "prefix", "after", "limit"]);
+        Params { local, watch, timeout, prefix, after, limit }
     }
 
     fn freshness(&self) -> Answer<Freshness> {
@@ -156,7 +142,7 @@ pub(crate) async fn get(
     headers: &RequestHeaders<'_>,
 ) -> Answer {
     let key = key_in_path(segment)?;
-    let params = Params::parse(query)?;
+    let params = Params::parse(query);
     let conditions = Conditions::parse(headers)?;
     let mut freshness = params.freshness()?;
     let (entry, known) = match params.watch()? {
@@ -214,7 +200,6 @@ fn stale(key: &str, version: u64) -> Box<Problem> {
 
 /// The condition of a change.
 fn expect(headers: &RequestHeaders<'_>) -> Answer<KeyExpect> {
-    refuse_conditions_of_rows(headers)?;
     let conditions = Conditions::parse(headers)?;
     match (conditions.if_match, conditions.if_none_match) {
         (None, None) => Ok(KeyExpect::Anything),
@@ -258,7 +243,7 @@ pub(crate) async fn delete(view: &View<'_>, segment: &str, headers: &RequestHead
 
 /// GET of `/catalog`: one page of keys and values.
 pub(crate) async fn list(view: &View<'_>, path: &str, query: Option<&str>) -> Answer {
-    let params = Params::parse(query)?;
+    let params = Params::parse(query);
     let freshness = params.freshness()?;
     let limit = params.limit()?;
     let prefix = text("the parameter prefix", params.prefix.unwrap_or_default(), Place::Query)?;
@@ -386,7 +371,7 @@ mod tests {
 
     #[test]
     fn a_watch_has_a_version_and_a_time_within_bounds() {
-        let watch = |query| Params::parse(Some(query)).unwrap().watch();
+        let watch = |query| Params::parse(Some(query)).watch();
         assert_eq!(watch("local=true").unwrap(), None);
         assert_eq!(watch("watch=7").unwrap(), Some((7, WATCH_DEFAULT)));
         assert_eq!(watch("watch=0&timeout=500ms").unwrap(), Some((0, Duration::from_millis(500))));
@@ -399,7 +384,7 @@ mod tests {
 
     #[test]
     fn a_read_is_local_only_when_that_is_asked_for() {
-        let freshness = |query| Params::parse(Some(query)).unwrap().freshness();
+        let freshness = |query| Params::parse(Some(query)).freshness();
         assert_eq!(freshness("").unwrap(), Freshness::Linearizable);
         assert_eq!(freshness("local").unwrap(), Freshness::Local);
         assert_eq!(freshness("local=true&local=no").unwrap(), Freshness::Local);
@@ -416,9 +401,8 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_queries_never_panic(query in any::<String>()) {
-            if let Ok(params) = Params::parse(Some(&query)) {
-                let _ = (params.freshness(), params.watch(), params.limit());
-            }
+            let params = Params::parse(Some(&query));
+            let _ = (params.freshness(), params.watch(), params.limit());
         }
 
         #[test]

@@ -7,14 +7,14 @@ use serde_json::{Map, Value, json};
 use skein_cell::{DriveChange, DriveChangeError, Geometry};
 use skein_server::View;
 use skein_server::http::headers::{RequestHeaders, clip};
-use skein_server::http::params::only_parameter;
+use skein_server::http::params::parameter;
 use skein_server::http::problem::{Answer, Kind, Problem};
 use skein_server::http::reply::{JSON, empty, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use std::path::PathBuf;
 
 pub(crate) async fn get(view: &View<'_>, query: Option<&str>) -> Answer {
-    let host = relay::host_or_own(view, only_parameter(query, "host")?)?;
+    let host = relay::host_or_own(view, parameter(query, "host"))?;
     Ok(whole(JSON, relay::ask::<Value>(view, host, PeerRequest::Drives).await?.to_string()))
 }
 
@@ -25,7 +25,7 @@ pub(crate) async fn post(
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer {
-    let host = relay::host_or_own(view, only_parameter(query, "host")?)?;
+    let host = relay::host_or_own(view, parameter(query, "host"))?;
     let limit = BodyLimit { what: "A change of drives", bytes_max: 64 << 10 };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let value = serde_json::from_slice(&body)

@@ -3,11 +3,11 @@
 use crate::relay::{self, PeerRequest};
 use skein_api::jobs::{JobList, JobStatus};
 use skein_server::View;
-use skein_server::http::params::only_parameter;
+use skein_server::http::params::parameter;
 use skein_server::http::problem::{Answer, json_answer};
 
 pub(crate) async fn list(view: &View<'_>, query: Option<&str>) -> Answer {
-    let (lists, missing): (Vec<Vec<JobStatus>>, _) = match only_parameter(query, "host")? {
+    let (lists, missing): (Vec<Vec<JobStatus>>, _) = match parameter(query, "host") {
         None | Some("all") => relay::ask_all(view, &PeerRequest::Jobs).await?,
         host => {
             (vec![relay::ask(view, relay::host_or_own(view, host)?, PeerRequest::Jobs).await?], Vec::new())

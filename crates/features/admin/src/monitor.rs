@@ -31,16 +31,8 @@ pub(crate) fn line(value: Answer<Value>) -> Answer {
     Ok(whole(JSON, format!("{}\n", value?)))
 }
 
-/// Rejects all parameters. An ignored `host` would look as if another peer had done the work.
-pub(crate) fn check_plain(query: Option<&str>) -> Answer<()> {
-    match query {
-        None | Some("") => Ok(()),
-        Some(_) => Err(Problem::bad_request("This path takes no parameters. Nothing changed.")),
-    }
-}
-
 pub(crate) async fn log(view: &View<'_>, query: Option<&str>) -> Answer<Value> {
-    let [after, host] = parameters(query, ["after", "host"])?;
+    let [after, host] = parameters(query, ["after", "host"]);
     let after = after.map(|raw| params::time("after", raw)).transpose()?.map_or(0, |time| time.0);
     let host = relay::host_or_own(view, host)?;
     // These lines name users, addresses and keys, as `/admin/audit` does.

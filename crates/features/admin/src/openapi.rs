@@ -57,20 +57,22 @@ fn operation(Description { summary, parameters, body, responses, returns }: &Des
             response["content"] = content(*returns);
         }
     }
+    let is_body_required = !parameters.iter().any(|it| it.name == "add");
     let parameters: Vec<_> = parameters.iter().filter(|it| it.place != "path").map(parameter).collect();
     if !parameters.is_empty() {
         operation["parameters"] = parameters.into();
     }
     if let Some(body) = body {
-        operation["requestBody"] = json!({ "required": true, "content": content(*body) });
+        operation["requestBody"] = json!({ "required": is_body_required, "content": content(*body) });
     }
     operation
 }
 
-fn parameter(Parameter { name, place, is_required, description }: &Parameter) -> Value {
+fn parameter(Parameter { name, place, is_required, repeats, description }: &Parameter) -> Value {
+    let text = json!({ "type": "string" });
     json!({
         "name": name, "in": place, "required": is_required, "description": description,
-        "schema": { "type": "string" },
+        "schema": if *repeats { json!({ "type": "array", "items": text }) } else { text },
     })
 }
 
@@ -146,7 +148,7 @@ fn schemas() -> Value {
                     "table": { "type": "string" },
                     "key": { "type": "string" },
                     "keyBase64": { "type": "string", "contentEncoding": "base64" },
-                    "op": { "enum": ["create", "hold", "update", "delete"] },
+                    "op": { "enum": ["create", "hold", "put", "update", "delete", "add", "merge", "patch", "append"] },
                     "value": {},
                     "base64": { "type": "string", "contentEncoding": "base64" },
                     "contentType": { "type": "string" },

@@ -5,7 +5,7 @@ use crate::relay::{self, PeerRequest};
 use skein_cell::RecoveryError;
 use skein_model::HostId;
 use skein_server::View;
-use skein_server::http::params::{only_parameter, parameters};
+use skein_server::http::params::{parameter, parameters};
 use skein_server::http::problem::{Answer, Kind, Problem};
 use skein_server::http::reply::{JSON, whole};
 
@@ -13,7 +13,7 @@ use skein_server::http::reply::{JSON, whole};
 /// the progress.
 pub(crate) async fn drain(view: &View<'_>, query: Option<&str>, on: bool) -> Answer {
     // If `hots=0xB` were ignored, this peer would be drained instead of the other one.
-    let host = relay::host_or_own(view, only_parameter(query, "host")?)?;
+    let host = relay::host_or_own(view, parameter(query, "host"))?;
     relay::ask::<()>(view, host, PeerRequest::Drain(on)).await?;
     Ok(whole(JSON, format!("{{\"host\":\"{host}\",\"draining\":{on}}}\n")))
 }
@@ -33,8 +33,8 @@ pub(crate) async fn forget(view: &View<'_>, query: Option<&str>) -> Answer {
 /// names.
 pub(crate) async fn recovery(view: &View<'_>, query: Option<&str>, confirms: bool) -> Answer {
     let [keep, confirmed] = match confirms {
-        true => parameters(query, ["keep", "plan"])?,
-        false => [only_parameter(query, "keep")?, None],
+        true => parameters(query, ["keep", "plan"]),
+        false => [parameter(query, "keep"), None],
     };
     if confirms && confirmed.is_none() {
         return Err(Problem::bad_request(
@@ -71,7 +71,7 @@ pub(crate) async fn recovery(view: &View<'_>, query: Option<&str>, confirms: boo
 
 /// The parameter `host`, if there is one.
 fn host(query: Option<&str>) -> Answer<Option<HostId>> {
-    only_parameter(query, "host")?.map(relay::parse_host).transpose()
+    parameter(query, "host").map(relay::parse_host).transpose()
 }
 
 #[cfg(test)]

@@ -152,7 +152,7 @@ async fn ask_until<T: DeserializeOwned>(
     let answer = ask_server(view, host, json!(relayed).to_string().into(), deadline).await?;
     let answer: Result<T, RelayedProblem> = serde_json::from_slice(&answer).map_err(unreadable)?;
     answer.map_err(|RelayedProblem { kind, detail, errors }| {
-        let kind = Kind::ALL.into_iter().find(|it| it.name() == kind).unwrap_or(Kind::Internal);
+        let kind = Kind::ALL.iter().copied().find(|it| it.name() == kind).unwrap_or(Kind::Internal);
         let mut problem = Problem::new(kind, detail);
         problem.members.extend(errors.map(|errors| ("errors", errors.into())));
         problem

@@ -34,6 +34,7 @@ const NSLICES: Parameter =
     Parameter::query("nslices", "Into how many shares the table is cut: a power of two.");
 const NOW: Parameter =
     Parameter::query("now", "Delete the history, too, and free the space. Needs no value.");
+const COUNT: Parameter = Parameter::query("count", "Count the rows of large tables, too. Needs no value.");
 const AS: Parameter = Parameter::query("as", "Another name for the table.");
 const JOBS_HOST: Parameter = Parameter::query("host", "Only this peer.");
 const OF: Parameter = Parameter::query("of", "The names of categories or series, separated by commas.");
@@ -134,6 +135,7 @@ pub(crate) fn routes() -> Vec<Route> {
             Box::pin(tables::list(r.view, None, r.query))
         })
         .summary("The tables on this host.")
+        .parameters(&[COUNT])
         .refreshes_catalog(),
         Route::new(ADMIN, READ, &["/admin/tables/{table}"], SEE_TABLES, |r| {
             Box::pin(async move {
@@ -141,13 +143,13 @@ pub(crate) fn routes() -> Vec<Route> {
             })
         })
         .summary("One table, as in the list.")
-        .parameters(&[TABLE])
+        .parameters(&[TABLE, COUNT])
         .label("table"),
         Route::new(ADMIN, &[Put, Patch], &["/admin/tables/{table}"], SCHEMA, |r| {
             Box::pin(table::put(r.view, r.verb == Patch, r.name, r.headers, r.body))
         })
         .summary("Create a table of this name, or change its settings.")
-        .parameters(&[TABLE])
+        .parameters(&[TABLE, IF_MATCH, IF_ABSENT])
         .body(JSON, "Table")
         .responses(&[(200, "The table exists, and has these settings now."), (201, "It was created.")])
         .returns(JSON, "Table")
@@ -222,20 +224,14 @@ pub(crate) fn routes() -> Vec<Route> {
         .label("status")
         .unaudited(),
         Route::new(ADMIN, &[Post], &["/admin/query"], SEE, |r| {
-            Box::pin(async move {
-                monitor::check_plain(r.query)?;
-                monitor::line(monitor::query::post(r.view, r.headers, r.body).await)
-            })
+            Box::pin(async move { monitor::line(monitor::query::post(r.view, r.headers, r.body).await) })
         })
         .summary("Ask all peers about their facts.")
         .body(PLAIN, "Text")
         .label("status")
         .unaudited(),
         Route::new(ADMIN, &[Put], &["/admin/facts/{fact}"], OPERATE, |r| {
-            Box::pin(async move {
-                monitor::check_plain(r.query)?;
-                monitor::facts::put(r.view, r.name, r.headers, r.body).await
-            })
+            Box::pin(async move { monitor::facts::put(r.view, r.name, r.headers, r.body).await })
         })
         .summary("Publish a fact of this host.")
         .parameters(&[FACT, EXPIRES_IN])
@@ -244,10 +240,7 @@ pub(crate) fn routes() -> Vec<Route> {
         .label("status")
         .unaudited(),
         Route::new(ADMIN, &[Delete], &["/admin/facts/{fact}"], OPERATE, |r| {
-            Box::pin(async move {
-                monitor::check_plain(r.query)?;
-                monitor::facts::delete(r.view, r.name)
-            })
+            Box::pin(async move { monitor::facts::delete(r.view, r.name) })
         })
         .summary("Retract a fact of this host.")
         .parameters(&[FACT])
@@ -255,10 +248,7 @@ pub(crate) fn routes() -> Vec<Route> {
         .label("status")
         .unaudited(),
         Route::new(ADMIN, &[Post], &["/admin/atlas/plan"], OPERATE, |r| {
-            Box::pin(async move {
-                monitor::check_plain(r.query)?;
-                monitor::line(monitor::plan::plan(r.view, r.headers, r.body).await)
-            })
+            Box::pin(async move { monitor::line(monitor::plan::plan(r.view, r.headers, r.body).await) })
         })
         .summary("What another atlas would move. Changes nothing.")
         .body(JSON, "Value")
@@ -266,10 +256,7 @@ pub(crate) fn routes() -> Vec<Route> {
         .unaudited()
         .refreshes_catalog(),
         Route::new(ADMIN, &[Post], &["/admin/atlas/cancel"], OPERATE, |r| {
-            Box::pin(async move {
-                monitor::check_plain(r.query)?;
-                monitor::line(monitor::plan::cancel(r.view).await)
-            })
+            Box::pin(async move { monitor::line(monitor::plan::cancel(r.view).await) })
         })
         .summary("Leave the rows that are moving where they are.")
         .label("atlas")
@@ -406,6 +393,5 @@ fn of_atlas(ports: &'static [Port], paths: &'static [&str]) -> [Route; 2] {
 }
 
 async fn balance(r: Request<'_>) -> Answer {
-    monitor::check_plain(r.query)?;
     monitor::line(monitor::plan::balance(r.view, r.verb, r.headers, r.body).await)
 }

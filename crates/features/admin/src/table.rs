@@ -9,9 +9,8 @@ use skein_model::{TableId, TableSettings, TxClock};
 use skein_server::View;
 use skein_server::handlers::table_names;
 use skein_server::http::body::Body;
-use skein_server::http::conditions::refuse_conditions_of_rows;
 use skein_server::http::headers::{RequestHeaders, clip};
-use skein_server::http::params::{Place, decoded, flag, only_parameter, text};
+use skein_server::http::params::{Place, decoded, flag, parameter, text};
 use skein_server::http::problem::{Answer, Kind, Problem, json_answer};
 use skein_server::http::reply::{JSON, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
@@ -66,7 +65,6 @@ pub(crate) async fn put(
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer {
-    refuse_conditions_of_rows(headers)?;
     let name = name(table)?;
     let limit = BodyLimit { what: "The body", bytes_max: BODY_BYTES_MAX };
     let spec = spec(&read_body(view.config(), body, limit, headers.expects_continue).await?)?;
@@ -100,7 +98,7 @@ fn name(segment: &str) -> Answer<String> {
 
 /// Drops the table and, with the parameter `now`, purges it.
 pub(crate) async fn drop(view: &View<'_>, table: &str, query: Option<&str>) -> Answer {
-    let now = flag("now", only_parameter(query, "now")?)?;
+    let now = flag("now", parameter(query, "now"))?;
     let dropped = match table_names::newest_id(view, table).await {
         Ok(id) => for_deleting(view, id)?.drop_table(id, view.deadline()).await?,
         // The request may repeat one that was interrupted.
@@ -121,7 +119,7 @@ pub(crate) async fn drop(view: &View<'_>, table: &str, query: Option<&str>) -> A
 
 /// Deletes all rows at one time and, with the parameter `now`, their history.
 pub(crate) async fn empty(view: &View<'_>, table: &str, query: Option<&str>) -> Answer {
-    let now = flag("now", only_parameter(query, "now")?)?;
+    let now = flag("now", parameter(query, "now"))?;
     let id = table_names::newest_id(view, table).await?;
     let time = for_deleting(view, id)?.empty_table(id, now, view.deadline()).await?;
     json_answer(&event(id, view.schema().name_of(id), time))
@@ -129,7 +127,7 @@ pub(crate) async fn empty(view: &View<'_>, table: &str, query: Option<&str>) -> 
 
 /// Returns a dropped table to use. The parameter `as` gives it another name.
 pub(crate) async fn restore(view: &View<'_>, table: &str, query: Option<&str>) -> Answer {
-    let name = only_parameter(query, "as")?.map(|name| text("as", name)).transpose()?;
+    let name = parameter(query, "as").map(|name| text("as", name)).transpose()?;
     let dropped = find_dropped(view, table).await?;
     match changing_schema(
         view,

@@ -8,7 +8,7 @@ use skein_api::tables::{PeerReclaimBody, ReclaimBody, TableLine};
 use skein_cell::{Cell, RequestError, ScanRequest, TableInfo};
 use skein_model::{HostId, Retain, TableId, TxClock};
 use skein_server::View;
-use skein_server::http::params::{flag, only_parameter};
+use skein_server::http::params::{flag, parameter};
 use skein_server::http::problem::{Answer, json_answer};
 use skein_values::{IndexState, Values};
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ const COUNT_FOR: Duration = Duration::from_secs(30);
 /// this peer; or `only` one of them. Counts rows for a moment, or with the parameter `count` for
 /// longer.
 pub(crate) async fn list(view: &View<'_>, only: Option<TableId>, query: Option<&str>) -> Answer {
-    let insists = flag("count", only_parameter(query, "count")?)?;
+    let insists = flag("count", parameter(query, "count"))?;
     let schema = view.schema();
     let mut settings = schema.settings();
     let mut tables: BTreeMap<TableId, TableLine> =

@@ -15,8 +15,8 @@ use skein_server::Extensions;
 use skein_server::http::problem::Answer;
 use skein_server::route::Verb::{Delete, Post, Put};
 use skein_server::route::{
-    ADMIN, DATA, FROM_PAGE, IF_ABSENT, IF_MATCH, Needs, PREFER, Parameter, READ, READ_TXCLOCK, Request,
-    Route, SINCE, TRANSACTION_ID, app_and_handler,
+    ADMIN, DATA, FROM_PAGE, IDEMPOTENCY_KEY, IF_ABSENT, IF_MATCH, Needs, PREFER, Parameter, READ,
+    READ_TXCLOCK, Request, Route, SINCE, TRANSACTION_ID, app_and_handler,
 };
 
 const ANY: &str = "*/*";
@@ -51,6 +51,7 @@ fn routes() -> Vec<Route> {
         })
         .summary("Run a handler that only reads. The parameters are its data.")
         .parameters(&[APP, HANDLER, KEY, READ_TXCLOCK])
+        .takes_any_query()
         .responses(CALLED)
         .returns(ANY, "Value")
         .label("call")
@@ -59,7 +60,7 @@ fn routes() -> Vec<Route> {
             Box::pin(call(r))
         })
         .summary("Run a handler, or send an event.")
-        .parameters(&[APP, HANDLER, KEY, TRANSACTION_ID, PREFER, DELAY, DUE])
+        .parameters(&[APP, HANDLER, KEY, TRANSACTION_ID, IDEMPOTENCY_KEY, PREFER, DELAY, DUE])
         .body(ANY, "Value")
         .responses(CALLED)
         .returns(ANY, "Value")
@@ -80,7 +81,7 @@ fn routes() -> Vec<Route> {
             .label("run")
             .may_wait(),
         Route::new(ADMIN, &[Post], &["/admin/work/{app}"], OF_APP, |r| {
-            Box::pin(work::work(r.view, r.name, r.query, r.headers, r.body))
+            Box::pin(work::work(r.view, r.name, r.headers, r.body))
         })
         .summary("For external workers: report on a call, and take the next one.")
         .parameters(&[APP, CALL])

@@ -244,15 +244,20 @@ impl Apps {
             Ok(match write(ops).await? {
                 TxOutcome::Committed(time) => Ok(time),
                 TxOutcome::Refused(Refusal::Change {
-                    why: why @ (PatchFault::Duplicate | PatchFault::TooManyIndexKeys),
+                    why:
+                        why @ (PatchFault::Duplicate { .. }
+                        | PatchFault::HiddenFromIndex { .. }
+                        | PatchFault::TooManyIndexKeys),
                     ..
                 }) => {
                     // The handler may have computed the value from rows that have changed since.
                     if holds.is_empty() || matches!(Box::pin(write(holds)).await?, TxOutcome::Committed(_)) {
-                        return Err(AppError::Refused {
-                            status: 409,
-                            detail: format!("nothing was written: {why}"),
-                        });
+                        let schema = self.0.catalog.borrow().schema.clone();
+                        let name =
+                            |number| schema.configs().keys().find_map(|id| schema.index_name(*id, number));
+                        let index = why.index().and_then(name).map(|name| format!(" (index {name})"));
+                        let detail = format!("nothing was written: {why}{}", index.unwrap_or_default());
+                        return Err(AppError::Refused { status: 409, detail });
                     }
                     Err(None)
                 }

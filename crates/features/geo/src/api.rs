@@ -15,7 +15,6 @@ use skein_cell::Cell;
 use skein_model::TableId;
 use skein_model::access::Action;
 use skein_model::access::Action::{Access, Observe, Operate};
-use skein_server::http::conditions::Conditions;
 use skein_server::http::headers::{RequestHeaders, clip};
 use skein_server::http::params::{parameters, text};
 use skein_server::http::problem::{Answer, Kind, Problem, json_answer};
@@ -77,7 +76,7 @@ fn routes() -> Vec<Route> {
         .body(JSON, "Value")
         .refreshes_catalog(),
         Route::new(ADMIN, &[Delete], &["/admin/groups/{group}"], ACCESS, |r| {
-            Box::pin(remove(r.view, r.name, r.headers))
+            Box::pin(remove(r.view, r.name))
         })
         .summary("Leave a group. The rows stay.")
         .parameters(&[GROUP])
@@ -247,11 +246,7 @@ async fn put(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &m
     Ok(response)
 }
 
-async fn remove(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>) -> Answer {
-    let conditions = Conditions::parse(headers)?;
-    if conditions.if_match.is_some() || conditions.if_none_match.is_some() {
-        return Err(Problem::bad_request("A DELETE of a group takes no condition. Nothing changed."));
-    }
+async fn remove(view: &View<'_>, name: &str) -> Answer {
     json_answer(&match for_user(view)?.remove_group(name, view.deadline()).await? {
         Some(group) => geo_line(&group),
         None => GeoLine {
@@ -264,13 +259,13 @@ async fn remove(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>) -> An
 }
 
 async fn hand_over(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {
-    let [to, table] = parameters(query, ["to", "table"])?;
+    let [to, table] = parameters(query, ["to", "table"]);
     let (to, group) = (required("to", to)?, geo(view)?.group(name)?);
     json_answer(&for_user(view)?.hand_over(name, &to, table_of(&group, table)?, group_deadline(view)).await?)
 }
 
 async fn take_over(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {
-    let [at, lost, table] = parameters(query, ["at", "lost", "table"])?;
+    let [at, lost, table] = parameters(query, ["at", "lost", "table"]);
     let (at, lost, group) = (required("at", at)?, required("lost", lost)?, geo(view)?.group(name)?);
     if at != group.me {
         let detail = format!("This cell is {}, not {}. Nothing changed.", group.me, clip(&at));

@@ -310,7 +310,9 @@ async fn write(run: &Run, batch: &Batch, alone: Option<usize>) -> Result<Result<
             // final, so the batch is sent again under the next ID. A later run goes through the
             // same sequence of IDs.
             Err(Error::Aborted { .. }) => continue,
-            Err(Error::Refused(refused)) if matches!(refused.status, 400 | 413) => {
+            Err(Error::Refused(refused))
+                if matches!(refused.status, 400 | 413 | 415) || refused.kind == "duplicate" =>
+            {
                 Ok(Err(refused.to_string()))
             }
             Err(error @ Error::Invalid { .. }) => Ok(Err(error.to_string())),

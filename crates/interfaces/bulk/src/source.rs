@@ -487,6 +487,12 @@ impl<R: BufRead + Send> Csv<R> {
             }
             _ => return Err(wrong(format!("the CSV header has more than one column {field:?}"))),
         };
+        let mut seen = std::collections::HashSet::new();
+        if let Some(name) = header.iter().find(|name| !seen.insert(**name)) {
+            return Err(wrong(format!(
+                "the CSV header has more than one column {name:?}, but a JSON object keeps only one; rename them"
+            )));
+        }
         let names = header.iter().map(serde_json::to_string).collect::<Result<_, _>>()?;
         Ok(Csv { reader, names, key_column, numbers, record: csv::ByteRecord::new() })
     }

@@ -115,6 +115,8 @@ impl Answer {
                 "other-cell" => Verdict::NotDone(None),
                 _ => Verdict::Settled,
             },
+            // A write's recorded outcome, like a 409.
+            404 | 415 if matches!(&*self.refused().kind, "row-not-found" | "needs-json") => Verdict::Settled,
             // The server refused the request before it started.
             408 | 429 => Verdict::NotDone(pause()),
             // Without a problem document the answer is not from a peer. A proxy in between has
@@ -155,6 +157,9 @@ mod tests {
             (504, "behind", Final),
             (400, "bad-request", Final),
             (404, "table-not-found", Final),
+            (404, "row-not-found", Settled),
+            (415, "needs-json", Settled),
+            (415, "unsupported-encoding", Final),
             (501, "", Final),
             (503, "rows-locked", NotDone(None)),
             (507, "disk-full", Final),

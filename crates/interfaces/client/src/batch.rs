@@ -123,7 +123,9 @@ impl Batch {
         }
         let value_bytes = |op: &Op| match &op.kind {
             Kind::Create(value) | Kind::Update(value) => value.bytes.len(),
-            Kind::Change(Patch::Merge(patch) | Patch::Json(patch)) => patch.len(),
+            Kind::Change(Patch::Merge(patch) | Patch::MergeOrCreate(patch) | Patch::Json(patch)) => {
+                patch.len()
+            }
             Kind::Change(Patch::Append(value)) => value.bytes.len(),
             Kind::Hold | Kind::Delete | Kind::Change(Patch::Add { .. }) => 0,
         };
@@ -142,14 +144,19 @@ impl Batch {
                 Kind::Hold => ("hold", None),
                 Kind::Delete => ("delete", None),
                 Kind::Change(Patch::Add { .. }) => ("add", None),
-                Kind::Change(Patch::Merge(merge)) => ("merge", Some(patch(merge))),
+                Kind::Change(Patch::Merge(merge) | Patch::MergeOrCreate(merge)) => {
+                    ("merge", Some(patch(merge)))
+                }
                 Kind::Change(Patch::Json(steps)) => ("patch", Some(patch(steps))),
                 Kind::Change(Patch::Append(value)) => ("append", Some(value.clone())),
             };
             body.extend_from_slice(b",\"op\":\"");
             body.extend_from_slice(name.as_bytes());
             body.push(b'"');
-            if let Kind::Change(Patch::Add { by, min, max, at }) = &op.kind {
+            if let Kind::Change(Patch::Add { create: true, .. } | Patch::MergeOrCreate(_)) = &op.kind {
+                body.extend_from_slice(b",\"create\":true");
+            }
+            if let Kind::Change(Patch::Add { by, min, max, at, .. }) = &op.kind {
                 body.extend_from_slice(format!(",\"by\":{by},\"at\":").as_bytes());
                 push_string(&mut body, at)?;
                 for (name, bound) in [("min", min), ("max", max)] {

@@ -138,7 +138,7 @@ impl Client {
     /// Adds to a whole number, and returns the new one. A row without a value counts as 0. Any
     /// number of clients can do this at the same time without conflicts.
     pub async fn add(&self, table: &Table, key: impl AsRef<[u8]>, by: i64) -> Result<i64, Error> {
-        let patch = Patch::Add { by, min: None, max: None, at: String::new() };
+        let patch = Patch::Add { by, min: None, max: None, at: String::new(), create: false };
         let (written, answer) = self.change(table, key.as_ref(), &patch).await?;
         // The answer to a repeat may lack the number. Any other error would deny the write.
         serde_json::from_slice(&answer).map_err(|_| Error::Unknown {
@@ -150,15 +150,18 @@ impl Client {
     }
 
     /// Changes a part of a value: adds within bounds, merges, patches or appends. Errors:
-    /// [`Error::ChangeRefused`].
+    /// [`Error::ChangeRefused`]; [`Error::Refused`] with status 404 for a field of a missing row.
     pub async fn patch(&self, table: &Table, key: impl AsRef<[u8]>, patch: &Patch) -> Result<Written, Error> {
         self.change(table, key.as_ref(), patch).await.map(|(written, _)| written)
     }
 
     async fn change(&self, table: &Table, key: &[u8], patch: &Patch) -> Result<(Written, Bytes), Error> {
         let mut call = Call::new(Method::PATCH, table.row_path(key)?);
+        if matches!(patch, Patch::Add { create: true, .. } | Patch::MergeOrCreate(_)) {
+            call.path += "&create";
+        }
         let content_type = match patch {
-            Patch::Add { by, min, max, at } => {
+            Patch::Add { by, min, max, at, .. } => {
                 call.path += &format!("&add={by}&at={}", encode(at.as_bytes()));
                 for (name, bound) in [("min", min), ("max", max)] {
                     if let Some(bound) = bound {
@@ -167,7 +170,7 @@ impl Client {
                 }
                 None
             }
-            Patch::Merge(patch) => {
+            Patch::Merge(patch) | Patch::MergeOrCreate(patch) => {
                 call.body = patch.clone();
                 Some("application/merge-patch+json")
             }

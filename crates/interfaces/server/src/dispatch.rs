@@ -5,6 +5,7 @@ use crate::config::ServerConfig;
 use crate::connection::Handler;
 use crate::connection::limits::Connection;
 use crate::connection::quota::Requester;
+use crate::handlers::routes::accepted;
 use crate::handlers::{delete_range, row, scan, slow, table_names, watch};
 use crate::http::body::Body;
 use crate::http::conditions::latest_in_headers;
@@ -15,7 +16,7 @@ use crate::http::reply::{empty, number_value};
 use crate::http::request_body::{RequestBody, discard};
 use crate::http::route::{Label, Needs, Port, Verb};
 use crate::http::rows::RowName;
-use crate::http::{encoding, origin};
+use crate::http::{caching, encoding, origin, strict};
 use crate::state::State;
 use crate::state::extensions::ValueRequest;
 use crate::state::routes::{self, Found, Route, RowPath, Target};
@@ -103,6 +104,9 @@ async fn handle(
     };
     if !body.is_end_stream() {
         Box::pin(skip_body(&parts, &mut body, &mut response)).await;
+    }
+    if matches!(verb, Verb::Get | Verb::Head) {
+        caching::complete(&mut response, label == Label::ROW, || state.asks_for_users());
     }
     let headers = response.headers_mut();
     if route.is_some_and(|it| it.shows_server_clock) {
@@ -236,9 +240,6 @@ async fn answer<'a>(
         origin::check_destination(&headers)?;
     }
     let query = parts.uri.query();
-    if changes && !matches!(route.target, Target::Rows(RowPath::Table | RowPath::Row)) {
-        headers.refuse_partial_body()?;
-    }
     if verb == Verb::Options && state.asks_for_users() {
         // Before anything is looked up, so that strangers learn nothing about tables.
         return Ok(options(&found));
@@ -261,15 +262,12 @@ async fn answer<'a>(
     if let Some(cell) = headers.cell {
         view.check_cell(cell)?;
     }
-    if changes && (headers.copies.is_some() || headers.after.is_some()) {
-        check_waits(route, &headers)?;
-    }
     if let Some(time) = latest_in_headers(&headers).filter(|_| route.takes_timestamps) {
         view.await_timestamp(time).await?;
     }
     match route.target {
         Target::Rows(rows) => {
-            row_or_scan(&view, verb, (&found, rows), path, query, headers, body, &mut seen.label).await
+            row_or_scan(&view, verb, (&found, rows), path, query, &mut headers, body, &mut seen.label).await
         }
         Target::Handler(handler) => {
             if route.shows_server_clock {
@@ -278,6 +276,10 @@ async fn answer<'a>(
             check_verb(&found, verb)?;
             if verb == Verb::Options {
                 return Ok(options(&found));
+            }
+            strict::check_headers(&route.description.parameters, &headers, changes)?;
+            if !route.takes_any_query {
+                strict::check_query(&route.description.parameters, query, &mut headers)?;
             }
             if route.refreshes_catalog {
                 // If the catalog's leader does not answer, the answer shows what this peer knows.
@@ -320,11 +322,11 @@ async fn row_or_scan(
     (found, rows): (&Found<'_>, RowPath),
     path: &str,
     query: Option<&str>,
-    headers: RequestHeaders<'_>,
+    headers: &mut RequestHeaders<'_>,
     body: &mut RequestBody,
     label: &mut Label,
 ) -> Answer {
-    let at = headers.read_clock()?;
+    headers.read_clock()?;
     let table = table_names::in_path(view, found.name, rows == RowPath::Table).await?;
     check_verb(found, verb)?;
     if verb == Verb::Options {
@@ -334,36 +336,53 @@ async fn row_or_scan(
     let params = RawParams::parse(query);
     let scans = params.ask_for_a_scan();
     let is_range = rows == RowPath::Scan || (rows == RowPath::Table && scans);
-    if verb == Verb::Delete && is_range {
-        return Box::pin(delete_range::delete_range(view, table, params, &headers)).await;
-    }
-    if scans && (rows == RowPath::Row || !reads) {
+    let deletes_range = verb == Verb::Delete && is_range;
+    if scans && !deletes_range && (rows == RowPath::Row || !reads) {
         return Err(not_for_a_row(verb));
     }
     let key: Option<Bytes> = match rows {
         RowPath::Row => Some(key_bytes("the path", found.key, Place::Path)?),
-        // A PATCH checks all its parameters itself.
-        RowPath::Table if verb == Verb::Patch => params.key()?,
-        RowPath::Table if !scans => params.key_of_a_row()?,
+        RowPath::Table if !scans => params.key()?,
         _ => None,
     };
+    let accepted = match verb {
+        _ if deletes_range => accepted::DELETE_RANGE,
+        _ if params.by.is_some() => accepted::QUERIES,
+        _ if params.watch.is_some() => accepted::WATCHES,
+        _ if reads && key.is_none() => accepted::SCANS,
+        Verb::Put | Verb::Post | Verb::Patch if params.upload.is_some() => accepted::UPLOADS,
+        _ if params.upload.is_some() => accepted::UPLOAD_STATE,
+        Verb::Put => accepted::PUT,
+        Verb::Post => accepted::POST,
+        Verb::Patch => accepted::PATCH,
+        Verb::Delete => accepted::DELETE,
+        _ => accepted::GET,
+    };
+    // Each list for one row begins with the parameter `key`, which a path may replace.
+    let accepted = &accepted[usize::from(rows == RowPath::Row)..];
+    strict::check_headers(accepted, headers, !reads)?;
+    strict::check_query(accepted, query, headers)?;
+    if deletes_range {
+        return Box::pin(delete_range::delete_range(view, table, params)).await;
+    }
+    let (at, headers) = (headers.read_clock()?, &*headers);
     match key {
         Some(key) if let Some(id) = params.upload => {
-            view.pass_on(&headers, ValueRequest::Upload(RowName { table, key }, verb, id, body)).await
+            view.pass_on(headers, ValueRequest::Upload(RowName { table, key }, verb, id, body)).await
         }
-        Some(key) if reads => row::get(view, verb, RowName { table, key }, at, &headers).await,
-        Some(key) => row::write(view, verb, RowName { table, key }, (path, query), &headers, body).await,
+        Some(key) if reads => row::get(view, verb, RowName { table, key }, at, headers).await,
+        Some(key) => row::write(view, verb, RowName { table, key }, (path, query), headers, body).await,
         None if reads && params.by.is_some() => {
             *label = Label::SCAN;
-            view.pass_on(&headers, ValueRequest::Query(table, path, query)).await
+            view.pass_on(headers, ValueRequest::Query(table, path, query)).await
         }
         None if reads => {
             if params.watch.is_some() {
                 *label = Label::WATCH;
-                return Box::pin(watch::watch(view, table, params, &headers)).await;
+                return Box::pin(watch::watch(view, table, params, headers)).await;
             }
             *label = Label::SCAN;
-            Box::pin(scan::scan(view, table, path, params, &headers)).await
+            Box::pin(scan::scan(view, table, path, params, headers)).await
         }
         None => Err(Problem::bad_request(format!(
             "A {} under /table/ needs the parameter key, as in {}?key=apple.",
@@ -392,20 +411,6 @@ fn nothing_here(config: &ServerConfig, port: Port, path: &str) -> Box<Problem> {
     Problem::new(Kind::NotFound, format!("Nothing is served at {:?}. {hint}", clip(path)))
 }
 
-/// Refuses a change that asks to wait for other cells, and would not.
-fn check_waits(route: &Route, headers: &RequestHeaders<'_>) -> Answer<()> {
-    let is_read = route.accepts("After");
-    if headers.after.is_some() && !is_read {
-        return Err(Problem::bad_request("After is for reads. Read the row with it first. Nothing changed."));
-    }
-    if headers.copies.is_some() && !is_read && !route.accepts("Copies") {
-        return Err(Problem::bad_request(
-            "Copies is for writes of single rows and batches. Nothing changed.",
-        ));
-    }
-    Ok(())
-}
-
 fn check_verb(found: &Found<'_>, verb: Verb) -> Answer<()> {
     let (route, allow) = (found.resource.route(verb), &found.resource.allow);
     if verb == Verb::Options || route.verbs.contains(&verb) {
@@ -431,7 +436,7 @@ fn options(found: &Found<'_>) -> Response<Body> {
 fn not_for_a_row(verb: Verb) -> Box<Problem> {
     Problem::bad_request(match verb {
         Verb::Get | Verb::Head => {
-            "The parameters of scans and watches mean nothing for one row. Read it as of a time with the header Read-TxClock; its \
+            "The parameters of scans and watches mean nothing for one row. Read it as of a time with ?at= or Read-TxClock; its \
              history is at /table/NAME?key=KEY&end=KEY%00&pick=between."
         }
         _ => {

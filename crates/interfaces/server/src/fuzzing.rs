@@ -41,8 +41,11 @@ pub fn patch(old: &[u8], change: &[u8], limit: Cost) -> usize {
     let pointer = String::from_utf8_lossy(&change).into_owned();
     let index = Index::new(TableId(1), pointer.clone(), false);
     let _ = index.index_keys_within(old.as_ref(), &mut Budget::new(limit));
-    let patches =
-        [patch::merge(change.clone()), patch::json_patch(change), patch::add(1, None, None, pointer)];
+    let patches = [
+        patch::merge(change.clone(), true),
+        patch::json_patch(change),
+        patch::add(1, None, None, pointer, true),
+    ];
     let mut results = 0;
     for patch in patches.into_iter().flatten() {
         let mut budget = Budget::new(limit);

@@ -6,7 +6,7 @@ pub(crate) mod batch;
 pub(crate) mod batch_read;
 pub(crate) mod delete_range;
 pub(crate) mod patch;
-mod routes;
+pub(crate) mod routes;
 pub mod row;
 pub mod scan;
 pub mod slow;

@@ -3,6 +3,7 @@
 //! errors are mapped to responses here.
 
 pub mod body;
+pub(crate) mod caching;
 mod catalog_problems;
 pub mod conditions;
 pub(crate) mod encoding;
@@ -16,5 +17,6 @@ pub mod reply;
 pub mod request_body;
 pub mod route;
 pub mod rows;
+pub mod strict;
 pub mod value;
 pub mod versions;

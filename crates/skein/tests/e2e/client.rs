@@ -211,7 +211,7 @@ fn a_client_adds_counts_reads_together_and_watches_though_a_peer_dies() {
         let rows = client.get_many(&names).await.unwrap();
         assert_eq!((rows[0].json::<u32>().unwrap(), &rows[1].value), (Some(200), &None));
         assert_eq!(rows[0].read_time, rows[1].read_time);
-        let bound = Patch::Add { by: -201, min: Some(0), max: None, at: String::new() };
+        let bound = Patch::Add { by: -201, min: Some(0), max: None, at: String::new(), create: false };
         let refused = client.patch(&table, "sum", &bound).await.unwrap_err();
         assert!(matches!(refused, Error::ChangeRefused(_)), "{refused}");
         let batch = Batch::new().patch(&table, "sum", Patch::Merge("{\"all\": 1}".into()));

@@ -24,6 +24,7 @@ mod rights;
 mod rows;
 mod scans;
 mod schema;
+mod strict;
 mod surface;
 mod tables;
 mod tls;

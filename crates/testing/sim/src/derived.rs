@@ -52,7 +52,7 @@ impl<P: Peer> Client<P> {
         }
         let id = self.id(&Row { table: COUNTERS, key: added[0].0.clone() });
         let op = |(key, by): &(Bytes, i64)| {
-            let patch = Patch::Add { by: *by, min: None, max: None, at: String::new() };
+            let patch = Patch::Add { by: *by, min: None, max: None, at: String::new(), create: false };
             RowOp::new(COUNTERS, key.clone(), WriteOp::Change(patch))
         };
         let ops = added.iter().map(op).collect();

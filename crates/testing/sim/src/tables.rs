@@ -135,7 +135,7 @@ impl<P: Peer> Client<P> {
     async fn add_in_memory(&mut self) {
         let row = Row { table: CACHE, key: Bytes::from_static(b"hits") };
         let (id, deadline) = (self.id(&row), self.deadline());
-        let patch = Patch::Add { by: 1, min: None, max: None, at: String::new() };
+        let patch = Patch::Add { by: 1, min: None, max: None, at: String::new(), create: false };
         let ops = vec![RowOp::new(row.table, row.key, WriteOp::Change(patch))];
         let tx = Transaction { id, id_from_client: false, condition: None, author: None, ops };
         self.shared.tables.borrow_mut().additions += 1;

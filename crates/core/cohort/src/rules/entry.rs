@@ -197,7 +197,7 @@ impl EntryBuilder {
             Outcome::Refused(Refusal::Collision { op }) => (1, TxClock::ZERO, *op),
             Outcome::Refused(Refusal::Stale { op, latest }) => (2, *latest, *op),
             Outcome::Aborted => (3, TxClock::ZERO, 0),
-            Outcome::Refused(Refusal::Change { op, why }) => (4, TxClock(why.code().into()), *op),
+            Outcome::Refused(Refusal::Change { op, why }) => (4, TxClock(why.code()), *op),
         };
         self.bytes.put_u8(kind);
         self.bytes.put_u64_le(time.0);
@@ -380,8 +380,7 @@ fn decode_decision(r: &mut Reader) -> Result<Decision, EntryError> {
         2 => Outcome::Refused(Refusal::Stale { op, latest: time }),
         3 => Outcome::Aborted,
         4 => {
-            let why = u8::try_from(time.0).ok().and_then(PatchFault::of_code);
-            let why = why.ok_or(EntryError::Malformed { what: "reason" })?;
+            let why = PatchFault::of_code(time.0).ok_or(EntryError::Malformed { what: "reason" })?;
             Outcome::Refused(Refusal::Change { op, why })
         }
         _ => return Err(EntryError::Malformed { what: "outcome" }),

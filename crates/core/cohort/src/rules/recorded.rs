@@ -50,9 +50,11 @@ pub fn fingerprint(tx: &Transaction) -> u64 {
             WriteOp::Update(value) => (2, Some(value)),
             WriteOp::Delete => (3, None),
             WriteOp::Change(Patch::Append(value)) => (4, Some(value)),
-            WriteOp::Change(Patch::Add { .. }) => (5, None),
+            WriteOp::Change(Patch::Add { create: false, .. }) => (5, None),
             WriteOp::Change(Patch::Merge(_)) => (6, None),
             WriteOp::Change(Patch::Json(_)) => (7, None),
+            WriteOp::Change(Patch::Add { create: true, .. }) => (10, None),
+            WriteOp::Change(Patch::MergeOrCreate(_)) => (11, None),
         };
         field(&[kind]);
         if let Some(value) = value {
@@ -64,14 +66,16 @@ pub fn fingerprint(tx: &Transaction) -> u64 {
             field(&value.bytes);
         }
         match &op.op {
-            WriteOp::Change(Patch::Add { by, min, max, at }) => {
+            WriteOp::Change(Patch::Add { by, min, max, at, .. }) => {
                 field(&by.to_le_bytes());
                 for bound in [min, max] {
                     field(bound.map(i64::to_le_bytes).as_ref().map_or(&[], |bound| bound));
                 }
                 field(at.as_bytes());
             }
-            WriteOp::Change(Patch::Merge(patch) | Patch::Json(patch)) => field(patch),
+            WriteOp::Change(Patch::Merge(patch) | Patch::MergeOrCreate(patch) | Patch::Json(patch)) => {
+                field(patch)
+            }
             _ => {}
         }
         // Absent from operations without them, whose fingerprint has to stay the same.

@@ -32,7 +32,7 @@ fn patched(old: &str, patch: &str) -> Result<String, PatchFault> {
 }
 
 fn add(by: i64, at: &str) -> Patch {
-    Patch::Add { by, min: Some(0), max: Some(100), at: at.to_owned() }
+    Patch::Add { by, min: Some(0), max: Some(100), at: at.to_owned(), create: true }
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn the_cases_of_rfc_7396_come_out_right() {
     ] {
         assert_eq!(merged(old, patch), new, "{old} {patch}");
     }
-    assert_eq!(after(&Patch::Merge(json(r#"{"a":1,"b":null}"#).bytes), None).unwrap(), r#"{"a":1}"#);
+    assert_eq!(after(&Patch::MergeOrCreate(json(r#"{"a":1,"b":null}"#).bytes), None).unwrap(), r#"{"a":1}"#);
 }
 
 #[test]
@@ -220,9 +220,15 @@ fn a_malformed_patch_is_refused_with_its_place() {
         let told = check_json_patch(patch).unwrap_err();
         assert!(told.contains(place), "{patch}: {told}");
     }
-    for fault in PatchFault::ALL {
+}
+
+#[test]
+fn a_fault_survives_its_code_and_keeps_its_number() {
+    for fault in PatchFault::all(u32::MAX) {
         assert_eq!(PatchFault::of_code(fault.code()), Some(fault));
     }
+    assert_eq!(PatchFault::Duplicate { index: 2 }.code(), 0x209);
+    assert_eq!([12, 0x100, 1 << 40 | 9].map(PatchFault::of_code), [None; 3]);
 }
 
 fn any_json() -> impl Strategy<Value = serde_json::Value> {

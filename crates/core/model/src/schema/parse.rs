@@ -236,7 +236,7 @@ impl SchemaParser<'_> {
             return Err((here, SchemaFault::Long));
         }
         let id = TableId(parse_u64(self.cursor.word()).map_err(|error| match error {
-            NumberError::Empty | NumberError::Malformed => (here, SchemaFault::Number),
+            NumberError::Empty | NumberError::Malformed | NumberError::BadDate => (here, SchemaFault::Number),
             NumberError::TooLarge => (here, SchemaFault::NumberTooLarge),
         })?);
         if id.is_reserved() {

@@ -340,7 +340,8 @@ pub enum TxOutcome {
 ///
 /// `| kind: u8 | fingerprint: u64 le | decided at: u64 le |`, then by kind: 1 committed `| time:
 /// u64 le |`, 2 collision `| op: u32 le |`, 3 stale `| op: u32 le | latest: u64 le |`, 4 aborted
-/// nothing, 5 given up `| attempt: u32 le |`, 6 unchanged `| op: u32 le | why: u8 |`.
+/// nothing, 5 given up `| attempt: u32 le |`, 6 unchanged `| op: u32 le | why: u8 |` and, if an
+/// index is the reason, `| index: u32 le |`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TxRecord {
     /// How it ended.
@@ -382,7 +383,8 @@ impl TxRecord {
             TxOutcome::GivenUp { attempt } => out.put_u32_le(attempt),
             TxOutcome::Unchanged { op, why } => {
                 out.put_u32_le(op);
-                out.put_u8(why.code());
+                out.put_u8(why.code() as u8);
+                why.index().into_iter().for_each(|index| out.put_u32_le(index));
             }
         }
         take(out)
@@ -408,10 +410,13 @@ impl TxRecord {
             },
             4 => TxOutcome::Aborted,
             5 => TxOutcome::GivenUp { attempt: u32::from_le_bytes(word(rest)?) },
-            6 => TxOutcome::Unchanged {
-                op: u32::from_le_bytes(word(rest)?),
-                why: PatchFault::of_code(word::<1>(rest)?[0]).ok_or(DecodeError::Unknown)?,
-            },
+            6 => {
+                let (op, code) = (u32::from_le_bytes(word(rest)?), u64::from(word::<1>(rest)?[0]));
+                let has_index = PatchFault::of_code(code).and_then(PatchFault::index).is_some();
+                let index = if has_index { u32::from_le_bytes(word(rest)?) } else { 0 };
+                let why = PatchFault::of_code(u64::from(index) << 8 | code).ok_or(DecodeError::Unknown)?;
+                TxOutcome::Unchanged { op, why }
+            }
             _ => return Err(DecodeError::Unknown),
         };
         match rest.is_empty() {

@@ -19,7 +19,7 @@ pub(crate) fn collect(history: &SharedHistory, of_day: bool, names: &[String]) -
 }
 
 pub(crate) async fn get(view: &View<'_>, query: Option<&str>) -> Answer<Value> {
-    let [span, of, host] = parameters(query, ["span", "of", "host"])?;
+    let [span, of, host] = parameters(query, ["span", "of", "host"]);
     let of_day = match span {
         None | Some("1h") => false,
         Some("24h") => true,

@@ -73,7 +73,7 @@ fn category_of(metric: &str) -> Option<&'static str> {
 }
 
 pub(crate) async fn get(view: &View<'_>, query: Option<&str>) -> Answer<Value> {
-    let [of, host] = parameters(query, ["of", "host"])?;
+    let [of, host] = parameters(query, ["of", "host"]);
     let Some(of) = of else {
         let categories = CATEGORIES.map(|(name, meaning, _)| json!({ "name": name, "meaning": meaning }));
         return Ok(json!({ "host": relay::host_or_own(view, host)?, "categories": categories }));

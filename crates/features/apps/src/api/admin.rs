@@ -48,9 +48,6 @@ pub(super) enum Operation {
 
 pub(super) async fn answer(route: Operation, request: Request<'_>) -> Answer {
     let Request { view, verb, name, query, headers, body, .. } = request;
-    if !matches!(route, Operation::Log | Operation::Rollback | Operation::Dead | Operation::Replay) {
-        parameters(query, [])?;
-    }
     let apps = match (route, verb) {
         (Operation::List, _) => {
             return json_answer(
@@ -65,9 +62,6 @@ pub(super) async fn answer(route: Operation, request: Request<'_>) -> Answer {
     };
     let app = apps.app(name, view.deadline()).await?;
     match (route, verb) {
-        (Operation::Document, Verb::Delete) if !headers.if_match.is_empty() => {
-            Err(Problem::bad_request("A DELETE of an app takes no condition. Nothing changed."))
-        }
         (Operation::Document, Verb::Delete) => permissions::remove_app(view, name).await.and(shown(&app)),
         (Operation::Status, _) => json_answer(&apps.status(name).await?),
         (Operation::Code, _) => match apps.code(&app).await? {
@@ -78,7 +72,7 @@ pub(super) async fn answer(route: Operation, request: Request<'_>) -> Answer {
             )),
         },
         (Operation::Log, _) => {
-            let [after] = parameters(query, ["after"])?;
+            let [after] = parameters(query, ["after"]);
             json_answer(
                 &apps.log(name, after.map(|it| time("after", it)).transpose()?.unwrap_or_default().0).await?,
             )
@@ -87,16 +81,16 @@ pub(super) async fn answer(route: Operation, request: Request<'_>) -> Answer {
             let number = |to: &str| {
                 to.parse().map_err(|_| Problem::bad_request(format!("{:?} is no version.", clip(to))))
             };
-            let [to] = parameters(query, ["to"])?;
+            let [to] = parameters(query, ["to"]);
             shown(&*permissions::roll_app_back(view, name, to.map(number).transpose()?).await?)
         }
         (Operation::Dead, Verb::Post | Verb::Delete) => {
-            let [id] = parameters(query, ["id"])?;
+            let [id] = parameters(query, ["id"]);
             json_answer(&Cleared { events: apps.clear_dead(&app, id, verb == Verb::Post).await? })
         }
         (Operation::Dead, _) => json_answer(&apps.dead(&app).await?),
         (Operation::Replay, _) => {
-            let [handler, table, since, from] = parameters(query, ["handler", "table", "since", "from"])?;
+            let [handler, table, since, from] = parameters(query, ["handler", "table", "since", "from"]);
             let (handler, table) = (
                 text("handler", handler.unwrap_or_default())?,
                 table.map(|it| text("table", it)).transpose()?,

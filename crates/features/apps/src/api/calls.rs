@@ -34,13 +34,6 @@ pub(super) async fn call(
     body: &mut RequestBody,
 ) -> Answer {
     view.check(&Action::Call(app))?;
-    let has_condition =
-        headers.condition.or(headers.if_unmodified_since).is_some() || !headers.if_match.is_empty();
-    if has_condition || headers.after.is_some() || (verb == Verb::Post && headers.read.is_some()) {
-        return Err(Problem::bad_request(
-            "A call takes no conditions, and only a GET takes Read-TxClock. Let the handler check. Nothing changed.",
-        ));
-    }
     let key = Some(key)
         .filter(|key| !key.is_empty())
         .map(|key| key_bytes("the path", key, Place::Path))
@@ -85,7 +78,7 @@ pub(super) async fn call(
 }
 
 fn mode_of(query: Option<&str>, headers: &RequestHeaders<'_>) -> Answer<CallMode> {
-    let due = match parameters(query, ["in", "at"])? {
+    let due = match parameters(query, ["in", "at"]) {
         [None, None] => None,
         [Some(delay), None] => {
             Some(Due::After(parse_delay(&text("in", delay)?).map_err(Problem::bad_request)?))
@@ -123,10 +116,13 @@ async fn data_of(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut Reque
 
 /// The parameters of a URL as an object of texts.
 fn parameters_as_data(query: Option<&str>) -> Answer<Value> {
-    let decoded = pairs(query)
-        .filter(|(name, _)| !name.is_empty())
-        .map(|(name, value)| Ok((text("a name", name)?, text(name, value)?)));
-    let bytes = serde_json::to_vec(&decoded.collect::<Answer<BTreeMap<_, _>>>()?).unwrap_or_default().into();
+    let mut decoded = BTreeMap::new();
+    for (name, value) in pairs(query) {
+        if decoded.insert(text("a name", name)?, text(name, value)?).is_some() {
+            return Err(skein_server::http::strict::repeated("parameter", name));
+        }
+    }
+    let bytes = serde_json::to_vec(&decoded).unwrap_or_default().into();
     Ok(Value { content_type: ContentType::Json, bytes })
 }
 
@@ -195,7 +191,7 @@ pub(super) async fn run(
     query: Option<&str>,
     headers: &RequestHeaders<'_>,
 ) -> Answer {
-    let [run, wait] = parameters(query, ["run", "wait"])?;
+    let [run, wait] = parameters(query, ["run", "wait"]);
     if run.is_none() && verb != Verb::Delete {
         return json_answer(&permissions::apps(view, &Action::Observe)?.status(app).await?);
     }

@@ -6,7 +6,7 @@ use crate::{Call, CallId, REPORT_BYTES_MAX, Reported};
 use http::{HeaderValue, StatusCode};
 use skein_server::View;
 use skein_server::http::headers::RequestHeaders;
-use skein_server::http::params::{encode, parameters};
+use skein_server::http::params::encode;
 use skein_server::http::problem::{Answer, Kind, Problem};
 use skein_server::http::reply::{JSON, empty, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
@@ -19,11 +19,10 @@ const WAIT: Duration = Duration::from_secs(30);
 pub(super) async fn work(
     view: &View<'_>,
     app: &str,
-    query: Option<&str>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer {
-    let (apps, []) = (permissions::apps_for_worker(view, app)?, parameters(query, [])?);
+    let apps = permissions::apps_for_worker(view, app)?;
     let limit = BodyLimit { what: "The report of a worker", bytes_max: REPORT_BYTES_MAX };
     let report = read_body(view.config(), body, limit, headers.expects_continue).await?;
     match headers.call.map(|id| id.to_str().ok().and_then(|id| CallId::from_str_radix(id, 16).ok())) {

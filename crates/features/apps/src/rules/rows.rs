@@ -302,7 +302,13 @@ impl RunPlace {
     /// Counts more events. It is refused beyond the limit.
     pub(crate) fn grow(&self, events: usize) -> RowOp {
         let max = Some(self.limit.into());
-        self.run.patch_head(Patch::Add { by: events as i64, min: None, max, at: "/events".into() })
+        self.run.patch_head(Patch::Add {
+            by: events as i64,
+            min: None,
+            max,
+            at: "/events".into(),
+            create: false,
+        })
     }
 
     /// Writes what the event at this place has come to.

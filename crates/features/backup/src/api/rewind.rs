@@ -5,7 +5,6 @@
 use crate::api::{message, not_from_skein};
 use crate::block;
 use crate::source::Replacement;
-use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use skein_api::tables::RewindBody;
 use skein_cell::{ScanRequest, ScanRow, ScanWindow, TxOutcome};
@@ -15,7 +14,7 @@ use skein_model::{ContentType, KeyRange, Lifetime, Pick, Refusal, RowOp, TableId
 use skein_server::View;
 use skein_server::handlers::row::{aborted, unchanged};
 use skein_server::http::headers::RequestHeaders;
-use skein_server::http::params::{Place, encode, key_bytes, pairs, time, unknown_parameter};
+use skein_server::http::params::{Place, encode, key_bytes, parameters, time};
 use skein_server::http::problem::{Answer, Problem, json_answer};
 use skein_server::http::request_body::RequestBody;
 use skein_server::http::rows::RowName;
@@ -34,14 +33,9 @@ const GO_ON_FOR: Duration = Duration::from_secs(10);
 
 /// Gives the rows that have changed since the time `to` their values of that time.
 pub(crate) async fn rewind(view: &View<'_>, table: TableId, query: Option<&str>) -> Answer {
-    let (mut to, mut key) = (TxClock::ZERO, Bytes::new());
-    for (name, value) in pairs(query).filter(|pair| *pair != ("", "")) {
-        match name {
-            "to" => to = time("to", value)?,
-            "key" => key = key_bytes("the parameter key", value, Place::Query)?,
-            _ => return Err(unknown_parameter(name, &["to", "key"])),
-        }
-    }
+    let [to, key] = parameters(query, ["to", "key"]);
+    let to = to.map_or(Ok(TxClock::ZERO), |to| time("to", to))?;
+    let key = key_bytes("the parameter key", key.unwrap_or_default(), Place::Query)?;
     view.await_timestamp(to).await?;
     if to == TxClock::ZERO {
         return Err(Problem::bad_request(
@@ -184,9 +178,9 @@ impl<'a> Differences<'a> {
         (self.written, self.bytes) = (self.written + ops.len() as u64, 0);
         let mut problem = match self.view.commit_apart(&ops).await {
             Ok(None) => return Ok(()),
-            Ok(Some((TxOutcome::Refused(Refusal::Change { op, why }), ops))) => {
-                let row = ops.get(op as usize).map(|op| RowName { table: op.table, key: op.key.clone() });
-                let mut problem = unchanged(&row.map_or_else(String::new, |row| row.display(self.view)), why);
+            Ok(Some((TxOutcome::Refused(Refusal::Change { op, why }), ops))) if (op as usize) < ops.len() => {
+                let row = RowName { table: self.table, key: ops[op as usize].key.clone() };
+                let mut problem = unchanged(self.view, &row, why);
                 problem.detail.push_str(
                     " Earlier rows may be written already. Remove the unique index, repeat the request, and add \
                      the index again.",

@@ -42,7 +42,7 @@ pub(super) async fn step(
 
 /// Answers with the sums of this peer's replicas.
 pub(super) async fn sums(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {
-    let [at] = parameters(query, ["at"])?;
+    let [at] = parameters(query, ["at"]);
     let at = at
         .map(str::parse)
         .transpose()
@@ -52,7 +52,7 @@ pub(super) async fn sums(view: &View<'_>, name: &str, query: Option<&str>) -> An
 
 /// Answers with a page of conflicts or of divergent writes.
 pub(super) async fn list(view: &View<'_>, of_conflicts: bool, name: &str, query: Option<&str>) -> Answer {
-    let [from] = parameters(query, ["from"])?;
+    let [from] = parameters(query, ["from"]);
     let from = from.map(|raw| text("from", raw)).transpose()?;
     match of_conflicts {
         true => json_answer(&geo(view)?.group_conflicts(name, from.as_deref()).await?),

@@ -16,9 +16,6 @@ use skein_server::http::params::{
 };
 use skein_server::http::problem::{Answer, Kind, Problem};
 
-const PARAMETERS: [&str; 11] =
-    ["by", "is", "from", "to", "keys", "count", "reverse", "limit", "until", "clip", "next"];
-
 /// Answers a query. `path` is the path of the request, for the link.
 pub(crate) async fn query(
     view: &View<'_>,
@@ -27,7 +24,8 @@ pub(crate) async fn query(
     query: Option<&str>,
     headers: &RequestHeaders<'_>,
 ) -> Answer {
-    let [by, _, from, to, keys, count, reverse, limit, until, clipped, next] = parameters(query, PARAMETERS)?;
+    let [by, from, to, keys, count, reverse, limit, until, clipped, next] =
+        parameters(query, ["by", "from", "to", "keys", "count", "reverse", "limit", "until", "clip", "next"]);
     let name = text("by", by.unwrap_or_default())?;
     let index = index_named(view, table, &name).await?;
     let equal = pairs(query).filter(|(name, _)| *name == "is").map(|(_, raw)| index_key("is", raw));
@@ -38,6 +36,14 @@ pub(crate) async fn query(
     );
     if !also.is_empty() && (from.is_some() || to.is_some()) {
         return Err(Problem::bad_request("A query has either is, or from and to."));
+    }
+    if let Some((from, to)) = from.as_ref().map(IndexKey::type_name).zip(to.as_ref().map(IndexKey::type_name))
+        && from != to
+    {
+        return Err(Problem::bad_request(format!(
+            "The bound from is a {from}, and to is a {to}. They must have one type. Put quotes around a string \
+             that looks like JSON, as in from=\"2025\"."
+        )));
     }
     let mut range = if also.is_empty() {
         IndexKey::keys_between(from.as_ref(), to.as_ref())
@@ -66,7 +72,7 @@ pub(crate) async fn query(
             .await?;
     let until = scan.until();
     let link = |position: &Bytes, _: &_| {
-        let kept = pairs(query).filter(|(name, _)| !matches!(*name, "" | "until" | "next"));
+        let kept = pairs(query).filter(|(name, _)| !matches!(*name, "at" | "until" | "next"));
         let again =
             |(name, raw)| format!("{name}={}&", encode(&decode(raw, Place::Query).unwrap_or_default()));
         let kept: String = kept.map(again).collect();

@@ -38,13 +38,14 @@ enum Piece {
 pub(crate) async fn splice(
     view: &View<'_>,
     row: RowName,
-    (range, media_type): (Option<Range<u64>>, Arc<str>),
+    (range, media_type): (Option<ranges::WrittenRange>, Arc<str>),
     options: WriteOptions,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer {
     // The answer tells about the value.
     view.check(&Action::Get(TableRef::Table(row.table), &row.key))?;
+    let (total, range) = (range.as_ref().and_then(|it| it.total), range.map(|it| it.bytes));
     let mut pieces = Pieces::new(view.config(), body);
     let (received, content) = match receive_small(&mut pieces).await? {
         Ok(bytes) => (Received::Whole(bytes.clone()), StoredBytes::default().with(&bytes)),
@@ -61,7 +62,7 @@ pub(crate) async fn splice(
         )));
     }
     let options = if options.id.is_some() {
-        standing_for(options, &row, (&range, content, &*media_type))
+        standing_for(options, &row, (&range, total, content, &*media_type))
     } else {
         options
     };
@@ -94,7 +95,7 @@ pub(crate) async fn splice(
             return Ok(answer);
         }
         if is_json(&old) {
-            return Err(row::unchanged(&row.display(view), PatchFault::IsJson));
+            return Err(row::unchanged(view, &row, PatchFault::IsJson));
         }
         check_early(&options, view, &row).await?;
         let range = range.clone().unwrap_or(old_size..old_size + size);
@@ -102,6 +103,14 @@ pub(crate) async fn splice(
             return Err(ranges::beyond(old_size));
         } else if LARGE_BYTES_MAX < range.end {
             return Err(too_large());
+        }
+        let new_size = old_size.max(range.end);
+        if let Some(total) = total.filter(|total| *total != new_size) {
+            let detail = format!(
+                "Content-Range gives a total of {total} bytes, but the value would have {new_size}. Nothing changed. \
+                 Omit the header to replace the value, or write * as the total to change only these bytes."
+            );
+            return Err(Problem::new(Kind::ChangeRefused, detail));
         }
         let media_type = old.value.as_ref().map_or(media_type.clone(), |it| it.content_type.name().into());
         let pieces = pieces_of(view, &row, &old, range, &received).await?;

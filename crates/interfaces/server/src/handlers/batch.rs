@@ -10,6 +10,7 @@ use crate::http::params::time;
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::rows::RowName;
+use crate::http::strict;
 use crate::http::value::{checked_value, content_type_of};
 use crate::state::view::View;
 use base64::Engine;
@@ -33,14 +34,15 @@ pub(crate) async fn batch_write(
 ) -> Answer {
     let client_id = headers.transaction_id()?;
     let condition = headers.condition_clock()?;
+    let lifetime = headers.lifetime()?;
     let limit = BodyLimit { what: "The body of a batch", bytes_max: BATCH_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
-    let ops = match parse_with(view, &body) {
+    let ops = match parse_with(view, &body, lifetime) {
         (Err(_), Some(_)) if !table_names::sees_all(view) => return Err(view.forbidden_table()),
         // Another peer may have created the table just now.
         (Err(_), Some(unknown)) => {
             table_names::learn(view, &unknown).await?;
-            parse_with(view, &body).0?
+            parse_with(view, &body, lifetime).0?
         }
         (ops, _) => ops?,
     };
@@ -52,8 +54,12 @@ pub(crate) async fn batch_write(
 }
 
 /// Parses the operations with the schema that this peer knows. Also gives a table that is missing
-/// there.
-fn parse_with(view: &View<'_>, body: &Bytes) -> (Answer<Vec<RowOp>>, Option<String>) {
+/// there. `lifetime` overrides the TTLs of the tables.
+fn parse_with(
+    view: &View<'_>,
+    body: &Bytes,
+    lifetime: Option<Option<Lifetime>>,
+) -> (Answer<Vec<RowOp>>, Option<String>) {
     let schema = view.schema();
     let unknown = RefCell::new(None);
     let resolve = |table: &str| {
@@ -63,7 +69,8 @@ fn parse_with(view: &View<'_>, body: &Bytes) -> (Answer<Vec<RowOp>>, Option<Stri
         }
         found
     };
-    let ops = blocking_if_large(body.len(), || parse_batch(body, resolve, |table| schema.expire(table)));
+    let expire = |table| lifetime.unwrap_or_else(|| schema.expire(table));
+    let ops = blocking_if_large(body.len(), || parse_batch(body, resolve, expire));
     (ops, unknown.into_inner())
 }
 
@@ -126,7 +133,7 @@ enum Elements<'a> {
     NoList,
 }
 
-/// One operation as it arrived. The last of repeated members counts.
+/// One operation as it arrived.
 #[derive(Default)]
 struct Element<'a> {
     table: Option<&'a RawValue>,
@@ -146,9 +153,63 @@ struct Element<'a> {
     condition: Option<&'a RawValue>,
     or_skip: Option<&'a RawValue>,
     expires_in: Option<&'a RawValue>,
+    create: Option<&'a RawValue>,
+    /// One bit for each of the [`FIELDS`] that the operation has.
+    given: u32,
+    /// The first field that is unknown or repeated.
+    stray: Option<Cow<'a, str>>,
+}
+
+/// The fields of operations, in the order of [`Element::slot`].
+#[rustfmt::skip]
+const FIELDS: [&str; 18] = [
+    "table", "key", "keyBase64", "op", "ifMatch", "ifNoneMatch", "conditionTxClock", "orSkip", "expiresIn",
+    "value", "base64", "contentType", "encoded", "create", "by", "min", "max", "at",
+];
+
+/// Whether the field at this position of [`FIELDS`] applies to an operation.
+fn applies(position: usize, op: &WriteOp) -> bool {
+    match (FIELDS[position], op) {
+        _ if position < 8 => true,
+        (_, WriteOp::Hold | WriteOp::Delete) => false,
+        ("expiresIn", _) => true,
+        (field, WriteOp::Change(Patch::Add { .. })) => {
+            matches!(field, "create" | "by" | "min" | "max" | "at")
+        }
+        (field, WriteOp::Change(Patch::Merge(_) | Patch::MergeOrCreate(_))) => {
+            matches!(field, "value" | "create")
+        }
+        (field, WriteOp::Change(Patch::Json(_))) => field == "value",
+        (field, _) => matches!(field, "value" | "base64" | "contentType" | "encoded"),
+    }
 }
 
 impl<'a> Element<'a> {
+    #[rustfmt::skip]
+    fn slot(&mut self, position: usize) -> &mut Option<&'a RawValue> {
+        let slots: [_; FIELDS.len()] = [
+            &mut self.table, &mut self.key, &mut self.key_base64, &mut self.op, &mut self.if_match,
+            &mut self.if_none_match, &mut self.condition, &mut self.or_skip, &mut self.expires_in,
+            &mut self.value, &mut self.base64, &mut self.content_type, &mut self.encoded, &mut self.create,
+            &mut self.by, &mut self.min, &mut self.max, &mut self.at,
+        ];
+        slots.into_iter().nth(position).unwrap_or_else(|| unreachable!("each field has a slot"))
+    }
+
+    /// The first field that does not apply to the operation. TreodeDB's client sends a `value` of
+    /// `null` with a hold or a deletion.
+    fn inapplicable(&self, op: &WriteOp) -> Option<&'static str> {
+        let is_placeholder = |field| {
+            field == "value"
+                && matches!(op, WriteOp::Hold | WriteOp::Delete)
+                && self.value.is_some_and(|it| it.get() == "null")
+        };
+        let mut given = (8..FIELDS.len()).filter(|position| self.given & 1 << position != 0);
+        given
+            .find(|position| !applies(*position, op) && !is_placeholder(FIELDS[*position]))
+            .map(|it| FIELDS[it])
+    }
+
     fn operation(
         &self,
         body: &Bytes,
@@ -164,6 +225,13 @@ impl<'a> Element<'a> {
         let text = |name: &str, raw: &'a RawValue| {
             string(raw).ok_or_else(|| bad(format!("The attribute '{name}' has to be a string")))
         };
+        if let Some(name) = &self.stray {
+            let problem = match FIELDS.contains(&&**name) {
+                true => strict::repeated("field", name),
+                false => strict::unknown("field", name, FIELDS.into_iter()),
+            };
+            return Err(bad(problem.detail));
+        }
         let table = text("table", self.table.ok_or_else(|| missing("table"))?)?;
         let key = match (self.key, self.key_base64) {
             (Some(_), Some(_)) => return Err(bad("There are both 'key' and 'keyBase64'".to_owned())),
@@ -186,6 +254,10 @@ impl<'a> Element<'a> {
             return Err(bad(format!("Multiple rows found for \"{}:{}\".", clip(&table), clip(&key))));
         }
         let op = self.write(&op, body, &bad)?;
+        if let Some(name) = self.inapplicable(&op) {
+            let valid = (0..FIELDS.len()).filter(|position| applies(*position, &op)).map(|it| FIELDS[it]);
+            return Err(bad(strict::unknown("field", name, valid).detail));
+        }
         let table = resolved.ok_or_else(|| bad(format!("Bad table ID: {}", clip(&table))))?;
         let name = RowName { table, key };
         name.check()?;
@@ -202,11 +274,7 @@ impl<'a> Element<'a> {
                     .to_owned())
             })?,
         };
-        let or_skip = match self.or_skip.map(RawValue::get) {
-            None | Some("false") => false,
-            Some("true") => true,
-            Some(_) => return Err(bad("The attribute 'orSkip' has to be true or false".to_owned())),
-        };
+        let or_skip = boolean("orSkip", self.or_skip).map_err(bad)?;
         Ok(RowOp { expect, or_skip, lifetime, ..RowOp::new(table, name.key, op) })
     }
 
@@ -220,9 +288,10 @@ impl<'a> Element<'a> {
         let number = |name, raw: &RawValue| {
             patch::whole_number(name, &plain(raw)).map_err(|problem| bad(problem.detail))
         };
+        let create = boolean("create", self.create).map_err(bad)?;
         Ok(if is("create") {
             WriteOp::Create(self.value(body, bad)?)
-        } else if is("update") {
+        } else if is("update") || is("put") {
             WriteOp::Update(self.value(body, bad)?)
         } else if is("delete") {
             WriteOp::Delete
@@ -232,10 +301,10 @@ impl<'a> Element<'a> {
             let by = self.by.ok_or_else(|| bad("There is no attribute called 'by'".to_owned()))?;
             let min = self.min.map(|raw| number("min", raw)).transpose()?;
             let max = self.max.map(|raw| number("max", raw)).transpose()?;
-            let at = self.at.and_then(string).unwrap_or_default().into_owned();
-            WriteOp::Change(patch::add(number("by", by)?, min, max, at).map_err(|it| bad(it.detail))?)
+            let at = self.at.map(plain).unwrap_or_default().into_owned();
+            WriteOp::Change(patch::add(number("by", by)?, min, max, at, create).map_err(|it| bad(it.detail))?)
         } else if is("merge") {
-            WriteOp::Change(patch::merge(json()?).map_err(|it| bad(it.detail))?)
+            WriteOp::Change(patch::merge(json()?, create).map_err(|it| bad(it.detail))?)
         } else if is("patch") {
             WriteOp::Change(patch::json_patch(json()?).map_err(|it| bad(it.detail))?)
         } else if is("append") {
@@ -247,7 +316,7 @@ impl<'a> Element<'a> {
                 value => WriteOp::Change(Patch::Append(value)),
             }
         } else {
-            let known = "It is create, update (which also writes a new row), delete, hold, add, merge, patch or append";
+            let known = "It is create, put (or update), delete, hold, add, merge, patch or append";
             return Err(bad(format!("Unsupported operation: {:?}. {known}", clip(op))));
         })
     }
@@ -287,6 +356,12 @@ impl<'a> Element<'a> {
             }
         }
     }
+}
+
+/// The value of a field that is `false` by default.
+fn boolean(name: &str, raw: Option<&RawValue>) -> Result<bool, String> {
+    raw.map_or(Ok(false), |raw| raw.get().parse())
+        .map_err(|_| format!("The attribute '{name}' has to be true or false"))
 }
 
 /// A number, or the text of a string.
@@ -394,31 +469,14 @@ impl<'de: 'a, 'a> Visitor<'de> for ElementVisitor<'a> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let mut element = Element::default();
-        while let Some(name) = map.next_key::<Name>()? {
-            let slot = match name {
-                Name::Table => &mut element.table,
-                Name::Key => &mut element.key,
-                Name::KeyBase64 => &mut element.key_base64,
-                Name::Op => &mut element.op,
-                Name::Value => &mut element.value,
-                Name::Base64 => &mut element.base64,
-                Name::ContentType => &mut element.content_type,
-                Name::Encoded => &mut element.encoded,
-                Name::By => &mut element.by,
-                Name::Min => &mut element.min,
-                Name::Max => &mut element.max,
-                Name::At => &mut element.at,
-                Name::IfMatch => &mut element.if_match,
-                Name::IfNoneMatch => &mut element.if_none_match,
-                Name::ConditionTxClock => &mut element.condition,
-                Name::OrSkip => &mut element.or_skip,
-                Name::ExpiresIn => &mut element.expires_in,
-                Name::Other => {
-                    map.next_value::<IgnoredAny>()?;
-                    continue;
+        while let Some((Name(name), value)) = map.next_entry::<Name<'a>, &RawValue>()? {
+            match FIELDS.iter().position(|field| *field == name) {
+                Some(position) if element.given & 1 << position == 0 => {
+                    element.given |= 1 << position;
+                    *element.slot(position) = Some(value);
                 }
-            };
-            *slot = Some(map.next_value::<&RawValue>()?);
+                _ => _ = element.stray.get_or_insert(name),
+            }
         }
         Ok(element)
     }
@@ -432,31 +490,9 @@ impl<'de: 'a, 'a> Visitor<'de> for ElementVisitor<'a> {
     scalars_give!(Element::default());
 }
 
-/// The known members of an operation.
+/// The name of a field, borrowed unless it has escapes.
 #[derive(serde::Deserialize)]
-#[serde(field_identifier, rename_all = "camelCase")]
-enum Name {
-    Table,
-    Key,
-    #[serde(rename = "keyBase64")]
-    KeyBase64,
-    Op,
-    Value,
-    Base64,
-    ContentType,
-    Encoded,
-    By,
-    Min,
-    Max,
-    At,
-    IfMatch,
-    IfNoneMatch,
-    ConditionTxClock,
-    OrSkip,
-    ExpiresIn,
-    #[serde(other)]
-    Other,
-}
+struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
 
 #[cfg(test)]
 mod tests;

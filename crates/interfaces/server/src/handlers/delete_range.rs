@@ -1,15 +1,15 @@
 //! DELETE of a range of rows.
 
 use crate::handlers::row::aborted;
-use crate::http::headers::{READ_TX_CLOCK, RequestHeaders};
+use crate::http::headers::READ_TX_CLOCK;
 use crate::http::params::RawParams;
 use crate::http::problem::{Answer, Problem};
 use crate::http::reply::{JSON, number_value, whole};
 use crate::state::view::View;
 use bytes::Bytes;
-use skein_cell::{ScanRequest, ScanRow};
+use skein_cell::{ScanRequest, ScanRow, TxOutcome};
 use skein_model::access::{Action, TableRef};
-use skein_model::{Expect, KeyRange, RowOp, TableId, WriteOp};
+use skein_model::{Expect, KeyRange, Refusal, RowOp, TableId, WriteOp};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -19,28 +19,12 @@ const ROWS_AT_ONCE: usize = 1000;
 const GO_ON_FOR: Duration = Duration::from_secs(10);
 
 /// Deletes the rows of the range that the parameters name.
-pub(crate) async fn delete_range(
-    view: &View<'_>,
-    table: TableId,
-    raw: RawParams<'_>,
-    headers: &RequestHeaders<'_>,
-) -> Answer {
-    raw.refuse_unknown()?;
-    let has_condition = headers.condition.is_some()
-        || headers.if_unmodified_since.is_some()
-        || !headers.if_match.is_empty()
-        || !headers.if_none_match.is_empty();
-    if has_condition || headers.copies.is_some() || headers.transaction_id()?.is_some() {
-        return Err(Problem::bad_request(
-            "Conditions, Copies and Transaction-ID are for single rows and batches, not for a range. Nothing changed.",
-        ));
-    }
+pub(crate) async fn delete_range(view: &View<'_>, table: TableId, raw: RawParams<'_>) -> Answer {
     let (key, end) = raw.range()?;
     view.check(&Action::Read { table: TableRef::Table(table), start: &key, end: end.as_deref() })?;
-    if !raw.is_plain_range() {
+    if raw.prefix.is_none() && raw.end.is_none() {
         return Err(Problem::bad_request(
-            "A DELETE of many rows needs prefix or end, and takes no other parameter but key. `skein table empty` \
-             deletes all rows at once. Nothing changed.",
+            "A DELETE of many rows needs prefix or end. `skein table empty` deletes all rows at once. Nothing changed.",
         ));
     }
     view.check_written_here(table, KeyRange { start: key.clone(), end: end.clone() }).await?;
@@ -59,15 +43,12 @@ async fn delete_rows(view: &View<'_>, table: TableId, key: Bytes, end: Option<By
         if found.is_empty() || until <= Instant::now() {
             break !found.is_empty();
         }
-        rows += found.len();
         let delete = |row: ScanRow| RowOp {
             expect: vec![Expect::VersionIn(vec![row.time])],
-            or_skip: true,
             ..RowOp::new(table, row.key, WriteOp::Delete)
         };
         let ops: Vec<RowOp> = found.into_iter().map(delete).collect();
-        let deleted = view.commit_apart(&ops).await;
-        deleted.and_then(|refused| refused.map_or(Ok(()), |_| Err(aborted()))).map_err(|mut problem| {
+        rows += delete_unchanged(view, &ops).await.map_err(|mut problem| {
             problem
                 .detail
                 .push_str(" Some rows may be deleted already. Repeat the request to delete the rest.");
@@ -77,4 +58,24 @@ async fn delete_rows(view: &View<'_>, table: TableId, key: Bytes, end: Option<By
     let mut response = whole(JSON, format!("{{\"rows\":{rows},\"more\":{has_more}}}\n"));
     response.headers_mut().insert(&READ_TX_CLOCK, number_value(scan.until().0));
     Ok(response)
+}
+
+/// Deletes the rows that are still as the scan has found them, and returns their number. A commit
+/// does not tell which operations it has skipped, so a changed row splits the transaction instead.
+async fn delete_unchanged(view: &View<'_>, ops: &[RowOp]) -> Answer<usize> {
+    let (mut pending, mut deleted) = (vec![ops], ops.len());
+    while let Some(ops) = pending.pop() {
+        match view.commit_apart(ops).await? {
+            None => {}
+            Some((TxOutcome::Refused(Refusal::Stale { op, .. }), rest)) if (op as usize) < rest.len() => {
+                let (before, after) = (&rest[..op as usize], &rest[op as usize + 1..]);
+                // Halving bounds the work if many rows have changed.
+                let (near, far) = after.split_at(after.len() / 2);
+                pending.extend([far, near, before]);
+                deleted -= 1;
+            }
+            Some(_) => return Err(aborted()),
+        }
+    }
+    Ok(deleted)
 }

@@ -3,21 +3,21 @@
 
 use crate::http::headers::{RequestHeaders, clip};
 use crate::http::json::check_json;
-use crate::http::params::{pairs, text, unknown_parameter};
+use crate::http::params::{flag, parameters, text};
 use crate::http::problem::{Answer, Problem};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::value::content_type;
 use crate::state::view::View;
 use bytes::Bytes;
+use http_body::Body as _;
 use skein_cell::blocking_if_large;
 use skein_model::limits::VALUE_BYTES_MAX;
-use skein_model::patch::{check_json_patch, is_pointer};
+use skein_model::patch::{check_json_patch, is_doubtful_merge_patch, is_pointer};
 use skein_model::{ContentType, Patch};
 use std::sync::Arc;
 
 const JSON_PATCH: &str = "application/json-patch+json";
 const MERGE_PATCH: &str = "application/merge-patch+json";
-const PARAMETERS: [&str; 6] = ["key", "add", "min", "max", "at", "append"];
 
 /// What a PATCH asks for.
 pub(crate) enum Requested {
@@ -33,18 +33,19 @@ pub(crate) async fn requested(
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer<Requested> {
-    let mut values = [None; PARAMETERS.len()];
-    for (name, value) in pairs(query).filter(|(name, _)| !name.is_empty()) {
-        match PARAMETERS.iter().position(|known| *known == name) {
-            Some(place) => _ = values[place].get_or_insert(value),
-            None => return Err(unknown_parameter(name, &PARAMETERS)),
-        }
-    }
-    let [_, by, min, max, at, append] = values;
-    if by.is_some() && append.is_some() {
+    let [by, min, max, at, append, create] =
+        parameters(query, ["add", "min", "max", "at", "append", "create"]);
+    let (append, create) = (flag("append", append)?, flag("create", create)?);
+    if by.is_some() && append {
         return Err(Problem::bad_request("The parameters add and append exclude each other."));
     }
+    let limit = BodyLimit { what: "A change", bytes_max: VALUE_BYTES_MAX };
     if let Some(by) = by {
+        if !body.is_end_stream()
+            && !read_body(view.config(), body, limit, headers.expects_continue).await?.is_empty()
+        {
+            return Err(Problem::bad_request("A PATCH with add takes no body. Nothing changed."));
+        }
         let number = |name, raw| whole_number(name, &text(name, raw)?);
         let at = at.map_or(Ok(String::new()), |at| text("at", at).map(|at| at.into_owned()))?;
         return add(
@@ -52,6 +53,7 @@ pub(crate) async fn requested(
             min.map(|min| number("min", min)).transpose()?,
             max.map(|max| number("max", max)).transpose()?,
             at,
+            create,
         )
         .map(Requested::Change);
     }
@@ -62,16 +64,29 @@ pub(crate) async fn requested(
             "The parameter {name} belongs to add, as in ?add=-1&min=0."
         )));
     }
-    let limit = BodyLimit { what: "A change", bytes_max: VALUE_BYTES_MAX };
     let kind = content_type(headers.content_type)?;
-    if append.is_some() {
+    if append {
         return bytes_type(kind, "appended to").map(Requested::Append);
     }
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    let is = |name| kind.name().split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(name);
     match &kind {
-        ContentType::Json => merge(body),
-        ContentType::Other(name) if name.eq_ignore_ascii_case(MERGE_PATCH) => merge(body),
-        ContentType::Other(name) if name.eq_ignore_ascii_case(JSON_PATCH) => json_patch(body),
+        ContentType::Json => {
+            let patch = merge(body.clone(), create)?;
+            let text = std::str::from_utf8(&body).unwrap_or_default();
+            match blocking_if_large(text.len(), || is_doubtful_merge_patch(text)) {
+                false => Ok(patch),
+                true => Err(Problem::bad_request(format!(
+                    "The body is not a plain object, so its meaning depends on its Content-Type. Send a JSON Patch \
+                     as {JSON_PATCH} and a merge patch as {MERGE_PATCH}, or replace the value with PUT. Nothing changed."
+                ))),
+            }
+        }
+        _ if is(MERGE_PATCH) => merge(body, create),
+        _ if is(JSON_PATCH) && create => Err(Problem::bad_request(
+            "A JSON Patch cannot create a row, so it takes no parameter create. Nothing changed.",
+        )),
+        _ if is(JSON_PATCH) => json_patch(body),
         other => Err(Problem::bad_request(format!(
             "A PATCH takes {MERGE_PATCH}, {JSON_PATCH}, ?add=N or ?append, and not {}.",
             clip(other.name())
@@ -90,7 +105,7 @@ pub(crate) fn bytes_type(content_type: ContentType, done: &str) -> Answer<Arc<st
     Ok(name)
 }
 
-pub(crate) fn add(by: i64, min: Option<i64>, max: Option<i64>, at: String) -> Answer<Patch> {
+pub(crate) fn add(by: i64, min: Option<i64>, max: Option<i64>, at: String, create: bool) -> Answer<Patch> {
     if !is_pointer(&at) {
         return Err(Problem::bad_request(format!(
             "The member {} is no JSON Pointer, such as /left.",
@@ -102,12 +117,12 @@ pub(crate) fn add(by: i64, min: Option<i64>, max: Option<i64>, at: String) -> An
     {
         return Err(Problem::bad_request(format!("min is {min}, and max is only {max}.")));
     }
-    Ok(Patch::Add { by, min, max, at })
+    Ok(Patch::Add { by, min, max, at, create })
 }
 
-pub(crate) fn merge(patch: Bytes) -> Answer<Patch> {
+pub(crate) fn merge(patch: Bytes, create: bool) -> Answer<Patch> {
     check_json(&patch).map_err(|why| Problem::bad_request(format!("The merge patch is not JSON: {why}.")))?;
-    Ok(Patch::Merge(patch))
+    Ok(if create { Patch::MergeOrCreate(patch) } else { Patch::Merge(patch) })
 }
 
 pub(crate) fn json_patch(patch: Bytes) -> Answer<Patch> {

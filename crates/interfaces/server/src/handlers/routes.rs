@@ -4,8 +4,8 @@ use crate::handlers::{batch, batch_read, tx_status};
 use crate::http::reply::JSON;
 use crate::http::route::Verb::{Delete, Patch, Post, Put};
 use crate::http::route::{
-    BOTH, DATA, IF_MATCH, IF_NONE_MATCH, LIMIT, Needs, PREFER, PREFIX, Parameter, Port, READ, READ_TXCLOCK,
-    SCAN_KEY, SINCE, TABLE, TIMESTAMP, TRANSACTION_ID, Verb,
+    AT, BOTH, DATA, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH, LIMIT, Needs, PREFER, PREFIX, Parameter, Port,
+    READ, READ_TXCLOCK, SCAN_KEY, SINCE, TABLE, TIMESTAMP, TRANSACTION_ID, Verb,
 };
 use crate::state::routes::{Route, Routes, RowPath};
 
@@ -16,8 +16,8 @@ const END: Parameter = Parameter::query("end", "Stop before this key.");
 const CONDITION_TXCLOCK: Parameter = Parameter::header("Condition-TxClock", TIMESTAMP);
 const COPIES: Parameter = Parameter::header("Copies", "The cells to wait for, as in quorum; within=2s.");
 const NAMED_TRANSACTION: Parameter =
-    Parameter::header("Transaction-ID", "Which transaction is meant.").required();
-const LOOK: Parameter = Parameter::query("look", "Of any value: only look, and abort nothing.");
+    Parameter::header("Transaction-ID", "Which transaction is meant, unless Idempotency-Key tells.");
+const LOOK: Parameter = Parameter::query("look", "Only look, and abort nothing. Needs no value.");
 const KEYS: Parameter = Parameter::query("keys", "Only keys and times, without values. Needs no value.");
 const COUNT: Parameter = Parameter::query("count", "Answer only how many there are. Needs no value.");
 const REVERSE: Parameter = Parameter::query("reverse", "The highest key first. Needs no value.");
@@ -33,7 +33,10 @@ const WATCH: Parameter =
 const CLIP: Parameter =
     Parameter::query("clip", "Most bytes of each value; clipped is the size of a longer one.");
 const BY: Parameter = Parameter::query("by", "Find rows by the index with this name.");
-const IS: Parameter = Parameter::query("is", "With by: only this value, as JSON or as plain text.");
+const IS: Parameter = Parameter {
+    repeats: true,
+    ..Parameter::query("is", "With by: only this value, as JSON or as plain text.")
+};
 const FROM: Parameter = Parameter::query("from", "With by: only this value and greater ones.");
 const TO_VALUE: Parameter = Parameter::query("to", "With by: only lesser values.");
 const NEXT: Parameter = Parameter::query("next", "With by: where a page begins, as Link tells.");
@@ -49,54 +52,82 @@ const IF_RANGE: Parameter =
 const UPLOAD: Parameter =
     Parameter::query("upload", "The Transaction-ID of the request that began an upload.");
 const KEY: Parameter = Parameter::path("key", "The row's key, percent-encoded once; a slash is %2F.");
-const ROW_KEY: Parameter = Parameter::query("key", "The row's key.").required();
 const CONTENT_RANGE: Parameter =
     Parameter::header("Content-Range", "Overwrite these bytes, as in bytes 100-199/*.");
 const UPLOAD_COMPLETE: Parameter = Parameter::header("Upload-Complete", "?0 if more bytes follow, else ?1.");
 const UPLOAD_LENGTH: Parameter = Parameter::header("Upload-Length", "The size of the whole value in bytes.");
 const UPLOAD_OFFSET: Parameter = Parameter::header("Upload-Offset", "The bytes that the upload has so far.");
+const SCAN: Parameter = Parameter::query("scan", "Scan from key on, instead of reading its row.");
+const LAST_EVENT_ID: Parameter = Parameter::header("Last-Event-ID", "For a watch: overrides since.");
+const EXPIRES_IN: Parameter = Parameter::header("Expires-In", "The TTL, such as 60, 30m, 30m idle or never.");
+const ADD: Parameter = Parameter::query("add", "Add this 64-bit integer. The request has no body.");
+const MIN: Parameter = Parameter::query("min", "With add: the smallest allowed result.");
+const MAX: Parameter = Parameter::query("max", "With add: the largest allowed result.");
+const POINTER: Parameter = Parameter::query("at", "With add: the JSON Pointer of the number.");
+const APPEND: Parameter = Parameter::query("append", "Append the body to the value. Needs no value.");
+const CREATE: Parameter = Parameter::query("create", "A missing row counts as {}. Needs no value.");
 
-const SCAN: &[Parameter] = &[
-    SCAN_KEY, PREFIX, KEYS, COUNT, REVERSE, TIME, END, SINCE, UNTIL, PICK, SLICE, NSLICES, LIMIT, WATCH,
-    CLIP, BY, IS, FROM, TO_VALUE, NEXT, ACCEPT,
-];
-const READ_ROW: &[Parameter] = &[
-    CELL,
-    AFTER,
-    PREFER,
-    READ_TXCLOCK,
-    CACHE_CONTROL,
-    CONDITION_TXCLOCK,
-    IF_MATCH,
-    IF_NONE_MATCH,
-    IF_MODIFIED_SINCE,
-    IF_UNMODIFIED_SINCE,
-    RANGE,
-    IF_RANGE,
-    UPLOAD,
-];
-const WRITE_ROW: &[Parameter] =
-    &[CELL, COPIES, TRANSACTION_ID, CONDITION_TXCLOCK, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE];
+/// The parameters and headers of each operation on rows. Several operations share a path and a
+/// method, whose route lists the parameters of them all.
+#[rustfmt::skip]
+pub(crate) mod accepted {
+    use super::*;
+
+    pub const GET: &[Parameter] = &[
+        SCAN_KEY, AT, READ_TXCLOCK, CONDITION_TXCLOCK, IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE,
+        IF_UNMODIFIED_SINCE, RANGE, IF_RANGE, CACHE_CONTROL, PREFER, CELL, AFTER,
+    ];
+    pub const SCANS: &[Parameter] = &[
+        SCAN_KEY, PREFIX, END, KEYS, COUNT, REVERSE, LIMIT, TIME, SINCE, UNTIL, AT, PICK, SLICE, NSLICES, SCAN,
+        CLIP, BY, WATCH, READ_TXCLOCK, ACCEPT, CACHE_CONTROL, CELL, AFTER,
+    ];
+    pub const WATCHES: &[Parameter] =
+        &[WATCH, SCAN_KEY, PREFIX, END, SINCE, SLICE, NSLICES, CLIP, LAST_EVENT_ID, ACCEPT, CELL, AFTER];
+    pub const QUERIES: &[Parameter] = &[
+        BY, IS, FROM, TO_VALUE, KEYS, COUNT, REVERSE, LIMIT, UNTIL, AT, CLIP, NEXT, READ_TXCLOCK, ACCEPT, CELL,
+        AFTER,
+    ];
+    pub const PUT: &[Parameter] = &[
+        SCAN_KEY, TRANSACTION_ID, IDEMPOTENCY_KEY, CONDITION_TXCLOCK, IF_MATCH, IF_NONE_MATCH,
+        IF_UNMODIFIED_SINCE, CELL, COPIES, EXPIRES_IN, UPLOAD_COMPLETE, UPLOAD_LENGTH, CONTENT_RANGE,
+    ];
+    /// A PUT without `Content-Range`.
+    pub const POST: &[Parameter] = PUT.split_at(12).0;
+    /// A PUT without the headers that describe a new value.
+    pub const DELETE: &[Parameter] = PUT.split_at(9).0;
+    pub const PATCH: &[Parameter] = &[
+        SCAN_KEY, ADD, MIN, MAX, POINTER, APPEND, CREATE, TRANSACTION_ID, IDEMPOTENCY_KEY, CONDITION_TXCLOCK,
+        IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, CELL, COPIES, EXPIRES_IN,
+    ];
+    pub const UPLOADS: &[Parameter] =
+        &[SCAN_KEY, UPLOAD, CELL, COPIES, UPLOAD_OFFSET, UPLOAD_COMPLETE, UPLOAD_LENGTH];
+    /// An upload's HEAD and DELETE.
+    pub const UPLOAD_STATE: &[Parameter] = UPLOADS.split_at(3).0;
+    pub const DELETE_RANGE: &[Parameter] = &[SCAN_KEY, PREFIX, END, CELL];
+}
+
 const TOO_FEW_COPIES: (u16, &str) = (202, "Written here, but not in all cells that Copies asks for.");
 
 /// The server's own routes.
 fn routes() -> Vec<Route> {
+    let scans = [accepted::SCANS, accepted::WATCHES, accepted::QUERIES].concat();
     let routes = [
         Route::rows(DATA, READ, &["/{name}"], RowPath::Scan)
             .summary("Scan the table.")
-            .parameters(&[TABLE_NAME, CELL, AFTER])
-            .parameters(SCAN)
+            .parameters(&[TABLE_NAME])
+            .parameters(&scans)
             .responses(&[(200, "The selected versions, in key order; Link leads to the next page.")])
             .returns(JSON, "Rows"),
         Route::rows(DATA, &[Delete], &["/{name}"], RowPath::Scan)
             .summary("Delete the rows of a range.")
-            .parameters(&[TABLE_NAME, SCAN_KEY, PREFIX, END])
-            .responses(&[(200, "How many rows there were; with more, repeat the request.")]),
+            .parameters(&[TABLE_NAME])
+            .parameters(accepted::DELETE_RANGE)
+            .responses(&[(200, "How many rows were deleted; with more, repeat the request.")]),
         Route::new(BOTH, &[Post], &["/batch-write"], Needs::User, |r| {
             Box::pin(batch::batch_write(r.view, r.headers, r.body))
         })
         .summary("Write many rows whole or not at all.")
-        .parameters(&[TRANSACTION_ID, CONDITION_TXCLOCK, CELL, COPIES])
+        .parameters(&[TRANSACTION_ID, IDEMPOTENCY_KEY, CONDITION_TXCLOCK, EXPIRES_IN, CELL, COPIES])
         .body(JSON, "Batch")
         .responses(&[(200, "Written; Value-TxClock is the time of all new versions."), TOO_FEW_COPIES])
         .returns_nothing()
@@ -105,7 +136,7 @@ fn routes() -> Vec<Route> {
             Box::pin(batch_read::batch_read(r.view, r.headers, r.body))
         })
         .summary("Read many rows as they are at one time.")
-        .parameters(&[READ_TXCLOCK, CELL, AFTER])
+        .parameters(&[AT, READ_TXCLOCK, CELL, AFTER])
         .body(JSON, "Value")
         .responses(&[(200, "The rows in the order of the request, with null for each that is missing.")])
         .returns(JSON, "Rows")
@@ -115,7 +146,7 @@ fn routes() -> Vec<Route> {
             Box::pin(tx_status::tx_status(r.view, r.query, r.headers))
         })
         .summary("The outcome of a transaction. Aborts an undecided one, unless look is set.")
-        .parameters(&[NAMED_TRANSACTION, LOOK])
+        .parameters(&[NAMED_TRANSACTION, IDEMPOTENCY_KEY, LOOK])
         .responses(&[
             (200, "Committed; Value-TxClock is its time."),
             (404, "With look: not decided."),
@@ -125,14 +156,10 @@ fn routes() -> Vec<Route> {
         .about_rows(),
     ];
     let by_name = of_rows(DATA, &["/{name}/{key}"], RowPath::Row, &[TABLE_NAME, KEY]);
-    let [read, writes @ ..] = of_rows(BOTH, &["/table/{table}"], RowPath::Table, &[TABLE]);
-    let read = read.summary("Read the row of a key, or scan the table.").parameters(SCAN);
-    by_name
-        .into_iter()
-        .chain([read])
-        .chain(writes.map(|it| it.parameters(&[ROW_KEY])))
-        .chain(routes)
-        .collect()
+    let [read, put, post, patch, delete] = of_rows(BOTH, &["/table/{table}"], RowPath::Table, &[TABLE]);
+    let read = read.summary("Read the row of a key, or scan the table.").parameters(&scans);
+    let delete = delete.summary("Delete a row, or a range.").parameters(accepted::DELETE_RANGE);
+    by_name.into_iter().chain([read, put, post, patch, delete]).chain(routes).collect()
 }
 
 /// The read and the four writes of one row.
@@ -142,36 +169,38 @@ fn of_rows(
     path: RowPath,
     segments: &[Parameter],
 ) -> [Route; 5] {
-    let route = |verbs, summary| Route::rows(ports, verbs, paths, path).summary(summary).parameters(segments);
-    let write = |verbs: &'static [Verb], summary, upload| {
+    let route = |verbs: &'static [Verb], summary, operations: &[&[Parameter]]| {
+        let mut parameters = operations.concat();
+        parameters.retain(|it| path != RowPath::Row || *it != SCAN_KEY);
+        Route::rows(ports, verbs, paths, path).summary(summary).parameters(segments).parameters(&parameters)
+    };
+    let write = |verbs, summary, operations: &[&[Parameter]], upload| {
         let written = (200, "Written; Value-TxClock is the time of the new version.");
-        route(verbs, summary)
-            .parameters(WRITE_ROW)
-            .responses(&[written, TOO_FEW_COPIES, upload])
-            .returns_nothing()
+        route(verbs, summary, operations).responses(&[written, TOO_FEW_COPIES, upload]).returns_nothing()
     };
     let begun = (201, "An upload has begun; Location is its address.");
     [
-        route(READ, "Read a row.").parameters(READ_ROW).responses(&[
+        route(READ, "Read a row.", &[accepted::GET, accepted::UPLOAD_STATE]).responses(&[
             (200, "The value, as it was stored."),
             (204, "With upload: Upload-Offset tells how far it is."),
             (206, "The bytes that Range asks for."),
             (304, "The value is the one known."),
         ]),
-        write(&[Put], "Write a row, whether or not it exists.", begun)
-            .parameters(&[CONTENT_RANGE, UPLOAD_COMPLETE, UPLOAD_LENGTH])
-            .body(JSON, "Value"),
-        write(&[Post], "Create a row that does not exist.", begun)
-            .parameters(&[UPLOAD_COMPLETE, UPLOAD_LENGTH])
-            .body(JSON, "Value"),
+        write(&[Put], "Write a row, whether or not it exists.", &[accepted::PUT], begun).body(JSON, "Value"),
+        write(&[Post], "Create a row that does not exist.", &[accepted::POST], begun).body(JSON, "Value"),
         write(
             &[Patch],
             "Change a row's value: merge, JSON Patch, add or append.",
+            &[accepted::PATCH, accepted::UPLOADS],
             (204, "The upload has got the bytes."),
         )
-        .parameters(&[UPLOAD, UPLOAD_OFFSET, UPLOAD_COMPLETE])
         .body(JSON, "Value"),
-        write(&[Delete], "Delete a row.", (204, "The upload is cancelled.")).parameters(&[UPLOAD]),
+        write(
+            &[Delete],
+            "Delete a row.",
+            &[accepted::DELETE, accepted::UPLOAD_STATE],
+            (204, "The upload is cancelled."),
+        ),
     ]
 }
 

@@ -2,6 +2,7 @@
 
 use crate::handlers::patch::{self, Requested};
 use crate::http::body::Body;
+use crate::http::caching::REVALIDATE;
 use crate::http::conditions::{Conditions, Verdict};
 use crate::http::headers::{
     EXPIRES_IN, READ_TX_CLOCK, RequestHeaders, TRANSACTION_ID, VALUE_BY, VALUE_TX_CLOCK, clip,
@@ -47,10 +48,7 @@ impl RowName {
 }
 
 const VARY_READ_CLOCK: HeaderValue = HeaderValue::from_static("Read-TxClock");
-/// Caches may keep the current value, but have to revalidate it. Without this header they would
-/// reuse it for a tenth of its age (RFC 9111, section 4.2.2). The value at a given time never
-/// changes.
-const ASK_AGAIN: HeaderValue = HeaderValue::from_static("no-cache");
+
 /// Reads a row: at the time `at`, or as old as `Cache-Control` allows, or as it is now.
 pub(crate) async fn get(
     view: &View<'_>,
@@ -133,10 +131,6 @@ fn show_read(
                 time => format!("The row {} was deleted at {time}.", row.display(view)),
             },
         );
-        let problem = match at {
-            None => problem.header(CACHE_CONTROL, ASK_AGAIN),
-            Some(_) => problem,
-        };
         let problem = match author {
             Some(author) => problem.header(VALUE_BY.clone(), author),
             None => problem,
@@ -176,7 +170,7 @@ fn show_read(
     }
     headers.insert(VARY, VARY_READ_CLOCK);
     if at.is_none() {
-        headers.insert(CACHE_CONTROL, ASK_AGAIN);
+        headers.insert(CACHE_CONTROL, REVALIDATE);
     }
     Ok((response, Some(value).filter(|_| !not_modified)))
 }
@@ -231,7 +225,9 @@ pub(crate) async fn write(
     row.check()?;
     // Checked again before the write. Here it spares the body.
     view.check(&Action::Write(TableRef::Table(row.table), &row.key))?;
-    headers.refuse_upload_offset()?;
+    if headers.upload_length.is_some() && headers.upload_complete.is_none() {
+        return Err(Problem::bad_request("Upload-Length needs Upload-Complete. Nothing changed."));
+    }
     let options = WriteOptions {
         id: headers.transaction_id()?,
         // The condition time does not restrict a POST: a new row has no version to compare with.
@@ -283,13 +279,15 @@ async fn write_in_part(
             Some(ranges::written(range)?),
             patch::bytes_type(content_type(headers.content_type)?, "written into")?,
         ),
-        _ => {
-            headers.refuse_partial_body()?;
-            match patch::requested(view, query, headers, body).await? {
-                Requested::Change(patch) => return change(view, row, patch, options, headers).await,
-                Requested::Append(media_type) => (None, media_type),
-            }
+        (_, Some(_), _) => {
+            return Err(Problem::bad_request(
+                "Content-Range and Upload-Complete exclude each other. Nothing changed.",
+            ));
         }
+        _ => match patch::requested(view, query, headers, body).await? {
+            Requested::Change(patch) => return change(view, row, patch, options, headers).await,
+            Requested::Append(media_type) => (None, media_type),
+        },
     };
     view.pass_on(headers, ValueRequest::Splice(row, options, place, body)).await
 }
@@ -393,7 +391,7 @@ pub(crate) async fn commit(
         Ok(TxOutcome::Refused(refusal)) if rows.len() <= refusal.op() as usize => upload_overtaken(),
         Ok(TxOutcome::Refused(Refusal::Collision { op })) => collision(&name(op)),
         Ok(TxOutcome::Refused(Refusal::Stale { op, latest })) => stale(&name(op), &expect, condition, latest),
-        Ok(TxOutcome::Refused(Refusal::Change { op, why })) => unchanged(&name(op), why),
+        Ok(TxOutcome::Refused(Refusal::Change { op, why })) => unchanged(view, &rows[op as usize], why),
         Ok(TxOutcome::Aborted) => aborted(),
         Err(problem) => problem,
     };
@@ -419,10 +417,36 @@ pub fn stale(row: &str, expect: &[Expect], condition: Option<TxClock>, latest: T
     )
 }
 
-/// The problem of a patch that cannot be applied.
-pub fn unchanged(row: &str, why: PatchFault) -> Box<Problem> {
-    let kind = if why == PatchFault::Duplicate { Kind::Duplicate } else { Kind::ChangeRefused };
-    Problem::new(kind, format!("The row {row} stays as it was: {why}. Nothing was written."))
+/// The problem of a patch that cannot be applied, or of a value that an index rejects.
+pub fn unchanged(view: &View<'_>, row: &RowName, why: PatchFault) -> Box<Problem> {
+    let schema = view.schema();
+    // The index may have been removed since.
+    let index = why.index().and_then(|number| schema.index_name(row.table, number));
+    let (row, named) = (row.display(view), index.map_or(String::new(), |name| format!(" `{name}`")));
+    let (kind, detail) = match why {
+        PatchFault::Duplicate { .. } => {
+            (Kind::Duplicate, format!("Duplicate value for unique index{named} in the row {row}."))
+        }
+        PatchFault::HiddenFromIndex { .. } => (
+            Kind::NeedsJson,
+            format!(
+                "The value for the row {row} is JSON with another media type, so the unique index{named} would \
+                 not see it. Send it as application/json."
+            ),
+        ),
+        PatchFault::NoRow => (
+            Kind::RowNotFound,
+            format!(
+                "The row {row} has no value to patch. With create, an add or a merge patch begins with {{}}."
+            ),
+        ),
+        _ => (Kind::ChangeRefused, format!("The row {row} stays as it was: {why}.")),
+    };
+    let problem = Problem::new(kind, detail + " Nothing was written.");
+    match index {
+        Some(name) => problem.text("index", name),
+        None => problem,
+    }
 }
 
 /// The end of a sentence that says which condition the latest version fails, and what to do next.

@@ -58,7 +58,6 @@ impl ScanParams {
     /// Parses the parameters in the order that `docs/HTTP.md` promises. `at` is the end of a scan
     /// without `until`. If it is `None`, too, the scan ends at the present.
     pub fn parse(raw: &RawParams<'_>, at: Option<TxClock>) -> Answer<ScanParams> {
-        raw.refuse_unknown()?;
         let (key, end) = raw.range()?;
         let mut from = raw.time.map_or(Ok(TxClock::MAX), |t| time("time", t))?;
         if raw.prefix.is_some() && raw.key()?.unwrap_or_default() != key {

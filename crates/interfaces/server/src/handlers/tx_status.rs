@@ -2,7 +2,7 @@
 
 use crate::handlers::row::aborted;
 use crate::http::headers::{RequestHeaders, TRANSACTION_ID, VALUE_TX_CLOCK};
-use crate::http::params::{pairs, unknown_parameter};
+use crate::http::params::{flag, parameter};
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::http::reply::{empty, number_value};
 use crate::http::rows::add_headers;
@@ -14,14 +14,11 @@ use skein_cell::{RequestError, TxStatus};
 /// Answers with the outcome of a transaction. Without the parameter `look`, a transaction without
 /// an outcome is aborted first.
 pub(crate) async fn tx_status(view: &View<'_>, query: Option<&str>, headers: &RequestHeaders<'_>) -> Answer {
-    if let Some((unknown, _)) = pairs(query).find(|pair| pair.0 != "look" && *pair != ("", "")) {
-        return Err(unknown_parameter(unknown, &["look"]));
-    }
     let id = headers.transaction_id()?.ok_or_else(|| {
         Problem::bad_request("The header Transaction-ID is missing. Send the ID of the transaction.")
     })?;
     let said = HeaderValue::try_from(id.to_string()).ok();
-    let status = match pairs(query).any(|(name, _)| name == "look") {
+    let status = match flag("look", parameter(query, "look"))? {
         true => view.transaction_status(&id).await?,
         false => view.settle_transaction(&id).await?.map(Some),
     };

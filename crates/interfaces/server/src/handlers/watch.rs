@@ -5,7 +5,7 @@ use crate::handlers::scan::counted_text;
 use crate::http::body::{Body, BrokenOff};
 use crate::http::headers::{RequestHeaders, X_ACCEL_BUFFERING};
 use crate::http::json::{Format, push_row, push_string};
-use crate::http::params::{RawParams, time};
+use crate::http::params::{RawParams, flag, time};
 use crate::http::problem::{Answer, Kind, Problem};
 use crate::http::rows::add_headers;
 use crate::state::users::{Authors, LongRead};
@@ -110,24 +110,12 @@ fn way_out(mut problem: Box<Problem>) -> Box<Problem> {
 
 /// Parses the parameters of a watch.
 fn parse(table: TableId, raw: &RawParams<'_>, headers: &RequestHeaders<'_>) -> Answer<WatchRequest> {
-    raw.refuse_unknown()?;
+    if !flag("watch", raw.watch)? {
+        return Err(Problem::bad_request("The parameter watch cannot be false. Omit it to scan the table."));
+    }
     let (key, end) = raw.range()?;
     let since = raw.since.map(|t| time("since", t)).transpose()?;
     let slice = raw.slice()?;
-    let strangers = [
-        ("time", raw.time),
-        ("until", raw.until),
-        ("pick", raw.pick),
-        ("limit", raw.limit),
-        ("keys", raw.keys),
-        ("count", raw.count),
-        ("reverse", raw.reverse),
-    ];
-    if let Some((name, _)) = strangers.iter().find(|(_, value)| value.is_some()) {
-        return Err(Problem::bad_request(format!(
-            "A watch has no {name}: it streams all versions after since, without end. Omit {name}, or omit watch."
-        )));
-    }
     // A browser that reconnects sends the last event that it received.
     let since = headers.last_event_id()?.or(since);
     Ok(WatchRequest { table, since, key, end, slice })
@@ -336,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_takes_a_range_and_no_end_in_time() {
+    fn a_watch_takes_a_range() {
         let parsed =
             |query: &str| parse(TableId(1), &RawParams::parse(Some(query)), &RequestHeaders::default());
         let request = parsed("watch&since=7&key=a&end=b&slice=1&nslices=2").unwrap();
@@ -344,10 +332,6 @@ mod tests {
             (request.since, &request.key[..], request.end),
             (Some(TxClock(7)), &b"a"[..], Some("b".into()))
         );
-        for stranger in ["time", "until", "pick", "limit"] {
-            let problem = parsed(&format!("watch&{stranger}=1")).unwrap_err();
-            assert!(problem.detail.starts_with(&format!("A watch has no {stranger}")), "{}", problem.detail);
-        }
     }
 
     #[tokio::test(start_paused = true)]

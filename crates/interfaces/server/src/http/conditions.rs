@@ -152,21 +152,6 @@ pub(crate) fn expects_of(
     Ok(expects)
 }
 
-/// Refuses conditions that only rows support. Ignoring them would make a change that the client
-/// does not want.
-pub fn refuse_conditions_of_rows(headers: &RequestHeaders<'_>) -> Answer<()> {
-    let given = [
-        (headers.condition.is_some(), "Condition-TxClock"),
-        (headers.if_unmodified_since.is_some(), "If-Unmodified-Since"),
-    ];
-    match given.iter().find(|(is_given, _)| *is_given) {
-        Some((_, name)) => Err(Problem::bad_request(format!(
-            "{name} is a condition for rows. What is changed here goes by its version: If-Match with the ETag of a GET. Nothing changed."
-        ))),
-        None => Ok(()),
-    }
-}
-
 /// The last microsecond of a second, because an HTTP date stands for the whole second.
 fn end_of_second(seconds: u64) -> TxClock {
     TxClock(seconds.saturating_mul(1_000_000).saturating_add(999_999))

@@ -6,7 +6,7 @@ use crate::http::headers::clip;
 use crate::http::problem::{Answer, Kind, Problem};
 use bytes::{Buf, Bytes};
 use http::header::{
-    ACCEPT_ENCODING, ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, VARY,
+    ACCEPT_ENCODING, ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_NONE_MATCH, VARY,
 };
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use http_body::{Body as _, Frame};
@@ -69,6 +69,15 @@ fn is_text(media_type: &str) -> bool {
 /// Compresses an answer if the client has asked for that, and it pays. Without memory to spare, the
 /// answer stays plain.
 pub(crate) fn compress(request: &HeaderMap, response: &mut Response<Body>, memory: &MemoryBudget) {
+    if response.status() == StatusCode::NOT_MODIFIED {
+        // A cache copies the headers of a 304 to its stored response, which may be compressed.
+        let mut tags = request.get_all(IF_NONE_MATCH).iter().peekable();
+        let may_be_compressed = tags.peek().is_none() || tags.any(|tag| tag.as_bytes().starts_with(b"W/"));
+        if may_be_compressed && Coding::accepted(request).is_some() {
+            mark_as_compressed(response.headers_mut());
+        }
+        return;
+    }
     // Clients of a large value want to know its size, and to resume.
     let size = response.body().size_hint().exact();
     if size.is_some_and(|size| !(COMPRESSED_BYTES_MIN..=VALUE_BYTES_MAX as u64).contains(&size)) {
@@ -98,6 +107,11 @@ pub(crate) fn compress(request: &HeaderMap, response: &mut Response<Body>, memor
     headers.remove(CONTENT_LENGTH);
     headers.remove(ACCEPT_RANGES);
     headers.insert(CONTENT_ENCODING, HeaderValue::from_static(coding.name()));
+    mark_as_compressed(headers);
+}
+
+/// Adds to `Vary`, and makes the `ETag` weak.
+fn mark_as_compressed(headers: &mut HeaderMap) {
     headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
     let strong = headers.get(ETAG).map(HeaderValue::as_bytes).filter(|tag| tag.starts_with(b"\""));
     if let Some(Ok(weak)) = strong.map(|tag| HeaderValue::from_bytes(&[b"W/", tag].concat())) {

@@ -23,13 +23,51 @@ pub(crate) const RETRY_AFTER: HeaderName = header::RETRY_AFTER;
 /// Longest `X-Request-Id` that the server accepts from a client, in bytes.
 const REQUEST_ID_BYTES_MAX: usize = 128;
 
+/// The headers that must take effect. A request with one that its route does not list is rejected.
+pub(crate) const BINDING: [&str; 16] = [
+    "Read-TxClock",
+    "Condition-TxClock",
+    "Transaction-ID",
+    "Expires-In",
+    "Copies",
+    "After",
+    "Call",
+    "Last-Event-ID",
+    "Content-Range",
+    "Upload-Complete",
+    "Upload-Offset",
+    "Upload-Length",
+    "If-Match",
+    "If-Unmodified-Since",
+    "If-None-Match",
+    "Idempotency-Key",
+];
+
+/// The binding header that an unknown one, in lower case, was probably meant to be. Proxies and
+/// tracing systems add headers such as `X-Transaction-ID`, so the first letter has to agree.
+#[cold]
+fn resembled(unknown: &str) -> Option<&'static str> {
+    if matches!(unknown, "ttl" | "expires") {
+        return Some("Expires-In");
+    }
+    BINDING.into_iter().find(|known| {
+        let distance_max = 1 + known.len() / 8;
+        known.len().abs_diff(unknown.len()) <= distance_max
+            && known.as_bytes()[..1].eq_ignore_ascii_case(&unknown.as_bytes()[..1])
+            && strsim::osa_distance(unknown, &known.to_ascii_lowercase()) <= distance_max
+    })
+}
+
 /// The headers of one request, not yet parsed.
 #[derive(Clone, Default)]
 #[allow(missing_docs)] // A field has the name of its header.
 pub struct RequestHeaders<'a> {
     pub read: Option<&'a HeaderValue>,
+    /// The query parameter `at`, which stands for `Read-TxClock`.
+    pub at: Option<TxClock>,
     pub condition: Option<&'a HeaderValue>,
     pub transaction_id: Option<&'a HeaderValue>,
+    pub idempotency_key: Option<&'a HeaderValue>,
     pub expires_in: Option<&'a HeaderValue>,
     pub prefer: Vec<&'a HeaderValue>,
     pub content_type: Option<&'a HeaderValue>,
@@ -68,6 +106,8 @@ pub struct RequestHeaders<'a> {
     pub expects_continue: bool,
     /// A header that was sent twice with different values. Either choice could be wrong.
     pub torn: Option<&'static str>,
+    /// A header that is unknown, and the one that it resembles.
+    pub misspelt: Option<(&'a str, &'static str)>,
 }
 
 impl<'a> RequestHeaders<'a> {
@@ -82,6 +122,9 @@ impl<'a> RequestHeaders<'a> {
                     keep_first(&mut picked.condition, value).then_some("Condition-TxClock")
                 }
                 "transaction-id" => keep_first(&mut picked.transaction_id, value).then_some("Transaction-ID"),
+                "idempotency-key" => {
+                    keep_first(&mut picked.idempotency_key, value).then_some("Idempotency-Key")
+                }
                 "expires-in" => keep_first(&mut picked.expires_in, value).then_some("Expires-In"),
                 "cell" => keep_first(&mut picked.cell, value).then_some("Cell"),
                 "copies" => keep_first(&mut picked.copies, value).then_some("Copies"),
@@ -122,7 +165,12 @@ impl<'a> RequestHeaders<'a> {
                     picked.expects_continue = value.as_bytes().eq_ignore_ascii_case(b"100-continue");
                     None
                 }
-                _ => None,
+                // Frequent headers need no search for a misspelling.
+                "content-length" | "user-agent" | "accept-encoding" | "connection" => None,
+                unknown => {
+                    picked.misspelt = picked.misspelt.or_else(|| Some((unknown, resembled(unknown)?)));
+                    None
+                }
             };
             picked.torn = picked.torn.or(differs);
         }
@@ -161,29 +209,33 @@ impl<'a> RequestHeaders<'a> {
         }
     }
 
-    /// Refuses the headers that make a body a part of a value, for a request that does not know
-    /// them. It would take the part for the whole.
-    pub(crate) fn refuse_partial_body(&self) -> Answer<()> {
-        self.refuse_upload_offset()?;
-        let name = match (self.content_range, self.upload_complete) {
-            (None, None) => return Ok(()),
-            (Some(_), _) => "Content-Range",
-            (None, Some(_)) => "Upload-Complete",
-        };
-        Err(Problem::bad_request(format!(
-            "{name} is for the PUT of a row. Send the whole body, without the header. Nothing changed."
-        )))
+    /// Whether the request has each of the [`BINDING`] headers. A read may ignore the last two:
+    /// they only spare a body, or a second effect.
+    #[inline]
+    pub(crate) fn binding(&self, changes: bool) -> [bool; BINDING.len()] {
+        [
+            self.read.is_some(),
+            self.condition.is_some(),
+            self.transaction_id.is_some(),
+            self.expires_in.is_some(),
+            self.copies.is_some(),
+            self.after.is_some(),
+            self.call.is_some(),
+            self.last_event_id.is_some(),
+            self.content_range.is_some(),
+            self.upload_complete.is_some(),
+            self.upload_offset.is_some(),
+            self.upload_length.is_some(),
+            !self.if_match.is_empty(),
+            self.if_unmodified_since.is_some(),
+            changes && !self.if_none_match.is_empty(),
+            changes && self.idempotency_key.is_some(),
+        ]
     }
 
-    /// Refuses a request that wants to continue an upload, and names none.
-    pub(crate) fn refuse_upload_offset(&self) -> Answer<()> {
-        let detail = "Upload-Offset is for a PATCH with the parameter upload. Nothing changed.";
-        self.upload_offset.map_or(Ok(()), |_| Err(Problem::bad_request(detail)))
-    }
-
-    /// The value of `Read-TxClock`.
+    /// The timestamp in `Read-TxClock`, or in the parameter `at`.
     pub fn read_clock(&self) -> Answer<Option<TxClock>> {
-        self.read.map(|value| clock("Read-TxClock", value)).transpose()
+        self.read.map_or(Ok(self.at), |value| clock("Read-TxClock", value).map(Some))
     }
 
     /// The value of `Condition-TxClock`.
@@ -191,8 +243,18 @@ impl<'a> RequestHeaders<'a> {
         self.condition.map(|value| clock("Condition-TxClock", value)).transpose()
     }
 
-    /// The value of `Transaction-ID`.
+    /// The value of `Transaction-ID`, or the SHA-256 digest of `Idempotency-Key`.
     pub fn transaction_id(&self) -> Answer<Option<TxId>> {
+        if let Some(key) = self.idempotency_key.map(HeaderValue::as_bytes) {
+            // The IETF's draft puts the key in quotes, and most clients do not.
+            let key = key.strip_prefix(b"\"").and_then(|key| key.strip_suffix(b"\"")).unwrap_or(key);
+            if key.is_empty() || self.transaction_id.is_some() {
+                return Err(Problem::bad_request(
+                    "Idempotency-Key must not be empty, and replaces Transaction-ID. Send one of the two.",
+                ));
+            }
+            return Ok(Some(TxId::from_be_bytes(ring::digest::digest(&ring::digest::SHA256, key).as_ref())));
+        }
         self.transaction_id
             .map(|value| {
                 let text = String::from_utf8_lossy(value.as_bytes());
@@ -298,7 +360,6 @@ pub(crate) fn sane_request_id(headers: &HeaderMap) -> Option<&HeaderValue> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::problem::Kind;
 
     fn map(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         let mut map = HeaderMap::new();
@@ -333,11 +394,21 @@ mod tests {
     }
 
     #[test]
-    fn a_part_is_not_taken_for_a_whole_body() {
-        let check = |pairs| RequestHeaders::pick(&map(pairs)).refuse_partial_body();
-        assert!(check(&[("Content-Encoding", "gzip")]).is_ok());
-        assert_eq!(check(&[("Upload-Complete", "?0")]).unwrap_err().kind, Kind::BadRequest);
-        assert_eq!(check(&[("Content-Range", "bytes 5-9/10")]).unwrap_err().kind, Kind::BadRequest);
+    fn each_binding_header_is_reported_under_its_own_name() {
+        for (position, name) in BINDING.into_iter().enumerate() {
+            let given = RequestHeaders::pick(&map(&[(name, "1")])).binding(true);
+            assert_eq!(given, std::array::from_fn(|it| it == position), "{name}");
+        }
+    }
+
+    #[test]
+    fn the_headers_of_browsers_and_proxies_are_no_misspellings() {
+        for name in
+            ["cookie", "content-language", "content-digest", "x-transaction-id", "referer", "age", "te"]
+        {
+            assert_eq!(resembled(name), None, "{name}");
+        }
+        assert_eq!(["expire-in", "read-tx-clock"].map(resembled), [Some("Expires-In"), Some("Read-TxClock")]);
     }
 
     #[test]

@@ -73,9 +73,10 @@ pub fn decoded<'a>(what: &str, raw: &'a str, place: Place) -> Answer<Cow<'a, [u8
 }
 
 /// The names and values of a query in their order, not decoded. A name without a value has an empty
-/// one.
+/// one. The parameter `_` is left out: clients add it only to bypass caches.
 pub fn pairs(query: Option<&str>) -> impl Iterator<Item = (&str, &str)> {
-    query.unwrap_or_default().split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")))
+    let pairs = query.into_iter().flat_map(|query| query.split('&')).filter(|pair| !pair.is_empty());
+    pairs.map(|pair| pair.split_once('=').unwrap_or((pair, ""))).filter(|(name, _)| *name != "_")
 }
 
 /// A relative reference to this path, for a link with another query. A relative link also works
@@ -89,33 +90,14 @@ pub fn same_path(path: &str) -> String {
     if last.contains(':') { format!("./{last}") } else { last.to_owned() }
 }
 
-/// Refuses an unknown parameter. If the server ignored `limt=2`, it would send the whole table.
-pub fn unknown_parameter(name: &str, known: &[&str]) -> Box<Problem> {
-    let lower = clip(name).to_ascii_lowercase();
-    let distance = |known: &&&str| strsim::osa_distance(&lower, &known.to_ascii_lowercase());
-    let nearest = known.iter().min_by_key(distance).filter(|known| distance(known) <= 1 + known.len() / 4);
-    let hint = nearest.map_or(String::new(), |nearest| format!(" Did you mean {nearest}?"));
-    Problem::bad_request(format!(
-        "There is no parameter {} here.{hint} The parameters are {}.",
-        clip(name),
-        known.join(", ")
-    ))
+/// The value of a parameter that the route lists, not decoded.
+pub fn parameter<'a>(query: Option<&'a str>, name: &str) -> Option<&'a str> {
+    pairs(query).find(|pair| pair.0 == name).map(|(_, value)| value)
 }
 
-/// The value of the only parameter that a request may have.
-pub fn only_parameter<'a>(query: Option<&'a str>, name: &str) -> Answer<Option<&'a str>> {
-    parameters(query, [name]).map(|[value]| value)
-}
-
-/// The values of the only parameters that a request may have, not decoded.
-pub fn parameters<'a, const N: usize>(
-    query: Option<&'a str>,
-    names: [&str; N],
-) -> Answer<[Option<&'a str>; N]> {
-    if let Some((unknown, _)) = pairs(query).find(|pair| !names.contains(&pair.0) && *pair != ("", "")) {
-        return Err(unknown_parameter(unknown, &names));
-    }
-    Ok(names.map(|name| pairs(query).find(|pair| pair.0 == name).map(|(_, value)| value)))
+/// The values of several parameters; see [`parameter`].
+pub fn parameters<'a, const N: usize>(query: Option<&'a str>, names: [&str; N]) -> [Option<&'a str>; N] {
+    names.map(|name| parameter(query, name))
 }
 
 /// Whether a parameter that needs no value is set. `now=false` must not mean `now`.
@@ -130,15 +112,7 @@ pub fn flag(name: &str, value: Option<&str>) -> Answer<bool> {
     }
 }
 
-/// The parameters of scans and watches.
-const OF_SCANS: [&str; 17] = [
-    "key", "prefix", "end", "keys", "count", "reverse", "limit", "time", "since", "until", "pick", "slice",
-    "nslices", "scan", "watch", "clip", "by",
-];
-
-/// The query parameters of rows and scans, not decoded. The first of repeated ones counts. Scans
-/// and watches [refuse](RawParams::refuse_unknown) unknown parameters. Rows ignore them, unless
-/// they may belong to the key.
+/// The query parameters of rows and scans, not decoded.
 #[derive(Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)] // A field has the name of its parameter.
 pub struct RawParams<'a> {
@@ -162,10 +136,6 @@ pub struct RawParams<'a> {
     pub(crate) by: Option<&'a str>,
     /// The upload of a row.
     pub(crate) upload: Option<&'a str>,
-    /// The name of the first unknown parameter.
-    unknown: Option<&'a str>,
-    /// The name of the first unknown parameter without a value.
-    stray: Option<&'a str>,
 }
 
 impl<'a> RawParams<'a> {
@@ -192,14 +162,7 @@ impl<'a> RawParams<'a> {
                 "clip" => &mut params.clip,
                 "by" => &mut params.by,
                 "upload" => &mut params.upload,
-                "" if value.is_empty() => continue,
-                unknown => {
-                    params.unknown.get_or_insert(unknown);
-                    if value.is_empty() {
-                        params.stray.get_or_insert(unknown);
-                    }
-                    continue;
-                }
+                _ => continue,
             };
             slot.get_or_insert(value);
         }
@@ -230,19 +193,6 @@ impl<'a> RawParams<'a> {
         .any(Option::is_some)
     }
 
-    /// Whether the parameters name a range of keys and nothing else.
-    pub(crate) fn is_plain_range(&self) -> bool {
-        let RawParams { key, end, prefix, .. } = *self;
-        (end.is_some() || prefix.is_some()) && *self == RawParams { key, end, prefix, ..RawParams::default() }
-    }
-
-    /// Refuses parameters that neither scans nor watches have.
-    pub(crate) fn refuse_unknown(&self) -> Answer<()> {
-        self.unknown
-            .or(self.upload.and(Some("upload")))
-            .map_or(Ok(()), |name| Err(unknown_parameter(name, &OF_SCANS)))
-    }
-
     /// The first key and the end of the range, if it has one: the intersection of `key`, `end` and
     /// `prefix`.
     pub fn range(&self) -> Answer<(Bytes, Option<Bytes>)> {
@@ -260,17 +210,6 @@ impl<'a> RawParams<'a> {
     /// The key, decoded.
     pub fn key(&self) -> Answer<Option<Bytes>> {
         self.key.map(|raw| key_bytes("the parameter key", raw, Place::Query)).transpose()
-    }
-
-    /// The decoded key of a row to read or write. Refuses `key=AT&T`, because `AT` is another row.
-    pub(crate) fn key_of_a_row(&self) -> Answer<Option<Bytes>> {
-        match (self.key, self.stray) {
-            (Some(_), Some(stray)) => Err(Problem::bad_request(format!(
-                "The parameter {} has no value and no meaning. If it belongs to the key, spell the & before it %26.",
-                clip(stray)
-            ))),
-            _ => self.key(),
-        }
     }
 
     /// The most bytes of each value that the client wants, if it has a limit.
@@ -371,29 +310,6 @@ mod tests {
     }
 
     #[test]
-    fn the_first_of_repeated_parameters_counts() {
-        let params = RawParams::parse(Some("x=1&key=a&key=b&Read-TxClock=7&limit="));
-        let unknown = Some("x");
-        assert_eq!(params, RawParams { key: Some("a"), limit: Some(""), unknown, ..RawParams::default() });
-    }
-
-    #[test]
-    fn an_unknown_parameter_is_refused_with_the_one_that_was_meant() {
-        let refused = |query| RawParams::parse(Some(query)).refuse_unknown().map_err(|it| it.detail);
-        for known in ["", "&", "key=a&limit=1&scan&prefix=b"] {
-            assert_eq!(refused(known), Ok(()), "{known}");
-        }
-        for (query, meant) in
-            [("limt=2", "limit"), ("Limit=2", "limit"), ("prefx=a", "prefix"), ("untill=1", "until")]
-        {
-            let detail = refused(query).unwrap_err();
-            assert!(detail.contains(&format!("Did you mean {meant}?")), "{detail}");
-        }
-        let detail = refused("colour=red").unwrap_err();
-        assert!(detail.contains("colour") && !detail.contains("mean") && detail.contains("key, prefix, end"));
-    }
-
-    #[test]
     fn a_prefix_is_a_range_and_narrows_the_one_that_is_given() {
         let range = |query| {
             let (key, end) = RawParams::parse(Some(query)).range().unwrap();
@@ -417,19 +333,13 @@ mod tests {
     }
 
     #[test]
-    fn an_ampersand_left_as_it_is_does_not_name_another_row() {
-        let key = |query| RawParams::parse(Some(query)).key_of_a_row();
-        assert!(key("key=AT&T").unwrap_err().detail.contains("parameter T "));
-        assert_eq!(key("key=AT%26T&").unwrap().unwrap(), "AT&T");
-        assert_eq!(key("key=AT&Read-TxClock=7").unwrap().unwrap(), "AT");
-        assert_eq!(key("T").unwrap(), None);
-    }
-
-    #[test]
     fn a_key_alone_asks_for_a_row_and_any_scan_parameter_for_a_scan() {
         assert!(!RawParams::parse(Some("key=a")).ask_for_a_scan());
         assert!(!RawParams::parse(None).ask_for_a_scan());
-        for name in OF_SCANS.iter().filter(|name| **name != "key") {
+        for name in
+            "prefix end keys count reverse limit time since until pick slice nslices scan watch clip by"
+                .split(' ')
+        {
             assert!(RawParams::parse(Some(&format!("key=a&{name}=1"))).ask_for_a_scan(), "{name}");
         }
     }

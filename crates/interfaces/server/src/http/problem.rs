@@ -11,278 +11,111 @@ use serde::Serialize;
 use skein_cell::RequestError;
 use std::time::Duration;
 
-/// The types of problems.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs)] // `docs/HTTP.md` describes each kind.
-pub enum Kind {
-    BadRequest,
-    FutureTime,
-    InvalidSchema,
-    InvalidAtlas,
-    InvalidDrives,
-    InvalidAccess,
-    InvalidGroup,
-    InvalidApp,
-    AtlasUnsupported,
-    Unauthenticated,
-    CrossSite,
-    Forbidden,
-    Forwarded,
-    NeedsTls,
-    NotFound,
-    TableNotFound,
-    RowNotFound,
-    KeyNotFound,
-    GroupNotFound,
-    AppNotFound,
-    IndexNotFound,
-    UploadNotFound,
-    MethodNotAllowed,
-    SlowRequest,
-    TransactionUndecided,
-    Collision,
-    ChangeRefused,
-    Duplicate,
-    UploadOffset,
-    TableExists,
-    TransactionAborted,
-    MissingTables,
-    MemoryTable,
-    ReadOnlyTable,
-    LastCopies,
-    LastDrive,
-    HostVotes,
-    TooLate,
-    OtherStore,
-    WrittenElsewhere,
-    InGroup,
-    AppRefused,
-    PeersUnguarded,
-    HistoryGone,
-    CallGone,
-    Stale,
-    OtherCell,
-    TooLarge,
-    UnsupportedEncoding,
-    BadRange,
-    UnknownHost,
-    TransactionIdReused,
-    Internal,
-    Damaged,
-    AppFailed,
-    RunFailed,
-    DiskFailed,
-    NoLeader,
-    AccessChanged,
-    TwoCells,
-    NotInCell,
-    NotReady,
-    Filling,
-    IndexBuilding,
-    Overloaded,
-    QueueFull,
-    RateLimited,
-    ShuttingDown,
-    NoAtlas,
-    NotHere,
-    PeerUnreachable,
-    CellUnreachable,
-    OutcomeUnknown,
-    TimedOut,
-    Behind,
-    DiskFull,
-    RowsLocked,
-    CatalogFull,
+/// Defines [`Kind`] from rows of a variant, a status, the end of the `type` URN, and the `title`.
+macro_rules! kinds {
+    ($($kind:ident = $status:ident, $name:literal, $title:literal;)+) => {
+        /// The types of problems. `docs/HTTP.md` describes each of them.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum Kind {
+            $(#[doc = $title] $kind,)+
+        }
+
+        impl Kind {
+            /// All types.
+            pub const ALL: &[Kind] = &[$(Kind::$kind),+];
+
+            fn facts(self) -> (StatusCode, &'static str, &'static str) {
+                match self {
+                    $(Kind::$kind => (StatusCode::$status, $name, $title),)+
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    BadRequest = BAD_REQUEST, "bad-request", "The request is malformed";
+    FutureTime = BAD_REQUEST, "future-time", "The time lies in the future";
+    InvalidSchema = BAD_REQUEST, "invalid-schema", "The schema is not valid";
+    InvalidAtlas = BAD_REQUEST, "invalid-atlas", "The atlas is not valid";
+    InvalidDrives = BAD_REQUEST, "invalid-drives", "The change of drives is not valid";
+    InvalidAccess = BAD_REQUEST, "invalid-access", "The access list has errors";
+    InvalidGroup = BAD_REQUEST, "invalid-group", "The group is not valid";
+    InvalidApp = BAD_REQUEST, "invalid-app", "The app is not valid";
+    AtlasUnsupported = BAD_REQUEST, "atlas-unsupported", "The peers of the cell cannot serve this atlas";
+    Unauthenticated = UNAUTHORIZED, "unauthenticated", "The request names no user";
+    CrossSite = FORBIDDEN, "cross-site", "A page of another site asked for it";
+    Forbidden = FORBIDDEN, "forbidden", "The user has no right to this";
+    Forwarded = FORBIDDEN, "forwarded", "The request comes from another machine";
+    NeedsTls = FORBIDDEN, "needs-tls", "The token was sent in clear text";
+    NotFound = NOT_FOUND, "not-found", "Nothing is served here";
+    TableNotFound = NOT_FOUND, "table-not-found", "The table does not exist";
+    RowNotFound = NOT_FOUND, "row-not-found", "The row has no value";
+    KeyNotFound = NOT_FOUND, "key-not-found", "The key has no value";
+    GroupNotFound = NOT_FOUND, "group-not-found", "The cell is in no such group";
+    AppNotFound = NOT_FOUND, "app-not-found", "The app, or this part of it, does not exist";
+    IndexNotFound = NOT_FOUND, "index-not-found", "The table has no such index";
+    UploadNotFound = NOT_FOUND, "upload-not-found", "The upload does not exist";
+    MethodNotAllowed = METHOD_NOT_ALLOWED, "method-not-allowed", "The method is not allowed here";
+    SlowRequest = REQUEST_TIMEOUT, "slow-request", "The request arrived too slowly";
+    TransactionUndecided = NOT_FOUND, "transaction-undecided", "The transaction is not decided";
+    Collision = CONFLICT, "collision", "The row exists already";
+    ChangeRefused = CONFLICT, "change-refused", "The value does not allow the change";
+    Duplicate = CONFLICT, "duplicate", "Another row has the unique value";
+    UploadOffset = CONFLICT, "upload-offset", "The upload stands elsewhere";
+    TableExists = CONFLICT, "table-exists", "The name or the ID is taken";
+    TransactionAborted = CONFLICT, "transaction-aborted", "The transaction was aborted";
+    MissingTables = CONFLICT, "missing-tables", "Tables with rows would lose their names";
+    MemoryTable = BAD_REQUEST, "memory-table", "The table is kept in memory only";
+    ReadOnlyTable = FORBIDDEN, "read-only-table", "The table takes no writes";
+    LastCopies = CONFLICT, "last-copies", "Rows would be lost";
+    LastDrive = CONFLICT, "last-drive", "Replicas would have no drive";
+    HostVotes = CONFLICT, "host-votes", "The host may still have a vote";
+    TooLate = CONFLICT, "too-late", "The change cannot be cancelled any more";
+    OtherStore = CONFLICT, "other-store", "The directory is another one";
+    WrittenElsewhere = CONFLICT, "written-elsewhere", "Another cell accepts this write";
+    InGroup = CONFLICT, "in-group", "The group does not allow this";
+    AppRefused = CONFLICT, "app-refused", "The app refused";
+    PeersUnguarded = CONFLICT, "peers-unguarded", "Anyone could join the cell as a peer";
+    HistoryGone = GONE, "history-gone", "That history is no longer kept";
+    CallGone = GONE, "call-gone", "The attempt is over";
+    Stale = PRECONDITION_FAILED, "stale", "A condition is not met";
+    OtherCell = PRECONDITION_FAILED, "other-cell", "The request is meant for another cell";
+    TooLarge = PAYLOAD_TOO_LARGE, "too-large", "The request is too large";
+    UnsupportedEncoding = UNSUPPORTED_MEDIA_TYPE, "unsupported-encoding", "The body is encoded";
+    NeedsJson = UNSUPPORTED_MEDIA_TYPE, "needs-json", "A unique index needs the value as JSON";
+    BadRange = RANGE_NOT_SATISFIABLE, "bad-range", "The range lies beyond the value";
+    UnknownHost = MISDIRECTED_REQUEST, "unknown-host", "The server has another name";
+    TransactionIdReused = UNPROCESSABLE_ENTITY, "transaction-id-reused", "The transaction ID was used for something else";
+    RateLimited = TOO_MANY_REQUESTS, "rate-limited", "The user asks too much";
+    Internal = INTERNAL_SERVER_ERROR, "internal", "The server failed";
+    Damaged = INTERNAL_SERVER_ERROR, "damaged", "Stored data is damaged";
+    AppFailed = INTERNAL_SERVER_ERROR, "app-failed", "The app failed";
+    RunFailed = INTERNAL_SERVER_ERROR, "run-failed", "The run failed";
+    DiskFailed = SERVICE_UNAVAILABLE, "disk-failed", "The disk failed";
+    RowsLocked = SERVICE_UNAVAILABLE, "rows-locked", "Rows are locked by other batches";
+    NoLeader = SERVICE_UNAVAILABLE, "no-leader", "The catalog has no leader at the moment";
+    AccessChanged = SERVICE_UNAVAILABLE, "access-changed", "Users or rights have changed";
+    TwoCells = SERVICE_UNAVAILABLE, "two-cells", "Two databases have the same cell ID";
+    NotInCell = SERVICE_UNAVAILABLE, "not-in-cell", "This peer is not part of the cell";
+    NotReady = SERVICE_UNAVAILABLE, "not-ready", "Rows are not being served";
+    Filling = SERVICE_UNAVAILABLE, "filling", "The first copy is not complete";
+    IndexBuilding = SERVICE_UNAVAILABLE, "index-building", "The index is not ready";
+    Overloaded = SERVICE_UNAVAILABLE, "overloaded", "The server is overloaded";
+    QueueFull = SERVICE_UNAVAILABLE, "queue-full", "Too many events wait";
+    ShuttingDown = SERVICE_UNAVAILABLE, "shutting-down", "The server is stopping";
+    NoAtlas = GATEWAY_TIMEOUT, "no-atlas", "The cell has no atlas";
+    NotHere = GATEWAY_TIMEOUT, "not-here", "No peer in reach serves this row";
+    PeerUnreachable = GATEWAY_TIMEOUT, "peer-unreachable", "The peer did not answer";
+    CellUnreachable = SERVICE_UNAVAILABLE, "cell-unreachable", "Another cell did not answer";
+    OutcomeUnknown = GATEWAY_TIMEOUT, "outcome-unknown", "The outcome is not known yet";
+    TimedOut = GATEWAY_TIMEOUT, "timed-out", "No quorum answered in time";
+    Behind = GATEWAY_TIMEOUT, "behind", "The cell has not caught up in time";
+    DiskFull = INSUFFICIENT_STORAGE, "disk-full", "The disk is full";
+    CatalogFull = INSUFFICIENT_STORAGE, "catalog-full", "The catalog is full";
 }
 
 impl Kind {
-    /// All types, in the order of their statuses.
-    pub const ALL: [Kind; 78] = [
-        Kind::BadRequest,
-        Kind::FutureTime,
-        Kind::InvalidSchema,
-        Kind::InvalidAtlas,
-        Kind::InvalidDrives,
-        Kind::InvalidAccess,
-        Kind::InvalidGroup,
-        Kind::InvalidApp,
-        Kind::AtlasUnsupported,
-        Kind::Unauthenticated,
-        Kind::CrossSite,
-        Kind::Forbidden,
-        Kind::Forwarded,
-        Kind::NeedsTls,
-        Kind::NotFound,
-        Kind::TableNotFound,
-        Kind::RowNotFound,
-        Kind::KeyNotFound,
-        Kind::GroupNotFound,
-        Kind::AppNotFound,
-        Kind::IndexNotFound,
-        Kind::UploadNotFound,
-        Kind::MethodNotAllowed,
-        Kind::SlowRequest,
-        Kind::TransactionUndecided,
-        Kind::Collision,
-        Kind::ChangeRefused,
-        Kind::Duplicate,
-        Kind::UploadOffset,
-        Kind::TableExists,
-        Kind::TransactionAborted,
-        Kind::MissingTables,
-        Kind::MemoryTable,
-        Kind::ReadOnlyTable,
-        Kind::LastCopies,
-        Kind::LastDrive,
-        Kind::HostVotes,
-        Kind::TooLate,
-        Kind::OtherStore,
-        Kind::WrittenElsewhere,
-        Kind::InGroup,
-        Kind::AppRefused,
-        Kind::PeersUnguarded,
-        Kind::HistoryGone,
-        Kind::CallGone,
-        Kind::Stale,
-        Kind::OtherCell,
-        Kind::TooLarge,
-        Kind::UnsupportedEncoding,
-        Kind::BadRange,
-        Kind::UnknownHost,
-        Kind::TransactionIdReused,
-        Kind::RateLimited,
-        Kind::Internal,
-        Kind::Damaged,
-        Kind::AppFailed,
-        Kind::RunFailed,
-        Kind::DiskFailed,
-        Kind::RowsLocked,
-        Kind::NoLeader,
-        Kind::AccessChanged,
-        Kind::TwoCells,
-        Kind::NotInCell,
-        Kind::NotReady,
-        Kind::Filling,
-        Kind::IndexBuilding,
-        Kind::Overloaded,
-        Kind::QueueFull,
-        Kind::ShuttingDown,
-        Kind::NoAtlas,
-        Kind::NotHere,
-        Kind::PeerUnreachable,
-        Kind::CellUnreachable,
-        Kind::OutcomeUnknown,
-        Kind::TimedOut,
-        Kind::Behind,
-        Kind::DiskFull,
-        Kind::CatalogFull,
-    ];
-
-    /// The status, the last part of the `type` URN, and the `title`.
-    fn facts(self) -> (StatusCode, &'static str, &'static str) {
-        use StatusCode as S;
-        match self {
-            Kind::BadRequest => (S::BAD_REQUEST, "bad-request", "The request is malformed"),
-            Kind::FutureTime => (S::BAD_REQUEST, "future-time", "The time lies in the future"),
-            Kind::InvalidSchema => (S::BAD_REQUEST, "invalid-schema", "The schema is not valid"),
-            Kind::InvalidAtlas => (S::BAD_REQUEST, "invalid-atlas", "The atlas is not valid"),
-            Kind::AtlasUnsupported => {
-                (S::BAD_REQUEST, "atlas-unsupported", "The peers of the cell cannot serve this atlas")
-            }
-            Kind::CrossSite => (S::FORBIDDEN, "cross-site", "A page of another site asked for it"),
-            Kind::Unauthenticated => (S::UNAUTHORIZED, "unauthenticated", "The request names no user"),
-            Kind::Forbidden => (S::FORBIDDEN, "forbidden", "The user has no right to this"),
-            Kind::NeedsTls => (S::FORBIDDEN, "needs-tls", "The token was sent in clear text"),
-            Kind::InvalidAccess => (S::BAD_REQUEST, "invalid-access", "The access list has errors"),
-            Kind::RateLimited => (S::TOO_MANY_REQUESTS, "rate-limited", "The user asks too much"),
-            Kind::AccessChanged => (S::SERVICE_UNAVAILABLE, "access-changed", "Users or rights have changed"),
-            Kind::PeersUnguarded => (S::CONFLICT, "peers-unguarded", "Anyone could join the cell as a peer"),
-            Kind::Forwarded => (S::FORBIDDEN, "forwarded", "The request comes from another machine"),
-            Kind::NotFound => (S::NOT_FOUND, "not-found", "Nothing is served here"),
-            Kind::TableNotFound => (S::NOT_FOUND, "table-not-found", "The table does not exist"),
-            Kind::RowNotFound => (S::NOT_FOUND, "row-not-found", "The row has no value"),
-            Kind::KeyNotFound => (S::NOT_FOUND, "key-not-found", "The key has no value"),
-            Kind::MethodNotAllowed => {
-                (S::METHOD_NOT_ALLOWED, "method-not-allowed", "The method is not allowed here")
-            }
-            Kind::SlowRequest => (S::REQUEST_TIMEOUT, "slow-request", "The request arrived too slowly"),
-            Kind::TransactionUndecided => {
-                (S::NOT_FOUND, "transaction-undecided", "The transaction is not decided")
-            }
-            Kind::Collision => (S::CONFLICT, "collision", "The row exists already"),
-            Kind::ChangeRefused => (S::CONFLICT, "change-refused", "The value does not allow the change"),
-            Kind::TableExists => (S::CONFLICT, "table-exists", "The name or the ID is taken"),
-            Kind::TransactionAborted => (S::CONFLICT, "transaction-aborted", "The transaction was aborted"),
-            Kind::MissingTables => (S::CONFLICT, "missing-tables", "Tables with rows would lose their names"),
-            Kind::MemoryTable => (S::BAD_REQUEST, "memory-table", "The table is kept in memory only"),
-            Kind::ReadOnlyTable => (S::FORBIDDEN, "read-only-table", "The table takes no writes"),
-            Kind::LastCopies => (S::CONFLICT, "last-copies", "Rows would be lost"),
-            Kind::InvalidDrives => (S::BAD_REQUEST, "invalid-drives", "The change of drives is not valid"),
-            Kind::LastDrive => (S::CONFLICT, "last-drive", "Replicas would have no drive"),
-            Kind::HostVotes => (S::CONFLICT, "host-votes", "The host may still have a vote"),
-            Kind::TooLate => (S::CONFLICT, "too-late", "The change cannot be cancelled any more"),
-            Kind::OtherStore => (S::CONFLICT, "other-store", "The directory is another one"),
-            Kind::InvalidGroup => (S::BAD_REQUEST, "invalid-group", "The group is not valid"),
-            Kind::GroupNotFound => (S::NOT_FOUND, "group-not-found", "The cell is in no such group"),
-            Kind::WrittenElsewhere => (S::CONFLICT, "written-elsewhere", "Another cell accepts this write"),
-            Kind::InGroup => (S::CONFLICT, "in-group", "The group does not allow this"),
-            Kind::OtherCell => {
-                (S::PRECONDITION_FAILED, "other-cell", "The request is meant for another cell")
-            }
-            Kind::Filling => (S::SERVICE_UNAVAILABLE, "filling", "The first copy is not complete"),
-            Kind::CellUnreachable => {
-                (S::SERVICE_UNAVAILABLE, "cell-unreachable", "Another cell did not answer")
-            }
-            Kind::Behind => (S::GATEWAY_TIMEOUT, "behind", "The cell has not caught up in time"),
-            Kind::HistoryGone => (S::GONE, "history-gone", "That history is no longer kept"),
-            Kind::Stale => (S::PRECONDITION_FAILED, "stale", "A condition is not met"),
-            Kind::TooLarge => (S::PAYLOAD_TOO_LARGE, "too-large", "The request is too large"),
-            Kind::UnsupportedEncoding => {
-                (S::UNSUPPORTED_MEDIA_TYPE, "unsupported-encoding", "The body is encoded")
-            }
-            Kind::UnknownHost => (S::MISDIRECTED_REQUEST, "unknown-host", "The server has another name"),
-            Kind::TransactionIdReused => (
-                S::UNPROCESSABLE_ENTITY,
-                "transaction-id-reused",
-                "The transaction ID was used for something else",
-            ),
-            Kind::Internal => (S::INTERNAL_SERVER_ERROR, "internal", "The server failed"),
-            Kind::Damaged => (S::INTERNAL_SERVER_ERROR, "damaged", "Stored data is damaged"),
-            Kind::DiskFailed => (S::SERVICE_UNAVAILABLE, "disk-failed", "The disk failed"),
-            Kind::RowsLocked => (S::SERVICE_UNAVAILABLE, "rows-locked", "Rows are locked by other batches"),
-            Kind::NoLeader => {
-                (S::SERVICE_UNAVAILABLE, "no-leader", "The catalog has no leader at the moment")
-            }
-            Kind::TwoCells => (S::SERVICE_UNAVAILABLE, "two-cells", "Two databases have the same cell ID"),
-            Kind::NotInCell => (S::SERVICE_UNAVAILABLE, "not-in-cell", "This peer is not part of the cell"),
-            Kind::NotReady => (S::SERVICE_UNAVAILABLE, "not-ready", "Rows are not being served"),
-            Kind::Overloaded => (S::SERVICE_UNAVAILABLE, "overloaded", "The server is overloaded"),
-            Kind::ShuttingDown => (S::SERVICE_UNAVAILABLE, "shutting-down", "The server is stopping"),
-            Kind::NoAtlas => (S::GATEWAY_TIMEOUT, "no-atlas", "The cell has no atlas"),
-            Kind::NotHere => (S::GATEWAY_TIMEOUT, "not-here", "No peer in reach serves this row"),
-            Kind::PeerUnreachable => (S::GATEWAY_TIMEOUT, "peer-unreachable", "The peer did not answer"),
-            Kind::OutcomeUnknown => (S::GATEWAY_TIMEOUT, "outcome-unknown", "The outcome is not known yet"),
-            Kind::TimedOut => (S::GATEWAY_TIMEOUT, "timed-out", "No quorum answered in time"),
-            Kind::DiskFull => (S::INSUFFICIENT_STORAGE, "disk-full", "The disk is full"),
-            Kind::InvalidApp => (S::BAD_REQUEST, "invalid-app", "The app is not valid"),
-            Kind::AppNotFound => {
-                (S::NOT_FOUND, "app-not-found", "The app, or this part of it, does not exist")
-            }
-            Kind::AppRefused => (S::CONFLICT, "app-refused", "The app refused"),
-            Kind::CallGone => (S::GONE, "call-gone", "The attempt is over"),
-            Kind::AppFailed => (S::INTERNAL_SERVER_ERROR, "app-failed", "The app failed"),
-            Kind::RunFailed => (S::INTERNAL_SERVER_ERROR, "run-failed", "The run failed"),
-            Kind::QueueFull => (S::SERVICE_UNAVAILABLE, "queue-full", "Too many events wait"),
-            Kind::IndexNotFound => (S::NOT_FOUND, "index-not-found", "The table has no such index"),
-            Kind::UploadNotFound => (S::NOT_FOUND, "upload-not-found", "The upload does not exist"),
-            Kind::Duplicate => (S::CONFLICT, "duplicate", "Another row has the unique value"),
-            Kind::UploadOffset => (S::CONFLICT, "upload-offset", "The upload stands elsewhere"),
-            Kind::BadRange => (S::RANGE_NOT_SATISFIABLE, "bad-range", "The range lies beyond the value"),
-            Kind::IndexBuilding => (S::SERVICE_UNAVAILABLE, "index-building", "The index is not ready"),
-            Kind::CatalogFull => (S::INSUFFICIENT_STORAGE, "catalog-full", "The catalog is full"),
-        }
-    }
-
     /// The status of its responses.
     pub fn status(self) -> StatusCode {
         self.facts().0

@@ -55,16 +55,26 @@ pub fn content_range(range: &Range<u64>, size: u64) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("bytes {}-{}/{size}", range.start, range.end - 1)).ok()
 }
 
-/// The bytes that a PUT with this `Content-Range` overwrites.
-pub(crate) fn written(header: &HeaderValue) -> Answer<Range<u64>> {
+/// The header `Content-Range` of a PUT.
+#[derive(Debug, Clone)]
+pub struct WrittenRange {
+    /// The bytes to overwrite.
+    pub bytes: Range<u64>,
+    /// The size that the value must have afterwards, unless the header has `*`.
+    pub total: Option<u64>,
+}
+
+/// Parses the `Content-Range` of a PUT.
+pub(crate) fn written(header: &HeaderValue) -> Answer<WrittenRange> {
     let text = String::from_utf8_lossy(header.as_bytes());
     let range = text.strip_prefix("bytes ").and_then(|rest| {
-        let (range, size) = rest.split_once('/')?;
+        let (range, total) = rest.split_once('/')?;
         let (first, last) = range.split_once('-')?;
-        let range = number(first)?..number(last)?.checked_add(1)?;
-        (size == "*" || range.end <= number(size)?).then_some(range)
+        let bytes = number(first)?..number(last)?.checked_add(1)?;
+        let total = if total == "*" { None } else { Some(number(total).filter(|it| bytes.end <= *it)?) };
+        Some(WrittenRange { bytes, total })
     });
-    range.filter(|range| !range.is_empty()).ok_or_else(|| {
+    range.filter(|range| !range.bytes.is_empty()).ok_or_else(|| {
         Problem::bad_request(format!(
             "Bad Content-Range: {}. It has the form bytes 100-199/*. Nothing changed.",
             clip(&text)

@@ -87,6 +87,8 @@ pub struct Parameter {
     pub place: &'static str,
     /// Whether every request has to have it.
     pub is_required: bool,
+    /// Whether a request may have it more than once.
+    pub repeats: bool,
     /// One sentence for the OpenAPI document.
     pub description: &'static str,
 }
@@ -94,17 +96,17 @@ pub struct Parameter {
 impl Parameter {
     /// The segment that stands for `{name}` in the path.
     pub const fn path(name: &'static str, description: &'static str) -> Parameter {
-        Parameter { name, place: "path", is_required: true, description }
+        Parameter { name, place: "path", is_required: true, repeats: false, description }
     }
 
     /// An optional query parameter.
     pub const fn query(name: &'static str, description: &'static str) -> Parameter {
-        Parameter { name, place: "query", is_required: false, description }
+        Parameter { name, place: "query", is_required: false, repeats: false, description }
     }
 
     /// An optional header.
     pub const fn header(name: &'static str, description: &'static str) -> Parameter {
-        Parameter { name, place: "header", is_required: false, description }
+        Parameter { name, place: "header", is_required: false, repeats: false, description }
     }
 
     /// The same, but required.
@@ -113,8 +115,8 @@ impl Parameter {
     }
 }
 
-pub(crate) const TIMESTAMP: &str = "A timestamp: microseconds since 1970, decimal, 0x hexadecimal, or leading-0 \
-    octal. At most 2 s in the future; the request waits until then.";
+pub(crate) const TIMESTAMP: &str = "A timestamp: microseconds since 1970, or RFC 3339. \
+    At most 2 s in the future; the request waits until then.";
 const VERSIONS: &str = "* or versions such as \"0x4FC23BE9A3251\".";
 
 /// The parameter `table`.
@@ -136,6 +138,11 @@ pub const IF_ABSENT: Parameter = Parameter::header("If-None-Match", "*: only if 
 /// The header `Transaction-ID`.
 pub const TRANSACTION_ID: Parameter =
     Parameter::header("Transaction-ID", "A hexadecimal number or UUID that names the transaction.");
+/// The header `Idempotency-Key`, for every route that takes [`TRANSACTION_ID`].
+pub const IDEMPOTENCY_KEY: Parameter =
+    Parameter::header("Idempotency-Key", "Any text that names the transaction, in place of Transaction-ID.");
+/// The parameter `at`, which stands for `Read-TxClock`.
+pub const AT: Parameter = Parameter::query("at", TIMESTAMP);
 /// The header `Prefer`.
 pub const PREFER: Parameter = Parameter::header("Prefer", "lag: the answer has Cell-Lag.");
 /// The header `Read-TxClock`.

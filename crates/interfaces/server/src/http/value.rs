@@ -107,7 +107,10 @@ pub fn put_value(response: &mut Response<Body>, value: Value) {
             // A browser must not take a stored value for a more dangerous type than its own, and no
             // script in it may act for the person who looks at it.
             headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-            headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
+            // The browser's own player requests the URL again, so it needs the server's origin.
+            let is = |kind| name.get(..6).is_some_and(|start| start.eq_ignore_ascii_case(kind));
+            let policy = if is("audio/") || is("video/") { "sandbox allow-same-origin" } else { "sandbox" };
+            headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(policy));
         }
     }
     *response.body_mut() = Body::full(value.bytes);

@@ -2,7 +2,7 @@
 //! with `If-Match` and `If-None-Match`.
 
 use crate::http::body::Body;
-use crate::http::conditions::{Conditions, Tags, refuse_conditions_of_rows};
+use crate::http::conditions::{Conditions, Tags};
 use crate::http::headers::RequestHeaders;
 use crate::http::problem::{Answer, Problem};
 use crate::http::reply::{empty, put_version_tag};
@@ -15,7 +15,6 @@ pub const FACT_BYTES_MAX: usize = 1 << 20;
 /// The version that a change of the atlas or the schema demands. `None` if any will do. `current`
 /// is the version that this peer knows.
 pub fn version_wanted(headers: &RequestHeaders<'_>, what: &str, current: u64) -> Answer<Option<u64>> {
-    refuse_conditions_of_rows(headers)?;
     let conditions = Conditions::parse(headers)?;
     match (conditions.if_match, conditions.if_none_match) {
         (None | Some(Tags::Any), None) => Ok(None),

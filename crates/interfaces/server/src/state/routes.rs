@@ -84,6 +84,7 @@ pub struct Route {
     pub(crate) refreshes_catalog: bool,
     pub(crate) takes_timestamps: bool,
     pub(crate) shows_server_clock: bool,
+    pub(crate) takes_any_query: bool,
     pub(crate) may_wait: bool,
     pub(crate) is_between_cells: bool,
 }
@@ -120,6 +121,7 @@ impl Route {
             refreshes_catalog: false,
             takes_timestamps: false,
             shows_server_clock: false,
+            takes_any_query: false,
             may_wait: false,
             is_between_cells: false,
         }
@@ -148,9 +150,22 @@ impl Route {
         self
     }
 
-    /// Adds parameters and headers.
+    /// Adds parameters and headers. Requests with other parameters, or with other headers that must
+    /// take effect, are rejected before the handler runs.
     pub fn parameters(mut self, parameters: &[Parameter]) -> Route {
-        self.description.parameters.extend(parameters);
+        let known = &mut self.description.parameters;
+        for new in parameters {
+            if !known.iter().any(|it| (it.name, it.place) == (new.name, new.place)) {
+                known.push(*new);
+            }
+        }
+        assert!(known.len() <= 64, "a request's parameters are tracked in 64 bits");
+        self
+    }
+
+    /// Passes all query parameters to the handler, because they are its data.
+    pub fn takes_any_query(mut self) -> Route {
+        self.takes_any_query = true;
         self
     }
 

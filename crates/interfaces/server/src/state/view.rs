@@ -450,7 +450,7 @@ impl View<'_> {
 
     /// Writes operations that need not be atomic together. Indexes and triggers add to them, so
     /// they may take several transactions. Stops at one that is not committed, and returns its
-    /// outcome and its operations.
+    /// outcome and all operations from its first one on.
     pub async fn commit_apart<'a>(&self, mut rest: &'a [RowOp]) -> Answer<Option<(TxOutcome, &'a [RowOp])>> {
         let mut at_once = rest.len();
         while !rest.is_empty() {
@@ -460,7 +460,7 @@ impl View<'_> {
                 Transaction { id, id_from_client: false, condition: None, author: None, ops: ops.to_vec() };
             match Box::pin(self.commit(transaction, hidden)).await {
                 Ok((TxOutcome::Committed(_), _)) => rest = &rest[ops.len()..],
-                Ok((outcome, _)) => return Ok(Some((outcome, ops))),
+                Ok((outcome, _)) => return Ok(Some((outcome, rest))),
                 Err(problem) if problem.kind == Kind::TooLarge && 1 < ops.len() => at_once = ops.len() / 2,
                 Err(problem) => return Err(problem),
             }

@@ -19,10 +19,10 @@ fn all_operations_of_a_batch_happen_at_one_time() {
     let body = format!(
         r#"[{{"table":"{}","key":"created","op":"create","value":{{"v":1}}}},
             {{"table":"{}","key":"held","op":"HOLD"}},
-            {{"op":"Update","value":[2],"key":"updated","table":"{}","extra":[{{}}],"note":null}},
+            {{"op":"Update","value":[2],"key":"updated","table":"{}"}},
             {{"table":"{}","key":"missing","op":"update","value":3}},
             {{"table":"{}","key":"deleted","op":"dElEtE"}},
-            {{"table":"{}","key":"never","op":"delete","value":"ignored"}}]"#,
+            {{"table":"{}","key":"never","op":"delete","value":null}}]"#,
         one.name(),
         one.id(),
         one.name(),
@@ -152,13 +152,6 @@ fn keys_and_values_that_are_not_text_come_as_base64() {
     assert_eq!(table.get("%c3%a4%0a").text(), "1");
     written(&batch(&table, &[], &[r#""keyBase64":"ag==","op":"delete""#]));
     assert_eq!(table.get("j").status, 404);
-}
-
-#[test]
-fn of_repeated_members_the_last_counts() {
-    let table = Table::new();
-    written(&batch(&table, &[], &[r#""key":"x","key":"a","op":"delete","op":"update","value":1,"value":2"#]));
-    assert_eq!((table.get("a").text(), table.get("x").status), ("2", 404));
 }
 
 #[test]

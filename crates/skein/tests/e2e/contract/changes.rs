@@ -2,6 +2,7 @@
 
 use crate::support::shared::{Table, etag, problem_saying, written};
 use crate::support::wire::Reply;
+use crate::support::within;
 
 const TEXT: (&str, &str) = ("Content-Type", "text/plain");
 
@@ -53,7 +54,7 @@ fn a_repeated_addition_counts_once_and_answers_the_same() {
 #[test]
 fn a_merge_patch_and_a_json_patch_change_members() {
     let table = Table::new();
-    let created = patch(&table, "", &[], "{\"name\": \"ann\", \"old\": null}");
+    let created = patch(&table, "create", &[], "{\"name\": \"ann\", \"old\": null}");
     assert!(created.body.is_empty(), "{created:?}");
     written(&created);
     let merge = ("Content-Type", "application/merge-patch+json");
@@ -109,7 +110,7 @@ fn a_batch_takes_the_same_changes_and_a_condition_for_each_row() {
     let batch = |ops: &[String]| table.solo.batch(&[], &format!("[{}]", ops.join(",")));
     let all = [
         op("n", "\"op\": \"add\", \"by\": 5, \"max\": 9"),
-        op("m", "\"op\": \"merge\", \"value\": {\"a\": 1}"),
+        op("m", "\"op\": \"merge\", \"create\": true, \"value\": {\"a\": 1}"),
         op("t", "\"op\": \"append\", \"base64\": \"aGk=\", \"contentType\": \"text/plain\""),
     ];
     let time = written(&batch(&all));
@@ -137,4 +138,55 @@ fn a_batch_takes_the_same_changes_and_a_condition_for_each_row() {
 
     problem_saying(&batch(&[op("n", "\"op\": \"add\"")]), 400, "bad-request", "'by'");
     problem_saying(&batch(&[op("n", "\"op\": \"increase\"")]), 400, "bad-request", "append");
+}
+
+#[test]
+fn a_patch_of_a_field_creates_a_row_only_on_request() {
+    let table = Table::new();
+    let merge = ("Content-Type", "application/merge-patch+json");
+    let steps = ("Content-Type", "application/json-patch+json");
+    let in_batch =
+        |rest: &str| table.solo.batch(&[], &format!(r#"[{{"table":"{}","key":"a",{rest}}}]"#, table.name()));
+    let all_are_rejected = || {
+        for reply in [
+            patch(&table, "add=1&at=/n", &[], ""),
+            patch(&table, "", &[], r#"{"n":1}"#),
+            patch(&table, "", &[merge], r#"{"n":1}"#),
+            patch(&table, "", &[steps], r#"[{"op":"add","path":"/n","value":1}]"#),
+            in_batch(r#""op":"add","by":1,"at":"/n""#),
+            in_batch(r#""op":"merge","value":{"n":1}"#),
+        ] {
+            problem_saying(&reply, 404, "row-not-found", "create");
+        }
+        assert_eq!(table.get("a").status, 404);
+    };
+    all_are_rejected();
+    assert_eq!(patch(&table, "add=1&at=/n&create", &[], "").text(), "1");
+    table.delete("a");
+    all_are_rejected();
+    written(&patch(&table, "create", &[merge, ("Expires-In", "1")], r#"{"n":1}"#));
+    within(|| (table.get("a").status == 404).then_some(()));
+    all_are_rejected();
+    written(&in_batch(r#""op":"add","by":2,"at":"/n","create":true"#));
+    assert_eq!(table.get("a").text(), r#"{"n":2}"#);
+    problem_saying(&patch(&table, "create", &[steps], "[]"), 400, "bad-request", "create");
+}
+
+#[test]
+fn a_patch_whose_format_is_in_doubt_is_rejected() {
+    let table = Table::new();
+    let time = table.put("a", r#"{"n":1}"#);
+    let step = r#"{"op":"replace","path":"/n","value":2}"#;
+    for body in [&*format!("[{step}]"), step, "[]", "null", "2"] {
+        for headers in [&[][..], &[("Content-Type", "application/json")]] {
+            problem_saying(&patch(&table, "", headers, body), 400, "bad-request", "json-patch+json");
+        }
+    }
+    problem_saying(&patch(&table, "add=1&at=/n", &[], r#"{"m":1}"#), 400, "bad-request", "body");
+    assert_eq!(table.get("a").number("value-txclock"), time);
+    // A client that names the format gets all of RFC 7396.
+    written(&patch(&table, "", &[("Content-Type", "application/merge-patch+json; charset=utf-8")], "[1]"));
+    let steps = ("Content-Type", "Application/JSON-Patch+JSON;charset=UTF-8");
+    written(&patch(&table, "", &[steps], r#"[{"op":"add","path":"/-","value":2}]"#));
+    assert_eq!(table.get("a").text(), "[1,2]");
 }

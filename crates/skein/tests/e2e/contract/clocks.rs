@@ -140,7 +140,7 @@ fn every_timestamp_far_in_the_future_is_rejected_with_the_current_time() {
             for (method, path, body) in [
                 ("GET", &*row, ""),
                 ("PUT", &*row, "2"),
-                ("PATCH", &*row, "2"),
+                ("PATCH", &*row, "{}"),
                 ("DELETE", &*row, ""),
                 ("GET", &*scan, ""),
                 ("POST", "/batch-write", &*delete("")),
@@ -150,7 +150,9 @@ fn every_timestamp_far_in_the_future_is_rejected_with_the_current_time() {
                 replies.push(table.solo.ask(method, path, &[header], body));
             }
         }
-        for query in ["until=", "since=", "count&until=", "pick=between&until=", "watch&since="] {
+        for query in
+            ["at=", "key=a&at=", "until=", "since=", "count&until=", "pick=between&until=", "watch&since="]
+        {
             replies.push(table.scan(&format!("{query}{time}")));
         }
         replies.push(table.solo.ask("GET", &format!("{scan}?watch"), &[("Last-Event-ID", &text)], ""));

@@ -89,7 +89,7 @@ fn index_rows_count_against_the_limit() {
     // Every index row repeats the key of its row.
     let tagged = |key: usize| {
         let key = format!("{key}{}", "k".repeat(16_000));
-        json!({"table": "tagged", "key": key, "op": "merge", "value": {"tags": Vec::from_iter(0..850)}})
+        json!({"table": "tagged", "key": key, "op": "merge", "create": true, "value": {"tags": Vec::from_iter(0..850)}})
     };
     problem_saying(&Patient::start().batch(&(0..4).map(tagged).collect()), 413, "too-large", "48 MiB");
 }

@@ -84,7 +84,7 @@ fn a_query_finds_rows_by_value_by_range_and_by_elements() {
     }
     assert_eq!(shop.get("by=n&is=9.5").json()[0]["value"], json!({"n": 9.5}));
     problem_saying(&shop.get("by=m"), 404, "index-not-found", "it has n, tag");
-    for bad in ["by=n&is=null", "by=n&is=1&to=2", "by=n&prefix=a", "is=1", "by=n&watch"] {
+    for bad in ["by=n&is=null", "by=n&is=1&to=2", "by=n&prefix=a", "is=1", "by=n&watch", "by=n&from=1&to=b"] {
         problem(&shop.get(bad), 400, "bad-request");
     }
 }
@@ -226,4 +226,53 @@ fn changes_of_other_members_need_little_room_and_long_values_little_memory() {
         connection
     });
     assert!(shop.server.peak_bytes() < before + stalled.len() as u64 * (6 << 20));
+}
+
+#[test]
+fn a_unique_index_names_itself_and_cannot_be_bypassed_with_a_media_type() {
+    let shop = Shop::new(&["--unique", "email", "--unique", "login"]);
+    written(&shop.put("a", json!({"email": "a@example.org", "login": "ann"})));
+    written(&shop.put("b", json!({"email": "b@example.org", "login": "bob"})));
+    let in_batch = json!([{"table": "t", "key": "c", "op": "put", "value": {"login": "ann"}}]);
+    for (reply, index) in [
+        (shop.put("c", json!({"email": "c@example.org", "login": "ann"})), "login"),
+        (shop.ask("PATCH", "/t/b", json!({"email": "a@example.org"})), "email"),
+        (shop.ask("POST", "/batch-write", in_batch), "login"),
+    ] {
+        assert_eq!(problem_saying(&reply, 409, "duplicate", index)["index"], index);
+    }
+    let send = |method, target, media_type, body: &str| {
+        ask(&shop.server.http, method, target, &[("Content-Type", media_type)], body.as_bytes())
+    };
+    // What `fetch` sends by default, and a type of JSON that Skein stores as bytes.
+    for media_type in ["text/plain;charset=UTF-8", "application/vnd.api+json"] {
+        for (method, target) in [("PUT", "/t/c"), ("POST", "/t/c"), ("PATCH", "/t/c?append")] {
+            let reply = send(method, target, media_type, r#" {"login":"ann"}"#);
+            assert_eq!(problem(&reply, 415, "needs-json")["index"], "login", "{method} {media_type}");
+        }
+    }
+    assert_eq!(shop.keys(""), "ab");
+    written(&send("PUT", "/t/c", "text/plain", "no JSON"));
+    written(&send("PUT", "/t/d", "text/plain", r#"{"name":"in no unique index"}"#));
+}
+
+#[test]
+fn an_import_reports_each_duplicate_and_continues() {
+    let shop = Shop::new(&["--unique", "n"]);
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("rows.csv");
+    let import = |text: &str| {
+        std::fs::write(&path, text).unwrap();
+        let (url, path) = (shop.server.url(), path.to_str().unwrap());
+        run(&["import", "--table", "t", "--key", "id", "--parallel", "1", "--url", &url, path])
+    };
+    let repeated_column = import("id,n,n\na,1,2\n");
+    assert!(said(&repeated_column).contains("more than one column \"n\""), "{}", said(&repeated_column));
+    assert_eq!((repeated_column.status.success(), &*shop.keys("")), (false, ""));
+
+    let done = import("id,n\na,1\nb,1\nc,2\nd,2\ne,3\n");
+    assert_eq!((done.status.code(), &*shop.keys("")), (Some(6), "ace"), "{}", said(&done));
+    for line in ["line 3: the server refused it: 409", "line 5: the server refused it: 409"] {
+        assert!(said(&done).contains(line), "{}", said(&done));
+    }
 }

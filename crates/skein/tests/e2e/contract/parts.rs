@@ -65,3 +65,18 @@ fn repetitions_of_the_last_request_of_an_upload_may_overlap() {
         assert_eq!(times, [times[0]; 3]);
     }
 }
+
+#[test]
+fn the_total_in_content_range_must_be_the_size_of_the_result() {
+    let table = Table::new();
+    written(&table.ask("PUT", "k", &[TEXT], "0123456789"));
+    let overwrite = |range| table.ask("PUT", "k", &[TEXT, ("Content-Range", range)], "abc");
+    for range in ["bytes 0-2/3", "bytes 0-2/11", "bytes 9-11/13"] {
+        problem(&overwrite(range), 409, "change-refused");
+    }
+    problem(&overwrite("bytes 2-4/3"), 400, "bad-request");
+    assert_eq!(table.get("k").text(), "0123456789");
+    written(&overwrite("bytes 0-2/10"));
+    written(&overwrite("bytes 9-11/12"));
+    assert_eq!(table.get("k").text(), "abc345678abc");
+}

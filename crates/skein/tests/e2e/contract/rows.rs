@@ -285,21 +285,6 @@ fn a_percent_without_two_digits_is_refused_and_named() {
 }
 
 #[test]
-fn of_repeated_parameters_the_first_counts_and_unknown_ones_are_ignored() {
-    let table = Table::new();
-    written(&table.solo.ask(
-        "PUT",
-        &format!("{}&key=second&Read-TxClock=7&x=y", table.row("first")),
-        &[],
-        "1",
-    ));
-    assert_eq!(table.get("first").text(), "1");
-    assert_eq!(table.get("second").status, 404);
-    assert_eq!(table.solo.get(&format!("{}?key=ignored&x=%ff", table.named_row("first"))).text(), "1");
-    assert_eq!(table.scan("limit=1&limit=abc").status, 200);
-}
-
-#[test]
 fn parameters_that_would_have_to_mean_something_for_a_row_are_not_passed_over() {
     let table = Table::new();
     let first = table.put("a", "1");

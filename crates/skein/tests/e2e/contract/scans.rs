@@ -90,7 +90,7 @@ fn a_key_alone_reads_a_row_and_with_a_scans_parameter_begins_a_scan() {
     let time = table.put("a", "1");
     table.put("b", "2");
     assert_eq!(table.scan("key=a").text(), "1");
-    assert_eq!(table.scan("key=a&unknown=1").text(), "1");
+    assert_eq!(table.scan("key=a&_=1").text(), "1");
     for parameter in [
         "time=0xffffffffffffffff",
         "end=zz",

@@ -271,7 +271,7 @@ fn peers_and_hosts_name_this_server() {
     let shared = "db.example:80";
     let peer = serde_json::json!([{ "weight": 1, "hostId": host, "addr": shared, "sslAddr": null }]);
     let named = serde_json::json!([{ "weight": 1, "addr": shared, "sslAddr": null }]);
-    for query in ["", "?slice=0&nslices=1", "?slice=3&nslices=4", "?slice=0x7&nslices=010&unknown=1"] {
+    for query in ["", "?slice=0&nslices=1", "?slice=3&nslices=4", "?slice=0x7&nslices=010&_=1"] {
         let reply = solo.get(&format!("/peers{query}"));
         assert_eq!((reply.json(), reply.said("content-type")), (peer.clone(), "application/json"), "{query}");
         assert_eq!(solo.get(&format!("/hosts{query}")).json(), named, "{query}");
@@ -337,7 +337,11 @@ fn metrics_count_requests_by_route_method_and_status() {
     ];
     for (method, target, _, status, times) in sent {
         for _ in 0..times {
-            let body = if method == "POST" && target == "/batch-write" { batch } else { "1" };
+            let body = match (method, target) {
+                ("POST", "/batch-write") => batch,
+                ("PATCH", _) => "{}",
+                _ => "1",
+            };
             assert_eq!(send(method, target, &[], body), status, "{method} {target}");
         }
     }

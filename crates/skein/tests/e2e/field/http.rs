@@ -301,6 +301,62 @@ fn clients_of_a_pooling_proxy_do_not_inherit_each_others_identity() {
     problem(&user.ask_in_frame("PUT", "/orders/a", &[], b"2"), 403, "forbidden");
 }
 
+/// Starts nginx as a cache that keeps responses for ten minutes unless they forbid it.
+fn caching_nginx(dir: &std::path::Path, behind: &str) -> Option<(Process, String)> {
+    let zone = format!("proxy_cache_path {}/cache keys_zone=rows:1m;", dir.display());
+    let location = format!(
+        "location / {{ proxy_pass http://{behind}; proxy_http_version 1.1; proxy_cache rows; \
+         proxy_cache_valid any 10m; add_header Cached $upstream_cache_status always; }}"
+    );
+    nginx_with(dir, &zone, &location)
+}
+
+#[test]
+fn a_caching_proxy_never_serves_the_past_as_the_present() {
+    let table = Table::new();
+    let dir = tempfile::tempdir().unwrap();
+    let Some((_nginx, proxy)) = caching_nginx(dir.path(), &table.solo.server.http) else { return };
+    let (row, name, gzip) = (table.named_row("a"), table.name(), ("Accept-Encoding", "gzip"));
+    // Long enough to be compressed.
+    let value = |n: u8| format!(r#"{{"n":{n},"padding":"{}"}}"#, "0".repeat(2000));
+    let first = table.put("a", &value(1));
+    let past = || ask(&proxy, "GET", &row, &[gzip, ("Read-TxClock", &first.to_string())], b"");
+    assert_eq!([past().said("cached"), past().said("cached")], ["MISS", "HIT"]);
+
+    let targets = [
+        row.clone(),
+        table.named_row("b"),
+        format!("/{name}"),
+        format!("/{name}?count"),
+        "/atlas".to_owned(),
+    ];
+    for target in [&targets, &targets].into_iter().flatten() {
+        for headers in [&[gzip][..], &[]] {
+            assert_eq!(ask(&proxy, "GET", target, headers, b"").said("cached"), "MISS", "{target}");
+        }
+    }
+    // A 304 updates the stored headers, so it has to have those of the 200.
+    let whole = table.ask("GET", "a", &[gzip], "");
+    let unchanged = table.ask("GET", "a", &[gzip, ("If-None-Match", whole.said("etag"))], "");
+    assert_eq!(unchanged.status, 304);
+    for header in ["etag", "vary", "cache-control"] {
+        assert_eq!(unchanged.said(header), whole.said(header));
+    }
+}
+
+#[test]
+fn a_caching_proxy_does_not_pass_a_users_response_to_others() {
+    let cell = Locked::with(&["--behind-proxy"]);
+    let dir = tempfile::tempdir().unwrap();
+    let Some((_nginx, proxy)) = caching_nginx(dir.path(), &cell.server.http) else { return };
+    let time = written(&cell.data(&cell.root, "PUT", "/orders/a", "1"));
+    for target in ["/orders/a", "/orders", &format!("/orders/a?at={time}"), &format!("/orders?until={time}")]
+    {
+        assert_eq!(ask(&proxy, "GET", target, &[("Authorization", &bearer(&cell.root))], b"").status, 200);
+        problem(&ask(&proxy, "GET", target, &[], b""), 401, "unauthenticated");
+    }
+}
+
 #[test]
 fn pages_lead_on_and_watches_speak_through_a_proxy_with_its_defaults() {
     let table = Table::new();

@@ -25,7 +25,7 @@ fn draw_op(row: u64, rng: &mut Rng) -> RowOp {
     let bytes = document.to_string().into();
     let op = match rng.below(8) {
         0 => WriteOp::Delete,
-        1..4 => WriteOp::Change(Patch::Merge(bytes)),
+        1..4 => WriteOp::Change(Patch::MergeOrCreate(bytes)),
         _ => WriteOp::Update(Value { content_type: ContentType::Json, bytes }),
     };
     let lifetime = rng.one_in(4).then_some(Lifetime { seconds: 1, idle: false });

@@ -26,10 +26,9 @@ pub struct Indexed {
     /// When that version expires, if ever.
     pub(crate) old_ends: Option<TxClock>,
     /// The index keys of the new version, unless the sequencer computes its value.
-    new: Option<IndexKeys>,
-    /// For a change, the values that the look-up computed, each with its index keys unless it has
-    /// too many.
-    computed: Vec<(Value, Option<IndexKeys>)>,
+    new: Option<Result<IndexKeys, PatchFault>>,
+    /// For a change, the values that the look-up computed, each with its index keys.
+    computed: Vec<(Value, Result<IndexKeys, PatchFault>)>,
     /// The most bytes that the index rows add to an entry.
     pub(crate) bytes: usize,
 }
@@ -67,21 +66,25 @@ impl Indexed {
         let mut computed = Vec::new();
         let (new, new_bytes) = match &op.op {
             WriteOp::Create(value) | WriteOp::Update(value) => {
-                match index_keys(indexes, Some(value), budget)? {
+                // Another cell has accepted a copy, and an unchanged value is older than the index.
+                let is_new = Origin::is_local(op.origin) && old_value != Some(value);
+                match index_keys(indexes, Some(value), is_new, budget)? {
                     Ok(new) => {
                         let bytes = size(&new);
-                        (Some(new), bytes)
+                        (Some(Ok(new)), bytes)
                     }
-                    Err(index) => return Ok(Err(too_many(index))),
+                    Err((index, PatchFault::TooManyIndexKeys)) => return Ok(Err(too_many(index))),
+                    Err((_, fault)) => (Some(Err(fault)), 0),
                 }
             }
             WriteOp::Change(_) => {
                 for value in changed.into_iter().flat_map(Changed::values) {
-                    computed.push((value.clone(), index_keys(indexes, Some(value), budget)?.ok()));
+                    let new = index_keys(indexes, Some(value), true, budget)?;
+                    computed.push((value.clone(), new.map_err(|(_, fault)| fault)));
                 }
                 (None, computed.iter().flat_map(|(_, index_keys)| index_keys).map(size).max().unwrap_or(0))
             }
-            WriteOp::Delete | WriteOp::Hold => (Some(none()), 0),
+            WriteOp::Delete | WriteOp::Hold => (Some(Ok(none())), 0),
         };
         // The margin is for a version that is proposed meanwhile.
         let bytes = size(&old) + new_bytes + 2 * write_bytes(op.key.len() + 32);
@@ -96,13 +99,21 @@ fn write_bytes(index_key_and_key: usize) -> usize {
     index_key_and_key + 40
 }
 
-/// The index keys of a value. The inner error is an index in which it has too many.
+/// The index keys of a value. The inner error is an index in which it has too many or, if it
+/// `is_new`, a unique index that would miss it.
 fn index_keys<'a>(
     indexes: &'a [Index],
     value: Option<&Value>,
+    is_new: bool,
     budget: &mut Budget,
-) -> Result<Result<IndexKeys, &'a Index>, OverBudget> {
-    indexes.iter().map(|index| Ok(index.index_keys_within(value, budget)?.ok_or(index))).collect()
+) -> Result<Result<IndexKeys, (&'a Index, PatchFault)>, OverBudget> {
+    let of_index = |index: &'a Index| {
+        if is_new && value.map_or(Ok(false), |value| index.misses(value, budget))? {
+            return Ok(Err((index, PatchFault::HiddenFromIndex { index: index.number() })));
+        }
+        Ok(index.index_keys_within(value, budget)?.ok_or((index, PatchFault::TooManyIndexKeys)))
+    };
+    indexes.iter().map(of_index).collect()
 }
 
 /// What one operation changes in the indexes of its table.
@@ -143,7 +154,9 @@ impl IndexChange {
                 match reservation(op, index, index_key)
                     .filter(|reservation| state.configured() <= reservation.searched)
                 {
-                    Some(UniqueReservation { is_taken: true, .. }) => return Err(PatchFault::Duplicate),
+                    Some(UniqueReservation { is_taken: true, .. }) => {
+                        return Err(PatchFault::Duplicate { index: index.number() });
+                    }
                     Some(_) => {}
                     None => change.unreserved.push(Unreserved {
                         table: op.table,
@@ -198,13 +211,12 @@ impl Sequencer {
             // A result of the look-up is passed on without being copied.
             let is_written = |it: &Value| value.is_some_and(|value| std::ptr::eq(&*value.bytes, &*it.bytes));
             let new = match (new, computed.iter().find(|(it, _)| is_written(it))) {
-                (Some(new), _) => Some(new.clone()),
+                (Some(new), _) => new.clone(),
                 (None, Some((_, index_keys))) => index_keys.clone(),
-                (None, None) => index_keys(&state.config().indexes, value, budget)
+                (None, None) => index_keys(&state.config().indexes, value, true, budget)
                     .map_err(|OverBudget| self.look_after(entry))?
-                    .ok(),
+                    .map_err(|(_, fault)| fault),
             };
-            let new = new.ok_or(PatchFault::TooManyIndexKeys);
             match new.and_then(|new| Ok((IndexChange::of(op, state, old, &new, renews)?, new))) {
                 // Only that many bytes are reserved in the log.
                 Ok((change, _)) if entry != 0 && *bytes < change.bytes => return Err(self.look_after(entry)),

@@ -354,7 +354,8 @@ fn the_body_of_a_request_is_let_go_once_it_is_in_an_entry() {
 #[test]
 fn a_change_never_starts_from_a_result_that_a_put_in_the_same_entry_has_replaced() {
     let mut bench = Bench::new();
-    let add = || WriteOp::Change(Patch::Add { by: 1, min: None, max: None, at: String::new() });
+    let add =
+        || WriteOp::Change(Patch::Add { by: 1, min: None, max: None, at: String::new(), create: false });
     let verdicts = [add(), WriteOp::Update(value("100")), add()].map(|op| {
         let tx = bench.tx(vec![row("a", op)]);
         bench.write(&tx, &Observed::default())

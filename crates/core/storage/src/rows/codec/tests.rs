@@ -31,8 +31,10 @@ fn outcome() -> impl Strategy<Value = TxOutcome> {
         any::<(u32, u64)>().prop_map(|(op, latest)| TxOutcome::Stale { op, latest: TxClock(latest) }),
         Just(TxOutcome::Aborted),
         any::<u32>().prop_map(|attempt| TxOutcome::GivenUp { attempt }),
-        (any::<u32>(), 0..7u8)
+        (any::<u32>(), 0..12u64)
             .prop_map(|(op, why)| TxOutcome::Unchanged { op, why: PatchFault::of_code(why).unwrap() }),
+        any::<(u32, u32)>()
+            .prop_map(|(op, index)| TxOutcome::Unchanged { op, why: PatchFault::Duplicate { index } }),
     ]
 }
 

@@ -23,7 +23,7 @@ fn detail(text: &str) -> String {
 #[test]
 fn values_are_kept_byte_for_byte_and_without_a_copy() {
     let body = Bytes::from_static(
-        br#"[{"table":"fruit","key":"a","op":"UPDATE","value": {"v" : 1.50, "v":2} ,"note":[1]},
+        br#"[{"table":"fruit","key":"a","op":"UPDATE","value": {"v" : 1.50, "v":2} },
             {"op":"create","key":"b\n","table":"veg","value":null},
             {"op":"hold","key":"a","table":"veg"},
             {"op":"delete","key":"","table":"fruit","value":null}]"#,
@@ -119,8 +119,8 @@ fn deep_nesting_is_refused_wherever_it_stands() {
     assert!(parse(&deep).is_err());
     let value = format!(r#"[{{"table":"fruit","key":"a","op":"update","value":{deep}}}]"#);
     assert!(detail(&value).starts_with("Bad 'value'"));
-    let ignored = format!(r#"[{{"table":"fruit","key":"a","op":"delete","other":{deep}}}]"#);
-    assert!(parse(&ignored).is_ok());
+    let unknown = format!(r#"[{{"table":"fruit","key":"a","op":"delete","other":{deep}}}]"#);
+    assert!(detail(&unknown).starts_with("There is no field other"));
 }
 
 proptest! {

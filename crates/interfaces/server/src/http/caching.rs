@@ -1,0 +1,34 @@
+//! HTTP caching (RFC 9111): the `Cache-Control` and `Vary` that every response to a GET or HEAD
+//! needs, whichever handler has made it.
+
+use crate::http::body::Body;
+use http::Response;
+use http::header::{CACHE_CONTROL, Entry, HeaderValue, VARY};
+
+/// Caches may store the response, but have to revalidate it. Without this, they would reuse it for
+/// a tenth of its age (section 4.2.2), or for their configured default.
+pub(crate) const REVALIDATE: HeaderValue = HeaderValue::from_static("no-cache");
+
+/// Completes the headers of a response.
+///
+/// Unless the handler has decided otherwise, caches have to revalidate. The exception is a row at a
+/// named timestamp, which never changes. In a cell with users, only a private cache may store it:
+/// nginx does not look at `Authorization`, and no cache sees a client certificate.
+pub(crate) fn complete(response: &mut Response<Body>, is_row: bool, has_users: impl FnOnce() -> bool) {
+    let is_value = is_row && response.status().as_u16() < 400;
+    let headers = response.headers_mut();
+    if let Entry::Vacant(entry) = headers.entry(CACHE_CONTROL) {
+        if !is_value {
+            entry.insert(REVALIDATE);
+        } else if has_users() {
+            entry.insert(HeaderValue::from_static("private, no-cache"));
+        }
+    }
+    // nginx before 1.23 reads only the last line of `Vary`.
+    if headers.keys_len() < headers.len() && headers.get_all(VARY).iter().nth(1).is_some() {
+        let lines: Vec<_> = headers.get_all(VARY).iter().map(HeaderValue::as_bytes).collect();
+        if let Ok(joined) = HeaderValue::from_bytes(&lines.join(&b", "[..])) {
+            headers.insert(VARY, joined);
+        }
+    }
+}

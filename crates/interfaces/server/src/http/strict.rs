@@ -1,0 +1,97 @@
+//! Request validation against the route table: every query parameter and every binding header of a
+//! request either takes effect or causes a 400.
+
+use crate::http::headers::{BINDING, RequestHeaders, clip};
+use crate::http::params::{pairs, time};
+use crate::http::problem::{Answer, Problem};
+use crate::http::route::{AT, Parameter};
+
+/// Rejects the headers that `accepted` does not list, and probable misspellings. `changes` says
+/// whether the request's method may change something.
+#[inline]
+pub(crate) fn check_headers(
+    accepted: &[Parameter],
+    headers: &RequestHeaders<'_>,
+    changes: bool,
+) -> Answer<()> {
+    let given = headers.binding(changes);
+    if given == [false; BINDING.len()] && headers.misspelt.is_none() {
+        return Ok(());
+    }
+    let names = || names(accepted, "header");
+    let mut given = BINDING.into_iter().zip(given).filter(|(_, is_given)| *is_given);
+    if let Some((name, _)) = given.find(|(name, _)| !names().any(|it| it == *name)) {
+        return Err(unknown("header", name, names()));
+    }
+    match headers.misspelt {
+        // Many clients send `Expires: 0` with a read, to bypass caches.
+        Some((name, meant)) if changes || name != "expires" => Err(Problem::bad_request(format!(
+            "There is no header {name}. Did you mean {meant}? Nothing changed."
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Rejects query parameters that are repeated, or that `accepted` does not list. Copies the
+/// timestamp of the parameter [`AT`] to `headers`.
+#[inline]
+pub(crate) fn check_query(
+    accepted: &[Parameter],
+    query: Option<&str>,
+    headers: &mut RequestHeaders<'_>,
+) -> Answer<()> {
+    // One bit for each position in `accepted`.
+    let mut seen = 0u64;
+    for (name, value) in pairs(query) {
+        let Some(position) = accepted.iter().position(|it| it.name == name && it.place == "query") else {
+            let mut problem = unknown("parameter", name, names(accepted, "query"));
+            if value.is_empty() && pairs(query).any(|(name, _)| name == "key") {
+                problem.detail.push_str(" If it is a part of the key, write the & before it as %26.");
+            }
+            return Err(problem);
+        };
+        if seen & 1 << position != 0 && !accepted[position].repeats {
+            return Err(repeated("parameter", name));
+        }
+        seen |= 1 << position;
+        if accepted[position] == AT {
+            let at = time(name, value)?;
+            if headers.read_clock()?.is_some_and(|read| read != at) || pairs(query).any(|it| it.0 == "until")
+            {
+                return Err(Problem::bad_request(
+                    "The parameter at stands for Read-TxClock or until. Send only one of them.",
+                ));
+            }
+            headers.at = Some(at);
+        }
+    }
+    Ok(())
+}
+
+fn names(parameters: &[Parameter], place: &'static str) -> impl Iterator<Item = &'static str> {
+    parameters.iter().filter(move |it| it.place == place).map(|it| it.name)
+}
+
+/// The problem of a parameter, header or field that a request must not have. It names the nearest
+/// of the `valid` ones.
+#[cold]
+pub(crate) fn unknown<'a>(what: &str, name: &str, valid: impl Iterator<Item = &'a str>) -> Box<Problem> {
+    let (name, valid) = (clip(name), Vec::from_iter(valid));
+    let lower = name.to_ascii_lowercase();
+    let distance = |valid: &&&str| strsim::osa_distance(&lower, &valid.to_ascii_lowercase());
+    let nearest = valid.iter().min_by_key(distance).filter(|valid| distance(valid) <= 1 + valid.len() / 4);
+    let hint = nearest.map_or(String::new(), |nearest| format!(" Did you mean {nearest}?"));
+    let valid = match valid.is_empty() {
+        true => format!("It takes no {what}s."),
+        false => format!("The {what}s are {}.", valid.join(", ")),
+    };
+    Problem::bad_request(format!(
+        "There is no {what} {name} for this request.{hint} {valid} Nothing changed."
+    ))
+}
+
+/// The problem of a parameter that a request has more than once.
+#[cold]
+pub fn repeated(what: &str, name: &str) -> Box<Problem> {
+    Problem::bad_request(format!("The {what} {} is repeated. Send it once. Nothing changed.", clip(name)))
+}

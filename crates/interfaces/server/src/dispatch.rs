@@ -368,6 +368,9 @@ async fn row_or_scan(
     let (at, headers) = (headers.read_clock()?, &*headers);
     match key {
         Some(key) if let Some(id) = params.upload => {
+            if headers.transaction_id()?.is_some_and(|named| id.parse() != Ok(named)) {
+                return Err(Problem::bad_request("The Transaction-ID of an upload is its parameter upload."));
+            }
             view.pass_on(headers, ValueRequest::Upload(RowName { table, key }, verb, id, body)).await
         }
         Some(key) if reads => row::get(view, verb, RowName { table, key }, at, headers).await,

@@ -100,7 +100,7 @@ pub(crate) mod accepted {
         IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, CELL, COPIES, EXPIRES_IN,
     ];
     pub const UPLOADS: &[Parameter] =
-        &[SCAN_KEY, UPLOAD, CELL, COPIES, UPLOAD_OFFSET, UPLOAD_COMPLETE, UPLOAD_LENGTH];
+        &[SCAN_KEY, UPLOAD, CELL, TRANSACTION_ID, COPIES, UPLOAD_OFFSET, UPLOAD_COMPLETE, UPLOAD_LENGTH];
     /// An upload's HEAD and DELETE.
     pub const UPLOAD_STATE: &[Parameter] = UPLOADS.split_at(3).0;
     pub const DELETE_RANGE: &[Parameter] = &[SCAN_KEY, PREFIX, END, CELL];

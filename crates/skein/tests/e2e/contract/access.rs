@@ -89,7 +89,7 @@ fn a_right_to_a_prefix_ends_where_the_prefix_does() {
 fn a_batch_with_one_forbidden_row_writes_nothing_and_names_it() {
     let cell = Locked::new();
     let web = cell.user("web", "write orders; get airports");
-    let op = |table: &str, key: &str, op: &str| json!({"table": table, "key": key, "op": op, "value": 1});
+    let op = |table: &str, key: &str, op: &str| json!({"table": table, "key": key, "op": op, "value": null});
     let batch = json!([op("orders", "a", "update"), op("airports", "OSL", "update")]).to_string();
     let refused = cell.data(&web, "POST", "/batch-write", &batch);
     problem(&refused, 403, "forbidden");
@@ -475,13 +475,16 @@ fn each_version_says_who_wrote_it() {
     let cell = Locked::new();
     let (ann, bob) = (cell.user("ann", "read orders; write orders"), cell.user("bob", "write orders"));
     let forged = [("Authorization", &*bearer(&ann)), ("Value-By", "root")];
-    let first = ask(&cell.server.http, "PUT", "/orders/1?author=root", &forged, b"1");
+    problem(&ask(&cell.server.http, "PUT", "/orders/1?author=root", &forged, b"1"), 400, "bad-request");
+    let first = ask(&cell.server.http, "PUT", "/orders/1", &forged, b"1");
     assert_eq!(first.status, 200, "{first:?}");
     let at = first.header("value-txclock").unwrap().to_owned();
     let read = |target: &str| cell.data(&ann, "GET", target, "");
     assert_eq!(read("/orders/1").header("value-by"), Some("ann"));
     assert_eq!(cell.data(&bob, "DELETE", "/orders/1", "").status, 200);
     let batch = r#"[{"op":"update","table":"orders","key":"2","value":2,"author":"root"}]"#;
+    problem(&cell.data(&bob, "POST", "/batch-write", batch), 400, "bad-request");
+    let batch = r#"[{"op":"update","table":"orders","key":"2","value":2}]"#;
     assert_eq!(cell.data(&bob, "POST", "/batch-write", batch).status, 200);
     // A deletion has an author, too, and the past keeps its own.
     let deleted = read("/orders/1");

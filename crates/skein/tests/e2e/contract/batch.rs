@@ -70,7 +70,7 @@ fn a_collision_or_a_stale_row_stops_the_whole_batch() {
     problem_saying(&collides, 409, "collision", "\"old\"");
     assert_eq!(collides.header("value-txclock"), None);
     for op in ["hold", "update", "delete"] {
-        let other = format!(r#""key":"new","op":"{op}","value":2"#);
+        let other = format!(r#""key":"new","op":"{op}","value":null"#);
         let stale =
             batch(&table, &[("Condition-TxClock", &before)], &[write, &other, r#""key":"old","op":"hold""#]);
         problem_saying(&stale, 412, "stale", "\"new\"");
@@ -115,13 +115,7 @@ fn without_a_condition_a_batch_is_never_stale_and_creates_ignore_it() {
     written(&batch(&table, &[], &[r#""key":"a","op":"update","value":2"#]));
     table.delete("a");
     written(&batch(&table, &[("Condition-TxClock", "1")], &[r#""key":"a","op":"create","value":3"#]));
-    // The `If-` headers apply to single rows, not to batches.
-    written(&batch(
-        &table,
-        &[("If-None-Match", "*"), ("If-Match", "\"0x1\"")],
-        &[r#""key":"a","op":"update","value":4"#],
-    ));
-    assert_eq!(table.get("a").text(), "4");
+    assert_eq!(table.get("a").text(), "3");
 }
 
 #[test]
@@ -272,12 +266,9 @@ fn headers_of_a_batch_are_checked_before_its_body() {
             [("Read-TxClock", "x"), ("Transaction-ID", "x"), ("Condition-TxClock", "x")],
             "Bad time for Read-TxClock: x",
         ),
+        ([("Expires-In", "1"), ("Transaction-ID", "x"), ("Condition-TxClock", "x")], "Bad Transaction-ID: x"),
         (
-            [("Read-TxClock", "1"), ("Transaction-ID", "x"), ("Condition-TxClock", "x")],
-            "Bad Transaction-ID: x",
-        ),
-        (
-            [("Read-TxClock", "1"), ("Transaction-ID", "1"), ("Condition-TxClock", "x")],
+            [("Expires-In", "1"), ("Transaction-ID", "1"), ("Condition-TxClock", "x")],
             "Bad time for Condition-TxClock: x",
         ),
     ] {

@@ -94,7 +94,7 @@ fn a_bad_read_time_is_told_before_anything_else() {
         );
     }
     for path in ["/peers", "/atlas", "/health/live"] {
-        assert_eq!(solo.ask("GET", path, &bad, "").status, 200, "{path} reads no rows");
+        problem_saying(&solo.ask("GET", path, &bad, ""), 400, "bad-request", "no header Read-TxClock");
     }
 }
 

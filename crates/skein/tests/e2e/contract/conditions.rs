@@ -141,10 +141,9 @@ impl Case {
 /// Creates one row in a given state for each case, and returns their versions.
 fn rows(table: &Table, row: Row, method: &str, count: usize) -> Vec<u64> {
     let ops = |op: &str| -> String {
+        let value = if op == "delete" { "" } else { r#","value":0"# };
         let ops: Vec<_> = (0..count)
-            .map(|i| {
-                format!(r#"{{"table":"{}","key":"{method}{row:?}{i}","op":"{op}","value":0}}"#, table.id())
-            })
+            .map(|i| format!(r#"{{"table":"{}","key":"{method}{row:?}{i}","op":"{op}"{value}}}"#, table.id()))
             .collect();
         format!("[{}]", ops.join(","))
     };

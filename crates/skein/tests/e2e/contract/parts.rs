@@ -29,6 +29,8 @@ fn an_upload_takes_no_bytes_beyond_its_end() {
         table.ask("PATCH", "k&upload=29b1", &[("Upload-Offset", offset), ("Upload-Complete", complete)], body)
     };
     problem(&add("3", "?0", "defgh"), 400, "bad-request");
+    let other = [("Upload-Offset", "3"), ("Upload-Complete", "?1"), ("Transaction-ID", "29b2")];
+    problem(&table.ask("PATCH", "k&upload=29b1", &other, "def"), 400, "bad-request");
     assert_eq!(add("3", "?0", "d").number("upload-offset"), 4);
     assert_eq!(written(&add("4", "?1", "ef")), written(&add("4", "?1", "ef")));
     problem(&add("6", "?1", "ghi"), 409, "too-late");

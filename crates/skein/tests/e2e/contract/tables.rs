@@ -73,7 +73,7 @@ fn a_range_is_deleted_by_one_request() {
     for header in
         [("If-Match", "*"), ("If-None-Match", "*"), ("Condition-TxClock", "1"), ("Transaction-ID", "7")]
     {
-        problem_saying(&table.solo.ask("DELETE", &path, &[header], ""), 400, "bad-request", "single rows");
+        problem_saying(&table.solo.ask("DELETE", &path, &[header], ""), 400, "bad-request", header.0);
     }
     assert_eq!(delete("?prefix=a").json(), json!({"rows": 2500, "more": false}));
     assert_eq!(table.scan("").json().as_array().unwrap().len(), 1);

@@ -118,7 +118,7 @@ fn a_watch_that_makes_no_sense_is_refused_before_it_begins() {
             &ask(&format!("{stranger}=1")),
             400,
             "bad-request",
-            &format!("A watch has no {stranger}"),
+            &format!("no parameter {stranger}"),
         );
     }
     problem_saying(&ask("since=x"), 400, "bad-request", "Bad time for since: x");

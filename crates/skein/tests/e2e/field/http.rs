@@ -172,8 +172,8 @@ fn a_misspelt_parameter_does_not_give_the_whole_table() {
     let page = table.scan("prefix=OS&limit=1");
     let rest = page.said("link").split_once('?').unwrap().1.split_once('>').unwrap().0.to_owned();
     assert_eq!((keys(&page), keys(&table.scan(&rest))), (vec!["OSL".to_owned()], vec!["OSS".to_owned()]));
-    // Old clients send headers as parameters of a row.
-    assert_eq!(table.scan("key=OSL&Read-TxClock=7").text(), "1");
+    // The present must not pass for the past when a client sends a header as a parameter.
+    problem_saying(&table.scan("key=OSL&Read-TxClock=7"), 400, "bad-request", "key, at");
     problem_saying(&table.solo.get("/catalog?prefx=a"), 400, "bad-request", "Did you mean prefix?");
     let drain = table.solo.admin("POST", "/admin/drain?hots=0x1", &[], "");
     problem_saying(&drain, 400, "bad-request", "Did you mean host?");
@@ -209,8 +209,8 @@ fn mistakes_are_answered_with_what_to_do() {
     problem_saying(&update, 412, "stale", "has no value, so If-Match: * is not met");
     problem_saying(&table.ask("PUT", "a", &[], ""), 400, "bad-request", "the body is empty");
     problem_saying(&table.ask("PUT", "a", &[], "hello"), 400, "bad-request", "a text has quotes");
-    let batch = format!(r#"[{{"table":"{}","key":"a","op":"put","value":1}}]"#, table.name());
-    problem_saying(&table.solo.batch(&[], &batch), 400, "bad-request", "create, update");
+    let batch = format!(r#"[{{"table":"{}","key":"a","op":"set","value":1}}]"#, table.name());
+    problem_saying(&table.solo.batch(&[], &batch), 400, "bad-request", "create, put");
     for schema in ["table user-sessions { id: 1; };", "table users { id: 1; }", "users"] {
         let refused = table.solo.admin("PUT", "/admin/schema", &[], schema);
         let hint = problem(&refused, 400, "invalid-schema")["hint"].as_str().unwrap().to_owned();

@@ -65,7 +65,10 @@ def run(
             try:
                 answer = yield from peers.fetch(address, call, until)
             except Fault as fault:
-                last, ambiguous = str(fault), ambiguous or fault.sent
+                # A connection that the deadline cuts short says less than an earlier failure.
+                if fault.sent or tried == 1 or monotonic() < deadline:
+                    last = str(fault)
+                ambiguous = ambiguous or fault.sent
                 refusal, hope = fault.refusal or refusal, hope or not fault.refusal
             else:
                 peers.saw(answer)

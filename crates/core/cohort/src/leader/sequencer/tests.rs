@@ -367,7 +367,8 @@ fn a_change_never_starts_from_a_result_that_a_put_in_the_same_entry_has_replaced
 fn an_expensive_change_of_a_proposed_value_is_left_to_the_next_look_up() {
     let mut bench = Bench::new();
     let doubling: Vec<_> = (0..20).map(|n| format!(r#"{{"op":"copy","from":"","path":"/{n}"}}"#)).collect();
-    let patches = [Patch::Merge("{}".into()), Patch::Json(format!("[{}]", doubling.join(",")).into())];
+    let patches =
+        [Patch::MergeOrCreate("{}".into()), Patch::Json(format!("[{}]", doubling.join(",")).into())];
     let verdicts = patches.map(|patch| {
         let tx = bench.tx(vec![row("a", WriteOp::Change(patch))]);
         bench.write(&tx, &Observed::default())

@@ -211,6 +211,7 @@ pub fn entry(data: &[u8]) {
     }
     entry.steps.iter().for_each(|step| builder.step(step));
     entry.ownership_steps.iter().for_each(|step| builder.ownership_step(step));
+    entry.extensions.iter().for_each(|extension| builder.extension(extension));
     let again = builder.finish(entry.ceiling);
     assert!(again.len() <= data.len(), "nothing was made up");
     assert_eq!(WriteEntry::decode(again), Ok(entry));

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::{Method, StatusCode};
 use serde_json::json;
 use skein_api::format::moment;
-use skein_api::tables::RewindBody;
+use skein_api::tables::{RewindBody, TableLine};
 use skein_backup::source::{self, Replacement};
 use skein_backup::{BackupError, RestoreError, RestoreOptions, Snapshot, block};
 use skein_cell::CellOptions;
@@ -209,8 +209,7 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> 
     let KeyRange { mut start, end } = if args.replace { range } else { KeyRange::ALL };
     let (mut changes, rows) = (Changes::default(), counter());
     let put = |batch: &Replacement| about(Method::PUT, &into, "/rows").body(source::encode(batch));
-    while let Some(mut found) = reader.next().await.map_err(cannot("restore"))? {
-        found.iter_mut().filter(|_| !args.replace).for_each(|row| row.info.lifetime = None);
+    while let Some(found) = reader.next().await.map_err(cannot("restore"))? {
         for row in &found {
             for extent in row.value.as_ref().and_then(LargeManifest::of).unwrap_or_default().0 {
                 let (chunks, keys) = skein_values::keys_of_chunks(id, row.key.clone(), &extent)
@@ -280,16 +279,44 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> 
 
 /// Runs `skein rewind`.
 pub async fn rewind(args: RewindArgs) -> Result<Exit, CliError> {
-    let what = &format!("cannot rewind table {}", args.table);
+    let what = &format!("cannot rewind table {}", args.table.as_deref().unwrap_or("by table"));
     let mut admin = connection(&args.admin, what)?;
-    let (mut changes, mut next, rows) = (Changes::default(), Some(String::new()), counter());
-    while let Some(key) = next {
-        let call = about(Method::POST, &args.table, &format!("/rewind?to={}&key={key}", args.to));
-        next = changes.send(&mut admin, &args.admin, what, call).await?;
-        rows.set_position(changes.rows);
+    let tables = match &args.table {
+        Some(table) => vec![table.clone()],
+        None => {
+            let listed =
+                request(&mut admin, &args.admin, what, Call::new(Method::GET, "/admin/tables").slow())
+                    .await?;
+            let is_on_disk = |it: &TableLine| {
+                it.dropped.is_none() && it.settings.get("keep").is_none_or(|keep| keep != "memory")
+            };
+            parse::<Vec<TableLine>>(&listed, what)?
+                .into_iter()
+                .filter(is_on_disk)
+                .map(|it| it.name.unwrap_or(it.id))
+                .collect()
+        }
+    };
+    let goal = args.to.map_or("expired".to_owned(), |to| format!("to={to}"));
+    let (mut changes, rows) = (Changes::default(), counter());
+    for table in &tables {
+        let (what, mut next) = (&format!("cannot rewind table {table}"), Some(String::new()));
+        while let Some(key) = next {
+            let call = about(Method::POST, table, &format!("/rewind?{goal}&key={key}"));
+            next = changes.send(&mut admin, &args.admin, what, call).await?;
+            rows.set_position(changes.rows);
+        }
     }
     drop(rows);
-    Ok(changes.report(&args.table, args.to).print(args.json))
+    let report = match (args.to, &tables[..]) {
+        (Some(to), [table]) => changes.report(table, to),
+        _ => {
+            let text =
+                format!("restored {} that had expired early", output::count(changes.rows as usize, "row"));
+            Report(text, json!({"rows": changes.rows}))
+        }
+    };
+    Ok(report.print(args.json))
 }
 
 /// What a series of requests has written.

@@ -51,6 +51,8 @@ use tokio::time::Instant;
 
 /// A write waits for its cell to become the writer until this long before its deadline.
 const OPENS_WITHIN: Duration = Duration::from_millis(500);
+/// How long a read waits for the extension of a TTL. It covers a failover.
+const EXTEND_WITHIN: Duration = Duration::from_secs(3);
 
 /// The deadline of one step of background work.
 pub fn step_deadline() -> Instant {
@@ -257,6 +259,37 @@ impl Cell {
             }
             other => Err(unexpected(&other)),
         }
+    }
+
+    /// Counts a client's read as a use of its row: extends a sliding TTL, if that is due, and
+    /// returns the reply with the new TTL. If the row has changed or expired meanwhile, a read of the
+    /// present (`is_present`) gets the new state. While nothing can be written, the TTL stays.
+    pub fn record_use(
+        &self,
+        (table, key): (TableId, Bytes),
+        reply: ReadReply,
+        is_present: bool,
+        deadline: Instant,
+    ) -> BoxFuture<'_, ReadReply> {
+        Box::pin(async move {
+            let routes = self.peer.routes.borrow().clone();
+            let CatalogState { schema, geo, .. } = &*routes.state;
+            // The other cells of a replication group would not learn of an extension.
+            let is_due = reply.needs_extension()
+                && schema.memory(table).is_none()
+                && geo.range_of(table, &key).is_none();
+            let (true, Ok(place)) = (is_due, routes.place_at(row_hash(table, &key))) else { return reply };
+            let request = RowRequest::ExtendTtl(table, key, reply.time);
+            // The read itself has succeeded, so its response must not wait for a full timeout.
+            let deadline = deadline.min(Instant::now() + EXTEND_WITHIN);
+            match self.peer.router.ask(&place, request, None, deadline, None).await {
+                Ok(RowResponse::Read { time, info, .. }) if time == reply.time => ReadReply { info, ..reply },
+                Ok(RowResponse::Read { read_time, time, value, info }) if is_present => {
+                    ReadReply { read_time: self.peer.issued.note(read_time), time, value, info }
+                }
+                _ => reply,
+            }
+        })
     }
 
     /// Decides what follows from a cohort's error. `Ok` if another replica may answer, with the

@@ -19,7 +19,7 @@ mod leader;
 mod replica;
 mod rules;
 
-pub use cohort::expiry::Expired;
+pub use cohort::expiry::ExpiryCursor;
 pub use cohort::handoff::{Attempt, ExportStart, ExportedRows, last_epoch};
 pub use cohort::participant::Undecided;
 pub use cohort::relocation::ReplicaCopy;

@@ -41,6 +41,7 @@ pub mod schema;
 pub mod splitmix;
 pub mod system_tables;
 pub mod table_events;
+pub mod ttl;
 pub mod tx;
 pub mod window;
 
@@ -60,7 +61,8 @@ pub use schema::{
     is_table_name,
 };
 pub use table_events::{Marker, TableConfig, TableEvent, TableState};
+pub use ttl::{Ttl, TtlRule};
 pub use tx::{
-    ContentType, Expect, Lifetime, Refusal, RowOp, Transaction, TxId, TxIdError, Value, VersionInfo, WriteOp,
+    ContentType, Expect, Refusal, RowOp, Transaction, TxId, TxIdError, Value, VersionInfo, WriteOp,
 };
 pub use window::{Pick, Window};

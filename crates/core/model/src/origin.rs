@@ -6,7 +6,7 @@
 
 use crate::anchor::place;
 use crate::system_tables::CONFLICTS;
-use crate::{ContentType, Lifetime, SiteId, TableId, TxClock, Value, row_hash};
+use crate::{ContentType, SiteId, TableId, Ttl, TxClock, Value, row_hash};
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -94,7 +94,7 @@ pub struct Conflict {
 
 impl Conflict {
     /// For how long a conflict is listed.
-    pub const LISTED: Lifetime = Lifetime { seconds: 7 * 86_400, idle: false };
+    pub const LISTED: Ttl = Ttl::fixed(7 * 86_400);
     /// The most bytes that its row takes in a log entry, besides the key of the row in conflict.
     pub const BYTES_MAX: usize = 128;
 

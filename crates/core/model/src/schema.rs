@@ -5,7 +5,7 @@
 //! table audit { id : 0x2; retain : 90d; };    # or another number of s, m, h, d or w
 //! table price { id : 0x3; retain : forever; };
 //! table staff { id : 0x4; audit : reads; };   # the log names each reader
-//! table login { id : 0x5; expire : 30m idle; };   # rows expire; see `Lifetime`
+//! table login { id : 0x5; expire : 30m idle; };   # rows expire; see `Ttl`
 //! table thumb { id : 0x6; keep : memory; size : 256MiB; };
 //! table y2020 { id : 0x7; writes : no; backup : no; };
 //! table users { id : 0x8; index : city "/address/city"; unique : email; compress : zstd; };
@@ -22,7 +22,7 @@ mod parse;
 mod tests;
 
 use crate::index::Index;
-use crate::{Lifetime, TableConfig, TableId, TxClock};
+use crate::{TableConfig, TableId, Ttl, TxClock};
 use std::collections::{BTreeMap, HashMap};
 
 pub use edit::TableSettings;
@@ -119,7 +119,7 @@ pub struct TableSchema {
     /// Whether the log names the readers of each row.
     pub audits_reads: bool,
     /// How long new values last, unless their write says something else.
-    pub expire: Option<Lifetime>,
+    pub expire: Option<Ttl>,
     /// For a table that is kept in memory only: the most bytes that one peer keeps of it.
     pub memory: Option<u64>,
     /// Whether clients must not write its rows.
@@ -195,7 +195,7 @@ impl Schema {
     }
 
     /// How long new values of a table last.
-    pub fn expire(&self, id: TableId) -> Option<Lifetime> {
+    pub fn expire(&self, id: TableId) -> Option<Ttl> {
         self.special.get(&id)?.expire
     }
 

@@ -4,7 +4,7 @@ use crate::access::UserNumber;
 use crate::index::UniqueReservation;
 use crate::limits::TX_ID_DIGITS_MAX;
 use crate::patch::{Patch, PatchFault};
-use crate::{Origin, Precedes, TableId, TxClock};
+use crate::{Origin, Precedes, TableId, Ttl, TtlRule, TxClock};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
@@ -54,7 +54,7 @@ pub struct VersionInfo {
     /// The user that wrote it. `None` if the cell had no users.
     pub author: Option<UserNumber>,
     /// How long the value lasts. `None`: until it is replaced or deleted.
-    pub lifetime: Option<Lifetime>,
+    pub ttl: Option<Ttl>,
     /// Present for the versions of rows in a group. [`Origin::of`] completes it.
     pub origin: Option<Origin>,
 }
@@ -64,64 +64,15 @@ impl VersionInfo {
     /// its original, or on arrival.
     pub fn ends(&self, time: TxClock) -> Option<TxClock> {
         let written = || Origin::of(self.origin, time, |_| Default::default()).time;
-        self.lifetime.map(|lifetime| lifetime.end(written()).max(time))
-    }
-}
-
-/// How long a value lasts. From its end on it counts as deleted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Lifetime {
-    /// Seconds after the version's time, up to [`Lifetime::SECONDS_MAX`].
-    pub seconds: u32,
-    /// Whether reads prolong it.
-    pub idle: bool,
-}
-
-impl Lifetime {
-    /// The longest lifetime: 68 years.
-    pub const SECONDS_MAX: u32 = u32::MAX >> 1;
-
-    /// Reads `30m`, `1800` (seconds), `30m idle` or `never`. Values that reads prolong last half as
-    /// long again: so a read has to write at most once in half of the time.
-    ///
-    /// Returns `None` for other texts.
-    pub fn parse(text: &str) -> Option<Option<Lifetime>> {
-        let mut words = text.split_ascii_whitespace();
-        let (first, idle) = (words.next()?, words.next());
-        let idle = match idle {
-            None => false,
-            Some("idle") if words.next().is_none() => true,
-            Some(_) => return None,
-        };
-        if first == "never" && !idle {
-            return Some(None);
-        }
-        let seconds =
-            crate::duration::parse_or_seconds(first).ok().filter(|it| it.subsec_nanos() == 0)?.as_secs();
-        let seconds = if idle { seconds.checked_add(seconds.div_ceil(2))? } else { seconds };
-        let seconds = u32::try_from(seconds).ok()?;
-        (1..=Lifetime::SECONDS_MAX).contains(&seconds).then_some(Some(Lifetime { seconds, idle }))
+        // A deadline may have passed during the commit. The writer can still read its result.
+        let earliest = |ttl: Ttl| if ttl.deadline == TxClock::ZERO { time } else { time.next() };
+        self.ttl.map(|ttl| ttl.end(written()).max(earliest(ttl)))
     }
 
-    /// Whether a read at `now` has to prolong a value that expires at `end`.
-    pub fn needs_renewal(self, end: TxClock, now: TxClock) -> bool {
-        let idle_micros = u64::from(self.seconds) * 1_000_000 / 3 * 2;
-        self.idle && end.0.saturating_sub(now.0) < idle_micros
-    }
-
-    /// When a value that was written at `time` expires.
-    pub fn end(self, time: TxClock) -> TxClock {
-        TxClock(time.0.saturating_add(u64::from(self.seconds) * 1_000_000))
-    }
-
-    /// The form in which it is stored: the seconds, and the highest bit for `idle`.
-    pub fn to_bits(self) -> u32 {
-        self.seconds | u32::from(self.idle) << 31
-    }
-
-    /// The inverse of [`Lifetime::to_bits`].
-    pub fn of_bits(bits: u32) -> Lifetime {
-        Lifetime { seconds: bits & Lifetime::SECONDS_MAX, idle: Lifetime::SECONDS_MAX < bits }
+    /// The TTL of a version that was written at `time`, with its deadline filled in. Another
+    /// version with this TTL expires at the same time.
+    pub fn absolute_ttl(&self, time: TxClock) -> Option<Ttl> {
+        Some(Ttl { deadline: self.ends(time)?, ..self.ttl? })
     }
 }
 
@@ -209,8 +160,10 @@ pub struct RowOp {
     /// Whether a condition that does not hold skips this operation. Otherwise the transaction is
     /// refused.
     pub or_skip: bool,
-    /// How long the new value lasts.
-    pub lifetime: Option<Lifetime>,
+    /// The TTL of the new value.
+    pub ttl: Option<Ttl>,
+    /// Whether the new value inherits the TTL of the old one instead, if the row has a value.
+    pub keeps_ttl: bool,
     /// The [origin](VersionInfo::origin) of the new version.
     pub origin: Option<Origin>,
     /// The version of the cell's groups that allows this write. A cohort refuses the write if its
@@ -221,7 +174,25 @@ pub struct RowOp {
 impl RowOp {
     /// An operation without conditions.
     pub fn new(table: TableId, key: Bytes, op: WriteOp) -> RowOp {
-        RowOp { table, key, op, expect: Vec::new(), or_skip: false, lifetime: None, origin: None, fence: 0 }
+        RowOp {
+            table,
+            key,
+            op,
+            expect: Vec::new(),
+            or_skip: false,
+            ttl: None,
+            keeps_ttl: false,
+            origin: None,
+            fence: 0,
+        }
+    }
+
+    /// The same operation with the TTL of a rule. An operation that writes no value has none.
+    pub fn with_ttl(self, TtlRule { ttl, keeps }: TtlRule) -> RowOp {
+        match self.op {
+            WriteOp::Hold | WriteOp::Delete => self,
+            _ => RowOp { ttl, keeps_ttl: keeps, ..self },
+        }
     }
 
     /// Checks the key and the value against their limits.
@@ -242,7 +213,7 @@ impl RowOp {
 
     /// What is stored with the version that the operation writes.
     pub fn info(&self, author: Option<UserNumber>) -> VersionInfo {
-        VersionInfo { author, lifetime: self.lifetime, origin: self.origin }
+        VersionInfo { author, ttl: self.ttl, origin: self.origin }
     }
 }
 
@@ -515,29 +486,6 @@ mod tests {
     fn a_drawn_id_begins_with_the_milliseconds() {
         let drawn = TxId::draw(0x0123_4567_89ab * 1000 + 999, [0xee; TxId::RANDOM_BYTES]);
         assert_eq!(drawn.to_string(), format!("0123456789ab{}", "ee".repeat(TxId::RANDOM_BYTES)));
-    }
-
-    #[test]
-    fn a_lifetime_is_a_time_and_perhaps_idle() {
-        let of = |seconds, idle| Some(Some(Lifetime { seconds, idle }));
-        for (text, lifetime) in [
-            ("1800", of(1800, false)),
-            ("30m", of(1800, false)),
-            ("30m idle", of(2700, true)),
-            ("1s idle", of(2, true)),
-            ("never", Some(None)),
-        ] {
-            assert_eq!(Lifetime::parse(text), lifetime, "{text}");
-        }
-        for text in ["", "0", "0s", "-1", "1.5h", "1y", "m", "never idle", "30m busy", "30m idle x", "4000w"]
-        {
-            assert_eq!(Lifetime::parse(text), None, "{text}");
-        }
-        let session = Lifetime { seconds: 2700, idle: true };
-        let end = session.end(TxClock(0));
-        assert!(!session.needs_renewal(end, TxClock(900_000_000)));
-        assert!(session.needs_renewal(end, TxClock(900_000_001)));
-        assert_eq!(Lifetime::of_bits(session.to_bits()), session);
     }
 
     #[test]

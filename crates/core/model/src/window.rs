@@ -17,6 +17,9 @@ pub enum Pick {
     /// The newest version at or before `until`, as a group copies it: also if it has expired, or is
     /// a tombstone with an [origin](crate::Origin). Only servers use this.
     Copied,
+    /// Like [`Pick::Between`], and also the newest version at or before `since` if its TTL was
+    /// extended after `since`. Only backups use this.
+    Incremental,
 }
 
 impl Pick {
@@ -27,6 +30,7 @@ impl Pick {
             Pick::Between => "between",
             Pick::Through => "through",
             Pick::Copied => "copied",
+            Pick::Incremental => "incremental",
         }
     }
 }
@@ -61,7 +65,7 @@ impl Window {
     /// Whether the scan continues from an earlier one, so that every version and deletion since
     /// then must still be stored. A scan from time zero only returns what exists.
     pub fn needs_all(&self) -> bool {
-        matches!(self.pick, Pick::Between | Pick::Through) && self.since != TxClock::ZERO
+        matches!(self.pick, Pick::Between | Pick::Through | Pick::Incremental) && self.since != TxClock::ZERO
     }
 }
 

@@ -26,7 +26,7 @@ mod table_states;
 mod time_index;
 mod transfer;
 
-pub use apply::{Changes, Commit, Write};
+pub use apply::{Changes, Commit, TtlExtension, Write};
 pub use chunk::ChunkError;
 pub use codec::{DecodeError, Entry, ROWS_FORMAT, TxOutcome, TxRecord, decode_head, decode_past};
 pub use digest::{Digest, Misdated};
@@ -46,7 +46,7 @@ use retention::{Retention, is_forgotten_tombstone};
 use skein_model::large::TABLE_IDS_END;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::FIRST_CHUNKS;
-use skein_model::{Origin, TableId, TableState, TxClock, TxId, Value, VersionInfo, read_locked};
+use skein_model::{Origin, TableId, TableState, Ttl, TxClock, TxId, Value, VersionInfo, read_locked};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeInclusive};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -104,8 +104,8 @@ pub struct Latest {
     pub time: TxClock,
     /// Whether it has a value.
     pub live: bool,
-    /// When the value expires, if ever.
-    pub ends: Option<TxClock>,
+    /// Its [absolute TTL](VersionInfo::absolute_ttl).
+    pub ttl: Option<Ttl>,
     /// Its [origin](VersionInfo::origin), as it is stored.
     pub origin: Option<Origin>,
 }
@@ -264,7 +264,10 @@ impl Rows {
             return Ok((Latest { time, ..Latest::default() }, head.len()));
         }
         let origin = codec::decode_origin(&head).map_err(damaged)?;
-        Ok((Latest { time, live, ends: codec::decode_end(&head).map_err(damaged)?, origin }, head.len()))
+        Ok((
+            Latest { time, live, ttl: codec::decode_absolute_ttl(&head).map_err(damaged)?, origin },
+            head.len(),
+        ))
     }
 
     /// The newest version of a row as it is stored, even if its value has expired. `None` if the

@@ -26,6 +26,10 @@ const PAGE_RESERVED_BYTES: usize = 8 << 20;
 
 const SEE: Needs = Needs::OneOf(&[Observe, Backup]);
 const TO: Parameter = Parameter::query("to", "A time in the past, in microseconds since 1970.");
+const EXPIRED: Parameter = Parameter::query(
+    "expired",
+    "Instead of to: restore rows that a wrong clock has expired. Needs no value.",
+);
 
 /// This crate's rows of the route table.
 fn routes() -> Vec<Route> {
@@ -52,7 +56,7 @@ fn routes() -> Vec<Route> {
             Box::pin(async move { rewind::rewind(r.view, newest_id(r.view, r.name).await?, r.query).await })
         })
         .summary("Give the rows the values that they had at a time.")
-        .parameters(&[TABLE, TO, SCAN_KEY])
+        .parameters(&[TABLE, TO, EXPIRED, SCAN_KEY])
         .label("table-rows"),
         Route::new(ADMIN, &[Put], &["/admin/tables/{table}/rows"], Needs::OneOf(&[Schema]), |r| {
             Box::pin(async move {

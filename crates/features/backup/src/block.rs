@@ -9,7 +9,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use skein_model::limits::VALUE_BYTES_MAX;
-use skein_model::{TxClock, Value};
+use skein_model::{TxClock, Value, VersionInfo};
 use skein_storage::rows::{ScanRow, VersionHeader, put_header};
 use std::io;
 use xxhash_rust::xxh3::xxh3_64;
@@ -58,6 +58,11 @@ fn put(out: &mut BytesMut, row: &ScanRow) -> Digest {
     put_header(out, row.value.as_ref(), &row.info);
     out.put_slice(&row.key);
     out.put_slice(value);
+    if let Some(ttl) = row.info.ttl.filter(|ttl| ttl.sliding && *ttl != ttl.restarted()) {
+        // Reads move this deadline, so two backups of one version may differ in it.
+        let info = VersionInfo { ttl: Some(ttl.restarted()), ..row.info };
+        return put(&mut BytesMut::new(), &ScanRow { info, ..row.clone() });
+    }
     Digest { versions: 1, bytes: (out.len() - start) as u64, hash: xxh3_64(&out[start..]) }
 }
 

@@ -190,7 +190,7 @@ impl Job<'_> {
             }
             let pick = match parent.map(|parent| parent.table(*table).filter(|old| old.dropped.is_none())) {
                 Some(Some(_)) if planted::is(Bug::ForgottenDeletion) => Some(Pick::Latest),
-                Some(Some(_)) => Some(Pick::Between),
+                Some(Some(_)) => Some(Pick::Incremental),
                 Some(None) => Some(Pick::Through),
                 None => None,
             };

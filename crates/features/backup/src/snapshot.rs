@@ -193,7 +193,9 @@ impl TableReader {
             for (_, versions) in &mut self.layers {
                 rows.extend(versions.drain(..versions.partition_point(|it| place(it) <= (&key, time))));
             }
-            rows.sort_by(|a, b| place(a).cmp(&place(b)));
+            // Of several copies of a version, the one with the latest extension of its TTL counts.
+            let end = |row: &ScanRow| Reverse(row.info.ends(row.time));
+            rows.sort_by(|a, b| place(a).cmp(&place(b)).then_with(|| end(a).cmp(&end(b))));
             let mut found = Vec::with_capacity(rows.len());
             for row in rows {
                 let before = self.last.replace((row.key.clone(), row.time));

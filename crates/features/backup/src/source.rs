@@ -127,7 +127,7 @@ pub enum SourceError {
 }
 
 /// The first byte of each message. It changes with their layout.
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
 /// Encodes a message between `skein` and a server.
 pub fn encode(message: &impl Serialize) -> Vec<u8> {

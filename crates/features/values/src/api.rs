@@ -30,7 +30,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The first byte of an encoded session.
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 /// What a transfer of chunks counts for in the memory budget.
 const TRANSFER_BYTES: usize = 4 * CHUNK_BYTES;
 
@@ -223,7 +223,7 @@ fn too_large() -> Box<Problem> {
 /// request stores chunks of its own, so its operations would not show a repetition.
 fn standing_for(mut options: WriteOptions, row: &RowName, content: impl Serialize) -> WriteOptions {
     let request =
-        (row.table, &row.key, options.condition, &options.expect, options.lifetime, options.creates, content);
+        (row.table, &row.key, options.condition, &options.expect, options.ttl, options.creates, content);
     options.expect.push(Expect::StandsFor(xxh3_64(&encode(&request))));
     options
 }

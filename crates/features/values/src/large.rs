@@ -15,7 +15,7 @@ use futures_util::{StreamExt, stream};
 use skein_cell::{Scan, ScanRequest, ScanWindow, TxOutcome, codec, step_deadline};
 use skein_cohort::RequestError;
 use skein_model::large::{CHUNK_BYTES, Extent, LargeManifest, SavedChunk, UploadId};
-use skein_model::{ContentType, Expect, KeyRange, Lifetime, Pick, RowOp, TableId, TxClock, Value, WriteOp};
+use skein_model::{ContentType, Expect, KeyRange, Pick, RowOp, TableId, Ttl, TxClock, Value, WriteOp};
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -207,7 +207,7 @@ impl Values {
         value: &Value,
         seconds: u32,
     ) -> Result<(), UploadError> {
-        let kept_until = Lifetime { seconds, idle: false }.end(self.wall());
+        let kept_until = Ttl::fixed(seconds).end(self.wall());
         for id in LargeManifest::of(value).unwrap_or_default().chunks().into_keys() {
             let mut upload = self.find_upload(LargeRow::new(table, key.clone())?, id).await?;
             let record = UploadRecord { kept_until, ..upload.record.clone() };
@@ -271,7 +271,7 @@ impl Upload {
             self.row.session_key(name),
             value.map_or(WriteOp::Delete, WriteOp::Update),
         );
-        RowOp { lifetime: Some(Lifetime { seconds: RESUMABLE_SECONDS, idle: false }), ..op }
+        RowOp { ttl: Some(Ttl::fixed(RESUMABLE_SECONDS)), ..op }
     }
 
     /// Ends it without a value, and deletes the session with this name.

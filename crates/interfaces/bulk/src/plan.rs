@@ -186,7 +186,7 @@ mod tests {
 
     fn row(key: &str, value: usize) -> Row {
         let value = Value { content_type: ContentType::Json, bytes: value.to_string().into() };
-        Row { line: 1, key: key.to_owned().into(), value }
+        Row { line: 1, key: key.to_owned().into(), value, ttl: None }
     }
 
     fn deal(lanes: u16, cohorts: u32, batch: u32) -> Deal {

@@ -240,12 +240,14 @@ async fn check_is_kept(run: &Run, row: &Witness) -> Result<(), LaneError> {
 /// Writes a batch. If the server refuses it, sends the rows one by one. Rows that are refused on
 /// their own are reported as bad lines.
 async fn write_batch(run: &Run, batch: &Batch) -> Result<BatchEnd, LaneError> {
-    let witness = |row: &Row, time| Some(Witness { key: row.key.to_vec(), time });
+    // A row that may expire cannot show later that it was written.
+    let witness =
+        |row: &Row, time| row.ttl.flatten().is_none().then(|| Witness { key: row.key.to_vec(), time });
     let earlier = find_repeated(run, batch).await?;
     let mut end = BatchEnd::default();
     let first_refusal = match write(run, batch, None).await? {
         Ok(time) => {
-            end.last = batch.rows.last().and_then(|row| witness(row, time));
+            end.last = batch.rows.iter().rev().find_map(|row| witness(row, time));
             // An earlier run may have written this batch without receiving the response. Then the
             // times are equal.
             end.repeated = earlier.into_iter().filter(|it| it.1 != time).map(|it| it.0).collect();
@@ -256,7 +258,7 @@ async fn write_batch(run: &Run, batch: &Batch) -> Result<BatchEnd, LaneError> {
     for (at, row) in batch.rows.iter().enumerate() {
         match write(run, batch, Some(at)).await? {
             Ok(time) => {
-                end.last = witness(row, time);
+                end.last = witness(row, time).or(end.last.take());
                 let repeated = earlier.iter().filter(|it| it.0.line == row.line && it.1 != time);
                 end.repeated.extend(repeated.map(|it| it.0.clone()));
             }
@@ -266,7 +268,8 @@ async fn write_batch(run: &Run, batch: &Batch) -> Result<BatchEnd, LaneError> {
             }
         }
     }
-    if end.last.is_none() && run.client.get(&run.table, &batch.rows[0].key).await.is_err() {
+    if end.refused.len() == batch.rows.len() && run.client.get(&run.table, &batch.rows[0].key).await.is_err()
+    {
         // Reading fails, too, so the rows are not the cause. The table does not exist yet, or this
         // is not a Skein server.
         return Err(LaneError::Refused(first_refusal));
@@ -300,7 +303,10 @@ async fn find_repeated(run: &Run, batch: &Batch) -> Result<Vec<(BadLine, TxClock
 /// rows themselves are invalid.
 async fn write(run: &Run, batch: &Batch, alone: Option<usize>) -> Result<Result<TxClock, String>, LaneError> {
     let rows: &[Row] = alone.map_or(&batch.rows, |at| &batch.rows[at..=at]);
-    let put = |writes: skein_client::Batch, row: &Row| writes.put(&run.table, &row.key, row.value.clone());
+    let put = |writes: skein_client::Batch, row: &Row| match row.ttl {
+        Some(ttl) => writes.put_with_ttl(&run.table, &row.key, row.value.clone(), ttl),
+        None => writes.put(&run.table, &row.key, row.value.clone()),
+    };
     let mut writes = rows.iter().fold(skein_client::Batch::new(), put);
     for aborted in 0..=u8::MAX {
         writes = writes.id(run.run.transaction(run.deal, batch, alone, aborted));

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use skein_model::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
-use skein_model::{ContentType, Value};
+use skein_model::{ContentType, Ttl, TxClock, Value};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -48,6 +48,8 @@ pub struct Row {
     pub key: Bytes,
     /// The value.
     pub value: Value,
+    /// The TTL of an exported row. `None` for other rows, which get the table's.
+    pub ttl: Option<Option<Ttl>>,
 }
 
 /// Rows and bad lines in the order of the file.
@@ -290,7 +292,12 @@ fn key_text(raw: &str) -> Option<String> {
 
 fn row(line: u64, key: String, json: Bytes) -> Result<Row, String> {
     check_sizes(key.len(), json.len())?;
-    Ok(Row { line, key: key.into(), value: Value { content_type: ContentType::Json, bytes: json } })
+    Ok(Row {
+        line,
+        key: key.into(),
+        value: Value { content_type: ContentType::Json, bytes: json },
+        ttl: None,
+    })
 }
 
 fn check_sizes(key: usize, value: usize) -> Result<(), String> {
@@ -369,6 +376,10 @@ struct ExportedForm {
     time: u64,
     #[serde(rename = "author")]
     _author: Option<IgnoredAny>,
+    #[serde(rename = "expires")]
+    _expires: Option<u64>,
+    #[serde(rename = "idle")]
+    _idle: Option<u32>,
     #[serde(rename = "value")]
     _value: IgnoredAny,
     #[serde(rename = "encoded")]
@@ -400,6 +411,10 @@ struct Exported<'a> {
     /// Whether the value is not JSON, but has the form of [`Encoded`].
     #[serde(default)]
     encoded: bool,
+    /// The expiry time.
+    expires: Option<TxClock>,
+    /// The seconds of a sliding TTL.
+    idle: Option<u32>,
     /// The size of a value that the line does not have whole.
     clipped: Option<u64>,
     /// The exact bytes of a JSON value whose white space does not fit on a line.
@@ -449,7 +464,14 @@ fn exported_row(line: u64, bytes: Vec<u8>) -> Result<Row, String> {
         Value { content_type: ContentType::Json, bytes: value }
     };
     check_sizes(key.len(), value.bytes.len())?;
-    Ok(Row { line, key, value })
+    let ttl = match (parsed.expires, parsed.idle) {
+        (Some(TxClock::ZERO), _) => return Err("its \"expires\" is zero".to_owned()),
+        (deadline, Some(seconds)) => {
+            Some(Ttl { deadline: deadline.unwrap_or_default(), ..Ttl::sliding(seconds) })
+        }
+        (deadline, None) => deadline.map(Ttl::until),
+    };
+    Ok(Row { line, key, value, ttl: Some(ttl) })
 }
 
 struct Csv<R> {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use http::Method;
 use serde::de::IgnoredAny;
 use skein_model::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX};
-use skein_model::{ContentType, Patch, TxClock, TxId, Value};
+use skein_model::{ContentType, Patch, Ttl, TxClock, TxId, Value};
 use tokio::time::Instant;
 
 /// Approximate size of an operation in the request, in addition to key and value.
@@ -30,6 +30,8 @@ struct Op {
     table: Table,
     key: Bytes,
     kind: Kind,
+    /// `None`: the table decides.
+    ttl: Option<Option<Ttl>>,
 }
 
 #[derive(Debug, Clone)]
@@ -50,6 +52,14 @@ impl Batch {
     /// Writes a row, whether or not it has a value.
     pub fn put(self, table: &Table, key: impl AsRef<[u8]>, value: Value) -> Batch {
         self.op(table, key.as_ref(), Kind::Update(value))
+    }
+
+    /// Like [`Batch::put`], with a TTL that overrides the table's. With `None` the row never
+    /// expires.
+    pub fn put_with_ttl(self, table: &Table, key: impl AsRef<[u8]>, value: Value, ttl: Option<Ttl>) -> Batch {
+        let mut batch = self.put(table, key, value);
+        batch.ops.last_mut().into_iter().for_each(|op| op.ttl = Some(ttl));
+        batch
     }
 
     /// Writes a row that must have no value.
@@ -86,7 +96,7 @@ impl Batch {
     }
 
     pub(crate) fn op(mut self, table: &Table, key: &[u8], kind: Kind) -> Batch {
-        self.ops.push(Op { table: table.clone(), key: Bytes::copy_from_slice(key), kind });
+        self.ops.push(Op { table: table.clone(), key: Bytes::copy_from_slice(key), kind, ttl: None });
         self
     }
 
@@ -153,6 +163,10 @@ impl Batch {
             body.extend_from_slice(b",\"op\":\"");
             body.extend_from_slice(name.as_bytes());
             body.push(b'"');
+            if let Some(ttl) = op.ttl {
+                let ttl = ttl.map_or("never".to_owned(), |ttl| ttl.to_string());
+                body.extend_from_slice(format!(",\"expiresIn\":\"{ttl}\"").as_bytes());
+            }
             if let Kind::Change(Patch::Add { create: true, .. } | Patch::MergeOrCreate(_)) = &op.kind {
                 body.extend_from_slice(b",\"create\":true");
             }

@@ -65,7 +65,7 @@ pub use query::{Query, QueryRows};
 pub use rows::{Row, Table, Written, json, typed};
 pub use scan::{Scan, ScanOptions, ScannedRow};
 pub use shared::{Gone, SharedConnection};
-pub use skein_model::{CellId, ContentType, HostId, Origin, Patch, Pick, TableId, TxClock, TxId, Value};
+pub use skein_model::{CellId, ContentType, HostId, Origin, Patch, Pick, TableId, Ttl, TxClock, TxId, Value};
 pub use socket::{Address, Connector, Socket, host_of, http1};
 pub use topology::{Cohort, Topology};
 pub use transaction::{Transaction, TransactionOptions};

@@ -101,6 +101,8 @@ pub struct ScannedRow {
     pub value: Option<Value>,
     /// The user that wrote the version, if the cell has users.
     pub author: Option<String>,
+    /// When the value expires, unless a read extends its TTL; `None` if it has no TTL.
+    pub expires: Option<TxClock>,
 }
 
 /// A running scan. Dropping it cancels it.
@@ -467,6 +469,7 @@ struct Line<'a> {
     key_base64: Option<Cow<'a, str>>,
     time: u64,
     author: Option<String>,
+    expires: Option<TxClock>,
     #[serde(borrow)]
     value: &'a RawValue,
     /// Whether the value has another type than JSON, and is encoded as [`Typed`].
@@ -510,7 +513,7 @@ pub(crate) fn parse(line: &Bytes, pick: Pick) -> Result<ScannedRow, String> {
     } else {
         Some(Value { content_type: ContentType::Json, bytes: line.slice_ref(text.as_bytes()) })
     };
-    Ok(ScannedRow { key, time: TxClock(row.time), value, author: row.author })
+    Ok(ScannedRow { key, time: TxClock(row.time), value, author: row.author, expires: row.expires })
 }
 
 #[cfg(test)]

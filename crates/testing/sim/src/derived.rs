@@ -6,7 +6,7 @@ use super::system::{Peer, Trouble};
 use super::workload::{Client, author_of};
 use bytes::Bytes;
 use skein_check::{Answer, Row, When};
-use skein_model::{ContentType, Lifetime, Patch, RowOp, TableId, Transaction, TxClock, TxId, Value, WriteOp};
+use skein_model::{ContentType, Patch, RowOp, TableId, Transaction, Ttl, TxClock, TxId, Value, WriteOp};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
@@ -91,8 +91,8 @@ impl<P: Peer> Client<P> {
         if self.rng.one_in(3) {
             let id = self.id(&row);
             let value = Value { content_type: ContentType::Json, bytes: Bytes::from(format!("\"{id}.\"")) };
-            let lifetime = Some(Lifetime { seconds, idle: false });
-            let op = RowOp { lifetime, ..RowOp::new(row.table, row.key, WriteOp::Update(value)) };
+            let ttl = Some(Ttl::fixed(seconds));
+            let op = RowOp { ttl, ..RowOp::new(row.table, row.key, WriteOp::Update(value)) };
             let author = Some(author_of(&id.to_string()));
             let tx = Transaction { id, id_from_client: false, condition: None, author, ops: vec![op] };
             // The reads check what came of it.
@@ -102,7 +102,7 @@ impl<P: Peer> Client<P> {
         if let Ok(Answer::Found { read_time, time, value: Some(_) }) =
             self.peer.read(&row, When::Present, deadline).await
         {
-            let end = Lifetime { seconds, idle: false }.end(time);
+            let end = Ttl::fixed(seconds).end(time);
             if end <= read_time {
                 let what = format!("{row:?} was written at {time}, and is still there at {read_time}");
                 return self.shared.break_with(what);

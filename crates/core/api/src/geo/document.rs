@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skein_model::schedule::TimeOfDay;
-use skein_model::{CellId, KeyRange, Lifetime, Schema, TableId};
+use skein_model::{CellId, KeyRange, Schema, TableId, Ttl};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -162,7 +162,7 @@ impl GeoDocument {
         if table.memory.is_some() {
             return Err(format!("table {name} is kept in memory only, so it has no changes to copy"));
         }
-        if table.expire.is_some_and(|lifetime| lifetime.idle) {
+        if table.expire.is_some_and(|ttl| ttl.sliding) {
             return Err(format!("rows of table {name} expire when idle; {NO_IDLE}"));
         }
         if writer != ALL_CELLS && !self.cells.contains_key(writer) {
@@ -183,8 +183,8 @@ impl GeoDocument {
 pub const NO_IDLE: &str = "a read would renew a row in one cell only, so groups need a fixed lifetime";
 
 fn parse_keep(text: &str) -> Option<Duration> {
-    let lifetime = Lifetime::parse(text)?.filter(|it| !it.idle)?;
-    Some(Duration::from_secs(lifetime.seconds.into()))
+    let ttl = Ttl::parse(text)?.filter(|it| !it.sliding)?;
+    Some(Duration::from_secs(ttl.seconds.into()))
 }
 
 /// What the documents of two cells have to agree on before rows travel between them.

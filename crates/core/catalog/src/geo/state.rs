@@ -150,7 +150,7 @@ impl GeoState {
                 let why = match schema.table(name).filter(|it| it.id == *table) {
                     None => "the other cells know it by its name and its ID",
                     Some(it) if it.memory.is_some() => "a table in memory has no changes to copy",
-                    Some(it) if it.expire.is_some_and(|lifetime| lifetime.idle) => NO_IDLE,
+                    Some(it) if it.expire.is_some_and(|ttl| ttl.sliding) => NO_IDLE,
                     Some(_) => continue,
                 };
                 return Err(format!(
@@ -399,7 +399,7 @@ impl GeoState {
 }
 
 fn admit_write(group: &GeoGroup, range: &GeoRange, op: &RowOp) -> Admission {
-    if op.lifetime.is_some_and(|lifetime| lifetime.idle) {
+    if op.ttl.is_some_and(|ttl| ttl.sliding) {
         let detail = format!("table {} is in group {}: {NO_IDLE}", range.share.name, group.name);
         return Admission::Refused(RequestError::InGroup { detail });
     }

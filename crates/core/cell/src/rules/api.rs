@@ -156,6 +156,13 @@ impl From<Outcome> for TxOutcome {
     }
 }
 
+impl ReadReply {
+    /// Whether [`Cell::record_use`](crate::Cell::record_use) has anything to do.
+    pub fn needs_extension(&self) -> bool {
+        self.info.ttl.is_some_and(|ttl| ttl.needs_extension(self.time, self.read_time))
+    }
+}
+
 impl From<Read> for ReadReply {
     fn from(Read { read_time, time, value, info }: Read) -> ReadReply {
         ReadReply { read_time, time, value, info }

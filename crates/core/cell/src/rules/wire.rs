@@ -283,6 +283,8 @@ pub(crate) enum RowRequest {
     WriteInMemory(Box<MemoryWrite>),
     /// Lists the tables that may have rows of a slice at a promised time.
     Tables(TxClock, Slice),
+    /// Extends the sliding TTL of a row's version with this timestamp, and reads the present.
+    ExtendTtl(TableId, Bytes, TxClock),
 }
 
 impl RowRequest {
@@ -294,6 +296,7 @@ impl RowRequest {
             RowRequest::Read { .. }
                 | RowRequest::ReadInMemory { .. }
                 | RowRequest::WriteInMemory(_)
+                | RowRequest::ExtendTtl(..)
                 | RowRequest::Write(_)
                 | RowRequest::Begin { .. }
         )

@@ -84,8 +84,8 @@ impl PeerState {
             return self.alerts.clear(AlertKind::TimesAhead, "rows");
         }
         let detail = format!(
-            "the newest stored time is {} ahead of the clock: a clock was ahead, or this one is behind; new rows get later times still, and nothing is lost; next: if the clock \
-             is wrong, set it right",
+            "the newest stored time is {} ahead of the clock: a clock was ahead, or this one is behind; new rows get later times still, and \
+             rows with a TTL may have expired early; next: correct the clock if it is wrong, then run `skein rewind --expired`",
             length(ahead)
         );
         self.alerts.raise(AlertKind::TimesAhead, "rows", detail);

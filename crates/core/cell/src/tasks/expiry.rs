@@ -4,9 +4,9 @@ use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
 use crate::tasks::runner::{Job, JobResult, Next};
-use skein_cohort::{Cohort, RequestError};
+use futures_util::future::join_all;
+use skein_cohort::{ExpiryCursor, RequestError};
 use skein_model::{RaftGroupId, TxId, locked};
-use skein_storage::rows::ExpiredRow;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -15,14 +15,14 @@ use tokio::time::Instant;
 const PERIOD: Duration = Duration::from_millis(250);
 /// The timeout of one transaction.
 const WITHIN: Duration = Duration::from_secs(5);
-/// After this time, everything that has expired is looked at again: rows may have moved here.
+/// After this time, everything that has expired is looked at again: a table may have been
+/// restored.
 const START_AGAIN: Duration = Duration::from_secs(30);
 
 /// The job `expire-rows`.
 #[derive(Default)]
 pub(crate) struct ExpireRows {
-    /// The last row that was looked at in each cohort.
-    reached: BTreeMap<RaftGroupId, ExpiredRow>,
+    reached: BTreeMap<RaftGroupId, ExpiryCursor>,
     start_again: Option<Instant>,
 }
 
@@ -37,24 +37,26 @@ impl Job for ExpireRows {
             self.reached.clear();
         }
         peer.resize_memory_tables();
-        for (group, cohort) in peer.groups.all() {
-            if !cohort.leader().borrow().leading {
-                self.reached.remove(&group);
-                continue;
-            }
-            match peer.delete_expired(&cohort, self.reached.get(&group).cloned()).await {
-                Ok(Some(last)) => _ = self.reached.insert(group, last),
-                // Another replica leads now, or there is too much to do. The next round continues.
-                Ok(None) | Err(RequestError::NotLeader { .. } | RequestError::Overloaded { .. }) => {}
-                Err(error @ RequestError::TooLarge { .. }) => {
-                    tracing::warn!(%group, %error, "cannot delete expired rows; retrying");
+        let led = peer.groups.all().into_iter().filter(|(_, cohort)| cohort.leader().borrow().leading);
+        let rounds = led.map(|(group, cohort)| {
+            let mut cursor = self.reached.remove(&group).unwrap_or_default();
+            async move {
+                let draw = |anchor| TxId::draw_at(peer.wall(), peer.random.random_bytes(), anchor);
+                let mut deleted = 0;
+                match cohort.delete_expired(&mut cursor, draw, || Instant::now() + WITHIN, &mut deleted).await
+                {
+                    // The cohort has changed, or there is too much to do. The next round continues.
+                    Ok(())
+                    | Err(RequestError::NotLeader { .. } | RequestError::Moved { .. })
+                    | Err(RequestError::Closing | RequestError::Overloaded { .. }) => {}
+                    Err(error) => report.error(format!("group {group}: {error}")),
                 }
-                Err(error) => report.error(format!("group {group}: {error}")),
+                metrics::counter!("skein_rows_expired_total").increment(deleted);
+                (group, cursor)
             }
-            if *peer.stopping.borrow() {
-                return Ok(Next::Done);
-            }
-        }
+        });
+        // One slow cohort must not delay the others.
+        self.reached = join_all(rounds.collect::<Vec<_>>()).await.into_iter().collect();
         if starts_again {
             // The rows of emptied and dropped tables stay in the list for long, and may be many.
             self.start_again = Some(began + START_AGAIN.max(100 * began.elapsed()));
@@ -71,23 +73,5 @@ impl PeerState {
         tables.resize(|table| state.schema.memory(table));
         metrics::gauge!("skein_memory_tables_bytes").set(tables.bytes() as f64);
         metrics::counter!("skein_rows_evicted_total").absolute(tables.evicted());
-    }
-
-    /// Deletes everything that has expired after `from`. Returns the last row that was looked at.
-    async fn delete_expired(
-        &self,
-        cohort: &Cohort,
-        mut from: Option<ExpiredRow>,
-    ) -> Result<Option<ExpiredRow>, RequestError> {
-        loop {
-            let draw = |anchor| TxId::draw_at(self.wall(), self.random.random_bytes(), anchor);
-            let done = cohort.delete_expired(from.as_ref(), draw, Instant::now() + WITHIN).await?;
-            metrics::counter!("skein_rows_expired_total").increment(done.deleted as u64);
-            if done.rows == 0 {
-                return Ok(from);
-            }
-            from = done.last;
-            tokio::task::yield_now().await;
-        }
     }
 }

@@ -330,7 +330,7 @@ impl Peers {
             op: WriteOp::Update(value.clone()),
             expect: Vec::new(),
             or_skip: false,
-            lifetime: None,
+            ttl: None,
             origin: None,
             fence: 0,
         };

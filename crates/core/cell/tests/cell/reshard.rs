@@ -41,7 +41,7 @@ fn writer(number: usize, cell: Cell, stop: Arc<AtomicBool>, count: Arc<AtomicU64
                 op: WriteOp::Update(Value { content_type: ContentType::Json, bytes: text.clone().into() }),
                 expect: Vec::new(),
                 or_skip: false,
-                lifetime: None,
+                ttl: None,
                 origin: None,
                 fence: 0,
             };

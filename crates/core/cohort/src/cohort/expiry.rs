@@ -1,41 +1,109 @@
-//! TTL expiry: deletes rows whose values have expired. Readers no longer see them. The deletion
-//! frees their space, and tells watchers.
+//! TTL expiry: deletes rows whose values have expired, and extends the sliding TTLs of rows that are
+//! read. Readers do not see an expired value. Its deletion frees its space, and tells watchers.
 
 use super::Cohort;
+use crate::leader::proposer::Command;
+use crate::leader::sequencer::Latest;
+use crate::replica::shared::Reply;
 use crate::rules::error::RequestError;
-use skein_model::{Expect, Origin, RowOp, SiteId, Transaction, TxClock, TxId, WriteOp, row_hash};
+use bytes::Bytes;
+use skein_model::{Expect, Origin, RowOp, SiteId, TableId, Transaction, TxClock, TxId, WriteOp, row_hash};
 use skein_storage::rows::ExpiredRow;
 use tokio::time::Instant;
 
 /// The most rows that one transaction deletes.
 const ROWS_MAX: usize = 1000;
 
-/// How far the deletion of expired rows is.
-#[derive(Debug, Default)]
-pub struct Expired {
-    /// The last row that was looked at. `None` if there was none.
-    pub last: Option<ExpiredRow>,
-    /// The number of rows that were looked at.
-    pub rows: usize,
-    /// The number of rows to delete.
-    pub deleted: usize,
+/// How far the deletion of expired rows has come. The default is the beginning.
+#[derive(Debug, Clone, Default)]
+pub struct ExpiryCursor {
+    /// The last row that was looked at.
+    after: Option<ExpiredRow>,
+    /// When the cohort had last opened a slice. The rows of a new one may lie before the cursor.
+    opened: Option<Instant>,
 }
 
 impl Cohort {
-    /// Deletes some rows whose values have expired, the earliest first, from the first one after
-    /// `from` on. A row that was written again in the meantime stays.
+    /// Extends the sliding TTL of a row's version, unless it is superseded or has expired. Returns
+    /// when readers see the result.
+    pub async fn extend_ttl(
+        &self,
+        table: TableId,
+        key: Bytes,
+        version: TxClock,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        let op = RowOp::new(table, key, WriteOp::Hold);
+        loop {
+            let (leadership, rows, mut observed) =
+                self.observe_of(|owned| owned.has(row_hash(table, &op.key)))?;
+            let found = rows.latest(table, &op.key).map_err(|e| self.rows_error(e))?;
+            let is_due = found.ttl.is_some_and(|ttl| ttl.needs_extension(version, self.now()));
+            if !is_due || found.time != version {
+                return Ok(());
+            }
+            observed.rows.push(Latest {
+                time: found.time,
+                live: found.live,
+                ttl: found.ttl,
+                origin: found.origin,
+            });
+            let command = Command::ExtendTtl { op: Box::new(op.clone()), version, observed };
+            let submitted = self.submit(&leadership, command, deadline)?;
+            match self.answer(submitted, deadline, &TxId::from_be_bytes(&[])).await? {
+                Reply::Reread => {}
+                Reply::Failed(error) => return Err(error),
+                _ => return Ok(()),
+            }
+        }
+    }
+
+    /// Deletes all rows after the cursor whose values have expired, the earliest first. A row that
+    /// was written again in the meantime stays. Adds their number to `deleted`.
     ///
-    /// `draw` gives an ID for a transaction whose anchor has this hash.
+    /// `draw` gives an ID for a transaction whose anchor has this hash, and `deadline` its deadline.
     pub async fn delete_expired(
         &self,
-        from: Option<&ExpiredRow>,
+        cursor: &mut ExpiryCursor,
+        mut draw: impl FnMut(u32) -> TxId,
+        deadline: impl Fn() -> Instant,
+        deleted: &mut u64,
+    ) -> Result<(), RequestError> {
+        let opened = self.inner.shared.opened();
+        if opened != cursor.opened {
+            *cursor = ExpiryCursor { after: None, opened };
+        }
+        // A write that is not applied yet may expire before the present, but not before this time.
+        let until = self.applied_time();
+        loop {
+            let ended = self.rows().expired(cursor.after.as_ref(), until, ROWS_MAX);
+            let mut ended = ended.map_err(|e| self.rows_error(e))?;
+            if ended.is_empty() {
+                return Ok(());
+            }
+            *deleted += self.delete_if_expired(&ended, &mut draw, deadline()).await? as u64;
+            cursor.after = ended.pop();
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// The latest time up to which all writes are applied, and no more will be sequenced.
+    fn applied_time(&self) -> TxClock {
+        let shared = &self.inner.shared;
+        let applied = shared.leader_state().clock.applied_time(shared.wall());
+        shared.locks().earliest().map_or(applied, |prepared| applied.min(prepared.prev()))
+    }
+
+    /// Deletes those of these rows that still have their expired values, and returns their number.
+    async fn delete_if_expired(
+        &self,
+        ended: &[ExpiredRow],
         mut draw: impl FnMut(u32) -> TxId,
         deadline: Instant,
-    ) -> Result<Expired, RequestError> {
+    ) -> Result<usize, RequestError> {
         let rows = self.rows();
-        let ended = rows.expired(from, self.now(), ROWS_MAX).map_err(|e| self.rows_error(e))?;
         let mut ops = Vec::new();
-        for row in &ended {
+        for row in ended {
             // Rows that have moved to another cohort expire there.
             if self.check_owned(|owned| owned.has(row_hash(row.table, &row.key))).is_err() {
                 continue;
@@ -43,7 +111,7 @@ impl Cohort {
             // The rows of a dropped table stay as they are.
             let Ok(state) = rows.usable_table(row.table, TxClock::MAX) else { continue };
             let latest = rows.latest(row.table, &row.key).map_err(|e| self.rows_error(e))?;
-            if latest.ends == Some(row.end) {
+            if latest.ttl.is_some_and(|ttl| ttl.deadline == row.end) {
                 // Each cell of a group deletes the row by itself. The deletion takes the origin of
                 // the value, so it wins over that value and over no later one.
                 let is_copied = latest.origin.is_some() || state.is_some_and(|state| 0 < state.fence());
@@ -56,7 +124,6 @@ impl Cohort {
                 ops.push(RowOp { expect: vec![Expect::Expired(latest.time)], or_skip: true, ..delete });
             }
         }
-        let done = Expired { rows: ended.len(), deleted: ops.len(), last: ended.last().cloned() };
         let (mut rest, mut at_once) = (&ops[..], ops.len());
         while let Some(first) = rest.first() {
             let (id, ops) = (draw(row_hash(first.table, &first.key)), &rest[..at_once.min(rest.len())]);
@@ -69,6 +136,6 @@ impl Cohort {
                 written => rest = written.map(|_| &rest[ops.len()..])?,
             }
         }
-        Ok(done)
+        Ok(ops.len())
     }
 }

@@ -132,7 +132,7 @@ impl Cohort {
         let decoded = decode_items(items.clone()).map_err(|_| RequestError::StaleHandoff)?;
         let record = |item| match item {
             Item::Record { id, record } => Some((id, record)),
-            Item::Versions { .. } => None,
+            Item::Versions { .. } | Item::Extension(_) => None,
         };
         let records = decoded.into_iter().filter_map(record).collect();
         let step = OwnershipStep::ImportChanges { epoch, items };

@@ -289,13 +289,14 @@ impl<'a> LookUp<'a> {
             // Timestamp and value have to come from one version.
             let stored = rows.newest(op.table, &op.key).map_err(|e| self.cohort.rows_error(e))?;
             let old = stored.as_ref().and_then(|version| version.value.as_ref());
-            let ends = stored.as_ref().and_then(|version| version.info.ends(version.time));
+            let ttl = stored.as_ref().and_then(|version| version.info.absolute_ttl(version.time));
+            let ends = ttl.map(|ttl| ttl.deadline);
             self.charge_row(old.map_or(0, |old| old.bytes.len()))?;
             if let WriteOp::Change(patch) = &op.op {
                 observed.changes.insert(position, Changed::of(patch, old, ends.is_some(), &mut self.budget)?);
                 let (time, live) = (stored.as_ref().map_or(TxClock::ZERO, |it| it.time), old.is_some());
                 let time = latest_possible(rows, time, live, op, tx.condition);
-                changed_rows.insert(position, Latest { time, live, ends, origin: None });
+                changed_rows.insert(position, Latest { time, live, ttl, origin: None });
             }
             if let Some(state) = indexed {
                 let (max, changed) = (self.cohort.entry_bytes_max(), observed.changes.get(&position));
@@ -363,7 +364,7 @@ impl<'a> LookUp<'a> {
             check_not_forgotten(rows, op)?;
             return Ok(Latest::default());
         }
-        Ok(Latest { time, live: latest.live, ends: latest.ends, origin: latest.origin })
+        Ok(Latest { time, live: latest.live, ttl: latest.ttl, origin: latest.origin })
     }
 
     /// Whether an operation is a copy that loses, and that its row has had before. A merge and the

@@ -16,7 +16,7 @@ use std::sync::Mutex;
 use tokio::time::Instant;
 
 impl Cohort {
-    /// Reads the present value of a row in memory.
+    /// Reads the present value of a row in memory, and extends its sliding TTL.
     pub async fn read_in_memory(
         &self,
         tables: &Mutex<MemoryTables>,
@@ -27,7 +27,12 @@ impl Cohort {
         let now = self.lead_row(table, key, deadline).await?;
         let mut tables = locked(tables);
         let (_, epoch) = self.epoch(table)?;
-        let version = tables.read(epoch, table, key, now);
+        let mut version = tables.read(epoch, table, key, now);
+        if version.info.ttl.is_some_and(|ttl| ttl.needs_extension(version.time, now)) {
+            // An earlier holder of the lock may have found the row expired, at a later time.
+            tables.extend_ttl(table, key, self.now());
+            version = tables.read(epoch, table, key, now);
+        }
         Ok(Read::found(now.max(version.time), Some(version)))
     }
 

@@ -97,6 +97,16 @@ impl MemoryTables {
         }
     }
 
+    /// Extends the sliding TTL of a row, if a read at `now` has to.
+    pub(crate) fn extend_ttl(&mut self, table: TableId, key: &[u8], now: TxClock) {
+        if let Some((_, Version { time, info: VersionInfo { ttl: Some(ttl), .. }, .. })) =
+            self.table(table).rows.peek_mut(key)
+            && ttl.needs_extension(*time, now)
+        {
+            *ttl = ttl.extended(now);
+        }
+    }
+
     /// Writes a row at `time` if its conditions hold. Also returns the result of a change, which
     /// `apply` computes.
     pub(crate) fn write(
@@ -118,6 +128,7 @@ impl MemoryTables {
             (_, true) => return refused(Refusal::Stale { op: 0, latest: latest.time }),
             _ => {}
         }
+        let ttl = Latest { ttl: before.info.absolute_ttl(before.time), ..latest }.next_ttl(op, time);
         let (value, changed) = match &op.op {
             WriteOp::Hold => return Ok((Outcome::Committed(time), None)),
             WriteOp::Delete => (None, None),
@@ -129,8 +140,7 @@ impl MemoryTables {
         };
         // The value is copied, because it would otherwise keep the memory of its whole request.
         let value = value.map(|value| Value { bytes: Bytes::copy_from_slice(&value.bytes), ..value });
-        let info =
-            VersionInfo { author: *author, lifetime: op.lifetime.filter(|_| value.is_some()), origin: None };
+        let info = VersionInfo { author: *author, ttl: ttl.filter(|_| value.is_some()), origin: None };
         let version = Version { time, value, info };
         let (bytes, max) = (row_bytes(&op.key, &version), self.bytes_max.min(*size));
         if max < bytes {

@@ -21,8 +21,8 @@ use skein_model::index::Unreserved;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::MARKERS;
 use skein_model::{
-    Budget, Cost, OverBudget, Patch, PatchFault, Refusal, RowOp, Slice, TableId, Transaction, TxClock, TxId,
-    Value, WriteOp,
+    Budget, Cost, OverBudget, Patch, PatchFault, Refusal, RowOp, Slice, TableId, Transaction, Ttl, TxClock,
+    TxId, Value, VersionInfo, WriteOp,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -31,6 +31,7 @@ mod latest;
 mod locks;
 mod ownership;
 mod triggers;
+mod ttl;
 
 pub use indexes::Indexed;
 pub use latest::Latest;
@@ -171,10 +172,9 @@ pub enum Verdict {
 /// first.
 pub fn depends_on_rows(tx: &Transaction) -> bool {
     tx.condition.is_some()
-        || tx
-            .ops
-            .iter()
-            .any(|op| matches!(op.op, WriteOp::Create(_) | WriteOp::Change(_)) || !op.expect.is_empty())
+        || tx.ops.iter().any(|op| {
+            matches!(op.op, WriteOp::Create(_) | WriteOp::Change(_)) || !op.expect.is_empty() || op.keeps_ttl
+        })
 }
 
 /// Whether the transaction changes values that are there.
@@ -376,7 +376,7 @@ impl Sequencer {
         let time = plan.time.unwrap_or_else(|| issue(plan.after.max(tx.condition.unwrap_or_default())));
         plan.add_events(tx, observed, time);
         plan.stamp_events(tx, time);
-        let Plan { skipped, values, added, mut index_keys, .. } = plan;
+        let Plan { skipped, values, added, mut index_keys, kept_ttls, .. } = plan;
         let outcome = Outcome::Committed(time);
         let written = || {
             let (ops, skipped) = (tx.ops.iter().enumerate(), &skipped);
@@ -390,7 +390,7 @@ impl Sequencer {
         }
         let mut rows = Vec::with_capacity(writes);
         for (position, op) in written() {
-            let info = op.info(tx.author);
+            let info = kept_ttls.info(position, op, tx);
             let value = match &op.op {
                 WriteOp::Create(value) | WriteOp::Update(value) => Some(value),
                 WriteOp::Change(_) => values.get(&position),
@@ -403,7 +403,7 @@ impl Sequencer {
         proposed.rows.extend_from_slice(&rows);
         proposed.transactions.push(tx.id.clone());
         for (row, (position, op)) in rows.into_iter().zip(written()) {
-            let latest = Latest::written(time, op.op != WriteOp::Delete, &op.info(None));
+            let latest = Latest::written(time, op.op != WriteOp::Delete, &kept_ttls.info(position, op, tx));
             let indexed = index_keys.remove(&position).map(|index_keys| (row.clone(), index_keys));
             self.remember(row, latest, values.get(&position));
             self.index_keys.extend(indexed);
@@ -526,7 +526,12 @@ impl Sequencer {
             return Err(refused(refusal));
         }
         let (mut values, mut budget) = (BTreeMap::new(), observed.budget_for_repeats());
+        let mut kept_ttls = KeptTtls::default();
         for (position, op) in tx.ops.iter().enumerate() {
+            if op.keeps_ttl {
+                let ttl = self.latest(position, op, observed).0.next_ttl(op, time.unwrap_or_default());
+                kept_ttls.0.insert(position, ttl);
+            }
             let WriteOp::Change(patch) = &op.op else { continue };
             if skipped.contains(&position) {
                 continue;
@@ -537,7 +542,8 @@ impl Sequencer {
                 Err(why) => return Err(refused(Refusal::Change { op: position as u32, why })),
             }
         }
-        let mut plan = Plan { time, after, skipped, values, added: conflicts, index_keys: BTreeMap::new() };
+        let mut plan =
+            Plan { time, after, skipped, values, added: conflicts, index_keys: BTreeMap::new(), kept_ttls };
         self.add_index_rows(&mut plan, tx, observed, newest_entry, time.filter(|_| commits), &mut budget)
             .map(|()| plan)
     }
@@ -550,7 +556,7 @@ impl Sequencer {
         for (position, op) in tx.ops.iter().enumerate() {
             let (stored, entry) = self.latest(position, op, observed);
             judged.newest_entry = judged.newest_entry.max(entry);
-            judged.ends |= stored.ends.is_some();
+            judged.ends |= stored.ttl.is_some();
             let latest = stored.at(at);
             judged.latest = judged.latest.max(latest.time);
             // A client that overwrites a copy has to win over it in every cell.
@@ -644,6 +650,18 @@ struct Plan {
     added: Vec<Write>,
     /// The index keys of the new versions, by the position of the operation.
     index_keys: BTreeMap<usize, IndexKeys>,
+    kept_ttls: KeptTtls,
+}
+
+/// The TTLs of the operations that [keep](RowOp::keeps_ttl) theirs, by position.
+#[derive(Debug, Default)]
+struct KeptTtls(BTreeMap<usize, Option<Ttl>>);
+
+impl KeptTtls {
+    /// What is stored with the version that an operation writes.
+    fn info(&self, position: usize, op: &RowOp, tx: &Transaction) -> VersionInfo {
+        VersionInfo { ttl: self.0.get(&position).copied().unwrap_or(op.ttl), ..op.info(tx.author) }
+    }
 }
 
 impl Plan {

@@ -17,16 +17,19 @@
 //! ```text
 //! versions: | 1 | time u64 | writes u32 | write … |         (write as in an entry)
 //! record:   | 2 | id length u16 | id | length u16 | the record as it is stored |
+//! TTL:      | 3 | extension |                                (as in an entry)
 //! ```
 
-use crate::rules::entry::{EntryError, Reader, Write, decode_write, encode_write};
+use crate::rules::entry::{
+    EntryError, Reader, Write, decode_extension, decode_write, encode_extension, encode_write,
+};
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use skein_model::limits::TX_ID_DIGITS_MAX;
 use skein_model::probe::{self, Probe};
 use skein_model::system_tables::MARKERS;
 use skein_model::{RaftGroupId, Slice, TxClock, TxId, locked};
-use skein_storage::rows::{ExtractPosition, Rows, TxOutcome, TxRecord};
+use skein_storage::rows::{ExtractPosition, Rows, TtlExtension, TxOutcome, TxRecord};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,6 +46,8 @@ const OVERHEAD: usize = 64;
 const ITEMS_MAX: usize = 4096;
 /// The first byte of an item with versions.
 const VERSIONS: u8 = 1;
+/// The first byte of an item with the extension of a TTL.
+const EXTENSION: u8 = 3;
 
 /// A recorded change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,6 +66,8 @@ pub enum Item {
         /// The record.
         record: TxRecord,
     },
+    /// A sliding TTL was extended.
+    Extension(TtlExtension),
 }
 
 /// Decodes the items of a [`ChangeLog`].
@@ -86,6 +93,7 @@ pub fn decode_items(bytes: Bytes) -> Result<Vec<Item>, EntryError> {
                     TxRecord::decode(&record).map_err(|_| EntryError::Malformed { what: "record" })?;
                 Item::Record { id, record }
             }
+            EXTENSION => Item::Extension(decode_extension(&mut r)?),
             _ => return Err(EntryError::Malformed { what: "change log item" }),
         });
     }
@@ -368,6 +376,17 @@ impl ChangeLogs {
         self.each(|change_log| change_log.record(id, record));
     }
 
+    /// Records the extension of a TTL.
+    pub(crate) fn extended(&self, extension: &TtlExtension) {
+        self.each(|change_log| {
+            if change_log.of.slice.contains(extension.table, &extension.key) {
+                let mut item = BytesMut::from(&[EXTENSION][..]);
+                encode_extension(&mut item, extension);
+                change_log.push(item.freeze());
+            }
+        });
+    }
+
     /// Records that a slice was frozen.
     pub(crate) fn frozen(&self, slice: Slice, to: RaftGroupId, epoch: u64, ceiling: TxClock) {
         self.each(|change_log| {
@@ -560,7 +579,7 @@ mod tests {
             }
             let one = |item: Item| match item {
                 Item::Versions { time, writes } => (time.0, writes[0].key[0]),
-                Item::Record { .. } => unreachable!("there were none"),
+                Item::Record { .. } | Item::Extension(_) => unreachable!("there were none"),
             };
             items_before.into_iter().map(one).collect::<Vec<_>>()
         };

@@ -128,6 +128,7 @@ impl RowsMachine {
         for entry in joined.counting() {
             changes.ceiling = changes.ceiling.max(Some(entry.ceiling));
             changes.horizons.extend_from_slice(&entry.horizons);
+            changes.extensions.extend_from_slice(&entry.extensions);
             for decision in &entry.decisions {
                 decide(&mut changes, decision, entry.ceiling);
             }
@@ -312,6 +313,7 @@ fn record_changes(shared: &Shared, joined: &Joined, steps: &EndedSteps, change: 
             _ => change_logs.recorded(id, &record),
         }
     }
+    joined.counting().flat_map(|entry| &entry.extensions).for_each(|it| change_logs.extended(it));
     change.into_iter().for_each(|change| change.record_in(change_logs));
     change_logs.tidy(Instant::now());
 }

@@ -135,6 +135,11 @@ impl CohortClock {
         time
     }
 
+    /// Whether a time was issued for this entry, which is not applied yet.
+    pub fn has_issued_for(&self, sequence: u64) -> bool {
+        self.outstanding.back().is_some_and(|(last, _)| *last == sequence)
+    }
+
     /// Issues the time of a write that no entry records. Such a time has to stay below the ceiling,
     /// so that no later leader issues it again. The error is the time that the ceiling has to pass.
     pub fn issue_unlogged(&mut self, wall: u64, after: TxClock) -> Result<TxClock, TxClock> {
@@ -200,6 +205,12 @@ impl CohortClock {
         }
         self.hybrid.promise(time);
         time
+    }
+
+    /// The present, or the time before the first write that is not applied. Promises nothing.
+    pub fn applied_time(&mut self, wall: u64) -> TxClock {
+        self.go_on(wall);
+        self.outstanding.front().map_or(self.hybrid.now(wall), |(_, first)| first.prev())
     }
 
     /// A read at a given time. It advances the clock to that time, so the caller must have checked

@@ -5,11 +5,12 @@
 //! `docs/FORMAT.md`:
 //!
 //! ```text
-//! | version u8 = 6 | term u64 | first u64 | proposer u64 | sequence u64 | ceiling u64 |
+//! | version u8 = 7 | term u64 | first u64 | proposer u64 | sequence u64 | ceiling u64 |
 //! | decisions u32 | decision … |
 //! | horizons u32 | { flag u8 (0 default, 1 table) | table u64 | time u64 } … |
 //! | steps u32 | step … |                        (see `entry/step.rs`)
 //! | ownership steps u32 | ownership step … |    (see `entry/ownership_step.rs`)
+//! | extensions u32 | { table u64 | key length u16 | key | version u64 | time u64 } … |
 //! decision: | id length u16 | id | fingerprint u64 | outcome u8 | time u64 | op u32
 //!           | writes u32 | write … |
 //! write:    | table u64 | key length u16 | key | header | [value length u32 | value] |
@@ -18,7 +19,8 @@
 //!           4 a change refused at op, with the reason in place of the time
 //! ```
 //!
-//! Replicas apply the ownership steps first, then the other steps, then the decisions.
+//! Replicas apply the ownership steps first, then the other steps, then the decisions, and last the
+//! extensions of TTLs.
 //!
 //! An entry depends on the earlier entries of its proposer, because its conditions were judged
 //! against their writes. So it counts only in its place. It must be appended in the term in which
@@ -32,7 +34,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use skein_model::limits::{CONTENT_TYPE_BYTES_MAX, STORED_KEY_BYTES_MAX, TX_ID_DIGITS_MAX, VALUE_BYTES_MAX};
 use skein_model::{ContentType, PatchFault, Refusal, TableId, TxClock, TxId, Value, VersionInfo};
-use skein_storage::rows::{VersionHeader, put_header};
+use skein_storage::rows::{TtlExtension, VersionHeader, put_header};
 
 mod ownership_step;
 mod step;
@@ -41,7 +43,7 @@ pub use step::{Intent, Step};
 use step::{decode_step, encode_step};
 
 /// The layout that this build reads and writes.
-pub const ENTRY_VERSION: u8 = 6;
+pub const ENTRY_VERSION: u8 = 7;
 
 const _: () = assert!(STORED_KEY_BYTES_MAX <= u16::MAX as usize, "a key's length has to fit in 16 bits");
 const _: () = assert!(TX_ID_DIGITS_MAX / 2 <= u16::MAX as usize, "an ID's length has to fit in 16 bits");
@@ -122,6 +124,8 @@ pub struct WriteEntry {
     pub steps: Vec<Step>,
     /// Changes of the slices that this cohort owns.
     pub ownership_steps: Vec<OwnershipStep>,
+    /// Extensions of sliding TTLs.
+    pub extensions: Vec<TtlExtension>,
 }
 
 /// The bytes are not an entry of a known version.
@@ -156,6 +160,8 @@ pub struct EntryBuilder {
     step_count: u32,
     ownership_steps: BytesMut,
     ownership_step_count: u32,
+    extensions: BytesMut,
+    extension_count: u32,
 }
 
 impl EntryBuilder {
@@ -181,6 +187,8 @@ impl EntryBuilder {
             step_count: 0,
             ownership_steps: BytesMut::new(),
             ownership_step_count: 0,
+            extensions: BytesMut::new(),
+            extension_count: 0,
         }
     }
 
@@ -222,6 +230,12 @@ impl EntryBuilder {
         ownership_step::encode(&mut self.ownership_steps, step);
     }
 
+    /// Adds the extension of a TTL.
+    pub fn extension(&mut self, extension: &TtlExtension) {
+        self.extension_count += 1;
+        encode_extension(&mut self.extensions, extension);
+    }
+
     /// Adds horizons to raise.
     pub fn horizons(&mut self, horizons: &[(Option<TableId>, TxClock)]) {
         self.horizons.extend_from_slice(horizons);
@@ -229,7 +243,7 @@ impl EntryBuilder {
 
     /// The number of bytes so far.
     pub fn bytes(&self) -> usize {
-        self.bytes.len() + self.steps.len() + self.ownership_steps.len()
+        self.bytes.len() + self.steps.len() + self.ownership_steps.len() + self.extensions.len()
     }
 
     /// Completes the entry.
@@ -246,6 +260,8 @@ impl EntryBuilder {
         self.bytes.unsplit(self.steps);
         self.bytes.put_u32_le(self.ownership_step_count);
         self.bytes.unsplit(self.ownership_steps);
+        self.bytes.put_u32_le(self.extension_count);
+        self.bytes.unsplit(self.extensions);
         self.bytes.freeze()
     }
 }
@@ -351,6 +367,10 @@ impl WriteEntry {
         for _ in 0..r.u32("ownership step count")? {
             ownership_steps.push(ownership_step::decode(&mut r)?);
         }
+        let mut extensions = Vec::new();
+        for _ in 0..r.u32("extension count")? {
+            extensions.push(decode_extension(&mut r)?);
+        }
         if !r.0.is_empty() {
             return Err(EntryError::Malformed { what: "end" });
         }
@@ -363,6 +383,7 @@ impl WriteEntry {
             decisions,
             steps,
             ownership_steps,
+            extensions,
         })
     }
 }
@@ -394,6 +415,20 @@ fn decode_decision(r: &mut Reader) -> Result<Decision, EntryError> {
         writes.push(decode_write(r)?);
     }
     Ok(Decision { id, fingerprint, outcome, writes })
+}
+
+pub(crate) fn encode_extension(out: &mut BytesMut, extension: &TtlExtension) {
+    out.put_u64_le(extension.table.0);
+    out.put_u16_le(extension.key.len() as u16);
+    out.put_slice(&extension.key);
+    out.put_u64_le(extension.version.0);
+    out.put_u64_le(extension.time.0);
+}
+
+pub(crate) fn decode_extension(r: &mut Reader) -> Result<TtlExtension, EntryError> {
+    let (table, length) = (TableId(r.u64("table")?), r.u16("key length")?);
+    let key = r.bytes(length.into(), STORED_KEY_BYTES_MAX, "key")?;
+    Ok(TtlExtension { table, key, version: TxClock(r.u64("version")?), time: TxClock(r.u64("time")?) })
 }
 
 pub(crate) fn decode_write(r: &mut Reader) -> Result<Write, EntryError> {
@@ -461,7 +496,7 @@ mod tests {
                 table: TableId(t),
                 key: Bytes::from(k),
                 value,
-                info: VersionInfo { author: author.map(UserNumber), lifetime: None, origin: None },
+                info: VersionInfo { author: author.map(UserNumber), ttl: None, origin: None },
             },
         );
         (
@@ -496,6 +531,7 @@ mod tests {
             }
         }
         entry.ownership_steps.iter().for_each(|step| builder.ownership_step(step));
+        entry.extensions.iter().for_each(|extension| builder.extension(extension));
         builder.finish(entry.ceiling)
     }
 
@@ -529,7 +565,8 @@ mod tests {
             ownership_steps in proptest::collection::vec(any_ownership_step(), 0..3),
         ) {
             let horizons = horizons.into_iter().map(|(t, h)| (t.map(TableId), TxClock(h))).collect();
-            let entry = WriteEntry { leadership: EntryLeadership { term, first }, proposer, sequence, ceiling: TxClock(ceiling), horizons, decisions, steps: vec![], ownership_steps };
+            let entry = WriteEntry { leadership: EntryLeadership { term, first }, proposer, sequence, ceiling: TxClock(ceiling), horizons, decisions, steps: vec![], ownership_steps,
+                extensions: vec![TtlExtension { table: TableId(term), key: "k".into(), version: TxClock(first), time: TxClock(ceiling) }] };
             prop_assert_eq!(WriteEntry::decode(encode(&entry)), Ok(entry));
         }
 
@@ -540,7 +577,7 @@ mod tests {
 
         #[test]
         fn an_entry_cut_short_is_refused(decisions in proptest::collection::vec(decision(), 1..3), cut in 1..40usize) {
-            let entry = WriteEntry { leadership: LEADERSHIP, proposer: 1, sequence: 2, ceiling: TxClock(3), horizons: vec![], decisions, steps: vec![], ownership_steps: vec![] };
+            let entry = WriteEntry { leadership: LEADERSHIP, proposer: 1, sequence: 2, ceiling: TxClock(3), horizons: vec![], decisions, steps: vec![], ownership_steps: vec![], extensions: vec![] };
             let bytes = encode(&entry);
             prop_assert!(WriteEntry::decode(bytes.slice(..bytes.len() - cut.min(bytes.len()))).is_err());
         }

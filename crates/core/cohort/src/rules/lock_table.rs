@@ -351,7 +351,7 @@ mod tests {
     }
 
     const WRITE: Lock =
-        Lock::Write { live: true, info: VersionInfo { author: None, lifetime: None, origin: None } };
+        Lock::Write { live: true, info: VersionInfo { author: None, ttl: None, origin: None } };
 
     #[test]
     fn a_write_blocks_all_others_and_a_hold_only_writes() {

@@ -82,9 +82,15 @@ pub fn fingerprint(tx: &Transaction) -> u64 {
         if op.or_skip {
             field(&[8]);
         }
-        if let Some(lifetime) = op.lifetime {
+        if let Some(ttl) = op.ttl {
             field(&[9]);
-            field(&lifetime.to_bits().to_le_bytes());
+            field(&ttl.to_bits().to_le_bytes());
+            if ttl != ttl.restarted() {
+                field(&ttl.deadline.0.to_le_bytes());
+            }
+        }
+        if op.keeps_ttl {
+            field(&[12]);
         }
         for expect in &op.expect {
             let (kind, times) = match expect {

@@ -8,7 +8,7 @@ use crate::index::{INDEXES_MAX, Index};
 use crate::language::{Cursor, Token};
 use crate::number::{NumberError, parse_bytes, parse_u64};
 use crate::patch::is_pointer;
-use crate::{Lifetime, TableConfig, TableId};
+use crate::{TableConfig, TableId, Ttl};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// The longest pointer of an index, in bytes.
@@ -250,7 +250,7 @@ impl SchemaParser<'_> {
     }
 
     /// `: DURATION`, `: DURATION idle` or `: never`
-    fn expire(&mut self) -> Result<Option<Lifetime>, (usize, SchemaFault)> {
+    fn expire(&mut self) -> Result<Option<Ttl>, (usize, SchemaFault)> {
         let colon = self.cursor.take_mark(b':');
         let here = self.cursor.here();
         let mut text = self.cursor.word().to_owned();
@@ -264,7 +264,7 @@ impl SchemaParser<'_> {
         }
         // Seconds without a unit are for machines.
         let has_unit = !text.ends_with(|c: char| c.is_ascii_digit());
-        Lifetime::parse(&text).filter(|_| has_unit).ok_or((here, SchemaFault::Expire))
+        Ttl::parse(&text).filter(|_| has_unit).ok_or((here, SchemaFault::Expire))
     }
 
     /// `: WORD`, where `meaning` knows the word.

@@ -35,7 +35,7 @@ fn retain(field: &str) -> Result<Retain, Vec<SchemaFault>> {
 fn a_table_says_how_long_its_rows_last() {
     let text = "table a { id: 1; expire: 10m; }; table b { id: 2; expire: 30m idle; }; table c { id: 3; expire: never; };";
     let schema = schema(text);
-    let of = |seconds, idle| Some(crate::Lifetime { seconds, idle });
+    let of = |seconds, idle| Some(crate::Ttl { sliding: idle, ..crate::Ttl::fixed(seconds) });
     assert_eq!(schema.expire(TableId(1)), of(600, false));
     assert_eq!(schema.expire(TableId(2)), of(2700, true));
     assert_eq!((schema.expire(TableId(3)), schema.expire(TableId(4))), (None, None));

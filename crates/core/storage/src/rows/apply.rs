@@ -48,6 +48,19 @@ pub struct Commit<'a> {
     pub writes: Vec<Write<'a>>,
 }
 
+/// The extension of a sliding TTL. It changes a stored version and adds none.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TtlExtension {
+    /// The row's table.
+    pub table: TableId,
+    /// The row's key.
+    pub key: Bytes,
+    /// The timestamp of the version.
+    pub version: TxClock,
+    /// The time from which the TTL counts now. Of several extensions, the latest one counts.
+    pub time: TxClock,
+}
+
 /// The changes of one or several consecutive log entries, applied together.
 #[derive(Debug, Clone)]
 pub struct Changes<'a> {
@@ -69,6 +82,8 @@ pub struct Changes<'a> {
     pub horizons: Vec<(Option<TableId>, TxClock)>,
     /// Versions of transactions that are recorded separately, if at all. Applied after `commits`.
     pub versions: Vec<(TxClock, Write<'a>)>,
+    /// Extensions of TTLs. Applied after all versions.
+    pub extensions: Vec<TtlExtension>,
     /// Entries of another store, as returned by [`super::raw_entries`]; see [`Rows::apply`].
     pub raw: Vec<RawEntry>,
     /// The next [`super::MetaState::ownership`], if it changes.
@@ -87,6 +102,7 @@ impl Changes<'_> {
             ceiling: None,
             horizons: Vec::new(),
             versions: Vec::new(),
+            extensions: Vec::new(),
             raw: Vec::new(),
             ownership: None,
         }
@@ -151,18 +167,8 @@ impl Rows {
                 garbage.add(Superseded::outcome(&key, &PRESENT, time));
                 batch.push(Keyspace::Tx, key, PRESENT);
             }
-            let key = codec::put_head_key(write.table, write.key, &mut out);
-            let is_it = |row: &usize| rows[*row].key == key;
-            let place = by_key.entry(xxh3_64(&key), is_it, |row| xxh3_64(&rows[*row].key));
-            let row = match place {
-                Entry::Occupied(place) => *place.get(),
-                Entry::Vacant(place) => {
-                    let row = self.load(key)?;
-                    place.insert(rows.len());
-                    rows.push(row);
-                    rows.len() - 1
-                }
-            };
+            let row =
+                self.row_of(codec::put_head_key(write.table, write.key, &mut out), &mut rows, &mut by_key)?;
             let mut version = codec::encode_version(time, write.value, &write.info, &mut out);
             let size = write.value.map_or(0, |value| value.bytes.len());
             if compression::BYTES_MIN <= size && self.compresses(write.table) {
@@ -178,6 +184,12 @@ impl Rows {
                 batch.delete(Keyspace::Tx, codec::end_key(end, key));
             }
             rows[row].place(time, version, write, &mut past, &mut out)?;
+        }
+        for extension in &changes.extensions {
+            let key = codec::put_head_key(extension.table, &extension.key, &mut out);
+            let row = self.row_of(key, &mut rows, &mut by_key)?;
+            rows[row].extend(extension, &mut batch, &mut past, &mut out)?;
+            latest = latest.max(Some(extension.time));
         }
         for commit in &changes.commits {
             let record = TxRecord {
@@ -305,10 +317,13 @@ impl Rows {
                                 .map_err(|e| RowsError::undecodable(Keyspace::Head, key, e))
                         };
                         let (before, now) = (time(&here)?, time(value)?);
+                        let damaged = |e| RowsError::undecodable(Keyspace::Head, key, e);
+                        let extended_at = |head| codec::decode_extended_at(head).map_err(damaged);
+                        let is_newer = (before, extended_at(&here)?) < (now, extended_at(value)?);
+                        if is_newer {
+                            put_end(batch, key, codec::decode_end(&here).map_err(damaged)?, value)?;
+                        }
                         if before < now {
-                            let end = codec::decode_end(&here)
-                                .map_err(|e| RowsError::undecodable(Keyspace::Head, key, e))?;
-                            put_end(batch, key, end, value)?;
                             // The version's real successor may arrive later. Until then, this entry
                             // says that the version is not the newest.
                             let (table, row) = codec::split_head_key(key).unwrap_or((TableId(0), &[]));
@@ -318,7 +333,7 @@ impl Rows {
                             garbage.add_entry(Keyspace::Past, &superseded, &version);
                             batch.push(Keyspace::Past, superseded, version);
                         }
-                        before < now
+                        is_newer
                     }
                     None => {
                         put_end(batch, key, None, value)?;
@@ -348,6 +363,26 @@ impl Rows {
             }
         }
         Ok(())
+    }
+
+    /// The position of a row in `rows`. Loads the row if it is not there yet.
+    #[inline]
+    fn row_of(
+        &self,
+        key: Bytes,
+        rows: &mut Vec<Row>,
+        by_key: &mut HashTable<usize>,
+    ) -> Result<usize, RowsError> {
+        let is_it = |row: &usize| rows[*row].key == key;
+        match by_key.entry(xxh3_64(&key), is_it, |row| xxh3_64(&rows[*row].key)) {
+            Entry::Occupied(place) => Ok(*place.get()),
+            Entry::Vacant(place) => {
+                let row = self.load(key)?;
+                place.insert(rows.len());
+                rows.push(row);
+                Ok(rows.len() - 1)
+            }
+        }
     }
 
     fn load(&self, key: Bytes) -> Result<Row, RowsError> {
@@ -432,6 +467,44 @@ impl Row {
                     self.place_below(time, version, head_time, write, past, out)?;
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Extends the TTL of a version. It may be superseded already, by a later entry of the same
+    /// batch or because the log is replayed.
+    fn extend(
+        &mut self,
+        extension: &TtlExtension,
+        batch: &mut WriteBatch,
+        past: &mut PastLookup<'_>,
+        out: &mut BytesMut,
+    ) -> Result<(), RowsError> {
+        let Some((head_time, head)) = &mut self.head else { return Ok(()) };
+        let key = &self.key;
+        let damaged = |e| RowsError::undecodable(Keyspace::Head, key, e);
+        let version = match self.past.iter().rfind(|(time, _)| *time == extension.version) {
+            _ if *head_time == extension.version => Some(head.clone()),
+            Some((_, version)) => Some(version.clone()),
+            None => past.of(extension.table, &extension.key)?.remove(&extension.version),
+        };
+        let Some(version) = version else { return Ok(()) };
+        let Some(extended) = codec::extended(&version, extension.time, out).map_err(damaged)? else {
+            return Ok(());
+        };
+        // After a crash, `Tx` may have any end that the version has had. That of the head is
+        // written again afterwards.
+        for stored in [&version, &extended] {
+            let as_head = codec::restamp(stored, extension.version, out);
+            if let Some(end) = codec::decode_end(&as_head).map_err(damaged)? {
+                batch.delete(Keyspace::Tx, codec::end_key(end, key));
+            }
+        }
+        self.head_changed = true;
+        if *head_time == extension.version {
+            *head = extended;
+        } else {
+            self.past.push((extension.version, extended));
         }
         Ok(())
     }

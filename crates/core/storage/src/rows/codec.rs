@@ -5,15 +5,15 @@ use super::header::{self, VersionHeader, header_bytes, put_header};
 use super::origins::IndexEntry;
 use super::{Version, compression};
 use bytes::{BufMut, Bytes, BytesMut};
-use skein_model::{Origin, PatchFault, TableId, TxClock, TxId, Value, VersionInfo};
+use skein_model::{Origin, PatchFault, TableId, Ttl, TxClock, TxId, Value, VersionInfo};
 
 /// Format of all keys and values here, stored in `Meta`.
 ///
 /// Format 2 added undecided transactions to `Meta`, and given-up attempts to `Tx`. Format 3 added
 /// the rows that the cohort owns. Format 4 added authors and values that expire. Format 5 added the
-/// states of tables, format 6 origins, and format 7 compressed and large values. Stores of earlier
-/// formats are valid as they are.
-pub const ROWS_FORMAT: u32 = 7;
+/// states of tables, format 6 origins, format 7 compressed and large values, and format 8 the
+/// deadlines of TTLs. Stores of earlier formats are valid as they are.
+pub const ROWS_FORMAT: u32 = 8;
 
 const STAMP_BYTES: usize = 8;
 /// The first byte of an [`end_key`].
@@ -116,7 +116,40 @@ pub(super) fn decode_stamp(encoded: &[u8]) -> Result<(TxClock, bool), DecodeErro
 
 /// When the value of this head expires, if ever.
 pub(super) fn decode_end(head: &[u8]) -> Result<Option<TxClock>, DecodeError> {
-    Ok(decode_info_if(header::LIFETIME, head)?.and_then(|(time, info)| info.ends(time)))
+    Ok(decode_info_if(header::TTL, head)?.and_then(|(time, info)| info.ends(time)))
+}
+
+/// The TTL of this head, with its deadline filled in.
+pub(super) fn decode_absolute_ttl(head: &[u8]) -> Result<Option<Ttl>, DecodeError> {
+    Ok(decode_info_if(header::TTL, head)?.and_then(|(time, info)| info.absolute_ttl(time)))
+}
+
+/// When a read last extended the TTL of a version; zero if none did.
+pub(super) fn decode_extended_at(encoded: &[u8]) -> Result<TxClock, DecodeError> {
+    let ttl = decode_info_if(header::DEADLINE, encoded)?.and_then(|(_, info)| info.ttl);
+    Ok(ttl.map_or(TxClock::ZERO, Ttl::extended_at))
+}
+
+/// The same version with its sliding TTL extended at `time`, in memory of `out`. `None` if that
+/// changes nothing.
+pub(super) fn extended(
+    encoded: &[u8],
+    time: TxClock,
+    out: &mut BytesMut,
+) -> Result<Option<Bytes>, DecodeError> {
+    let (header, bytes) = VersionHeader::decode_stored(split_stamp(encoded)?.1)?;
+    let Some(ttl) = header.info.ttl.filter(|ttl| ttl.sliding && ttl.extended_at() < time) else {
+        return Ok(None);
+    };
+    // The deadline is the last field of the header.
+    let (head, value) = encoded.split_at(STAMP_BYTES + bytes);
+    let old_deadline = if head[STAMP_BYTES] & header::DEADLINE == 0 { 0 } else { 8 };
+    out.reserve(encoded.len() + 8);
+    out.put_slice(&head[..head.len() - old_deadline]);
+    out[STAMP_BYTES] |= header::DEADLINE;
+    out.put_u64_le(ttl.extended(time).deadline.0);
+    out.put_slice(value);
+    Ok(Some(take(out)))
 }
 
 /// The stored origin of a version.

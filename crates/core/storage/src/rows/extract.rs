@@ -7,9 +7,9 @@
 //! order. Heads are read before superseded versions, so a version that moves to `Past` between two
 //! chunks is in at least one of them. `rows/chunk.rs` has the format of a chunk.
 //!
-//! With [`Extract::since`], an extract has only versions that were written or superseded after that
-//! time, for a cohort that has the rest. It still has all records of transactions, because these
-//! are not written in the order of their times: another cohort may have chosen the time.
+//! With [`Extract::since`], an extract has only versions that were written, extended or superseded
+//! after that time, for a cohort that has the rest. It still has all records of transactions. They
+//! are not written in the order of their times, because another cohort may have chosen the time.
 
 use super::chunk::{self, ChunkError, ChunkHeader, ChunkWriter, ENTRY_PREFIX};
 use super::codec::{self, DecodeError, TxOutcome, TxRecord};
@@ -177,7 +177,9 @@ impl SliceFilter<'_> {
         let is_in = match keyspace {
             Keyspace::Head => {
                 let (table, key) = codec::split_head_key(key).ok_or_else(|| damaged(DecodeError::Short))?;
-                slice.contains(table, key) && since < codec::decode_stamp(value).map_err(damaged)?.0
+                let written = codec::decode_stamp(value).map_err(damaged)?.0;
+                slice.contains(table, key)
+                    && since < written.max(codec::decode_extended_at(value).map_err(damaged)?)
             }
             Keyspace::Past => {
                 let (prefix, _) = codec::split_past_key(key).ok_or_else(|| damaged(DecodeError::Short))?;

@@ -1,19 +1,19 @@
 //! The header that precedes the value of a row version, in the store as well as in log entries.
 //!
 //! ```text
-//! | flags u8 | flag 2: length u16, media type | flag 4: author u32 | flag 8: lifetime u32 |
-//! | flag 16: origin's time u64, site u64 |
+//! | flags u8 | flag 2: length u16, media type | flag 4: author u32 | flag 8: TTL u32 |
+//! | flag 16: origin's time u64, site u64 | flag 128: the TTL's deadline u64 |
 //! ```
 //!
 //! Flag 32 says that the value is compressed, which only a store does. Flag 64 says that it is the
 //! manifest of a large value.
 //!
-//! The fields have the order of their flags. A tombstone has neither media type nor lifetime.
+//! The fields have the order of their flags. A tombstone has neither media type nor TTL.
 
 use super::codec::DecodeError;
 use bytes::{BufMut, BytesMut};
 use skein_model::access::UserNumber;
-use skein_model::{ContentType, Lifetime, Origin, SiteId, TxClock, Value, VersionInfo};
+use skein_model::{ContentType, Origin, SiteId, Ttl, TxClock, Value, VersionInfo};
 
 /// The version has a value; otherwise it is a tombstone.
 pub(super) const LIVE: u8 = 1;
@@ -21,14 +21,16 @@ pub(super) const LIVE: u8 = 1;
 pub(super) const MEDIA_TYPE: u8 = 2;
 /// The number of the user that wrote the version.
 const AUTHOR: u8 = 4;
-/// The value expires; see [`Lifetime::to_bits`].
-pub(super) const LIFETIME: u8 = 8;
+/// The value expires; see [`Ttl::to_bits`].
+pub(super) const TTL: u8 = 8;
 /// The row is in a group; see [`Origin`].
 pub(super) const ORIGIN: u8 = 16;
 /// See [`super::compression`].
 pub(super) const COMPRESSED: u8 = 32;
 /// See [`ContentType::Large`].
 const LARGE: u8 = 64;
+/// See [`Ttl::deadline`].
+pub(super) const DEADLINE: u8 = 128;
 
 /// A decoded header.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,9 +68,9 @@ impl VersionHeader {
             0 => None,
             _ => Some(UserNumber(u32::from_le_bytes(take(&mut rest)?))),
         };
-        let lifetime = match flags & LIFETIME {
+        let mut ttl = match flags & TTL {
             0 => None,
-            _ => Some(Lifetime::of_bits(u32::from_le_bytes(take(&mut rest)?))),
+            _ => Some(Ttl::of_bits(u32::from_le_bytes(take(&mut rest)?))),
         };
         let origin = match flags & ORIGIN {
             0 => None,
@@ -77,7 +79,10 @@ impl VersionHeader {
                 site: SiteId(u64::from_le_bytes(take(&mut rest)?)),
             }),
         };
-        let header = VersionHeader { content_type, info: VersionInfo { author, lifetime, origin } };
+        if let Some(ttl) = ttl.as_mut().filter(|_| flags & DEADLINE != 0) {
+            ttl.deadline = TxClock(u64::from_le_bytes(take(&mut rest)?));
+        }
+        let header = VersionHeader { content_type, info: VersionInfo { author, ttl, origin } };
         Ok((header, encoded.len() - rest.len()))
     }
 }
@@ -85,8 +90,9 @@ impl VersionHeader {
 /// Whether a version with these flags has a value. Refuses unknown flags.
 pub(super) fn is_live(flags: u8) -> Result<bool, DecodeError> {
     let is_live = flags & LIVE != 0;
-    let of_value =
-        LIVE | MEDIA_TYPE | LIFETIME | COMPRESSED | if flags & MEDIA_TYPE != 0 { LARGE } else { 0 };
+    let large = if flags & MEDIA_TYPE != 0 { LARGE } else { 0 };
+    let deadline = if flags & TTL != 0 { DEADLINE } else { 0 };
+    let of_value = LIVE | MEDIA_TYPE | TTL | COMPRESSED | large | deadline;
     let known = AUTHOR | ORIGIN | if is_live { of_value } else { 0 };
     if flags & !known == 0 { Ok(is_live) } else { Err(DecodeError::Unknown) }
 }
@@ -100,10 +106,10 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], DecodeError> {
 /// The length of what [`put_header`] writes.
 pub fn header_bytes(value: Option<&Value>, info: &VersionInfo) -> usize {
     let media_type = value.and_then(|value| other_type(&value.content_type));
-    let lifetime = value.and(info.lifetime);
+    let ttl = value.and(info.ttl);
     1 + media_type.map_or(0, |media_type| 2 + media_type.len())
         + info.author.map_or(0, |_| 4)
-        + lifetime.map_or(0, |_| 4)
+        + ttl.map_or(0, |ttl| if ttl.deadline == TxClock::ZERO { 4 } else { 12 })
         + info.origin.map_or(0, |_| 16)
 }
 
@@ -112,13 +118,15 @@ pub fn header_bytes(value: Option<&Value>, info: &VersionInfo) -> usize {
 pub fn put_header(out: &mut BytesMut, value: Option<&Value>, info: &VersionInfo) {
     let media_type = value.and_then(|value| other_type(&value.content_type));
     // A tombstone lasts.
-    let lifetime = value.and(info.lifetime);
+    let ttl = value.and(info.ttl);
+    let deadline = ttl.map(|ttl| ttl.deadline).filter(|deadline| *deadline != TxClock::ZERO);
     let flag = |flag, is_set| if is_set { flag } else { 0 };
     out.put_u8(
         flag(LIVE, value.is_some())
             | flag(MEDIA_TYPE, media_type.is_some())
             | flag(AUTHOR, info.author.is_some())
-            | flag(LIFETIME, lifetime.is_some())
+            | flag(TTL, ttl.is_some())
+            | flag(DEADLINE, deadline.is_some())
             | flag(ORIGIN, info.origin.is_some())
             | flag(LARGE, value.is_some_and(|value| matches!(value.content_type, ContentType::Large(_)))),
     );
@@ -131,12 +139,15 @@ pub fn put_header(out: &mut BytesMut, value: Option<&Value>, info: &VersionInfo)
     if let Some(author) = info.author {
         out.put_u32_le(author.0);
     }
-    if let Some(lifetime) = lifetime {
-        out.put_u32_le(lifetime.to_bits());
+    if let Some(ttl) = ttl {
+        out.put_u32_le(ttl.to_bits());
     }
     if let Some(origin) = info.origin {
         out.put_u64_le(origin.time.0);
         out.put_u64_le(origin.site.0);
+    }
+    if let Some(deadline) = deadline {
+        out.put_u64_le(deadline.0);
     }
 }
 

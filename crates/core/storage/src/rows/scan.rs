@@ -162,7 +162,7 @@ impl Rows {
         let horizon = self.check_horizon(spec.table, spec.window.until)?;
         // Emptying a table deletes rows that were not written for long.
         let Window { pick, since, .. } = spec.window;
-        let only_changes = (pick == Pick::Between || spec.table == OUTCOMES)
+        let only_changes = (matches!(pick, Pick::Between | Pick::Incremental) || spec.table == OUTCOMES)
             && state.as_ref().is_none_or(|it| it.emptied_after(since).is_none());
         let first = if only_changes { super::lock(&self.inner.time_index).first_after(since) } else { 0 };
         let view = self.engine().view_from(first)?;
@@ -185,7 +185,7 @@ impl Rows {
             _ if spec.table == ORIGINS => chunk.origins(from),
             Pick::Latest => chunk.latest(from),
             Pick::Copied => chunk.copied(from),
-            Pick::Between | Pick::Through => chunk.versions(from),
+            Pick::Between | Pick::Through | Pick::Incremental => chunk.versions(from),
         }?;
         // Checked again: if the horizon rose meanwhile, the scan may have missed dropped versions.
         self.check_horizon(spec.table, if spec.table == ORIGINS { since } else { spec.window.until })?;
@@ -438,7 +438,8 @@ impl<'a> ScanChunk<'a> {
     fn offer(&mut self, key: &Bytes, version: Version) -> Offered {
         let time = version.time;
         let Window { pick, since, .. } = self.spec.window;
-        let selected = since < time || pick == Pick::Through;
+        let is_extended = || version.info.ttl.is_some_and(|ttl| since < ttl.extended_at());
+        let selected = since < time || pick == Pick::Through || (pick == Pick::Incremental && is_extended());
         if selected {
             // A row may have many versions, so a chunk can end between them.
             if self.is_spent() {

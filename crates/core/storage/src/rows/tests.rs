@@ -49,7 +49,7 @@ fn value(number: u8) -> Value {
 /// What is stored of the versions at a time: half of them have an author.
 fn info(time: TxClock) -> VersionInfo {
     let author = (time.0 / 10).is_multiple_of(2).then_some(UserNumber((time.0 % 1_000_000) as u32 * 1000));
-    VersionInfo { author, lifetime: None, origin: None }
+    VersionInfo { author, ttl: None, origin: None }
 }
 
 fn tx_id(index: usize) -> TxId {
@@ -149,7 +149,7 @@ impl Model {
                     Pick::Latest => n == 0 && since < *time && value.is_some(),
                     Pick::Between => since < *time,
                     Pick::Through => true,
-                    Pick::Copied => unreachable!("not among the picks"),
+                    Pick::Copied | Pick::Incremental => unreachable!("not among the picks"),
                 };
                 if selected {
                     found.push(row(*time, value));
@@ -206,12 +206,7 @@ fn assert_same(rows: &Rows, model: &Model, until: TxClock) {
                 Some(version) => {
                     assert_eq!(
                         found,
-                        Latest {
-                            time: version.time,
-                            live: version.value.is_some(),
-                            ends: None,
-                            origin: None
-                        }
+                        Latest { time: version.time, live: version.value.is_some(), ttl: None, origin: None }
                     )
                 }
                 // A tombstone before the horizon may still be there.

@@ -19,14 +19,16 @@ pub(crate) async fn put(
 ) -> Answer {
     let name = decoded("the path", name, Place::Path)?;
     let name = String::from_utf8_lossy(&name);
-    let lifetime = headers.lifetime()?.flatten();
-    if lifetime.is_some_and(|lifetime| lifetime.idle) {
-        return Err(Problem::bad_request("Reads do not prolong a fact, so leave out idle. Nothing changed."));
+    let ttl = headers.ttl(None, false)?;
+    if ttl.keeps || ttl.ttl.is_some_and(|ttl| ttl != skein_model::Ttl::fixed(ttl.seconds)) {
+        return Err(Problem::bad_request(
+            "The TTL of a fact is a plain duration, without idle, until, keep or if-new. Nothing changed.",
+        ));
     }
     let limit = BodyLimit { what: "A fact", bytes_max: 4 << 10 };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let value = parse(&body).ok_or_else(|| refused(&name, FactError::Value))?;
-    let lasts = lifetime.map(|lifetime| Duration::from_secs(lifetime.seconds.into()));
+    let lasts = ttl.ttl.map(|ttl| Duration::from_secs(ttl.seconds.into()));
     view.cell()?.monitor().publish_fact(&name, value, lasts).map_err(|error| refused(&name, error))?;
     Ok(empty(StatusCode::NO_CONTENT))
 }

@@ -18,7 +18,7 @@ use skein_cell::{RequestError, ScanRequest};
 use skein_model::access::{Action, Principal, TableRef};
 use skein_model::apps::{App, AppVersion};
 use skein_model::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, VALUE_BYTES_MAX};
-use skein_model::{Cost, KeyRange, Lifetime, RowOp, TableId, TxClock, Value, WriteOp, row_hash};
+use skein_model::{Cost, KeyRange, RowOp, TableId, TtlRule, TxClock, Value, WriteOp, row_hash};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -397,19 +397,21 @@ impl<'a> Attempt<'a> {
             let detail = format!("the row \"{}\" of table {name} exists already", row.1.escape_ascii());
             return Err(AppError::Refused { status: 409, detail }.into());
         }
-        let lifetime = match item.expires_in.as_deref() {
-            Some(text) => {
-                Lifetime::parse(text).ok_or_else(|| failed("expiresIn is a time such as 30m, or never"))?
-            }
-            None => self.scope.state.schema.expire(row.0),
-        };
-        let (op, lifetime) = match (item.value()?, &item.op[..]) {
-            (Some(value), "put" | "create") => (WriteOp::Update(value), lifetime),
-            (None, "delete") => (WriteOp::Delete, None),
+        let ttl = TtlRule::choose(item.expires_in.as_deref(), self.scope.state.schema.expire(row.0), false)
+            .ok_or_else(|| failed(format!("expiresIn is {}", TtlRule::FORMS)))?;
+        let op = match (item.value()?, &item.op[..]) {
+            (Some(value), "put" | "create") => WriteOp::Update(value),
+            (None, "delete") => WriteOp::Delete,
             _ => return Err(failed("a write is a put or a create with a value, or a delete without one")),
         };
         self.scope.home.get_or_insert_with(|| row_hash(row.0, &row.1));
-        self.draft.write(RowOp { lifetime, ..RowOp::new(row.0, row.1, op) });
+        // A write replaces an earlier one of the same commit, so it inherits that one's TTL here.
+        let ttl = match self.draft.writes.get(&row).or(self.earlier.writes.get(&row)).filter(|_| ttl.keeps) {
+            Some(RowOp { op: WriteOp::Delete, .. }) => TtlRule { keeps: false, ..ttl },
+            Some(earlier) => TtlRule { ttl: earlier.ttl, keeps: earlier.keeps_ttl },
+            None => ttl,
+        };
+        self.draft.write(RowOp::new(row.0, row.1, op).with_ttl(ttl));
         Ok(())
     }
 
@@ -419,6 +421,16 @@ impl<'a> Attempt<'a> {
             return Ok(written);
         }
         let read = self.apps.read(row.0, row.1.clone(), self.scope.snapshot, self.scope.deadline).await?;
+        let read = match read.needs_extension() {
+            true => {
+                self.apps
+                    .0
+                    .cell
+                    .record_use(row.clone(), read, self.scope.snapshot.is_none(), self.scope.deadline)
+                    .await
+            }
+            false => read,
+        };
         self.saw(row, (read.time, read.value.is_some()))?;
         Ok(read.value)
     }

@@ -10,11 +10,13 @@ use skein_api::tables::RewindBody;
 use skein_cell::{ScanRequest, ScanRow, ScanWindow, TxOutcome};
 use skein_model::large::{CHUNK_BYTES, LARGE_BYTES_MAX};
 use skein_model::limits::VALUE_BYTES_MAX;
-use skein_model::{ContentType, KeyRange, Lifetime, Pick, Refusal, RowOp, TableId, TxClock, Value, WriteOp};
+use skein_model::{
+    ContentType, Expect, KeyRange, Pick, Refusal, RowOp, TableId, Ttl, TxClock, Value, WriteOp,
+};
 use skein_server::View;
 use skein_server::handlers::row::{aborted, unchanged};
 use skein_server::http::headers::RequestHeaders;
-use skein_server::http::params::{Place, encode, key_bytes, parameters, time};
+use skein_server::http::params::{Place, encode, flag, key_bytes, parameters, time};
 use skein_server::http::problem::{Answer, Problem, json_answer};
 use skein_server::http::request_body::RequestBody;
 use skein_server::http::rows::RowName;
@@ -31,23 +33,31 @@ const READS_AT_ONCE: usize = 16;
 /// How long a request goes on.
 const GO_ON_FOR: Duration = Duration::from_secs(10);
 
-/// Gives the rows that have changed since the time `to` their values of that time.
+/// A cell's clock that leads the wall clock by less than this is not considered wrong.
+const LEAD_MICROS_MAX: u64 = 2_000_000;
+
+/// Gives the rows that have changed since the time `to` their values of that time. With `expired`,
+/// restores only the rows that have expired because the cell's clock is ahead of the wall clock.
 pub(crate) async fn rewind(view: &View<'_>, table: TableId, query: Option<&str>) -> Answer {
-    let [to, key] = parameters(query, ["to", "key"]);
-    let to = to.map_or(Ok(TxClock::ZERO), |to| time("to", to))?;
+    let [to, key, expired] = parameters(query, ["to", "key", "expired"]);
+    let (only_expired, wall) = (flag("expired", expired)?, view.cell()?.wall());
+    let to = match (to.map(|to| time("to", to)).transpose()?, only_expired) {
+        (Some(to), false) if to != TxClock::ZERO => to,
+        (None, true) => wall,
+        _ => {
+            return Err(Problem::bad_request(
+                "A rewind needs either the parameter to, with a timestamp in the past, or expired. Nothing changed.",
+            ));
+        }
+    };
     let key = key_bytes("the parameter key", key.unwrap_or_default(), Place::Query)?;
     view.await_timestamp(to).await?;
-    if to == TxClock::ZERO {
-        return Err(Problem::bad_request(
-            "The parameter to needs a time in the past, in microseconds since 1970. Nothing changed.",
-        ));
-    }
     view.check_written_here(table, KeyRange { start: key.clone(), end: None }).await?;
     let window = ScanWindow { pick: Pick::Between, since: to, until: None };
     let mut scan =
         view.scan(ScanRequest { window, keys_only: false, ..ScanRequest::keys(table, key, None) }).await?;
     let (mut writer, until, mut last) =
-        (Differences::new(view, table, scan.until()), Instant::now() + GO_ON_FOR, None);
+        (Differences::new(view, table, scan.until())?, Instant::now() + GO_ON_FOR, None);
     loop {
         let mut changed = scan.next(ROWS_AT_ONCE, BYTES_AT_ONCE).await?;
         if changed.is_empty() {
@@ -63,12 +73,16 @@ pub(crate) async fn rewind(view: &View<'_>, table: TableId, query: Option<&str>)
         let mut rows = stream::iter(changed).map(read).buffered(READS_AT_ONCE);
         while let Some((old, present)) = rows.next().await {
             let old = old?;
-            writer
-                .put(
-                    ScanRow { key: present.key.clone(), time: old.time, value: old.value, info: old.info },
-                    Some(present),
-                )
-                .await?;
+            let old = ScanRow { key: present.key.clone(), time: old.time, value: old.value, info: old.info };
+            if !only_expired {
+                writer.put(old, Some(present)).await?;
+            } else if let Some(end) = old.info.ends(old.time).filter(|end| *end <= present.time)
+                && present.value.is_none()
+                // No client has written the row since. Before its deletion, a read finds its expiry.
+                && view.read_row(table, old.key.clone(), Some(present.time.prev().max(end))).await?.time == end
+            {
+                writer.put_if(old, Some(present), vec![Expect::Absent]).await?;
+            }
         }
     }
 }
@@ -111,7 +125,7 @@ pub(crate) async fn replace(
     }
     let mut scan =
         view.scan(ScanRequest { keys_only: false, ..ScanRequest::keys(table, start, end) }).await?;
-    let mut writer = Differences::new(view, table, scan.until());
+    let mut writer = Differences::new(view, table, scan.until())?;
     while let rows @ [_, ..] = &scan.next(ROWS_AT_ONCE, BYTES_AT_ONCE).await?[..] {
         for present in rows {
             let old =
@@ -130,38 +144,63 @@ struct Differences<'a> {
     view: &'a View<'a>,
     table: TableId,
     now: TxClock,
+    /// The real time. It is before `now` if the cell's clock has jumped ahead.
+    wall: TxClock,
     ops: Vec<RowOp>,
     bytes: usize,
     written: u64,
 }
 
 impl<'a> Differences<'a> {
-    fn new(view: &'a View<'a>, table: TableId, now: TxClock) -> Differences<'a> {
-        Differences { view, table, now, ops: Vec::new(), bytes: 0, written: 0 }
+    fn new(view: &'a View<'a>, table: TableId, now: TxClock) -> Answer<Differences<'a>> {
+        let wall = Some(view.cell()?.wall())
+            .filter(|wall| wall.0.saturating_add(LEAD_MICROS_MAX) < now.0)
+            .unwrap_or(now);
+        Ok(Differences { view, table, now, wall, ops: Vec::new(), bytes: 0, written: 0 })
     }
 
-    /// Returns a row to an old version. A value that expires keeps its end, to the second.
+    /// Returns a row to an old version.
     async fn put(&mut self, old: ScanRow, present: Option<ScanRow>) -> Answer<()> {
-        let left = |row: &ScanRow| {
-            row.info.ends(row.time).map(|end| end.0.saturating_sub(self.now.0).div_ceil(1_000_000))
-        };
-        let value = old.value.clone().filter(|_| left(&old) != Some(0));
-        let is_same = match &present {
-            Some(present) => present.value == value && (value.is_none() || left(present) == left(&old)),
-            None => value.is_none(),
-        };
-        if is_same {
+        self.put_if(old, present, Vec::new()).await
+    }
+
+    /// The TTL with which an old version returns. `None` if it has expired by now.
+    fn restored_ttl(&self, old: &ScanRow, is_in_use: bool) -> Option<Option<Ttl>> {
+        let Some(ttl) = old.info.absolute_ttl(old.time) else { return Some(None) };
+        // A value that was written before the clock jumped ahead keeps the real time that it has left.
+        let lead = if old.time <= self.wall { self.now.0 - self.wall.0 } else { 0 };
+        let deadline = TxClock(ttl.deadline.0.saturating_add(lead));
+        match (ttl.sliding, self.now < deadline) {
+            // Reads have extended the later versions instead of this one.
+            (true, _) if is_in_use => Some(Some(ttl.restarted())),
+            (true, true) => Some(Some(Ttl { deadline, ..ttl })),
+            (false, true) => Some(Some(Ttl::until(deadline))),
+            (_, false) => None,
+        }
+    }
+
+    /// Returns a row to an old version, unless these conditions fail.
+    async fn put_if(&mut self, old: ScanRow, present: Option<ScanRow>, expect: Vec<Expect>) -> Answer<()> {
+        let present = present.filter(|row| row.is_live_at(self.now));
+        let restored = old.value.clone().zip(self.restored_ttl(&old, present.is_some()));
+        // Reads move the deadline of a sliding TTL, so only its duration counts.
+        let comparable = |ttl: Ttl| if ttl.sliding { ttl.restarted() } else { Ttl::until(ttl.deadline) };
+        let wanted = restored.as_ref().map(|(value, ttl)| (Some(value), ttl.map(comparable)));
+        if wanted
+            == present
+                .as_ref()
+                .map(|row| (row.value.as_ref(), row.info.absolute_ttl(row.time).map(comparable)))
+        {
             return Ok(());
         }
-        let rest = |(lifetime, left): (Lifetime, u64)| match lifetime.idle {
-            true => lifetime,
-            false => Lifetime { seconds: left.min(lifetime.seconds.into()) as u32, idle: false },
-        };
-        let lifetime = old.info.lifetime.zip(left(&old)).map(rest);
-        self.bytes += old.key.len() + value.as_ref().map_or(0, |value| value.bytes.len());
+        self.bytes += old.key.len() + restored.as_ref().map_or(0, |(value, _)| value.bytes.len());
+        let (op, ttl) =
+            restored.map_or((WriteOp::Delete, None), |(value, ttl)| (WriteOp::Update(value), ttl));
         self.ops.push(RowOp {
-            lifetime,
-            ..RowOp::new(self.table, old.key, value.map_or(WriteOp::Delete, WriteOp::Update))
+            ttl,
+            or_skip: !expect.is_empty(),
+            expect,
+            ..RowOp::new(self.table, old.key, op)
         });
         if ROWS_AT_ONCE <= self.ops.len() || BYTES_AT_ONCE <= self.bytes {
             self.flush().await

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skein_api::geo::checks::DifferenceKind;
 use skein_catalog::geo::watermarks::Watermarks;
-use skein_model::{Conflict, ContentType, KeyRange, Lifetime, Origin, TxClock, Value};
+use skein_model::{Conflict, ContentType, KeyRange, Origin, Ttl, TxClock, Value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
 
@@ -121,15 +121,16 @@ impl RowHashing {
         key: &[u8],
         origin: Origin,
         value: Option<&Value>,
-        lifetime: Option<Lifetime>,
+        ttl: Option<Ttl>,
     ) -> SeenVersion {
-        let value = value.filter(|_| lifetime.is_none_or(|it| self.live_at < it.end(origin.time)));
+        let value = value.filter(|_| ttl.is_none_or(|it| self.live_at < it.end(origin.time)));
         let hash = value.map(|value| {
             #[expect(deprecated, reason = "its successor takes no key, and may change between releases")]
             let mut hasher = std::hash::SipHasher::new_with_keys(self.secret[0], self.secret[1]);
-            let lifetime = lifetime.map_or(0, Lifetime::to_bits);
-            let sizes = (key.len() as u64) << 32 | u64::from(lifetime);
-            hasher.write([origin.time.0, origin.site.0, sizes].map(u64::to_le_bytes).as_flattened());
+            let (ttl, deadline) = ttl.map_or((0, 0), |ttl| (ttl.to_bits(), ttl.deadline.0));
+            let sizes = (key.len() as u64) << 32 | u64::from(ttl);
+            hasher
+                .write([origin.time.0, origin.site.0, sizes, deadline].map(u64::to_le_bytes).as_flattened());
             hasher.write(key);
             if self.deep {
                 if let ContentType::Other(name) | ContentType::Large(name) = &value.content_type {
@@ -426,9 +427,9 @@ mod tests {
     #[test]
     fn a_value_that_expires_by_the_later_cut_counts_as_deleted() {
         let value = Value { content_type: ContentType::Json, bytes: "1".into() };
-        let lifetime = Some(Lifetime { seconds: 4, idle: false });
+        let ttl = Some(Ttl::fixed(4));
         let see =
-            |time| HASHING.see(b"k", Origin { time: TxClock(time), site: SiteId(1) }, Some(&value), lifetime);
+            |time| HASHING.see(b"k", Origin { time: TxClock(time), site: SiteId(1) }, Some(&value), ttl);
         assert!(see(1_000_000).hash.is_none() && see(1_000_001).hash.is_some());
     }
 }

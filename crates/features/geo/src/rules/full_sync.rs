@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skein_catalog::geo::watermarks::Watermarks;
 use skein_model::planted::{self, Bug};
-use skein_model::{Lifetime, Origin, SiteId, TableId, TxClock};
+use skein_model::{Origin, SiteId, TableId, Ttl, TxClock};
 
 /// More deletions without a tombstone than this always wait for an operator.
 const DELETIONS_MAX: u64 = 1_000;
@@ -122,7 +122,7 @@ pub(crate) struct DivergentWriteRecord {
     pub(crate) key: Bytes,
     pub(crate) origin: Origin,
     pub(crate) is_deletion: bool,
-    pub(crate) lifetime: Option<Lifetime>,
+    pub(crate) ttl: Option<Ttl>,
 }
 
 impl DivergentWriteRecord {

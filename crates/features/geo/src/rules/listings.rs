@@ -107,7 +107,7 @@ mod tests {
                 key: key.into(),
                 origin,
                 is_deletion: true,
-                lifetime: None,
+                ttl: None,
             };
             (Bytes::new(), DivergentWriteEntry { record, value: None, is_note })
         };

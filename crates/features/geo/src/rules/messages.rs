@@ -19,12 +19,12 @@ use skein_catalog::geo::watermarks::{Home, Watermarks};
 use skein_cell::codec;
 use skein_model::large::{LargeManifest, UploadId};
 use skein_model::limits::{CONTENT_TYPE_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
-use skein_model::{CellId, ContentType, Lifetime, Origin, RowOp, SiteId, TableId, TxClock, Value, WriteOp};
+use skein_model::{CellId, ContentType, Origin, RowOp, SiteId, TableId, Ttl, TxClock, Value, WriteOp};
 use skein_storage::rows::ScanRow;
 use std::io::Read;
 
 /// The first byte of each message. It changes with their layout.
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 /// Shorter messages are not compressed.
 const COMPRESSED_BYTES_MIN: usize = 1 << 10;
 /// The longest answer, before compression.
@@ -198,7 +198,7 @@ pub(crate) struct Copied {
     pub(crate) origin: Origin,
     /// `None` for a deletion.
     pub(crate) value: Option<Value>,
-    pub(crate) lifetime: Option<Lifetime>,
+    pub(crate) ttl: Option<Ttl>,
     /// Whether the bytes of the value are left out.
     pub(crate) withheld: bool,
 }
@@ -208,7 +208,7 @@ impl Copied {
     pub(crate) fn of(home: Home, table: TableId, row: ScanRow) -> Copied {
         let ScanRow { key, time, value, info } = row;
         let origin = home.origin(info.origin, time);
-        Copied { table, key, origin, value, lifetime: info.lifetime, withheld: false }
+        Copied { table, key, origin, value, ttl: info.ttl, withheld: false }
     }
 
     /// The bytes that it takes, roughly.
@@ -220,7 +220,7 @@ impl Copied {
     ///
     /// Fails if no cell can have such a version, or if its time lies after `latest`.
     pub(crate) fn into_op(self, fence: u64, latest: TxClock) -> Result<RowOp, String> {
-        let Copied { table, key, origin, value, lifetime, withheld } = self;
+        let Copied { table, key, origin, value, ttl, withheld } = self;
         let fits = |value: &Value| {
             let is_sound =
                 !matches!(value.content_type, ContentType::Large(_)) || LargeManifest::of(value).is_some();
@@ -233,7 +233,7 @@ impl Copied {
             return Err(format!("it sent an invalid version of table {table} from {origin}"));
         }
         let op = RowOp::new(table, key, value.map_or(WriteOp::Delete, WriteOp::Update));
-        Ok(RowOp { origin: Some(origin), lifetime, fence, or_skip: true, ..op })
+        Ok(RowOp { origin: Some(origin), ttl, fence, or_skip: true, ..op })
     }
 }
 

@@ -240,7 +240,7 @@ fn an_interval_has_one_version_of_a_row_and_never_splits_a_transaction() {
             key,
             origin: origin(1, time),
             value: None,
-            lifetime: None,
+            ttl: None,
             withheld: false,
         });
     };

@@ -364,7 +364,7 @@ impl Geo {
             let mut bytes = 0;
             for row in &chunk {
                 let origin = home.origin(row.info.origin, row.time);
-                span.push(&row.key, hashing.see(&row.key, origin, row.value.as_ref(), row.info.lifetime));
+                span.push(&row.key, hashing.see(&row.key, origin, row.value.as_ref(), row.info.ttl));
                 bytes += row.key.len() + row.value.as_ref().map_or(0, |value| value.bytes.len());
             }
             self.throttle(bytes, 0).await;
@@ -525,7 +525,7 @@ impl Comparison<'_> {
     }
 
     fn see(&self, row: &Copied) -> SeenVersion {
-        self.hashing.see(&row.key, row.origin, row.value.as_ref(), row.lifetime)
+        self.hashing.see(&row.key, row.origin, row.value.as_ref(), row.ttl)
     }
 
     /// Compares the first of these rows, and returns how many.
@@ -624,7 +624,7 @@ impl Comparison<'_> {
                     differences.push(RowDifference { row, kind, here, there, repaired: copy.is_some() });
                     // A value that has expired arrives as the deletion that it is about to become.
                     copies.extend(copy.map(|it| {
-                        if is_live(theirs) { it } else { Copied { value: None, lifetime: None, ..it } }
+                        if is_live(theirs) { it } else { Copied { value: None, ttl: None, ..it } }
                     }));
                 }
             }

@@ -16,13 +16,13 @@ use skein_cell::codec::to_value;
 use skein_cell::step_deadline;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::DIVERGENT_WRITES;
-use skein_model::{Expect, KeyRange, Lifetime, Origin, RowOp, TxClock, WriteOp};
+use skein_model::{Expect, KeyRange, Origin, RowOp, Ttl, TxClock, WriteOp};
 use skein_storage::rows::ScanRow;
 use std::collections::VecDeque;
 use tokio::time::Instant;
 
 /// For how long a divergent write is kept.
-pub(super) const DIVERGENT_WRITES_KEPT: Lifetime = Lifetime { seconds: 90 * 86_400, idle: false };
+pub(super) const DIVERGENT_WRITES_KEPT: Ttl = Ttl::fixed(90 * 86_400);
 /// How many withheld values are requested at once.
 const FETCHED_MAX: usize = 256;
 
@@ -335,7 +335,7 @@ impl FullSync<'_> {
             key: key.clone(),
             origin,
             is_deletion: value.is_none(),
-            lifetime: divergent_write.info.lifetime,
+            ttl: divergent_write.info.absolute_ttl(divergent_write.time).map(|ttl| Ttl::until(ttl.deadline)),
         };
         let record_key = record.row_key(&self.group.name);
         self.bytes += value.as_ref().map_or(0, |value| value.bytes.len()) + 2 * key.len();
@@ -343,7 +343,7 @@ impl FullSync<'_> {
             value.map(|value| ([&record_key[..], &[DivergentWriteRecord::VALUE]].concat().into(), value));
         for (key, value) in value.into_iter().chain([(record_key, to_value(&record))]) {
             self.ops.push(RowOp {
-                lifetime: Some(DIVERGENT_WRITES_KEPT),
+                ttl: Some(DIVERGENT_WRITES_KEPT),
                 ..RowOp::new(DIVERGENT_WRITES, key, WriteOp::Update(value))
             });
         }

@@ -81,8 +81,7 @@ impl Geo {
             let mut bytes = 0;
             for row in rows {
                 let origin = home.origin(row.info.origin, row.time);
-                if let Some(hash) = hashing.see(&row.key, origin, row.value.as_ref(), row.info.lifetime).hash
-                {
+                if let Some(hash) = hashing.see(&row.key, origin, row.value.as_ref(), row.info.ttl).hash {
                     total.rows += 1;
                     total.sum = total.sum.wrapping_add(hash ^ row.time.0);
                 }

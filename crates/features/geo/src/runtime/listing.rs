@@ -22,14 +22,14 @@ use skein_cell::codec::to_value;
 use skein_cell::{ScanRequest, codec, step_deadline};
 use skein_cohort::RequestError;
 use skein_model::system_tables::{CONFLICTS, DIVERGENT_WRITES};
-use skein_model::{Conflict, KeyRange, Lifetime, Refusal, RowOp, TxClock, WriteOp};
+use skein_model::{Conflict, KeyRange, Refusal, RowOp, Ttl, TxClock, WriteOp};
 use skein_values::LargeRow;
 use std::collections::BTreeMap;
 
 /// How many rows of a system table one cell examines for a page.
 const PAGE_ROWS: usize = 1_000;
 /// A note outlasts its divergent write, which another cell may record much later.
-const NOTES_KEPT: Lifetime = Lifetime { seconds: 2 * DIVERGENT_WRITES_KEPT.seconds, idle: false };
+const NOTES_KEPT: Ttl = Ttl::fixed(2 * DIVERGENT_WRITES_KEPT.seconds);
 
 /// The cells that did not answer, with the reasons.
 type SilentCells = BTreeMap<String, String>;
@@ -117,15 +117,15 @@ impl Geo {
                 if refused.is_none() {
                     let key = [&record.row_key(name)[..], &[DivergentWriteRecord::NOTE]].concat();
                     let note = RowOp::new(DIVERGENT_WRITES, key.into(), WriteOp::Create(to_value(&record)));
-                    pending.push((decided.len(), RowOp { lifetime: Some(NOTES_KEPT), ..note }));
+                    pending.push((decided.len(), RowOp { ttl: Some(NOTES_KEPT), ..note }));
                     bytes += 2 * record.key.len() + value.as_ref().map_or(0, |value| value.bytes.len());
-                    let lifetime = record.lifetime.filter(|_| value.is_some());
+                    let ttl = record.ttl.filter(|_| value.is_some());
                     let write = RowOp::new(
                         record.table,
                         record.key.clone(),
                         value.map_or(WriteOp::Delete, WriteOp::Update),
                     );
-                    pending.extend(decision.take.then_some((decided.len(), RowOp { lifetime, ..write })));
+                    pending.extend(decision.take.then_some((decided.len(), RowOp { ttl, ..write })));
                 }
                 decided.push(DecidedDivergentWrite {
                     row: row_name(&group, record.table, &record.key),

@@ -201,7 +201,7 @@ impl Geo {
                 RowOp {
                     expect: vec![Expect::NotAfter(seen)],
                     or_skip: true,
-                    lifetime: row.info.lifetime,
+                    ttl: row.info.absolute_ttl(row.time).map(|ttl| skein_model::Ttl::until(ttl.deadline)),
                     ..op
                 }
             };

@@ -5,7 +5,7 @@ use skein_api::alerts::AlertKind;
 use skein_api::geo::checks::{CheckProgress, CheckRequest, DifferenceKind};
 use skein_api::geo::listings::DivergentWriteDecision;
 use skein_geo::Geo;
-use skein_model::{Lifetime, Origin, RowOp, TableId, TxClock, WriteOp};
+use skein_model::{Origin, RowOp, TableId, Ttl, TxClock, WriteOp};
 use skein_storage::rows::Rows;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -96,8 +96,8 @@ async fn a_check_under_load_names_exactly_the_rows_that_differ_and_repairs_end_t
     let load = async |cell: &Geo, table| {
         for n in (0..100_000).take_while(|_| !is_over.load(Ordering::Relaxed)) {
             let op = if n % 3 == 0 { WriteOp::Delete } else { WriteOp::Update(json("3")) };
-            let lifetime = (n % 3 == 1).then_some(Lifetime { seconds: 1, idle: false });
-            let op = RowOp { lifetime, ..RowOp::new(table, format!("{}x", key(n % 200 * 5)).into(), op) };
+            let ttl = (n % 3 == 1).then_some(Ttl::fixed(1));
+            let op = RowOp { ttl, ..RowOp::new(table, format!("{}x", key(n % 200 * 5)).into(), op) };
             world::write(cell, vec![op]).await.unwrap();
         }
     };

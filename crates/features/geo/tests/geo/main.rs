@@ -8,7 +8,7 @@ mod world;
 use skein_admin::Tables;
 use skein_cell::RequestError;
 use skein_model::system_tables::CONFLICTS;
-use skein_model::{Conflict, Lifetime, RowOp, WriteOp};
+use skein_model::{Conflict, RowOp, Ttl, WriteOp};
 use skein_storage::rows::Rows;
 use world::{CARTS, ORDERS, World, eventually, json, rows, soon};
 
@@ -32,8 +32,8 @@ async fn rows_from_before_and_after_the_group_reach_all_cells() {
 
     // A value expires in all cells, and the third cell passes on what the second one cannot get.
     world.cut(0, 1, true);
-    let lifetime = Some(Lifetime { seconds: 1, idle: false });
-    world::write(ams, vec![RowOp { lifetime, ..RowOp::new(ORDERS, "0".into(), WriteOp::Update(json("5"))) }])
+    let ttl = Some(Ttl::fixed(1));
+    world::write(ams, vec![RowOp { ttl, ..RowOp::new(ORDERS, "0".into(), WriteOp::Update(json("5"))) }])
         .await
         .unwrap();
     eventually("it expires", async || rows(nyc, ORDERS).await.len() == 8_998).await;

@@ -11,7 +11,7 @@ use skein_cell::{Cell, Job, JobReport, JobResult, Next, ScanRequest, codec, step
 use skein_cohort::RequestError;
 use skein_model::large::{CHUNK_BYTES, LargeManifest, UploadId};
 use skein_model::planted::{self, Bug};
-use skein_model::{Expect, KeyRange, Lifetime, RowOp, Slice, TableId, WriteOp};
+use skein_model::{Expect, KeyRange, RowOp, Slice, TableId, Ttl, WriteOp};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -60,7 +60,7 @@ impl Values {
             for stored in rows {
                 let (Some(id), Some(value)) = (upload_of(&stored.key), &stored.value) else { continue };
                 let record: UploadRecord = codec::from_value("upload", value)?;
-                let ends = Lifetime { seconds: record.open_seconds, idle: false }.end(stored.time);
+                let ends = Ttl::fixed(record.open_seconds).end(stored.time);
                 if record.kept_until <= self.wall() && (record.open_seconds == 0 || ends <= self.wall()) {
                     let row = LargeRow::new(table, record.key.clone())?;
                     let upload = Upload {

@@ -142,14 +142,17 @@ fn exported_lines_come_back_as_the_rows_they_were() {
         open(Box::new(Cursor::new(text)), Arc::default(), Some(Format::Rows), None, false).unwrap();
     let mut next = || source.next().unwrap().unwrap();
     let json = Value { content_type: ContentType::Json, bytes: Bytes::from_static(b"{\"x\": 1}") };
-    assert_eq!(next(), Ok(Row { line: 1, key: Bytes::from_static(b"a"), value: json }));
+    assert_eq!(next(), Ok(Row { line: 1, key: Bytes::from_static(b"a"), value: json, ttl: Some(None) }));
     let plain =
         Value { content_type: ContentType::Other("text/plain".into()), bytes: Bytes::from_static(b"hi") };
-    assert_eq!(next(), Ok(Row { line: 2, key: Bytes::from_static(b"\xff"), value: plain }));
+    assert_eq!(next(), Ok(Row { line: 2, key: Bytes::from_static(b"\xff"), value: plain, ttl: Some(None) }));
     let json = |text: &'static str| Value { content_type: ContentType::Json, bytes: text.into() };
-    assert_eq!(next(), Ok(Row { line: 3, key: Bytes::from_static(b"b"), value: json("null") }));
+    assert_eq!(
+        next(),
+        Ok(Row { line: 3, key: Bytes::from_static(b"b"), value: json("null"), ttl: Some(None) })
+    );
     let alike = json(r#"{"contentType":"text/plain","base64":"aGk="}"#);
-    assert_eq!(next(), Ok(Row { line: 4, key: Bytes::from_static(b"c"), value: alike }));
+    assert_eq!(next(), Ok(Row { line: 4, key: Bytes::from_static(b"c"), value: alike, ttl: Some(None) }));
     assert!(matches!(next(), Err(BadLine { line: 5, reason }) if reason.contains("keyBase64")));
     assert!(matches!(next(), Err(BadLine { line: 6, reason }) if reason.contains("is not valid base64")));
 }

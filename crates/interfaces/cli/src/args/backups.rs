@@ -163,7 +163,7 @@ pub struct RestoreArgs {
     /// Restore only this table, into a running cell: its name at that moment, or its ID
     #[arg(long)]
     pub table: Option<String>,
-    /// The name of a new table for its rows. They do not expire there
+    /// The name of a new table for its rows
     #[arg(long = "as", value_name = "NAME", requires = "table")]
     pub name: Option<String>,
     /// Write the differences into the table that has the same name now
@@ -194,11 +194,14 @@ fn parse_cohorts(text: &str) -> Result<usize, &'static str> {
 #[derive(Debug, Args)]
 pub struct RewindArgs {
     /// The table: a name from the schema, or an ID such as 0x1
-    #[arg(long)]
-    pub table: String,
+    #[arg(long, required_unless_present = "expired")]
+    pub table: Option<String>,
     /// The moment, within the table's retention: microseconds since 1970, or a time in UTC
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    pub to: TxClock,
+    #[arg(long, value_name = "TIME", value_parser = parse_time, required_unless_present = "expired")]
+    pub to: Option<TxClock>,
+    /// Instead, restore the rows that expired early because a clock was ahead; in all tables by default
+    #[arg(long, conflicts_with = "to")]
+    pub expired: bool,
     /// The server to ask.
     #[command(flatten)]
     pub admin: AdminArgs,

@@ -20,7 +20,7 @@ use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Vis
 use serde_json::value::RawValue;
 use skein_cell::blocking_if_large;
 use skein_model::limits::{BATCH_BYTES_MAX, BATCH_ETAGS_TOTAL_MAX, BATCH_OPS_MAX};
-use skein_model::{ContentType, Expect, Lifetime, Patch, RowOp, TableId, Value, WriteOp};
+use skein_model::{ContentType, Expect, Patch, RowOp, TableId, Ttl, TtlRule, Value, WriteOp};
 use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -34,15 +34,16 @@ pub(crate) async fn batch_write(
 ) -> Answer {
     let client_id = headers.transaction_id()?;
     let condition = headers.condition_clock()?;
-    let lifetime = headers.lifetime()?;
+    headers.ttl(None, false)?;
+    let ttl = headers.expires_in();
     let limit = BodyLimit { what: "The body of a batch", bytes_max: BATCH_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
-    let ops = match parse_with(view, &body, lifetime) {
+    let ops = match parse_with(view, &body, ttl) {
         (Err(_), Some(_)) if !table_names::sees_all(view) => return Err(view.forbidden_table()),
         // Another peer may have created the table just now.
         (Err(_), Some(unknown)) => {
             table_names::learn(view, &unknown).await?;
-            parse_with(view, &body, lifetime).0?
+            parse_with(view, &body, ttl).0?
         }
         (ops, _) => ops?,
     };
@@ -54,12 +55,8 @@ pub(crate) async fn batch_write(
 }
 
 /// Parses the operations with the schema that this peer knows. Also gives a table that is missing
-/// there. `lifetime` overrides the TTLs of the tables.
-fn parse_with(
-    view: &View<'_>,
-    body: &Bytes,
-    lifetime: Option<Option<Lifetime>>,
-) -> (Answer<Vec<RowOp>>, Option<String>) {
+/// there. `ttl` is the TTL rule of operations that have none.
+fn parse_with(view: &View<'_>, body: &Bytes, ttl: Option<&str>) -> (Answer<Vec<RowOp>>, Option<String>) {
     let schema = view.schema();
     let unknown = RefCell::new(None);
     let resolve = |table: &str| {
@@ -69,20 +66,20 @@ fn parse_with(
         }
         found
     };
-    let expire = |table| lifetime.unwrap_or_else(|| schema.expire(table));
+    let expire = |table| (ttl, schema.expire(table));
     let ops = blocking_if_large(body.len(), || parse_batch(body, resolve, expire));
     (ops, unknown.into_inner())
 }
 
 /// Parses the operations of a batch. Values and keys share memory with `body`.
 ///
-/// `resolve` finds a table by name or ID, and `expire` tells how long its new values last. Errors
-/// are reported in the order of `docs/HTTP.md`: first the JSON as a whole, then each element, then
-/// the batch as a whole.
-pub(crate) fn parse_batch(
+/// `resolve` finds a table by name or ID, and `expire` gives the batch's TTL rule and the table's
+/// TTL. Errors are reported in the order of `docs/HTTP.md`: first the JSON as a whole, then each
+/// element, then the batch as a whole.
+pub(crate) fn parse_batch<'t>(
     body: &Bytes,
     resolve: impl Fn(&str) -> Option<TableId>,
-    expire: impl Fn(TableId) -> Option<Lifetime>,
+    expire: impl Fn(TableId) -> (Option<&'t str>, Option<Ttl>),
 ) -> Answer<Vec<RowOp>> {
     let text = std::str::from_utf8(body).map_err(|why| {
         Problem::bad_request(format!("The batch is not UTF-8 from byte {} on.", why.valid_up_to()))
@@ -210,12 +207,12 @@ impl<'a> Element<'a> {
             .map(|it| FIELDS[it])
     }
 
-    fn operation(
+    fn operation<'t>(
         &self,
         body: &Bytes,
         number: usize,
         resolve: &impl Fn(&str) -> Option<TableId>,
-        expire: &impl Fn(TableId) -> Option<Lifetime>,
+        expire: &impl Fn(TableId) -> (Option<&'t str>, Option<Ttl>),
         seen: &mut HashSet<(TableRef<'a>, Bytes)>,
     ) -> Answer<RowOp> {
         let bad = |what: String| {
@@ -267,15 +264,11 @@ impl<'a> Element<'a> {
         let condition = self.condition.map(|raw| time("conditionTxClock", &plain(raw))).transpose()?;
         let expect = expects_of(if_match.as_deref(), if_none_match.as_deref(), condition)
             .map_err(|problem| if problem.kind == Kind::TooLarge { problem } else { bad(problem.detail) })?;
-        let lifetime = match self.expires_in {
-            None => expire(table),
-            Some(raw) => Lifetime::parse(&plain(raw)).ok_or_else(|| {
-                bad("Bad 'expiresIn'. It is a number of seconds, \"30m\", \"30m idle\" or \"never\""
-                    .to_owned())
-            })?,
-        };
+        let (own, (of_batch, default)) = (self.expires_in.map(plain), expire(table));
+        let ttl = TtlRule::choose(own.as_deref().or(of_batch), default, matches!(op, WriteOp::Change(_)))
+            .ok_or_else(|| bad(format!("Bad 'expiresIn'. It is {}", TtlRule::FORMS)))?;
         let or_skip = boolean("orSkip", self.or_skip).map_err(bad)?;
-        Ok(RowOp { expect, or_skip, lifetime, ..RowOp::new(table, name.key, op) })
+        Ok(RowOp { expect, or_skip, ..RowOp::new(table, name.key, op) }.with_ttl(ttl))
     }
 
     /// What the operation does to its row.

@@ -59,7 +59,8 @@ const UPLOAD_LENGTH: Parameter = Parameter::header("Upload-Length", "The size of
 const UPLOAD_OFFSET: Parameter = Parameter::header("Upload-Offset", "The bytes that the upload has so far.");
 const SCAN: Parameter = Parameter::query("scan", "Scan from key on, instead of reading its row.");
 const LAST_EVENT_ID: Parameter = Parameter::header("Last-Event-ID", "For a watch: overrides since.");
-const EXPIRES_IN: Parameter = Parameter::header("Expires-In", "The TTL, such as 60, 30m, 30m idle or never.");
+const EXPIRES_IN: Parameter =
+    Parameter::header("Expires-In", "The TTL: 60, 30m, 30m idle, 30m if-new, until TIME, keep or never.");
 const ADD: Parameter = Parameter::query("add", "Add this 64-bit integer. The request has no body.");
 const MIN: Parameter = Parameter::query("min", "With add: the smallest allowed result.");
 const MAX: Parameter = Parameter::query("max", "With add: the largest allowed result.");

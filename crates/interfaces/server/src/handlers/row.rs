@@ -66,7 +66,7 @@ pub(crate) async fn get(
         .take_if(|seconds| view.is_undone(TxClock(seconds.saturating_add(1).saturating_mul(1_000_000))));
     let (reply, more) =
         if !view.concerns_groups(row.table, &row.key, headers) && headers.cache_control.is_empty() {
-            (view.read_row(row.table, row.key.clone(), at).await?, GeoHeaders::new())
+            (view.use_row(row.table, row.key.clone(), at).await?, GeoHeaders::new())
         } else {
             // Rare. Boxed, it takes no room in the future that each connection has.
             Box::pin(read_with_headers(view, &row, at, headers)).await?
@@ -105,7 +105,7 @@ async fn read_with_headers(
     let mut more = view.prepare_rows(&[(row.table, row.key.clone())], headers).await?;
     let reply = match headers.max_age().filter(|_| at.is_none()) {
         Some(age) => view.read_recent_row(row.table, row.key.clone(), age).await?,
-        None => view.read_row(row.table, row.key.clone(), at).await?,
+        None => view.use_row(row.table, row.key.clone(), at).await?,
     };
     if !more.is_empty() {
         more.extend(view.replication()?.describe_version(row, &reply, headers.prefers("lag")).await?);
@@ -208,8 +208,8 @@ impl WriteOptions {
     }
 
     fn into_parts(self, row: &RowName, op: WriteOp) -> (Option<TxId>, Option<TxClock>, Vec<RowOp>) {
-        let WriteOptions { id, condition, expect, lifetime, .. } = self;
-        (id, condition, vec![RowOp { expect, lifetime, ..RowOp::new(row.table, row.key.clone(), op) }])
+        let WriteOptions { id, condition, expect, ttl, .. } = self;
+        (id, condition, vec![RowOp { expect, ..RowOp::new(row.table, row.key.clone(), op) }.with_ttl(ttl)])
     }
 }
 
@@ -228,15 +228,16 @@ pub(crate) async fn write(
     if headers.upload_length.is_some() && headers.upload_complete.is_none() {
         return Err(Problem::bad_request("Upload-Length needs Upload-Complete. Nothing changed."));
     }
+    let is_partial = verb == Verb::Patch || headers.content_range.is_some();
     let options = WriteOptions {
         id: headers.transaction_id()?,
         // The condition time does not restrict a POST: a new row has no version to compare with.
         condition: headers.condition_clock()?,
         expect: Conditions::parse(headers)?.into_expects(),
-        lifetime: headers.lifetime()?.unwrap_or_else(|| view.expire(row.table)),
+        ttl: headers.ttl(view.expire(row.table), is_partial)?,
         creates: verb == Verb::Post,
     };
-    if verb == Verb::Patch || headers.content_range.is_some() || headers.upload_complete.is_some() {
+    if is_partial || headers.upload_complete.is_some() {
         return Box::pin(write_in_part(view, verb, (row, options), (path, query), headers, body)).await;
     }
     let op = if verb == Verb::Delete {

@@ -2,7 +2,7 @@
 
 use crate::http::problem::{Answer, Problem};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
-use skein_model::{Lifetime, TxClock, TxId};
+use skein_model::{Ttl, TtlRule, TxClock, TxId};
 use std::time::Duration;
 
 pub(crate) static SERVER_TX_CLOCK: HeaderName = HeaderName::from_static("server-txclock");
@@ -177,16 +177,16 @@ impl<'a> RequestHeaders<'a> {
         picked
     }
 
-    /// How long the value that is written lasts. `None`: the table's rule counts.
-    pub fn lifetime(&self) -> Answer<Option<Option<Lifetime>>> {
-        let Some(value) = self.expires_in else { return Ok(None) };
-        let parsed = value.to_str().ok().and_then(Lifetime::parse);
-        parsed.map(Some).ok_or_else(|| {
-            let value = String::from_utf8_lossy(value.as_bytes());
-            Problem::bad_request(format!(
-                "Bad Expires-In: {}. It is a number of seconds, 30m, 30m idle or never.",
-                clip(&value)
-            ))
+    /// The text of `Expires-In`.
+    pub fn expires_in(&self) -> Option<&str> {
+        self.expires_in.map(|value| value.to_str().unwrap_or("?"))
+    }
+
+    /// The TTL rule of a write; see [`TtlRule::choose`].
+    pub fn ttl(&self, default: Option<Ttl>, is_partial: bool) -> Answer<TtlRule> {
+        TtlRule::choose(self.expires_in(), default, is_partial).ok_or_else(|| {
+            let text = clip(self.expires_in().unwrap_or_default());
+            Problem::bad_request(format!("Bad Expires-In: {text}. It is {}.", TtlRule::FORMS))
         })
     }
 

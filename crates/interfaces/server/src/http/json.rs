@@ -91,7 +91,8 @@ impl Format {
     }
 }
 
-/// Appends `{"key":…,"time":…,"author":…,"value":…}`, without `author` if there is none.
+/// Appends `{"key":…,"time":…,"author":…,"expires":…,"idle":…,"value":…}`. Fields that a row does
+/// not have are left out.
 ///
 /// A key that is not UTF-8 becomes `keyBase64`. A value that is not JSON becomes an object with
 /// `contentType` and `base64`. The member `"encoded":true` beside it tells it from stored JSON of
@@ -127,6 +128,14 @@ pub(crate) fn push_row(
     if let Some(author) = author {
         out.extend_from_slice(b",\"author\":");
         push_string(out, author);
+    }
+    if let Some(ttl) = row.info.absolute_ttl(row.time).filter(|_| format.is_some()) {
+        out.extend_from_slice(b",\"expires\":");
+        out.extend_from_slice(itoa::Buffer::new().format(ttl.deadline.0).as_bytes());
+        if ttl.sliding {
+            out.extend_from_slice(b",\"idle\":");
+            out.extend_from_slice(itoa::Buffer::new().format(ttl.seconds).as_bytes());
+        }
     }
     if let Some(format) = format {
         if large_size.is_some() {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use http::Response;
 use http::header::{HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
-use skein_model::{Expect, Lifetime, TableId, TxClock, TxId};
+use skein_model::{Expect, TableId, TtlRule, TxClock, TxId};
 
 /// The cell that a request is meant for, or that a response comes from.
 pub(crate) const CELL: HeaderName = HeaderName::from_static("cell");
@@ -31,7 +31,7 @@ pub struct WriteOptions {
     /// The other conditional headers.
     pub expect: Vec<Expect>,
     /// The TTL.
-    pub lifetime: Option<Lifetime>,
+    pub ttl: TtlRule,
     /// Whether the row must have no value yet.
     pub creates: bool,
 }

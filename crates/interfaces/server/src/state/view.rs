@@ -26,7 +26,7 @@ use skein_cell::{
 use skein_model::access::{Action, Forbidden, Principal, TableRef};
 use skein_model::system_tables::OUTCOMES;
 use skein_model::{
-    Expect, HostId, Lifetime, RowOp, Schema, TableId, Transaction, TxClock, TxId, Value, VersionInfo, WriteOp,
+    Expect, HostId, RowOp, Schema, TableId, Transaction, Ttl, TxClock, TxId, Value, VersionInfo, WriteOp,
 };
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -170,6 +170,15 @@ impl<'a> View<'a> {
 
 /// Rows and transactions.
 impl View<'_> {
+    /// Reads a row for a client, as it was at a time or as it is now. That extends a sliding TTL.
+    pub(crate) async fn use_row(&self, table: TableId, key: Bytes, at: Option<TxClock>) -> Answer<ReadReply> {
+        let reply = self.read_row(table, key.clone(), at).await?;
+        if !reply.needs_extension() {
+            return Ok(reply);
+        }
+        Ok(self.state.cell.record_use((table, key), reply, at.is_none(), self.deadline()).await)
+    }
+
     /// Reads a row as it was at a time, or as it is now.
     pub async fn read_row(&self, table: TableId, key: Bytes, at: Option<TxClock>) -> Answer<ReadReply> {
         self.check(&Action::Get(TableRef::Table(table), &key))?;
@@ -179,14 +188,7 @@ impl View<'_> {
             self.check_not_undone([at])?;
             self.check_not_dropped(table).await?;
         }
-        let reply = self.state.cell.read(table, key.clone(), at, self.deadline()).await?;
-        match reply.info.lifetime {
-            // Rare. Boxed, it takes no room in the future that each connection has.
-            Some(lifetime) if lifetime.idle && at.is_none() => {
-                Ok(Box::pin(self.prolonged(table, key, reply)).await)
-            }
-            _ => Ok(reply),
-        }
+        Ok(self.state.cell.read(table, key, at, self.deadline()).await?)
     }
 
     /// Reads a row as it was at most `age` ago.
@@ -200,7 +202,7 @@ impl View<'_> {
         self.audit_read(table, &key, None);
         self.note_access(table, &key, false);
         let reply = self.state.cell.read_recent(table, key.clone(), age, self.deadline()).await?;
-        Ok(self.prolonged(table, key, reply).await)
+        Ok(self.state.cell.record_use((table, key), reply, true, self.deadline()).await)
     }
 
     /// A time at which these rows can be read together: the present.
@@ -208,27 +210,8 @@ impl View<'_> {
         Ok(self.state.cell.present_of(rows, self.deadline()).await?)
     }
 
-    /// Prolongs a value that lasts as long as it is read, if that is due: writes it again.
-    async fn prolonged(&self, table: TableId, key: Bytes, reply: ReadReply) -> ReadReply {
-        let due = reply
-            .info
-            .lifetime
-            .filter(|lifetime| lifetime.needs_renewal(lifetime.end(reply.time), reply.read_time));
-        let (Some(lifetime), Some(value)) = (due, &reply.value) else { return reply };
-        let op = RowOp::new(table, key, WriteOp::Update(value.clone()));
-        let ops =
-            vec![RowOp { expect: vec![Expect::VersionIn(vec![reply.time])], lifetime: Some(lifetime), ..op }];
-        let (id, author) = (self.draw_tx_id(&ops), reply.info.author);
-        let transaction = Transaction { id, id_from_client: false, condition: None, author, ops };
-        match Box::pin(self.write(transaction)).await {
-            Ok((TxOutcome::Committed(time), _)) => ReadReply { read_time: time, time, ..reply },
-            // It was changed meanwhile, or nothing can be written now. The answer is still right.
-            _ => reply,
-        }
-    }
-
     /// How long new values of a table last, unless their write says something else.
-    pub(crate) fn expire(&self, table: TableId) -> Option<Lifetime> {
+    pub(crate) fn expire(&self, table: TableId) -> Option<Ttl> {
         self.state.catalog.borrow().schema.expire(table)
     }
 

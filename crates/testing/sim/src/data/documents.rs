@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use serde_json::{Value as Json, json};
 use skein_cell::{IndexQuery, RequestError, ScanRow};
 use skein_model::index::{Index, IndexKey};
-use skein_model::{ContentType, Lifetime, Order, Patch, RowOp, Value, WriteOp};
+use skein_model::{ContentType, Order, Patch, RowOp, Ttl, Value, WriteOp};
 use skein_values::Values;
 use std::collections::BTreeSet;
 
@@ -28,8 +28,8 @@ fn draw_op(row: u64, rng: &mut Rng) -> RowOp {
         1..4 => WriteOp::Change(Patch::MergeOrCreate(bytes)),
         _ => WriteOp::Update(Value { content_type: ContentType::Json, bytes }),
     };
-    let lifetime = rng.one_in(4).then_some(Lifetime { seconds: 1, idle: false });
-    RowOp { lifetime, or_skip: rng.one_in(8), ..RowOp::new(DOCUMENTS, format!("document-{row}").into(), op) }
+    let ttl = rng.one_in(4).then_some(Ttl::fixed(1));
+    RowOp { ttl, or_skip: rng.one_in(8), ..RowOp::new(DOCUMENTS, format!("document-{row}").into(), op) }
 }
 
 /// The numbers that a row has in a member.

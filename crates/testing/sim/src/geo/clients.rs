@@ -10,8 +10,8 @@ use skein_check::history::CallId;
 use skein_check::{Answer, Asked, Change, Demand, Row, When};
 use skein_geo::{Arrival, CopiesPlan, CopiesWanted, CopyState, Geo};
 use skein_model::{
-    ContentType, KeyRange, Lifetime, Origin, Pick, Refusal, RowOp, Slice, TableId, Transaction, TxClock,
-    TxId, Value, WriteOp,
+    ContentType, KeyRange, Origin, Pick, Refusal, RowOp, Slice, TableId, Transaction, Ttl, TxClock, TxId,
+    Value, WriteOp,
 };
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -198,8 +198,8 @@ impl GroupClient {
                 Change::Create(_) => WriteOp::Create(value),
                 Change::Delete => WriteOp::Delete,
             };
-            let lifetime = (expires && op != WriteOp::Delete).then_some(Lifetime { seconds: 1, idle: false });
-            RowOp { lifetime, ..RowOp::new(table, row.key.clone(), op) }
+            let ttl = (expires && op != WriteOp::Delete).then_some(Ttl::fixed(1));
+            RowOp { ttl, ..RowOp::new(table, row.key.clone(), op) }
         };
         let ops: Vec<RowOp> = changes.iter().map(op).collect();
         let (id, condition) = (self.cell.draw_tx_id(&ops), seen.map(|(_, time)| time));

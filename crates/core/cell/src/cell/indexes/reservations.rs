@@ -13,13 +13,13 @@ use futures_util::future::{BoxFuture, try_join_all};
 use skein_cohort::RequestError;
 use skein_model::index::{UniqueReservation, Unreserved};
 use skein_model::system_tables::UNIQUE_RESERVATIONS;
-use skein_model::{Backoff, ContentType, Expect, Lifetime, Order, RowOp, Transaction, TxId, Value, WriteOp};
+use skein_model::{Backoff, ContentType, Expect, Order, RowOp, Transaction, Ttl, TxId, Value, WriteOp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// A reservation lasts far longer than any request, as the outcome of its transaction does.
-const RESERVATION_KEPT: Lifetime = Lifetime { seconds: 86_400, idle: false };
+const RESERVATION_KEPT: Ttl = Ttl::fixed(86_400);
 /// After waiting for this long, a transaction aborts the one that holds the reservation.
 const ABORT_AFTER: Duration = Duration::from_secs(2);
 /// Of two that wait for each other, the one with the higher ID waits this much longer, and loses.
@@ -134,7 +134,7 @@ impl Cell {
                 if holder.as_ref() != Some(id) {
                     let op = RowOp::new(UNIQUE_RESERVATIONS, key.clone(), WriteOp::Update(value.clone()));
                     let expect = vec![Expect::unchanged(holder.as_ref().map(|_| read.time))];
-                    ops.push(RowOp { expect, lifetime: Some(RESERVATION_KEPT), ..op });
+                    ops.push(RowOp { expect, ttl: Some(RESERVATION_KEPT), ..op });
                     holders.extend(holder);
                 }
             }

@@ -381,6 +381,11 @@ async fn execute(
             let Read { read_time, time, value, info } = cohort.read(table, &key, at, deadline).await?;
             RowResponse::Read { read_time, time, value, info }
         }
+        RowRequest::ExtendTtl(table, key, version) => {
+            cohort.extend_ttl(table, key.clone(), version, deadline).await?;
+            let Read { read_time, time, value, info } = cohort.read(table, &key, None, deadline).await?;
+            RowResponse::Read { read_time, time, value, info }
+        }
         RowRequest::ReadInMemory { table, key } => {
             let Read { read_time, time, value, info } =
                 cohort.read_in_memory(&router.memory_tables, table, &key, deadline).await?;

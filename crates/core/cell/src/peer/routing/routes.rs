@@ -147,9 +147,9 @@ impl Routes {
         match request {
             RowRequest::Write(tx) => self.place(self.slice_of(tx)?).ok(),
             RowRequest::WriteInMemory(write) => self.place_at(row_hash(write.op.table, &write.op.key)).ok(),
-            RowRequest::ReadInMemory { table, key } | RowRequest::Read { table, key, .. } => {
-                self.place_at(row_hash(*table, key)).ok()
-            }
+            RowRequest::ReadInMemory { table, key }
+            | RowRequest::Read { table, key, .. }
+            | RowRequest::ExtendTtl(table, key, _) => self.place_at(row_hash(*table, key)).ok(),
             RowRequest::TxStatus(id) | RowRequest::Settled { id, .. } => self.place_at(id.anchor()).ok(),
             RowRequest::TxQuery { about, .. } => self.place_at(*about).ok(),
             RowRequest::Chunk { .. } | RowRequest::Count { .. } | RowRequest::History { .. } => {

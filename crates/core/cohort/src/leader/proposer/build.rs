@@ -158,12 +158,20 @@ impl Proposer {
         let before = sequencer.bytes();
         let wall = self.shared.wall();
         let issue = |sequence, after| self.shared.leader_state().clock.issue(sequence, wall, after);
+        // Readers wait for the entry of every issued timestamp, even if nothing is written at it.
+        let touch_if_issued = |sequencer: &mut Sequencer| {
+            if sequencer.bytes() == 0 && self.shared.leader_state().clock.has_issued_for(sequencer.sequence())
+            {
+                sequencer.touch(&[]);
+            }
+        };
         match &mut request.command {
             Command::Write { .. } | Command::Begin { .. } if request.reply.is_closed() => {
                 return; // The client has gone, and the transaction is still undecided.
             }
             Command::Write { tx, again, fingerprint, observed } => {
                 let verdict = sequencer.write(issue, tx, *again, *fingerprint, observed);
+                touch_if_issued(sequencer);
                 if verdict == Verdict::Blocked {
                     enqueue(sequencer, lock_queue, request, bytes);
                     return;
@@ -173,12 +181,18 @@ impl Proposer {
             }
             Command::Begin { begin, given_up, observed } => {
                 let verdict = sequencer.begin(issue, begin, *given_up, observed);
+                touch_if_issued(sequencer);
                 if verdict == Verdict::Blocked {
                     enqueue(sequencer, lock_queue, request, bytes);
                     return;
                 }
                 let id = begin.tx.id.clone();
                 self.answer(sequencer, verdict, id, request.reply, building);
+            }
+            Command::ExtendTtl { op, version, observed } => {
+                let verdict = sequencer.extend_ttl(issue, op, *version, observed);
+                touch_if_issued(sequencer);
+                self.answer(sequencer, verdict, TxId::from_be_bytes(&[]), request.reply, building);
             }
             Command::Ask { asked, given_up, observed } => {
                 let pass = |time| self.shared.leader_state().clock.pass_commit(time);

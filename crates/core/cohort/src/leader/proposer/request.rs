@@ -83,6 +83,8 @@ pub(crate) enum Command {
         fingerprint: u64,
         observed: Observed,
     },
+    /// Extends the sliding TTL of this version of the operation's row.
+    ExtendTtl { op: Box<RowOp>, version: TxClock, observed: Observed },
     /// Takes part in an attempt of a transaction over several cohorts.
     Begin { begin: Arc<Begin>, given_up: u32, observed: Observed },
     /// Any other request about such a transaction.
@@ -133,6 +135,7 @@ impl Request {
             Command::Ask { asked: TxQuery { id, .. }, .. } | Command::Settled { id, .. } => {
                 256 + id.as_be_bytes().len()
             }
+            Command::ExtendTtl { op, .. } => 256 + op.key.len(),
             Command::Raise(Rise { horizons, .. }) => 256 + 17 * horizons.len(),
             Command::Ownership(command) => {
                 512 + match command {
@@ -156,7 +159,11 @@ impl Request {
         match &self.command {
             Command::Write { tx, .. } => Some(tx),
             Command::Begin { begin, .. } => Some(&begin.tx),
-            Command::Ask { .. } | Command::Settled { .. } | Command::Raise(_) | Command::Ownership(_) => None,
+            Command::Ask { .. }
+            | Command::Settled { .. }
+            | Command::ExtendTtl { .. }
+            | Command::Raise(_)
+            | Command::Ownership(_) => None,
         }
     }
 
@@ -170,7 +177,11 @@ impl Request {
         match &mut self.command {
             Command::Write { tx, observed, .. } => sequencer.keep_current(tx, observed),
             Command::Begin { begin, observed, .. } => sequencer.keep_current(&begin.tx, observed),
-            Command::Ask { .. } | Command::Settled { .. } | Command::Raise(_) | Command::Ownership(_) => {}
+            Command::Ask { .. }
+            | Command::Settled { .. }
+            | Command::ExtendTtl { .. }
+            | Command::Raise(_)
+            | Command::Ownership(_) => {}
         }
     }
 
@@ -188,9 +199,11 @@ impl Request {
             Command::Ask { asked, .. } => asked.question != TxRequest::Decide { owner: None },
             Command::Settled { .. } => true,
             Command::Ownership(OwnershipCommand::Open { .. }) => true,
-            Command::Write { .. } | Command::Begin { .. } | Command::Raise(_) | Command::Ownership(_) => {
-                false
-            }
+            Command::Write { .. }
+            | Command::Begin { .. }
+            | Command::ExtendTtl { .. }
+            | Command::Raise(_)
+            | Command::Ownership(_) => false,
         }
     }
 }
@@ -228,7 +241,7 @@ fn transaction_bytes(tx: &Transaction) -> usize {
             };
             // A copy that loses a conflict writes a record of that instead.
             let copy = if op.or_skip { skein_model::Conflict::BYTES_MAX } else { 16 };
-            op.key.len() + value + 24 + op.origin.map_or(0, |_| copy)
+            op.key.len() + value + 32 + op.origin.map_or(0, |_| copy)
         })
         .sum();
     rows + tx.id.as_be_bytes().len() + 160

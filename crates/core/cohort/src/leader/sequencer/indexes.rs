@@ -203,7 +203,7 @@ impl Sequencer {
             let (latest, entry) = self.latest(*position, op, observed);
             let (old, ends) = match self.index_keys.get(&(op.table, op.key.clone())) {
                 _ if entry == 0 || planted::is(Bug::LostIndexRow) => (old, *old_ends),
-                Some(proposed) => (proposed, latest.ends),
+                Some(proposed) => (proposed, latest.ends()),
                 None => return Err(self.look_after(entry)),
             };
             let renews = ends.is_some_and(|end| time.is_none_or(|time| end <= time));

@@ -2,7 +2,7 @@
 
 use crate::rules::entry::Write;
 use skein_model::system_tables::CONFLICTS;
-use skein_model::{Conflict, Expect, Origin, Precedes, RowOp, TxClock, VersionInfo, WriteOp};
+use skein_model::{Conflict, Expect, Origin, Precedes, RowOp, Ttl, TxClock, VersionInfo, WriteOp};
 
 /// The newest version of a row in the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -11,8 +11,8 @@ pub struct Latest {
     pub time: TxClock,
     /// Whether that version is a value, not a tombstone.
     pub live: bool,
-    /// When the value expires, if ever.
-    pub ends: Option<TxClock>,
+    /// Its [absolute TTL](VersionInfo::absolute_ttl).
+    pub ttl: Option<Ttl>,
     /// Its [origin](VersionInfo::origin), as it is stored.
     pub origin: Option<Origin>,
 }
@@ -20,12 +20,27 @@ pub struct Latest {
 impl Latest {
     /// A version that is written at this time.
     pub(crate) fn written(time: TxClock, live: bool, info: &VersionInfo) -> Latest {
-        Latest { time, live, ends: info.ends(time).filter(|_| live), origin: info.origin }
+        Latest { time, live, ttl: info.absolute_ttl(time).filter(|_| live), origin: info.origin }
+    }
+
+    /// When the value expires, if ever.
+    pub(crate) fn ends(self) -> Option<TxClock> {
+        self.ttl.map(|ttl| ttl.deadline)
+    }
+
+    /// The TTL of the value that an operation writes over this version at a time.
+    pub(crate) fn next_ttl(self, op: &RowOp, at: TxClock) -> Option<Ttl> {
+        match self.ttl {
+            _ if !op.keeps_ttl || !self.at(at).live => op.ttl,
+            // A write is a use. Rows in a replication group do not slide.
+            Some(ttl) if ttl.sliding && op.origin.is_none() => Some(ttl.restarted()),
+            ttl => ttl.map(|ttl| Ttl::until(ttl.deadline)),
+        }
     }
 
     /// The version as it counts at a time: a value that has expired was deleted at its end.
     pub(super) fn at(self, at: TxClock) -> Latest {
-        match self.ends {
+        match self.ends() {
             Some(end) if end <= at => Latest { time: end, ..Latest::default() },
             _ => self,
         }
@@ -66,7 +81,7 @@ impl Latest {
         let agree = winner == loser || (!self.live && op.op == WriteOp::Delete);
         (Origin::is_local(self.origin) && !agree).then(|| {
             let (key, value) = Conflict { table: op.table, key: op.key.clone(), winner, loser }.encode();
-            let info = VersionInfo { lifetime: Some(Conflict::LISTED), ..VersionInfo::default() };
+            let info = VersionInfo { ttl: Some(Conflict::LISTED), ..VersionInfo::default() };
             Write { table: CONFLICTS, key, value: Some(value), info }
         })
     }
@@ -101,7 +116,7 @@ mod tests {
     #[test]
     fn the_later_time_wins_then_the_greater_site_then_the_deletion() {
         for origin in [None, Some(Origin::here(HOME))] {
-            let local = Latest { time: TxClock(10), live: true, ends: None, origin };
+            let local = Latest { time: TxClock(10), live: true, ttl: None, origin };
             assert_eq!(meets(local, (11, 1), true), (true, false));
             assert_eq!(meets(local, (9, 9), false), (false, true));
             assert_eq!(meets(local, (10, 6), true), (true, false));
@@ -114,7 +129,7 @@ mod tests {
     #[test]
     fn a_copy_competes_with_its_origin_and_not_with_its_time_here() {
         let origin = Some(Origin { time: TxClock(10), site: SiteId(2) });
-        let copy = Latest { time: TxClock(50), live: false, ends: None, origin };
+        let copy = Latest { time: TxClock(50), live: false, ttl: None, origin };
         assert_eq!(meets(copy, (11, 3), true), (true, false));
         assert_eq!(meets(copy, (10, 2), true), (false, false));
         assert_eq!(meets(copy, (9, 3), true), (false, false), "the winner's cell lists the conflict");

@@ -153,7 +153,7 @@ impl Sequencer {
         if let Some(time) = prepared {
             plan.stamp_events(tx, time);
         }
-        let Plan { after: latest, skipped, mut values, added, .. } = plan;
+        let Plan { after: latest, skipped, mut values, added, kept_ttls, .. } = plan;
         // Whatever is already prepared or staged of this attempt stays.
         let present = self.locks.get(&tx.id).filter(|intent| intent.attempt.number == begin.attempt);
         let (staged, participants) = match (&begin.stage, present) {
@@ -177,7 +177,7 @@ impl Sequencer {
                 WriteOp::Change(_) => values.remove(&position),
                 WriteOp::Delete => None,
             };
-            let info = op.info(tx.author);
+            let info = kept_ttls.info(position, op, tx);
             writes.push(Write { table: op.table, key: op.key.clone(), value, info });
         }
         let held = Intent {

@@ -7,7 +7,7 @@ use crate::rules::entry::WriteEntry;
 use crate::rules::ownership::{ExportState, OwnedSlices, Ownership, OwnershipStep};
 use skein_model::{RaftGroupId, Slice, TxClock, TxId};
 use skein_raft::MachineError;
-use skein_storage::rows::{Changes, RawEntry, Rows, raw_entries};
+use skein_storage::rows::{Changes, RawEntry, Rows, TtlExtension, raw_entries};
 use std::sync::Arc;
 
 /// The ownership stored with these rows.
@@ -27,6 +27,7 @@ pub(super) struct OwnershipChange {
     raw: Vec<RawEntry>,
     /// Versions to write with their original times.
     versions: Vec<(TxClock, crate::rules::entry::Write)>,
+    extensions: Vec<TtlExtension>,
 }
 
 impl OwnershipChange {
@@ -41,9 +42,14 @@ impl OwnershipChange {
             MachineError::Damaged(format!("a chunk of imported rows: {error}"))
         };
         let ceiling = rows.meta().ceiling.max(entry.ceiling);
-        let (raw, versions) = (Vec::new(), Vec::new());
-        let mut change =
-            OwnershipChange { before: before.clone(), after: Ownership::clone(before), raw, versions };
+        let (raw, versions, extensions) = (Vec::new(), Vec::new(), Vec::new());
+        let mut change = OwnershipChange {
+            before: before.clone(),
+            after: Ownership::clone(before),
+            raw,
+            versions,
+            extensions,
+        };
         for step in &entry.ownership_steps {
             // A step that does not fit changes nothing, on any replica.
             if !change.after.apply(step, ceiling) {
@@ -64,6 +70,7 @@ impl OwnershipChange {
                             Item::Versions { time, writes } => {
                                 change.versions.extend(writes.into_iter().map(|write| (time, write)))
                             }
+                            Item::Extension(extension) => change.extensions.push(extension),
                             Item::Record { id, record } => {
                                 change.put_record(&id, RawEntry::of_record(&id, &record), rows, steps)?
                             }
@@ -100,6 +107,7 @@ impl OwnershipChange {
     pub(super) fn put<'a>(&'a self, changes: &mut Changes<'a>) {
         changes.ownership = Some(self.after.encode());
         changes.raw.clone_from(&self.raw);
+        changes.extensions.clone_from(&self.extensions);
         changes.versions.extend(self.versions.iter().map(|(time, write)| (*time, written(write))));
     }
 
@@ -145,6 +153,8 @@ impl Opened {
             shared.slice_opened();
             let owned = self.ownership.owned.clone();
             shared.ownership_changed(self.ownership, owned);
+            // Expiry starts again after this call, and must find the slice owned.
+            shared.slice_opened();
         }
     }
 }

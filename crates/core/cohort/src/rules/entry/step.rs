@@ -233,11 +233,7 @@ mod tests {
             table: TableId(table),
             key,
             value,
-            info: VersionInfo {
-                author: (table % 2 == 0).then_some(UserNumber(7)),
-                lifetime: None,
-                origin: None,
-            },
+            info: VersionInfo { author: (table % 2 == 0).then_some(UserNumber(7)), ttl: None, origin: None },
         });
         let hold = (any::<u64>(), key()).prop_map(|(table, key)| (TableId(table), key));
         let part = (

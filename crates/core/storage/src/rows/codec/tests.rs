@@ -2,7 +2,7 @@ use super::*;
 use crate::rows::header::{LIVE, MEDIA_TYPE};
 use proptest::prelude::*;
 use skein_model::access::UserNumber;
-use skein_model::{ContentType, Lifetime};
+use skein_model::{ContentType, Ttl};
 use std::str::FromStr;
 
 fn value() -> impl Strategy<Value = Value> {
@@ -15,12 +15,10 @@ fn value() -> impl Strategy<Value = Value> {
 }
 
 fn info() -> impl Strategy<Value = VersionInfo> {
-    (prop::option::of(any::<u32>()), prop::option::of(any::<u32>())).prop_map(|(author, lifetime)| {
-        VersionInfo {
-            author: author.map(UserNumber),
-            lifetime: lifetime.map(Lifetime::of_bits),
-            origin: None,
-        }
+    (prop::option::of(any::<u32>()), prop::option::of(any::<u32>())).prop_map(|(author, ttl)| VersionInfo {
+        author: author.map(UserNumber),
+        ttl: ttl.map(Ttl::of_bits),
+        origin: None,
     })
 }
 
@@ -59,7 +57,7 @@ proptest! {
         prop_assert_eq!(decode_stamp(&encoded), Ok((TxClock(stamp), value.is_some())));
         let time = TxClock(9);
         // Only values expire.
-        let info = VersionInfo { lifetime: value.as_ref().and(info.lifetime), ..info };
+        let info = VersionInfo { ttl: value.as_ref().and(info.ttl), ..info };
         prop_assert_eq!(decode_end(&encoded), Ok(info.ends(TxClock(stamp))));
         prop_assert_eq!(entry.into_version(time, &encoded), Version { time, value, info });
     }

@@ -107,8 +107,8 @@ proptest! {
 #[test]
 fn a_replay_in_larger_batches_leaves_no_end_of_a_superseded_value() {
     let write = |rows: &Rows, position: u64, times: &[u64]| {
-        let (value, lifetime) = (value(1), Some(skein_model::Lifetime { seconds: 1, idle: false }));
-        let info = VersionInfo { lifetime, ..VersionInfo::default() };
+        let (value, ttl) = (value(1), Some(skein_model::Ttl::fixed(1)));
+        let info = VersionInfo { ttl, ..VersionInfo::default() };
         let mut changes = Changes::at(position, Bytes::new());
         let write = Write { table: TABLES[1], key: b"a", value: Some(&value), info };
         changes.versions.extend(times.iter().map(|time| (TxClock(*time), write)));

@@ -82,7 +82,7 @@ fn a_row_written_twice_in_one_batch_keeps_both_versions() {
     );
     assert_eq!(
         rows.latest(table, key).unwrap(),
-        Latest { time: TxClock(30), live: true, ends: None, origin: None }
+        Latest { time: TxClock(30), live: true, ttl: None, origin: None }
     );
 }
 

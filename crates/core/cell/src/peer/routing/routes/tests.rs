@@ -100,7 +100,7 @@ fn a_transaction_is_in_one_place_if_all_its_rows_and_its_outcome_are() {
                 op: skein_model::WriteOp::Delete,
                 expect: Vec::new(),
                 or_skip: false,
-                lifetime: None,
+                ttl: None,
                 origin: None,
                 fence: 0,
             })

@@ -1,0 +1,46 @@
+//! Extends sliding TTLs. An extension gets a timestamp like a write, so it is ordered with the reads
+//! and writes that find the value expired. But it adds no version, and ignores locks: a prepared
+//! transaction that has found the value live is still right afterwards.
+
+use super::{Latest, Observed, Sequencer, Verdict};
+use crate::rules::entry::Outcome;
+use skein_model::{RowOp, TxClock, row_hash};
+use skein_storage::rows::TtlExtension;
+
+impl Sequencer {
+    /// Extends the sliding TTL of a row, if `version` is still its newest one and has not expired.
+    /// `op` names the row, and `issue` is as in [`Sequencer::write`].
+    ///
+    /// The verdict names the entry after which readers see the result. Its outcome has no meaning.
+    pub fn extend_ttl(
+        &mut self,
+        issue: impl FnOnce(u64, TxClock) -> TxClock,
+        op: &RowOp,
+        version: TxClock,
+        observed: &Observed,
+    ) -> Verdict {
+        if !self.ownership.owned.has(row_hash(op.table, &op.key)) {
+            return Verdict::Moved;
+        } else if observed.sequence < self.table_event {
+            return Verdict::RereadAfter { sequence: self.table_event };
+        } else if observed.sequence < self.forgotten {
+            return Verdict::Reread;
+        }
+        let done = |sequence| Verdict::Decided { outcome: Outcome::Aborted, sequence };
+        let (latest, entry) = self.latest(0, op, observed);
+        // Concurrent readers share the first one's extension.
+        let is_as_found = observed.rows.first().is_some_and(|found| found.ttl == latest.ttl);
+        let Some(ttl) = latest.ttl.filter(|ttl| ttl.sliding && latest.time == version && is_as_found) else {
+            return done(entry);
+        };
+        let time = issue(self.sequence, version);
+        if ttl.needs_extension(version, time) {
+            let row = (op.table, bytes::Bytes::copy_from_slice(&op.key));
+            let (builder, proposed) = self.open();
+            builder.extension(&TtlExtension { table: op.table, key: op.key.clone(), version, time });
+            proposed.rows.push(row.clone());
+            self.remember(row, Latest { ttl: Some(ttl.extended(time)), ..latest }, None);
+        }
+        done(self.sequence)
+    }
+}

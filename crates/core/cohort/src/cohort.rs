@@ -113,19 +113,19 @@ pub(crate) fn has_all(owned: &OwnedSlices, tx: &Transaction, is_anchor: bool) ->
 impl Cohort {
     /// The present: at or after every time that this replica has issued or promised.
     pub fn now(&self) -> TxClock {
-        self.inner.shared.leader_state().clock.now(self.inner.shared.wall())
+        self.issued().max(TxClock(self.inner.shared.wall()))
     }
 
-    /// The latest time that this replica knows to be issued or promised. For a follower this is
-    /// earlier than [`Cohort::now`], which includes the ceiling.
+    /// The latest time that this replica knows to be issued or promised.
     pub fn issued(&self) -> TxClock {
         let shared = &self.inner.shared;
         let leader_state = shared.leader_state();
+        let last = leader_state.clock.last();
         if leader_state.leadership.is_some() {
-            return leader_state.clock.last();
+            return last;
         }
         drop(leader_state);
-        shared.max_exposed_time().max(self.closed())
+        last.max(shared.max_applied_time()).max(self.closed())
     }
 
     /// Why this replica has stopped answering, if it has.

@@ -40,6 +40,10 @@ named! {
         LostChange = "lost-change",
         /// A value is shown after it has expired.
         ExpiredShown = "expired-shown",
+        /// A value expires half a second early.
+        EarlyExpiry = "early-expiry",
+        /// The ceiling lies several seconds ahead, and a new leader starts there at once.
+        DistantCeiling = "distant-ceiling",
         /// A table is emptied in all cohorts but one.
         SurvivingRow = "surviving-row",
         /// A cohort that takes over rows does not learn that their table was emptied.

@@ -88,6 +88,12 @@ pub trait Machine: Send + Sync + 'static {
         false
     }
 
+    /// Called on the leader just before it transfers its leadership. The machine may still propose
+    /// entries. The transfer waits for this call, so it must be short.
+    fn prepare_transfer(&self) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
+    }
+
     /// The position that would survive a crash now; 0 if nothing would.
     fn durable_position(&self) -> u64;
 

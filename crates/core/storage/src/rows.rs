@@ -137,7 +137,8 @@ impl Version {
 
     /// The version as a reader at a time sees it: a value that has expired is a deletion.
     pub fn seen_at(self, at: TxClock) -> Version {
-        match self.info.ends(self.time) {
+        let early = if planted::is(Bug::EarlyExpiry) { 500_000 } else { 0 };
+        match self.info.ends(self.time).map(|end| TxClock(end.0.saturating_sub(early))) {
             Some(end) if end <= at && !planted::is(Bug::ExpiredShown) => Version::deletion(end),
             _ => self,
         }

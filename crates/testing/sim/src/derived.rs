@@ -1,11 +1,12 @@
 //! The workload and checks for values that the cell changes automatically: atomic counters, and
 //! rows with a TTL.
 
+use super::machine::EPOCH_MICROS;
 use super::shared::Shared;
 use super::system::{Peer, Trouble};
 use super::workload::{Client, author_of};
 use bytes::Bytes;
-use skein_check::{Answer, Row, When};
+use skein_check::{Answer, Moment, Row, When};
 use skein_model::{ContentType, Patch, RowOp, TableId, Transaction, Ttl, TxClock, TxId, Value, WriteOp};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
@@ -25,6 +26,9 @@ pub struct Counters {
     /// The transactions in `committed`. Both a client and the final check may learn of a commit.
     counted: BTreeSet<TxId>,
 }
+
+/// For each row with a TTL: the true time until which an acknowledged write keeps it alive.
+pub type Leases = BTreeMap<Bytes, Moment>;
 
 impl Counters {
     fn add(&mut self, id: &TxId, added: &[(Bytes, i64)]) {
@@ -83,6 +87,14 @@ impl<P: Peer> Client<P> {
         }
     }
 
+    /// With correct wall clocks, no timestamp lies more than half a second in the future.
+    pub(super) fn check_not_ahead(&self, time: TxClock) {
+        let ahead = time.0.saturating_sub(EPOCH_MICROS + self.shared.answered());
+        if self.shared.plan.has_correct_clocks() && 500_000 < ahead {
+            self.shared.break_with(format!("the timestamp {time} is {ahead} µs ahead of the true time"));
+        }
+    }
+
     /// Writes or reads a row that expires after one to three seconds.
     pub(super) async fn lease(&mut self) {
         let seconds = self.rng.between(1, 3) as u32;
@@ -92,16 +104,29 @@ impl<P: Peer> Client<P> {
             let id = self.id(&row);
             let value = Value { content_type: ContentType::Json, bytes: Bytes::from(format!("\"{id}.\"")) };
             let ttl = Some(Ttl::fixed(seconds));
-            let op = RowOp { ttl, ..RowOp::new(row.table, row.key, WriteOp::Update(value)) };
+            let op = RowOp { ttl, ..RowOp::new(row.table, row.key.clone(), WriteOp::Update(value)) };
             let author = Some(author_of(&id.to_string()));
             let tx = Transaction { id, id_from_client: false, condition: None, author, ops: vec![op] };
-            // The reads check what came of it.
-            let _ = self.peer.write(tx, deadline).await;
+            let lasts_until = self.shared.invoked() + u64::from(seconds) * 1_000_000;
+            if let Ok(Answer::Committed(time)) = self.peer.write(tx, deadline).await {
+                self.check_not_ahead(time);
+                let mut leases = self.shared.leases.borrow_mut();
+                let until = leases.entry(row.key).or_default();
+                *until = lasts_until.max(*until);
+            }
             return self.shared.count("rows written that expire");
         }
-        if let Ok(Answer::Found { read_time, time, value: Some(_) }) =
-            self.peer.read(&row, When::Present, deadline).await
+        let lasts_until = self.shared.leases.borrow().get(&row.key).copied().unwrap_or_default();
+        let answer = self.peer.read(&row, When::Present, deadline).await;
+        // A rollback loses acknowledged writes on purpose.
+        let is_exact = self.shared.plan.has_correct_clocks() && self.shared.plan.rollback.is_none();
+        if let Ok(Answer::Found { value: None, .. }) = answer
+            && let early @ 1.. = lasts_until.saturating_sub(self.shared.answered())
+            && is_exact
         {
+            return self.shared.break_with(format!("{row:?} has expired {early} µs early"));
+        }
+        if let Ok(Answer::Found { read_time, time, value: Some(_) }) = answer {
             let end = Ttl::fixed(seconds).end(time);
             if end <= read_time {
                 let what = format!("{row:?} was written at {time}, and is still there at {read_time}");

@@ -142,7 +142,7 @@ fn provoking(bug: Bug) -> &'static [Request] {
         Bug::SkippedCut => &[Request::Put, Request::Scan],
         Bug::HastyAbort => &[Request::Batch, Request::Status],
         Bug::LostChange => &[Request::Count],
-        Bug::ExpiredShown => &[Request::Lease],
+        Bug::ExpiredShown | Bug::EarlyExpiry => &[Request::Lease],
         Bug::LostTableEvent => &[Request::Tables],
         _ => &[],
     }
@@ -157,7 +157,8 @@ fn exposing(bug: Bug) -> Option<&'static [Fault]> {
         Bug::SkippedCut => Some(&[Fault::ClockJump, Fault::LeaderLoss]),
         Bug::LostTableEvent => Some(&[Fault::Move]),
         Bug::HastyAbort => Some(&[Fault::SlowLink, Fault::SlowDisk]),
-        Bug::LostChange | Bug::ExpiredShown => Some(&[Fault::SlowDisk]),
+        Bug::DistantCeiling => Some(&[Fault::LeaderLoss]),
+        Bug::LostChange | Bug::ExpiredShown | Bug::EarlyExpiry => Some(&[Fault::SlowDisk]),
         _ => None,
     }
 }
@@ -295,6 +296,13 @@ impl Plan {
             faults.join(", "),
             self.favoured
         )
+    }
+
+    /// Whether all wall clocks show the true time throughout the run.
+    pub fn has_correct_clocks(&self) -> bool {
+        let is_of_clocks =
+            |fault: &Fault| matches!(fault, Fault::ClockJump | Fault::ClockOff | Fault::ClockDrift);
+        self.skew_millis == 0 && !self.faults.iter().any(is_of_clocks)
     }
 
     /// Whether history may be discarded during the run.

@@ -90,6 +90,8 @@ pub struct Shared {
     pub keys: RefCell<KeyCalls>,
     /// What was added to counters.
     pub counters: RefCell<Counters>,
+    /// How long the rows with a TTL have to live.
+    pub leases: RefCell<super::derived::Leases>,
     /// What happened to the table with events and to the one in memory.
     pub tables: RefCell<Tables>,
     /// The leader that was cut off last, and when, in ms.
@@ -165,6 +167,7 @@ impl Shared {
             history: RefCell::default(),
             keys: RefCell::default(),
             counters: RefCell::default(),
+            leases: RefCell::default(),
             tables: RefCell::default(),
             isolated: Cell::default(),
             backups: skein_backup::Target::in_memory(),

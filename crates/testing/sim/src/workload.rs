@@ -229,6 +229,7 @@ impl<P: Peer> Client<P> {
         };
         self.known.insert(row, time);
         self.shared.saw_time(read_time);
+        self.check_not_ahead(read_time);
         Some((read_time, value))
     }
 

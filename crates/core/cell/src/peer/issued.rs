@@ -51,8 +51,7 @@ impl IssuedTimestamps {
 
 impl PeerState {
     /// The cell's current time for clients: the wall clock, or the latest timestamp that is known
-    /// to be issued. Unlike [`PeerState::now`] it excludes the ceilings that followers know. They
-    /// lie ahead of the leader's clock, and rise whenever a client reads at them.
+    /// to be issued.
     pub(crate) fn current_time(&self) -> TxClock {
         let wall = TxClock(self.wall());
         let local = self.routes.borrow().replicas.values().map(Cohort::issued).max().unwrap_or_default();

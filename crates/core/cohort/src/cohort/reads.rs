@@ -120,7 +120,8 @@ impl Cohort {
                         self.raise(&leadership, Rise { floor: time, ..Rise::default() }, deadline).await,
                         at,
                     ) {
-                        (Ok(()), _) => {}
+                        // The ceiling now covers the moment at which the request arrived.
+                        (Ok(()), _) => wait = Wait::ForScans,
                         (Err(error @ RequestError::NotLeader { .. }), _) => return Err(error),
                         // No time was ever promised. The read would take place at the beginning of
                         // time, where no later read could continue.

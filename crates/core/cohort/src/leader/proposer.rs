@@ -18,6 +18,7 @@ use crate::leader::lock_queue::{self, LockQueue};
 use crate::leader::sequencer::Sequencer;
 use crate::replica::rows_machine::RowsMachine;
 use crate::replica::shared::{Reply, Shared};
+use crate::rules::clock::CohortClock;
 use crate::rules::entry::EntryLeadership;
 use crate::rules::error::RequestError;
 use crate::rules::ownership::Ownership;
@@ -69,6 +70,10 @@ pub(crate) struct ProposerState {
     leadership: Option<OwnLeadership>,
     /// The last leadership of the current term, until the results of its entries are known.
     settling: Option<OwnLeadership>,
+    /// The term of the last leadership.
+    last_term: Option<u64>,
+    /// The term in which this replica waits for its predecessor's ceiling, and until when.
+    starts: Option<(u64, Instant)>,
     /// The last sequence used.
     last: u64,
     /// When to stop waiting for entries of earlier leaderships, and up to which sequence.
@@ -109,6 +114,8 @@ impl ProposerState {
         ProposerState {
             leadership: None,
             settling: None,
+            last_term: None,
+            starts: None,
             last: 0,
             give_up: None,
             news: Arc::new(Notify::new()),
@@ -146,7 +153,7 @@ impl Proposer {
                     .leadership
                     .as_ref()
                     .and_then(|leadership| leadership.lock_queue.next_deadline());
-                let news = self.state.news.clone();
+                let (news, starts) = (self.state.news.clone(), self.state.starts.map(|(_, at)| at));
                 tokio::select! {
                     biased;
                     changed = self.role.changed() => if changed.is_err() {
@@ -156,6 +163,10 @@ impl Proposer {
                     () = news.notified() => {}
                     () = at(give_up) => {}
                     () = at(lock_queue) => {}
+                    () = at(starts) => {}
+                    () = self.shared.release_wanted.notified() => {
+                        batch.extend(self.state.leadership.as_ref().map(|it| Request::empty_entry(it.sequencer.first())));
+                    }
                     n = requests.recv_many(&mut arrived, BATCH_MAX) => if n == 0 { return },
                 }
                 batch.extend(arrived.drain(..));
@@ -249,9 +260,11 @@ impl Proposer {
                 leadership.term != role.term || max <= leadership.in_flight.available_permits()
             });
             drop(settling);
-            if self.state.settling.is_none() {
+            if self.state.settling.is_none() && self.has_waited_for_ceiling(role.term) {
                 self.begin(role);
             }
+        } else {
+            self.state.starts = None;
         }
         if self.state.leadership.is_none() {
             self.shared.leader_state().leader = role.leader;
@@ -264,11 +277,27 @@ impl Proposer {
         }
     }
 
+    /// Whether a leadership in this term may begin without issuing times in the future.
+    fn has_waited_for_ceiling(&mut self, term: u64) -> bool {
+        if self.state.last_term == Some(term) {
+            return true;
+        }
+        let wait = || CohortClock::wait_for(self.shared.rows().meta().ceiling, self.shared.wall());
+        let starts = self
+            .state
+            .starts
+            .filter(|(of, _)| *of == term)
+            .unwrap_or_else(|| (term, Instant::now() + wait()));
+        self.state.starts = Some(starts).filter(|(_, at)| Instant::now() < *at);
+        self.state.starts.is_none()
+    }
+
     fn begin(&mut self, role: Role) {
+        let resumes = self.state.last_term.replace(role.term) == Some(role.term);
         let first = self.state.last + 2;
         self.state.last = first;
         let leadership = EntryLeadership { term: role.term, first };
-        self.shared.begin_leadership(role.term, first, role.leader, Instant::now());
+        self.shared.begin_leadership(role.term, first, role.leader, resumes);
         self.state.leadership = Some(OwnLeadership {
             term: role.term,
             sequencer: Sequencer::new(leadership, self.run)

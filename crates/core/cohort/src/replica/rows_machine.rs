@@ -2,7 +2,6 @@
 
 use crate::replica::recent::Recent;
 use crate::replica::shared::Shared;
-use crate::rules::clock::CEILING_LEAD_MICROS;
 use crate::rules::entry::{self, Decision, Intent, Outcome, Predecessor, WriteEntry};
 use crate::rules::error::RequestError;
 use crate::rules::lock_table::PreparedTx;
@@ -126,7 +125,7 @@ impl RowsMachine {
         changes.undecided = undecided;
         steps.put(&mut changes);
         for entry in joined.counting() {
-            changes.ceiling = changes.ceiling.max(Some(entry.ceiling));
+            changes.ceiling = Some(entry.ceiling);
             changes.horizons.extend_from_slice(&entry.horizons);
             changes.extensions.extend_from_slice(&entry.extensions);
             for decision in &entry.decisions {
@@ -142,11 +141,8 @@ impl RowsMachine {
         }
         if change.as_ref().is_some_and(OwnershipChange::opens) {
             // For rows that another cohort owned before, this replica does not know the recent
-            // writes. The entry's ceiling lies at least the usual lead above the exporter's
-            // ceiling.
-            let ceiling = joined.counting().map(|it| it.ceiling).max();
-            let theirs = |it: TxClock| TxClock(it.0.saturating_sub(CEILING_LEAD_MICROS));
-            self.shared.raise_exposed(ceiling.map_or(rows.meta().ceiling, theirs));
+            // writes. The entry's ceiling has no lead, and is at least the exporter's.
+            self.shared.raise_exposed(changes.ceiling.unwrap_or_default());
             locked(&self.shared.recent).forget();
         }
         rows.apply(changes).map_err(machine_error)?;
@@ -340,8 +336,8 @@ fn written(write: &entry::Write) -> Write<'_> {
     Write { table: write.table, key: &write.key, value: write.value.as_ref(), info: write.info }
 }
 
-/// Adds the writes and the record of a decision. `ceiling` is that of its entry, which is slightly
-/// later than the decision.
+/// Adds the writes and the record of a decision. `ceiling` is that of its entry, which is not
+/// earlier than the decision.
 fn decide<'a>(changes: &mut Changes<'a>, decision: &'a Decision, ceiling: TxClock) {
     let record = record_of(decision, ceiling);
     match record.outcome {
@@ -386,6 +382,10 @@ impl Machine for RowsMachine {
     /// replica's leadership.
     fn may_lag(&self) -> bool {
         !self.shared.change_logs.any() && !self.shared.awaits_entries()
+    }
+
+    async fn prepare_transfer(&self) {
+        self.shared.release_ceiling().await;
     }
 
     fn durable_position(&self) -> u64 {

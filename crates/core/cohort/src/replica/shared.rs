@@ -44,8 +44,13 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::Instant;
+
+/// How long entries have no lead after a transfer was announced. By then the group takes no more.
+const RELEASED_FOR: Duration = Duration::from_millis(250);
+/// How long a transfer waits for the proposal of such an entry.
+const RELEASE_WITHIN: Duration = Duration::from_millis(50);
 
 /// A clock that returns microseconds since the Unix epoch.
 pub type WallClock = std::sync::Arc<dyn Fn() -> u64 + Send + Sync>;
@@ -99,6 +104,8 @@ pub(crate) struct LeaderState {
     pub(crate) rows: Rows,
     /// The number of reads since the proposer last reset it.
     pub(crate) reads: u32,
+    /// Until when the ceilings of entries have no lead, because a transfer is near.
+    pub(crate) released_until: Option<Instant>,
 }
 
 impl LeaderState {
@@ -143,6 +150,12 @@ pub(crate) struct Shared {
     /// The latest time that this replica has exposed to any client, or is about to, according to
     /// the applied entries.
     max_exposed_time: AtomicU64,
+    /// The same without the ceilings that stand in for unknown times. A leader has reached it.
+    max_applied_time: AtomicU64,
+    /// Asks the proposer for an entry whose ceiling has no lead.
+    pub(crate) release_wanted: Notify,
+    /// Notified when such an entry is proposed.
+    pub(crate) released: Notify,
     write_pause: Mutex<WritePause>,
     /// How long requests wait for the sequencer.
     pub(crate) backlog: Backlog,
@@ -181,10 +194,18 @@ impl Shared {
         pins: Pins,
     ) -> Shared {
         let ceiling = rows.meta().ceiling;
-        let clock = CohortClock::starting_at(ceiling);
+        let mut clock = CohortClock::starting_at(TxClock::ZERO);
+        clock.saw_ceiling(ceiling);
         Shared {
             wall,
-            leader_state: Mutex::new(LeaderState { leadership: None, leader: None, clock, rows, reads: 0 }),
+            leader_state: Mutex::new(LeaderState {
+                leadership: None,
+                leader: None,
+                clock,
+                rows,
+                reads: 0,
+                released_until: None,
+            }),
             applied: AtomicU64::new(0),
             applied_watch: watch::channel(0).0,
             waiting: Mutex::new(Waiting::default()),
@@ -193,6 +214,9 @@ impl Shared {
             any_locks: AtomicBool::new(false),
             // Everything applied lies at or before the ceiling.
             max_exposed_time: AtomicU64::new(ceiling.0),
+            max_applied_time: AtomicU64::new(0),
+            release_wanted: Notify::new(),
+            released: Notify::new(),
             write_pause: Mutex::new(WritePause::default()),
             backlog: Backlog::new(),
             closed: Mutex::default(),
@@ -228,17 +252,21 @@ impl Shared {
 
     /// Begins a leadership whose entries start at sequence `first`, at least two above all
     /// sequences used before. Everything of earlier terms and leaderships is applied or never will
-    /// be.
-    pub(crate) fn begin_leadership(&self, term: u64, first: u64, leader: Option<ReplicaAddr>, now: Instant) {
+    /// be. `resumes` says that the last leadership was of the same term.
+    pub(crate) fn begin_leadership(&self, term: u64, first: u64, leader: Option<ReplicaAddr>, resumes: bool) {
         {
             let mut leader_state = self.leader_state();
             let ceiling = leader_state.rows.meta().ceiling;
             leader_state.clock = match planted::is(Bug::LostCeiling) {
                 true => CohortClock::starting_at(TxClock::ZERO),
+                false if resumes => CohortClock::resuming(leader_state.clock.last(), ceiling),
                 false => CohortClock::starting_at(ceiling),
             };
+            self.max_exposed_time.store(leader_state.clock.last().0, Ordering::SeqCst);
+            leader_state.released_until = None;
             let bootstrapped_at = (ceiling == TxClock::ZERO).then(|| TxClock(self.wall()));
-            leader_state.leadership = Some(Leadership { term, first, since: now, bootstrapped_at });
+            leader_state.leadership =
+                Some(Leadership { term, first, since: Instant::now(), bootstrapped_at });
             leader_state.leader = leader;
         }
         self.pins.forget_intentions();
@@ -278,6 +306,26 @@ impl Shared {
     /// Records that a time is about to be exposed.
     pub(crate) fn raise_exposed(&self, time: TxClock) {
         self.max_exposed_time.fetch_max(time.0, Ordering::SeqCst);
+        self.max_applied_time.fetch_max(time.0, Ordering::Relaxed);
+    }
+
+    /// The latest time of an applied write, as far as this replica has seen it since it started.
+    pub(crate) fn max_applied_time(&self) -> TxClock {
+        TxClock(self.max_applied_time.load(Ordering::Relaxed))
+    }
+
+    /// Has the ceiling lowered to the present, so that a successor need not wait for it.
+    pub(crate) async fn release_ceiling(&self) {
+        self.leader_state().released_until = Some(Instant::now() + RELEASED_FOR);
+        let released = self.released.notified();
+        self.release_wanted.notify_one();
+        // Otherwise the successor waits.
+        let _ = tokio::time::timeout(RELEASE_WITHIN, released).await;
+    }
+
+    /// Whether this replica is about to shut down.
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.shutting_down.load(Ordering::Acquire)
     }
 
     /// Pauses the issuing of times for this long, unless there was a pause a short while ago.
@@ -323,7 +371,7 @@ impl Shared {
     /// Returns the old rows. Dropping them may delete their store, which takes time.
     #[must_use]
     pub(crate) fn rows_replaced(&self, rows: Rows) -> Rows {
-        self.raise_exposed(rows.meta().ceiling);
+        self.max_exposed_time.fetch_max(rows.meta().ceiling.0, Ordering::SeqCst);
         let old = {
             let mut leader_state = self.leader_state();
             leader_state.clock.saw_ceiling(rows.meta().ceiling);
@@ -553,7 +601,7 @@ impl Shared {
 
     /// Why new transactions are refused, if they are.
     pub(crate) fn refusal(&self) -> Option<RequestError> {
-        self.failure().or_else(|| self.shutting_down.load(Ordering::Acquire).then_some(RequestError::Closing))
+        self.failure().or_else(|| self.is_shutting_down().then_some(RequestError::Closing))
     }
 
     /// Records why a durable entry waits for space in the store; `None` if no entry does.

@@ -3,15 +3,19 @@
 //!
 //! It combines four facts:
 //! * `hybrid`: the latest time issued or promised. It never falls.
-//! * `ceiling`: replicated. No promise lies above it, and a new leader issues only times above it,
-//!   so it breaks no promise. An issued time may lie above it, because the time's own entry carries
-//!   a higher ceiling.
+//! * `ceiling`: replicated. Each entry sets it, and a new leader issues only times above that of the
+//!   last entry. Any entry in flight may be the last one, so no promise lies above any of theirs. An
+//!   issued time may lie above it, because the time's own entry carries a higher ceiling.
 //! * `outstanding`: the entries that are proposed and not yet applied, each with its first time. A
 //!   read at or after that time has to wait for the entry's result. A read of the present uses a
 //!   time just before it and does not wait.
 //! * `cut`: the latest time of a scan over several cohorts. Such a scan shows all writes issued up
 //!   to that time, applied or not, and nothing later. A read of the present after the scan must
 //!   show at least the same, so it waits for those writes.
+//!
+//! **Time does not run ahead.** The ceiling leads the wall clock by one Raft lease, so it has passed
+//! when a successor is elected. A successor that comes earlier waits for it. To spare it that wait,
+//! the last entry before a transfer, a shutdown or a slice handoff has no lead.
 //!
 //! **Time never stands still.** If the wall clock was ahead and is corrected, `hybrid` remains
 //! ahead of it. Until the wall clock has caught up, time advances at half its speed. So times
@@ -21,10 +25,10 @@
 use skein_model::planted::{self, Bug};
 use skein_model::{HybridClock, TxClock};
 use std::collections::VecDeque;
+use std::time::Duration;
 
-/// How far a renewed ceiling lies ahead of the present, in microseconds. A restarted cohort begins
-/// at most this far ahead of its last promise.
-pub const CEILING_LEAD_MICROS: u64 = 3_000_000;
+/// How far a renewed ceiling lies ahead of the wall clock, in microseconds: the default Raft lease.
+pub const CEILING_LEAD_MICROS: u64 = 900_000;
 
 /// The same for a cohort whose time is ahead of the wall clock.
 const CEILING_LEAD_MICROS_MIN: u64 = 300_000;
@@ -37,7 +41,10 @@ const STEP_MICROS: std::ops::RangeInclusive<u64> = 1_000..=1_000_000;
 #[derive(Debug)]
 pub struct CohortClock {
     hybrid: HybridClock,
+    /// The least ceiling of the last applied entry and of those in `proposed`.
     ceiling: TxClock,
+    /// The ceilings of the entries that are proposed and not yet applied, by sequence.
+    proposed: VecDeque<(u64, TxClock)>,
     outstanding: VecDeque<(u64, TxClock)>,
     cut: TxClock,
     /// The wall clock at the last step.
@@ -52,8 +59,8 @@ pub enum Wait {
     /// For a higher ceiling, and for writes that a scan over several cohorts shows. So the read
     /// gets the present.
     ForAll,
-    /// Nothing can be written, so the ceiling cannot rise, and the read gets a time at or below it.
-    /// It still waits for writes that a scan over several cohorts shows.
+    /// The ceiling has just risen, or cannot rise, so the read gets a time at or below it. It
+    /// still waits for writes that a scan over several cohorts shows.
     ForScans,
     /// Like `ForScans`, but unapplied entries will never be applied on any replica, so no scan
     /// shows them.
@@ -82,15 +89,29 @@ pub enum ReadAt {
 impl CohortClock {
     /// The clock of a leader that found this ceiling in the replicated state.
     pub fn starting_at(ceiling: TxClock) -> CohortClock {
-        let hybrid = HybridClock::starting_after(ceiling);
+        CohortClock::resuming(ceiling, ceiling)
+    }
+
+    /// The clock of a leader that knows the `last` time that any leader has issued or promised.
+    pub fn resuming(last: TxClock, ceiling: TxClock) -> CohortClock {
         // Everything issued before an earlier leader's cuts is applied by now.
         CohortClock {
-            hybrid,
+            hybrid: HybridClock::starting_after(last),
             ceiling,
+            proposed: VecDeque::new(),
             outstanding: VecDeque::new(),
             cut: TxClock::ZERO,
             wall: u64::MAX,
-            stepped: ceiling,
+            stepped: last,
+        }
+    }
+
+    /// How long a new leader waits before it starts at `ceiling`, so that it issues no times in the
+    /// future. If the ceiling is far ahead, a clock was wrong, and waiting would not help.
+    pub fn wait_for(ceiling: TxClock, wall: u64) -> Duration {
+        match ceiling.0.saturating_sub(wall) {
+            ahead if 2 * CEILING_LEAD_MICROS < ahead => Duration::ZERO,
+            ahead => Duration::from_micros(ahead.min(CEILING_LEAD_MICROS)),
         }
     }
 
@@ -114,13 +135,25 @@ impl CohortClock {
         self.hybrid.now(wall)
     }
 
-    /// The ceiling for an entry proposed now. Once the entry is applied, `floor` can be promised.
-    pub fn next_ceiling(&self, wall: u64, floor: TxClock) -> TxClock {
-        // Measured from the wall clock. Measured from the present, each new leader would begin
-        // further ahead, and transactions over several cohorts would carry that to the others.
-        let usual = TxClock(wall.saturating_add(CEILING_LEAD_MICROS));
-        let least = self.hybrid.now(wall).max(floor).0.saturating_add(CEILING_LEAD_MICROS_MIN);
-        usual.max(TxClock(least)).max(self.ceiling)
+    /// Chooses the ceiling of entry `sequence`, which is proposed now. Once the entry is applied,
+    /// `floor` can be promised. Without `has_lead`, the ceiling is the present.
+    pub fn propose(&mut self, sequence: u64, wall: u64, floor: TxClock, has_lead: bool) -> TxClock {
+        // Later entries must not take the floor back.
+        self.hybrid.promise(floor);
+        let now = self.hybrid.now(wall);
+        let ceiling = if has_lead {
+            // Measured from the wall clock. Measured from the present, each new leader would begin
+            // further ahead, and transactions over several cohorts would carry that to the others.
+            let lead =
+                if planted::is(Bug::DistantCeiling) { 4 * CEILING_LEAD_MICROS } else { CEILING_LEAD_MICROS };
+            TxClock(wall.saturating_add(lead).max(now.0.saturating_add(CEILING_LEAD_MICROS_MIN)))
+        } else {
+            self.hybrid.promise(now);
+            now
+        };
+        self.proposed.push_back((sequence, ceiling));
+        self.ceiling = self.ceiling.min(ceiling);
+        ceiling
     }
 
     /// Issues the time of the next write, which belongs to entry `sequence`. The time is later than
@@ -153,16 +186,14 @@ impl CohortClock {
         while self.outstanding.front().is_some_and(|(s, _)| *s <= sequence) {
             self.outstanding.pop_front();
         }
-        self.ceiling = self.ceiling.max(ceiling);
+        while self.proposed.pop_front_if(|(s, _)| *s <= sequence).is_some() {}
+        self.ceiling = self.proposed.iter().fold(ceiling, |least, (_, it)| least.min(*it));
     }
 
-    /// Records the ceiling of an applied entry by another proposer. It binds this leader too, so
-    /// later times lie above it.
+    /// Records a ceiling that another leader has set. That leader's clock had come within one lead
+    /// of it. This replica cannot promise the times in between, because the other may issue them.
     pub fn saw_ceiling(&mut self, ceiling: TxClock) {
-        if self.ceiling < ceiling {
-            self.ceiling = ceiling;
-            self.hybrid.promise(ceiling);
-        }
+        self.hybrid.promise(TxClock(ceiling.0.saturating_sub(CEILING_LEAD_MICROS)));
     }
 
     /// Chooses the time for a read of the present, which shows every acknowledged write. The read
@@ -311,7 +342,7 @@ mod tests {
         clock.issue(1, WALL + 10, TxClock::ZERO);
         clock.issue(2, WALL + 20, TxClock::ZERO);
         assert_eq!(clock.read_present(WALL + 30, Wait::ForAll), ReadAt::Now(first.prev()));
-        clock.applied(1, TxClock::ZERO);
+        clock.applied(1, clock.ceiling());
         assert_eq!(clock.read_present(WALL + 30, Wait::ForAll), ReadAt::Now(TxClock(WALL + 20)));
     }
 
@@ -341,7 +372,7 @@ mod tests {
         assert_eq!(clock.read_present(late, Wait::ForAll), ReadAt::RaiseCeiling { time: TxClock(late) });
         assert_eq!(clock.read_at(TxClock(late)), ReadAt::RaiseCeiling { time: TxClock(late) });
         assert_eq!(clock.read_present(late, Wait::ForNothing), ReadAt::Now(clock.ceiling()));
-        assert!(TxClock(late) < clock.next_ceiling(late, TxClock::ZERO));
+        assert!(TxClock(late) < clock.propose(1, late, TxClock::ZERO, true));
     }
 
     #[test]
@@ -350,10 +381,39 @@ mod tests {
         for leader in 0..100 {
             let mut clock = CohortClock::starting_at(ceiling);
             let time = clock.issue(1, WALL + leader, TxClock::ZERO);
-            ceiling = clock.next_ceiling(WALL + leader, TxClock::ZERO);
+            ceiling = clock.propose(1, WALL + leader, TxClock::ZERO, true);
             assert!(time < ceiling);
         }
         assert!(ceiling.0 <= WALL + CEILING_LEAD_MICROS + 100 * CEILING_LEAD_MICROS_MIN, "{ceiling}");
+    }
+
+    #[test]
+    fn no_promise_lies_above_the_ceiling_of_an_entry_that_may_become_the_last_one() {
+        let mut clock = clock();
+        let usual = clock.propose(1, WALL + 10, TxClock::ZERO, true);
+        let released = clock.propose(2, WALL + 20, TxClock::ZERO, false);
+        let raised = clock.propose(3, WALL + 30, TxClock::ZERO, true);
+        assert_eq!(released, TxClock(WALL + 20));
+        for (sequence, ceiling) in [(1, usual), (2, released)] {
+            clock.applied(sequence, ceiling);
+            assert_eq!(clock.read_at(released.next()), ReadAt::RaiseCeiling { time: released.next() });
+            assert_eq!(clock.close(WALL + 40), released);
+        }
+        clock.applied(3, raised);
+        assert_eq!(clock.read_at(released.next()), ReadAt::Now(released.next()));
+    }
+
+    #[test]
+    fn a_ceiling_without_a_lead_covers_every_promise_although_the_wall_clock_went_back() {
+        let mut clock = clock();
+        assert_eq!(clock.read_at(TxClock(WALL + 500)), ReadAt::Now(TxClock(WALL + 500)));
+        assert_eq!(clock.propose(1, WALL, TxClock::ZERO, false), TxClock(WALL + 500));
+    }
+
+    #[test]
+    fn a_new_leader_waits_for_the_ceiling_unless_a_clock_was_far_ahead() {
+        let wait = |ahead| CohortClock::wait_for(TxClock(WALL + ahead), WALL).as_millis();
+        assert_eq!([0, 400_000, 1_500_000, 60_000_000].map(wait), [0, 400, 900, 0]);
     }
 
     #[test]
@@ -386,7 +446,7 @@ mod tests {
         let first = clock.issue(1, WALL - 3_600_000_000, TxClock::ZERO);
         assert!(TxClock(WALL + 10) < first);
         assert_eq!(clock.close(WALL + 50), first.prev());
-        clock.applied(1, TxClock::ZERO);
+        clock.applied(1, clock.ceiling());
         assert_eq!(clock.close(u64::MAX), clock.ceiling());
         assert!(clock.ceiling() < clock.issue(2, WALL + 60, TxClock::ZERO));
     }
@@ -398,7 +458,8 @@ mod tests {
         assert_eq!(clock.read_present(WALL, Wait::ForAll), ReadAt::RaiseCeiling { time: first.prev() });
         // If nothing can be written, there is nothing to read either.
         assert_eq!(clock.read_present(WALL, Wait::ForNothing), ReadAt::Now(TxClock::ZERO));
-        clock.saw_ceiling(clock.next_ceiling(WALL, first.prev()));
+        let ceiling = clock.propose(0, WALL, first.prev(), true);
+        clock.applied(0, ceiling);
         assert_eq!(clock.read_present(WALL, Wait::ForAll), ReadAt::Now(first.prev()));
     }
 
@@ -412,7 +473,8 @@ mod tests {
         assert_eq!(last, TxClock(ahead));
         for tick in 1..=130_000u64 {
             let wall = WALL + tick * 1_000;
-            clock.applied(0, clock.next_ceiling(wall, TxClock::ZERO));
+            let ceiling = clock.propose(tick, wall, TxClock::ZERO, true);
+            clock.applied(tick, ceiling);
             let closed = clock.close(wall);
             assert!(last < closed);
             last = closed;

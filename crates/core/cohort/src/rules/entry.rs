@@ -113,7 +113,7 @@ pub struct WriteEntry {
     /// The proposer's own entry number since it started. It identifies the entry when it is
     /// applied.
     pub sequence: u64,
-    /// Every issued or promised time stays at or below this until a later entry raises it.
+    /// Every issued or promised time stays at or below this until a later entry changes it.
     pub ceiling: TxClock,
     /// The oldest readable times that this entry raises: of one table, or (`None`) of all tables
     /// without a horizon of their own.

@@ -224,7 +224,7 @@ pub enum OwnershipStep {
 
 impl Ownership {
     /// Carries out a step if it is valid in the current state, and returns whether it was.
-    /// `ceiling` is the replicated ceiling, including that of the step's entry.
+    /// `ceiling` is that of the step's entry.
     pub fn apply(&mut self, step: &OwnershipStep, ceiling: TxClock) -> bool {
         let done = self.execute(step, ceiling);
         if done {

@@ -52,6 +52,7 @@ impl<M: Machine> Group<M> {
         if !self.answers(transferee, term).await {
             return Err(GroupError::Membership(format!("{to} does not respond")));
         }
+        inner.machine.prepare_transfer().await;
         match inner.engine.update(|core, _| core.hand_over(term, transferee.0)) {
             Ok(()) => {}
             Err(NotTaken::NotLeader) => return Err(GroupError::NotLeader { leader: role.borrow().leader }),

@@ -7,7 +7,6 @@ use super::{OwnLeadership, Proposer};
 use crate::leader::lock_queue::{self, LockQueue};
 use crate::leader::sequencer::{OwnershipCommand, Sequencer, Verdict};
 use crate::replica::shared::{Reply, Waiter};
-use crate::rules::clock::CEILING_LEAD_MICROS;
 use crate::rules::entry::Outcome;
 use crate::rules::error::RequestError;
 use crate::rules::two_phase::TxState;
@@ -33,6 +32,8 @@ struct Building {
     now: Instant,
     waiters: Vec<Waiter>,
     floor: TxClock,
+    /// Whether the entry hands a slice over, so that its ceiling has to be the present.
+    hands_over: bool,
     /// Space reserved in the log for all decisions.
     room: Vec<Reservation>,
     /// Transactions from the lock queue that are judged in this entry.
@@ -55,6 +56,7 @@ impl Proposer {
             now: Instant::now(),
             waiters: Vec::new(),
             floor: TxClock::ZERO,
+            hands_over: false,
             room: Vec::new(),
             admitted: Vec::new(),
             awaited: false,
@@ -201,11 +203,8 @@ impl Proposer {
                 self.answer(sequencer, verdict, id, request.reply, building);
             }
             Command::Ownership(command) => {
-                if let OwnershipCommand::Open { ceiling, .. } = command {
-                    // Replicas recognise the exporter's ceiling by this distance.
-                    let above = TxClock(ceiling.0.saturating_add(CEILING_LEAD_MICROS));
-                    building.floor = building.floor.max(above);
-                }
+                building.hands_over |=
+                    matches!(command, OwnershipCommand::Freeze(_) | OwnershipCommand::Open { .. });
                 let pass = |time| self.shared.leader_state().clock.pass_commit(time);
                 let verdict = sequencer.change_ownership(pass, command);
                 if let Verdict::TransactionsPending { .. } | Verdict::OwnershipChanged { sequence: 0 } =
@@ -351,11 +350,22 @@ impl Proposer {
         building: Building,
         permit: OwnedSemaphorePermit,
     ) -> Option<(Bytes, Report)> {
-        let Building { waiters, floor, room, admitted, awaited, .. } = building;
+        let Building { now, waiters, floor, hands_over, room, admitted, awaited } = building;
         for id in admitted {
             leadership.sequencer.awaited_no_more(&id);
         }
-        let ceiling = self.shared.leader_state().clock.next_ceiling(self.shared.wall(), floor);
+        if leadership.sequencer.bytes() == 0 {
+            return None;
+        }
+        let ceiling = {
+            let mut state = self.shared.leader_state();
+            let is_released = state.released_until.is_some_and(|until| now < until);
+            if is_released {
+                self.shared.released.notify_waiters();
+            }
+            let has_lead = !hands_over && !is_released && !self.shared.is_shutting_down();
+            state.clock.propose(leadership.sequencer.sequence(), self.shared.wall(), floor, has_lead)
+        };
         let (sequence, bytes) = leadership.sequencer.take(ceiling)?;
         self.state.last = sequence;
         self.entries.increment(1);

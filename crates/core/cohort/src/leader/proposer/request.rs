@@ -114,6 +114,13 @@ pub(crate) struct Rise {
 }
 
 impl Request {
+    /// The proposer's own request for an entry, in the leadership that began with entry `first`.
+    pub(super) fn empty_entry(first: u64) -> Request {
+        let (now, command) = (Instant::now(), Command::Raise(Rise::default()));
+        let (cancel_state, reply) = (Arc::default(), oneshot::channel().0);
+        Request { first, command, admitted: false, until: now, arrived: now, cancel_state, reply }
+    }
+
     /// Whether the request has spent more time in the queue than it has left, and its remaining
     /// time is shorter than the last entry took. Its entry would be applied after the client has
     /// gone. The first condition gives every request a chance, so that a single slow entry causes

@@ -41,7 +41,6 @@ impl OwnershipChange {
         let damaged = |error: &dyn std::fmt::Display| {
             MachineError::Damaged(format!("a chunk of imported rows: {error}"))
         };
-        let ceiling = rows.meta().ceiling.max(entry.ceiling);
         let (raw, versions, extensions) = (Vec::new(), Vec::new(), Vec::new());
         let mut change = OwnershipChange {
             before: before.clone(),
@@ -52,7 +51,7 @@ impl OwnershipChange {
         };
         for step in &entry.ownership_steps {
             // A step that does not fit changes nothing, on any replica.
-            if !change.after.apply(step, ceiling) {
+            if !change.after.apply(step, entry.ceiling) {
                 continue;
             }
             match step {

@@ -116,7 +116,7 @@ fn outcomes_and_facts_are_found_again() {
         assert_eq!(rows.tx(&tx_id(1)).unwrap(), None);
         let meta = rows.meta();
         assert_eq!(meta.applied.as_deref(), Some(&b"log 3"[..]));
-        assert_eq!(meta.ceiling, TxClock(500), "a ceiling is never lowered");
+        assert_eq!(meta.ceiling, TxClock(400), "the last ceiling counts");
         assert_eq!(meta.horizons.of(TableId(7)), TxClock(3), "nor is a horizon");
         assert_eq!(meta.horizons.default, TxClock(2));
         assert_eq!(

@@ -113,9 +113,10 @@ export class Pool {
    * @param {string} address @param {Call} call
    * @param {number} millis How long the peer may be silent.
    * @param {AbortSignal} [signal]
+   * @param {(id: string | undefined) => void} [onTable] Gets the `Table-ID` of the answer.
    * @returns {AsyncGenerator<string[], string | undefined>}
    */
-  async *lines(address, call, millis, signal) {
+  async *lines(address, call, millis, signal, onTable) {
     const attempt = this.#begin(address, call, signal);
     try {
       const head = await attempt.within(millis, attempt.send);
@@ -124,6 +125,7 @@ export class Pool {
         if (["settled", "final"].includes(answer.verdict())) throw answer.error();
         throw new Fault(`${address}: ${answer.error().message}`, true);
       }
+      onTable?.(head.header("table-id") ?? undefined);
       /** The beginning of the next line. @type {Uint8Array[]} */
       let rest = [];
       let bytes = 0;

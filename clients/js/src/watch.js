@@ -90,16 +90,19 @@ export class Watch {
     const { start, end } = this.#range;
     let since = options.since ?? (await settledTime(router, table, start, router.limit(options)));
     let [refusals, backoff] = [0, new Backoff(50, 1000)];
+    /** Keeps the watch from continuing on another table. @type {string | undefined} */
+    let tableId;
+    const bind = (/** @type {string | undefined} */ id) => void (tableId ??= id);
     for (let tried = 0; ; tried++) {
       const order = router.order(undefined);
       // The order changes between attempts, so a fixed rotation could miss a peer for ever.
       const address = order[tried && Math.floor(Math.random() * order.length)];
-      const path = `${table.path}?${query({ ...params, watch: "", key: start, end, since })}`;
+      const path = `${table.path}?${query({ ...params, watch: "", key: start, end, since, tableId })}`;
       try {
         /** @type {Row[]} */
         let rows = [];
         let bytes = 0;
-        const answer = router.pool.lines(address, { method: "GET", path }, SILENCE, signal);
+        const answer = router.pool.lines(address, { method: "GET", path }, SILENCE, signal, bind);
         for await (const lines of answer) {
           for (const line of lines) {
             const found = parseLine(line);

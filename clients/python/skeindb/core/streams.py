@@ -48,6 +48,7 @@ class Query:
     pick: Pick = "latest"
     reverse: bool = False
     slices: int = 1
+    table_id: str | None = None
 
     def __post_init__(self) -> None:
         whole("since", self.since)
@@ -67,6 +68,8 @@ class Query:
             path += f"&until={self.until}"
         if self.since or kind == "watch":
             path += f"&since={self.since}"
+        if self.table_id:
+            path += f"&tableId={quote(self.table_id.encode())}"
         if self.pick != "latest":
             path += f"&pick={self.pick}"
         return f"{path}&reverse" if self.reverse else path
@@ -120,6 +123,7 @@ class Lines:
 
     def __init__(self, peers: Peers, address: str, reader: Reader) -> None:
         self.address = address
+        self.table_id: str | None = None
         self._peers = peers
         self._process = peers.name
         self._reader: Reader | None = reader
@@ -163,6 +167,7 @@ class Lines:
                     raise answer.error()
                 raise Fault(f"{self.address}: {answer.refusal()}", True)
             self._begun = True
+            self.table_id = head.headers.get("table-id")
         while data := (yield from reader.some(monotonic() + silence)):
             if end := data.rfind(b"\n") + 1:
                 lines = b"".join((self._partial, memoryview(data)[:end]))
@@ -370,6 +375,9 @@ class Watcher:
                 lines = yield from self._lines.read(WATCH_SILENCE_SECONDS)
                 if not lines:
                     raise Fault("the peer ended the watch", True)
+                if not self._query.table_id:
+                    # The watch must not continue on another table that takes this name.
+                    self._query = replace(self._query, table_id=self._lines.table_id)
                 self._take(lines)
             except Fault as fault:
                 self.close()

@@ -15,7 +15,7 @@ use skein_model::{Cohort, HostId, PeerKey, RaftGroupId, StoreId, TxClock, Value}
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The version of entries that this build writes and reads.
-pub const REQUEST_VERSION: u8 = 2;
+pub const REQUEST_VERSION: u8 = 3;
 /// The longest key of the users' store, in bytes of UTF-8.
 pub const KEY_BYTES_MAX: usize = 512;
 /// The longest value of the users' store, in bytes.
@@ -73,6 +73,8 @@ pub enum Command {
         text: String,
         /// The expected schema version.
         if_version: Option<u64>,
+        /// The cell's time, at which names pass to other tables.
+        now: TxClock,
     },
     /// Registers a host's directory. Changes nothing if that is known.
     Join {

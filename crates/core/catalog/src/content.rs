@@ -102,7 +102,7 @@ impl Content {
                     false => reshard::put(&self.state, index, targets, *if_version)?,
                 }
             }
-            Command::PutSchema { text, if_version } => put_schema(&self.state, text, *if_version)?,
+            Command::PutSchema { text, if_version, now } => put_schema(&self.state, text, *if_version, *now)?,
             Command::Join { host, store } => join(&self.state, *host, *store)?,
             Command::Forget { host } => forget(&self.state, *host)?,
             Command::Recover(record) => Some(exclude(&self.state, record)),
@@ -153,6 +153,7 @@ fn first_state(before: &CatalogState, index: u64, bootstrap: &Bootstrap) -> Resu
         schema: Arc::default(),
         access: Arc::default(),
         table_ids: TableIds::default(),
+        table_names: Arc::default(),
         members: bootstrap.members.clone(),
         peer_keys: PeerKeys::default(),
         excluded: Default::default(),
@@ -295,6 +296,7 @@ fn put_schema(
     before: &CatalogState,
     text: &str,
     if_version: Option<u64>,
+    now: TxClock,
 ) -> Result<Option<CatalogState>, Refusal> {
     check_version(Subject::Schema, before.schema_version, if_version)?;
     let schema = parse_schema(text)?;
@@ -306,6 +308,7 @@ fn put_schema(
     let mut state = before.clone();
     // Also if the text is unchanged, so that every successful request returns a new version.
     state.schema_version += 1;
+    Arc::make_mut(&mut state.table_names).follow(&before.schema, &schema, now);
     use_schema(&mut state, schema);
     Ok(Some(state))
 }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 pub use skein_storage::small_file::FileError;
 
 /// The format that this build writes and reads.
-pub const CATALOG_FORMAT: u32 = 13;
+pub const CATALOG_FORMAT: u32 = 14;
 /// The longest file that is read. The largest allowed atlas, schema, members and keys take less
 /// than half of it.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;

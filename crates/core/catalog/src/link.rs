@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The version that this build uses.
-const VERSION: u8 = 5;
+const VERSION: u8 = 6;
 /// The longest message. It has room for the largest state, list or request.
 pub const MESSAGE_BYTES_MAX: usize = 32 << 20;
 /// The largest number of keys in one list.

@@ -3,6 +3,7 @@
 pub mod peer_keys;
 pub mod resharding;
 pub mod table_ids;
+pub mod table_names;
 
 use crate::backups::BackupState;
 use crate::geo::state::{Admission, GeoState};
@@ -10,6 +11,7 @@ use crate::geo::watermarks::Home;
 use crate::state::peer_keys::PeerKeys;
 use crate::state::resharding::Resharding;
 use crate::state::table_ids::TableIds;
+use crate::state::table_names::TableNames;
 use serde::{Deserialize, Serialize};
 use skein_model::access::AccessState;
 use skein_model::apps::AppState;
@@ -96,6 +98,8 @@ pub struct CatalogState {
     pub access: Arc<AccessState>,
     /// The IDs of the schema's tables, and of all tables that it ever had.
     pub table_ids: TableIds,
+    /// When names passed from one table to another.
+    pub table_names: Arc<TableNames>,
     /// The peers that joined, and the known directory of each.
     pub members: BTreeMap<HostId, StoreId>,
     /// The keys in the certificates of members, and those of forgotten hosts.
@@ -135,6 +139,7 @@ impl Default for CatalogState {
             schema: Arc::new(Schema::default()),
             access: Arc::default(),
             table_ids: TableIds::default(),
+            table_names: Arc::default(),
             members: BTreeMap::new(),
             peer_keys: PeerKeys::default(),
             excluded: BTreeMap::new(),
@@ -381,6 +386,7 @@ struct Body {
     schema: String,
     access: Arc<AccessState>,
     table_ids: TableIds,
+    table_names: Arc<TableNames>,
     members: BTreeMap<HostId, StoreId>,
     peer_keys: PeerKeys,
     excluded: BTreeMap<StoreId, HostId>,
@@ -407,6 +413,7 @@ impl From<CatalogState> for Body {
             schema: state.schema.text().to_owned(),
             access: state.access,
             table_ids: state.table_ids,
+            table_names: state.table_names,
             members: state.members,
             peer_keys: state.peer_keys,
             excluded: state.excluded,
@@ -438,6 +445,7 @@ impl TryFrom<Body> for CatalogState {
             schema: Arc::new(schema),
             access: body.access,
             table_ids: body.table_ids,
+            table_names: body.table_names,
             members: body.members,
             peer_keys: body.peer_keys,
             excluded: body.excluded,

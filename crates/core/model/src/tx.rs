@@ -122,6 +122,8 @@ pub enum Expect {
     /// Always holds. On the first operation, it gives the digest of a request whose operations
     /// differ between repetitions. Transactions with the same ID are compared by it alone.
     StandsFor(u64),
+    /// The row's latest version, value or tombstone, is at or after this time. The server adds it.
+    NotBefore(TxClock),
 }
 
 impl Expect {
@@ -139,6 +141,7 @@ impl Expect {
             Expect::VersionIn(times) => live && times.contains(&time),
             Expect::VersionNotIn(times) => !live || !times.contains(&time),
             Expect::NotAfter(limit) => time <= *limit,
+            Expect::NotBefore(limit) => *limit <= time,
             Expect::Reserved(_) | Expect::StandsFor(_) => true,
             // The caller knows the end of the value, and its origin.
             Expect::Expired(_) | Expect::Precedes(_) => false,

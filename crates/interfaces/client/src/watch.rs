@@ -76,7 +76,7 @@ impl Client {
         if let Some(end) = &options.end {
             path += &format!("&end={}", encode(end));
         }
-        let task = WatchTask { inner: self.inner.clone(), path, since, sender };
+        let task = WatchTask { inner: self.inner.clone(), path, since, is_bound: false, sender };
         let mut tasks = JoinSet::new();
         tasks.spawn(task.run());
         Ok(Watch { changes, _task: tasks })
@@ -102,6 +102,8 @@ struct WatchTask {
     inner: Arc<Inner>,
     path: String,
     since: TxClock,
+    /// Whether `path` has the ID of the table, so that the watch cannot continue on another one.
+    is_bound: bool,
     sender: mpsc::Sender<Result<Changes, Error>>,
 }
 
@@ -164,6 +166,12 @@ impl WatchTask {
                 Verdict::NotDone(_) | Verdict::Ambiguous => Attempt::Broken(answer.refused().to_string()),
                 Verdict::Settled | Verdict::Final => Attempt::Refused(error_of(&answer, None)),
             };
+        }
+        if let Some(id) =
+            head.headers.get("table-id").and_then(|id| id.to_str().ok()).filter(|_| !self.is_bound)
+        {
+            self.path += &format!("&tableId={}", encode(id.as_bytes()));
+            self.is_bound = true;
         }
         let (mut buffer, mut searched, mut rows) = (BytesMut::new(), 0, Vec::new());
         loop {

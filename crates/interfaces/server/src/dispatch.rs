@@ -366,6 +366,9 @@ async fn row_or_scan(
         return Box::pin(delete_range::delete_range(view, table, params)).await;
     }
     let (at, headers) = (headers.read_clock()?, &*headers);
+    if reads && (at.is_some() || key.is_none()) {
+        table_names::check_identity(view, (found.name, table), &params, headers)?;
+    }
     match key {
         Some(key) if let Some(id) = params.upload => {
             if headers.transaction_id()?.is_some_and(|named| id.parse() != Ok(named)) {
@@ -382,7 +385,14 @@ async fn row_or_scan(
         None if reads => {
             if params.watch.is_some() {
                 *label = Label::WATCH;
-                return Box::pin(watch::watch(view, table, params, headers)).await;
+                return Box::pin(watch::watch(
+                    view,
+                    table,
+                    table_names::name_in(found.name),
+                    params,
+                    headers,
+                ))
+                .await;
             }
             *label = Label::SCAN;
             Box::pin(scan::scan(view, table, path, params, headers)).await

@@ -166,7 +166,11 @@ mod tests {
             ..CatalogState::default()
         };
         let mut trail = AuditTrail::default();
-        let put = |text: &str| Command::PutSchema { text: text.to_owned(), if_version: None };
+        let put = |text: &str| Command::PutSchema {
+            text: text.to_owned(),
+            if_version: None,
+            now: Default::default(),
+        };
         trail.add(&by("ann"), &put("table b { id: 2; }; // two\ntable c { id: 3; };\n"), &before);
         trail.add(&by("bob"), &put(schema), &before);
         let told: Vec<_> = trail.records().map(|it| (&*it.user, &*it.change)).collect();
@@ -178,7 +182,7 @@ mod tests {
         let mut trail = AuditTrail::default();
         let state = CatalogState::default();
         trail.add(&by("ann"), &Command::Forget { host: HostId(1) }, &state);
-        let put = |text: String| Command::PutSchema { text, if_version: None };
+        let put = |text: String| Command::PutSchema { text, if_version: None, now: Default::default() };
         for id in 0..CHANGES_KEPT + 1 {
             trail.add(&by("bob"), &put(format!("table t {{ id: {id}; }};")), &state);
         }

@@ -186,7 +186,11 @@ fn the_majority_of_a_cohort_cannot_be_forgotten() {
 #[test]
 fn a_schema_is_checked_and_counted() {
     let mut replica = Replica::bootstrapped(&[&[1]]);
-    let put = |text: &str, if_version| Command::PutSchema { text: text.into(), if_version };
+    let put = |text: &str, if_version| Command::PutSchema {
+        text: text.into(),
+        if_version,
+        now: Default::default(),
+    };
     assert_eq!(replica.command(put("table a { id: 1; };", Some(0))).unwrap().version, 1);
     assert!(matches!(replica.command(put("table", None)), Err(Refusal::BadSchema { .. })));
     let stale = Refusal::Stale { subject: Subject::Schema, current: 1, expected: 0 };
@@ -198,7 +202,9 @@ fn a_schema_is_checked_and_counted() {
 fn a_dropped_table_keeps_its_id() {
     let mut replica = Replica::bootstrapped(&[&[1]]);
     for text in ["table a { id: 0x1000; };", "", "table b { id: 0x1001; };"] {
-        replica.command(Command::PutSchema { text: text.into(), if_version: None }).unwrap();
+        replica
+            .command(Command::PutSchema { text: text.into(), if_version: None, now: Default::default() })
+            .unwrap();
     }
     assert_eq!(replica.content.state.table_ids.unused_from(TableId(0)), Some(TableId(0x1002)));
 }
@@ -361,7 +367,7 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
             .prop_map(|(targets, if_version)| Command::PutCohorts { targets, if_version }),
         1 => (prop::collection::vec(any_cohort(), 0..5), version.clone())
             .prop_map(|(targets, if_version)| Command::PutAtlas { targets, if_version }),
-        1 => ("[a-z ]{0,8}", version).prop_map(|(text, if_version)| Command::PutSchema { text, if_version }),
+        1 => ("[a-z ]{0,8}", version).prop_map(|(text, if_version)| Command::PutSchema { text, if_version, now: Default::default() }),
         2 => (host(), 101u64..110).prop_map(|(host, store)| Command::Join { host, store: StoreId(store) }),
         2 => host().prop_map(|host| Command::Forget { host }),
         4 => (prop::collection::vec((0u64..5).prop_map(RaftGroupId), 0..3), prop::collection::vec(step, 0..4))

@@ -166,7 +166,11 @@ fn having_seen_an_older_catalog_does_not_count() {
     assert!(!test.step());
     // A change of another cohort does not require all peers to confirm again.
     test.all_see(&[1, 2, 3]);
-    test.command(Command::PutSchema { text: "table a { id: 1; };".into(), if_version: None });
+    test.command(Command::PutSchema {
+        text: "table a { id: 1; };".into(),
+        if_version: None,
+        now: Default::default(),
+    });
     assert!(test.step());
     assert!(test.is_moving(0));
 }

@@ -85,7 +85,7 @@ async fn whoever_was_turned_away_by_a_cell_founds_no_other_one_under_its_id() {
 #[tokio::test(start_paused = true)]
 async fn nothing_but_an_atlas_founds_a_cell() {
     let world = World::of(&[1]).await;
-    let schema = Command::PutSchema { text: String::new(), if_version: None };
+    let schema = Command::PutSchema { text: String::new(), if_version: None, now: Default::default() };
     let error = world.at(1).change(schema, soon()).await.unwrap_err();
     assert_eq!(error, CatalogError::Refused(Refusal::NotBootstrapped));
     let stale = world.at(1).put_atlas(None, vec![settled(&[1])], Some(3), soon()).await.unwrap_err();

@@ -125,7 +125,11 @@ async fn a_peer_whose_knowledge_is_old_is_not_mistaken_for_one_that_repeats_itse
         world.at(1).put_key("k", value(&format!("{i}")), KeyExpect::Anything, soon()).await.unwrap();
     }
     world.at(2).put_key("k", value("\"last\""), KeyExpect::Present, soon()).await.unwrap();
-    let command = Command::PutSchema { text: "table a { id: 1; };".into(), if_version: Some(0) };
+    let command = Command::PutSchema {
+        text: "table a { id: 1; };".into(),
+        if_version: Some(0),
+        now: Default::default(),
+    };
     world.at(3).change(command, soon()).await.unwrap();
     assert_eq!(world.state(3).schema_version, 1, "who changes something sees it");
 }

@@ -66,7 +66,7 @@ impl Admin {
     ) -> BoxFuture<'a, Result<u64, PutSchemaError>> {
         Box::pin(async move {
             Schema::parse(text)?;
-            let command = Command::PutSchema { text: text.to_owned(), if_version };
+            let command = Command::PutSchema { text: text.to_owned(), if_version, now: self.now() };
             let outcome = self.change_catalog(command, deadline).await?;
             let version = outcome.version;
             Ok(version)

@@ -101,8 +101,8 @@ pub fn fingerprint(tx: &Transaction) -> u64 {
                 Expect::NotAfter(time) => (4, std::slice::from_ref(time)),
                 Expect::Expired(time) => (5, std::slice::from_ref(time)),
                 Expect::Precedes(_) => (6, &[][..]),
-                // Each attempt has its own reservations.
-                Expect::Reserved(_) | Expect::StandsFor(_) => continue,
+                // The server adds these, and each attempt may have other ones.
+                Expect::Reserved(_) | Expect::NotBefore(_) | Expect::StandsFor(_) => continue,
             };
             field(&[kind]);
             times.iter().for_each(|time| field(&time.0.to_le_bytes()));

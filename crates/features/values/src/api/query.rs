@@ -72,11 +72,11 @@ pub(crate) async fn query(
             .await?;
     let until = scan.until();
     let link = |position: &Bytes, _: &_| {
-        let kept = pairs(query).filter(|(name, _)| !matches!(*name, "at" | "until" | "next"));
+        let kept = pairs(query).filter(|(name, _)| !matches!(*name, "at" | "until" | "next" | "tableId"));
         let again =
             |(name, raw)| format!("{name}={}&", encode(&decode(raw, Place::Query).unwrap_or_default()));
         let kept: String = kept.map(again).collect();
-        format!("<{}?{kept}until={until}&next={}>; rel=\"next\"", same_path(path), encode(position))
+        format!("{}?{kept}until={until}&next={}", same_path(path), encode(position))
     };
     respond(view, Rows::Index(Box::new(scan)), (table, KeyRange::ALL), shape, &link, headers, more).await
 }

@@ -98,6 +98,9 @@ pub(crate) async fn batch_read(
         let table = table_names::find(view, &row.table, true).await?;
         let table =
             table.ok_or_else(|| Problem::bad_request(format!("Bad table ID: {}", clip(&row.table))))?;
+        if !table_names::looks_like_an_id(&row.table) {
+            view.check_name_held(table, at)?;
+        }
         let name = RowName { table, key: row.key()? };
         name.check()?;
         rows.push((name.table, name.key));

@@ -40,6 +40,8 @@ const IS: Parameter = Parameter {
 const FROM: Parameter = Parameter::query("from", "With by: only this value and greater ones.");
 const TO_VALUE: Parameter = Parameter::query("to", "With by: only lesser values.");
 const NEXT: Parameter = Parameter::query("next", "With by: where a page begins, as Link tells.");
+const TABLE_ID: Parameter =
+    Parameter::query("tableId", "The Table-ID of an earlier response; another table returns 410.");
 const ACCEPT: Parameter =
     Parameter::header("Accept", "application/x-ndjson for one JSON object to the line.");
 const CACHE_CONTROL: Parameter =
@@ -80,13 +82,14 @@ pub(crate) mod accepted {
     ];
     pub const SCANS: &[Parameter] = &[
         SCAN_KEY, PREFIX, END, KEYS, COUNT, REVERSE, LIMIT, TIME, SINCE, UNTIL, AT, PICK, SLICE, NSLICES, SCAN,
-        CLIP, BY, WATCH, READ_TXCLOCK, ACCEPT, CACHE_CONTROL, CELL, AFTER,
+        CLIP, BY, WATCH, TABLE_ID, READ_TXCLOCK, ACCEPT, CACHE_CONTROL, CELL, AFTER,
     ];
-    pub const WATCHES: &[Parameter] =
-        &[WATCH, SCAN_KEY, PREFIX, END, SINCE, SLICE, NSLICES, CLIP, LAST_EVENT_ID, ACCEPT, CELL, AFTER];
+    pub const WATCHES: &[Parameter] = &[
+        WATCH, SCAN_KEY, PREFIX, END, SINCE, SLICE, NSLICES, CLIP, TABLE_ID, LAST_EVENT_ID, ACCEPT, CELL, AFTER,
+    ];
     pub const QUERIES: &[Parameter] = &[
         BY, IS, FROM, TO_VALUE, KEYS, COUNT, REVERSE, LIMIT, UNTIL, AT, CLIP, NEXT, READ_TXCLOCK, ACCEPT, CELL,
-        AFTER,
+        AFTER, TABLE_ID,
     ];
     pub const PUT: &[Parameter] = &[
         SCAN_KEY, TRANSACTION_ID, IDEMPOTENCY_KEY, CONDITION_TXCLOCK, IF_MATCH, IF_NONE_MATCH,

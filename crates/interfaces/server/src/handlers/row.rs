@@ -3,7 +3,7 @@
 use crate::handlers::patch::{self, Requested};
 use crate::http::body::Body;
 use crate::http::caching::REVALIDATE;
-use crate::http::conditions::{Conditions, Verdict};
+use crate::http::conditions::{Conditions, Tags, Verdict};
 use crate::http::headers::{
     EXPIRES_IN, READ_TX_CLOCK, RequestHeaders, TRANSACTION_ID, VALUE_BY, VALUE_TX_CLOCK, clip,
 };
@@ -59,11 +59,17 @@ pub(crate) async fn get(
 ) -> Answer {
     let (condition, mut conditions) = (headers.condition_clock()?, Conditions::parse(headers)?);
     row.check()?;
-    // A copy from a time that a restore has undone is newer than the row, and yet outdated.
-    let condition = condition.filter(|time| !view.is_undone(*time));
-    conditions
-        .modified_since
-        .take_if(|seconds| view.is_undone(TxClock(seconds.saturating_add(1).saturating_mul(1_000_000))));
+    // A copy from a time that a restore has undone, or from another table, may be newer than the row
+    // and yet outdated.
+    let is_foreign = |time| view.is_undone(time) || view.predates_name(row.table, time);
+    let condition = condition.filter(|time| !is_foreign(*time));
+    conditions.modified_since.take_if(|seconds| {
+        let time = TxClock(seconds.saturating_mul(1_000_000));
+        is_foreign(time) || is_foreign(TxClock(time.0.saturating_add(1_000_000)))
+    });
+    if let Some(Tags::Listed(times)) = &mut conditions.if_none_match {
+        times.retain(|time| !view.predates_name(row.table, *time));
+    }
     let (reply, more) =
         if !view.concerns_groups(row.table, &row.key, headers) && headers.cache_control.is_empty() {
             (view.use_row(row.table, row.key.clone(), at).await?, GeoHeaders::new())
@@ -475,7 +481,7 @@ fn unmet(expect: &[Expect], condition: Option<TxClock>, latest: TxClock) -> Stri
         Some(Expect::NotAfter(_)) => {
             format!("changed at {latest}, after the time in the condition. Nothing was written. {AGAIN}")
         }
-        Some(Expect::Expired(_) | Expect::Precedes(_) | Expect::Reserved(_) | Expect::StandsFor(_)) | None => format!("does not meet the conditions of the request; its latest version is {latest}. Nothing was written. {AGAIN}"),
+        Some(Expect::NotBefore(_) | Expect::Expired(_) | Expect::Precedes(_) | Expect::Reserved(_) | Expect::StandsFor(_)) | None => format!("does not meet the conditions of the request; its latest version is {latest}. Nothing was written. {AGAIN}"),
     }
 }
 

@@ -115,7 +115,7 @@ impl ScanParams {
             Order::Ascending => (format!("{}&time={}", encode(&row.key), row.time), self.end.clone()),
             Order::Descending => (format!("{}&reverse", encode(&self.key)), key_after(&row.key)),
         };
-        let mut link = format!("<{}?key={start}", same_path(path));
+        let mut link = format!("{}?key={start}", same_path(path));
         // Writing to a string cannot fail.
         let _ = write!(link, "&limit={}", self.limit.unwrap_or_default());
         if let Some(end) = &end {
@@ -137,7 +137,6 @@ impl ScanParams {
         if self.slice != Slice::ALL {
             let _ = write!(link, "&slice={}&nslices={}", self.slice.slice(), self.slice.nslices());
         }
-        link.push_str(">; rel=\"next\"");
         link
     }
 }
@@ -239,7 +238,7 @@ impl Shape {
     }
 }
 
-/// Gives the link to the page that begins with a row. It also gets the key of the index row.
+/// Gives the address of the page that begins with a row. It also gets the key of the index row.
 type NextLink<'a> = &'a (dyn Fn(&Bytes, &ScanRow) -> String + Sync);
 
 /// Answers with the number of rows, a page of them, or a stream. The user needs the right to read
@@ -269,7 +268,12 @@ pub async fn respond(
     let mut response = match (rows, shape.limit) {
         (Rows::Table(scan), _) if shape.counts => counted(scan.count().await?),
         (Rows::Index(scan), _) if shape.counts => counted(Box::pin(scan.count()).await?),
-        (rows, Some(limit)) => page(rows, writer, limit, link).await?,
+        (rows, Some(limit)) => {
+            let link = |position: &Bytes, row: &ScanRow| {
+                format!("<{}&tableId={table}>; rel=\"next\"", link(position, row))
+            };
+            page(rows, writer, limit, &link).await?
+        }
         (rows, None) => stream(rows, view.long_read(table, keys.start, keys.end), writer).await?,
     };
     let headers = response.headers_mut();
@@ -549,10 +553,10 @@ mod tests {
         let link = params.next_link("/fruit", TxClock(900), &row(b"a b&c", 7));
         assert_eq!(
             link,
-            "<fruit?key=a%20b%26c&time=7&limit=10&end=z%2F&since=5&until=900&pick=between&slice=1&nslices=2>; rel=\"next\""
+            "fruit?key=a%20b%26c&time=7&limit=10&end=z%2F&since=5&until=900&pick=between&slice=1&nslices=2"
         );
         let short = parse("limit=1").unwrap().next_link("/table/0x1", TxClock(3), &row(b"k", 2));
-        assert_eq!(short, "<0x1?key=k&time=2&limit=1&until=3>; rel=\"next\"");
+        assert_eq!(short, "0x1?key=k&time=2&limit=1&until=3");
     }
 
     #[test]
@@ -637,7 +641,7 @@ mod tests {
                 order: Order::Ascending, keys_only: through, clip: through.then_some(7),
             };
             let link = first.next_link("/t", NOW, &row(&key, time));
-            let query = link.split_once('?').unwrap().1.split_once('>').unwrap().0;
+            let query = link.split_once('?').unwrap().1;
             let next = parse(query).unwrap();
             let wanted = ScanParams { key: Bytes::from(key), time: TxClock(time), until: Some(NOW), ..first };
             prop_assert_eq!(next, wanted);

@@ -1,12 +1,12 @@
 //! Name resolution for tables, which a request identifies by a name in the schema or by an ID.
 
-use crate::http::headers::clip;
-use crate::http::params::{Place, decoded};
+use crate::http::headers::{RequestHeaders, clip};
+use crate::http::params::{Place, RawParams, decoded, time};
 use crate::http::problem::{Answer, Kind, NO_ATLAS_NEXT, Problem};
 use crate::state::view::View;
 use skein_cell::RequestError;
 use skein_model::access::{Action, TableRef};
-use skein_model::{Schema, TableId};
+use skein_model::{Schema, TableId, TxClock};
 use std::time::Duration;
 
 /// The table with this name in the schema that this peer knows. With `or_id` the name may also be
@@ -35,6 +35,37 @@ pub async fn in_path(view: &View<'_>, segment: &str, or_id: bool) -> Answer<Tabl
             ))
         }
     }
+}
+
+/// The name in a segment of the path, or `None` if it is an ID.
+pub(crate) fn name_in(segment: &str) -> Option<String> {
+    let name = String::from_utf8_lossy(&decoded("the path", segment, Place::Path).ok()?).into_owned();
+    Some(name).filter(|name| !looks_like_an_id(name))
+}
+
+/// Rejects a read that began on another table than the one that the path now leads to.
+pub(crate) fn check_identity(
+    view: &View<'_>,
+    (segment, table): (&str, TableId),
+    params: &RawParams<'_>,
+    headers: &RequestHeaders<'_>,
+) -> Answer<()> {
+    if let Some(text) = params.table_id {
+        let meant: TableId =
+            text.parse().map_err(|_| Problem::bad_request(format!("Bad tableId: {}", clip(text))))?;
+        if meant != table {
+            let detail = format!(
+                "This request began on table {meant}, but the name now belongs to table {table}. Read the rows again."
+            );
+            return Err(Problem::new(Kind::HistoryGone, detail));
+        }
+        return Ok(());
+    }
+    let of_query = |raw: Option<&str>| raw.and_then(|raw| time("", raw).ok());
+    let times =
+        [headers.read_clock()?, headers.last_event_id()?.or(of_query(params.since)), of_query(params.until)];
+    let is_named = |_: &TxClock| name_in(segment).is_some();
+    times.into_iter().try_for_each(|time| view.check_name_held(table, time.filter(is_named)))
 }
 
 /// The table in a path. An outdated name must not lead to the deletion of another table's rows.
@@ -99,7 +130,7 @@ pub(crate) fn table_or_id(schema: &Schema, text: &str) -> Option<TableId> {
 }
 
 /// Names begin with a letter, `_` or `$`, and IDs with a digit or `#`.
-fn looks_like_an_id(text: &str) -> bool {
+pub(crate) fn looks_like_an_id(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_digit() || c == '#')
 }
 

@@ -3,11 +3,11 @@
 
 use crate::handlers::scan::counted_text;
 use crate::http::body::{Body, BrokenOff};
-use crate::http::headers::{RequestHeaders, X_ACCEL_BUFFERING};
+use crate::http::headers::{RequestHeaders, TABLE_ID, X_ACCEL_BUFFERING};
 use crate::http::json::{Format, push_row, push_string};
 use crate::http::params::{RawParams, flag, time};
 use crate::http::problem::{Answer, Kind, Problem};
-use crate::http::rows::add_headers;
+use crate::http::rows::{add_headers, header};
 use crate::state::users::{Authors, LongRead};
 use crate::state::view::View;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -52,10 +52,11 @@ impl Style {
     }
 }
 
-/// Watches a table.
+/// Watches a table. If the request gives its `name`, the watch ends when the table loses that.
 pub(crate) async fn watch(
     view: &View<'_>,
     table: TableId,
+    name: Option<String>,
     raw: RawParams<'_>,
     headers: &RequestHeaders<'_>,
 ) -> Answer {
@@ -72,6 +73,7 @@ pub(crate) async fn watch(
     let events = Events {
         watch,
         right,
+        name,
         authors: view.authors(),
         style,
         clip,
@@ -92,6 +94,7 @@ pub(crate) async fn watch(
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store, no-transform"));
     // Without this header nginx would hold events back until a buffer is full.
     headers.insert(&X_ACCEL_BUFFERING, HeaderValue::from_static("no"));
+    headers.extend(header(TABLE_ID.clone(), table));
     headers.insert(VARY, HeaderValue::from_static("Accept"));
     add_headers(&mut response, more);
     Ok(response)
@@ -125,6 +128,7 @@ fn parse(table: TableId, raw: &RawParams<'_>, headers: &RequestHeaders<'_>) -> A
 struct Events {
     watch: Watch,
     right: LongRead,
+    name: Option<String>,
     clip: Option<usize>,
     authors: Authors,
     style: Style,
@@ -147,6 +151,10 @@ impl Events {
             self.over = true;
             let detail = "The user has lost the right to these rows.";
             return Some((cut_text(self.style, Cut::Access, detail), self));
+        }
+        if self.name.as_ref().is_some_and(|name| !self.right.has_name(name)) {
+            self.over = true;
+            return Some((cut_text(self.style, Cut::Gone, "The table was renamed or dropped."), self));
         }
         let text = match event {
             Some(Ok(WatchEvent::Rows(rows))) => {

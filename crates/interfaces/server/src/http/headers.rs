@@ -17,6 +17,7 @@ pub const TRANSACTION_ID: HeaderName = HeaderName::from_static("transaction-id")
 /// How an answer from the catalog was read: `linearizable` or `local`.
 pub static CATALOG_READ: HeaderName = HeaderName::from_static("catalog-read");
 pub(crate) static X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+pub(crate) static TABLE_ID: HeaderName = HeaderName::from_static("table-id");
 pub(crate) static X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 pub(crate) const RETRY_AFTER: HeaderName = header::RETRY_AFTER;
 

@@ -136,6 +136,8 @@ pub struct RawParams<'a> {
     pub(crate) by: Option<&'a str>,
     /// The upload of a row.
     pub(crate) upload: Option<&'a str>,
+    /// The table on which a watch or a paged scan began.
+    pub(crate) table_id: Option<&'a str>,
 }
 
 impl<'a> RawParams<'a> {
@@ -162,6 +164,7 @@ impl<'a> RawParams<'a> {
                 "clip" => &mut params.clip,
                 "by" => &mut params.by,
                 "upload" => &mut params.upload,
+                "tableId" => &mut params.table_id,
                 _ => continue,
             };
             slot.get_or_insert(value);

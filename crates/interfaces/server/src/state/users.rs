@@ -281,6 +281,11 @@ impl LongRead {
         }
     }
 
+    /// Whether the table still has this name.
+    pub(crate) fn has_name(&self, name: &str) -> bool {
+        self.catalog.borrow().schema.table(name).is_some_and(|table| table.id == self.table)
+    }
+
     /// Whether the user may still read these rows.
     pub(crate) fn is_allowed(&mut self) -> bool {
         let access = self.catalog.borrow().access.clone();

@@ -6,6 +6,7 @@
 
 mod copies;
 mod monitoring;
+mod names;
 mod restores;
 
 use crate::config::{RequestConfig, ServerConfig};
@@ -294,6 +295,7 @@ impl View<'_> {
             known.map_err(|error| error.about(&id))?.ok_or(refusal)?;
         }
         self.distrust_undone_times(&mut transaction);
+        self.restrict_conditions(&mut transaction);
         if !hidden.is_empty() {
             // The client's condition time is not about the hidden rows, which are newer.
             let is_bound = |op: &&mut RowOp| !matches!(op.op, WriteOp::Create(_));

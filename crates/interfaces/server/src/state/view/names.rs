@@ -1,0 +1,43 @@
+//! Table identity: a watch, a page link or a condition that began on one table does not continue on
+//! another that has taken its name.
+
+use super::View;
+use crate::http::problem::{Answer, Kind, Problem};
+use skein_model::{Expect, TableId, Transaction, TxClock, WriteOp};
+
+impl View<'_> {
+    /// Whether a client may have got this timestamp from another table that had this one's name.
+    pub(crate) fn predates_name(&self, table: TableId, time: TxClock) -> bool {
+        time != TxClock::ZERO && time < self.state.catalog.borrow().table_names.taken_over(table)
+    }
+
+    /// Rejects a read that addresses the table by its name, at or since such a timestamp.
+    pub(crate) fn check_name_held(&self, table: TableId, time: Option<TxClock>) -> Answer<()> {
+        if !time.is_some_and(|time| self.predates_name(table, time)) {
+            return Ok(());
+        }
+        let since = self.state.catalog.borrow().table_names.taken_over(table);
+        let detail = format!(
+            "Until {since} this name belonged to another table. Read the rows again, or address the table by \
+             its ID, as /table/{table}."
+        );
+        Err(Problem::new(Kind::HistoryGone, detail).member("oldest", since.0))
+    }
+
+    /// A condition on such a timestamp holds only if it is that of the row's own version. The
+    /// client has then read this table. An HTTP date stands for a whole second.
+    pub(super) fn restrict_conditions(&self, transaction: &mut Transaction) {
+        for op in transaction.ops.iter_mut().filter(|op| !matches!(op.op, WriteOp::Create(_))) {
+            let own = op
+                .expect
+                .iter()
+                .filter_map(|it| if let Expect::NotAfter(time) = it { Some(*time) } else { None });
+            if let Some(time) =
+                own.chain(transaction.condition).min().filter(|it| self.predates_name(op.table, *it))
+            {
+                let is_date = time.0 % 1_000_000 == 999_999;
+                op.expect.push(Expect::NotBefore(if is_date { TxClock(time.0 - 999_999) } else { time }));
+            }
+        }
+    }
+}

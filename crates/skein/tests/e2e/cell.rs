@@ -12,6 +12,7 @@ mod geo;
 mod hails;
 mod indexes;
 mod large;
+mod leases;
 mod monitoring;
 mod moves;
 mod operations;

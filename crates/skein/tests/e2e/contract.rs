@@ -19,6 +19,7 @@ mod history;
 mod indexes;
 mod logins;
 mod monitoring;
+mod names;
 mod parts;
 mod rights;
 mod rows;

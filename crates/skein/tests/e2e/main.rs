@@ -9,6 +9,7 @@ mod field;
 mod gossip_lab;
 mod hostile;
 mod import;
+mod model;
 mod readme_tour;
 mod support;
 mod tidy;

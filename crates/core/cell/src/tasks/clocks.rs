@@ -11,8 +11,7 @@ use std::time::Duration;
 
 /// The interval between checks.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Stored times may be this far ahead of the clock without an alert, because a new leader may start
-/// three seconds ahead.
+/// Stored times may be this far ahead of the clock without an alert.
 const AHEAD_MICROS: u64 = 30_000_000;
 
 /// The job `compare-clocks`.

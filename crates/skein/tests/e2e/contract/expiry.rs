@@ -1,8 +1,10 @@
 //! Tests of values that expire.
 
-use crate::support::Server;
+use crate::support::clock::Clock;
 use crate::support::shared::{Table, problem, problem_saying, written};
 use crate::support::wire::ask;
+use crate::support::{Server, run, said, within};
+use serde_json::json;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -75,4 +77,116 @@ fn a_session_lasts_while_it_is_used_and_watchers_see_its_end() {
         list.as_array().unwrap().iter().filter(|it| it["key"] == key && it["value"].is_null()).count()
     };
     assert_eq!((ends("left"), ends("used")), (1, 0), "{changes:?}");
+}
+
+#[test]
+fn a_rejected_write_to_a_row_with_a_ttl_does_not_stop_the_clock() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::solo(dir.path());
+    let send = |method| ask(&server.http, method, "/table/0x1?key=lock", &[("Expires-In", "1h")], b"1");
+    assert_eq!([send("POST").status, send("POST").status], [200, 409]);
+    let read = || ask(&server.http, "GET", "/table/0x1?key=lock", &[], b"").number("read-txclock");
+    let first = read();
+    within(|| (first + 100_000 < read()).then_some(()));
+}
+
+#[test]
+fn every_read_by_key_extends_a_sliding_ttl_without_a_new_version() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::solo(dir.path());
+    let schema = "table s { id: 1; expire: 1h idle; }; table m { id: 2; keep: memory; size: 1MiB; };";
+    assert_eq!(ask(&server.admin, "PUT", "/admin/schema", &[], schema.as_bytes()).status, 200);
+    let app = b"export function look(key, db) { return db.get('s', key) }";
+    assert!(ask(&server.admin, "PUT", "/admin/apps/a", &[], app).status < 300);
+    let send = |method, target: &str, headers: &[(&str, &str)], body: &str| {
+        ask(&server.http, method, target, headers, body.as_bytes())
+    };
+    // Ten minutes are left, so that the next use has to extend the TTL.
+    let end = send("GET", "/s/none", &[], "").number("read-txclock") + 600_000_000;
+    let put = |row: &str| written(&send("PUT", row, &[("Expires-In", &format!("1h idle until {end}"))], "1"));
+    let keys = ["app", "batch", "get", "head", "recent", "snapshot", "unused"];
+    let times = keys.map(|key| put(&format!("/s/{key}")));
+    let now = send("GET", "/s", &[], "").number("read-txclock");
+    for reply in [
+        send("POST", "/a@look", &[], r#""app""#),
+        send("POST", "/batch-read", &[], r#"[{"table": "s", "key": "batch"}]"#),
+        send("GET", "/s/get", &[], ""),
+        send("HEAD", "/s/head", &[], ""),
+        send("GET", "/s/recent", &[("Cache-Control", "max-age=1")], ""),
+        send("GET", &format!("/s/snapshot?at={now}"), &[], ""),
+    ] {
+        assert_eq!(reply.status, 200, "{reply:?}");
+    }
+    let versions = send("GET", "/s?pick=between", &[], "").json();
+    assert_eq!(versions.as_array().unwrap().len(), keys.len(), "{versions}");
+    for ((key, time), row) in keys.iter().zip(times).zip(versions.as_array().unwrap()) {
+        assert_eq!((&row["time"], &row["idle"]), (&json!(time), &json!(3600)));
+        assert_eq!(now + 5_400_000_000 <= row["expires"].as_u64().unwrap(), *key != "unused", "{row}");
+    }
+    // A transaction that began before the extensions does not conflict with them.
+    written(&send("PUT", "/s/get", &[("Condition-TxClock", &now.to_string())], "2"));
+    let time = put("/m/a");
+    let read = send("GET", "/m/a", &[], "");
+    assert!(read.number("value-txclock") == time && 5400 <= read.number("expires-in"), "{read:?}");
+}
+
+#[test]
+fn a_counter_keeps_the_ttl_of_its_creation() {
+    let table = Table::new();
+    let add = || {
+        table.solo.ask(
+            "PATCH",
+            &format!("{}&add=1&max=2", table.row("n")),
+            &[("Expires-In", "1h if-new")],
+            "",
+        )
+    };
+    let created = add().number("value-txclock");
+    assert_eq!([add().status, add().status], [200, 409]);
+    assert_eq!(table.scan("").json()[0]["expires"], created + 3_600_000_000);
+}
+
+#[test]
+fn one_command_restores_the_rows_that_a_wrong_clock_has_expired() {
+    let (Some(clock), dir) = (Clock::new("+0"), tempfile::tempdir().unwrap()) else { return };
+    let server = clock.start(&["--solo", "--init"], dir.path());
+    let send = |method, key: &str, ttl: &str| {
+        let headers = [("Expires-In", ttl)];
+        ask(
+            &server.http,
+            method,
+            &format!("/table/0x1?key={key}"),
+            &headers[..usize::from(!ttl.is_empty())],
+            b"1",
+        )
+    };
+    for (key, ttl) in
+        [("cart", "30d"), ("session", "1h idle"), ("due", "1"), ("deleted", "30d"), ("rewritten", "30d")]
+    {
+        written(&send("PUT", key, ttl));
+    }
+    within(|| (send("GET", "due", "").status == 404).then_some(()));
+    clock.set("+60d");
+    let get = |target| ask(&server.http, "GET", target, &[], b"").json();
+    within(|| (get("/table/0x1?pick=between&count")["count"] == 10).then_some(()));
+    clock.set("+0");
+    written(&send("DELETE", "deleted", ""));
+    let rewritten = written(&send("PUT", "rewritten", "never"));
+    within(|| {
+        ask(&server.admin, "GET", "/admin/status", &[], b"")
+            .text()
+            .contains("skein rewind --expired")
+            .then_some(())
+    });
+    for rows in ["2 rows", "0 rows"] {
+        let output = run(&["rewind", "--expired", "--admin-url", &server.admin_url()]);
+        assert!(output.status.success() && said(&output).contains(rows), "{}", said(&output));
+    }
+    let rows = get("/table/0x1");
+    assert_eq!(
+        rows.as_array().unwrap().iter().map(|row| &row["key"]).collect::<Vec<_>>(),
+        ["cart", "rewritten", "session"]
+    );
+    assert_eq!((&rows[1]["time"], &rows[2]["idle"]), (&json!(rewritten), &json!(3600)));
+    assert!((30 * 86_400 - 600..=30 * 86_400).contains(&send("GET", "cart", "").number("expires-in")));
 }

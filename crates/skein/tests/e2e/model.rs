@@ -1,0 +1,68 @@
+//! A stateful, model-based test of all row properties against all operations (as in Hughes,
+//! "QuickCheck Testing for Fun and Profit", 2007). Random sequences of steps run on real cells and
+//! on a reference model, and the reads are compared after each step.
+
+mod cells;
+mod reference;
+mod run;
+mod steps;
+
+use run::{Coverage, Run};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
+use steps::Step;
+
+/// The length of a random sequence. Each one begins with new cells.
+const SEQUENCE_STEPS: u32 = 500;
+
+fn setting(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().unwrap())
+}
+
+/// Runs a sequence. The error has the number of steps up to the one that has failed, and the reason.
+fn run(steps: &[Step]) -> Result<Coverage, (usize, String)> {
+    let mut run = Run::start();
+    for (done, step) in steps.iter().enumerate() {
+        catch_unwind(AssertUnwindSafe(|| run.step(step)))
+            .map_err(|panic| (done + 1, panic.downcast_ref::<String>().cloned().unwrap_or_default()))?;
+    }
+    Ok(run.coverage)
+}
+
+/// Runs a sequence. If it fails, panics with the shortest failing one that could be found in time.
+fn check(what: &str, steps: &[Step]) -> Coverage {
+    run(steps).unwrap_or_else(|(length, mut reason)| {
+        let until = Instant::now() + Duration::from_secs(setting("SKEIN_SHRINK_SECONDS", 120));
+        let fails =
+            |steps: &[Step]| Instant::now() < until && run(steps).map_err(|(_, why)| reason = why).is_err();
+        let shrunk = steps::shrink(steps[..length].to_vec(), fails);
+        let lines: Vec<String> = shrunk.iter().map(|step| format!("  {step:?}")).collect();
+        panic!("{what} fails at step {length}. These steps suffice:\n{}\n{reason}", lines.join("\n"));
+    })
+}
+
+#[test]
+fn every_operation_treats_every_property_as_documented() {
+    let covered = check("the tour", &steps::tour());
+    let page = std::fs::read_to_string(skein_testkit::repository().join("docs/ROWS.md")).unwrap();
+    let lines = page
+        .lines()
+        .skip_while(|line| !line.starts_with("| operation |"))
+        .take_while(|line| !line.is_empty());
+    let table: Vec<Vec<&str>> =
+        lines.map(|line| line.trim_matches('|').split('|').map(str::trim).collect()).collect();
+    let documented =
+        table[2..].iter().flat_map(|row| table[0][1..].iter().map(|property| (row[0], *property)));
+    let documented: std::collections::BTreeSet<_> = documented.collect();
+    let covered: std::collections::BTreeSet<(&str, &str)> = covered;
+    assert!(documented == covered, "either undocumented or never exercised: {:?}", &documented ^ &covered);
+}
+
+/// `SKEIN_STEPS` is the number of steps, and `SKEIN_SEED` the seed of the first sequence.
+#[test]
+fn random_sequences_agree_with_the_model() {
+    let (first, count) = (setting("SKEIN_SEED", 1), setting("SKEIN_STEPS", 1000));
+    for seed in first..first + count.div_ceil(SEQUENCE_STEPS.into()) {
+        check(&format!("SKEIN_SEED={seed}"), &steps::draw(seed, SEQUENCE_STEPS));
+    }
+}

@@ -202,7 +202,7 @@ pub struct CohortStatus {
     pub voters_changing: bool,
     /// The size of the rows on the leader's disk, including history.
     pub bytes: Option<u64>,
-    /// The approximate number of rows, including deleted ones that are not reclaimed yet.
+    /// The approximate number of rows in the tables of clients.
     pub rows: Option<u64>,
     /// The progress of its move; `None` if it is settled.
     pub moving: Option<MoveStatus>,

@@ -2,6 +2,7 @@
 
 pub(crate) mod advertised_addr;
 pub(crate) mod catalog_spread;
+pub(crate) mod census;
 pub(crate) mod checks;
 pub(crate) mod clocks;
 pub(crate) mod closed_times;

@@ -9,6 +9,7 @@
 //! That is why the log can be replayed over a store that already has part of it.
 
 mod apply;
+mod census;
 mod chunk;
 mod codec;
 mod compression;
@@ -177,7 +178,7 @@ pub struct TableFacts {
     pub id: TableId,
     /// Its oldest readable time.
     pub horizon: TxClock,
-    /// What its rows, indexes and chunks take on disk with their history, estimated.
+    /// What its rows, indexes and chunks take with their history, on disk and in write buffers.
     pub disk_bytes: u64,
 }
 
@@ -204,6 +205,7 @@ struct Inner {
     /// The hidden tables that have had chunks since the store was opened.
     chunks_tables: Mutex<BTreeSet<TableId>>,
     garbage: Mutex<Garbage>,
+    census: Mutex<census::Census>,
     time_index: Mutex<time_index::TimeIndex>,
     /// Held while [`Rows::reclaim`] runs.
     reclaiming: Mutex<()>,
@@ -241,6 +243,7 @@ impl Rows {
             fresh: AtomicBool::new(fresh),
             ends: AtomicBool::new(true),
             garbage: Mutex::new(Garbage::new(empty)),
+            census: Mutex::new(census::Census::new(empty)),
             reclaiming: Mutex::default(),
         };
         Ok(Rows { inner: Arc::new(inner) })
@@ -403,29 +406,27 @@ impl Rows {
         Ok(self.engine().verify()?)
     }
 
-    /// The tables that have rows, in ascending order of ID. Includes deleted tables whose space is
-    /// not reclaimed yet. Costs one look-up per table.
+    /// The tables of clients that have rows, in ascending order. Includes deleted tables whose space
+    /// is not reclaimed yet. Costs one look-up per table.
+    pub fn table_ids(&self) -> Result<Vec<TableId>, RowsError> {
+        let mut ids = table_ids(&*self.engine().view()?, 0..=u64::MAX)?;
+        ids.retain(|id| !id.is_reserved());
+        Ok(ids)
+    }
+
+    /// The same tables with their sizes. Blocks while it reads files that it has not seen before.
     pub fn tables(&self) -> Result<Vec<TableFacts>, RowsError> {
+        let sizes =
+            [self.engine().bytes_by_prefix(Keyspace::Head)?, self.engine().bytes_by_prefix(Keyspace::Past)?];
         let facts = |id| TableFacts { id, horizon: self.horizon(id), disk_bytes: 0 };
-        let mut tables: Vec<_> =
-            table_ids(&*self.engine().view()?, 0..=u64::MAX)?.into_iter().map(facts).collect();
-        for file in
-            [Keyspace::Head, Keyspace::Past].iter().flat_map(|keyspace| self.engine().files(*keyspace))
-        {
-            let table = |key| codec::split_head_key(key).map_or(TableId(0), |(table, _)| table);
-            let (first, last) = (table(&file.first), table(&file.last));
-            // A file may have the rows of several small tables.
-            let mut within: Vec<_> =
-                tables.iter_mut().filter(|table| (first..=last).contains(&table.id)).collect();
-            let share = file.bytes / within.len().max(1) as u64;
-            within.iter_mut().for_each(|table| table.disk_bytes += share);
-        }
-        let bytes: BTreeMap<_, _> = tables.iter().map(|table| (table.id, table.disk_bytes)).collect();
-        tables.retain(|table| !table.id.is_reserved());
+        let mut tables: Vec<_> = self.table_ids()?.into_iter().map(facts).collect();
         for table in &mut tables {
             let state = self.table_state(table.id).unwrap_or_default();
             let hidden = state.config().indexes.iter().map(|index| index.rows).chain(table.id.chunks());
-            table.disk_bytes += hidden.filter_map(|id| bytes.get(&id)).sum::<u64>();
+            table.disk_bytes = hidden
+                .chain([table.id])
+                .flat_map(|id| sizes.iter().filter_map(move |it| it.get(&id.0)))
+                .sum();
         }
         Ok(tables)
     }

@@ -8,7 +8,6 @@ use skein_api::status::{CopyStatus, ReplicaStatus};
 use skein_cohort::ownership::SliceImport;
 use skein_model::{HostId, RaftGroupId};
 use skein_raft::{MemberStatus, RaftGroupStatus, SnapshotProgress};
-use skein_storage::engine::Keyspace;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +30,7 @@ impl PeerState {
             let stats = cohort.rows().stats();
             led.push(LedStatus {
                 bytes: stats.disk_bytes.iter().sum::<u64>() + stats.memtable_bytes,
-                rows: stats.entries_of(Keyspace::Head),
+                rows: cohort.rows().row_estimate(),
                 import: cohort.ownership().import.as_ref().map(|it| self.import_status(group, it)),
                 waits_for: self.waits_for(group),
                 ..led_status(group, &status)

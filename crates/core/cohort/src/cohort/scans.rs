@@ -165,8 +165,7 @@ impl Cohort {
         let mut tables: Vec<TableId> = self.inner.shared.locks().written_tables().collect();
         tables.extend(rows.chunks_tables());
         let listed = rows.clone();
-        tables
-            .extend(in_turn(&self.inner.shared, move || listed.tables()).await?.iter().map(|table| table.id));
+        tables.extend(in_turn(&self.inner.shared, move || listed.table_ids()).await?);
         tables.extend(
             rows.table_states()
                 .iter()

@@ -25,6 +25,7 @@ mod load;
 mod merge;
 mod newest;
 mod pool;
+mod prefix_sizes;
 mod sweep;
 mod version_file;
 mod view;
@@ -140,6 +141,8 @@ struct LsmShared {
     trouble: Mutex<Option<(String, bool)>>,
     /// Why the last compaction of a keyspace failed, by [`Keyspace::slot`].
     unmerged: Mutex<[Option<String>; 4]>,
+    /// The sizes within the files that have been examined, by [`Keyspace::slot`] and file ID.
+    prefix_sizes: Mutex<[std::collections::BTreeMap<u64, prefix_sizes::PrefixSizes>; 4]>,
     /// The first damage found by a compaction.
     damage: OnceLock<String>,
     /// Consecutive failures of background work: first of checkpoints, then of compactions by
@@ -280,6 +283,7 @@ impl LsmShared {
             checkpoints: AtomicU64::new(0),
             trouble: Mutex::default(),
             unmerged: Mutex::default(),
+            prefix_sizes: Mutex::default(),
             damage: OnceLock::new(),
             failures: Default::default(),
             dir_guard,
@@ -637,6 +641,10 @@ impl Engine for LsmEngine {
 
     fn files(&self, keyspace: Keyspace) -> Vec<FileSpan> {
         self.shared.images[keyspace.slot()].files()
+    }
+
+    fn bytes_by_prefix(&self, keyspace: Keyspace) -> Result<prefix_sizes::PrefixSizes, EngineError> {
+        self.shared.bytes_by_prefix(keyspace).map_err(|error| self.shared.read_error(keyspace, error))
     }
 
     fn damage(&self) -> Option<String> {

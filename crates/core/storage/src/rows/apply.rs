@@ -116,6 +116,8 @@ struct Row {
     bytes: usize,
     /// When the value that it had before the batch expires.
     end: Option<TxClock>,
+    /// The time of that value, if it had one.
+    live_since: Option<TxClock>,
     head: Option<(TxClock, Bytes)>,
     head_changed: bool,
     /// Superseded versions to write, by time. If two have the same time, the last one counts.
@@ -206,7 +208,7 @@ impl Rows {
             garbage.add(Superseded::outcome(&key, &value, record.decided_at));
             batch.push(Keyspace::Tx, key, value);
         }
-        let mut prefix = Vec::new();
+        let (mut prefix, mut growth) = (Vec::new(), 0);
         for row in rows {
             let (table, row_key) = codec::split_head_key(&row.key).unwrap_or((TableId(0), &[]));
             if !row.past.is_empty() {
@@ -218,6 +220,12 @@ impl Rows {
                 }
             }
             if let (true, Some((time, version))) = (row.head_changed, row.head) {
+                if !table.is_reserved() {
+                    let is_emptied =
+                        |time| self.table_state(table).is_some_and(|it| it.emptied_after(time).is_some());
+                    growth += i64::from(codec::decode_stamp(&version).is_ok_and(|(_, live)| live));
+                    growth -= i64::from(row.live_since.is_some_and(|time| !is_emptied(time)));
+                }
                 garbage.add(Superseded::head(table, time, &row.key, row.bytes, &version));
                 put_end(&mut batch, &row.key, row.end, &version)?;
                 batch.push(Keyspace::Head, row.key, version);
@@ -277,6 +285,7 @@ impl Rows {
             inner.ends.store(true, Ordering::Release);
         }
         lock(&inner.garbage).add(garbage);
+        let needs_count = !events.is_empty() || changes.ownership.is_some();
 
         inner.fresh.store(false, Ordering::Release);
         let mut meta = write_locked(&inner.meta);
@@ -286,6 +295,10 @@ impl Rows {
         }
         if let Some(ceiling) = ceiling {
             meta.ceiling = ceiling;
+        }
+        drop(meta);
+        if growth != 0 || needs_count {
+            lock(&inner.census).add(growth, needs_count);
         }
         Ok(())
     }
@@ -386,18 +399,18 @@ impl Rows {
     }
 
     fn load(&self, key: Bytes) -> Result<Row, RowsError> {
-        let head = match self.engine().get(Keyspace::Head, &key)? {
-            None => None,
+        let (head, live_since) = match self.engine().get(Keyspace::Head, &key)? {
+            None => (None, None),
             Some(head) => {
-                let (time, _) = codec::decode_stamp(&head)
+                let (time, live) = codec::decode_stamp(&head)
                     .map_err(|e| RowsError::undecodable(Keyspace::Head, &key, e))?;
-                Some((time, head))
+                (Some((time, head)), live.then_some(time))
             }
         };
         let bytes = head.as_ref().map_or(0, |(_, head)| head.len());
         let end = head.as_ref().map_or(Ok(None), |(_, head)| codec::decode_end(head));
         let end = end.map_err(|e| RowsError::undecodable(Keyspace::Head, &key, e))?;
-        Ok(Row { key, bytes, end, head, head_changed: false, past: Vec::new() })
+        Ok(Row { key, bytes, end, live_since, head, head_changed: false, past: Vec::new() })
     }
 }
 

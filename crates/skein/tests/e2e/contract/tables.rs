@@ -206,3 +206,58 @@ fn a_reverse_scan_has_the_same_rows_in_the_opposite_order() {
     }
     problem_saying(&table.scan("reverse&pick=between"), 400, "bad-request", "pick");
 }
+
+#[test]
+fn sizes_and_the_row_estimate_are_within_a_fifth() {
+    use crate::support::{Server, noise, wire::ask, within};
+    let dir = tempfile::tempdir().unwrap();
+    let mut server = Server::solo(dir.path());
+    let schema = "table stock { id: 1; }; table files { id: 2; }; table places { id: 3; index: n; }; table old { id: 4; };";
+    assert_eq!(ask(&server.admin, "PUT", "/admin/schema", &[], schema.as_bytes()).status, 200);
+    let batch = |table: &str, keys: std::ops::Range<u32>, op: &str| {
+        let value = |n: u32| Some(serde_json::json!({"n": n})).filter(|_| op == "put");
+        let ops =
+            Vec::from_iter(keys.map(
+                |n| serde_json::json!({"table": table, "key": n.to_string(), "op": op, "value": value(n)}),
+            ));
+        assert_eq!(
+            ask(&server.http, "POST", "/batch-write", &[], &serde_json::to_vec(&ops).unwrap()).status,
+            200
+        );
+    };
+    for (table, keys, op) in [
+        ("stock", 0..1, "put"),
+        ("places", 0..3000, "put"),
+        ("places", 0..2000, "put"),
+        ("places", 0..1000, "delete"),
+        ("old", 0..2000, "put"),
+    ] {
+        batch(table, keys, op);
+    }
+    assert_eq!(ask(&server.admin, "DELETE", "/admin/tables/old/rows", &[], b"").status, 200);
+    for (seed, mebibytes) in [(1, 18), (2, 2)] {
+        let headers = [("Content-Type", "video/mp4")];
+        assert_eq!(
+            ask(&server.http, "PUT", &format!("/files/{seed}"), &headers, &noise(seed, mebibytes << 20))
+                .status,
+            200
+        );
+    }
+    // The second time everything is in files, which several tables share.
+    for _ in 0..2 {
+        let tables = ask(&server.admin, "GET", "/admin/tables", &[], b"").json();
+        let [stock, files, places] = [0, 1, 2].map(|at| tables[at]["diskBytes"].as_u64().unwrap());
+        assert!(
+            (1..200).contains(&stock)
+                && (20 << 20..24 << 20).contains(&files)
+                && (200_000..900_000).contains(&places),
+            "{tables}"
+        );
+        within(|| {
+            (ask(&server.admin, "GET", "/admin/status", &[], b"").json()["cohorts"][0]["rows"] == 2003)
+                .then_some(())
+        });
+        server.stop();
+        server = Server::solo(dir.path());
+    }
+}

@@ -52,7 +52,7 @@ pub(super) struct Tables {
     look_up: LookUp,
     walk: Walk,
     /// The sorted runs, from new to old.
-    runs: Vec<Vec<Table>>,
+    pub(super) runs: Vec<Vec<Table>>,
 }
 
 impl Tables {

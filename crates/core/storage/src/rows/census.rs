@@ -1,0 +1,109 @@
+//! Row counting: a full count in the background, kept up to date by the insertions and deletions
+//! that follow it. A new count is needed after a start, a table event or an import of a slice.
+
+use super::garbage::lock;
+use super::{Rows, RowsError, ScanPosition, ScanSpec};
+use crate::engine::Keyspace;
+use skein_model::{Order, Pick, Slice, TableId, TxClock, Window};
+
+pub(super) struct Census {
+    /// Insertions less deletions since the store was opened.
+    growth: i64,
+    /// The number of rows less `growth`, according to the last count.
+    base: Option<i64>,
+    /// Whether rows have changed in a way that `growth` does not show, since the last count began.
+    is_stale: bool,
+    counting: Option<Count>,
+}
+
+/// A count in progress.
+struct Count {
+    at: TxClock,
+    /// The tables that are left. The count continues in the last one, at `position`.
+    tables: Vec<TableId>,
+    position: ScanPosition,
+    /// The rows so far, less the growth at the beginning.
+    base: i64,
+}
+
+impl Census {
+    pub(super) fn new(is_empty: bool) -> Census {
+        Census { growth: 0, base: is_empty.then_some(0), is_stale: !is_empty, counting: None }
+    }
+
+    /// Records the effect of a batch.
+    pub(super) fn add(&mut self, growth: i64, needs_count: bool) {
+        self.growth += growth;
+        self.is_stale |= needs_count;
+    }
+}
+
+impl Rows {
+    /// The approximate number of rows with a value in the tables of clients. Until the first
+    /// count is complete, it includes deleted rows and those of indexes.
+    pub fn row_estimate(&self) -> u64 {
+        let counted = {
+            let census = lock(&self.inner.census);
+            census.base.map(|base| (base + census.growth).max(0) as u64)
+        };
+        counted.unwrap_or_else(|| self.stats().entries_of(Keyspace::Head))
+    }
+
+    /// Whether [`Rows::count_some`] has work to do.
+    pub fn needs_count(&self) -> bool {
+        let census = lock(&self.inner.census);
+        census.is_stale || census.counting.is_some()
+    }
+
+    /// Continues the count until a table needs a further chunk. Blocks; one caller at a time.
+    pub fn count_some(&self) -> Result<(), RowsError> {
+        let (counting, growth) = {
+            let mut census = lock(&self.inner.census);
+            census.is_stale &= census.counting.is_some();
+            (census.counting.take(), census.growth)
+        };
+        let counted = self.continue_count(counting, growth);
+        let mut census = lock(&self.inner.census);
+        match counted {
+            Ok(count) if count.tables.is_empty() => census.base = Some(count.base),
+            Ok(count) => census.counting = Some(count),
+            Err(RowsError::Gone { .. }) => census.is_stale = true,
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    fn continue_count(&self, count: Option<Count>, growth: i64) -> Result<Count, RowsError> {
+        let mut count = match count {
+            Some(count) => count,
+            None => Count {
+                at: self.meta_read().ceiling,
+                tables: self.table_ids()?,
+                position: ScanPosition::START,
+                base: -growth,
+            },
+        };
+        while let Some(table) = count.tables.last().copied() {
+            let window = Window { pick: Pick::Latest, since: TxClock::ZERO, until: count.at };
+            let spec = ScanSpec {
+                table,
+                window,
+                slice: Slice::ALL,
+                order: Order::Ascending,
+                end: None,
+                keys_only: true,
+            };
+            let (rows, next) = match self.count_chunk(&spec, &count.position) {
+                Err(RowsError::Dropped { .. }) => (0, None),
+                counted => counted?,
+            };
+            count.base += rows as i64;
+            count.position = next.clone().unwrap_or(ScanPosition::START);
+            if next.is_some() {
+                break;
+            }
+            count.tables.pop();
+        }
+        Ok(count)
+    }
+}

@@ -121,3 +121,40 @@ fn a_replay_in_larger_batches_leaves_no_end_of_a_superseded_value() {
     write(&rows, 2, &[10, 20]);
     assert_eq!(rows.expired(None, TxClock::MAX, 10).unwrap().len(), 1);
 }
+
+#[test]
+fn extensions_of_a_ttl_give_the_same_store_in_any_batches_and_after_any_crash() {
+    // The timestamps of writes, and of extensions of the last write before them.
+    const LOG: [(u64, bool); 6] =
+        [(10, true), (20, false), (30, false), (40, true), (50, false), (60, false)];
+    let apply = |rows: &Rows, entries: std::ops::Range<usize>| {
+        let (value, info) =
+            (value(1), VersionInfo { ttl: Some(skein_model::Ttl::sliding(1)), ..VersionInfo::default() });
+        let mut changes = Changes::at(entries.end as u64, Bytes::new());
+        for (time, is_write) in LOG[entries].iter().copied() {
+            let (table, version, time) = (TABLES[1], TxClock(if time < 40 { 10 } else { 40 }), TxClock(time));
+            match is_write {
+                true => changes.versions.push((time, Write { table, key: b"a", value: Some(&value), info })),
+                false => changes.extensions.push(TtlExtension { table, key: "a".into(), version, time }),
+            }
+        }
+        rows.apply(changes).unwrap();
+    };
+    let expected = Rows::open(Arc::new(MemEngine::new())).unwrap();
+    (0..LOG.len()).for_each(|at| apply(&expected, at..at + 1));
+    let ends: Vec<_> =
+        expected.expired(None, TxClock::MAX, 10).unwrap().iter().map(|row| row.end.0).collect();
+    assert_eq!(ends, [1_500_060]);
+    let past = expected.read(TABLES[1], b"a", TxClock(15)).unwrap().unwrap();
+    assert_eq!((past.time, past.info.ends(past.time)), (TxClock(10), Some(TxClock(1_500_030))));
+    for (crash_after, keyspaces, split) in
+        (1..=6).flat_map(|a| (0..4).flat_map(move |b| (1..6).map(move |c| (a, b, c))))
+    {
+        let engine = Arc::new(MemEngine::new());
+        apply(&Rows::open(engine.clone()).unwrap(), 0..crash_after);
+        let rows = Rows::open(Arc::new(engine.crash_in_checkpoint(keyspaces))).unwrap();
+        apply(&rows, 0..split);
+        apply(&rows, split..LOG.len());
+        assert_eq!(rows.digest().unwrap(), expected.digest().unwrap(), "{crash_after} {keyspaces} {split}");
+    }
+}

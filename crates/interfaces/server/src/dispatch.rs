@@ -361,7 +361,10 @@ async fn row_or_scan(
     // Each list for one row begins with the parameter `key`, which a path may replace.
     let accepted = &accepted[usize::from(rows == RowPath::Row)..];
     strict::check_headers(accepted, headers, !reads)?;
-    strict::check_query(accepted, query, headers)?;
+    // The usual request has no parameter but its key.
+    if !(rows == RowPath::Table && key.is_some() && query.is_some_and(|it| !it.as_bytes().contains(&b'&'))) {
+        strict::check_query(accepted, query, headers)?;
+    }
     if deletes_range {
         return Box::pin(delete_range::delete_range(view, table, params)).await;
     }

@@ -69,7 +69,8 @@ pub(crate) async fn rewind(view: &View<'_>, table: TableId, query: Option<&str>)
         if let Some(next) = changed.first().filter(|_| has_progressed && until <= Instant::now()) {
             return writer.finish(Some(encode(&next.key).to_string())).await;
         }
-        let read = |row: ScanRow| async move { (view.read_row(table, row.key.clone(), Some(to)).await, row) };
+        let read =
+            |row: ScanRow| async move { (view.read_row(table, row.key.clone(), Some(to), false).await, row) };
         let mut rows = stream::iter(changed).map(read).buffered(READS_AT_ONCE);
         while let Some((old, present)) = rows.next().await {
             let old = old?;
@@ -79,7 +80,7 @@ pub(crate) async fn rewind(view: &View<'_>, table: TableId, query: Option<&str>)
             } else if let Some(end) = old.info.ends(old.time).filter(|end| *end <= present.time)
                 && present.value.is_none()
                 // No client has written the row since. Before its deletion, a read finds its expiry.
-                && view.read_row(table, old.key.clone(), Some(present.time.prev().max(end))).await?.time == end
+                && view.read_row(table, old.key.clone(), Some(present.time.prev().max(end)), false).await?.time == end
             {
                 writer.put_if(old, Some(present), vec![Expect::Absent]).await?;
             }

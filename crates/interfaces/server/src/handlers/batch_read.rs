@@ -123,7 +123,7 @@ pub(crate) async fn batch_read(
     };
     let reads = rows.into_iter().map(|(table, key)| async move {
         count(0)?;
-        let reply = view.use_row(table, key, Some(at)).await?;
+        let reply = view.read_row(table, key, Some(at), true).await?;
         count(reply.value.as_ref().map_or(0, |value| value.bytes.len())).map(|()| reply)
     });
     let mut replies = stream::iter(reads).buffered(READS_AT_ONCE).zip(stream::iter(keys));

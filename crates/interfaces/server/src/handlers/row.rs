@@ -72,7 +72,7 @@ pub(crate) async fn get(
     }
     let (reply, more) =
         if !view.concerns_groups(row.table, &row.key, headers) && headers.cache_control.is_empty() {
-            (view.use_row(row.table, row.key.clone(), at).await?, GeoHeaders::new())
+            (view.read_row(row.table, row.key.clone(), at, true).await?, GeoHeaders::new())
         } else {
             // Rare. Boxed, it takes no room in the future that each connection has.
             Box::pin(read_with_headers(view, &row, at, headers)).await?
@@ -111,7 +111,7 @@ async fn read_with_headers(
     let mut more = view.prepare_rows(&[(row.table, row.key.clone())], headers).await?;
     let reply = match headers.max_age().filter(|_| at.is_none()) {
         Some(age) => view.read_recent_row(row.table, row.key.clone(), age).await?,
-        None => view.use_row(row.table, row.key.clone(), at).await?,
+        None => view.read_row(row.table, row.key.clone(), at, true).await?,
     };
     if !more.is_empty() {
         more.extend(view.replication()?.describe_version(row, &reply, headers.prefers("lag")).await?);
@@ -326,10 +326,10 @@ async fn show(view: &View<'_>, row: RowName, member: &str, mut written: Response
     let value = match written.extensions_mut().remove::<skein_model::Value>() {
         Some(value) => Some(value),
         None => {
-            let reply = match view.read_row(row.table, row.key.clone(), time).await {
+            let reply = match view.read_row(row.table, row.key.clone(), time, false).await {
                 // An outcome may outlast the history, as after a restore. The write is still done.
                 Err(problem) if problem.kind == Kind::HistoryGone => {
-                    Box::pin(view.read_row(row.table, row.key, None)).await?
+                    Box::pin(view.read_row(row.table, row.key, None, false)).await?
                 }
                 reply => reply?,
             };

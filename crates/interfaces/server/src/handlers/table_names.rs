@@ -21,7 +21,7 @@ pub(crate) fn known(view: &View<'_>, name: &str, or_id: bool) -> Option<TableId>
 /// The table that a segment of the path names. With `or_id` the segment may also be an ID.
 pub async fn in_path(view: &View<'_>, segment: &str, or_id: bool) -> Answer<TableId> {
     let decoded = decoded("the path", segment, Place::Path)?;
-    let name = String::from_utf8_lossy(&decoded);
+    let name = std::str::from_utf8(&decoded).map_or_else(|_| String::from_utf8_lossy(&decoded), Into::into);
     match find(view, &name, or_id).await? {
         Some(id) => may_know(view, id),
         None => {

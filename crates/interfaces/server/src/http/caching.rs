@@ -3,7 +3,7 @@
 
 use crate::http::body::Body;
 use http::Response;
-use http::header::{CACHE_CONTROL, Entry, HeaderValue, VARY};
+use http::header::{CACHE_CONTROL, HeaderValue, VARY};
 
 /// Caches may store the response, but have to revalidate it. Without this, they would reuse it for
 /// a tenth of its age (section 4.2.2), or for their configured default.
@@ -17,12 +17,10 @@ pub(crate) const REVALIDATE: HeaderValue = HeaderValue::from_static("no-cache");
 pub(crate) fn complete(response: &mut Response<Body>, is_row: bool, has_users: impl FnOnce() -> bool) {
     let is_value = is_row && response.status().as_u16() < 400;
     let headers = response.headers_mut();
-    if let Entry::Vacant(entry) = headers.entry(CACHE_CONTROL) {
-        if !is_value {
-            entry.insert(REVALIDATE);
-        } else if has_users() {
-            entry.insert(HeaderValue::from_static("private, no-cache"));
-        }
+    if !is_value {
+        headers.entry(CACHE_CONTROL).or_insert(REVALIDATE);
+    } else if has_users() {
+        headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("private, no-cache"));
     }
     // nginx before 1.23 reads only the last line of `Vary`.
     if headers.keys_len() < headers.len() && headers.get_all(VARY).iter().nth(1).is_some() {

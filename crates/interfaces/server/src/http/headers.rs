@@ -109,14 +109,20 @@ pub struct RequestHeaders<'a> {
     pub torn: Option<&'static str>,
     /// A header that is unknown, and the one that it resembles.
     pub misspelt: Option<(&'a str, &'static str)>,
+    /// Whether there are only headers that every request may have.
+    pub are_plain: bool,
 }
 
 impl<'a> RequestHeaders<'a> {
     /// Collects the headers. Lists may continue over several lines. Any other repeated header has
     /// to have the same value.
     pub fn pick(headers: &'a HeaderMap) -> Self {
-        let mut picked = RequestHeaders::default();
+        let mut picked = RequestHeaders { are_plain: true, ..RequestHeaders::default() };
         for (name, value) in headers {
+            picked.are_plain &= matches!(
+                name.as_str(),
+                "host" | "accept" | "user-agent" | "content-type" | "content-length" | "authorization"
+            );
             let differs = match name.as_str() {
                 "read-txclock" => keep_first(&mut picked.read, value).then_some("Read-TxClock"),
                 "condition-txclock" => {

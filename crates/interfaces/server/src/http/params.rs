@@ -74,9 +74,26 @@ pub fn decoded<'a>(what: &str, raw: &'a str, place: Place) -> Answer<Cow<'a, [u8
 
 /// The names and values of a query in their order, not decoded. A name without a value has an empty
 /// one. The parameter `_` is left out: clients add it only to bypass caches.
-pub fn pairs(query: Option<&str>) -> impl Iterator<Item = (&str, &str)> {
-    let pairs = query.into_iter().flat_map(|query| query.split('&')).filter(|pair| !pair.is_empty());
-    pairs.map(|pair| pair.split_once('=').unwrap_or((pair, ""))).filter(|(name, _)| *name != "_")
+pub fn pairs<'a>(query: Option<&'a str>) -> impl Iterator<Item = (&'a str, &'a str)> {
+    let mut rest = query.unwrap_or_default();
+    // Bytes are searched directly: `str::split` costs more than the rest of a short query.
+    let split = |text: &'a str, mark| match text.bytes().position(|byte| byte == mark) {
+        Some(at) => (&text[..at], &text[at + 1..]),
+        None => (text, ""),
+    };
+    std::iter::from_fn(move || {
+        while !rest.is_empty() {
+            let pair;
+            (pair, rest) = split(rest, b'&');
+            if let found @ (name, _) = split(pair, b'=')
+                && !pair.is_empty()
+                && name != "_"
+            {
+                return Some(found);
+            }
+        }
+        None
+    })
 }
 
 /// A relative reference to this path, for a link with another query. A relative link also works

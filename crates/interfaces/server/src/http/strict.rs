@@ -14,12 +14,11 @@ pub(crate) fn check_headers(
     headers: &RequestHeaders<'_>,
     changes: bool,
 ) -> Answer<()> {
-    let given = headers.binding(changes);
-    if given == [false; BINDING.len()] && headers.misspelt.is_none() {
+    if headers.are_plain {
         return Ok(());
     }
     let names = || names(accepted, "header");
-    let mut given = BINDING.into_iter().zip(given).filter(|(_, is_given)| *is_given);
+    let mut given = BINDING.into_iter().zip(headers.binding(changes)).filter(|(_, is_given)| *is_given);
     if let Some((name, _)) = given.find(|(name, _)| !names().any(|it| it == *name)) {
         return Err(unknown("header", name, names()));
     }

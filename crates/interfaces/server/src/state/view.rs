@@ -171,17 +171,15 @@ impl<'a> View<'a> {
 
 /// Rows and transactions.
 impl View<'_> {
-    /// Reads a row for a client, as it was at a time or as it is now. That extends a sliding TTL.
-    pub(crate) async fn use_row(&self, table: TableId, key: Bytes, at: Option<TxClock>) -> Answer<ReadReply> {
-        let reply = self.read_row(table, key.clone(), at).await?;
-        if !reply.needs_extension() {
-            return Ok(reply);
-        }
-        Ok(self.state.cell.record_use((table, key), reply, at.is_none(), self.deadline()).await)
-    }
-
-    /// Reads a row as it was at a time, or as it is now.
-    pub async fn read_row(&self, table: TableId, key: Bytes, at: Option<TxClock>) -> Answer<ReadReply> {
+    /// Reads a row as it was at a time, or as it is now. `is_use` says that a client reads it, which
+    /// extends a sliding TTL.
+    pub async fn read_row(
+        &self,
+        table: TableId,
+        key: Bytes,
+        at: Option<TxClock>,
+        is_use: bool,
+    ) -> Answer<ReadReply> {
         self.check(&Action::Get(TableRef::Table(table), &key))?;
         self.audit_read(table, &key, None);
         self.note_access(table, &key, false);
@@ -189,7 +187,11 @@ impl View<'_> {
             self.check_not_undone([at])?;
             self.check_not_dropped(table).await?;
         }
-        Ok(self.state.cell.read(table, key, at, self.deadline()).await?)
+        let reply = self.state.cell.read(table, key.clone(), at, self.deadline()).await?;
+        if is_use && reply.needs_extension() {
+            return Ok(self.state.cell.record_use((table, key), reply, at.is_none(), self.deadline()).await);
+        }
+        Ok(reply)
     }
 
     /// Reads a row as it was at most `age` ago.

@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value, json};
 use skein_server::http::problem::Kind;
+use skein_server::http::reply::JSON;
 use skein_server::route::{Description, Parameter, Port, Resource, Routes};
 
 /// The OpenAPI document of a port, as JSON text.
@@ -45,6 +46,11 @@ fn path_item(resource: &Resource) -> Value {
             item[verb.name().to_ascii_lowercase()] = operation(&route.description);
         }
     }
+    if resource.path == "/admin/treode/drives" {
+        // TreodeDB's clients expect a plain list of errors.
+        item["post"]["responses"]["400"] =
+            json!({ "description": "What is wrong.", "content": content((JSON, "Value")) });
+    }
     item
 }
 
@@ -55,6 +61,10 @@ fn operation(Description { summary, parameters, body, responses, returns }: &Des
         response["description"] = (*meaning).into();
         if let (200, Some(returns)) = (status, returns) {
             response["content"] = content(*returns);
+            if parameters.iter().any(|it| it.name == "watch") {
+                response["content"]["application/x-ndjson"] = json!({});
+                response["content"]["text/event-stream"] = json!({});
+            }
         }
     }
     let is_body_required = !parameters.iter().any(|it| it.name == "add");
@@ -87,6 +97,8 @@ fn content((media_type, schema): (&str, &str)) -> Value {
 fn schemas() -> Value {
     let kinds: Vec<String> =
         Kind::ALL.iter().map(|kind| format!("urn:skein:problem:{}", kind.name())).collect();
+    let (row, number) =
+        (json!({ "$ref": "#/components/schemas/Row" }), json!({ "type": ["integer", "string"] }));
     let hosts = json!({ "type": "array", "items": { "type": ["string", "integer"] } });
     json!({
         "Problem": {
@@ -103,18 +115,40 @@ fn schemas() -> Value {
         },
         "Value": {},
         "Text": { "type": "string" },
+        "Row": {
+            "type": "object",
+            "required": ["time"],
+            "additionalProperties": false,
+            "properties": {
+                "key": { "type": "string" },
+                "keyBase64": { "type": "string", "contentEncoding": "base64" },
+                "time": { "type": "integer" },
+                "author": { "type": "string" },
+                "expires": { "type": "integer" },
+                "idle": { "type": "integer" },
+                "large": { "const": true },
+                "clipped": { "type": "integer" },
+                "value": {},
+                "encoded": { "const": true },
+            },
+        },
         "Rows": {
+            "oneOf": [
+                { "type": "array", "items": row },
+                { "type": "object", "required": ["count"], "properties": { "count": { "type": "integer" } } },
+            ],
+        },
+        "RowsOrNulls": { "type": "array", "items": { "oneOf": [row, { "type": "null" }] } },
+        "RowNames": {
             "type": "array",
             "items": {
                 "type": "object",
-                "required": ["time", "value"],
+                "required": ["table"],
+                "additionalProperties": false,
                 "properties": {
-                    "key": { "type": "string" },
-                    "keyBase64": { "type": "string", "contentEncoding": "base64" },
-                    "time": { "type": "integer" },
-                    "clipped": { "type": "integer" },
-                    "value": {},
-                    "encoded": { "const": true },
+                    "table": { "type": "string" },
+                    "key": { "type": ["string", "null"] },
+                    "keyBase64": { "type": ["string", "null"], "contentEncoding": "base64" },
                 },
             },
         },
@@ -144,6 +178,7 @@ fn schemas() -> Value {
             "items": {
                 "type": "object",
                 "required": ["table", "op"],
+                "additionalProperties": false,
                 "properties": {
                     "table": { "type": "string" },
                     "key": { "type": "string" },
@@ -152,6 +187,13 @@ fn schemas() -> Value {
                     "value": {},
                     "base64": { "type": "string", "contentEncoding": "base64" },
                     "contentType": { "type": "string" },
+                    "encoded": { "type": "boolean" },
+                    "ifMatch": { "type": "string" },
+                    "ifNoneMatch": { "type": "string" },
+                    "orSkip": { "type": "boolean" },
+                    "create": { "type": "boolean" },
+                    "at": { "type": "string" },
+                    "conditionTxClock": number, "expiresIn": number, "by": number, "min": number, "max": number,
                 },
             },
         },

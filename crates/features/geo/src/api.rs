@@ -207,6 +207,11 @@ async fn link(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &
     view.check(&Action::Copy(name))?;
     let limit = BodyLimit { what: "A request of a link", bytes_max: QUESTION_BYTES_MAX };
     let request = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    if request.is_empty() {
+        return Err(Problem::bad_request(
+            "The request of a link needs a body. This path is for other cells.",
+        ));
+    }
     let memory = view.config().memory;
     let mut permit =
         memory.try_reserve_for_answer(LINK_RESERVED_BYTES).ok_or_else(Problem::no_memory_for_answer)?;

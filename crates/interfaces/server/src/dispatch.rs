@@ -259,6 +259,10 @@ async fn answer<'a>(
     if let Some(coding) = headers.content_encoding.filter(|_| changes && *needs != Needs::NoUser) {
         body.decode(coding, view.config())?;
     }
+    if verb != Verb::Options && !route.verbs.contains(&verb) {
+        // The response is 405, whatever the headers say.
+        headers = RequestHeaders::default();
+    }
     if let Some(cell) = headers.cell {
         view.check_cell(cell)?;
     }

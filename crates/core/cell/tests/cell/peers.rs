@@ -331,6 +331,7 @@ impl Peers {
             expect: Vec::new(),
             or_skip: false,
             ttl: None,
+            keeps_ttl: false,
             origin: None,
             fence: 0,
         };

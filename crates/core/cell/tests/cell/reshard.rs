@@ -42,6 +42,7 @@ fn writer(number: usize, cell: Cell, stop: Arc<AtomicBool>, count: Arc<AtomicU64
                 expect: Vec::new(),
                 or_skip: false,
                 ttl: None,
+                keeps_ttl: false,
                 origin: None,
                 fence: 0,
             };

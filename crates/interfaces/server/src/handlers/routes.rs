@@ -141,9 +141,9 @@ fn routes() -> Vec<Route> {
         })
         .summary("Read many rows as they are at one time.")
         .parameters(&[AT, READ_TXCLOCK, CELL, AFTER])
-        .body(JSON, "Value")
+        .body(JSON, "RowNames")
         .responses(&[(200, "The rows in the order of the request, with null for each that is missing.")])
-        .returns(JSON, "Rows")
+        .returns(JSON, "RowsOrNulls")
         .takes_timestamps()
         .shows_values(),
         Route::new(BOTH, READ, &["/tx-status"], Needs::User, |r| {
@@ -184,21 +184,24 @@ fn of_rows(
     };
     let begun = (201, "An upload has begun; Location is its address.");
     [
-        route(READ, "Read a row.", &[accepted::GET, accepted::UPLOAD_STATE]).responses(&[
-            (200, "The value, as it was stored."),
-            (204, "With upload: Upload-Offset tells how far it is."),
-            (206, "The bytes that Range asks for."),
-            (304, "The value is the one known."),
-        ]),
-        write(&[Put], "Write a row, whether or not it exists.", &[accepted::PUT], begun).body(JSON, "Value"),
-        write(&[Post], "Create a row that does not exist.", &[accepted::POST], begun).body(JSON, "Value"),
+        route(READ, "Read a row.", &[accepted::GET, accepted::UPLOAD_STATE])
+            .responses(&[
+                (200, "The value, as it was stored."),
+                (204, "With upload: Upload-Offset tells how far it is."),
+                (206, "The bytes that Range asks for."),
+                (304, "The value is the one known."),
+            ])
+            .returns("*/*", "Value"),
+        write(&[Put], "Write a row, whether or not it exists.", &[accepted::PUT], begun).body("*/*", "Value"),
+        write(&[Post], "Create a row that does not exist.", &[accepted::POST], begun).body("*/*", "Value"),
         write(
             &[Patch],
             "Change a row's value: merge, JSON Patch, add or append.",
             &[accepted::PATCH, accepted::UPLOADS],
             (204, "The upload has got the bytes."),
         )
-        .body(JSON, "Value"),
+        .body("*/*", "Value")
+        .returns("*/*", "Value"),
         write(
             &[Delete],
             "Delete a row.",

@@ -101,6 +101,7 @@ fn a_transaction_is_in_one_place_if_all_its_rows_and_its_outcome_are() {
                 expect: Vec::new(),
                 or_skip: false,
                 ttl: None,
+                keeps_ttl: false,
                 origin: None,
                 fence: 0,
             })

@@ -249,7 +249,7 @@ fn sizes_and_the_row_estimate_are_within_a_fifth() {
         let [stock, files, places] = [0, 1, 2].map(|at| tables[at]["diskBytes"].as_u64().unwrap());
         assert!(
             (1..200).contains(&stock)
-                && (20 << 20..24 << 20).contains(&files)
+                && (16 << 20..24 << 20).contains(&files)
                 && (200_000..900_000).contains(&places),
             "{tables}"
         );

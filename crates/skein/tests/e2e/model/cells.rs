@@ -50,7 +50,9 @@ impl Cells {
         let renamed = BTreeSet::new();
         let mut cells =
             Cells { main, copy, scratch, tokens: Vec::new(), connection: None, requests: 0, renamed, now: 0 };
-        for (user, may) in [("root", "all"), ("ann", "all"), ("bob", "all"), ("link", "copy both")] {
+        for (user, may) in
+            [("root", "all"), ("ann", "all"), ("bob", "all"), ("notes", "all"), ("link", "copy both")]
+        {
             let token =
                 String::from_utf8(cells.succeed(&["user", "add", user, "--may", may]).stdout).unwrap();
             cells.tokens.push((user, token.trim().to_owned()));

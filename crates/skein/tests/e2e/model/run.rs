@@ -164,7 +164,11 @@ impl Run {
                     "urn:skein:problem:table-not-found"
                 );
                 self.cells.succeed(&["table", "restore", name]);
-                self.model.rows.retain(|key, _| key.0 != Table::Cache || table != Table::Cache);
+                let is_lost =
+                    |key: &Key, cells: &mut Cells| cells.get(&format!("/{name}/k{}", key.1)).status == 404;
+                self.model.rows.retain(|key, _| {
+                    (table, key.0) != (Table::Cache, Table::Cache) || !is_lost(key, &mut self.cells)
+                });
                 self.await_indexes(table);
             }
             Step::Rename(_) => {
@@ -278,6 +282,7 @@ impl Run {
             .collect();
         let reply = self.cells.send("root", "POST", "/batch-read", &[], json!(names).to_string().as_bytes());
         let at = reply.number("read-txclock");
+        self.cells.tick();
         for (key, found) in keys.into_iter().zip(reply.json().as_array().unwrap()) {
             self.model.used(key, at, self.cells.now);
             match self.model.rows.get_mut(key).filter(|row| row.may_be_live(at)) {

@@ -115,7 +115,7 @@ pub fn link(query: &str, key: &[u8], time: TxClock, until: TxClock) {
     let row = ScanRow { key: key.clone(), time, value: None, info: VersionInfo::default() };
     let link = params.next_link("/fruit", until, &row);
     assert!(HeaderValue::from_str(&link).is_ok(), "{link}");
-    let query = link.strip_prefix("<fruit?").and_then(|l| l.strip_suffix(">; rel=\"next\""));
+    let query = link.strip_prefix("fruit?");
     let next = ScanParams::parse(&RawParams::parse(query), Some(now));
     let limit = Some(params.limit.unwrap_or_default());
     assert_eq!(next.ok(), Some(ScanParams { key, time, until: Some(until), limit, ..params }), "{link}");

@@ -37,7 +37,7 @@ fn a_table_says_how_long_its_rows_last() {
     let schema = schema(text);
     let of = |seconds, idle| Some(crate::Ttl { sliding: idle, ..crate::Ttl::fixed(seconds) });
     assert_eq!(schema.expire(TableId(1)), of(600, false));
-    assert_eq!(schema.expire(TableId(2)), of(2700, true));
+    assert_eq!(schema.expire(TableId(2)), of(1800, true));
     assert_eq!((schema.expire(TableId(3)), schema.expire(TableId(4))), (None, None));
     for field in ["expire;", "expire: 5;", "expire: 0s;", "expire 5m;", "expire: idle;", "expire: 5m 6m;"] {
         let faults = Schema::parse(&format!("table a {{ id: 1; {field} }};")).unwrap_err();

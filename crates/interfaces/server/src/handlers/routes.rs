@@ -144,7 +144,7 @@ fn routes() -> Vec<Route> {
         .body(JSON, "RowNames")
         .responses(&[(200, "The rows in the order of the request, with null for each that is missing.")])
         .returns(JSON, "RowsOrNulls")
-        .takes_timestamps()
+        .about_rows()
         .shows_values(),
         Route::new(BOTH, READ, &["/tx-status"], Needs::User, |r| {
             Box::pin(tx_status::tx_status(r.view, r.query, r.headers))

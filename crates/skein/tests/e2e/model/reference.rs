@@ -177,10 +177,10 @@ impl Model {
     /// has begun at `began`.
     pub fn after(&self, ops: &[Op], author: &'static str, began: u64, at: u64) -> Result<Rows, u16> {
         let old = |key: &Key| self.rows.get(key).filter(|row| row.may_be_live(at));
-        if ops.iter().any(|op| op.key.0 == Table::Shared && matches!(op.ttl, Ttl::Idle(_))) {
-            return Err(409);
-        } else if 1 < ops.len() && ops.iter().any(|op| op.key.0 == Table::Cache) {
+        if 1 < ops.len() && ops.iter().any(|op| op.key.0 == Table::Cache) {
             return Err(400);
+        } else if ops.iter().any(|op| op.key.0 == Table::Shared && matches!(op.ttl, Ttl::Idle(_))) {
+            return Err(409);
         } else if ops.iter().any(|op| matches!(op.write, Write::Create(_)) && old(&op.key).is_some()) {
             return Err(409);
         }

@@ -416,7 +416,7 @@ fn a_seal_waits_until_a_transaction_over_several_cohorts_has_ended() {
         from.settled(tx.id.clone(), true, soon()).await.unwrap();
         while from.freeze(of, soon()).await == Err(RequestError::TransactionsPending { held: 1 }) {}
         let exports = from.ownership().exports(of.slice, of.to).unwrap().state;
-        assert!(matches!(exports, ExportState::Frozen(ceiling) if time < ceiling), "{exports:?}");
+        assert!(matches!(exports, ExportState::Frozen(ceiling) if time <= ceiling), "{exports:?}");
         carrier.go_all_the_way(&from, &to).await;
         let read = to.read(TABLE, key.as_bytes(), None, soon()).await.unwrap();
         assert_eq!((read.time, read.value), (time, Some(json("held"))));

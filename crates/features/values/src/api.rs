@@ -4,6 +4,7 @@
 mod download;
 mod permissions;
 mod query;
+mod ranges;
 mod resume;
 mod splice;
 
@@ -59,8 +60,8 @@ impl ValueRequests for Handlers {
             ValueRequest::Upload(row, verb, id, body) => {
                 Box::pin(resume::answer(view, verb, (row, id), headers, body))
             }
-            ValueRequest::Splice(row, options, place, body) => {
-                Box::pin(splice::splice(view, row, place, options, headers, body))
+            ValueRequest::Splice(row, options, media_type, body) => {
+                Box::pin(splice::splice(view, row, media_type, options, headers, body))
             }
             ValueRequest::Download(row, verb, found, head) => {
                 Box::pin(

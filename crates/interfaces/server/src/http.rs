@@ -12,7 +12,6 @@ pub mod json;
 pub(crate) mod origin;
 pub mod params;
 pub mod problem;
-pub mod ranges;
 pub mod reply;
 pub mod request_body;
 pub mod route;

@@ -36,7 +36,7 @@ pub use config::{Access, RequestConfig, ServerConfig};
 pub use server::{BindError, Server};
 pub use state::State;
 pub use state::extensions::{AwaitCopies, Extensions, FoundValue, Replication, ValueRequest, ValueRequests};
-pub use state::metrics::{MetricsHandle, install_metrics, metric_names};
+pub use state::metrics::{MetricsHandle, install_metrics};
 pub use state::monitor;
 pub use state::view::View;
 

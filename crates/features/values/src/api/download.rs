@@ -1,5 +1,6 @@
 //! Streaming downloads of large values, and HTTP range requests for any value.
 
+use super::ranges;
 use super::{TRANSFER_BYTES, permissions};
 use crate::Download;
 use bytes::Bytes;
@@ -13,7 +14,6 @@ use skein_model::large::LargeManifest;
 use skein_server::http::body::{Body, BrokenOff};
 use skein_server::http::headers::RequestHeaders;
 use skein_server::http::problem::{Answer, Kind, Problem};
-use skein_server::http::ranges;
 use skein_server::http::reply::number_value;
 use skein_server::http::rows::RowName;
 use skein_server::http::value::{counted, put_value};

@@ -4,6 +4,7 @@
 //! refers to the old chunks, so the write requires that the row is still as it was read.
 
 use super::download::manifest_of;
+use super::ranges;
 use super::{
     Received, StoredBytes, check_early, permissions, receive_large, receive_small, repeated, standing_for,
     store, too_large,
@@ -19,7 +20,6 @@ use skein_server::View;
 use skein_server::handlers::row;
 use skein_server::http::headers::RequestHeaders;
 use skein_server::http::problem::{Answer, Kind, Problem};
-use skein_server::http::ranges;
 use skein_server::http::request_body::{Pieces, RequestBody};
 use skein_server::http::rows::{RowName, WriteOptions};
 use std::ops::Range;
@@ -34,15 +34,16 @@ enum Piece {
     Stored(Extent),
 }
 
-/// Overwrites `range` with the body, or without one appends it. A missing row gets `media_type`.
+/// Overwrites the `Content-Range` with the body, or else appends it. A new row gets `media_type`.
 pub(crate) async fn splice(
     view: &View<'_>,
     row: RowName,
-    (range, media_type): (Option<ranges::WrittenRange>, Arc<str>),
+    media_type: Arc<str>,
     options: WriteOptions,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer {
+    let range = headers.content_range.map(ranges::written).transpose()?;
     // The answer tells about the value.
     view.check(&Action::Get(TableRef::Table(row.table), &row.key))?;
     let (total, range) = (range.as_ref().and_then(|it| it.total), range.map(|it| it.bytes));

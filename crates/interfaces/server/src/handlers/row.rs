@@ -8,7 +8,6 @@ use crate::http::headers::{
     EXPIRES_IN, READ_TX_CLOCK, RequestHeaders, TRANSACTION_ID, VALUE_BY, VALUE_TX_CLOCK, clip,
 };
 use crate::http::problem::{Answer, Kind, Problem};
-use crate::http::ranges;
 use crate::http::reply::{date_value, empty, etag_value, number_value, put_version};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::route::Verb;
@@ -275,17 +274,14 @@ async fn write_in_part(
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer {
-    let place = match (verb, headers.content_range, headers.upload_complete) {
+    let media_type = match (verb, headers.content_range, headers.upload_complete) {
         (Verb::Put | Verb::Post, None, Some(_)) => {
             let content_type = content_type(headers.content_type)?;
             return view
                 .pass_on(headers, ValueRequest::BeginUpload(row, options, (path, content_type), body))
                 .await;
         }
-        (Verb::Put, Some(range), None) => (
-            Some(ranges::written(range)?),
-            patch::bytes_type(content_type(headers.content_type)?, "written into")?,
-        ),
+        (Verb::Put, Some(_), None) => patch::bytes_type(content_type(headers.content_type)?, "written into")?,
         (_, Some(_), _) => {
             return Err(Problem::bad_request(
                 "Content-Range and Upload-Complete exclude each other. Nothing changed.",
@@ -293,10 +289,10 @@ async fn write_in_part(
         }
         _ => match patch::requested(view, query, headers, body).await? {
             Requested::Change(patch) => return change(view, row, patch, options, headers).await,
-            Requested::Append(media_type) => (None, media_type),
+            Requested::Append(media_type) => media_type,
         },
     };
-    view.pass_on(headers, ValueRequest::Splice(row, options, place, body)).await
+    view.pass_on(headers, ValueRequest::Splice(row, options, media_type, body)).await
 }
 
 /// Has the leader compute the new value.

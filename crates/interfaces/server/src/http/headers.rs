@@ -95,7 +95,7 @@ pub struct RequestHeaders<'a> {
     pub fetch_dest: Option<&'a HeaderValue>,
     pub forwarded_for: Vec<&'a HeaderValue>,
     pub content_encoding: Option<&'a HeaderValue>,
-    /// About parts of values; see [`crate::http::ranges`].
+    /// About ranges of values (RFC 9110 §14).
     pub range: Option<&'a HeaderValue>,
     pub if_range: Option<&'a HeaderValue>,
     pub content_range: Option<&'a HeaderValue>,

@@ -7,7 +7,6 @@ use super::view::View;
 use crate::http::body::Body;
 use crate::http::headers::RequestHeaders;
 use crate::http::problem::Answer;
-use crate::http::ranges::WrittenRange;
 use crate::http::request_body::RequestBody;
 use crate::http::route::{Port, Verb};
 use crate::http::rows::{GeoHeaders, RowName, WriteOptions};
@@ -75,8 +74,8 @@ pub enum ValueRequest<'a> {
     BeginUpload(RowName, WriteOptions, (&'a str, ContentType), &'a mut RequestBody),
     /// A request about the upload that this parameter names.
     Upload(RowName, Verb, &'a str, &'a mut RequestBody),
-    /// A write of bytes of this media type into a range of a value, or without one at its end.
-    Splice(RowName, WriteOptions, (Option<WrittenRange>, Arc<str>), &'a mut RequestBody),
+    /// A write of bytes of this media type at `Content-Range`, or else at the end of the value.
+    Splice(RowName, WriteOptions, Arc<str>, &'a mut RequestBody),
     /// A read of a large value or of a range, with the head of its response.
     Download(RowName, Verb, FoundValue, Response<Body>),
     /// A query by index, with its path and query string.

@@ -1,37 +1,12 @@
 //! The registry of metrics, and the metrics of requests. Their handles are made once, so a request
 //! costs two atomic additions and one histogram sample.
 
-mod described;
-
 use crate::http::route::{Label, Verb};
-use described::{METRICS, MetricKind};
 use metrics::{Counter, Histogram, counter, histogram};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use skein_api::metrics::{BYTE_BUCKETS, COUNT_BUCKETS, METRICS, MetricKind, SECOND_BUCKETS};
 use std::sync::OnceLock;
 use std::time::Duration;
-
-/// Upper bounds of the latency buckets, in seconds.
-const SECONDS: [f64; 17] = [
-    0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
-    5.0, 10.0,
-];
-/// Upper bounds of the size buckets, in bytes.
-const BYTES: [f64; 11] = [
-    64.0,
-    256.0,
-    1024.0,
-    4096.0,
-    16384.0,
-    65536.0,
-    262_144.0,
-    1_048_576.0,
-    4_194_304.0,
-    16_777_216.0,
-    67_108_864.0,
-];
-/// Upper bounds of all other buckets, which count things.
-const COUNTS: [f64; 13] =
-    [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 4096.0, 16384.0];
 
 /// The statuses with a counter of their own. All others count as the last one.
 const STATUSES: [&str; 27] = [
@@ -71,9 +46,9 @@ pub fn install_metrics() -> MetricsHandle {
     INSTALLED
         .get_or_init(|| {
             let recorder = PrometheusBuilder::new()
-                .set_buckets(&COUNTS)
-                .and_then(|b| b.set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &SECONDS))
-                .and_then(|b| b.set_buckets_for_metric(Matcher::Suffix("_bytes".into()), &BYTES))
+                .set_buckets(&COUNT_BUCKETS)
+                .and_then(|b| b.set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &SECOND_BUCKETS))
+                .and_then(|b| b.set_buckets_for_metric(Matcher::Suffix("_bytes".into()), &BYTE_BUCKETS))
                 // The only possible error is an empty list of buckets.
                 .unwrap_or_default()
                 .build_recorder();
@@ -85,11 +60,6 @@ pub fn install_metrics() -> MetricsHandle {
             handle
         })
         .clone()
-}
-
-/// The names of all metrics, without `skein_`.
-pub fn metric_names() -> impl Iterator<Item = &'static str> {
-    METRICS.iter().filter_map(|(_, name, _)| name.strip_prefix("skein_"))
 }
 
 fn describe() {

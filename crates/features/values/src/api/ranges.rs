@@ -1,15 +1,19 @@
 //! HTTP range requests: the headers `Range`, `If-Range` and `Content-Range` (RFC 9110 §14).
 
-use crate::http::headers::{RequestHeaders, clip};
-use crate::http::problem::{Answer, Kind, Problem};
-use crate::http::reply::etag_value;
 use http::header::{CONTENT_RANGE, HeaderValue};
 use skein_model::TxClock;
+use skein_server::http::headers::{RequestHeaders, clip};
+use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::reply::etag_value;
 use std::ops::Range;
 
 /// The bytes that a read asks for, of a version with this time and size. `None` for all of them:
 /// also if the request names several ranges, a malformed one, or another version.
-pub fn requested(headers: &RequestHeaders<'_>, time: TxClock, size: u64) -> Answer<Option<Range<u64>>> {
+pub(super) fn requested(
+    headers: &RequestHeaders<'_>,
+    time: TxClock,
+    size: u64,
+) -> Answer<Option<Range<u64>>> {
     let Some(range) = headers.range.and_then(|range| parse(range.to_str().ok()?, size)) else {
         return Ok(None);
     };
@@ -39,7 +43,7 @@ fn parse(header: &str, size: u64) -> Option<Range<u64>> {
 }
 
 /// The problem of a range that begins behind the end of a value.
-pub fn beyond(size: u64) -> Box<Problem> {
+pub(super) fn beyond(size: u64) -> Box<Problem> {
     let problem = Problem::new(
         Kind::BadRange,
         format!("The range lies beyond the value, which has {size} bytes. Nothing changed."),
@@ -51,13 +55,13 @@ pub fn beyond(size: u64) -> Box<Problem> {
 }
 
 /// The `Content-Range` of an answer.
-pub fn content_range(range: &Range<u64>, size: u64) -> Option<HeaderValue> {
+pub(super) fn content_range(range: &Range<u64>, size: u64) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("bytes {}-{}/{size}", range.start, range.end - 1)).ok()
 }
 
 /// The header `Content-Range` of a PUT.
 #[derive(Debug, Clone)]
-pub struct WrittenRange {
+pub(super) struct WrittenRange {
     /// The bytes to overwrite.
     pub bytes: Range<u64>,
     /// The size that the value must have afterwards, unless the header has `*`.
@@ -65,7 +69,7 @@ pub struct WrittenRange {
 }
 
 /// Parses the `Content-Range` of a PUT.
-pub(crate) fn written(header: &HeaderValue) -> Answer<WrittenRange> {
+pub(super) fn written(header: &HeaderValue) -> Answer<WrittenRange> {
     let text = String::from_utf8_lossy(header.as_bytes());
     let range = text.strip_prefix("bytes ").and_then(|rest| {
         let (range, total) = rest.split_once('/')?;

@@ -1,8 +1,31 @@
-//! The meaning of each metric. `/metrics` and `docs/METRICS.md` have the same texts.
+//! The list of Prometheus metrics, with their meaning. `/metrics` and `docs/METRICS.md` have the same texts.
+
+/// Upper bounds of the latency buckets, in seconds.
+pub const SECOND_BUCKETS: [f64; 17] = [
+    0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
+    5.0, 10.0,
+];
+/// Upper bounds of the size buckets, in bytes.
+pub const BYTE_BUCKETS: [f64; 11] = [
+    64.0,
+    256.0,
+    1024.0,
+    4096.0,
+    16384.0,
+    65536.0,
+    262_144.0,
+    1_048_576.0,
+    4_194_304.0,
+    16_777_216.0,
+    67_108_864.0,
+];
+/// Upper bounds of all other buckets, which count things.
+pub const COUNT_BUCKETS: [f64; 13] =
+    [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 4096.0, 16384.0];
 
 /// How a metric behaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MetricKind {
+pub enum MetricKind {
     /// A sum that only grows.
     Counter,
     /// A value that goes up and down.
@@ -14,7 +37,7 @@ use MetricKind::{Counter, Gauge, Histogram};
 
 /// Every metric of the server, by name.
 #[rustfmt::skip]
-pub(crate) const METRICS: &[(MetricKind, &str, &str)] = &[
+pub const METRICS: &[(MetricKind, &str, &str)] = &[
     (Gauge, "skein_alerts", "Present faults, by name. OPERATIONS.md says what to do about each."),
     (Counter, "skein_app_attempts_total", "Calls and events that this peer ran, by app, handler and outcome: done or failed."),
     (Counter, "skein_backup_bytes_total", "Bytes that this peer wrote to its target for backups."),
@@ -116,6 +139,11 @@ pub(crate) const METRICS: &[(MetricKind, &str, &str)] = &[
     (Counter, "skein_watchers_cut_total", "Watches ended by the server, by reason."),
 ];
 
+/// The names of all metrics, without `skein_`.
+pub fn metric_names() -> impl Iterator<Item = &'static str> {
+    METRICS.iter().filter_map(|(_, name, _)| name.strip_prefix("skein_"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -149,7 +177,7 @@ mod tests {
         }
         let described: Vec<&str> = METRICS.iter().map(|(_, name, _)| *name).collect();
         assert_eq!(described, Vec::from_iter(&names), "described (left), and registered somewhere (right)");
-        let page = include_str!("../../../../../../docs/METRICS.md");
+        let page = include_str!("../../../../docs/METRICS.md");
         let lines: Vec<String> =
             METRICS.iter().map(|(kind, name, help)| format!("| `{name}` | {kind:?} | {help} |")).collect();
         let found: Vec<&str> = page.lines().filter(|line| line.starts_with("| `skein_")).collect();

@@ -123,7 +123,12 @@ pub struct TtlRule {
 
 impl TtlRule {
     /// The accepted forms, for error messages.
-    pub const FORMS: &str = "a number of seconds, 30m, 30m idle, 30m if-new, until TIMESTAMP, keep or never";
+    pub const FORMS: &str = "a number of seconds, 30m, 30m idle, 30m if-new, keep, never, or until and a \
+                             timestamp in RFC 3339 or in microseconds";
+
+    /// September 2001. An earlier deadline is probably in seconds or milliseconds, and would delete
+    /// the row at once.
+    const DEADLINE_MIN: TxClock = TxClock(1_000_000_000_000_000);
 
     /// Parses a rule. `default` is the TTL of the table, which `keep` gives to a new row. Returns
     /// `None` if the text is invalid.
@@ -133,7 +138,7 @@ impl TtlRule {
             return Some(TtlRule { ttl: default, keeps: true });
         }
         let keeps = words.pop_if(|last| *last == "if-new").is_some();
-        let deadline = |text: &str| text.parse().ok().filter(|time| *time != TxClock::ZERO);
+        let deadline = |text: &str| text.parse().ok().filter(|time| TtlRule::DEADLINE_MIN <= *time);
         let ttl = match words[..] {
             ["until", time] => Some(Ttl::until(deadline(time)?)),
             [duration, "idle", "until", time] => {
@@ -191,19 +196,28 @@ mod tests {
     #[test]
     fn a_rule_can_keep_the_ttl_or_name_a_deadline() {
         let default = Some(Ttl::fixed(7));
-        let session = Ttl { deadline: TxClock(99), ..Ttl::sliding(60) };
+        let session = Ttl { deadline: TxClock(1_800_000_000_000_099), ..Ttl::sliding(60) };
         for (text, ttl, keeps) in [
             ("keep", default, true),
             ("1m if-new", Some(Ttl::fixed(60)), true),
             ("never if-new", None, true),
-            ("until 1970-01-01T00:00:01Z", Some(Ttl::until(TxClock(1_000_000))), false),
-            ("1m idle until 99", Some(session), false),
+            ("until 2027-01-15T08:00:00Z", Some(Ttl::until(TxClock(1_800_000_000_000_000))), false),
+            ("1m idle until 1800000000000099", Some(session), false),
         ] {
             assert_eq!(TtlRule::parse(text, default), Some(TtlRule { ttl, keeps }), "{text}");
             let printed = ttl.map_or("never".to_owned(), |ttl| ttl.to_string());
             assert_eq!(TtlRule::parse(&printed, None), Some(TtlRule { ttl, keeps: false }));
         }
-        for text in ["if-new", "keep if-new", "until", "until 0", "1m until 99", "never idle until 99"] {
+        for text in [
+            "if-new",
+            "keep if-new",
+            "until",
+            "until 0",
+            "until 1800000000",
+            "until 1800000000000",
+            "1m until 2027-01-15T08:00:00Z",
+            "never idle until 2027-01-15T08:00:00Z",
+        ] {
             assert_eq!(TtlRule::parse(text, default), None, "{text}");
         }
     }

@@ -370,7 +370,7 @@ async fn row_or_scan(
         strict::check_query(accepted, query, headers)?;
     }
     if deletes_range {
-        return Box::pin(delete_range::delete_range(view, table, params)).await;
+        return Box::pin(delete_range::delete_range(view, table, params, body)).await;
     }
     let (at, headers) = (headers.read_clock()?, &*headers);
     if reads && (at.is_some() || key.is_none()) {

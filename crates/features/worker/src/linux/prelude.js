@@ -37,6 +37,15 @@ function optional(name, value) {
   return value == null ? "" : `,"${name}":${json(value)}`
 }
 
+/** Rejects options other than the `known` ones, which would have no effect. */
+function checkOptions(options, ...known) {
+  if (options == null) return
+  const unknown = typeof options === "object" ? Object.keys(options).find(it => !known.includes(it)) : options
+  if (unknown !== undefined) {
+    throw new TypeError(`there is no option ${show(unknown)}; the options are {${known.join(", ")}}`)
+  }
+}
+
 /** The value in a message, or undefined. */
 function unpack(message) {
   const { base64, contentType } = message
@@ -127,7 +136,8 @@ function check(db) {
 
 function write(op, table, key, value, options) {
   ahead.row = undefined
-  const expiry = optional("expiresIn", options?.expiresIn)
+  checkOptions(options, "contentType", "expiresIn")
+  const expiry = optional("expiresIn", options?.expiresIn?.toString())
   native.add(WRITE, `{"op":"${op}",${row(table, key)},${pack(value, options?.contentType)}${expiry}}`)
 }
 
@@ -175,6 +185,7 @@ class Db {
 
   scan(table, from, to, limit, options) {
     check(this)
+    checkOptions(options, "phantoms")
     let members = `"table":${quoted("a table", table)}`
     if (from != null) members += `,"from":${quoted("the start of a scan", from)}`
     if (to != null) members += `,"to":${quoted("the end of a scan", to)}`
@@ -190,6 +201,7 @@ class Db {
 
   emit(name, data, options) {
     check(this)
+    checkOptions(options, "key", "contentType", "in", "at")
     const at = options?.at instanceof Date ? options.at.getTime() * 1000 : options?.at
     const when = optional("in", options?.in) + optional("at", at)
     native.add(EMIT, `{${addressed(name, data, options)}${when}}`)
@@ -197,6 +209,7 @@ class Db {
 
   reply(data, options) {
     check(this)
+    checkOptions(options, "contentType")
     native.add(REPLIES, `{${pack(data, options?.contentType)}}`)
   }
 
@@ -314,8 +327,10 @@ class Flow {
     return enqueueStep(this, "transaction", () => transact(run.call, run.steps, f), false)
   }
 
-  async fetch(url, { method, headers, body } = {}) {
+  async fetch(url, options) {
     checkFlow(this)
+    checkOptions(options, "method", "headers", "body")
+    const { method, headers, body } = options ?? {}
     if (!run.step?.mayFetch) throw new Error("flow.fetch works only within flow.step")
     let members = `"url":${stringify(String(url))}` + optional("headers", headers)
     members += optional("method", method ?? (body === undefined ? "GET" : "POST"))
@@ -329,6 +344,7 @@ class Flow {
   }
 
   call(name, data, options) {
+    checkOptions(options, "key", "contentType")
     const question = `"call":{${addressed(name, data, options)}}`
     return enqueueQuestion(this, () => {
       const replies = askBetweenSteps(question).replies.map(unpack)
@@ -342,6 +358,7 @@ class Flow {
   }
 
   finish(reply, options) {
+    checkOptions(options, "contentType")
     const item = reply === undefined ? undefined : `{${pack(reply, options?.contentType)}}`
     return enqueueQuestion(this, () => {
       if (item) native.add(REPLIES, item)

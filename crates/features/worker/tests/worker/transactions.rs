@@ -109,6 +109,20 @@ fn options_bytes_and_text_reach_the_other_side() {
 }
 
 #[test]
+fn an_unknown_option_is_an_error() {
+    let mut worker = Worker::start(
+        r#"export const put = (options, db) => db.put("t", "k", 1, options)
+           export const emit = (options, db) => db.emit("e", 1, options)
+           export const scan = (options, db) => db.scan("t", "a", "b", 1, options)"#,
+    );
+    for handler in ["put", "emit", "scan"] {
+        assert_error(&worker.call(handler, json!({"expiresin": "1m"})), "no option expiresin");
+        assert_error(&worker.call(handler, json!("1m")), "no option 1m");
+    }
+    assert_eq!(worker.call("put", json!({"expiresIn": 60}))["write"][0]["expiresIn"], "60");
+}
+
+#[test]
 fn random_numbers_follow_from_the_seed() {
     let mut worker =
         Worker::start("export const f = (_, db) => Array.from({length: 400}, () => db.random())");

@@ -79,7 +79,9 @@ pub(crate) async fn get(
     let (time, read_time) = (reply.time, reply.read_time);
     let mut answer = match show_read(view, &row, reply, at, condition, conditions) {
         Ok((response, Some(value)))
-            if headers.range.is_some() || matches!(value.content_type, ContentType::Large(_)) =>
+            if matches!(value.content_type, ContentType::Large(_))
+                // One batch may have given this ETag to a row of the name's previous table, too.
+                || headers.range.is_some() && !(headers.if_range.is_some() && view.predates_name(row.table, time)) =>
         {
             let found = FoundValue { value, time, read_time };
             view.pass_on(headers, ValueRequest::Download(row, verb, found, response)).await
@@ -238,7 +240,7 @@ pub(crate) async fn write(
         id: headers.transaction_id()?,
         // The condition time does not restrict a POST: a new row has no version to compare with.
         condition: headers.condition_clock()?,
-        expect: Conditions::parse(headers)?.into_expects(),
+        expect: Conditions::of_write(headers)?,
         ttl: headers.ttl(view.expire(row.table), is_partial)?,
         creates: verb == Verb::Post,
     };

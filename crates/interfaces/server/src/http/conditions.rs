@@ -78,8 +78,20 @@ impl Conditions {
         }
     }
 
+    /// The expectations in the headers of a write. A malformed date is an error here, because the
+    /// write would otherwise be unconditional.
+    pub(crate) fn of_write(headers: &RequestHeaders<'_>) -> Answer<Vec<Expect>> {
+        let conditions = Conditions::parse(headers)?;
+        if headers.if_unmodified_since.is_some() && conditions.unmodified_since.is_none() {
+            return Err(Problem::bad_request(
+                "Bad If-Unmodified-Since. Send an HTTP date, or a timestamp in Condition-TxClock. Nothing changed.",
+            ));
+        }
+        Ok(conditions.into_expects())
+    }
+
     /// The expectations of a write. `If-Modified-Since` does not apply to writes.
-    pub(crate) fn into_expects(self) -> Vec<Expect> {
+    fn into_expects(self) -> Vec<Expect> {
         let mut expects = Vec::new();
         match self.if_match {
             Some(Tags::Any) => expects.push(Expect::Live),

@@ -307,14 +307,15 @@ fn what_is_no_list_of_etags_is_refused_and_named() {
 }
 
 #[test]
-fn a_date_that_is_none_is_ignored() {
+fn a_malformed_date_is_ignored_by_reads_and_rejected_by_writes() {
     let table = Table::new();
     table.put("a", "1");
     for bad in ["yesterday", "", "0", "2026-01-01", "Thu, 32 Jan 1970 00:00:01 GMT", "1403130358674001"] {
         let read = table.ask("GET", "a", &[("If-Modified-Since", bad), ("If-Unmodified-Since", bad)], "");
         assert_eq!(read.status, 200, "{bad}");
-        assert_eq!(table.ask("PUT", "a", &[("If-Unmodified-Since", bad)], "1").status, 200, "{bad}");
+        assert_eq!(table.ask("PUT", "a", &[("If-Unmodified-Since", bad)], "2").status, 400, "{bad}");
     }
+    assert_eq!(table.get("a").text(), "1");
 }
 
 #[test]

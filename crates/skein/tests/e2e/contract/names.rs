@@ -49,6 +49,8 @@ fn nothing_continues_on_the_table_that_has_taken_a_name_over() {
         }
     }
     problem(&send("PUT", "/live/a", &[("If-Match", &etag(times[0]))], "3"), 412, "stale");
+    let resumed = send("GET", "/live/a", &[("Range", "bytes=0-0"), ("If-Range", &etag(own))], "");
+    assert_eq!(resumed.status, 200);
     // A client that has read the new table can write to it, however old its rows are.
     written(&send("PUT", "/live/a", &[("Condition-TxClock", &own.to_string())], "3"));
     written(&send("PUT", "/live/b", &[("Condition-TxClock", &deleted.to_string())], "3"));

@@ -58,6 +58,8 @@ fn a_parameter_of_another_operation_on_rows_is_rejected() {
     let table = Table::new();
     let time = table.put("a", "{}");
     let (row, scan) = (table.named_row("a"), format!("/{}", table.name()));
+    let listed = table.solo.ask("DELETE", &format!("{scan}?prefix="), &[], r#"["b"]"#);
+    assert!(listed.status == 400 && listed.text().contains("takes no body"), "{listed:?}");
     for (method, path, query, says) in [
         ("PUT", &row, "append", "append"),
         ("PUT", &row, "add=1", "add"),

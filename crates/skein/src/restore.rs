@@ -298,7 +298,7 @@ pub async fn rewind(args: RewindArgs) -> Result<Exit, CliError> {
         }
     };
     let goal = args.to.map_or("expired".to_owned(), |to| format!("to={to}"));
-    let (mut changes, rows) = (Changes::default(), counter());
+    let (mut changes, rows, mut duplicates) = (Changes::default(), counter(), Vec::new());
     for table in &tables {
         let (what, mut next) = (&format!("cannot rewind table {table}"), Some(String::new()));
         while let Some(key) = next {
@@ -306,17 +306,26 @@ pub async fn rewind(args: RewindArgs) -> Result<Exit, CliError> {
             next = changes.send(&mut admin, &args.admin, what, call).await?;
             rows.set_position(changes.rows);
         }
+        duplicates.extend(changes.duplicates.drain(..).map(|key| format!("{table}/{key}")));
     }
     drop(rows);
     let report = match (args.to, &tables[..]) {
         (Some(to), [table]) => changes.report(table, to),
         _ => {
-            let text =
-                format!("restored {} that had expired early", output::count(changes.rows as usize, "row"));
+            let mut text = format!("restored the TTLs of {}", output::count(changes.rows as usize, "row"));
+            if changes.rows == 0 {
+                text.push_str("; only a corrected clock shows which rows have expired early");
+            }
             Report(text, json!({"rows": changes.rows}))
         }
     };
-    Ok(report.print(args.json))
+    let exit = report.print(args.json);
+    if duplicates.is_empty() {
+        return Ok(exit);
+    }
+    Err(CliError::new(Exit::Failed, format!("cannot restore {}", duplicates.join(", ")))
+        .because("other rows have taken their values in a unique index")
+        .next("change or delete those rows, and repeat the command"))
 }
 
 /// What a series of requests has written.
@@ -325,6 +334,8 @@ struct Changes {
     rows: u64,
     /// A time before the first write.
     before: Option<u64>,
+    /// The keys that a unique index has rejected, percent-encoded.
+    duplicates: Vec<String>,
 }
 
 impl Changes {
@@ -355,6 +366,7 @@ impl Changes {
             tokio::time::sleep(Duration::from_secs(1)).await;
         };
         self.rows += body.rows;
+        self.duplicates.extend(body.duplicates);
         self.before.get_or_insert(body.before);
         Ok(body.next)
     }

@@ -62,6 +62,10 @@ pub struct RewindBody {
     pub before: u64,
     /// If the request ended early: the parameter `key` of the next one, percent-encoded.
     pub next: Option<String>,
+    /// With `expired`: the percent-encoded keys of the rows that cannot return, because another row
+    /// has taken their value in a unique index.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub duplicates: Vec<String>,
 }
 
 /// A table in the list.

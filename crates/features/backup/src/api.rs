@@ -53,7 +53,7 @@ fn routes() -> Vec<Route> {
         .body(JSON, "Value")
         .label("backups"),
         Route::new(ADMIN, &[Post], &["/admin/tables/{table}/rewind"], Needs::OneOf(&[Schema]), |r| {
-            Box::pin(async move { rewind::rewind(r.view, newest_id(r.view, r.name).await?, r.query).await })
+            Box::pin(rewind::rewind(r.view, r.name, r.query))
         })
         .summary("Give the rows the values that they had at a time.")
         .parameters(&[TABLE, TO, EXPIRED, SCAN_KEY])

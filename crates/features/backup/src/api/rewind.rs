@@ -15,6 +15,7 @@ use skein_model::{
 };
 use skein_server::View;
 use skein_server::handlers::row::{aborted, unchanged};
+use skein_server::handlers::table_names;
 use skein_server::http::headers::RequestHeaders;
 use skein_server::http::params::{Place, encode, flag, key_bytes, parameters, time};
 use skein_server::http::problem::{Answer, Problem, json_answer};
@@ -37,8 +38,9 @@ const GO_ON_FOR: Duration = Duration::from_secs(10);
 const LEAD_MICROS_MAX: u64 = 2_000_000;
 
 /// Gives the rows that have changed since the time `to` their values of that time. With `expired`,
-/// restores only the rows that have expired because the cell's clock is ahead of the wall clock.
-pub(crate) async fn rewind(view: &View<'_>, table: TableId, query: Option<&str>) -> Answer {
+/// only repairs the TTLs that a jump of the cell's clock has shortened. `name` is a path segment.
+pub(crate) async fn rewind(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {
+    let table = table_names::newest_id(view, name).await?;
     let [to, key, expired] = parameters(query, ["to", "key", "expired"]);
     let (only_expired, wall) = (flag("expired", expired)?, view.cell()?.wall());
     let to = match (to.map(|to| time("to", to)).transpose()?, only_expired) {
@@ -52,12 +54,18 @@ pub(crate) async fn rewind(view: &View<'_>, table: TableId, query: Option<&str>)
     };
     let key = key_bytes("the parameter key", key.unwrap_or_default(), Place::Query)?;
     view.await_timestamp(to).await?;
+    view.check_name_held(table, table_names::name_in(name).and(Some(to)).filter(|_| !only_expired))?;
     view.check_written_here(table, KeyRange { start: key.clone(), end: None }).await?;
-    let window = ScanWindow { pick: Pick::Between, since: to, until: None };
+    // Rows that have not changed may have a TTL to repair, too.
+    let pick = if only_expired { Pick::Through } else { Pick::Between };
+    let window = ScanWindow { pick, since: to, until: None };
     let mut scan =
         view.scan(ScanRequest { window, keys_only: false, ..ScanRequest::keys(table, key, None) }).await?;
     let (mut writer, until, mut last) =
         (Differences::new(view, table, scan.until())?, Instant::now() + GO_ON_FOR, None);
+    if only_expired && writer.wall == writer.now {
+        return writer.finish(None).await;
+    }
     loop {
         let mut changed = scan.next(ROWS_AT_ONCE, BYTES_AT_ONCE).await?;
         if changed.is_empty() {
@@ -69,20 +77,16 @@ pub(crate) async fn rewind(view: &View<'_>, table: TableId, query: Option<&str>)
         if let Some(next) = changed.first().filter(|_| has_progressed && until <= Instant::now()) {
             return writer.finish(Some(encode(&next.key).to_string())).await;
         }
+        changed.retain(|row| !only_expired || row.value.is_none() || row.info.ends(row.time).is_some());
         let read =
             |row: ScanRow| async move { (view.read_row(table, row.key.clone(), Some(to), false).await, row) };
         let mut rows = stream::iter(changed).map(read).buffered(READS_AT_ONCE);
         while let Some((old, present)) = rows.next().await {
             let old = old?;
             let old = ScanRow { key: present.key.clone(), time: old.time, value: old.value, info: old.info };
-            if !only_expired {
-                writer.put(old, Some(present)).await?;
-            } else if let Some(end) = old.info.ends(old.time).filter(|end| *end <= present.time)
-                && present.value.is_none()
-                // No client has written the row since. Before its deletion, a read finds its expiry.
-                && view.read_row(table, old.key.clone(), Some(present.time.prev().max(end)), false).await?.time == end
-            {
-                writer.put_if(old, Some(present), vec![Expect::Absent]).await?;
+            match only_expired {
+                true => writer.repair_ttl(old, present).await?,
+                false => writer.put(old, Some(present)).await?,
             }
         }
     }
@@ -150,6 +154,8 @@ struct Differences<'a> {
     ops: Vec<RowOp>,
     bytes: usize,
     written: u64,
+    /// The percent-encoded keys of the rows that a unique index has rejected.
+    duplicates: Vec<String>,
 }
 
 impl<'a> Differences<'a> {
@@ -157,12 +163,47 @@ impl<'a> Differences<'a> {
         let wall = Some(view.cell()?.wall())
             .filter(|wall| wall.0.saturating_add(LEAD_MICROS_MAX) < now.0)
             .unwrap_or(now);
-        Ok(Differences { view, table, now, wall, ops: Vec::new(), bytes: 0, written: 0 })
+        Ok(Differences {
+            view,
+            table,
+            now,
+            wall,
+            ops: Vec::new(),
+            bytes: 0,
+            written: 0,
+            duplicates: Vec::new(),
+        })
     }
 
-    /// Returns a row to an old version.
-    async fn put(&mut self, old: ScanRow, present: Option<ScanRow>) -> Answer<()> {
-        self.put_if(old, present, Vec::new()).await
+    /// Gives a row the real time that it has left, if its expiry dates from before the jump of the
+    /// clock. `old` is its version at the wall clock's time.
+    async fn repair_ttl(&mut self, old: ScanRow, present: ScanRow) -> Answer<()> {
+        let (Some(stored), Some(Some(ttl))) =
+            (old.info.absolute_ttl(old.time), self.restored_ttl(&old, false))
+        else {
+            return Ok(());
+        };
+        let end = stored.deadline;
+        if self.wall < stored.extended_at() {
+            return Ok(());
+        }
+        let (value, expect) = if present.is_live_at(self.now) {
+            let is_unchanged = present.info.ends(present.time) == Some(end);
+            (present.value.filter(|_| is_unchanged), Expect::VersionIn(vec![present.time]))
+        } else {
+            let read = |time| self.view.read_row(self.table, old.key.clone(), Some(time), false);
+            // No client has written the row since. Before its deletion, a read finds its expiry.
+            if end <= self.now && read(present.time.prev().max(end)).await?.time == end {
+                // A patch may have changed the value and kept the TTL.
+                let last = read(end.prev()).await?;
+                (last.value.filter(|_| last.info.ends(last.time) == Some(end)), Expect::Absent)
+            } else {
+                (None, Expect::Absent)
+            }
+        };
+        let Some(value) = value else { return Ok(()) };
+        let op = RowOp::new(self.table, old.key, WriteOp::Update(value));
+        self.push(RowOp { ttl: Some(ttl), expect: vec![expect], ..op }).await
     }
 
     /// The TTL with which an old version returns. `None` if it has expired by now.
@@ -180,8 +221,8 @@ impl<'a> Differences<'a> {
         }
     }
 
-    /// Returns a row to an old version, unless these conditions fail.
-    async fn put_if(&mut self, old: ScanRow, present: Option<ScanRow>, expect: Vec<Expect>) -> Answer<()> {
+    /// Returns a row to an old version.
+    async fn put(&mut self, old: ScanRow, present: Option<ScanRow>) -> Answer<()> {
         let present = present.filter(|row| row.is_live_at(self.now));
         let restored = old.value.clone().zip(self.restored_ttl(&old, present.is_some()));
         // Reads move the deadline of a sliding TTL, so only its duration counts.
@@ -194,15 +235,14 @@ impl<'a> Differences<'a> {
         {
             return Ok(());
         }
-        self.bytes += old.key.len() + restored.as_ref().map_or(0, |(value, _)| value.bytes.len());
         let (op, ttl) =
             restored.map_or((WriteOp::Delete, None), |(value, ttl)| (WriteOp::Update(value), ttl));
-        self.ops.push(RowOp {
-            ttl,
-            or_skip: !expect.is_empty(),
-            expect,
-            ..RowOp::new(self.table, old.key, op)
-        });
+        self.push(RowOp { ttl, ..RowOp::new(self.table, old.key, op) }).await
+    }
+
+    async fn push(&mut self, op: RowOp) -> Answer<()> {
+        self.bytes += op.key.len() + if let WriteOp::Update(value) = &op.op { value.bytes.len() } else { 0 };
+        self.ops.push(op);
         if ROWS_AT_ONCE <= self.ops.len() || BYTES_AT_ONCE <= self.bytes {
             self.flush().await
         } else {
@@ -210,25 +250,36 @@ impl<'a> Differences<'a> {
         }
     }
 
+    /// Commits the operations. One with a condition is left out if a client has written its row, or
+    /// has taken its unique value.
     async fn flush(&mut self) -> Answer<()> {
-        let ops = std::mem::take(&mut self.ops);
-        if ops.is_empty() {
-            return Ok(());
-        }
+        let mut ops = std::mem::take(&mut self.ops);
         (self.written, self.bytes) = (self.written + ops.len() as u64, 0);
-        let mut problem = match self.view.commit_apart(&ops).await {
-            Ok(None) => return Ok(()),
-            Ok(Some((TxOutcome::Refused(Refusal::Change { op, why }), ops))) if (op as usize) < ops.len() => {
-                let row = RowName { table: self.table, key: ops[op as usize].key.clone() };
-                let mut problem = unchanged(self.view, &row, why);
-                problem.detail.push_str(
-                    " Earlier rows may be written already. Remove the unique index, repeat the request, and add \
-                     the index again.",
-                );
-                return Err(problem);
+        let mut problem = loop {
+            let (refusal, rest) = match self.view.commit_apart(&ops).await {
+                Ok(None) => return Ok(()),
+                Ok(Some((TxOutcome::Refused(refusal), rest))) => (refusal, rest),
+                Ok(Some(_)) => break aborted(),
+                Err(problem) => break problem,
+            };
+            let (Refusal::Stale { op, .. } | Refusal::Change { op, .. }) = refusal else { break aborted() };
+            let Some(refused) = rest.get(op as usize) else { break aborted() };
+            match refusal {
+                Refusal::Change { why, .. } if refused.expect.is_empty() => {
+                    let row = RowName { table: self.table, key: refused.key.clone() };
+                    let mut problem = unchanged(self.view, &row, why);
+                    problem.detail.push_str(
+                        " Earlier rows may be written already. Remove the unique index, repeat the request, and add \
+                         the index again.",
+                    );
+                    return Err(problem);
+                }
+                Refusal::Change { .. } => self.duplicates.push(encode(&refused.key).to_string()),
+                _ if refused.expect.is_empty() => break aborted(),
+                _ => {}
             }
-            Ok(Some(_)) => aborted(),
-            Err(problem) => problem,
+            ops = [&rest[..op as usize], &rest[op as usize + 1..]].concat();
+            self.written -= 1;
         };
         problem
             .detail
@@ -238,6 +289,6 @@ impl<'a> Differences<'a> {
 
     async fn finish(mut self, next: Option<String>) -> Answer {
         self.flush().await?;
-        json_answer(&RewindBody { rows: self.written, before: self.now.0, next })
+        json_answer(&RewindBody { rows: self.written, before: self.now.0, next, duplicates: self.duplicates })
     }
 }

@@ -38,7 +38,7 @@ pub async fn in_path(view: &View<'_>, segment: &str, or_id: bool) -> Answer<Tabl
 }
 
 /// The name in a segment of the path, or `None` if it is an ID.
-pub(crate) fn name_in(segment: &str) -> Option<String> {
+pub fn name_in(segment: &str) -> Option<String> {
     let name = String::from_utf8_lossy(&decoded("the path", segment, Place::Path).ok()?).into_owned();
     Some(name).filter(|name| !looks_like_an_id(name))
 }

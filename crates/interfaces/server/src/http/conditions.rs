@@ -91,7 +91,7 @@ impl Conditions {
     }
 
     /// The expectations of a write. `If-Modified-Since` does not apply to writes.
-    fn into_expects(self) -> Vec<Expect> {
+    pub(crate) fn into_expects(self) -> Vec<Expect> {
         let mut expects = Vec::new();
         match self.if_match {
             Some(Tags::Any) => expects.push(Expect::Live),

@@ -165,11 +165,22 @@ fn one_command_restores_the_rows_that_a_wrong_clock_has_expired() {
     {
         written(&send("PUT", key, ttl));
     }
+    written(&send("PUT", "patched", "61d"));
+    written(&send("PUT", "survivor", "63d"));
+    let unique =
+        |key: &str| ask(&server.http, "PUT", &format!("/u/{key}"), &[("Expires-In", "1d")], br#"{"e":1}"#);
+    let schema = b"table u { id: 2; unique: e; }; table t { id: 1; };";
+    assert_eq!(ask(&server.admin, "PUT", "/admin/schema", &[], schema).status, 200);
+    within(|| (unique("old").status == 200).then_some(()));
     within(|| (send("GET", "due", "").status == 404).then_some(()));
     clock.set("+60d");
     let get = |target| ask(&server.http, "GET", target, &[], b"").json();
-    within(|| (get("/table/0x1?pick=between&count")["count"] == 10).then_some(()));
+    within(|| (get("/table/0x1?pick=between&count")["count"] == 12).then_some(()));
+    written(&ask(&server.http, "PATCH", "/t/patched?add=1", &[], b""));
+    clock.set("+62d");
+    within(|| (get("/table/0x1?pick=between&count")["count"] == 14).then_some(()));
     clock.set("+0");
+    within(|| (unique("new").status == 200).then_some(()));
     written(&send("DELETE", "deleted", ""));
     let rewritten = written(&send("PUT", "rewritten", "never"));
     within(|| {
@@ -178,15 +189,27 @@ fn one_command_restores_the_rows_that_a_wrong_clock_has_expired() {
             .contains("skein rewind --expired")
             .then_some(())
     });
-    for rows in ["2 rows", "0 rows"] {
-        let output = run(&["rewind", "--expired", "--admin-url", &server.admin_url()]);
+    let rewind = || run(&["rewind", "--expired", "--admin-url", &server.admin_url()]);
+    let output = rewind();
+    let names_the_duplicate =
+        said(&output).contains("4 rows") && said(&output).contains("cannot restore u/old");
+    assert!(!output.status.success() && names_the_duplicate, "{}", said(&output));
+    written(&ask(&server.http, "DELETE", "/u/new", &[], b""));
+    for rows in ["1 row", "0 rows"] {
+        let output = rewind();
         assert!(output.status.success() && said(&output).contains(rows), "{}", said(&output));
     }
     let rows = get("/table/0x1");
     assert_eq!(
         rows.as_array().unwrap().iter().map(|row| &row["key"]).collect::<Vec<_>>(),
-        ["cart", "rewritten", "session"]
+        ["cart", "patched", "rewritten", "session", "survivor"]
     );
-    assert_eq!((&rows[1]["time"], &rows[2]["idle"]), (&json!(rewritten), &json!(3600)));
-    assert!((30 * 86_400 - 600..=30 * 86_400).contains(&send("GET", "cart", "").number("expires-in")));
+    assert_eq!(
+        (&rows[1]["value"], &rows[2]["time"], &rows[3]["idle"]),
+        (&json!(2), &json!(rewritten), &json!(3600))
+    );
+    for (key, days) in [("cart", 30), ("patched", 61), ("survivor", 63)] {
+        let left = send("GET", key, "").number("expires-in");
+        assert!((days * 86_400 - 600..=days * 86_400).contains(&left), "{key}: {left}");
+    }
 }

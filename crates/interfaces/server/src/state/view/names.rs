@@ -12,14 +12,14 @@ impl View<'_> {
     }
 
     /// Rejects a read that addresses the table by its name, at or since such a timestamp.
-    pub(crate) fn check_name_held(&self, table: TableId, time: Option<TxClock>) -> Answer<()> {
+    pub fn check_name_held(&self, table: TableId, time: Option<TxClock>) -> Answer<()> {
         if !time.is_some_and(|time| self.predates_name(table, time)) {
             return Ok(());
         }
         let since = self.state.catalog.borrow().table_names.taken_over(table);
         let detail = format!(
-            "Until {since} this name belonged to another table. Read the rows again, or address the table by \
-             its ID, as /table/{table}."
+            "Until {since} this name belonged to another table, so start again at the present. The earlier table, and \
+             the past of this one ({table}), are available by their IDs."
         );
         Err(Problem::new(Kind::HistoryGone, detail).member("oldest", since.0))
     }

@@ -17,6 +17,7 @@ use std::fmt;
 use std::io::{self, BufRead, BufReader, Read};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Format of a file to import.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Serialize, Deserialize)]
@@ -411,6 +412,11 @@ struct Exported<'a> {
     /// Whether the value is not JSON, but has the form of [`Encoded`].
     #[serde(default)]
     encoded: bool,
+    /// When the row was written.
+    time: Option<TxClock>,
+    /// A field of batches, which an import would otherwise ignore.
+    #[serde(rename = "expiresIn")]
+    expires_in: Option<IgnoredAny>,
     /// The expiry time.
     expires: Option<TxClock>,
     /// The seconds of a sliding TTL.
@@ -443,6 +449,9 @@ fn exported_row(line: u64, bytes: Vec<u8>) -> Result<Row, String> {
     if let Some(size) = parsed.clipped {
         return Err(format!("it lacks the {size} bytes of its value; write that row with skein put"));
     }
+    if parsed.expires_in.is_some() {
+        return Err("it has \"expiresIn\"; give the timestamp of its expiry as \"expires\"".to_owned());
+    }
     let json = parsed.value.get();
     let key = match (parsed.key, parsed.key_base64) {
         (Some(key), None) => Bytes::from(key),
@@ -471,7 +480,19 @@ fn exported_row(line: u64, bytes: Vec<u8>) -> Result<Row, String> {
         }
         (deadline, None) => deadline.map(Ttl::until),
     };
-    Ok(Row { line, key, value, ttl: Some(ttl) })
+    Ok(Row { line, key, value, ttl: Some(ttl.map(|ttl| in_real_time(ttl, parsed.time))) })
+}
+
+/// Restarts a TTL that was set in the future, which means that the clock of the exporting cell was
+/// ahead. Its deadline would be late by as much.
+fn in_real_time(ttl: Ttl, written: Option<TxClock>) -> Ttl {
+    const TOLERANCE: Duration = Duration::from_secs(60);
+    let set = written.unwrap_or_default().max(ttl.extended_at());
+    if UNIX_EPOCH + Duration::from_micros(set.0) <= SystemTime::now() + TOLERANCE {
+        return ttl;
+    }
+    let seconds = ttl.deadline.0.saturating_sub(set.0).div_ceil(1_000_000).clamp(1, Ttl::SECONDS_MAX.into());
+    if ttl.sliding { ttl.restarted() } else { Ttl::fixed(seconds as u32) }
 }
 
 struct Csv<R> {

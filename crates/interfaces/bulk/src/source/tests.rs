@@ -222,3 +222,19 @@ fn a_file_begins_with_a_row_or_is_none() {
     }
     assert_eq!(read, [false, true, true]);
 }
+
+#[test]
+fn a_ttl_that_was_set_in_the_future_starts_again() {
+    let ttl = |fields: &str| {
+        exported_row(1, format!(r#"{{"key":"k","value":1,{fields}}}"#).into()).map(|row| row.ttl)
+    };
+    let (past, future) = (1_700_000_000_000_000u64, 9_000_000_000_000_000u64);
+    for (fields, expected) in [
+        (format!(r#""time":{past},"expires":{future}"#), Ttl::until(TxClock(future))),
+        (format!(r#""time":{future},"expires":{}"#, future + 900_000_000), Ttl::fixed(900)),
+        (format!(r#""time":{past},"expires":{future},"idle":60"#), Ttl::sliding(60)),
+    ] {
+        assert_eq!(ttl(&fields), Ok(Some(Some(expected))), "{fields}");
+    }
+    assert!(ttl(r#""expiresIn":"5""#).unwrap_err().contains("expiresIn"));
+}

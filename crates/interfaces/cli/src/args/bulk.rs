@@ -27,7 +27,8 @@ Examples:
   skein export --table fruit > fruit.jsonl
   skein export --table fruit --until 2026-01-31T12:00:00Z --out then.jsonl
 
-Each line is {\"key\":…,\"time\":…,\"value\":…}. `skein import` reads this format.";
+Each line is {\"key\":…,\"time\":…,\"value\":…}. `skein import` reads this format.
+A row with a TTL also has \"expires\", in microseconds, and \"idle\" if its TTL is sliding.";
 
 /// Arguments of `skein import`.
 #[derive(Debug, Clone, Args)]

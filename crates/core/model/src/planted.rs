@@ -76,6 +76,8 @@ named! {
         EventTwice = "event-twice",
         /// A call that has met a conflict answers with the reply of that attempt.
         StaleReply = "stale-reply",
+        /// An event without a delay is ordered by the clock of the peer that has received it.
+        PeerDueTime = "peer-due-time",
         /// A transaction over several cohorts fires no triggers.
         LostTrigger = "lost-trigger",
         /// An index follows the version that was looked up, although a newer one is proposed.

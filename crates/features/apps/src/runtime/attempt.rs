@@ -112,6 +112,12 @@ impl Scope {
 
     fn table(&self, name: &str) -> Result<TableId, Stop> {
         match self.state.schema.table(name) {
+            Some(table)
+                if self.snapshot.is_some_and(|time| time < self.state.table_names.taken_over(table.id)) =>
+            {
+                let detail = format!("at that timestamp, the name {name} belonged to another table");
+                Err(AppError::Refused { status: 410, detail }.into())
+            }
             Some(table) if table.memory.is_none() => Ok(table.id),
             Some(_) => Err(failed(format!("table {name} is kept in memory, so handlers cannot use it"))),
             None => Err(failed(format!("there is no table {name:?}"))),

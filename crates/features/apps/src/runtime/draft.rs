@@ -174,7 +174,7 @@ impl Apps {
             let first = EventKey { queue: to.queue, due, id: first_id + u64::from(number), hash, since };
             let place = parent.map(|(place, earlier)| place.child(earlier + number));
             let event = Event { place, depth, not_before, ..Event::new(first, Input::Data(data), key) };
-            event.op(if now < due { first } else { first.placeholder() })
+            event.op(if now < due || planted::is(Bug::PeerDueTime) { first } else { first.placeholder() })
         };
         (0..).zip(emits).map(op).collect()
     }

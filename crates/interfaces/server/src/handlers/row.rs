@@ -135,7 +135,7 @@ fn show_read(
             Kind::RowNotFound,
             match reply.time {
                 TxClock::ZERO => format!("The row {} was never written.", row.display(view)),
-                time => format!("The row {} was deleted at {time}.", row.display(view)),
+                time => format!("The row {} was deleted, or has expired, at {time}.", row.display(view)),
             },
         );
         let problem = match author {

@@ -25,7 +25,7 @@ pub(crate) const RETRY_AFTER: HeaderName = header::RETRY_AFTER;
 const REQUEST_ID_BYTES_MAX: usize = 128;
 
 /// The headers that must take effect. A request with one that its route does not list is rejected.
-pub(crate) const BINDING: [&str; 16] = [
+pub(crate) const BINDING: [&str; 17] = [
     "Read-TxClock",
     "Condition-TxClock",
     "Transaction-ID",
@@ -40,6 +40,7 @@ pub(crate) const BINDING: [&str; 16] = [
     "Upload-Length",
     "If-Match",
     "If-Unmodified-Since",
+    "If-Modified-Since",
     "If-None-Match",
     "Idempotency-Key",
 ];
@@ -216,7 +217,7 @@ impl<'a> RequestHeaders<'a> {
         }
     }
 
-    /// Whether the request has each of the [`BINDING`] headers. A read may ignore the last two:
+    /// Whether the request has each of the [`BINDING`] headers. A read may ignore the last three:
     /// they only spare a body, or a second effect.
     #[inline]
     pub(crate) fn binding(&self, changes: bool) -> [bool; BINDING.len()] {
@@ -235,6 +236,7 @@ impl<'a> RequestHeaders<'a> {
             self.upload_length.is_some(),
             !self.if_match.is_empty(),
             self.if_unmodified_since.is_some(),
+            changes && self.if_modified_since.is_some(),
             changes && !self.if_none_match.is_empty(),
             changes && self.idempotency_key.is_some(),
         ]

@@ -402,7 +402,7 @@ impl From<RequestError> for Box<Problem> {
                 Kind::TransactionIdReused,
                 format!(
                     "{said}. This request wrote nothing. If it repeats a write whose ID the server chose, \
-                     GET /tx-status has the outcome. A new transaction needs a new Transaction-ID."
+                     GET /tx-status has the outcome. A new transaction needs a new Transaction-ID or Idempotency-Key."
                 ),
             ),
             RequestError::Damaged { .. } => Problem::new(

@@ -47,6 +47,9 @@ pub(crate) fn check_query(
             if value.is_empty() && pairs(query).any(|(name, _)| name == "key") {
                 problem.detail.push_str(" If it is a part of the key, write the & before it as %26.");
             }
+            if matches!(name, "ttl" | "expires" | "expiresIn") {
+                problem.detail.push_str(" The header Expires-In sets a TTL.");
+            }
             return Err(problem);
         };
         if seen & 1 << position != 0 && !accepted[position].repeats {

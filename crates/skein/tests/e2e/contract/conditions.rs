@@ -56,8 +56,8 @@ fn cases(method: &str) -> Vec<Case> {
         for if_match in tags {
             for if_none_match in tags {
                 for unmodified in times {
-                    // `If-Modified-Since` has no meaning for writes, so test only one value.
-                    let modified = if method == "GET" { &times[..] } else { &[When::After] };
+                    // Writes reject `If-Modified-Since`.
+                    let modified = if method == "GET" { &times[..] } else { &[When::Absent] };
                     for &modified in modified {
                         cases.push(Case { condition, if_match, if_none_match, unmodified, modified });
                     }

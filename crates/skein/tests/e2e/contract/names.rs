@@ -33,6 +33,7 @@ fn nothing_continues_on_the_table_that_has_taken_a_name_over() {
         send("GET", "/live?watch", &[("Last-Event-ID", seen)], ""),
         send("GET", &format!("/live?watch&since={now}&tableId={}", watched.said("table-id")), &[], ""),
         send("GET", &format!("/live?pick=between&since={seen}"), &[], ""),
+        ask(&server.admin, "POST", &format!("/admin/tables/live/rewind?to={seen}"), &[], b""),
         send("GET", "/table/live?key=a", &[("Read-TxClock", seen)], ""),
         send("POST", "/batch-read", &[("Read-TxClock", seen)], r#"[{"table": "live", "key": "a"}]"#),
     ] {

@@ -82,6 +82,7 @@ fn a_parameter_of_another_operation_on_rows_is_rejected() {
     }
     for (method, header) in [
         ("DELETE", ("Expires-In", "60")),
+        ("PUT", ("If-Modified-Since", "Thu, 01 Jan 1970 00:00:01 GMT")),
         ("GET", ("Expires-In", "60")),
         ("PUT", ("Read-TxClock", "1")),
         ("PUT", ("TTL", "60")),

@@ -179,9 +179,10 @@ impl Model {
         let old = |key: &Key| self.rows.get(key).filter(|row| row.may_be_live(at));
         if 1 < ops.len() && ops.iter().any(|op| op.key.0 == Table::Cache) {
             return Err(400);
-        } else if ops.iter().any(|op| op.key.0 == Table::Shared && matches!(op.ttl, Ttl::Idle(_))) {
-            return Err(409);
-        } else if ops.iter().any(|op| matches!(op.write, Write::Create(_)) && old(&op.key).is_some()) {
+        }
+        let slides_in_group = |op: &Op| op.key.0 == Table::Shared && matches!(op.ttl, Ttl::Idle(_));
+        let collides = |op: &Op| matches!(op.write, Write::Create(_)) && old(&op.key).is_some();
+        if ops.iter().any(|op| slides_in_group(op) || collides(op)) {
             return Err(409);
         }
         let mut rows = self.rows.clone();

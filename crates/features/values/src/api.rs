@@ -260,7 +260,7 @@ async fn check_early(options: &WriteOptions, view: &View<'_>, row: &RowName) -> 
     if options.creates && is_live {
         Err(row::collision(&row.display(view)))
     } else if has_changed || !options.expect.iter().all(|expect| expect.holds(time, is_live)) {
-        Err(row::stale(&row.display(view), &options.expect, options.condition, time))
+        Err(row::stale(view, row, &options.expect, options.condition, time))
     } else {
         Ok(())
     }

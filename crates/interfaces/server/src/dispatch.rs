@@ -259,8 +259,12 @@ async fn answer<'a>(
     if let Some(coding) = headers.content_encoding.filter(|_| changes && *needs != Needs::NoUser) {
         body.decode(coding, view.config())?;
     }
+    // As in TreodeDB, a malformed `Read-TxClock` is reported first.
+    if route.shows_server_clock {
+        headers.read_clock()?;
+    }
     if verb != Verb::Options && !route.verbs.contains(&verb) {
-        // The response is 405, whatever the headers say.
+        // The response is 405, whatever the other headers say.
         headers = RequestHeaders::default();
     }
     if let Some(cell) = headers.cell {
@@ -274,9 +278,6 @@ async fn answer<'a>(
             row_or_scan(&view, verb, (&found, rows), path, query, &mut headers, body, &mut seen.label).await
         }
         Target::Handler(handler) => {
-            if route.shows_server_clock {
-                headers.read_clock()?;
-            }
             check_verb(&found, verb)?;
             if verb == Verb::Options {
                 return Ok(options(&found));
@@ -330,7 +331,6 @@ async fn row_or_scan(
     body: &mut RequestBody,
     label: &mut Label,
 ) -> Answer {
-    headers.read_clock()?;
     let table = table_names::in_path(view, found.name, rows == RowPath::Table).await?;
     check_verb(found, verb)?;
     if verb == Verb::Options {

@@ -25,13 +25,17 @@ use std::task::{Context, Poll, ready};
 pub(crate) async fn send(
     view: &View<'_>,
     row: &RowName,
-    FoundValue { mut value, time, read_time }: FoundValue,
+    FoundValue { mut value, read_time }: FoundValue,
     headers: &RequestHeaders<'_>,
     has_body: bool,
     mut response: Response<Body>,
 ) -> Answer {
     let size = value.large_size().unwrap_or(value.bytes.len() as u64);
-    let range = if has_body { ranges::requested(headers, time, size)? } else { None };
+    let range = if has_body {
+        ranges::requested(headers, response.headers().get(http::header::ETAG), size)?
+    } else {
+        None
+    };
     if let Some(range) = &range {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
         response.headers_mut().extend(ranges::content_range(range, size).map(|it| (CONTENT_RANGE, it)));

@@ -1,24 +1,22 @@
 //! HTTP range requests: the headers `Range`, `If-Range` and `Content-Range` (RFC 9110 §14).
 
 use http::header::{CONTENT_RANGE, HeaderValue};
-use skein_model::TxClock;
 use skein_server::http::headers::{RequestHeaders, clip};
 use skein_server::http::problem::{Answer, Kind, Problem};
-use skein_server::http::reply::etag_value;
 use std::ops::Range;
 
-/// The bytes that a read asks for, of a version with this time and size. `None` for all of them:
+/// The bytes that a read asks for, of a version with this ETag and size. `None` for all of them:
 /// also if the request names several ranges, a malformed one, or another version.
 pub(super) fn requested(
     headers: &RequestHeaders<'_>,
-    time: TxClock,
+    etag: Option<&HeaderValue>,
     size: u64,
 ) -> Answer<Option<Range<u64>>> {
     let Some(range) = headers.range.and_then(|range| parse(range.to_str().ok()?, size)) else {
         return Ok(None);
     };
     // A date does not count, because a row may have several versions in one second.
-    if headers.if_range.is_some_and(|known| etag_value(time).as_ref() != Some(known)) {
+    if headers.if_range.is_some_and(|known| etag != Some(known)) {
         return Ok(None);
     }
     if range.is_empty() { Err(beyond(size)) } else { Ok(Some(range)) }

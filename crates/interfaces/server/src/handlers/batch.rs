@@ -3,7 +3,7 @@
 use crate::handlers::patch;
 use crate::handlers::row::commit;
 use crate::handlers::table_names::{self, table_or_id};
-use crate::http::conditions::{expects_of, latest_in};
+use crate::http::conditions::{TagScope, expects_of, latest_in};
 use crate::http::headers::{RequestHeaders, clip};
 use crate::http::json::check_depth;
 use crate::http::params::time;
@@ -66,20 +66,20 @@ fn parse_with(view: &View<'_>, body: &Bytes, ttl: Option<&str>) -> (Answer<Vec<R
         }
         found
     };
-    let expire = |table| (ttl, schema.expire(table));
-    let ops = blocking_if_large(body.len(), || parse_batch(body, resolve, expire));
+    let settings = |table| (ttl, schema.expire(table), Some(view.tag_scope(table)));
+    let ops = blocking_if_large(body.len(), || parse_batch(body, resolve, settings));
     (ops, unknown.into_inner())
 }
 
 /// Parses the operations of a batch. Values and keys share memory with `body`.
 ///
-/// `resolve` finds a table by name or ID, and `expire` gives the batch's TTL rule and the table's
-/// TTL. Errors are reported in the order of `docs/HTTP.md`: first the JSON as a whole, then each
+/// `resolve` finds a table by name or ID, and `settings` gives the batch's TTL rule, the table's
+/// default TTL, and the scope of its ETags.
 /// element, then the batch as a whole.
 pub(crate) fn parse_batch<'t>(
     body: &Bytes,
     resolve: impl Fn(&str) -> Option<TableId>,
-    expire: impl Fn(TableId) -> (Option<&'t str>, Option<Ttl>),
+    settings: impl Fn(TableId) -> (Option<&'t str>, Option<Ttl>, Option<TagScope>),
 ) -> Answer<Vec<RowOp>> {
     let text = std::str::from_utf8(body).map_err(|why| {
         Problem::bad_request(format!("The batch is not UTF-8 from byte {} on.", why.valid_up_to()))
@@ -98,7 +98,7 @@ pub(crate) fn parse_batch<'t>(
     let mut ops = Vec::with_capacity(elements.len());
     let mut etags = 0;
     for (number, element) in elements.iter().enumerate() {
-        let op = element.operation(body, number, &resolve, &expire, &mut seen)?;
+        let op = element.operation(body, number, &resolve, &settings, &mut seen)?;
         for expect in &op.expect {
             if let Expect::VersionIn(times) | Expect::VersionNotIn(times) = expect {
                 etags += times.len();
@@ -212,7 +212,7 @@ impl<'a> Element<'a> {
         body: &Bytes,
         number: usize,
         resolve: &impl Fn(&str) -> Option<TableId>,
-        expire: &impl Fn(TableId) -> (Option<&'t str>, Option<Ttl>),
+        settings: &impl Fn(TableId) -> (Option<&'t str>, Option<Ttl>, Option<TagScope>),
         seen: &mut HashSet<(TableRef<'a>, Bytes)>,
     ) -> Answer<RowOp> {
         let bad = |what: String| {
@@ -262,9 +262,9 @@ impl<'a> Element<'a> {
         let (if_match, if_none_match) =
             (tags("ifMatch", self.if_match)?, tags("ifNoneMatch", self.if_none_match)?);
         let condition = self.condition.map(|raw| time("conditionTxClock", &plain(raw))).transpose()?;
-        let expect = expects_of(if_match.as_deref(), if_none_match.as_deref(), condition)
+        let (own, (of_batch, default, scope)) = (self.expires_in.map(plain), settings(table));
+        let expect = expects_of(if_match.as_deref(), if_none_match.as_deref(), condition, scope)
             .map_err(|problem| if problem.kind == Kind::TooLarge { problem } else { bad(problem.detail) })?;
-        let (own, (of_batch, default)) = (self.expires_in.map(plain), expire(table));
         let ttl = TtlRule::choose(own.as_deref().or(of_batch), default, matches!(op, WriteOp::Change(_)))
             .ok_or_else(|| bad(format!("Bad 'expiresIn'. It is {}", TtlRule::FORMS)))?;
         let or_skip = boolean("orSkip", self.or_skip).map_err(bad)?;

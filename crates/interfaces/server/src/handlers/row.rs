@@ -3,12 +3,12 @@
 use crate::handlers::patch::{self, Requested};
 use crate::http::body::Body;
 use crate::http::caching::REVALIDATE;
-use crate::http::conditions::{Conditions, Tags, Verdict};
+use crate::http::conditions::{Conditions, TagScope, Verdict};
 use crate::http::headers::{
     EXPIRES_IN, READ_TX_CLOCK, RequestHeaders, TRANSACTION_ID, VALUE_BY, VALUE_TX_CLOCK, clip,
 };
 use crate::http::problem::{Answer, Kind, Problem};
-use crate::http::reply::{date_value, empty, etag_value, number_value, put_version};
+use crate::http::reply::{date_value, empty, number_value, put_version};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::route::Verb;
 use crate::http::rows::{GeoHeaders, RowName, WriteOptions, add_headers};
@@ -56,19 +56,18 @@ pub(crate) async fn get(
     at: Option<TxClock>,
     headers: &RequestHeaders<'_>,
 ) -> Answer {
-    let (condition, mut conditions) = (headers.condition_clock()?, Conditions::parse(headers)?);
+    let scope = view.tag_scope(row.table);
+    let (condition, mut conditions) =
+        (headers.condition_clock()?, Conditions::parse_in(headers, Some(scope))?);
     row.check()?;
-    // A copy from a time that a restore has undone, or from another table, may be newer than the row
-    // and yet outdated.
+    // A copy from a time that a restore has undone, or from another table, may be newer than the
+    // row and yet outdated.
     let is_foreign = |time| view.is_undone(time) || view.predates_name(row.table, time);
     let condition = condition.filter(|time| !is_foreign(*time));
     conditions.modified_since.take_if(|seconds| {
         let time = TxClock(seconds.saturating_mul(1_000_000));
         is_foreign(time) || is_foreign(TxClock(time.0.saturating_add(1_000_000)))
     });
-    if let Some(Tags::Listed(times)) = &mut conditions.if_none_match {
-        times.retain(|time| !view.predates_name(row.table, *time));
-    }
     let (reply, more) =
         if !view.concerns_groups(row.table, &row.key, headers) && headers.cache_control.is_empty() {
             (view.read_row(row.table, row.key.clone(), at, true).await?, GeoHeaders::new())
@@ -76,14 +75,12 @@ pub(crate) async fn get(
             // Rare. Boxed, it takes no room in the future that each connection has.
             Box::pin(read_with_headers(view, &row, at, headers)).await?
         };
-    let (time, read_time) = (reply.time, reply.read_time);
-    let mut answer = match show_read(view, &row, reply, at, condition, conditions) {
+    let read_time = reply.read_time;
+    let mut answer = match show_read(view, (&row, scope), reply, at, condition, conditions) {
         Ok((response, Some(value)))
-            if matches!(value.content_type, ContentType::Large(_))
-                // One batch may have given this ETag to a row of the name's previous table, too.
-                || headers.range.is_some() && !(headers.if_range.is_some() && view.predates_name(row.table, time)) =>
+            if headers.range.is_some() || matches!(value.content_type, ContentType::Large(_)) =>
         {
-            let found = FoundValue { value, time, read_time };
+            let found = FoundValue { value, read_time };
             view.pass_on(headers, ValueRequest::Download(row, verb, found, response)).await
         }
         Ok((mut response, value)) => {
@@ -123,7 +120,7 @@ async fn read_with_headers(
 /// The answer to a read without its body, and the value to send.
 fn show_read(
     view: &View<'_>,
-    row: &RowName,
+    (row, scope): (&RowName, TagScope),
     reply: ReadReply,
     at: Option<TxClock>,
     condition: Option<TxClock>,
@@ -159,7 +156,7 @@ fn show_read(
                     reply.time
                 ),
             );
-            return Err(with_latest(problem, reply.time)
+            return Err(with_latest(problem, scope, reply.time)
                 .header(READ_TX_CLOCK.clone(), number_value(reply.read_time.0)));
         }
     };
@@ -168,6 +165,9 @@ fn show_read(
     headers.reserve(12);
     put_read(headers, reply.read_time);
     put_version(headers, reply.time);
+    if reply.time < scope.taken_over {
+        headers.extend(scope.etag(reply.time).map(|tag| (Some(ETAG), tag)));
+    }
     if let Some(author) = author {
         headers.insert(&VALUE_BY, author);
     }
@@ -191,9 +191,9 @@ fn put_read(headers: &mut HeaderMap, read_time: TxClock) {
 }
 
 /// Adds the row's latest version to a 412: `Value-TxClock` and `ETag`.
-fn with_latest(problem: Box<Problem>, latest: TxClock) -> Box<Problem> {
+fn with_latest(problem: Box<Problem>, scope: TagScope, latest: TxClock) -> Box<Problem> {
     let problem = problem.header(VALUE_TX_CLOCK.clone(), number_value(latest.0));
-    match etag_value(latest) {
+    match scope.etag(latest) {
         Some(tag) => problem.header(ETAG, tag),
         None => problem,
     }
@@ -240,7 +240,7 @@ pub(crate) async fn write(
         id: headers.transaction_id()?,
         // The condition time does not restrict a POST: a new row has no version to compare with.
         condition: headers.condition_clock()?,
-        expect: Conditions::of_write(headers)?,
+        expect: Conditions::of_write(headers, view.tag_scope(row.table))?,
         ttl: headers.ttl(view.expire(row.table), is_partial)?,
         creates: verb == Verb::Post,
     };
@@ -395,7 +395,9 @@ pub(crate) async fn commit(
         }
         Ok(TxOutcome::Refused(refusal)) if rows.len() <= refusal.op() as usize => upload_overtaken(),
         Ok(TxOutcome::Refused(Refusal::Collision { op })) => collision(&name(op)),
-        Ok(TxOutcome::Refused(Refusal::Stale { op, latest })) => stale(&name(op), &expect, condition, latest),
+        Ok(TxOutcome::Refused(Refusal::Stale { op, latest })) => {
+            stale(view, &rows[op as usize], &expect, condition, latest)
+        }
         Ok(TxOutcome::Refused(Refusal::Change { op, why })) => unchanged(view, &rows[op as usize], why),
         Ok(TxOutcome::Aborted) => aborted(),
         Err(problem) => problem,
@@ -415,11 +417,15 @@ pub fn collision(row: &str) -> Box<Problem> {
 }
 
 /// The problem of a write whose conditions do not hold for the version `latest`.
-pub fn stale(row: &str, expect: &[Expect], condition: Option<TxClock>, latest: TxClock) -> Box<Problem> {
-    with_latest(
-        Problem::new(Kind::Stale, format!("The row {row} {}", unmet(expect, condition, latest))),
-        latest,
-    )
+pub fn stale(
+    view: &View<'_>,
+    row: &RowName,
+    expect: &[Expect],
+    condition: Option<TxClock>,
+    latest: TxClock,
+) -> Box<Problem> {
+    let detail = format!("The row {} {}", row.display(view), unmet(expect, condition, latest));
+    with_latest(Problem::new(Kind::Stale, detail), view.tag_scope(row.table), latest)
 }
 
 /// The problem of a patch that cannot be applied, or of a value that an index rejects.

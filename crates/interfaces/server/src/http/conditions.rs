@@ -3,10 +3,11 @@
 
 use crate::http::headers::{RequestHeaders, clip};
 use crate::http::problem::{Answer, Problem};
+use crate::http::reply::etag_value;
 use http::header::HeaderValue;
 use skein_model::limits::BATCH_ETAGS_MAX;
 use skein_model::number::parse_u64;
-use skein_model::{Expect, TxClock};
+use skein_model::{Expect, TableId, TxClock};
 use std::time::UNIX_EPOCH;
 
 /// What `If-Match` or `If-None-Match` lists.
@@ -24,6 +25,25 @@ impl Tags {
         match self {
             Tags::Any => true,
             Tags::Listed(times) => times.contains(&time),
+        }
+    }
+}
+
+/// The table that ETags refer to. One batch gives the same timestamp to rows of several tables, so
+/// the ETag of a version from before its table took over a name also has the table's ID.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TagScope {
+    pub(crate) table: TableId,
+    /// When the table took over its name from another one; zero if it did not.
+    pub(crate) taken_over: TxClock,
+}
+
+impl TagScope {
+    /// The ETag of a version.
+    pub(crate) fn etag(self, time: TxClock) -> Option<HeaderValue> {
+        match time != TxClock::ZERO && time < self.taken_over {
+            true => HeaderValue::try_from(format!("\"0x{:X}-0x{:X}\"", time.0, self.table.0)).ok(),
+            false => etag_value(time),
         }
     }
 }
@@ -55,9 +75,14 @@ impl Conditions {
     /// Parses the headers. A malformed ETag list is an error. A malformed date is ignored, as RFC
     /// 9110 demands.
     pub fn parse(headers: &RequestHeaders<'_>) -> Answer<Conditions> {
+        Conditions::parse_in(headers, None)
+    }
+
+    /// Parses the headers of a request about a row. ETags of other tables match no version.
+    pub(crate) fn parse_in(headers: &RequestHeaders<'_>, scope: Option<TagScope>) -> Answer<Conditions> {
         Ok(Conditions {
-            if_match: tags("If-Match", &headers.if_match)?,
-            if_none_match: tags("If-None-Match", &headers.if_none_match)?,
+            if_match: tags("If-Match", &headers.if_match, scope)?,
+            if_none_match: tags("If-None-Match", &headers.if_none_match, scope)?,
             modified_since: headers.if_modified_since.and_then(date),
             unmodified_since: headers.if_unmodified_since.and_then(date),
         })
@@ -80,8 +105,8 @@ impl Conditions {
 
     /// The expectations in the headers of a write. A malformed date is an error here, because the
     /// write would otherwise be unconditional.
-    pub(crate) fn of_write(headers: &RequestHeaders<'_>) -> Answer<Vec<Expect>> {
-        let conditions = Conditions::parse(headers)?;
+    pub(crate) fn of_write(headers: &RequestHeaders<'_>, scope: TagScope) -> Answer<Vec<Expect>> {
+        let conditions = Conditions::parse_in(headers, Some(scope))?;
         if headers.if_unmodified_since.is_some() && conditions.unmodified_since.is_none() {
             return Err(Problem::bad_request(
                 "Bad If-Unmodified-Since. Send an HTTP date, or a timestamp in Condition-TxClock. Nothing changed.",
@@ -145,6 +170,7 @@ pub(crate) fn expects_of(
     if_match: Option<&str>,
     if_none_match: Option<&str>,
     unchanged_since: Option<TxClock>,
+    scope: Option<TagScope>,
 ) -> Answer<Vec<Expect>> {
     let parse = |name, text: Option<&str>| {
         if text.is_some_and(|text| text.split(',').nth(BATCH_ETAGS_MAX).is_some()) {
@@ -152,7 +178,7 @@ pub(crate) fn expects_of(
         }
         let value = text.map(HeaderValue::from_str).transpose();
         let value = value.map_err(|_| Problem::bad_request(format!("Bad ETag in {name}.")))?;
-        tags(name, &value.iter().collect::<Vec<_>>())
+        tags(name, &value.iter().collect::<Vec<_>>(), scope)
     };
     let conditions = Conditions {
         if_match: parse("ifMatch", if_match)?,
@@ -177,7 +203,7 @@ fn date(value: &HeaderValue) -> Option<u64> {
 
 /// The entries of an ETag list: either `*` alone, or versions such as `"0x4FC"`, `0x4FC` or
 /// `W/"0x4FC"`, in the grammar of clocks. `None` if the header is missing.
-fn tags(name: &'static str, values: &[&HeaderValue]) -> Answer<Option<Tags>> {
+fn tags(name: &'static str, values: &[&HeaderValue], scope: Option<TagScope>) -> Answer<Option<Tags>> {
     if values.is_empty() {
         return Ok(None);
     }
@@ -192,7 +218,7 @@ fn tags(name: &'static str, values: &[&HeaderValue]) -> Answer<Option<Tags>> {
         };
         let text = value.to_str().map_err(|_| bad("bytes that are not ASCII"))?;
         for entry in text.split(',').map(str::trim).filter(|e| !e.is_empty()) {
-            match entry_time(entry) {
+            match entry_time(entry, scope, matches!(name, "If-Match" | "ifMatch")) {
                 Some(time) => times.push(time),
                 None if entry == "*" => any = true,
                 None => return Err(bad(entry)),
@@ -208,13 +234,18 @@ fn tags(name: &'static str, values: &[&HeaderValue]) -> Answer<Option<Tags>> {
     }
 }
 
-fn entry_time(entry: &str) -> Option<TxClock> {
+/// The version in an ETag, or zero if it may come from another table. With `trusts_bare`, a number
+/// without quotes is the `time` of one of this table's rows, as scans show it.
+fn entry_time(entry: &str, scope: Option<TagScope>, trusts_bare: bool) -> Option<TxClock> {
     let entry = entry.strip_prefix("W/").or_else(|| entry.strip_prefix("w/")).unwrap_or(entry);
-    let inner = match entry.strip_prefix('"') {
-        Some(rest) => rest.strip_suffix('"')?,
-        None => entry,
+    let inner = entry.strip_prefix('"').map_or(Some(entry), |rest| rest.strip_suffix('"'))?;
+    let (time, table) = inner.split_once('-').map_or((inner, None), |(time, table)| (time, Some(table)));
+    let (time, table) = (TxClock(parse_u64(time).ok()?), table.map(parse_u64).transpose().ok()?);
+    let is_own = |scope: TagScope| match table {
+        Some(table) => table == scope.table.0,
+        None => scope.taken_over <= time || (trusts_bare && inner == entry),
     };
-    parse_u64(inner).ok().map(TxClock)
+    Some(if scope.is_none_or(is_own) { time } else { TxClock::ZERO })
 }
 
 #[cfg(test)]

@@ -49,7 +49,7 @@ pub(crate) fn date_value(seconds: u64) -> Option<HeaderValue> {
 }
 
 /// The ETag of a version as a header value.
-pub fn etag_value(time: TxClock) -> Option<HeaderValue> {
+pub(crate) fn etag_value(time: TxClock) -> Option<HeaderValue> {
     HeaderValue::from_bytes(write_etag(&mut [0; ETAG_BYTES_MAX], time)).ok()
 }
 

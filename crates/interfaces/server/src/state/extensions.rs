@@ -86,8 +86,6 @@ pub enum ValueRequest<'a> {
 pub struct FoundValue {
     /// The value, or the manifest of a large one.
     pub value: Value,
-    /// The time of its version, and that of the read.
-    pub time: TxClock,
     /// The timestamp of the read.
     pub read_time: TxClock,
 }

@@ -171,8 +171,8 @@ impl<'a> View<'a> {
 
 /// Rows and transactions.
 impl View<'_> {
-    /// Reads a row as it was at a time, or as it is now. `is_use` says that a client reads it, which
-    /// extends a sliding TTL.
+    /// Reads a row as it was at a time, or as it is now. `is_use` says that a client reads it,
+    /// which extends a sliding TTL.
     pub async fn read_row(
         &self,
         table: TableId,

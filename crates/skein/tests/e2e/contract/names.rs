@@ -3,6 +3,7 @@
 use crate::support::Server;
 use crate::support::shared::{etag, problem, written};
 use crate::support::wire::{Connection, ask, head};
+use serde_json::json;
 
 #[test]
 fn nothing_continues_on_the_table_that_has_taken_a_name_over() {
@@ -50,10 +51,39 @@ fn nothing_continues_on_the_table_that_has_taken_a_name_over() {
         }
     }
     problem(&send("PUT", "/live/a", &[("If-Match", &etag(times[0]))], "3"), 412, "stale");
-    let resumed = send("GET", "/live/a", &[("Range", "bytes=0-0"), ("If-Range", &etag(own))], "");
-    assert_eq!(resumed.status, 200);
     // A client that has read the new table can write to it, however old its rows are.
     written(&send("PUT", "/live/a", &[("Condition-TxClock", &own.to_string())], "3"));
     written(&send("PUT", "/live/b", &[("Condition-TxClock", &deleted.to_string())], "3"));
     written(&send("PUT", "/live/never", &[("Condition-TxClock", &now.to_string())], "3"));
+}
+
+#[test]
+fn one_batch_does_not_give_the_same_etag_to_the_tables_of_a_swap() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::solo(dir.path());
+    let schema =
+        |text: &str| assert_eq!(ask(&server.admin, "PUT", "/admin/schema", &[], text.as_bytes()).status, 200);
+    let send = |method, headers: &[(&str, &str)]| {
+        ask(&server.http, method, "/live/a", headers, if method == "PUT" { b"3" } else { b"" })
+    };
+    let batch =
+        |ops: serde_json::Value| ask(&server.http, "POST", "/batch-write", &[], ops.to_string().as_bytes());
+    schema("table live { id: 1; }; table next { id: 2; };");
+    let put = |table, value| json!({"table": table, "key": "a", "op": "put", "value": value});
+    let time = batch(json!([put("live", 11), put("next", 22)])).number("value-txclock");
+    schema("table next { id: 1; }; table live { id: 2; };");
+
+    let (old, new) = (etag(time), send("GET", &[]).said("etag").to_owned());
+    for (tag, statuses) in [(&old, [200, 200, 412]), (&new, [304, 206, 200])] {
+        let replies = [
+            send("GET", &[("If-None-Match", tag)]),
+            send("GET", &[("Range", "bytes=1-"), ("If-Range", tag)]),
+            batch(json!([{"table": "live", "key": "a", "op": "hold", "ifMatch": tag}, put("next", 0)])),
+        ];
+        assert_eq!(replies.map(|reply| reply.status), statuses, "{tag}");
+    }
+    let rejected = send("PUT", &[("If-Match", &old)]);
+    assert_eq!((rejected.status, rejected.said("etag")), (412, &*new));
+    problem(&ask(&server.http, "GET", "/next/a", &[("If-Match", &new)], b""), 412, "stale");
+    written(&send("PUT", &[("If-Match", &new)]));
 }

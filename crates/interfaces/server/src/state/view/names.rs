@@ -2,13 +2,19 @@
 //! another that has taken its name.
 
 use super::View;
+use crate::http::conditions::TagScope;
 use crate::http::problem::{Answer, Kind, Problem};
 use skein_model::{Expect, TableId, Transaction, TxClock, WriteOp};
 
 impl View<'_> {
+    /// What the ETags of this table's rows refer to.
+    pub(crate) fn tag_scope(&self, table: TableId) -> TagScope {
+        TagScope { table, taken_over: self.state.catalog.borrow().table_names.taken_over(table) }
+    }
+
     /// Whether a client may have got this timestamp from another table that had this one's name.
     pub(crate) fn predates_name(&self, table: TableId, time: TxClock) -> bool {
-        time != TxClock::ZERO && time < self.state.catalog.borrow().table_names.taken_over(table)
+        time != TxClock::ZERO && time < self.tag_scope(table).taken_over
     }
 
     /// Rejects a read that addresses the table by its name, at or since such a timestamp.
@@ -16,7 +22,7 @@ impl View<'_> {
         if !time.is_some_and(|time| self.predates_name(table, time)) {
             return Ok(());
         }
-        let since = self.state.catalog.borrow().table_names.taken_over(table);
+        let since = self.tag_scope(table).taken_over;
         let detail = format!(
             "Until {since} this name belonged to another table, so start again at the present. The earlier table, and \
              the past of this one ({table}), are available by their IDs."

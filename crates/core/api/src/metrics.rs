@@ -1,4 +1,5 @@
-//! The list of Prometheus metrics, with their meaning. `/metrics` and `docs/METRICS.md` have the same texts.
+//! The list of Prometheus metrics, with their meaning. `/metrics` and `docs/METRICS.md` have the
+//! same texts.
 
 /// Upper bounds of the latency buckets, in seconds.
 pub const SECOND_BUCKETS: [f64; 17] = [

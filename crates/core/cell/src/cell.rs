@@ -262,8 +262,8 @@ impl Cell {
     }
 
     /// Counts a client's read as a use of its row: extends a sliding TTL, if that is due, and
-    /// returns the reply with the new TTL. If the row has changed or expired meanwhile, a read of the
-    /// present (`is_present`) gets the new state. While nothing can be written, the TTL stays.
+    /// returns the reply with the new TTL. If the row has changed or expired meanwhile, a read of
+    /// the present (`is_present`) gets the new state. While nothing can be written, the TTL stays.
     pub fn record_use(
         &self,
         (table, key): (TableId, Bytes),

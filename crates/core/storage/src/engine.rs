@@ -212,8 +212,8 @@ pub trait Engine: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// The bytes of a keyspace in files and write buffers, by the first eight bytes of the keys as a
-    /// big-endian number. Empty for an engine without files. Blocks while it reads new files.
+    /// The bytes of a keyspace in files and write buffers, by the first eight bytes of the keys as
+    /// a big-endian number. Empty for an engine without files. Blocks while it reads new files.
     fn bytes_by_prefix(&self, _: Keyspace) -> Result<std::collections::BTreeMap<u64, u64>, EngineError> {
         Ok(Default::default())
     }

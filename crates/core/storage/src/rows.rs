@@ -406,8 +406,8 @@ impl Rows {
         Ok(self.engine().verify()?)
     }
 
-    /// The tables of clients that have rows, in ascending order. Includes deleted tables whose space
-    /// is not reclaimed yet. Costs one look-up per table.
+    /// The tables of clients that have rows, in ascending order. Includes deleted tables whose
+    /// space is not reclaimed yet. Costs one look-up per table.
     pub fn table_ids(&self) -> Result<Vec<TableId>, RowsError> {
         let mut ids = table_ids(&*self.engine().view()?, 0..=u64::MAX)?;
         ids.retain(|id| !id.is_reserved());

@@ -19,7 +19,8 @@ fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
 }
 
-/// Runs a sequence. The error has the number of steps up to the one that has failed, and the reason.
+/// Runs a sequence. The error has the number of steps up to the one that has failed, and the
+/// reason.
 fn run(steps: &[Step]) -> Result<Coverage, (usize, String)> {
     let mut run = Run::start();
     for (done, step) in steps.iter().enumerate() {

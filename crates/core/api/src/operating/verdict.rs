@@ -228,9 +228,10 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
         AlertKind::ClockOff => {
             ("the clock of a machine is more than a second off the others", "correct the clock")
         }
-        AlertKind::TimesAhead => {
-            ("rows have times in the future, because a clock was ahead", "if the clock is right now, wait")
-        }
+        AlertKind::TimesAhead => (
+            "rows have times in the future, because a clock was ahead",
+            "correct the clock, then run `skein rewind --expired`",
+        ),
         AlertKind::BackupLate => (
             "backups fail, or are more than a minute behind",
             "the alert has the target's answer; see Back up",

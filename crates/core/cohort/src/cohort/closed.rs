@@ -18,8 +18,8 @@ impl Cohort {
     /// Closes a time on the leader: the present if that is possible soon, or else the latest time
     /// that can be promised.
     ///
-    /// Writes an entry if the ceiling is too low. In a quiet cohort, that happens about every second
-    /// as long as there are requests.
+    /// Writes an entry if the ceiling is too low. In a quiet cohort, that happens about every
+    /// second as long as there are requests.
     ///
     /// Errors: [`RequestError::NotLeader`]; a replica that is damaged or shutting down.
     pub async fn close_time(&self, deadline: Instant) -> Result<Closed, RequestError> {

@@ -1,5 +1,5 @@
-//! TTL expiry: deletes rows whose values have expired, and extends the sliding TTLs of rows that are
-//! read. Readers do not see an expired value. Its deletion frees its space, and tells watchers.
+//! TTL expiry: deletes rows whose values have expired, and extends the sliding TTLs of rows that
+//! are read. Readers do not see an expired value. Its deletion frees its space, and tells watchers.
 
 use super::Cohort;
 use crate::leader::proposer::Command;
@@ -61,7 +61,8 @@ impl Cohort {
     /// Deletes all rows after the cursor whose values have expired, the earliest first. A row that
     /// was written again in the meantime stays. Adds their number to `deleted`.
     ///
-    /// `draw` gives an ID for a transaction whose anchor has this hash, and `deadline` its deadline.
+    /// `draw` gives an ID for a transaction whose anchor has this hash, and `deadline` its
+    /// deadline.
     pub async fn delete_expired(
         &self,
         cursor: &mut ExpiryCursor,

@@ -3,9 +3,10 @@
 //!
 //! It combines four facts:
 //! * `hybrid`: the latest time issued or promised. It never falls.
-//! * `ceiling`: replicated. Each entry sets it, and a new leader issues only times above that of the
-//!   last entry. Any entry in flight may be the last one, so no promise lies above any of theirs. An
-//!   issued time may lie above it, because the time's own entry carries a higher ceiling.
+//! * `ceiling`: replicated. Each entry sets it, and a new leader issues only times above that of
+//!   the last entry. Any entry in flight may be the last one, so no promise lies above any of
+//!   theirs. An issued time may lie above it, because the time's own entry carries a higher
+//!   ceiling.
 //! * `outstanding`: the entries that are proposed and not yet applied, each with its first time. A
 //!   read at or after that time has to wait for the entry's result. A read of the present uses a
 //!   time just before it and does not wait.
@@ -13,9 +14,9 @@
 //!   to that time, applied or not, and nothing later. A read of the present after the scan must
 //!   show at least the same, so it waits for those writes.
 //!
-//! **Time does not run ahead.** The ceiling leads the wall clock by one Raft lease, so it has passed
-//! when a successor is elected. A successor that comes earlier waits for it. To spare it that wait,
-//! the last entry before a transfer, a shutdown or a slice handoff has no lead.
+//! **Time does not run ahead.** The ceiling leads the wall clock by one Raft lease, so it has
+//! passed when a successor is elected. A successor that comes earlier waits for it. To spare it
+//! that wait, the last entry before a transfer, a shutdown or a slice handoff has no lead.
 //!
 //! **Time never stands still.** If the wall clock was ahead and is corrected, `hybrid` remains
 //! ahead of it. Until the wall clock has caught up, time advances at half its speed. So times

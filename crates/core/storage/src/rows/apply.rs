@@ -74,7 +74,8 @@ pub struct Changes<'a> {
     pub records: Vec<(&'a TxId, TxRecord)>,
     /// New records of undecided transactions; `None` deletes a record.
     pub undecided: BTreeMap<TxId, Option<Bytes>>,
-    /// A new ceiling, at or after every version that is readable. It may be lower than the present one.
+    /// A new ceiling, at or after every version that is readable. It may be lower than the present
+    /// one.
     pub ceiling: Option<TxClock>,
     /// New oldest readable times: of one table, or with `None` the default, for tables without
     /// their own and for outcomes of transactions. Ignored if lower than the present ones. After a

@@ -209,7 +209,8 @@ impl<'a> Differences<'a> {
     /// The TTL with which an old version returns. `None` if it has expired by now.
     fn restored_ttl(&self, old: &ScanRow, is_in_use: bool) -> Option<Option<Ttl>> {
         let Some(ttl) = old.info.absolute_ttl(old.time) else { return Some(None) };
-        // A value that was written before the clock jumped ahead keeps the real time that it has left.
+        // A value that was written before the clock jumped ahead keeps the real time that it has
+        // left.
         let lead = if old.time <= self.wall { self.now.0 - self.wall.0 } else { 0 };
         let deadline = TxClock(ttl.deadline.0.saturating_add(lead));
         match (ttl.sliding, self.now < deadline) {

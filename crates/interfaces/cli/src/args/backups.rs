@@ -199,7 +199,8 @@ pub struct RewindArgs {
     /// The moment, within the table's retention: microseconds since 1970, or a time in UTC
     #[arg(long, value_name = "TIME", value_parser = parse_time, required_unless_present = "expired")]
     pub to: Option<TxClock>,
-    /// Instead, restore the rows that expired early because a clock was ahead; in all tables by default
+    /// Instead, restore the rows that expired early because a clock was ahead; in all tables by
+    /// default
     #[arg(long, conflicts_with = "to")]
     pub expired: bool,
     /// The server to ask.

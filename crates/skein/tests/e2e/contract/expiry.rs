@@ -176,7 +176,7 @@ fn one_command_restores_the_rows_that_a_wrong_clock_has_expired() {
     clock.set("+60d");
     let get = |target| ask(&server.http, "GET", target, &[], b"").json();
     within(|| (get("/table/0x1?pick=between&count")["count"] == 12).then_some(()));
-    written(&ask(&server.http, "PATCH", "/t/patched?add=1", &[], b""));
+    assert_eq!(ask(&server.http, "PATCH", "/t/patched?add=1", &[], b"").text(), "2");
     clock.set("+62d");
     within(|| (get("/table/0x1?pick=between&count")["count"] == 14).then_some(()));
     clock.set("+0");

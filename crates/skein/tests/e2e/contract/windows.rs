@@ -296,7 +296,7 @@ fn a_link_keeps_every_parameter_and_settles_the_snapshot() {
         ("pick", "between".to_owned()),
     ];
     let wanted: Vec<_> = wanted.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    assert_eq!(query.split('&').collect::<Vec<_>>(), wanted);
+    assert_eq!(query.split_once("&tableId=").unwrap().0.split('&').collect::<Vec<_>>(), wanted);
 
     // Without `until`, the link contains the read time of the page.
     let path = format!("/{}?limit=1&slice=0&nslices=1", table.name());

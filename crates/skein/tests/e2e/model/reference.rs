@@ -1,5 +1,5 @@
-//! The reference model: what the documentation says about rows, over a `BTreeMap`. It shares no code
-//! with the server.
+//! The reference model: what the documentation says about rows, over a `BTreeMap`. It shares no
+//! code with the server.
 //!
 //! The model has no clock. It gets the timestamps of writes and reads from the responses. Where a
 //! response does not tell one, the model keeps bounds, and the next scan narrows them.
@@ -38,7 +38,8 @@ pub type Key = (Table, u8);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Body {
-    /// `tag` has an index, and `email` a unique one. A padded value is long enough to be compressed.
+    /// `tag` has an index, and `email` a unique one. A padded value is long enough to be
+    /// compressed.
     Json {
         n: u32,
         tag: u8,

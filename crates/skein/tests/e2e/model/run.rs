@@ -20,7 +20,8 @@ const TEXT: &str = "text/plain";
 pub struct Run {
     cells: Cells,
     model: Model,
-    /// For each table: the last closed time of its watch, and the newest version of each key so far.
+    /// For each table: the last closed time of its watch, and the newest version of each key so
+    /// far.
     watched: BTreeMap<Table, (u64, BTreeMap<String, Value>)>,
     cohorts: usize,
     pub coverage: Coverage,

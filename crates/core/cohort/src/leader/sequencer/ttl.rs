@@ -1,6 +1,6 @@
-//! Extends sliding TTLs. An extension gets a timestamp like a write, so it is ordered with the reads
-//! and writes that find the value expired. But it adds no version, and ignores locks: a prepared
-//! transaction that has found the value live is still right afterwards.
+//! Extends sliding TTLs. An extension gets a timestamp like a write, so it is ordered with the
+//! reads and writes that find the value expired. But it adds no version, and ignores locks: a
+//! prepared transaction that has found the value live is still right afterwards.
 
 use super::{Latest, Observed, Sequencer, Verdict};
 use crate::rules::entry::Outcome;

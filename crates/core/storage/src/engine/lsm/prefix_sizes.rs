@@ -1,5 +1,5 @@
-//! Size accounting by key prefix. A file with a single prefix counts whole. One with several is read
-//! once, and its size is divided in proportion to its entries.
+//! Size accounting by key prefix. A file with a single prefix counts whole. One with several is
+//! read once, and its size is divided in proportion to its entries.
 
 use super::{LsmShared, lock};
 use crate::engine::Keyspace;

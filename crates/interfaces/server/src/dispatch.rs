@@ -259,13 +259,13 @@ async fn answer<'a>(
     if let Some(coding) = headers.content_encoding.filter(|_| changes && *needs != Needs::NoUser) {
         body.decode(coding, view.config())?;
     }
-    // As in TreodeDB, a malformed `Read-TxClock` is reported first.
+    if verb != Verb::Options && !route.verbs.contains(&verb) {
+        // The response is 405, whatever the headers say.
+        headers = RequestHeaders::default();
+    }
+    // As in TreodeDB, a malformed `Read-TxClock` is reported before an unknown table.
     if route.shows_server_clock {
         headers.read_clock()?;
-    }
-    if verb != Verb::Options && !route.verbs.contains(&verb) {
-        // The response is 405, whatever the other headers say.
-        headers = RequestHeaders::default();
     }
     if let Some(cell) = headers.cell {
         view.check_cell(cell)?;

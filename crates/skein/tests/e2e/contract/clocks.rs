@@ -75,16 +75,15 @@ fn a_time_that_is_none_is_refused_and_quoted() {
 }
 
 #[test]
-fn a_bad_read_time_is_told_before_anything_else() {
+fn a_bad_read_time_is_reported_before_anything_but_a_wrong_method() {
     let solo = solo();
     let bad = [("Read-TxClock", "abc"), ("Transaction-ID", "xyz")];
     for (method, path) in [
         ("GET", "/nowhere/key"),
         ("PATCH", "/table/0x1?key=a"),
         ("GET", "/nowhere"),
-        ("GET", "/batch-write"),
+        ("POST", "/batch-write"),
         ("GET", "/tx-status"),
-        ("PUT", "/tx-status"),
     ] {
         problem_saying(
             &solo.ask(method, path, &bad, ""),
@@ -93,6 +92,7 @@ fn a_bad_read_time_is_told_before_anything_else() {
             "Bad time for Read-TxClock: abc",
         );
     }
+    assert_eq!(solo.ask("PUT", "/tx-status", &bad, "").status, 405);
     for path in ["/peers", "/atlas", "/health/live"] {
         problem_saying(&solo.ask("GET", path, &bad, ""), 400, "bad-request", "no header Read-TxClock");
     }

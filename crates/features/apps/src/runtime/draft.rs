@@ -174,7 +174,11 @@ impl Apps {
             let first = EventKey { queue: to.queue, due, id: first_id + u64::from(number), hash, since };
             let place = parent.map(|(place, earlier)| place.child(earlier + number));
             let event = Event { place, depth, not_before, ..Event::new(first, Input::Data(data), key) };
-            event.op(if now < due || planted::is(Bug::PeerDueTime) { first } else { first.placeholder() })
+            if planted::is(Bug::PeerDueTime) && due <= now {
+                // The call has come through a peer whose clock is up to a second behind.
+                return event.op(EventKey { due: TxClock(now.0 - first_id % 1_000_000), ..first });
+            }
+            event.op(if now < due { first } else { first.placeholder() })
         };
         (0..).zip(emits).map(op).collect()
     }

@@ -46,8 +46,10 @@ async fn a_replica_that_has_lost_its_leader_still_reads_the_past_and_what_is_rec
                     }
                 }
                 // Also the cohorts that it leads, for which it has answered reads without any
-                // closed time.
-                cell.scan_recent(whole_table(None), LONG, soon()).await.is_ok_and(|scan| last <= scan.until())
+                // closed time. A scan of the present may be quick, too, but has a later timestamp.
+                let closed = last..cell.wall();
+                let scan = cell.scan_recent(whole_table(None), LONG, soon()).await;
+                scan.is_ok_and(|scan| closed.contains(&scan.until()))
             })
             .unwrap_or(false)
         })

@@ -254,6 +254,8 @@ async fn coordinate(
     let late = || RequestError::TimedOut { waited: started.elapsed() };
     let mut under_way: FuturesUnordered<BoxFuture<'static, Answer>> = FuturesUnordered::new();
     let mut next = NextStep::Send(first);
+    // The plan of the first attempt, until its locks are known to be released.
+    let mut unreleased = Some(plan.clone());
     let end = loop {
         match next {
             NextStep::Send(sends) => {
@@ -288,6 +290,17 @@ async fn coordinate(
                 }
                 if staged && let Some(outcome) = call_off(peer, &plan, core.attempt(), trying).await {
                     break End::Decided(outcome);
+                }
+                // A cohort stages nothing while it waits to take over rows, and the cohort that has
+                // these rows may be waiting for the locks of the first attempt.
+                if staged {
+                    unreleased = None;
+                } else if let Some(first) =
+                    unreleased.as_ref().filter(|_| locked(&plan.unreserved).is_empty())
+                    && prevent_first_attempt(peer, &plan, trying).await
+                {
+                    give_up_later(peer, first, 1);
+                    unreleased = None;
                 }
                 probe::reached(Probe::PlannedAnew);
                 let (mut whole, index_keys) =
@@ -339,6 +352,14 @@ async fn call_off(peer: &Arc<PeerState>, plan: &Arc<Plan>, attempt: u32, until: 
         // The attempt may still be staged. The next one continues from there.
         Err(_) => None,
     }
+}
+
+/// Has the anchor refuse the first attempt for good, unless it is staged: another coordinator may
+/// rely on its locks. Returns whether it is given up.
+async fn prevent_first_attempt(peer: &PeerState, plan: &Plan, until: Instant) -> bool {
+    let request = plan.ask(plan.anchor, TxRequest::Staged { attempt: 1, prevent: true }, Outcome::Aborted);
+    let response = peer.router.ask(&plan.participants[plan.anchor].place, request, None, until, None);
+    matches!(response.await, Ok(RowResponse::TxState(TxState::GivenUp(_))))
 }
 
 /// Plans the transaction again with newer routes.

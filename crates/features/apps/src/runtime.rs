@@ -255,9 +255,10 @@ impl Apps {
                         let schema = self.0.catalog.borrow().schema.clone();
                         let name =
                             |number| schema.configs().keys().find_map(|id| schema.index_name(*id, number));
-                        let index = why.index().and_then(name).map(|name| format!(" (index {name})"));
-                        let detail = format!("nothing was written: {why}{}", index.unwrap_or_default());
-                        return Err(AppError::Refused { status: 409, detail });
+                        let index = why.index().and_then(name).map(|name| name.to_string());
+                        let named = index.as_ref().map(|name| format!(" (index {name})")).unwrap_or_default();
+                        let detail = format!("nothing was written: {why}{named}");
+                        return Err(AppError::Refused { status: 409, detail, index });
                     }
                     Err(None)
                 }

@@ -13,10 +13,13 @@ impl From<AppError> for Box<Problem> {
             AppError::NotFound(_) => nothing(Kind::AppNotFound),
             AppError::Invalid(_) => Problem::new(Kind::InvalidApp, format!("{said}. Nothing changed.")),
             AppError::BadRequest(_) => nothing(Kind::BadRequest),
-            AppError::Refused { status, .. } => {
+            AppError::Refused { status, index, .. } => {
                 let mut problem = Problem::new(Kind::AppRefused, said);
                 problem.status = StatusCode::from_u16(status).unwrap_or(problem.status);
-                problem
+                match index {
+                    Some(index) => problem.text("index", &index),
+                    None => problem,
+                }
             }
             AppError::Failed(_) => nothing(Kind::AppFailed),
             AppError::TooLarge(_) => nothing(Kind::TooLarge),

@@ -22,6 +22,8 @@ pub enum AppError {
         status: u16,
         /// The handler's reason.
         detail: String,
+        /// The index that does not allow the handler's write, if that is the reason.
+        index: Option<String>,
     },
     /// The handler or its worker has failed.
     #[error("{0}")]
@@ -50,6 +52,10 @@ pub enum AppError {
 }
 
 impl AppError {
+    pub(crate) fn refused(status: u16, detail: String) -> AppError {
+        AppError::Refused { status, detail, index: None }
+    }
+
     pub(crate) fn no_app(name: &str) -> AppError {
         AppError::NotFound(format!("there is no app {name:?}; skein app list shows the apps"))
     }

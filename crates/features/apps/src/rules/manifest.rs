@@ -171,7 +171,7 @@ pub(crate) fn check_callable(app: &App, name: &str) -> Result<(), AppError> {
             "{}@{name} is on a table or a schedule, so only a user with the right access may call it",
             app.name
         );
-        return Err(AppError::Refused { status: 403, detail });
+        return Err(AppError::refused(403, detail));
     }
     Ok(())
 }

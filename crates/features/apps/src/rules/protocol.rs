@@ -271,7 +271,7 @@ impl Report {
             .or(self.call.take().map(FlowQuestion::Call))
             .or(self.finish.then_some(FlowQuestion::Finish));
         let detail = self.detail.take();
-        let refusal = |status| AppError::Refused { status, detail: clipped(detail.unwrap_or_default()) };
+        let refusal = |status| AppError::refused(status, clipped(detail.unwrap_or_default()));
         let error = self.refuse.map(refusal).or(self.error.take().map(|why| AppError::Failed(clipped(why))));
         (self.get.take().map(Request::Get))
             .or(self.scan.take().map(Request::Scan))

@@ -116,7 +116,7 @@ impl Scope {
                 if self.snapshot.is_some_and(|time| time < self.state.table_names.taken_over(table.id)) =>
             {
                 let detail = format!("at that timestamp, the name {name} belonged to another table");
-                Err(AppError::Refused { status: 410, detail }.into())
+                Err(AppError::refused(410, detail).into())
             }
             Some(table) if table.memory.is_none() => Ok(table.id),
             Some(_) => Err(failed(format!("table {name} is kept in memory, so handlers cannot use it"))),
@@ -401,7 +401,7 @@ impl<'a> Attempt<'a> {
         }
         if item.op == "create" && self.read(&row).await?.is_some() {
             let detail = format!("the row \"{}\" of table {name} exists already", row.1.escape_ascii());
-            return Err(AppError::Refused { status: 409, detail }.into());
+            return Err(AppError::refused(409, detail).into());
         }
         let ttl = TtlRule::choose(item.expires_in.as_deref(), self.scope.state.schema.expire(row.0), false)
             .ok_or_else(|| failed(format!("expiresIn is {}", TtlRule::FORMS)))?;

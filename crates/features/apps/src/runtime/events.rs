@@ -359,7 +359,7 @@ impl Apps {
         let is_first = place.map(|place| place.path.len() == 1 && !event.flow.has_effects);
         let event_outcome = match (&error, is_first) {
             (AppError::Refused { .. }, Some(true)) => EventOutcome::Complete(Err(error)),
-            (AppError::Refused { status, detail }, Some(false)) => EventOutcome::Complete(Err(
+            (AppError::Refused { status, detail, .. }, Some(false)) => EventOutcome::Complete(Err(
                 AppError::RunFailed(format!("{name} has refused with {status}: {detail}")),
             )),
             // No repetition helps with these.

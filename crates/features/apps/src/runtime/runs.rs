@@ -140,7 +140,7 @@ impl Apps {
         let has_others = 1 < endings.len();
         Ok(Some(match endings.into_iter().collect::<Result<Vec<_>, _>>() {
             // A plain refusal would say that nothing was written.
-            Err(AppError::Refused { status, detail }) if has_others => {
+            Err(AppError::Refused { status, detail, .. }) if has_others => {
                 Err(AppError::RunFailed(format!("one of its handlers has refused with {status}: {detail}")))
             }
             ending => ending.map(|replies| replies.concat()),

@@ -72,6 +72,27 @@ fn lab(ground: &Ground) -> Peer {
 }
 
 #[test]
+fn a_duplicate_names_its_index_and_the_past_of_a_swapped_name_is_gone() {
+    let ground = Ground::new();
+    let peer = solo(&ground, &[]);
+    let schema = |text: &str| assert_eq!(admin(&peer, "PUT", "/admin/schema", text).status, 200);
+    schema("table live { id: 1; }; table next { id: 2; };");
+    let code = "export function join(key, db) { db.put('next', key, {name: 'ann'}) }
+                export function look(_, db) { return db.get('live', 'a') ?? null }";
+    upload(&peer, "club", code);
+    ok(admin(&peer, "PUT", "/admin/tables/next", r#"{"unique":{"login":"/name"}}"#));
+    within(|| (post(&peer, "/club@join", json!("a")).status < 300).then_some(()));
+    assert_eq!(problem(&post(&peer, "/club@join", json!("b")), 409, "app-refused")["index"], "login");
+
+    let before = peer.get("/live").number("read-txclock").to_string();
+    let look = || peer.ask("GET", "/club@look", &[("Read-TxClock", &before)], "");
+    assert!(look().status < 300);
+    let text = admin(&peer, "GET", "/admin/schema", "").text().to_owned();
+    schema(&text.replace("live", "old").replace("next", "live"));
+    problem_saying(&look(), 410, "app-refused", "another table");
+}
+
+#[test]
 fn calls_take_turns_repeat_safely_and_read_the_past() {
     let ground = Ground::new();
     let peer = lab(&ground);

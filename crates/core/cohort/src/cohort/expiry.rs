@@ -74,25 +74,31 @@ impl Cohort {
         if opened != cursor.opened {
             *cursor = ExpiryCursor { after: None, opened };
         }
+        let shared = &self.inner.shared;
         // A write that is not applied yet may expire before the present, but not before this time.
-        let until = self.applied_time();
+        let until = shared.leader_state().clock.applied_time(shared.wall());
+        // A prepared transaction may write a row that expires before `until`. It can stay undecided
+        // for long, so it holds back only the cursor and the rows that it has locked.
+        let mut settled = shared.locks().earliest().map_or(until, |prepared| until.min(prepared.prev()));
+        let mut after = cursor.after.clone();
         loop {
-            let ended = self.rows().expired(cursor.after.as_ref(), until, ROWS_MAX);
-            let mut ended = ended.map_err(|e| self.rows_error(e))?;
-            if ended.is_empty() {
-                return Ok(());
-            }
+            let mut ended =
+                self.rows().expired(after.as_ref(), until, ROWS_MAX).map_err(|e| self.rows_error(e))?;
+            let Some(last) = ended.last() else { return Ok(()) };
+            after = Some(last.clone());
+            ended.retain(|row| {
+                let is_locked = shared.locks().writer(row.table, &row.key).is_some();
+                if is_locked {
+                    settled = settled.min(row.end.prev());
+                }
+                !is_locked
+            });
             *deleted += self.delete_if_expired(&ended, &mut draw, deadline()).await? as u64;
-            cursor.after = ended.pop();
+            if let Some(done) = ended.into_iter().rfind(|row| row.end <= settled) {
+                cursor.after = Some(done);
+            }
             tokio::task::yield_now().await;
         }
-    }
-
-    /// The latest time up to which all writes are applied, and no more will be sequenced.
-    fn applied_time(&self) -> TxClock {
-        let shared = &self.inner.shared;
-        let applied = shared.leader_state().clock.applied_time(shared.wall());
-        shared.locks().earliest().map_or(applied, |prepared| applied.min(prepared.prev()))
     }
 
     /// Deletes those of these rows that still have their expired values, and returns their number.

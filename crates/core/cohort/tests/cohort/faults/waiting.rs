@@ -4,8 +4,8 @@
 use crate::faults::machine::{HeldSyncs, Machine, TABLE, after_millis, json, on_runtime, op, put, soon, tx};
 use futures_util::future::join_all;
 use skein_cohort::two_phase::{Begin, TxQuery, TxRequest, TxState};
-use skein_cohort::{Cohort, Outcome, RequestError};
-use skein_model::{TxId, WriteOp, row_hash};
+use skein_cohort::{Cohort, ExpiryCursor, Outcome, RequestError};
+use skein_model::{RowOp, Ttl, TxClock, TxId, WriteOp, row_hash};
 use std::time::{Duration, Instant};
 
 /// Locks row "a" for transaction 1, whose anchor is another cohort.
@@ -63,6 +63,30 @@ fn copies_of_a_request_that_waited_together_are_carried_out_once() {
         assert!(matches!(outcomes[0], Ok(Outcome::Committed(_))), "{outcomes:?}");
         assert!(outcomes.iter().all(|outcome| *outcome == outcomes[0]), "{outcomes:?}");
         assert_eq!(create().await, outcomes[0]);
+    });
+}
+
+#[test]
+fn an_undecided_transaction_delays_the_expiry_of_its_own_rows_only() {
+    on_runtime(async {
+        let machine = Machine::new();
+        let cohort = machine.start().await;
+        let ttl = Some(Ttl { seconds: 1, sliding: false, deadline: TxClock::ZERO });
+        let rows = ["a", "b"].map(|key| RowOp { ttl, ..op(key, WriteOp::Update(json("x"))) });
+        cohort.write(tx(2, rows.into()), false, soon()).await.unwrap();
+        let id = lock(&cohort).await;
+        let (mut cursor, mut deleted, mut number) = (ExpiryCursor::default(), 0, 2);
+        let mut draw = |_| {
+            number += 1;
+            tx(number, Vec::new()).id
+        };
+        machine.advance(2_000_000);
+        cohort.delete_expired(&mut cursor, &mut draw, soon, &mut deleted).await.unwrap();
+        assert_eq!(deleted, 1);
+        // The cursor has not passed the locked row, which sorts first.
+        unlock(&cohort, id).await;
+        cohort.delete_expired(&mut cursor, &mut draw, soon, &mut deleted).await.unwrap();
+        assert_eq!(deleted, 2);
     });
 }
 

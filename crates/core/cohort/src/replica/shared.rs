@@ -47,10 +47,10 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::Instant;
 
-/// How long entries have no lead after a transfer was announced. By then the group takes no more.
+/// How long entries have no lead once a transfer may begin. By then the group takes no more.
 const RELEASED_FOR: Duration = Duration::from_millis(250);
-/// How long a transfer waits for the proposal of such an entry.
-const RELEASE_WITHIN: Duration = Duration::from_millis(50);
+/// The shortest time for which a transfer waits for the proposal of such an entry.
+const RELEASE_WITHIN_MIN: Duration = Duration::from_millis(50);
 
 /// A clock that returns microseconds since the Unix epoch.
 pub type WallClock = std::sync::Arc<dyn Fn() -> u64 + Send + Sync>;
@@ -316,11 +316,14 @@ impl Shared {
 
     /// Has the ceiling lowered to the present, so that a successor need not wait for it.
     pub(crate) async fn release_ceiling(&self) {
-        self.leader_state().released_until = Some(Instant::now() + RELEASED_FOR);
+        // The entry may have to wait for earlier ones. Without it the successor would wait for the
+        // ceiling, and serve nothing meanwhile.
+        let ceiling = self.leader_state().clock.ceiling();
+        let within = CohortClock::wait_for(ceiling, self.wall()).max(RELEASE_WITHIN_MIN);
+        self.leader_state().released_until = Some(Instant::now() + within + RELEASED_FOR);
         let released = self.released.notified();
         self.release_wanted.notify_one();
-        // Otherwise the successor waits.
-        let _ = tokio::time::timeout(RELEASE_WITHIN, released).await;
+        let _ = tokio::time::timeout(within, released).await;
     }
 
     /// Whether this replica is about to shut down.

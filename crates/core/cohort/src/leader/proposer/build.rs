@@ -87,9 +87,12 @@ impl Proposer {
         let proposal = self.finish(&mut leadership, building, permit);
         let term = leadership.term;
         self.state.leadership = Some(leadership);
-        if let Some((bytes, report)) = proposal {
+        if let Some((bytes, report, is_released)) = proposal {
             let turn = if self.is_for_one_client() { self.log.turn() } else { None };
             self.group.propose(bytes, term, move |fate| report.finish(fate));
+            if is_released {
+                self.shared.released.notify_waiters();
+            }
             // The entry is written by this thread. So it is durable, applied and answered without
             // waking another thread.
             turn.into_iter().for_each(InlineWrite::take);
@@ -343,13 +346,14 @@ impl Proposer {
     }
 
     /// Completes the entry that was built, if there is one, and registers its waiters. The permit
-    /// is returned when the entry's result is known.
+    /// is returned when the entry's result is known. The flag tells whether a transfer waits for
+    /// it.
     fn finish(
         &mut self,
         leadership: &mut OwnLeadership,
         building: Building,
         permit: OwnedSemaphorePermit,
-    ) -> Option<(Bytes, Report)> {
+    ) -> Option<(Bytes, Report, bool)> {
         let Building { now, waiters, floor, hands_over, room, admitted, awaited } = building;
         for id in admitted {
             leadership.sequencer.awaited_no_more(&id);
@@ -357,12 +361,10 @@ impl Proposer {
         if leadership.sequencer.bytes() == 0 {
             return None;
         }
+        let is_released;
         let ceiling = {
             let mut state = self.shared.leader_state();
-            let is_released = state.released_until.is_some_and(|until| now < until);
-            if is_released {
-                self.shared.released.notify_waiters();
-            }
+            is_released = state.released_until.is_some_and(|until| now < until);
             let has_lead = !hands_over && !is_released && !self.shared.is_shutting_down();
             state.clock.propose(leadership.sequencer.sequence(), self.shared.wall(), floor, has_lead)
         };
@@ -383,7 +385,7 @@ impl Proposer {
             proposed: Instant::now(),
             _room: room,
         };
-        Some((bytes, report))
+        Some((bytes, report, is_released))
     }
 }
 

@@ -3,7 +3,7 @@
 use super::Cohort;
 use crate::leader::proposer::Rise;
 use crate::rules::clock::ReadAt;
-use crate::rules::cut::{CutRequest, CutResponse};
+use crate::rules::cut::{CutRequest, CutResponse, wait_before_raise};
 use crate::rules::error::RequestError;
 use crate::rules::lock_table::AppliedLocks;
 use skein_model::{Slice, TxClock, TxId};
@@ -44,7 +44,7 @@ impl Cohort {
     /// times for that long, limited to [`WRITE_PAUSE_MAX`](crate::WRITE_PAUSE_MAX).
     ///
     /// `at` is the present of another leader, so it may lie any distance ahead of this machine's
-    /// clock.
+    /// clock. If it is only up to 100 ms ahead, this method first waits for it.
     ///
     /// Errors: [`RequestError::NotLeader`], and the reasons why the ceiling cannot rise.
     pub async fn raise_to(
@@ -54,6 +54,11 @@ impl Cohort {
         deadline: Instant,
     ) -> Result<u64, RequestError> {
         let shared = &self.inner.shared;
+        if self.present()? < at
+            && let Some(wait) = wait_before_raise(at, shared.wall())
+        {
+            tokio::time::sleep(wait).await;
+        }
         loop {
             let leadership = {
                 let mut leader_state = shared.leader_state();

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 mod find;
 
+pub(crate) use find::wait_before_raise;
 pub use find::{CutError, find_cut};
 
 /// A request to a leader on the way to a cut.

@@ -16,6 +16,15 @@ const MARGIN_MIN: Duration = Duration::from_micros(500);
 /// The largest such distance, even if the leaders take longer to answer.
 const MARGIN_MAX: Duration = Duration::from_millis(100);
 
+/// How long a leader waits before it is raised to `at`. Without the wait, the margin would put its
+/// clock ahead of real time, and TTLs would end early. The least margin is shorter than a timer's
+/// resolution. A time beyond the largest margin comes from a wrong clock, and waiting would not
+/// help.
+pub(crate) fn wait_before_raise(at: TxClock, wall: u64) -> Option<Duration> {
+    Some(Duration::from_micros(at.0.saturating_sub(wall)))
+        .filter(|ahead| MARGIN_MIN < *ahead && *ahead <= MARGIN_MAX + MARGIN_MIN)
+}
+
 /// Why no cut was found.
 #[derive(Debug, thiserror::Error)]
 pub enum CutError<E> {

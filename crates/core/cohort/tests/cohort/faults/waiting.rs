@@ -90,6 +90,16 @@ fn an_undecided_transaction_delays_the_expiry_of_its_own_rows_only() {
     });
 }
 
+#[test]
+fn a_scan_waits_for_its_margin_and_does_not_put_the_clock_ahead() {
+    on_runtime(async {
+        let cohort = Machine::new().start().await;
+        let (at, began) = (TxClock(cohort.present().unwrap().0 + 90_000), Instant::now());
+        cohort.raise_to(at, Duration::ZERO, soon()).await.unwrap();
+        assert!(Duration::from_millis(90) <= began.elapsed());
+    });
+}
+
 /// Lets two entries wait for a disk that hangs, which is the limit for entries in flight.
 async fn fill_the_flight(
     machine: &Machine,

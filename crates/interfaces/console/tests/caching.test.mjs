@@ -16,11 +16,18 @@ after(() => Promise.all([browser?.close(), server?.stop()]));
 const get = (path, headers = {}) =>
   page.evaluate(
     async ([path, headers]) => {
-      performance.clearResourceTimings();
+      // The browser also fetches other resources, such as the icon, and reports each one later.
+      const timing = new Promise((resolve) =>
+        new PerformanceObserver((list, observer) => {
+          const [entry] = list.getEntriesByName(new URL(path, location).href);
+          if (!entry) return;
+          observer.disconnect();
+          resolve(entry);
+        }).observe({ type: "resource" }),
+      );
       const response = await fetch(path, { headers });
       const body = await response.json();
-      await new Promise((done) => setTimeout(done, 20));
-      const [{ transferSize: sent }] = performance.getEntriesByType("resource");
+      const { transferSize: sent } = await timing;
       return { body, sent, time: response.headers.get("read-txclock") };
     },
     [path, headers],

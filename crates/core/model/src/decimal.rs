@@ -2,12 +2,13 @@
 //! patches and indexes share.
 
 /// The exact value of a JSON number, `±0.digits × 10^exponent`. Equal numbers have equal fields.
-///
-/// An exponent beyond 64 bits saturates, as RFC 8259, section 6, allows.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Decimal {
     pub(crate) is_negative: bool,
+    /// Saturates at the limits of its type.
     pub(crate) exponent: i64,
+    /// If `exponent` is at a limit, the digits of its exact magnitude. Empty otherwise.
+    pub(crate) exponent_digits: Vec<u8>,
     /// The significant digits, without zeros at either end. Empty for zero.
     pub(crate) digits: String,
 }
@@ -19,17 +20,36 @@ impl Decimal {
         if !unsigned.starts_with(|first: char| first.is_ascii_digit()) {
             return None;
         }
-        let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
+        let (mantissa, written) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
         let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
         let mut digits = [whole, fraction].concat();
         digits.drain(..digits.len() - digits.trim_start_matches('0').len());
         if digits.is_empty() {
             return Some(Decimal::default());
         }
-        let overflow = if exponent.starts_with('-') { i64::MIN } else { i64::MAX };
+        let overflow = if written.starts_with('-') { i128::MIN } else { i128::MAX };
         let shift = digits.len() as i64 - fraction.len() as i64;
-        let exponent = exponent.parse().unwrap_or(overflow).saturating_add(shift);
+        let wide = written.parse().unwrap_or(overflow).saturating_add(shift.into());
+        let exponent = wide.clamp(i64::MIN.into(), i64::MAX.into()) as i64;
+        let exponent_digits = match exponent {
+            i64::MIN | i64::MAX => add(written.trim_start_matches(['+', '-']), shift * exponent.signum()),
+            _ => Vec::new(),
+        };
         digits.truncate(digits.trim_end_matches('0').len());
-        Some(Decimal { is_negative: json.starts_with('-'), exponent, digits })
+        Some(Decimal { is_negative: json.starts_with('-'), exponent, exponent_digits, digits })
     }
+}
+
+/// The digits of a sum, without leading zeros. The magnitude of `addend` must be less than `number`.
+fn add(number: &str, addend: i64) -> Vec<u8> {
+    let (mut digits, mut carry) = ([b"0", number.as_bytes()].concat(), addend);
+    for digit in digits.iter_mut().rev() {
+        if carry == 0 {
+            break;
+        }
+        let sum = carry + i64::from(*digit) - i64::from(b'0');
+        (*digit, carry) = (b'0' + sum.rem_euclid(10) as u8, sum.div_euclid(10));
+    }
+    digits.drain(..digits.iter().take_while(|digit| **digit == b'0').count());
+    digits
 }

@@ -142,17 +142,27 @@ impl IndexKey {
         IndexKey(out.into())
     }
 
-    /// `| 02 | sign | exponent i64 | significant digits |`, for 0.digits × 10^exponent.
-    fn of_number(Decimal { is_negative, exponent, digits }: Decimal) -> IndexKey {
+    /// `| 02 | sign | exponent i64 | significant digits |`, for 0.digits × 10^exponent. A saturated
+    /// exponent is followed by the length and the digits of its magnitude.
+    fn of_number(Decimal { is_negative, exponent, exponent_digits, digits }: Decimal) -> IndexKey {
         if digits.is_empty() {
             return IndexKey(Bytes::from_static(&[NUMBER, 1]));
         }
+        let invert = |bytes: &mut [u8]| bytes.iter_mut().for_each(|byte| *byte = !*byte);
         let mut out = vec![NUMBER, 2];
         out.put_u64((exponent as u64) ^ 1 << 63);
+        if !exponent_digits.is_empty() {
+            let start = out.len();
+            out.put_u32(exponent_digits.len() as u32);
+            put_ordered(&mut out, &exponent_digits);
+            if exponent < 0 {
+                invert(&mut out[start..]);
+            }
+        }
         put_ordered(&mut out, digits.as_bytes());
         if is_negative {
             out[1] = 0;
-            out[2..].iter_mut().for_each(|byte| *byte = !*byte);
+            invert(&mut out[2..]);
         }
         IndexKey(out.into())
     }
@@ -254,6 +264,22 @@ mod tests {
         for (a, b) in [("100", "1.00E+2"), ("-0.0", "0e9"), ("0.05", "5e-2"), (r#""\u00e9""#, r#""é""#)] {
             assert_eq!(index_key(a), index_key(b));
         }
+    }
+
+    #[test]
+    fn exponents_of_any_size_are_exact() {
+        let limits = [i64::MIN.into(), i64::MAX.into(), -10_i128.pow(30), 10_i128.pow(30)];
+        for exponent in limits.into_iter().flat_map(|limit| limit - 4..limit + 4) {
+            let of = |mantissa: &str, more| index_key(&format!("{mantissa}e{:+040}", exponent + more));
+            assert!(of("1", 0) == of("100", -2) && of("1", 0) == of("0.001", 3), "{exponent}");
+            assert!(of("1", 0) < of("9", 0) && of("9", 0) < of("1", 1), "{exponent}");
+            assert!(of("-1", 1) < of("-9", 0), "{exponent}");
+        }
+        let (nines, zeros) = ("9".repeat(300), "0".repeat(300));
+        let long = index_key(&format!("{nines}e1{zeros}"));
+        assert_eq!(long, index_key(&format!("{nines}0e{nines}")));
+        assert_ne!(long, index_key(&format!("{nines}e{nines}")));
+        assert!(long.len() + 12 <= KEY_OVERHEAD_MAX);
     }
 
     #[test]

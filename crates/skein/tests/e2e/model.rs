@@ -9,6 +9,7 @@ mod steps;
 
 use run::{Coverage, Run};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use steps::Step;
 
@@ -59,11 +60,22 @@ fn every_operation_treats_every_property_as_documented() {
     assert!(documented == covered, "either undocumented or never exercised: {:?}", &documented ^ &covered);
 }
 
-/// `SKEIN_STEPS` is the number of steps, and `SKEIN_SEED` the seed of the first sequence.
+/// `SKEIN_STEPS` is the number of steps, and `SKEIN_SEED` the seed of the first sequence. A sequence
+/// mostly waits for its servers, so a long run sets `SKEIN_JOBS` to run several at a time.
 #[test]
 fn random_sequences_agree_with_the_model() {
     let (first, count) = (setting("SKEIN_SEED", 1), setting("SKEIN_STEPS", 1000));
-    for seed in first..first + count.div_ceil(SEQUENCE_STEPS.into()) {
-        check(&format!("SKEIN_SEED={seed}"), &steps::draw(seed, SEQUENCE_STEPS));
-    }
+    let seeds = Mutex::new(first..first + count.div_ceil(SEQUENCE_STEPS.into()));
+    let fails = |seed: &u64| {
+        let what = format!("SKEIN_SEED={seed}");
+        let result = catch_unwind(|| check(&what, &steps::draw(*seed, SEQUENCE_STEPS)));
+        println!("{what}: {}", if result.is_ok() { "passed" } else { "FAILED" });
+        result.is_err()
+    };
+    let job = || Vec::from_iter(std::iter::from_fn(|| seeds.lock().unwrap().next()).filter(fails));
+    let failed: Vec<u64> = std::thread::scope(|scope| {
+        let jobs = Vec::from_iter((0..setting("SKEIN_JOBS", 1).max(1)).map(|_| scope.spawn(job)));
+        jobs.into_iter().flat_map(|job| job.join().unwrap()).collect()
+    });
+    assert!(failed.is_empty(), "these seeds fail: {failed:?}");
 }

@@ -22,8 +22,10 @@ use std::time::{Duration, Instant};
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Returns the binary under test, without settings from the environment.
+/// `SKEIN_BINARY` is the absolute path of another build, such as an optimised one for a long run.
 pub fn skein() -> Command {
-    without_settings(Command::new(env!("CARGO_BIN_EXE_skein")))
+    let binary = std::env::var_os("SKEIN_BINARY").unwrap_or(env!("CARGO_BIN_EXE_skein").into());
+    without_settings(Command::new(binary))
 }
 
 /// The binary `skein-tools`, which `cargo test --workspace` builds beside `skein`.

@@ -261,7 +261,7 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
             "`skein job list` shows the error; a job that has crashed runs again when its peer restarts",
         ),
         AlertKind::IndexStuck => (
-            "an index is not ready, because rows have duplicate values or too many elements",
+            "an index is not ready, because rows have duplicate values or cannot be indexed",
             "`skein table list` names the rows; change or delete them, or remove the index",
         ),
         AlertKind::AppStalled => (

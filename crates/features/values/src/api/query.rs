@@ -59,7 +59,7 @@ pub(crate) async fn query(
         }
     }
     range.end = range.end.map(|end| end.max(range.start.clone()));
-    let at = until.map(|until| time("until", until)).transpose()?.or(headers.read_clock()?);
+    let at = headers.read_clock_and(until.map(|until| time("until", until)).transpose()?)?;
     let shape = Shape::new(
         flag("count", count)?,
         limit.map(|it| integer("limit", it)).transpose()?,

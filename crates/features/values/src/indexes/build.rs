@@ -5,7 +5,7 @@
 //! read, so any other peer may take steps, too.
 
 use crate::handle::Values;
-use crate::indexes::state::{IndexBuild, IndexState, TableIndexes};
+use crate::indexes::state::{Blocker, IndexBuild, IndexState, TableIndexes};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_api::alerts::AlertKind;
@@ -14,9 +14,12 @@ use skein_cell::{
     step_deadline,
 };
 use skein_cohort::{Cohort, RequestError};
-use skein_model::index::{Index, split_key};
+use skein_model::index::{Index, IndexKey, split_key};
 use skein_model::system_tables::INDEX_STATES;
-use skein_model::{Expect, Marker, Order, RowOp, Slice, TableConfig, TableId, TxClock, WriteOp, row_hash};
+use skein_model::{
+    Budget, Cost, Expect, Marker, Order, RowOp, Slice, TableConfig, TableId, TxClock, Value, WriteOp,
+    row_hash,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -236,15 +239,19 @@ impl Values {
                 ..ScanRequest::keys(table, build.next.clone(), None)
             };
             let mut scan = self.scan(request, step_deadline()).await?;
-            build.stuck_at = None;
+            build.blocker = Blocker::None;
             while let rows @ [_, ..] = &scan.next(ROWS_AT_ONCE, BYTES_AT_ONCE).await?[..] {
                 let (mut keys, mut bytes) = (Vec::new(), 0);
                 for row in rows {
                     let size = row.value.as_ref().map_or(0, |value| value.bytes.len());
-                    let Some(index_keys) = blocking_if_large(size, || index.index_keys(row.value.as_ref()))
-                    else {
-                        build.stuck_at = Some(row.key.clone());
-                        break;
+                    let index_keys = match blocking_if_large(size, || {
+                        index_keys_of(index, &row.key, row.value.as_ref())
+                    }) {
+                        Ok(index_keys) => index_keys,
+                        Err(blocked) => {
+                            build.blocker = blocked;
+                            break;
+                        }
                     };
                     let hash = row_hash(table, &row.key);
                     for key in index_keys.iter().map(|index_key| index.key(index_key, &row.key, hash)) {
@@ -259,7 +266,7 @@ impl Values {
                         ([&row.key[..], &[0]].concat().into(), build.rows_done + 1);
                 }
                 self.add_index_rows(index, keys, bytes).await?;
-                if build.stuck_at.is_some() || turn_ends <= Instant::now() {
+                if build.blocker != Blocker::None || turn_ends <= Instant::now() {
                     return Ok(Some(build));
                 }
             }
@@ -323,4 +330,12 @@ impl Values {
         }
         Ok(duplicates)
     }
+}
+
+/// The index keys of an existing row. A value that the index would reject in a write blocks the build.
+fn index_keys_of(index: &Index, key: &Bytes, value: Option<&Value>) -> Result<Vec<IndexKey>, Blocker> {
+    if value.is_some_and(|value| matches!(index.misses(value, &mut Budget::new(Cost::UNLIMITED)), Ok(true))) {
+        return Err(Blocker::WrongMediaType(key.clone()));
+    }
+    index.index_keys(value).ok_or_else(|| Blocker::TooManyElements(key.clone()))
 }

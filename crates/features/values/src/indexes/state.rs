@@ -30,15 +30,24 @@ pub struct IndexBuild {
     pub(crate) rows_done: u64,
     /// The number of rows when the build began, once they are counted.
     pub(crate) rows: Option<u64>,
-    /// The key of a row that has too many index keys. The build waits until it changes.
-    pub(crate) stuck_at: Option<Bytes>,
+    pub(crate) blocker: Blocker,
+}
+
+/// The key of a row that cannot be indexed, and the reason. The build waits until the row changes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Blocker {
+    #[default]
+    None,
+    TooManyElements(Bytes),
+    /// The value is JSON under another media type, so it would bypass a unique index.
+    WrongMediaType(Bytes),
 }
 
 impl IndexState {
     /// Whether only an operator can make the index ready.
     pub fn is_stuck(&self) -> bool {
         match self {
-            IndexState::Building(build) => build.stuck_at.is_some(),
+            IndexState::Building(build) => build.blocker != Blocker::None,
             IndexState::Checking(duplicates) => !duplicates.is_empty(),
             IndexState::Ready => false,
         }
@@ -52,9 +61,15 @@ impl IndexState {
         };
         let which = |list: String| if may_show_keys { format!(": {list}") } else { String::new() };
         match self {
-            IndexState::Building(IndexBuild { stuck_at: Some(key), .. }) => {
+            IndexState::Building(IndexBuild { blocker: Blocker::TooManyElements(key), .. }) => {
                 format!(
                     "waits until a row with too many elements is changed{}",
+                    which(shown(std::slice::from_ref(key)))
+                )
+            }
+            IndexState::Building(IndexBuild { blocker: Blocker::WrongMediaType(key), .. }) => {
+                format!(
+                    "waits until a row that has JSON under another media type is rewritten as application/json{}",
                     which(shown(std::slice::from_ref(key)))
                 )
             }
@@ -97,8 +112,8 @@ impl TableIndexes {
         for index in &config.indexes {
             self.states.entry(index.clone()).or_insert_with(|| {
                 changed.push(index.rows);
-                let (next, rows_done, rows, stuck_at) = Default::default();
-                IndexState::Building(IndexBuild { slice: first, next, rows_done, rows, stuck_at })
+                let (next, rows_done, rows, blocker) = Default::default();
+                IndexState::Building(IndexBuild { slice: first, next, rows_done, rows, blocker })
             });
         }
         self.compresses = config.compresses;

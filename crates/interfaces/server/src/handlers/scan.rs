@@ -77,9 +77,7 @@ impl ScanParams {
         let pick = match raw.pick {
             None => Pick::Latest,
             Some(pick) => {
-                let name = text("pick", pick)?;
-                name.parse()
-                    .map_err(|why: skein_model::window::PickError| Problem::bad_request(why.to_string()))?
+                text("pick", pick)?.parse::<Pick>().map_err(|why| Problem::bad_request(why.to_string()))?
             }
         };
         let slice = raw.slice()?;
@@ -157,12 +155,11 @@ pub(crate) async fn scan(
     raw: RawParams<'_>,
     headers: &RequestHeaders<'_>,
 ) -> Answer {
-    let at = headers.read_clock()?;
-    let mut params = ScanParams::parse(&raw, at)?;
+    let mut params = ScanParams::parse(&raw, headers.read_clock()?)?;
     let shape = Shape::new(flag("count", raw.count)?, params.limit, params.keys_only, params.clip)?;
     params.keys_only |= shape.counts;
     // `Read-TxClock` also bounds a scan without `until`, which would else show the present.
-    params.until = params.until.or(at);
+    params.until = headers.read_clock_and(params.until)?;
     let keys = KeyRange { start: params.key.clone(), end: params.end.clone() };
     let more = view.prepare_range(table, keys.clone(), headers).await?;
     let mut scan = match headers.max_age() {

@@ -247,6 +247,15 @@ impl<'a> RequestHeaders<'a> {
         self.read.map_or(Ok(self.at), |value| clock("Read-TxClock", value).map(Some))
     }
 
+    /// The timestamp of a read that may also name one in a `parameter`. Different ones are a 400.
+    pub fn read_clock_and(&self, parameter: Option<TxClock>) -> Answer<Option<TxClock>> {
+        const DIFFER: &str = "Read-TxClock, at and until name different timestamps. Send only one of them.";
+        match (self.read_clock()?, parameter) {
+            (Some(read), Some(other)) if read != other => Err(Problem::bad_request(DIFFER)),
+            (read, other) => Ok(read.or(other)),
+        }
+    }
+
     /// The value of `Condition-TxClock`.
     pub(crate) fn condition_clock(&self) -> Answer<Option<TxClock>> {
         self.condition.map(|value| clock("Condition-TxClock", value)).transpose()

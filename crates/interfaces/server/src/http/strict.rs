@@ -57,14 +57,7 @@ pub(crate) fn check_query(
         }
         seen |= 1 << position;
         if accepted[position] == AT {
-            let at = time(name, value)?;
-            if headers.read_clock()?.is_some_and(|read| read != at) || pairs(query).any(|it| it.0 == "until")
-            {
-                return Err(Problem::bad_request(
-                    "The parameter at stands for Read-TxClock or until. Send only one of them.",
-                ));
-            }
-            headers.at = Some(at);
+            headers.at = headers.read_clock_and(Some(time(name, value)?))?;
         }
     }
     Ok(())

@@ -103,6 +103,9 @@ fn an_index_follows_every_kind_of_write_and_has_a_past() {
     ));
     assert_eq!([shop.keys("by=n&is=1"), shop.keys("by=n&is=2")], ["bd", "ad"]);
     assert_eq!(shop.keys(&format!("by=n&is=1&until={}", times[2])), "abc");
+    let target = format!("/t?by=n&until={}", times[2]);
+    let twice = ask(&shop.server.http, "GET", &target, &[("Read-TxClock", &times[1].to_string())], b"");
+    problem_saying(&twice, 400, "bad-request", "different timestamps");
     problem(&shop.put("e", json!({"n": Vec::from_iter(0..1001)})), 413, "too-large");
     written(&ask(&shop.server.http, "PUT", "/t/e", &[("Expires-In", "1")], b"{\"n\":3}"));
     within(|| shop.keys("by=n&is=3").is_empty().then_some(()));
@@ -254,6 +257,21 @@ fn a_unique_index_names_itself_and_cannot_be_bypassed_with_a_media_type() {
     assert_eq!(shop.keys(""), "ab");
     written(&send("PUT", "/t/c", "text/plain", "no JSON"));
     written(&send("PUT", "/t/d", "text/plain", r#"{"name":"in no unique index"}"#));
+}
+
+#[test]
+fn a_new_unique_index_reports_old_json_that_has_another_media_type() {
+    let shop = Shop::new(&[]);
+    written(&shop.put("a", json!({"n": 1})));
+    for (target, text) in [("/t/b", "no JSON"), ("/t/c", r#"{"n":1}"#)] {
+        written(&ask(&shop.server.http, "PUT", target, &[("Content-Type", "text/plain")], text.as_bytes()));
+    }
+    shop.table(&["set", "t", "--unique", "n"]);
+    within(|| shop.table(&["list"]).contains("rewritten as application/json: \"c\"").then_some(()));
+    problem(&shop.get("by=n"), 503, "index-building");
+    written(&shop.put("c", json!({"n": 2})));
+    within(|| (shop.get("by=n").status == 200).then_some(()));
+    assert_eq!(shop.keys("by=n"), "ac");
 }
 
 #[test]

@@ -164,7 +164,10 @@ fn a_read_time_bounds_a_scan_that_says_no_until() {
     assert_eq!((then.json()[0]["value"].as_i64(), then.number("read-txclock")), (Some(1), first));
     let until = format!("{}?until={second}", table.path());
     let later = table.solo.ask("GET", &until, &[("Read-TxClock", &at)], "");
-    assert_eq!((later.json()[0]["value"].as_i64(), later.number("read-txclock")), (Some(2), second));
+    problem_saying(&later, 400, "bad-request", "different timestamps");
+    // A client may follow the link to the next page with the headers of its first request.
+    let same = table.solo.ask("GET", &until, &[("Read-TxClock", &second.to_string())], "");
+    assert_eq!((same.json()[0]["value"].as_i64(), same.number("read-txclock")), (Some(2), second));
     let since = format!("{}?since={second}", table.path());
     let none = table.solo.ask("GET", &since, &[("Read-TxClock", &at)], "");
     problem_saying(&none, 400, "bad-request", "Since must preceed until.");

@@ -199,8 +199,7 @@ export class Table {
   }
 
   /**
-   * The versions of a row, newest first. A deletion does not exist, and looks the same as a
-   * stored `null`.
+   * The versions of a row, newest first. A deletion has `exists: false`.
    * @param {Key} key
    * @param {Pick<ScanOptions, "since" | "at" | "limit" | "params"> & CallOptions} [options]
    */

@@ -18,6 +18,8 @@ import { fromBase64, keyOf } from "./keys.js";
  * @property {number} readTime The row is known to be in this state up to this time.
  * @property {string} [author] The user that wrote this version, if the cell has users.
  * @property {number} [expiresIn] After `get`: the seconds that the value still lasts.
+ * @property {number} [expires] In a list of rows: the expiry timestamp, in µs since 1970.
+ * @property {number} [idle] In a list of rows: the seconds of a sliding TTL.
  * @property {number} [clipped] The full size of a value that the parameter `clip` has shortened.
  */
 
@@ -178,18 +180,18 @@ export function partsOf(json) {
  * @param {string} line
  * @param {any} found The parsed line.
  * @param {number} [readTime] The time of the snapshot. Without it the line is one of several
- *   versions, and `null` is a deletion.
+ *   versions, which may be deletions.
  * @param {boolean} [keysOnly]
  * @returns {Row}
  */
 export function parseRow(line, found, readTime, keysOnly = false) {
-  const { time, author, clipped } = found;
+  const { time, clipped } = found;
   const key = typeof found.keyBase64 === "string" ? fromBase64(found.keyBase64) : found.key;
   const hasKey = typeof key === "string" || key instanceof Uint8Array;
   if (!hasKey || typeof time !== "number" || (found.value === undefined && !keysOnly)) {
     throw new Error("a row lacks its key, time or value");
   }
-  const exists = found.value !== null || readTime !== undefined;
+  const exists = found.value !== null || found.exists === true || readTime !== undefined;
   /** @type {Row} */
   const row = { key, exists, value: undefined, text: undefined, time, readTime: readTime ?? time };
   if (found.large) {
@@ -200,8 +202,9 @@ export function parseRow(line, found, readTime, keysOnly = false) {
     row.value = found.value;
     row.text = partsOf(line).find((part) => part.startsWith('"value":'))?.slice('"value":'.length);
   }
-  if (author !== undefined) row.author = author;
-  if (clipped !== undefined) row.clipped = clipped;
+  for (const name of /** @type {const} */ (["author", "clipped", "expires", "idle"])) {
+    if (found[name] !== undefined) row[name] = found[name];
+  }
   return row;
 }
 

@@ -28,8 +28,8 @@ import { Backoff, sleep } from "./waiting.js";
  */
 
 /**
- * A new version of a row. A deletion does not exist, and looks the same as a stored `null`. A later
- * watch from `closed` misses nothing that follows this change.
+ * A new version of a row. A deletion has `exists: false`. A later watch from `closed` misses
+ * nothing that follows this change.
  * @template [T=any]
  * @typedef {Row<T> & {closed: number}} Change
  */

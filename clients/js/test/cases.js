@@ -143,6 +143,18 @@ export const cases = {
     await t.put("a", 1, { expires: "30m" });
     await db.transact((tx) => tx.put(t, "b", 1, { expires: 1800 }));
     for (const key of "ab") same(Math.ceil((await t.get(key)).expiresIn / 100), 18);
+    await t.put("b", 1, { expires: "60 idle" });
+    const ttls = [];
+    for await (const row of t.scan()) ttls.push([row.expires - row.time, row.idle ?? 0]);
+    same(ttls, [[1800e6, 0], [90e6, 60]]);
+  },
+
+  async "a stored null is not a deletion"({ t }) {
+    await t.put("a", null);
+    await t.delete("a");
+    const exists = [];
+    for await (const row of t.scan({ pick: "between" })) exists.push(row.exists);
+    same(exists, [false, true]);
   },
 
   async "a write under an ID happens once"({ db, t }) {

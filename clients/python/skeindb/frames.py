@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 try:
     import pyarrow as pa
+    import pyarrow.compute
     import pyarrow.json
 except ImportError as why:
     raise ImportError("frames need pyarrow: pip install 'skeindb[arrow]'") from why
@@ -48,6 +49,7 @@ _HEAD = [
     ("keyBase64", pa.string()),
     ("time", pa.int64()),
     ("author", pa.string()),
+    ("exists", pa.bool_()),
     ("encoded", pa.bool_()),
 ]
 _ADVICE = 'pass their types as `values`, or read them with values="json" or values="bytes"'
@@ -106,7 +108,7 @@ class Layout:
         return Layout(deletions, text=values)
 
     def parse(self, lines: bytes) -> pa.Table:
-        """The columns `key`, `time`, `author` and `value`."""
+        """The columns `key`, `time`, `author`, `exists` (set for a stored null) and `value`."""
         try:
             table = self._parse(lines)
         except pa.ArrowException as why:
@@ -132,7 +134,8 @@ class Layout:
     def _unparsed(self, table: pa.Table, lines: bytes) -> pa.Table:
         values: list[bytes | None] = []
         types: list[str | None] = []
-        for line, encoded in zip(lines.split(b"\n"), table["encoded"].to_pylist(), strict=False):
+        marks = table["encoded"].to_pylist(), table["exists"].to_pylist()
+        for line, encoded, exists in zip(lines.split(b"\n"), *marks, strict=False):
             if encoded and self.text == "json":
                 raise Decode('some values are not JSON; read them with values="bytes"')
             if encoded:
@@ -143,7 +146,7 @@ class Layout:
                 types.append(blob.content_type)
             else:
                 text = value_text(line.decode())
-                is_deleted = self.deletions and text == "null"
+                is_deleted = self.deletions and text == "null" and not exists
                 values.append(None if is_deleted else text.encode())
                 types.append(None if is_deleted else JSON)
         if self.text == "json":
@@ -169,7 +172,7 @@ class Layout:
             columns["author"] = table["author"]
         value = table["value"]
         if self.deletions:
-            columns["deleted"] = value.is_null()
+            columns["deleted"] = pyarrow.compute.and_(value.is_null(), table["exists"].is_null())
         if pa.types.is_struct(value.type):
             names = [field.name for field in value.type]
             for name, column in zip(names, value.flatten(), strict=True):

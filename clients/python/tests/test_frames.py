@@ -60,6 +60,13 @@ def test_values_without_a_common_type_are_never_coerced(db, table):
     assert found["content_type"] == ["application/json", "image/png"]
 
 
+@pytest.mark.parametrize("values", [None, "json", "bytes"])
+def test_a_stored_null_is_not_a_deletion(table, values):
+    table.put("a", None)
+    table.delete("a")
+    assert table.scan(pick="between").to_arrow(values)["deleted"].to_pylist() == [True, False]
+
+
 def test_a_history_shows_deletions(table):
     table.put("a", {"n": 1})
     table.delete("a")

@@ -102,6 +102,15 @@ def test_values_expire(db, table):
     assert [row.key for row in table.scan()] == ["d"]
 
 
+def test_scans_and_watches_show_ttls_and_stored_nulls(table):
+    first = table.put("a", None, expires="60 idle").time
+    table.delete("a")
+    expected = [(False, first + 90_000_000, 60), (True, None, None)]
+    assert [(it.deleted, it.expires, it.idle) for it in table.history("a")] == expected[::-1]
+    with table.watch(since=0) as watch:
+        assert [(it.deleted, it.expires, it.idle) for it in (next(watch), next(watch))] == expected
+
+
 def test_bad_arguments_are_named_and_change_nothing(db, table):
     smuggled = Blob(b'1},{"table":"1","key":"x","op":"delete"', "application/json")
     for what, call in [

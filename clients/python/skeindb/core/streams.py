@@ -345,9 +345,8 @@ class Watcher:
                     raise Fault(f"the watch was cut: {row['cut']}", True)
                 else:
                     it, since = version_of(row, True), self._query.since
-                    self._rows.append(
-                        Change(it.key, it.time, it.value, it.deleted, it.author, since)
-                    )
+                    fields = it.key, it.time, it.value, it.deleted, it.author, it.expires, it.idle
+                    self._rows.append(Change(*fields, since))
         except MALFORMED as why:
             raise Fault(f"a peer sent an invalid row: {why!r}", True) from None
 

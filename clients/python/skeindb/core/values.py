@@ -89,8 +89,12 @@ class Version(Generic[V]):
     value: V
     """`None` for a deletion."""
     deleted: bool
-    """In histories and watches, a stored `null` looks like a deletion."""
+    """Distinguishes a deletion from a stored `null`."""
     author: str | None
+    expires: int | None
+    """The expiry timestamp, unless a read extends it; `None` without a TTL."""
+    idle: int | None
+    """The seconds of a sliding TTL."""
 
 
 @dataclass(slots=True)
@@ -222,4 +226,6 @@ def blob_of(row: dict[str, Any]) -> Blob | Large:
 def version_of(row: dict[str, Any], deletions: bool) -> Version[Any]:
     key = row["key"] if "key" in row else a2b_base64(row["keyBase64"])
     value = decode(blob_of(row)) if row.get("encoded") else row["value"]
-    return Version(key, row["time"] + 0, value, deletions and value is None, row.get("author"))
+    deleted = deletions and value is None and "exists" not in row
+    author, expires, idle = row.get("author"), row.get("expires"), row.get("idle")
+    return Version(key, row["time"] + 0, value, deleted, author, expires, idle)

@@ -128,6 +128,7 @@ fn schemas() -> Value {
                 "idle": { "type": "integer" },
                 "large": { "const": true },
                 "clipped": { "type": "integer" },
+                "exists": { "const": true },
                 "value": {},
                 "encoded": { "const": true },
             },

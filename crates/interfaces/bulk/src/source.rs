@@ -381,6 +381,8 @@ struct ExportedForm {
     _expires: Option<u64>,
     #[serde(rename = "idle")]
     _idle: Option<u32>,
+    #[serde(rename = "exists")]
+    _exists: Option<bool>,
     #[serde(rename = "value")]
     _value: IgnoredAny,
     #[serde(rename = "encoded")]

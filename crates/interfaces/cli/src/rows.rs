@@ -68,21 +68,12 @@ impl OpenTable {
             _ => trouble,
         }
     }
+}
 
-    /// The author and the value of a version, on one line.
-    async fn show(&self, row: ScannedRow) -> Result<String, CliError> {
-        let by = row.author.map(|it| format!("by {}  ", printable(it.as_bytes()))).unwrap_or_default();
-        let value = match row.value {
-            Some(value) => Some(value),
-            // A scan of versions returns a stored `null` like a deletion.
-            None => match self.client.get_at(&self.table, &row.key, row.time).await {
-                Ok(found) => found.value,
-                Err(Error::HistoryGone(_)) => return Ok(by + "(deleted, or null)"),
-                Err(error) => return Err(self.trouble(&error)),
-            },
-        };
-        Ok(by + &value.as_ref().map_or_else(|| "(deleted)".to_owned(), summary))
-    }
+/// The author and the value of a version, on one line.
+fn show(row: &ScannedRow) -> String {
+    let by = row.author.as_ref().map(|it| format!("by {}  ", printable(it.as_bytes()))).unwrap_or_default();
+    by + &row.value.as_ref().map_or_else(|| "(deleted)".to_owned(), summary)
 }
 
 fn cannot(verb: &str, row: &RowArgs) -> String {
@@ -216,7 +207,7 @@ pub async fn history(args: HistoryArgs) -> Result<Exit, CliError> {
         && let Some(row) = scan.next().await
     {
         let row = row.map_err(|e| open.trouble(&e))?;
-        if !print(format!("{}  {}\n", exact_time(row.time), open.show(row).await?).as_bytes())? {
+        if !print(format!("{}  {}\n", exact_time(row.time), show(&row)).as_bytes())? {
             return Ok(Exit::Interrupted);
         }
         shown += 1;
@@ -240,8 +231,7 @@ pub async fn watch(args: WatchArgs) -> Result<Exit, CliError> {
     output::err(format_args!("watching {}; Ctrl-C ends", args.of.table));
     while let Some(changes) = watch.next().await {
         for row in changes.map_err(|e| open.trouble(&e))?.rows {
-            let line =
-                format!("{}  {}  {}\n", exact_time(row.time), printable(&row.key), open.show(row).await?);
+            let line = format!("{}  {}  {}\n", exact_time(row.time), printable(&row.key), show(&row));
             if !print(line.as_bytes())? {
                 return Ok(Exit::Interrupted);
             }

@@ -93,8 +93,7 @@ pub struct ScannedRow {
     /// The time of the version.
     pub time: TxClock,
     /// The value. `None` is a deletion, which only [`Pick::Between`] and [`Pick::Through`] return.
-    /// With these a stored JSON `null` looks the same. Line breaks inside JSON are returned as
-    /// blanks.
+    /// Line breaks inside JSON are returned as blanks.
     ///
     /// Of a value above 16 MiB there is only [its size](Value::large_size), with the type
     /// [`ContentType::Large`]. [`Client::download`] reads it.
@@ -470,6 +469,9 @@ struct Line<'a> {
     time: u64,
     author: Option<String>,
     expires: Option<TxClock>,
+    /// Tells a stored `null` from a deletion.
+    #[serde(default)]
+    exists: bool,
     #[serde(borrow)]
     value: &'a RawValue,
     /// Whether the value has another type than JSON, and is encoded as [`Typed`].
@@ -501,7 +503,7 @@ pub(crate) fn parse(line: &Bytes, pick: Pick) -> Result<ScannedRow, String> {
         _ => return Err("it must have exactly one key".to_owned()),
     };
     let text = row.value.get();
-    let value = if text == "null" && pick != Pick::Latest {
+    let value = if text == "null" && pick != Pick::Latest && !row.exists {
         None
     } else if row.encoded {
         let typed: Typed<'_> = serde_json::from_str(text).map_err(|why| why.to_string())?;
@@ -545,6 +547,8 @@ mod tests {
         let line = r#"{"key":"a","time":7,"value":null}"#;
         assert_eq!(row(line, Pick::Latest).unwrap().value.unwrap().bytes, "null");
         assert_eq!(row(line, Pick::Between).unwrap().value, None);
+        let stored = r#"{"key":"a","time":7,"exists":true,"value":null}"#;
+        assert_eq!(row(stored, Pick::Between).unwrap().value.unwrap().bytes, "null");
     }
 
     #[test]

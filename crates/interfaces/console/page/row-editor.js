@@ -114,7 +114,7 @@ export function rowEditor(visit, table, key) {
           <input
             size="14"
             placeholder="as the table says"
-            title="Such as 30m, 7d or never"
+            title="Such as 30m, 7d idle, keep or never"
             .value=${start.expires ?? ""}
             @input=${ui.typed((text) => (start.expires = text.trim() || undefined))}
           />

@@ -32,8 +32,9 @@ const contentOf = (bytes, type) =>
 /** Reads one object of a scan. Its value comes last, so the text of the value is the rest.
  * @param {string} text @returns {Version} */
 function parse(text) {
-  const { key, keyBase64, time, author, clipped, large, encoded, value } = JSON.parse(text);
-  const version = { key: key ?? fromBase64(keyBase64), time, author };
+  const { key, keyBase64, time, author, expires, exists, clipped, large, encoded, value } = JSON.parse(text);
+  const version = { key: key ?? fromBase64(keyBase64), time, author, expires };
+  if (value === null && !exists) return version;
   if (large) return { ...version, content: { size: clipped, type: value.contentType } };
   const json = text.slice(text.indexOf(VALUE) + VALUE.length, -1);
   const content = encoded ? contentOf(fromBase64(value.base64), value.contentType) : { json };
@@ -68,14 +69,9 @@ const versionsOf = (key) => ({ key: encode(key), end: `${encode(key)}%00`, pick:
  * @param {string} table @param {Key} key @param {number} limit @param {number} clip */
 export async function history(table, key, limit, clip) {
   const { rows, time, next } = await scan(table, { ...versionsOf(key), limit, clip });
-  const nulls = rows.filter(({ content }) => content && "json" in content && content.json === "null");
-  if (nulls.length) {
-    // A deletion looks like a stored null. In a scan of keys, only a deletion has a value.
-    const keys = await lines(table, { ...versionsOf(key), limit, until: time, keys: "" });
-    const stored = keys.lines.map((line) => JSON.parse(line)).filter((it) => !("value" in it));
-    for (const row of nulls) if (!stored.some((it) => it.time === row.time)) row.content = undefined;
-  }
-  return { versions: rows, time, hasMore: next !== undefined };
+  const expires = rows[0]?.expires;
+  const expiresIn = expires && Math.max(0, Math.ceil((expires - time) / 1e6));
+  return { versions: rows, time, expiresIn, hasMore: next !== undefined };
 }
 
 /** The exact value of a version, or its first `clip` bytes.
@@ -91,15 +87,6 @@ export async function exact(table, { key, time }, clip) {
     title: "This version is gone",
     detail: "The table no longer keeps it. Refresh the page.",
   });
-}
-
-/** The seconds that the value of this time still lasts, if it expires.
- * @param {string} table @param {Key} key @param {number} time */
-export async function expiry(table, key, time) {
-  const response = await api.request("HEAD", path(table, { key: encode(key) }), {
-    headers: { "Read-TxClock": `${time}` },
-  });
-  return Number(response.headers.get("Expires-In")) || undefined;
 }
 
 /** Calls `changed` when a watch of this range begins and when it reports rows, until it breaks.

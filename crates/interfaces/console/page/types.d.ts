@@ -38,6 +38,8 @@ export interface Version {
   key: Key;
   time: number;
   author?: string;
+  /** The expiry timestamp. */
+  expires?: number;
   /** Undefined for a deletion. */
   content?: Content | Large;
   /** The size of the value, if `content` is only its beginning. */

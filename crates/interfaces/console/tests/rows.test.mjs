@@ -185,6 +185,25 @@ test("an edit keeps long numbers, the type, the expiry and a binary key, and ref
   assert.equal(await server.get("note"), "c\r\nd");
 });
 
+test("an edit keeps a sliding TTL, an exact expiry, and the absence of a TTL", async (t) => {
+  const server = await solo();
+  t.after(server.stop);
+  await ask(server.url, "PUT", "admin/tables/sessions", JSON.stringify({ expire: "1d" }));
+  for (const [key, ttl] of Object.entries({ sliding: "1h idle", fixed: "1h", lasting: "never" })) {
+    const path = `table/sessions?key=${key}`;
+    const read = async () => (await (await ask(server.url, "GET", `${path}&limit=1`)).json())[0];
+    await ask(server.url, "PUT", path, "1", { "Content-Type": "application/json", "Expires-In": ttl });
+    const before = await read();
+    const page = await open(browser, server.url, `/row?table=sessions&key=${key}&edit=1`);
+    await type(page, "2");
+    await page.keyboard.press("Control+Enter");
+    await sees(page, `Saved ${key}`);
+    const after = await read();
+    assert.deepEqual([after.value, after.idle ?? after.expires], [2, before.idle ?? before.expires], key);
+    await page.close();
+  }
+});
+
 test("a new row can be deleted and restored, and a stored null is no deletion", async () => {
   const page = await open(browser, server.url, "/rows?table=stock");
   await page.keyboard.press("n");

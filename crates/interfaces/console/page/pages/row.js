@@ -96,7 +96,7 @@ function showRow(visit, table, key) {
   }
 
   /** @param {Row} row */
-  const expiresOf = ({ expiresIn }) => (expiresIn ? `${expiresIn}s` : undefined);
+  const expiresOf = ({ versions }) => (versions[0]?.content ? "keep" : undefined);
 
   /** @param {Row} row */
   async function edit(row) {
@@ -284,8 +284,6 @@ function showRow(visit, table, key) {
       let row;
       try {
         row = await store.history(table, key, limit, LIST_CLIP);
-        if (row.versions[0]?.content)
-          row.expiresIn = await store.expiry(table, key, row.time).catch(() => undefined);
       } catch (error) {
         if (!["forbidden", "memory-table"].includes(api.kindOf(error) ?? "")) throw error;
         row = { ...(await store.present(table, key)), noHistory: /** @type {Error} */ (error) };

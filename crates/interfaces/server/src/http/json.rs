@@ -123,18 +123,15 @@ pub(crate) fn push_row(
             out.put_u8(b'"');
         }
     }
-    out.extend_from_slice(b",\"time\":");
-    out.extend_from_slice(itoa::Buffer::new().format(row.time.0).as_bytes());
+    push_number(out, b",\"time\":", row.time.0);
     if let Some(author) = author {
         out.extend_from_slice(b",\"author\":");
         push_string(out, author);
     }
     if let Some(ttl) = row.info.absolute_ttl(row.time).filter(|_| format.is_some()) {
-        out.extend_from_slice(b",\"expires\":");
-        out.extend_from_slice(itoa::Buffer::new().format(ttl.deadline.0).as_bytes());
+        push_number(out, b",\"expires\":", ttl.deadline.0);
         if ttl.sliding {
-            out.extend_from_slice(b",\"idle\":");
-            out.extend_from_slice(itoa::Buffer::new().format(ttl.seconds).as_bytes());
+            push_number(out, b",\"idle\":", ttl.seconds);
         }
     }
     if let Some(format) = format {
@@ -142,8 +139,12 @@ pub(crate) fn push_row(
             out.extend_from_slice(b",\"large\":true");
         }
         if shown < value_len {
-            out.extend_from_slice(b",\"clipped\":");
-            out.extend_from_slice(itoa::Buffer::new().format(value_len).as_bytes());
+            push_number(out, b",\"clipped\":", value_len);
+        }
+        // Without this field, a stored `null` would look like a deletion.
+        let json = row.value.as_ref().filter(|it| it.content_type == ContentType::Json);
+        if json.is_some_and(|it| it.bytes.trim_ascii() == b"null") {
+            out.extend_from_slice(b",\"exists\":true");
         }
         // The value comes last: `skein export` finds its exact bytes by that.
         out.extend_from_slice(b",\"value\":");
@@ -163,11 +164,15 @@ pub fn push_entry(out: &mut BytesMut, key: &str, version: u64, value: &Value) {
     out.reserve(key.len() + value.bytes.len() + 64);
     out.extend_from_slice(b"{\"key\":");
     push_string(out, key);
-    out.extend_from_slice(b",\"version\":");
-    out.extend_from_slice(itoa::Buffer::new().format(version).as_bytes());
+    push_number(out, b",\"version\":", version);
     out.extend_from_slice(b",\"value\":");
     push_value(out, value, Format::Array);
     out.put_u8(b'}');
+}
+
+fn push_number(out: &mut BytesMut, prefix: &[u8], number: impl itoa::Integer) {
+    out.extend_from_slice(prefix);
+    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
 }
 
 fn push_value(out: &mut BytesMut, value: &Value, format: Format) {

@@ -180,7 +180,10 @@ fn null_is_a_value_and_not_a_deletion() {
     let read = table.get("n");
     assert_eq!((read.status, read.text(), read.number("value-txclock")), (200, "null", time));
     problem(&table.ask("POST", "n", &[], "1"), 409, "collision");
-    assert_eq!(table.scan("").json(), serde_json::json!([{ "key": "n", "time": time, "value": null }]));
+    assert_eq!(
+        table.scan("").json(),
+        serde_json::json!([{ "key": "n", "time": time, "exists": true, "value": null }])
+    );
 }
 
 #[test]

@@ -36,7 +36,7 @@ impl Summary {
 pub struct BatchEnd {
     /// Rows that the server refused.
     pub refused: Vec<BadLine>,
-    /// Rows that replaced a row of an earlier batch.
+    /// Rows that replaced an earlier row.
     pub repeated: Vec<BadLine>,
     /// One of the written rows.
     pub last: Option<Witness>,
@@ -47,9 +47,8 @@ pub struct BatchEnd {
 pub struct Meter {
     /// Progress of this run and earlier ones.
     reached: Mutex<Reached>,
-    /// Faulty lines and replaced rows within the file. A later run finds them again, so they are
-    /// not saved.
-    file: Mutex<[Complaints; 2]>,
+    /// Faulty lines of the file. A later run finds them again, so they are not saved.
+    file: Mutex<Complaints>,
     rows_before: u64,
 }
 
@@ -77,12 +76,7 @@ impl Meter {
 
     /// Records a line that is not a valid row.
     pub fn bad_line(&self, line: BadLine) {
-        locked(&self.file)[0].add(line);
-    }
-
-    /// Records a row that replaced an earlier one before either was sent.
-    pub fn replaced(&self, line: BadLine) {
-        locked(&self.file)[1].add(line);
+        locked(&self.file).add(line);
     }
 
     /// Records a written batch.
@@ -105,9 +99,8 @@ impl Meter {
     /// The result so far.
     pub fn summary(&self) -> Summary {
         let reached = locked(&self.reached);
-        let [mut bad, mut repeated] = locked(&self.file).clone();
+        let (mut bad, repeated) = (locked(&self.file).clone(), reached.repeated.clone());
         bad.merge(&reached.refused);
-        repeated.merge(&reached.repeated);
         Summary { rows: reached.rows - self.rows_before, rows_before: self.rows_before, bad, repeated }
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! The hash of a row's key determines its lane, and each lane sends its batches one after the
 //! other. So batches are sent in parallel, but no row overtakes an earlier one with the same key. A
-//! batch contains each key once: of two rows with the same key, the later replaces the earlier.
+//! batch keeps all rows of a key, because an earlier one counts if the server rejects the later.
 //!
 //! The same hash determines the row's cohort, and a batch within one cohort costs much less than
 //! one over several. So each lane fills a separate batch for each of its cohorts. If the number of
@@ -11,7 +11,6 @@
 
 use crate::seen::SeenKeys;
 use crate::source::Row;
-use bytes::Bytes;
 use skein_model::{TableId, TxId, row_hash};
 use std::collections::HashMap;
 
@@ -45,21 +44,19 @@ pub struct Batch {
     pub lane: usize,
     /// Number of the batch within its lane, from 0.
     pub number: u64,
-    /// The rows. No key occurs twice.
+    /// The rows, in the order of the file.
     pub rows: Vec<Row>,
-    /// Indices of the rows whose key may also occur in an earlier batch.
+    /// Indices of the rows whose key may also occur earlier, in this batch or in another.
     pub repeated: Vec<usize>,
 }
 
-/// What happened to an added row.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Dealt {
-    /// The row is in an open batch.
-    Added,
-    /// The row is in an open batch, and the previous batch is now full.
-    Closed(Batch),
-    /// The row replaced an earlier one with the same key that had not been sent.
-    Replaced,
+impl Batch {
+    /// The last row of each key. A transaction can write a key only once.
+    pub fn last_rows(&self) -> Vec<&Row> {
+        let last: HashMap<_, _> = self.repeated.iter().map(|at| (&self.rows[*at].key, *at)).collect();
+        let is_last = |(at, row): &(usize, &Row)| last.get(&row.key).is_none_or(|last| last == at);
+        self.rows.iter().enumerate().filter(is_last).map(|(_, row)| row).collect()
+    }
 }
 
 /// Distributes rows to batches.
@@ -81,8 +78,6 @@ struct Open {
     bytes: usize,
     rows: Vec<Row>,
     repeated: Vec<usize>,
-    /// Index in `rows` for each key.
-    keys: HashMap<Bytes, usize>,
 }
 
 fn size(row: &Row) -> usize {
@@ -107,32 +102,21 @@ impl Planner {
         }
     }
 
-    /// Adds a row.
-    pub fn push(&mut self, row: Row) -> Dealt {
+    /// Adds a row. Returns the previous batch if that has no room for it.
+    pub fn push(&mut self, row: Row) -> Option<Batch> {
         let at = row_hash(self.table, &row.key) as usize % self.open.len();
         let bytes = size(&row);
         let open = &mut self.open[at];
-        let known = open.keys.get(&row.key).copied();
-        if let Some(known) = known {
-            let rest = open.bytes - size(&open.rows[known]);
-            if rest == 0 || rest + bytes <= self.bytes_max {
-                open.bytes = rest + bytes;
-                open.rows[known] = row;
-                return Dealt::Replaced;
-            }
-        }
-        let full = self.rows_max <= open.rows.len()
-            || !open.rows.is_empty() && self.bytes_max < open.bytes + bytes
-            || known.is_some();
+        let full =
+            self.rows_max <= open.rows.len() || !open.rows.is_empty() && self.bytes_max < open.bytes + bytes;
         let closed = if full { self.close(at) } else { None };
         let open = &mut self.open[at];
         if self.seen.add(&row.key) {
             open.repeated.push(open.rows.len());
         }
         open.bytes += bytes;
-        open.keys.insert(row.key.clone(), open.rows.len());
         open.rows.push(row);
-        closed.map_or(Dealt::Added, Dealt::Closed)
+        closed
     }
 
     /// Returns the batches that are still open at the end of the file.
@@ -180,6 +164,7 @@ impl RunId {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bytes::Bytes;
     use proptest::prelude::*;
     use skein_model::{ContentType, Value};
     use std::collections::{HashMap, HashSet};
@@ -193,19 +178,10 @@ mod tests {
         Deal { table: TableId(7), cohorts, lanes, batch }
     }
 
-    /// Returns the batches, and the indices of the rows that replaced others.
-    fn plan(deal: Deal, keys: &[String]) -> (Vec<Batch>, HashSet<usize>) {
+    fn plan(deal: Deal, keys: &[String]) -> Vec<Batch> {
         let mut planner = Planner::new(deal, SeenKeys::new(1));
-        let (mut batches, mut replacing) = (Vec::new(), HashSet::new());
-        for (i, key) in keys.iter().enumerate() {
-            match planner.push(row(key, i)) {
-                Dealt::Added => {}
-                Dealt::Closed(batch) => batches.push(batch),
-                Dealt::Replaced => _ = replacing.insert(i),
-            }
-        }
-        batches.extend(planner.finish());
-        (batches, replacing)
+        let closed = Vec::from_iter(keys.iter().enumerate().filter_map(|(i, key)| planner.push(row(key, i))));
+        [closed, planner.finish()].concat()
     }
 
     proptest! {
@@ -214,8 +190,8 @@ mod tests {
             keys in prop::collection::vec("[a-e]{1,2}", 0..120), lanes in 1u16..7, rows_max in 1u32..9, cohorts in 0u32..5,
         ) {
             let deal = deal(lanes, 1 << cohorts, rows_max);
-            let (mut batches, replacing) = plan(deal, &keys);
-            prop_assert_eq!(&(batches.clone(), replacing.clone()), &plan(deal, &keys));
+            let mut batches = plan(deal, &keys);
+            prop_assert_eq!(&batches, &plan(deal, &keys));
             batches.sort_by_key(|b| (b.lane, b.number));
             let mut by_key: HashMap<Bytes, (usize, Vec<usize>)> = HashMap::new();
             let mut next = HashMap::new();
@@ -225,7 +201,10 @@ mod tests {
                 *number += 1;
                 prop_assert!((1..=rows_max as usize).contains(&batch.rows.len()));
                 let distinct: HashSet<_> = batch.rows.iter().map(|row| &row.key).collect();
-                prop_assert_eq!(distinct.len(), batch.rows.len());
+                prop_assert_eq!(distinct.len(), batch.last_rows().len());
+                for last in batch.last_rows() {
+                    prop_assert_eq!(Some(last), batch.rows.iter().rfind(|row| row.key == last.key));
+                }
                 let cohort = |hash: u32| hash % deal.cohorts;
                 let home = cohort(RunId(1).transaction(deal, batch, None, 0).anchor());
                 for (at, row) in batch.rows.iter().enumerate() {
@@ -237,7 +216,7 @@ mod tests {
                 }
             }
             let sent: usize = by_key.values().map(|(_, values)| values.len()).sum();
-            prop_assert_eq!(sent + replacing.len(), keys.len());
+            prop_assert_eq!(sent, keys.len());
             for (key, (_, values)) in &by_key {
                 prop_assert!(values.is_sorted());
                 prop_assert_eq!(values.last().copied(), (0..keys.len()).rfind(|i| keys[*i] == *key));
@@ -263,15 +242,11 @@ mod tests {
                 Value { content_type: ContentType::Json, bytes: vec![b' '; LANE_BYTES * 3 / 4].into() };
             Row { value, ..row(key, 1) }
         };
-        let rows = |dealt| match dealt {
-            Dealt::Closed(batch) => batch.rows.len(),
-            _ => 0,
-        };
+        let rows = |closed: Option<Batch>| closed.unwrap().rows.len();
         let mut planner = Planner::new(deal(1, 1, 100), SeenKeys::new(1));
-        assert_eq!(planner.push(big("a")), Dealt::Added);
+        assert_eq!(planner.push(big("a")), None);
         assert_eq!(rows(planner.push(big("b"))), 1);
-        assert_eq!(planner.push(row("c", 1)), Dealt::Added);
-        assert_eq!(planner.push(big("b")), Dealt::Replaced);
+        assert_eq!(planner.push(row("c", 1)), None);
         assert_eq!(rows(planner.push(big("c"))), 2, "the new row has no room beside the other");
         let last = planner.finish();
         assert_eq!((last[0].rows.len(), &last[0].repeated), (1, &vec![0]));

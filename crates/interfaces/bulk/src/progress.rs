@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The body is JSON. More than the longest complaints take.
-const PROGRESS_KIND: Kind = Kind { name: "skein-import", format: 1, bytes_max: 64 << 20 };
+const PROGRESS_KIND: Kind = Kind { name: "skein-import", format: 2, bytes_max: 64 << 20 };
 /// How long a cell remembers the outcome of a transaction, at least.
 const REMEMBERED: Duration = Duration::from_secs(24 * 3600);
 /// Number of bytes at the start and at the end of a file that identify it.
@@ -124,7 +124,7 @@ pub struct Reached {
     pub rows: u64,
     /// Rows that the server refused.
     pub refused: Complaints,
-    /// Rows that replaced a row of an earlier batch.
+    /// Rows that replaced an earlier row.
     pub repeated: Complaints,
 }
 

@@ -6,14 +6,16 @@
 
 use crate::complaints::BadLine;
 use crate::meter::{BatchEnd, Meter, repeats};
-use crate::plan::{Batch, Deal, Dealt, Planner, RunId};
+use crate::plan::{Batch, Deal, Planner, RunId};
 use crate::progress::Witness;
 use crate::resume::{self, Found};
 use crate::seen::SeenKeys;
 use crate::source::{Ahead, Row, Source};
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_client::{Client, Error, Table};
 use skein_model::TxClock;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -161,15 +163,10 @@ fn deal(
     while let Some(next) = source.next()? {
         match next {
             Ok(row) => {
-                let (line, key) = (row.line, row.key.clone());
-                match planner.push(row) {
-                    Dealt::Added => {}
-                    Dealt::Replaced => meter.replaced(repeats(line, &key)),
-                    Dealt::Closed(batch) => {
-                        if !hand_over(batch) {
-                            return Ok(());
-                        }
-                    }
+                if let Some(batch) = planner.push(row)
+                    && !hand_over(batch)
+                {
+                    return Ok(());
                 }
             }
             Err(bad) => meter.bad_line(bad),
@@ -244,13 +241,19 @@ async fn write_batch(run: &Run, batch: &Batch) -> Result<BatchEnd, LaneError> {
     let witness =
         |row: &Row, time| row.ttl.flatten().is_none().then(|| Witness { key: row.key.to_vec(), time });
     let earlier = find_repeated(run, batch).await?;
-    let mut end = BatchEnd::default();
+    let (mut end, mut written) = (BatchEnd::default(), HashSet::new());
+    let mut replaces = |row: &Row, time| {
+        // An earlier run may have written this batch without receiving the response. Then the
+        // times are equal.
+        let is_repeated = earlier.get(&row.key).is_some_and(|stored: &Option<TxClock>| {
+            !written.insert(row.key.clone()) || stored.is_some_and(|stored| stored < time)
+        });
+        is_repeated.then(|| repeats(row.line, &row.key))
+    };
     let first_refusal = match write(run, batch, None).await? {
         Ok(time) => {
-            end.last = batch.rows.iter().rev().find_map(|row| witness(row, time));
-            // An earlier run may have written this batch without receiving the response. Then the
-            // times are equal.
-            end.repeated = earlier.into_iter().filter(|it| it.1 != time).map(|it| it.0).collect();
+            end.last = batch.last_rows().into_iter().rev().find_map(|row| witness(row, time));
+            end.repeated = batch.rows.iter().filter_map(|row| replaces(row, time)).collect();
             return Ok(end);
         }
         Err(reason) => reason,
@@ -258,9 +261,8 @@ async fn write_batch(run: &Run, batch: &Batch) -> Result<BatchEnd, LaneError> {
     for (at, row) in batch.rows.iter().enumerate() {
         match write(run, batch, Some(at)).await? {
             Ok(time) => {
-                end.last = witness(row, time).or(end.last.take());
-                let repeated = earlier.iter().filter(|it| it.0.line == row.line && it.1 != time);
-                end.repeated.extend(repeated.map(|it| it.0.clone()));
+                end.last = witness(row, time).or(end.last.take().filter(|last| last.key != row.key));
+                end.repeated.extend(replaces(row, time));
             }
             Err(reason) => {
                 let reason = format!("the server refused it: {reason}");
@@ -277,21 +279,20 @@ async fn write_batch(run: &Run, batch: &Batch) -> Result<BatchEnd, LaneError> {
     Ok(end)
 }
 
-/// Finds the rows of the batch that will replace earlier rows of this import, with the times of the
-/// latter. The lane's earlier batches are already written, so the server knows these rows.
-async fn find_repeated(run: &Run, batch: &Batch) -> Result<Vec<(BadLine, TxClock)>, LaneError> {
+/// For each key of the batch that may be repeated, the timestamp at which this import has written
+/// it, if any. The lane's earlier batches are already written, so the server knows these rows.
+async fn find_repeated(run: &Run, batch: &Batch) -> Result<HashMap<Bytes, Option<TxClock>>, LaneError> {
     let mut asked = JoinSet::new();
-    for row in batch.repeated.iter().map(|at| &batch.rows[*at]) {
-        let (client, table, key, line) = (run.client.clone(), run.table.clone(), row.key.clone(), row.line);
-        asked.spawn(async move { client.get(&table, &key).await.map(|found| (found, line, key)) });
+    for key in batch.repeated.iter().map(|at| batch.rows[*at].key.clone()).collect::<HashSet<_>>() {
+        let (client, table) = (run.client.clone(), run.table.clone());
+        asked.spawn(async move { client.get(&table, &key).await.map(|found| (found, key)) });
     }
-    let mut repeated = Vec::new();
+    let mut repeated = HashMap::new();
     while let Some(answer) = asked.join_next().await {
         match answer {
-            Ok(Ok((found, line, key))) if found.value.is_some() && run.began < found.time => {
-                repeated.push((repeats(line, &key), found.time));
+            Ok(Ok((found, key))) => {
+                repeated.insert(key, (found.value.is_some() && run.began < found.time).then_some(found.time));
             }
-            Ok(Ok(_)) => {}
             Ok(Err(error)) => return Err(LaneError::GaveUp(error.to_string())),
             Err(error) => return Err(LaneError::Internal(error.to_string())),
         }
@@ -302,12 +303,12 @@ async fn find_repeated(run: &Run, batch: &Batch) -> Result<Vec<(BadLine, TxClock
 /// Writes a batch, or only one of its rows. Returns the time of the write, or the reason if the
 /// rows themselves are invalid.
 async fn write(run: &Run, batch: &Batch, alone: Option<usize>) -> Result<Result<TxClock, String>, LaneError> {
-    let rows: &[Row] = alone.map_or(&batch.rows, |at| &batch.rows[at..=at]);
+    let rows = alone.map_or_else(|| batch.last_rows(), |at| vec![&batch.rows[at]]);
     let put = |writes: skein_client::Batch, row: &Row| match row.ttl {
         Some(ttl) => writes.put_with_ttl(&run.table, &row.key, row.value.clone(), ttl),
         None => writes.put(&run.table, &row.key, row.value.clone()),
     };
-    let mut writes = rows.iter().fold(skein_client::Batch::new(), put);
+    let mut writes = rows.iter().copied().fold(skein_client::Batch::new(), put);
     for aborted in 0..=u8::MAX {
         writes = writes.id(run.run.transaction(run.deal, batch, alone, aborted));
         return match run.client.commit(&writes).await {

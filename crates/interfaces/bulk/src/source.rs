@@ -440,6 +440,16 @@ struct Encoded<'a> {
     base64: Cow<'a, str>,
 }
 
+/// The bytes of JSON, apart from the white space between its tokens.
+fn without_white_space(json: &[u8]) -> impl Iterator<Item = u8> {
+    let (mut is_quoted, mut is_escaped) = (false, false);
+    json.iter().copied().filter(move |byte| {
+        is_quoted ^= *byte == b'"' && !is_escaped;
+        is_escaped = *byte == b'\\' && !is_escaped;
+        is_quoted || !byte.is_ascii_whitespace()
+    })
+}
+
 fn exported_row(line: u64, bytes: Vec<u8>) -> Result<Row, String> {
     let bytes = Bytes::from(bytes);
     let text = std::str::from_utf8(&bytes)
@@ -469,7 +479,9 @@ fn exported_row(line: u64, bytes: Vec<u8>) -> Result<Row, String> {
         }
     } else {
         let value = match parsed.value_base64 {
-            Some(exact) => decode("valueBase64", &exact)?,
+            Some(exact) => Some(decode("valueBase64", &exact)?)
+                .filter(|exact| without_white_space(exact).eq(without_white_space(json.as_bytes())))
+                .ok_or("its \"value\" differs from \"valueBase64\"; remove the latter from an edited line")?,
             None => bytes.slice_ref(json.as_bytes()),
         };
         Value { content_type: ContentType::Json, bytes: value }

@@ -238,3 +238,12 @@ fn a_ttl_that_was_set_in_the_future_starts_again() {
     }
     assert!(ttl(r#""expiresIn":"5""#).unwrap_err().contains("expiresIn"));
 }
+
+#[test]
+fn an_edited_value_is_not_overridden_by_its_exact_bytes() {
+    let exact = STANDARD.encode("[\n\"\\\" b\"]");
+    let parse =
+        |value| exported_row(1, format!(r#"{{"key":"a","value":{value},"valueBase64":"{exact}"}}"#).into());
+    assert!(parse(r#"["\" b"]"#).is_ok());
+    assert!(parse(r#"[ "\"b"]"#).unwrap_err().contains("differs"));
+}

@@ -275,6 +275,27 @@ fn a_new_unique_index_reports_old_json_that_has_another_media_type() {
 }
 
 #[test]
+fn a_rejected_line_of_an_import_does_not_replace_an_earlier_one() {
+    let shop = Shop::new(&["--unique", "n"]);
+    written(&shop.put("a", json!({"n": "taken"})));
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("rows.csv");
+    std::fs::write(&path, "id,n\nb,free\nb,taken\n").unwrap();
+    let output = said(&run(&[
+        "import",
+        "--table",
+        "t",
+        "--key",
+        "id",
+        "--url",
+        &shop.server.url(),
+        path.to_str().unwrap(),
+    ]));
+    assert!(output.contains("line 3") && !output.contains("replaced"), "{output}");
+    assert_eq!(shop.keys("by=n&is=free"), "b");
+}
+
+#[test]
 fn an_import_reports_each_duplicate_and_continues() {
     let shop = Shop::new(&["--unique", "n"]);
     let dir = tempfile::tempdir().unwrap();

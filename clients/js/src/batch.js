@@ -2,7 +2,7 @@
 
 import { Invalid } from "./errors.js";
 import { keyBytes, rowMembers, toBase64, utf8 } from "./keys.js";
-import { Binary, checkOptions, conditionOf, contentOf, patchOf, suffixOf, whole } from "./values.js";
+import { Binary, checkOptions, conditionOf, contentOf, mergePatchOf, patchOf, suffixOf, whole } from "./values.js";
 
 /** @import { Key } from "./keys.js" */
 /** @import { CallOptions, Limit, Router, TableName } from "./router.js" */
@@ -127,7 +127,7 @@ export class Batch {
    */
   patch(table, key, patch, options = {}) {
     const { expires, create } = checkOptions(options, "expires", "create");
-    return this.#push("merge", table, key, { content: patchOf(patch), expires, create });
+    return this.#push("merge", table, key, { content: mergePatchOf(patch), expires, create });
   }
 
   /**

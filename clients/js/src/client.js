@@ -11,6 +11,7 @@ import { Table } from "./table.js";
 import { parseAddress } from "./topology.js";
 import { transact } from "./transaction.js";
 import { environment, fetchTransport, inBrowser, inNode, nodeTransport } from "./transport.js";
+import { checkReadOptions } from "./values.js";
 
 /** @import { Key } from "./keys.js" */
 /** @import { CallOptions } from "./router.js" */
@@ -111,6 +112,7 @@ export class Client {
    * @param {[Table, Key][]} rows @param {ReadOptions} [options] @returns {Promise<Row[]>}
    */
   async getMany(rows, options = {}) {
+    checkReadOptions(options);
     /** @type {Parameters<typeof readMany>[1]} */
     const named = rows.map(([table, key]) => [checkTable(table), keyBytes(key)]);
     return readMany(this.#router, named, options.at, this.#router.limit(options));

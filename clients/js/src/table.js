@@ -7,7 +7,7 @@ import { Query } from "./query.js";
 import { read, readMany, settledTime } from "./reads.js";
 import { Scan } from "./scan.js";
 import { Binary, checkOptions, conditionOf, contentOf, headerValue } from "./values.js";
-import { patchOf, rowOf, suffixOf, whole } from "./values.js";
+import { checkReadOptions, mergePatchOf, patchOf, rowOf, suffixOf, whole } from "./values.js";
 import { Watch } from "./watch.js";
 
 /** @import { Key, Range } from "./keys.js" */
@@ -48,6 +48,8 @@ import { Watch } from "./watch.js";
 /** @typedef {CallOptions & Conditions & Expiry} WriteOptions */
 /** @typedef {CallOptions & {at?: number}} ReadOptions */
 
+const RANGE = ["from", "to", "prefix"];
+
 /** @param {string | number | bigint} name @returns {bigint | undefined} */
 function idOf(name) {
   if (typeof name === "string" && /^[A-Za-z_$][\w$]{0,255}$/.test(name)) return undefined;
@@ -81,6 +83,7 @@ export class Table {
    * @param {Key} key @param {ReadOptions} [options] @returns {Promise<Row<T>>}
    */
   async get(key, options = {}) {
+    checkReadOptions(options);
     const [router, bytes] = [this.#router, keyBytes(key)];
     return rowOf(bytes, await read(router, this, bytes, options.at, router.limit(options)));
   }
@@ -90,6 +93,7 @@ export class Table {
    * @param {Key[]} keys @param {ReadOptions} [options] @returns {Promise<Row<T>[]>}
    */
   async getMany(keys, options = {}) {
+    checkReadOptions(options);
     /** @type {[Table, Uint8Array][]} */
     const rows = keys.map((key) => [this, keyBytes(key)]);
     return readMany(this.#router, rows, options.at, this.#router.limit(options));
@@ -145,7 +149,7 @@ export class Table {
    * @param {Key} key @param {object} patch @param {WriteOptions & Creation} [options]
    */
   async patch(key, patch, options = {}) {
-    const body = new Binary(utf8(patchOf(patch).text), "application/merge-patch+json");
+    const body = new Binary(utf8(mergePatchOf(patch).text), "application/merge-patch+json");
     const create = options.create ? "" : undefined;
     return (await this.#write("PATCH", keyBytes(key), { create }, options, body)).written;
   }
@@ -182,6 +186,7 @@ export class Table {
    * @param {Key} key @param {ReadOptions} [options] @returns {Promise<Download | undefined>}
    */
   async download(key, options = {}) {
+    checkReadOptions(options);
     return download(this.#router, this, keyBytes(key), options);
   }
 
@@ -190,11 +195,14 @@ export class Table {
    * @param {string} index @param {QueryOptions} [options] @returns {Query<T>}
    */
   query(index, options = {}) {
+    checkReadOptions(options, "is", "from", "to", "reverse", "limit");
     return new Query(this.#router, this, index, options);
   }
 
   /** The rows of one snapshot. @param {ScanOptions} [options] @returns {Scan<T>} */
   scan(options = {}) {
+    const selection = ["since", "pick", "reverse", "slices", "limit", "keysOnly", "params"];
+    checkReadOptions(options, ...RANGE, ...selection);
     return new Scan(this.#router, this, options);
   }
 
@@ -209,6 +217,7 @@ export class Table {
 
   /** Counts rows. @param {Range & ReadOptions} [options] @returns {Promise<number>} */
   async count(options = {}) {
+    checkReadOptions(options, ...RANGE);
     const { start, end } = bounds(options);
     const params = query({ count: "", key: start, end, until: whole("at", options.at) });
     const call = { method: "GET", path: `${this.path}?${params}` };
@@ -226,6 +235,8 @@ export class Table {
 
   /** Follows all changes, each once. @param {WatchOptions} [options] @returns {Watch<T>} */
   watch(options = {}) {
+    const following = ["since", "onBreak", "bufferBytes", "params"];
+    checkOptions(options, ...RANGE, ...following, "signal", "timeout");
     return new Watch(this.#router, this, options);
   }
 

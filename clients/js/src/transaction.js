@@ -108,6 +108,11 @@ export class Run {
       else if (!found.version.content) this.#writes.delete(name);
       return;
     }
+    const relative = /^\s*(?:keep|(.+)\sif-new)\s*$/.exec(String(write.expires));
+    // These refer to this transaction's earlier write, which the cell will not see.
+    if (before && relative) {
+      write.expires = before === "delete" ? relative[1] : this.#writes.get(name)?.expires;
+    }
     if (before === "create") write.op = "create";
     if (before === "delete" && write.op === "create") write.op = "update";
     this.#writes.set(name, write);

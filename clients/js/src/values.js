@@ -108,6 +108,13 @@ export function patchOf(patch) {
   return content;
 }
 
+/** As `patchOf`, for objects only: anything else would replace the row. @param {unknown} patch */
+export function mergePatchOf(patch) {
+  const content = patchOf(patch);
+  if (content.text.trimStart().startsWith("{")) return content;
+  throw new Invalid("patch takes an object; jsonPatch takes a list of operations");
+}
+
 /** As `contentOf`, for bytes only. @param {unknown} bytes */
 export function suffixOf(bytes) {
   const content = contentOf(bytes);
@@ -209,7 +216,7 @@ export function parseRow(line, found, readTime, keysOnly = false) {
 }
 
 /**
- * Refuses unknown options of a write. An ignored one could lose updates, or keep a value for ever.
+ * Rejects unknown options. An ignored one could lose updates, or select the wrong rows.
  * @template {object} O
  * @param {O} options @param {string[]} names @returns {O}
  */
@@ -221,5 +228,13 @@ export function checkOptions(options, ...names) {
     name === "unchanged"
       ? "a batch has one condition for all rows, so pass unchanged to commit"
       : `it takes ${names.join(", ") || "none"}`;
-  throw new Invalid(`this write has no option ${name}; ${hint}`);
+  throw new Invalid(`this call has no option ${name}; ${hint}`);
 }
+
+/**
+ * As `checkOptions`, for a read at one timestamp.
+ * @template {object} O
+ * @param {O} options @param {string[]} names @returns {O}
+ */
+export const checkReadOptions = (options, ...names) =>
+  checkOptions(options, ...names, "at", "signal", "timeout");

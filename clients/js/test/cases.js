@@ -149,6 +149,28 @@ export const cases = {
     same(ttls, [[1800e6, 0], [90e6, 60]]);
   },
 
+  async "a transaction keeps the TTL of its own earlier write"({ db, t }) {
+    await t.put("b", 1, { expires: "10m" });
+    await db.transact((tx) => {
+      tx.put(t, "a", 1, { expires: "1h" });
+      tx.put(t, "a", 2, { expires: "keep" });
+      tx.delete(t, "b");
+      tx.put(t, "b", 2, { expires: "1h if-new" });
+    });
+    same((await t.scan().toArray()).map((row) => row.expires - row.time), [3600e6, 3600e6]);
+  },
+
+  async "unknown options of reads and ambiguous patches are rejected"({ t }) {
+    await t.put("a", { n: 1 });
+    await fails("Invalid", () => t.patch("a", [{ op: "replace", path: "/n", value: 2 }]));
+    for (const read of ["get", "download", "history", "query"]) {
+      await fails("Invalid", async () => t[read]("a", { until: 1 }));
+    }
+    for (const read of ["scan", "count", "watch"]) {
+      await fails("Invalid", async () => t[read]({ prefx: "b" }));
+    }
+  },
+
   async "a stored null is not a deletion"({ t }) {
     await t.put("a", null);
     await t.delete("a");

@@ -46,6 +46,9 @@ class Stale(Error):
 class Refused(Error):
     """The cell refused the request. `kind` is the last part of the problem's type."""
 
+    index: str | None = None
+    """The name of the unique index that has rejected a write."""
+
     def __init__(self, status: int, kind: str, detail: str, request_id: str) -> None:
         super().__init__(f"{status} {kind}".rstrip() + f": {detail}")
         self.status = status

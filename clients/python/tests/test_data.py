@@ -161,7 +161,9 @@ async def test_a_query_follows_pages_of_one_snapshot(connect, solo, monkeypatch)
     await done(table.delete("k4"))
     assert len(await listed(rows)) == len(await found("n", at=last.time)) == 5
     assert await refusal(lambda: table.query("nothing")) == "index-not-found"
-    assert await refusal(lambda: table.put("other", {"n": 1})) == "duplicate"
+    with pytest.raises(skeindb.Refused) as duplicate:
+        await done(table.put("other", {"n": 1}))
+    assert (duplicate.value.kind, duplicate.value.index) == ("duplicate", "n")
     for value in None, float("nan"):
         with pytest.raises(skeindb.Invalid):
             await found("n", value)

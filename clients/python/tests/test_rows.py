@@ -111,6 +111,18 @@ def test_scans_and_watches_show_ttls_and_stored_nulls(table):
         assert [(it.deleted, it.expires, it.idle) for it in (next(watch), next(watch))] == expected
 
 
+def test_a_transaction_keeps_the_ttl_of_its_own_earlier_write(db, table):
+    def write_twice(tx):
+        tx.put(table, "a", 1, expires="1h")
+        tx.put(table, "a", 2, expires="keep")
+        tx.delete(table, "b")
+        tx.put(table, "b", 2, expires="1h if-new")
+
+    table.put("b", 1, expires="10m")
+    db.transact(write_twice)
+    assert [it.expires - it.time for it in table.scan()] == [3600_000_000] * 2
+
+
 def test_bad_arguments_are_named_and_change_nothing(db, table):
     smuggled = Blob(b'1},{"table":"1","key":"x","op":"delete"', "application/json")
     for what, call in [

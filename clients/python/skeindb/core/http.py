@@ -81,6 +81,7 @@ class Answer(NamedTuple):
         detail = problem.get("detail") or self.body.decode(errors="replace").strip()[:300]
         request_id = problem.get("requestId") or self.headers.get("x-request-id", "")
         error = _REFUSALS.get(kind, Refused)(self.status, kind, detail, request_id)
+        error.index = problem.get("index")
         if isinstance(error, HistoryGone):
             error.oldest = problem.get("oldest")
         return error

@@ -103,6 +103,11 @@ class Run:
             elif self.reads[name][1].raw is None:
                 del self.writes[name]
             return
+        *ttl, last = (new.expires or "").split() or [""]
+        if before and (last == "if-new" or last == "keep" and not ttl):
+            # These refer to this transaction's earlier write, which the cell will not see.
+            own = " ".join(ttl) or None
+            new = new._replace(expires=own if before == "delete" else self.writes[name].expires)
         if (before, kind) == ("create", "update"):
             kind = "create"
         elif (before, kind) == ("delete", "create"):

@@ -78,14 +78,10 @@ pub(super) async fn call(
 }
 
 fn mode_of(query: Option<&str>, headers: &RequestHeaders<'_>) -> Answer<CallMode> {
-    let due = match parameters(query, ["in", "at"]) {
-        [None, None] => None,
-        [Some(delay), None] => {
-            Some(Due::After(parse_delay(&text("in", delay)?).map_err(Problem::bad_request)?))
-        }
-        [None, Some(at)] => Some(Due::At(time("at", at)?)),
-        _ => return Err(Problem::bad_request("Give one of the parameters in and at. Nothing changed.")),
-    };
+    let [delay, at] = parameters(query, ["in", "at"]);
+    let delay = delay.map(|it| parse_delay(&text("in", it)?).map_err(Problem::bad_request)).transpose()?;
+    let due = Due::requested(delay, at.map(|it| time("at", it)).transpose()?)
+        .map_err(|why| Problem::bad_request(format!("Bad due time: {why}. Nothing changed.")))?;
     Ok(match due.is_some() || headers.prefers("respond-async") {
         true => CallMode::Queued { due, has_record: !headers.prefers("return=minimal") },
         false => CallMode::Now,

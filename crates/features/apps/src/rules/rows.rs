@@ -49,6 +49,18 @@ pub enum Due {
 }
 
 impl Due {
+    /// The due time that the options `in` and `at` request. It is an error to give both, or a
+    /// timestamp before September 2001, which is probably in another unit and would run at once.
+    pub(crate) fn requested(delay: Option<Duration>, at: Option<TxClock>) -> Result<Option<Due>, String> {
+        match (delay, at) {
+            (Some(_), Some(_)) => Err("give only one of in and at".to_owned()),
+            (_, Some(at)) if at.0 < 1_000_000_000_000_000 => {
+                Err(format!("at must be in microseconds since 1970, but {at} is before September 2001"))
+            }
+            _ => Ok(at.map(Due::At).or(delay.map(Due::After))),
+        }
+    }
+
     /// The time at which it is due if it is sent `now`. That is not before `now`.
     pub(crate) fn time(self, now: TxClock) -> TxClock {
         match self {
@@ -320,6 +332,15 @@ impl RunPlace {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_ambiguous_due_time_is_rejected() {
+        let (delay, micros) = (Duration::from_secs(1), 1_893_456_000_000_000);
+        assert_eq!(Due::requested(None, Some(TxClock(micros))), Ok(Some(Due::At(TxClock(micros)))));
+        assert_eq!(Due::requested(Some(delay), None), Ok(Some(Due::After(delay))));
+        assert!(Due::requested(Some(delay), Some(TxClock(micros))).is_err());
+        assert!(Due::requested(None, Some(TxClock(micros / 1000))).is_err());
+    }
     use skein_model::row_hash;
 
     #[test]

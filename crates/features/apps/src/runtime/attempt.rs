@@ -373,7 +373,7 @@ impl<'a> Attempt<'a> {
         for mut item in report.emit {
             let (key, data) = (item.key()?, item.data()?);
             let delay = item.delay.as_deref().map(parse_delay).transpose().map_err(failed)?;
-            let due = item.at.map(|time| Due::At(TxClock(time))).or(delay.map(Due::After));
+            let due = Due::requested(delay, item.at.map(TxClock)).map_err(failed)?;
             for to in self.scope.recipients(&item.name)? {
                 self.draft.bytes += data.bytes.len() + key.as_ref().map_or(0, Bytes::len);
                 self.draft.emits.push(Emitted { to, key: key.clone(), due, data: data.clone() });

@@ -161,8 +161,9 @@ class Db {
     this.#step = step
   }
 
-  get(table, key) {
+  get(table, key, options) {
     check(this)
+    checkOptions(options)
     const known = table === ahead.table && key === this.#key && take("row")
     return unpack(known || ask(`"get":{${row(table, key)}}`))
   }
@@ -177,8 +178,9 @@ class Db {
     write("create", table, key, value, options)
   }
 
-  delete(table, key) {
+  delete(table, key, options) {
     check(this)
+    checkOptions(options)
     ahead.row = undefined
     native.add(WRITE, `{"op":"delete",${row(table, key)}}`)
   }
@@ -203,6 +205,7 @@ class Db {
     check(this)
     checkOptions(options, "key", "contentType", "in", "at")
     const at = options?.at instanceof Date ? options.at.getTime() * 1000 : options?.at
+    if (at != null && !Number.isInteger(at)) throw new TypeError("at must be a Date, or microseconds since 1970")
     const when = optional("in", options?.in) + optional("at", at)
     native.add(EMIT, `{${addressed(name, data, options)}${when}}`)
   }

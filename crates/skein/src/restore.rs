@@ -195,7 +195,10 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> 
         }
         let settings = schema.name_of(id).and_then(|name| schema.settings().remove(name)).unwrap_or_default();
         let kept = settings.into_iter().filter(|(field, _)| {
-            matches!(field.split(' ').next(), Some("audit" | "retain" | "compress" | "index" | "unique"))
+            matches!(
+                field.split(' ').next(),
+                Some("audit" | "expire" | "retain" | "compress" | "index" | "unique")
+            )
         });
         let spec = kept.map(|(field, value)| (field, Some(value))).collect();
         request(&mut admin, &args.admin, what, with_wish(Method::PUT, &into, &spec)).await?;
@@ -299,11 +302,19 @@ pub async fn rewind(args: RewindArgs) -> Result<Exit, CliError> {
     };
     let goal = args.to.map_or("expired".to_owned(), |to| format!("to={to}"));
     let (mut changes, rows, mut duplicates) = (Changes::default(), counter(), Vec::new());
+    let mut failures = Vec::new();
     for table in &tables {
         let (what, mut next) = (&format!("cannot rewind table {table}"), Some(String::new()));
         while let Some(key) = next {
             let call = about(Method::POST, table, &format!("/rewind?{goal}&key={key}"));
-            next = changes.send(&mut admin, &args.admin, what, call).await?;
+            next = match changes.send(&mut admin, &args.admin, what, call).await {
+                // A read-only table, for example, must not keep the later ones from their repair.
+                Err(error) if args.table.is_none() => {
+                    failures.push(error);
+                    None
+                }
+                sent => sent?,
+            };
             rows.set_position(changes.rows);
         }
         duplicates.extend(changes.duplicates.drain(..).map(|key| format!("{table}/{key}")));
@@ -320,12 +331,15 @@ pub async fn rewind(args: RewindArgs) -> Result<Exit, CliError> {
         }
     };
     let exit = report.print(args.json);
-    if duplicates.is_empty() {
-        return Ok(exit);
+    if !duplicates.is_empty() {
+        let error = CliError::new(Exit::Failed, format!("cannot restore {}", duplicates.join(", ")))
+            .because("other rows have taken their values in a unique index")
+            .next("change or delete those rows, and repeat the command");
+        failures.push(error);
     }
-    Err(CliError::new(Exit::Failed, format!("cannot restore {}", duplicates.join(", ")))
-        .because("other rows have taken their values in a unique index")
-        .next("change or delete those rows, and repeat the command"))
+    let last = failures.pop();
+    failures.iter().for_each(|error| output::err(error.render().trim_end()));
+    last.map_or(Ok(exit), Err)
 }
 
 /// What a series of requests has written.

@@ -147,6 +147,25 @@ fn a_counter_keeps_the_ttl_of_its_creation() {
 }
 
 #[test]
+fn a_read_only_table_does_not_stop_the_repair_of_the_others() {
+    let (Some(clock), dir) = (Clock::new("+0"), tempfile::tempdir().unwrap()) else { return };
+    let server = clock.start(&["--solo", "--init"], dir.path());
+    let command = |words: &[&str]| run(&[words, &["--admin-url", &server.admin_url()]].concat());
+    for table in ["a", "b"] {
+        assert!(command(&["table", "create", table, "--expire", "30d"]).status.success());
+        written(&ask(&server.http, "PUT", &format!("/{table}/k"), &[], b"1"));
+    }
+    assert!(command(&["table", "set", "a", "--writes", "no"]).status.success());
+    let get = |target| ask(&server.http, "GET", target, &[], b"");
+    clock.set("+60d");
+    within(|| (get("/b?pick=between&count").json()["count"] == 2).then_some(()));
+    clock.set("+0");
+    let output = within(|| Some(command(&["rewind", "--expired"])).filter(|it| !it.status.success()));
+    assert!(said(&output).contains("cannot rewind table a"), "{}", said(&output));
+    assert_eq!([get("/a/k").status, get("/b/k").status], [404, 200]);
+}
+
+#[test]
 fn one_command_restores_the_rows_that_a_wrong_clock_has_expired() {
     let (Some(clock), dir) = (Clock::new("+0"), tempfile::tempdir().unwrap()) else { return };
     let server = clock.start(&["--solo", "--init"], dir.path());

@@ -40,6 +40,7 @@ fn routes() -> Vec<Route> {
             Box::pin(source(r.view, r.headers, r.body))
         })
         .summary("For skein backup create: a part of a backup.")
+        .body("application/octet-stream", "Value")
         .returns("application/octet-stream", "Value"),
         Route::new(ADMIN, READ, &["/admin/backup-schedule"], SEE, |r| {
             Box::pin(async move { schedule(r.view) })
@@ -64,6 +65,7 @@ fn routes() -> Vec<Route> {
             })
         })
         .summary("For skein restore: the rows of a range.")
+        .body("application/octet-stream", "Value")
         .parameters(&[TABLE])
         .label("table-rows"),
     ]

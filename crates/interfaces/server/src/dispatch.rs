@@ -286,6 +286,9 @@ async fn answer<'a>(
             if !route.takes_any_query {
                 strict::check_query(&route.description.parameters, query, &mut headers)?;
             }
+            if changes && route.description.body.is_none() {
+                strict::check_no_body(body)?;
+            }
             if route.refreshes_catalog {
                 // If the catalog's leader does not answer, the answer shows what this peer knows.
                 let deadline = view.deadline().min(Instant::now() + REFRESH_WITHIN);
@@ -370,7 +373,8 @@ async fn row_or_scan(
         strict::check_query(accepted, query, headers)?;
     }
     if deletes_range {
-        return Box::pin(delete_range::delete_range(view, table, params, body)).await;
+        strict::check_no_body(body)?;
+        return Box::pin(delete_range::delete_range(view, table, params)).await;
     }
     let (at, headers) = (headers.read_clock()?, &*headers);
     if reads && (at.is_some() || key.is_none()) {

@@ -113,7 +113,13 @@ pub(crate) async fn splice(
             );
             return Err(Problem::new(Kind::ChangeRefused, detail));
         }
-        let media_type = old.value.as_ref().map_or(media_type.clone(), |it| it.content_type.name().into());
+        // `curl -C -` sends a whole value in this form.
+        let is_whole = total == Some(size) && headers.content_type.is_some();
+        let media_type = old
+            .value
+            .as_ref()
+            .filter(|_| !is_whole)
+            .map_or(media_type.clone(), |it| it.content_type.name().into());
         let pieces = pieces_of(view, &row, &old, range, &received).await?;
         let (value, uploads) = assemble(view, &row, pieces, media_type).await?;
         let own = if let Received::Stored(upload, _) = &received { Some(&**upload) } else { None };

@@ -5,10 +5,8 @@ use crate::http::headers::READ_TX_CLOCK;
 use crate::http::params::RawParams;
 use crate::http::problem::{Answer, Problem};
 use crate::http::reply::{JSON, number_value, whole};
-use crate::http::request_body::RequestBody;
 use crate::state::view::View;
 use bytes::Bytes;
-use http_body::Body as _;
 use skein_cell::{ScanRequest, ScanRow, TxOutcome};
 use skein_model::access::{Action, TableRef};
 use skein_model::{Expect, KeyRange, Refusal, RowOp, TableId, WriteOp};
@@ -21,17 +19,7 @@ const ROWS_AT_ONCE: usize = 1000;
 const GO_ON_FOR: Duration = Duration::from_secs(10);
 
 /// Deletes the rows of the range that the parameters name.
-pub(crate) async fn delete_range(
-    view: &View<'_>,
-    table: TableId,
-    raw: RawParams<'_>,
-    body: &RequestBody,
-) -> Answer {
-    if !body.is_end_stream() {
-        return Err(Problem::bad_request(
-            "A DELETE of a range takes no body. To delete a list of keys, use POST /batch-write. Nothing changed.",
-        ));
-    }
+pub(crate) async fn delete_range(view: &View<'_>, table: TableId, raw: RawParams<'_>) -> Answer {
     let (key, end) = raw.range()?;
     view.check(&Action::Read { table: TableRef::Table(table), start: &key, end: end.as_deref() })?;
     if raw.prefix.is_none() && raw.end.is_none() {

@@ -49,8 +49,10 @@ pub(crate) const BINDING: [&str; 17] = [
 /// tracing systems add headers such as `X-Transaction-ID`, so the first letter has to agree.
 #[cold]
 fn resembled(unknown: &str) -> Option<&'static str> {
-    if matches!(unknown, "ttl" | "expires") {
-        return Some("Expires-In");
+    match unknown {
+        "ttl" | "expires" => return Some("Expires-In"),
+        "x-idempotency-key" => return Some("Idempotency-Key"),
+        _ => {}
     }
     BINDING.into_iter().find(|known| {
         let distance_max = 1 + known.len() / 8;
@@ -426,6 +428,7 @@ mod tests {
         {
             assert_eq!(resembled(name), None, "{name}");
         }
+        assert_eq!(resembled("x-idempotency-key"), Some("Idempotency-Key"));
         assert_eq!(["expire-in", "read-tx-clock"].map(resembled), [Some("Expires-In"), Some("Read-TxClock")]);
     }
 

@@ -63,6 +63,12 @@ pub(crate) fn check_query(
     Ok(())
 }
 
+/// Rejects the body of a change that reads none. Its sender may expect it to limit the change.
+pub(crate) fn check_no_body(body: &impl http_body::Body) -> Answer<()> {
+    const DETAIL: &str = "This request takes no body. Send its options as query parameters. Nothing changed.";
+    if body.is_end_stream() { Ok(()) } else { Err(Problem::bad_request(DETAIL)) }
+}
+
 fn names(parameters: &[Parameter], place: &'static str) -> impl Iterator<Item = &'static str> {
     parameters.iter().filter(move |it| it.place == place).map(|it| it.name)
 }

@@ -49,6 +49,7 @@ fn nothing_continues_on_the_table_that_has_taken_a_name_over() {
         for row in ["/live/a", "/live/b", "/live/never"] {
             problem(&send("PUT", row, &[condition], "3"), 412, "stale");
         }
+        problem(&send("POST", "/live/never", &[condition], "3"), 412, "stale");
     }
     problem(&send("PUT", "/live/a", &[("If-Match", &etag(times[0]))], "3"), 412, "stale");
     // A client that has read the new table can write to it, however old its rows are.

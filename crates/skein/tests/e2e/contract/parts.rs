@@ -81,4 +81,7 @@ fn the_total_in_content_range_must_be_the_size_of_the_result() {
     written(&overwrite("bytes 0-2/10"));
     written(&overwrite("bytes 9-11/12"));
     assert_eq!(table.get("k").text(), "abc345678abc");
+    let whole = [("Content-Type", "image/png"), ("Content-Range", "bytes 0-11/12")];
+    written(&table.ask("PUT", "k", &whole, "a whole file"));
+    assert_eq!(table.get("k").said("content-type"), "image/png");
 }

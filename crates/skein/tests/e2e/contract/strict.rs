@@ -54,6 +54,20 @@ fn every_route_rejects_the_parameters_and_headers_that_it_does_not_list() {
 }
 
 #[test]
+fn a_change_that_reads_no_body_rejects_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::solo(dir.path());
+    let send = |method, target: &str, body: &str| ask(&server.admin, method, target, &[], body.as_bytes());
+    assert_eq!(send("PUT", "/admin/tables/t", "").status, 201);
+    let [first, _] = ["1", "2"].map(|value| written(&send("PUT", "/table/t?key=a", value)));
+    for (method, rest) in [("DELETE", "/rows"), ("DELETE", ""), ("POST", &format!("/rewind?to={first}"))] {
+        let response = send(method, &format!("/admin/tables/t{rest}"), r#"{"prefix":"b"}"#);
+        problem_saying(&response, 400, "bad-request", "takes no body");
+    }
+    assert_eq!(send("GET", "/table/t?key=a", "").text(), "2");
+}
+
+#[test]
 fn a_parameter_of_another_operation_on_rows_is_rejected() {
     let table = Table::new();
     let time = table.put("a", "{}");

@@ -4,7 +4,7 @@
 use super::View;
 use crate::http::conditions::TagScope;
 use crate::http::problem::{Answer, Kind, Problem};
-use skein_model::{Expect, TableId, Transaction, TxClock, WriteOp};
+use skein_model::{Expect, TableId, Transaction, TxClock};
 
 impl View<'_> {
     /// What the ETags of this table's rows refer to.
@@ -33,7 +33,7 @@ impl View<'_> {
     /// A condition on such a timestamp holds only if it is that of the row's own version. The
     /// client has then read this table. An HTTP date stands for a whole second.
     pub(super) fn restrict_conditions(&self, transaction: &mut Transaction) {
-        for op in transaction.ops.iter_mut().filter(|op| !matches!(op.op, WriteOp::Create(_))) {
+        for op in &mut transaction.ops {
             let own = op
                 .expect
                 .iter()

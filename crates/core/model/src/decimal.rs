@@ -40,7 +40,7 @@ impl Decimal {
     }
 }
 
-/// The digits of a sum, without leading zeros. The magnitude of `addend` must be less than `number`.
+/// The digits of a sum, without leading zeros. The magnitude of `addend` must be below `number`.
 fn add(number: &str, addend: i64) -> Vec<u8> {
     let (mut digits, mut carry) = ([b"0", number.as_bytes()].concat(), addend);
     for digit in digits.iter_mut().rev() {

@@ -114,6 +114,22 @@ impl Values {
         Ok(Upload { cell: self.clone(), row, id, record, version, is_resumable: true })
     }
 
+    /// Like [`Values::find_upload`], and stops the garbage collection of the upload's chunks, which
+    /// would otherwise overtake the handle.
+    async fn reopen_upload(&self, row: LargeRow, id: UploadId) -> Result<Upload, UploadError> {
+        let gives_up = Instant::now() + BUSY_MAX;
+        loop {
+            let mut upload = self.find_upload(row.clone(), id).await?;
+            if upload.version.is_none() || upload.record.open_seconds != 0 {
+                return Ok(upload);
+            }
+            match upload.put(None, None).await {
+                Err(UploadError::Overtaken) if Instant::now() < gives_up => {}
+                reopened => return reopened.map(|()| upload),
+            }
+        }
+    }
+
     /// Reads the bytes of a manifest, which the row had at a time.
     pub fn download(
         &self,
@@ -150,9 +166,18 @@ impl Values {
     /// operations that keep them. Fails with [`RequestError::Gone`] if a chunk is missing even from
     /// the history.
     pub fn recover_chunks<'a>(&'a self, ops: &'a mut Vec<RowOp>) -> BoxFuture<'a, Result<(), UploadError>> {
-        Box::pin(self.gather_chunks(ops, move |row, upload, number| {
-            Box::pin(async move { Ok(self.stored_chunk(&row, upload, number).await?) })
-        }))
+        Box::pin(async move {
+            for op in ops.iter() {
+                let WriteOp::Update(value) = &op.op else { continue };
+                for id in LargeManifest::of(value).unwrap_or_default().chunks().into_keys() {
+                    self.reopen_upload(LargeRow::new(op.table, op.key.clone())?, id).await?;
+                }
+            }
+            self.gather_chunks(ops, move |row, upload, number| {
+                Box::pin(async move { Ok(self.stored_chunk(&row, upload, number).await?) })
+            })
+            .await
+        })
     }
 
     /// Like [`Values::recover_chunks`], with another source of the missing chunks. What it has
@@ -190,12 +215,12 @@ impl Values {
     /// for a day.
     pub async fn restore_chunk(&self, table: TableId, chunk: SavedChunk) -> Result<(), UploadError> {
         let SavedChunk { key, upload, number, bytes } = chunk;
-        let mut upload = self.find_upload(LargeRow::new(table, key)?, upload).await?;
+        let row = LargeRow::new(table, key)?;
         let end = u64::from(number) * CHUNK_BYTES as u64 + bytes.len() as u64;
-        if upload.record.has_up_to(number, end) {
+        if self.find_upload(row.clone(), upload).await?.record.has_up_to(number, end) {
             Ok(())
         } else {
-            upload.put(Some((number, bytes)), None).await
+            self.reopen_upload(row, upload).await?.put(Some((number, bytes)), None).await
         }
     }
 

@@ -60,7 +60,7 @@ fn every_operation_treats_every_property_as_documented() {
     assert!(documented == covered, "either undocumented or never exercised: {:?}", &documented ^ &covered);
 }
 
-/// `SKEIN_STEPS` is the number of steps, and `SKEIN_SEED` the seed of the first sequence. A sequence
+/// `SKEIN_STEPS` is the number of steps, and `SKEIN_SEED` the seed of the first sequence. Each one
 /// mostly waits for its servers, so a long run sets `SKEIN_JOBS` to run several at a time.
 #[test]
 fn random_sequences_agree_with_the_model() {

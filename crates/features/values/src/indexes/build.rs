@@ -332,7 +332,7 @@ impl Values {
     }
 }
 
-/// The index keys of an existing row. A value that the index would reject in a write blocks the build.
+/// The index keys of an existing row. A value that the index would reject blocks the build.
 fn index_keys_of(index: &Index, key: &Bytes, value: Option<&Value>) -> Result<Vec<IndexKey>, Blocker> {
     if value.is_some_and(|value| matches!(index.misses(value, &mut Budget::new(Cost::UNLIMITED)), Ok(true))) {
         return Err(Blocker::WrongMediaType(key.clone()));

@@ -113,3 +113,33 @@ fn used_chunks(manifest: Option<LargeManifest>, upload: UploadId) -> BTreeSet<u3
     }
     manifest.chunks().remove(&upload).unwrap_or_default()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skein_cell::CellOptions;
+    use skein_model::large::Extent;
+    use skein_model::{CellId, HostId};
+
+    /// Found by the model test with seed 118.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn garbage_collection_does_not_overtake_a_rewind() {
+        let (dir, table) = (tempfile::tempdir().unwrap(), TableId(1));
+        let options = CellOptions::new(dir.path().to_owned(), HostId(1), CellId(1));
+        let options = CellOptions { solo: true, disk_reserve_bytes: 0, ..options };
+        let cell = Values::new(Cell::open(options).await.unwrap());
+        let commits = async |ops| cell.write_ops(ops, step_deadline()).await.unwrap().committed().is_some();
+        let mut upload = cell.begin_upload(table, "k".into(), true).unwrap();
+        upload.put(Some((0, "chunk".into())), None).await.unwrap();
+        // No row refers to the chunk, as after a deletion.
+        assert!(commits(vec![upload.closing()]).await);
+        let garbage = cell.find_upload(upload.row.clone(), upload.id).await.unwrap();
+
+        let value = LargeManifest(vec![Extent { upload: upload.id, bytes: 0..5 }]).into_value("a/b".into());
+        let mut rewind = vec![RowOp::new(table, "k".into(), WriteOp::Update(value))];
+        cell.recover_chunks(&mut rewind).await.unwrap();
+        assert!(matches!(cell.delete_unused(garbage).await, Err(UploadError::Overtaken)));
+        assert!(commits(rewind).await);
+        cell.shutdown(Duration::from_secs(5)).await;
+    }
+}

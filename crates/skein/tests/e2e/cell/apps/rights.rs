@@ -17,7 +17,9 @@ fn an_app_has_its_own_rights_and_callers_need_only_call() {
     };
     let [ann, bob, q] =
         [("ann", "call lab"), ("bob", "call lab"), ("q", "observe")].map(|(name, rights)| user(name, rights));
-    let call = |token: &str, method, target: &str| peer.ask(method, target, &[("Authorization", token)], "1");
+    let call = |token: &str, method: &str, target: &str| {
+        peer.ask(method, target, &[("Authorization", token)], if method == "POST" { "1" } else { "" })
+    };
     problem_saying(&call(&ann, "POST", "/lab@add/a1"), 500, "app-failed", "runs as the user lab");
     user("lab", "get t; write t/\"a\"");
     assert_eq!(ok(call(&ann, "POST", "/lab@add/a1")), 1);

@@ -134,7 +134,12 @@ def main():
     def count():
         while not done.wait(0.05):
             add = ["-X", "PATCH", "-H", token, "-H", f"Transaction-ID: {len(answers) + 1}"]
-            answers.append(any(curl(*add, row(pod) + "&add=1")[0] == "200" for pod in PODS * 2))
+            attempts = []
+            for pod in PODS * 2:
+                attempts.append((*curl(*add, row(pod) + "&add=1"), pod, time.time()))
+                if attempts[-1][0] == "200":
+                    break
+            answers.append(attempts)
 
     client = threading.Thread(target=count, daemon=True)
     client.start()
@@ -148,7 +153,8 @@ def main():
         eventually("the client goes on", lambda: len(answers) >= goal)
     done.set()
     client.join()
-    assert answers and all(answers), answers
+    failed = [attempts for attempts in answers if attempts[-1][0] != "200"]
+    assert answers and not failed, f"{failed}\n{sh('tail -n 40 db-*.log')}"
     assert curl("-H", token, row("db-2")) == ("200", str(len(answers)))
 
     eventually("a second job ends", run_job())

@@ -445,13 +445,14 @@ impl Cell {
     }
 
     /// Runs a transaction with one row of a table in memory, whose size is `size` bytes. Also
-    /// returns the result of a change, which no history keeps. The ID is not recorded.
+    /// returns the result of a change, which no history keeps. Only the leader records the ID.
     pub async fn write_in_memory(
         &self,
         tx: Transaction,
         size: u64,
         mut deadline: Instant,
     ) -> Result<(TxOutcome, Option<Value>), RequestError> {
+        let retry_id = tx.id_from_client.then(|| (tx.id.clone(), skein_cohort::fingerprint(&tx)));
         let Transaction { id, condition, author, ops, .. } = tx;
         let table = ops.first().map_or(TableId(0), |op| op.table);
         let [op] = <[RowOp; 1]>::try_from(ops).map_err(|_| RequestError::MemoryTable { table })?;
@@ -461,7 +462,7 @@ impl Cell {
         let router = &self.peer.router;
         let routes = router.routes(deadline).await?;
         let slice_index = routes.slice_for(row_hash(table, &op.key));
-        let write = MemoryWrite { op, condition, author, size };
+        let write = MemoryWrite { op, condition, author, size, id: retry_id };
         if let Some(cohort) = routes.local(slice_index) {
             match cohort.write_in_memory(router.memory_tables(), &write, deadline).await {
                 Ok((outcome, changed)) => return Ok((self.finish_write(outcome.into())?, changed)),

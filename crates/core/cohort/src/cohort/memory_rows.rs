@@ -36,8 +36,7 @@ impl Cohort {
         Ok(Read::found(now.max(version.time), Some(version)))
     }
 
-    /// Writes a row in memory. Also returns the result of a change. No outcome is recorded, so a
-    /// repeated write is carried out again.
+    /// Writes a row in memory. Also returns the result of a change.
     pub async fn write_in_memory(
         &self,
         tables: &Mutex<MemoryTables>,

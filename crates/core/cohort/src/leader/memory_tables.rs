@@ -11,13 +11,15 @@ use lru::LruCache;
 use serde::{Deserialize, Serialize};
 use skein_model::access::UserNumber;
 use skein_model::{
-    Patch, PatchFault, RaftGroupId, Refusal, RowOp, TableId, TxClock, Value, VersionInfo, WriteOp,
+    Patch, PatchFault, RaftGroupId, Refusal, RowOp, TableId, TxClock, TxId, Value, VersionInfo, WriteOp,
 };
 use skein_storage::rows::Version;
 use std::collections::BTreeMap;
 
 /// What a row takes beyond its key and its value: its node, its place in the map, and rounding.
 const ROW_BYTES: u64 = 256;
+/// Recorded outcomes take at most this fraction of the limit for rows.
+const RECORDED_SHARE: u64 = 8;
 
 /// A write of one row of a table in memory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +32,24 @@ pub struct MemoryWrite {
     pub author: Option<UserNumber>,
     /// The size of the table according to the schema, in bytes.
     pub size: u64,
+    /// The client's transaction ID, and the fingerprint of its request.
+    pub id: Option<(TxId, u64)>,
+}
+
+/// The outcome of a write, and the result of its change.
+type Written = (Outcome, Option<Value>);
+
+/// A committed write that its client may retry.
+struct Recorded {
+    epoch: Epoch,
+    fingerprint: u64,
+    written: Written,
+}
+
+impl Recorded {
+    fn bytes(&self) -> u64 {
+        ROW_BYTES + self.written.1.as_ref().map_or(0, |value| value.bytes.len() as u64)
+    }
 }
 
 /// The span in which rows are valid. It ends when the leader changes or the table is emptied.
@@ -46,6 +66,8 @@ pub struct MemoryTables {
     /// The limit for all tables together.
     bytes_max: u64,
     evicted: u64,
+    recorded: LruCache<TxId, Recorded>,
+    recorded_bytes: u64,
 }
 
 struct MemoryTable {
@@ -60,7 +82,13 @@ struct MemoryTable {
 impl MemoryTables {
     /// No rows yet. All tables together keep at most `bytes_max` bytes, whatever their sizes.
     pub fn new(bytes_max: u64) -> MemoryTables {
-        MemoryTables { tables: BTreeMap::new(), bytes_max, evicted: 0 }
+        MemoryTables {
+            tables: BTreeMap::new(),
+            bytes_max,
+            evicted: 0,
+            recorded: LruCache::unbounded(),
+            recorded_bytes: 0,
+        }
     }
 
     /// The memory that the rows take, in bytes.
@@ -108,15 +136,46 @@ impl MemoryTables {
     }
 
     /// Writes a row at `time` if its conditions hold. Also returns the result of a change, which
-    /// `apply` computes.
+    /// `apply` computes. A retry of a recent write returns its outcome. In a later epoch it runs
+    /// again, because its first effect is gone.
     pub(crate) fn write(
         &mut self,
         epoch: Epoch,
         write: &MemoryWrite,
         time: TxClock,
         apply: impl FnOnce(&Patch, Option<Value>) -> Result<Value, PatchFault>,
-    ) -> Result<(Outcome, Option<Value>), RequestError> {
-        let MemoryWrite { op, condition, author, size } = write;
+    ) -> Result<Written, RequestError> {
+        let Some((id, fingerprint)) = write.id.clone() else {
+            return self.write_row(epoch, write, time, apply);
+        };
+        match self.recorded.peek(&id) {
+            Some(first) if first.fingerprint != fingerprint => return Err(RequestError::IdReused { id }),
+            Some(first) if first.epoch == epoch => return Ok(first.written.clone()),
+            _ => {}
+        }
+        let written = self.write_row(epoch, write, time, apply)?;
+        // A write that was rejected or skipped has had no effect.
+        if self.table(write.op.table).rows.peek(&write.op.key[..]).is_some_and(|(_, it)| it.time == time) {
+            let record = Recorded { epoch, fingerprint, written: written.clone() };
+            self.recorded_bytes += record.bytes();
+            self.recorded_bytes -= self.recorded.put(id, record).map_or(0, |old| old.bytes());
+            while self.bytes_max / RECORDED_SHARE < self.recorded_bytes
+                && let Some((_, oldest)) = self.recorded.pop_lru()
+            {
+                self.recorded_bytes -= oldest.bytes();
+            }
+        }
+        Ok(written)
+    }
+
+    fn write_row(
+        &mut self,
+        epoch: Epoch,
+        write: &MemoryWrite,
+        time: TxClock,
+        apply: impl FnOnce(&Patch, Option<Value>) -> Result<Value, PatchFault>,
+    ) -> Result<Written, RequestError> {
+        let MemoryWrite { op, condition, author, size, .. } = write;
         let refused = |refusal| {
             Ok((if op.or_skip { Outcome::Committed(time) } else { Outcome::Refused(refusal) }, None))
         };
@@ -194,7 +253,7 @@ mod tests {
     fn put(table: u64, key: &'static str) -> MemoryWrite {
         let value = Value { content_type: ContentType::Json, bytes: "1".into() };
         let op = RowOp::new(TableId(table), key.into(), WriteOp::Update(value));
-        MemoryWrite { op, condition: None, author: None, size: 3 * ROW }
+        MemoryWrite { op, condition: None, author: None, size: 3 * ROW, id: None }
     }
 
     fn no_change(_: &Patch, _: Option<Value>) -> Result<Value, PatchFault> {

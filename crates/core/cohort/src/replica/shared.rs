@@ -324,6 +324,9 @@ impl Shared {
         let released = self.released.notified();
         self.release_wanted.notify_one();
         let _ = tokio::time::timeout(within, released).await;
+        if let Some(until) = &mut self.leader_state().released_until {
+            *until = Instant::now() + RELEASED_FOR;
+        }
     }
 
     /// Whether this replica is about to shut down.

@@ -32,6 +32,13 @@ impl KeyRange {
         self.contains(&other.start) || other.contains(&self.start)
     }
 
+    /// The keys that are in both ranges. `None` if there are none.
+    pub fn intersection(&self, other: &KeyRange) -> Option<KeyRange> {
+        let start = (&self.start).max(&other.start).clone();
+        let end = self.end.iter().chain(&other.end).min().cloned();
+        Some(KeyRange { start, end }).filter(|range| range.contains(&range.start))
+    }
+
     /// Whether the key is in the range.
     pub fn contains(&self, key: &[u8]) -> bool {
         self.start <= key && self.end.as_ref().is_none_or(|end| key < end)

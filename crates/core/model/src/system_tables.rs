@@ -59,6 +59,8 @@ system_tables! {
     UNIQUE_RESERVATIONS = 16,
     /// The runs of apps, by the time from which their records may be deleted.
     APP_RUN_EXPIRY = 17,
+    /// The [bulk deletions](crate::BulkDeletion) of each table, by its ID.
+    BULK_DELETIONS = 18,
     /// The chunks of the large values of table 0. Those of the other tables follow.
     FIRST_CHUNKS = 0x4000_0000,
     /// The first table of index entries. They reach to the last reserved ID.

@@ -16,7 +16,7 @@ use skein_cohort::{Cohort, RequestError};
 use skein_model::ages::Ages;
 use skein_model::apps::APP_TABLES;
 use skein_model::planted::{self, Bug};
-use skein_model::system_tables::{DROPPED_TABLES, GEO_PROGRESS, INDEX_STATES};
+use skein_model::system_tables::{BULK_DELETIONS, DROPPED_TABLES, GEO_PROGRESS, INDEX_STATES};
 use skein_model::{RaftGroupId, Retain, TableEvent, TableId, TxClock, TxId, row_hash};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,6 +51,11 @@ impl Job for ApplyRetention {
         let state = peer.catalog_state();
         let mut tables: BTreeMap<TableId, Retain> =
             state.schema.tables().map(|(_, table)| (table.id, table.retain)).collect();
+        // The repair of TTLs needs these records for as long as it can read the rows.
+        let reach = |retain: &Retain| retain.readable_until(TxClock::ZERO).unwrap_or(TxClock::MAX);
+        let longest =
+            tables.values().copied().filter(|it| reach(&Retain::default()) < reach(it)).max_by_key(reach);
+        tables.extend(longest.map(|retain| (BULK_DELETIONS, retain)));
         tables.extend((state.geo.version != 0).then_some((GEO_PROGRESS, PROGRESS_RETAIN)));
         tables
             .extend(APP_TABLES.iter().filter(|_| state.apps.version != 0).map(|table| (*table, APPS_RETAIN)));

@@ -266,6 +266,15 @@ impl Principal {
         self.has(CellRight::Access) || self.user.grants.iter().any(|it| it.writes())
     }
 
+    /// The parts of a range that the user may write. They may overlap.
+    pub fn writable_parts(&self, table: TableRef, range: &KeyRange) -> Vec<KeyRange> {
+        if self.has(CellRight::Access) {
+            return vec![range.clone()];
+        }
+        let granted = self.user.grants.iter().flat_map(|it| it.ranges(RowRight::Write, table));
+        granted.filter_map(|it| it.intersection(range)).collect()
+    }
+
     fn has(&self, right: CellRight) -> bool {
         let grants = &self.user.grants;
         grants.iter().any(|it| it.has(right) || it.has(CellRight::Access) || it.has(CellRight::All))

@@ -9,7 +9,10 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use skein_cell::{DroppedTable, PutSchemaError, RequestError, ScanRequest, TxOutcome};
 use skein_model::system_tables::DROPPED_TABLES;
-use skein_model::{RowOp, Slice, TableEvent, TableId, Transaction, TxClock, TxId, WriteOp, is_table_name};
+use skein_model::{
+    BulkDeletion, KeyRange, RowOp, Slice, TableEvent, TableId, Transaction, TxClock, TxId, WriteOp,
+    is_table_name,
+};
 use tokio::time::Instant;
 
 impl Tables {
@@ -167,7 +170,11 @@ impl Tables {
     ) -> Result<Option<TxClock>, RequestError> {
         let slices = self.slices(deadline).await?.len();
         let id = self.draw_tx_id(&[RowOp::new(DROPPED_TABLES, DroppedTable::key(table.id), WriteOp::Hold)]);
-        match self.write(table.transaction(id, event, slices), deadline).await? {
+        let mut transaction = table.transaction(id, event, slices);
+        if event == TableEvent::Emptied {
+            transaction.ops.push(BulkDeletion::of(vec![KeyRange::ALL]).record(table.id));
+        }
+        match self.write(transaction, deadline).await? {
             TxOutcome::Committed(time) => {
                 tracing::info!(target: "audit", user = self.user(), table = %table.id, %time, "a table was {}", event.name());
                 Ok(Some(time))

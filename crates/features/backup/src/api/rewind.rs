@@ -7,11 +7,12 @@ use crate::block;
 use crate::source::Replacement;
 use futures_util::{StreamExt, stream};
 use skein_api::tables::RewindBody;
-use skein_cell::{ScanRequest, ScanRow, ScanWindow, TxOutcome};
+use skein_cell::{ScanRequest, ScanRow, ScanWindow, TxOutcome, codec};
 use skein_model::large::{CHUNK_BYTES, LARGE_BYTES_MAX};
 use skein_model::limits::VALUE_BYTES_MAX;
+use skein_model::system_tables::BULK_DELETIONS;
 use skein_model::{
-    ContentType, Expect, KeyRange, Pick, Refusal, RowOp, TableId, Ttl, TxClock, Value, WriteOp,
+    BulkDeletion, ContentType, Expect, KeyRange, Pick, Refusal, RowOp, TableId, Ttl, TxClock, Value, WriteOp,
 };
 use skein_server::View;
 use skein_server::handlers::row::{aborted, unchanged};
@@ -55,7 +56,8 @@ pub(crate) async fn rewind(view: &View<'_>, name: &str, query: Option<&str>) -> 
     let key = key_bytes("the parameter key", key.unwrap_or_default(), Place::Query)?;
     view.await_timestamp(to).await?;
     view.check_name_held(table, table_names::name_in(name).and(Some(to)).filter(|_| !only_expired))?;
-    view.check_written_here(table, KeyRange { start: key.clone(), end: None }).await?;
+    let range = KeyRange { start: key.clone(), end: None };
+    view.check_written_here(table, range.clone()).await?;
     // Rows that have not changed may have a TTL to repair, too.
     let pick = if only_expired { Pick::Through } else { Pick::Between };
     let window = ScanWindow { pick, since: to, until: None };
@@ -65,6 +67,10 @@ pub(crate) async fn rewind(view: &View<'_>, name: &str, query: Option<&str>) -> 
         (Differences::new(view, table, scan.until())?, Instant::now() + GO_ON_FOR, None);
     if only_expired && writer.wall == writer.now {
         return writer.finish(None).await;
+    }
+    match only_expired {
+        true => writer.load_bulk_deletions().await?,
+        false => view.record_deletion(table, &range, to).await?,
     }
     loop {
         let mut changed = scan.next(ROWS_AT_ONCE, BYTES_AT_ONCE).await?;
@@ -108,7 +114,8 @@ pub(crate) async fn replace(
         }
         skein_values::restore_chunk(view, table, chunk).await?;
     }
-    view.check_written_here(table, KeyRange { start: start.clone(), end: end.clone() }).await?;
+    let range = KeyRange { start: start.clone(), end: end.clone() };
+    view.check_written_here(table, range.clone()).await?;
     let mut memory = view.config().memory.try_reserve(0).ok_or_else(Problem::no_memory_for_answer)?;
     let mut wanted = BTreeMap::new();
     for block in blocks {
@@ -131,6 +138,7 @@ pub(crate) async fn replace(
     let mut scan =
         view.scan(ScanRequest { keys_only: false, ..ScanRequest::keys(table, start, end) }).await?;
     let mut writer = Differences::new(view, table, scan.until())?;
+    view.record_deletion(table, &range, TxClock::ZERO).await?;
     while let rows @ [_, ..] = &scan.next(ROWS_AT_ONCE, BYTES_AT_ONCE).await?[..] {
         for present in rows {
             let old =
@@ -156,6 +164,8 @@ struct Differences<'a> {
     written: u64,
     /// The percent-encoded keys of the rows that a unique index has rejected.
     duplicates: Vec<String>,
+    /// The bulk deletions since the clock jumped, with their timestamps.
+    bulk_deletions: Vec<(TxClock, BulkDeletion)>,
 }
 
 impl<'a> Differences<'a> {
@@ -172,7 +182,21 @@ impl<'a> Differences<'a> {
             bytes: 0,
             written: 0,
             duplicates: Vec::new(),
+            bulk_deletions: Vec::new(),
         })
+    }
+
+    async fn load_bulk_deletions(&mut self) -> Answer<()> {
+        let KeyRange { start, end } = KeyRange::of_prefix(&BulkDeletion::key(self.table));
+        let window = ScanWindow { pick: Pick::Between, since: self.wall, until: Some(self.now) };
+        let request =
+            ScanRequest { window, keys_only: false, ..ScanRequest::keys(BULK_DELETIONS, start, end) };
+        for row in self.view.cell()?.scan(request, self.view.deadline()).await?.collect().await? {
+            if let Some(value) = row.value {
+                self.bulk_deletions.push((row.time, codec::from_value("bulk deletion", &value)?));
+            }
+        }
+        Ok(())
     }
 
     /// Gives a row the real time that it has left, if its expiry dates from before the jump of the
@@ -196,7 +220,9 @@ impl<'a> Differences<'a> {
             if end <= self.now && read(present.time.prev().max(end)).await?.time == end {
                 // A patch may have changed the value and kept the TTL.
                 let last = read(end.prev()).await?;
-                (last.value.filter(|_| last.info.ends(last.time) == Some(end)), Expect::Absent)
+                let mut later = self.bulk_deletions.iter().filter(|(time, _)| end <= *time);
+                let is_deleted = later.any(|(_, deletion)| deletion.covers(&old.key, last.time));
+                (last.value.filter(|_| !is_deleted && last.info.ends(last.time) == Some(end)), Expect::Absent)
             } else {
                 (None, Expect::Absent)
             }

@@ -6,10 +6,9 @@ use crate::http::params::RawParams;
 use crate::http::problem::{Answer, Problem};
 use crate::http::reply::{JSON, number_value, whole};
 use crate::state::view::View;
-use bytes::Bytes;
 use skein_cell::{ScanRequest, ScanRow, TxOutcome};
 use skein_model::access::{Action, TableRef};
-use skein_model::{Expect, KeyRange, Refusal, RowOp, TableId, WriteOp};
+use skein_model::{Expect, KeyRange, Refusal, RowOp, TableId, TxClock, WriteOp};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -27,16 +26,17 @@ pub(crate) async fn delete_range(view: &View<'_>, table: TableId, raw: RawParams
             "A DELETE of many rows needs prefix or end. `skein table empty` deletes all rows at once. Nothing changed.",
         ));
     }
-    view.check_written_here(table, KeyRange { start: key.clone(), end: end.clone() }).await?;
-    delete_rows(view, table, key, end).await
+    let range = KeyRange { start: key, end };
+    view.check_written_here(table, range.clone()).await?;
+    delete_rows(view, table, range).await
 }
 
 /// Deletes the rows that a range has now. Rows that are written meanwhile stay. If it takes long,
 /// the answer says that there are more.
-async fn delete_rows(view: &View<'_>, table: TableId, key: Bytes, end: Option<Bytes>) -> Answer {
+async fn delete_rows(view: &View<'_>, table: TableId, range: KeyRange) -> Answer {
     let until = Instant::now() + GO_ON_FOR;
-    let request = ScanRequest::keys(table, key, end);
-    let mut scan = view.scan(request).await?;
+    let mut scan = view.scan(ScanRequest::keys(table, range.start.clone(), range.end.clone())).await?;
+    view.record_deletion(table, &range, TxClock::ZERO).await?;
     let mut rows = 0;
     let has_more = loop {
         let found = scan.next(ROWS_AT_ONCE, usize::MAX).await?;

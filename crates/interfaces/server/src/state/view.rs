@@ -27,7 +27,8 @@ use skein_cell::{
 use skein_model::access::{Action, Forbidden, Principal, TableRef};
 use skein_model::system_tables::OUTCOMES;
 use skein_model::{
-    Expect, HostId, RowOp, Schema, TableId, Transaction, Ttl, TxClock, TxId, Value, VersionInfo, WriteOp,
+    BulkDeletion, Expect, HostId, KeyRange, RowOp, Schema, TableId, Transaction, Ttl, TxClock, TxId, Value,
+    VersionInfo, WriteOp,
 };
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -453,6 +454,18 @@ impl View<'_> {
             }
         }
         Ok(None)
+    }
+
+    /// Records that the user has deleted the versions of a range that are newer than `kept_until`.
+    pub async fn record_deletion(&self, table: TableId, range: &KeyRange, kept_until: TxClock) -> Answer<()> {
+        self.check_writable(table)?;
+        let ranges = self.present_user()?.writable_parts(TableRef::Table(table), range);
+        if !ranges.is_empty() {
+            let record = vec![BulkDeletion { ranges, kept_until }.record(table)];
+            let failed = || RequestError::overloaded("cannot record the deletion".into());
+            self.state.cell.write_ops(record, self.deadline()).await?.committed().ok_or_else(failed)?;
+        }
+        Ok(())
     }
 
     /// The name of the session that this user calls `id`. No other user can name it.

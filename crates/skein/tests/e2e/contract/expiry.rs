@@ -166,6 +166,37 @@ fn a_read_only_table_does_not_stop_the_repair_of_the_others() {
 }
 
 #[test]
+fn rows_that_a_bulk_deletion_would_have_deleted_are_not_restored() {
+    let (Some(clock), dir) = (Clock::new("+0"), tempfile::tempdir().unwrap()) else { return };
+    let server = clock.start(&["--solo", "--init"], dir.path());
+    let send = |method, target: &str, body: &str| {
+        let reply = ask(&server.admin, method, target, &[], body.as_bytes());
+        assert!(reply.status < 300, "{reply:?}");
+        reply
+    };
+    let tables = ["emptied", "range", "rewound", "untouched"];
+    let first_writes = tables.map(|table| {
+        send("PUT", &format!("/admin/tables/{table}"), r#"{"expire":"30d"}"#);
+        send("DELETE", &format!("/table/{table}?prefix="), "");
+        ["a", "b"].map(|key| written(&send("PUT", &format!("/table/{table}?key={key}"), "1")))[0]
+    });
+    clock.set("+60d");
+    let versions = |table| send("GET", &format!("/table/{table}?pick=between&count"), "").json();
+    within(|| tables.iter().all(|table| versions(table)["count"] == 4).then_some(()));
+    send("DELETE", "/admin/tables/emptied/rows", "");
+    send("DELETE", "/table/range?prefix=a", "");
+    send("POST", &format!("/admin/tables/rewound/rewind?to={}", first_writes[2]), "");
+    clock.set("+0");
+    within(|| send("GET", "/admin/status", "").text().contains("rewind --expired").then_some(()));
+    assert!(run(&["rewind", "--expired", "--admin-url", &server.admin_url()]).status.success());
+    let keys = tables.map(|table| {
+        let rows = send("GET", &format!("/table/{table}?keys"), "").json();
+        rows.as_array().unwrap().iter().map(|row| row["key"].as_str().unwrap()).collect::<String>()
+    });
+    assert_eq!(keys, ["", "b", "a", "ab"]);
+}
+
+#[test]
 fn one_command_restores_the_rows_that_a_wrong_clock_has_expired() {
     let (Some(clock), dir) = (Clock::new("+0"), tempfile::tempdir().unwrap()) else { return };
     let server = clock.start(&["--solo", "--init"], dir.path());

@@ -1,0 +1,44 @@
+//! Range tombstones for the repair of TTLs.
+//!
+//! A deletion of many rows leaves no version on a row that has already expired. If the row expired
+//! only because a clock was ahead, the repair needs this record to know that it must stay deleted.
+//! Each table has one row in [`BULK_DELETIONS`], whose history is the list of its records.
+
+use crate::system_tables::BULK_DELETIONS;
+use crate::{ContentType, KeyRange, RowOp, TableId, TxClock, Value, WriteOp};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// The record of a truncation, a range deletion, a rewind or an in-place restore.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BulkDeletion {
+    /// The keys that it applied to.
+    pub ranges: Vec<KeyRange>,
+    /// It kept the versions up to this timestamp. Zero unless it was a rewind.
+    pub kept_until: TxClock,
+}
+
+impl BulkDeletion {
+    /// A deletion of all rows in these ranges.
+    pub fn of(ranges: Vec<KeyRange>) -> BulkDeletion {
+        BulkDeletion { ranges, kept_until: TxClock::ZERO }
+    }
+
+    /// The key of a table's row in [`BULK_DELETIONS`].
+    pub fn key(table: TableId) -> Bytes {
+        Bytes::copy_from_slice(&table.0.to_be_bytes())
+    }
+
+    /// The operation that records the deletion.
+    pub fn record(&self, table: TableId) -> RowOp {
+        // Encoding into a vector cannot fail.
+        let bytes = postcard::to_extend(self, Vec::new()).unwrap_or_default().into();
+        let value = Value { content_type: ContentType::binary(), bytes };
+        RowOp::new(BULK_DELETIONS, BulkDeletion::key(table), WriteOp::Update(value))
+    }
+
+    /// Whether it would have deleted the version with this key and timestamp.
+    pub fn covers(&self, key: &[u8], version: TxClock) -> bool {
+        self.kept_until < version && self.ranges.iter().any(|range| range.contains(key))
+    }
+}

@@ -11,7 +11,7 @@ import { Table } from "./table.js";
 import { parseAddress } from "./topology.js";
 import { transact } from "./transaction.js";
 import { environment, fetchTransport, inBrowser, inNode, nodeTransport } from "./transport.js";
-import { checkReadOptions } from "./values.js";
+import { checkOptions, checkReadOptions } from "./values.js";
 
 /** @import { Key } from "./keys.js" */
 /** @import { CallOptions } from "./router.js" */
@@ -136,6 +136,7 @@ export class Client {
    * @param {string} id @param {CallOptions} [options] @returns {Promise<number | null>}
    */
   async outcome(id, options = {}) {
+    checkOptions(options, "signal", "timeout");
     const call = { method: "GET", path: "/tx-status", headers: { "transaction-id": checkId(id) } };
     const answer = await this.#router.ask(call, anchorOf(id), this.#router.limit(options));
     if (answer.status === 200) return answer.time("value-txclock");

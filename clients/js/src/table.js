@@ -230,6 +230,7 @@ export class Table {
 
   /** A time that includes every acknowledged write. @param {CallOptions} [options] */
   async now(options = {}) {
+    checkOptions(options, "signal", "timeout");
     return settledTime(this.#router, this, new Uint8Array(), this.#router.limit(options));
   }
 

@@ -261,7 +261,7 @@ export class Transaction {
  * @param {TransactOptions} options @returns {Promise<R>}
  */
 export async function transact(router, body, options) {
-  const limit = router.limit(options);
+  const limit = router.limit(checkOptions(options, "tries", "maxAge", "signal", "timeout"));
   const backoff = new Backoff(4, 250);
   let tries = positive("tries", options.tries ?? 16);
   let settled = false;

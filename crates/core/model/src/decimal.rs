@@ -38,6 +38,12 @@ impl Decimal {
         digits.truncate(digits.trim_end_matches('0').len());
         Some(Decimal { is_negative: json.starts_with('-'), exponent, exponent_digits, digits })
     }
+
+    /// The value, if it is an integer that fits in 64 bits.
+    pub(crate) fn to_i64(&self) -> Option<i64> {
+        let width = usize::try_from(self.exponent).ok().filter(|it| (self.digits.len()..20).contains(it))?;
+        format!("{}0{:0<width$}", if self.is_negative { "-" } else { "" }, self.digits).parse().ok()
+    }
 }
 
 /// The digits of a sum, without leading zeros. The magnitude of `addend` must be below `number`.

@@ -47,16 +47,17 @@ impl Index {
     /// Whether the index is unique, and would have an index key of the value if its media type said
     /// that it is JSON.
     pub fn misses(&self, value: &Value, budget: &mut Budget) -> Result<bool, OverBudget> {
-        let begins_like_json = matches!(value.bytes.trim_ascii_start().first(), Some(b'{' | b'['));
+        let text = value.bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&value.bytes);
+        let begins_like_json = matches!(text.trim_ascii_start().first(), Some(b'{' | b'['));
         let is_candidate = self.is_unique && (begins_like_json || self.pointer.is_empty());
         if !is_candidate || !matches!(value.content_type, ContentType::Other(_)) {
             return Ok(false);
         }
         budget.work(value.bytes.len())?;
-        if serde_json::from_slice::<IgnoredAny>(&value.bytes).is_err() {
+        if serde_json::from_slice::<IgnoredAny>(text).is_err() {
             return Ok(false);
         }
-        let json = Value { content_type: ContentType::Json, bytes: value.bytes.slice(..) };
+        let json = Value { content_type: ContentType::Json, bytes: value.bytes.slice_ref(text) };
         Ok(self.index_keys_within(Some(&json), budget)?.is_none_or(|index_keys| !index_keys.is_empty()))
     }
 

@@ -298,7 +298,8 @@ fn add(
     let number = match tree.at(&tokens, budget) {
         Ok(Tree::Text(number)) => {
             budget.work(number.len())?;
-            number.trim().parse().map_err(|_| PatchFault::NotANumber)?
+            let number = number.trim();
+            number.parse().ok().or_else(|| Decimal::parse(number)?.to_i64()).ok_or(PatchFault::NotANumber)?
         }
         Ok(_) => return Err(PatchFault::NotANumber),
         Err(PatchFault::NoMember) => 0i64,

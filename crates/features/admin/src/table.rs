@@ -3,6 +3,7 @@
 use crate::schema::changing_schema;
 use crate::{TableError, TablePut, TableSpec, Tables};
 use http::{Response, StatusCode};
+use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use skein_api::tables::TableEventBody;
 use skein_cell::DroppedTable;
 use skein_model::{TableId, TableSettings, TxClock};
@@ -14,7 +15,7 @@ use skein_server::http::params::{Place, decoded, flag, parameter, text};
 use skein_server::http::problem::{Answer, Kind, Problem, json_answer};
 use skein_server::http::reply::{JSON, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
-use std::collections::BTreeMap;
+use skein_server::http::strict::repeated;
 
 /// Longest body, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;
@@ -24,7 +25,31 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 #[serde(untagged, expecting = "a setting is a string, null, or an object of these")]
 enum Setting {
     One(Option<String>),
-    Named(BTreeMap<String, Option<String>>),
+    Named(Fields<Option<String>>),
+}
+
+/// The fields of a JSON object. Unlike a map, it keeps those with the same name.
+struct Fields<T>(Vec<(String, T)>);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Fields<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Fields(Vec::new()))
+    }
+}
+
+impl<'de, T: Deserialize<'de>> Visitor<'de> for Fields<T> {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some(field) = map.next_entry()? {
+            self.0.push(field);
+        }
+        Ok(self)
+    }
 }
 
 /// Parses the body of a PUT. An empty one wishes nothing.
@@ -32,17 +57,20 @@ fn spec(body: &[u8]) -> Answer<TableSpec> {
     if body.is_empty() {
         return Ok(TableSpec::default());
     }
-    let given: BTreeMap<String, Setting> = serde_json::from_slice(body).map_err(|why| {
+    let Fields::<Setting>(given) = serde_json::from_slice(body).map_err(|why| {
         Problem::bad_request(format!(
             "The body is not like {{\"retain\":\"7d\"}}: {why}. It may also be empty. Nothing changed."
         ))
     })?;
     let mut settings = TableSettings::new();
+    let mut set = |name: String, value| {
+        settings.insert(name.clone(), value).map_or(Ok(()), |_| Err(repeated("field", &name)))
+    };
     for (field, setting) in given {
         match setting {
-            Setting::One(value) => _ = settings.insert(field, value),
-            Setting::Named(values) => {
-                settings.extend(values.into_iter().map(|(name, value)| (format!("{field} {name}"), value)));
+            Setting::One(value) => set(field, value)?,
+            Setting::Named(Fields(values)) => {
+                values.into_iter().try_for_each(|(name, value)| set(format!("{field} {name}"), value))?;
             }
         }
     }

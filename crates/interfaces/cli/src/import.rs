@@ -57,6 +57,11 @@ pub async fn run(args: ImportArgs) -> Result<Exit, CliError> {
         file: args.file,
         late: args.resume_late,
     };
+    if import.numbers && import.format != Some(Format::Csv) {
+        return Err(CliError::new(Exit::Config, "cannot import")
+            .because("--numbers applies only to CSV")
+            .next("leave it out, or add --format csv"));
+    }
     let mut notes = match args.resume {
         Some(path) => Notes::File(path),
         None if is_stdin => Notes::None,

@@ -93,8 +93,8 @@ pub enum Error {
         /// The transaction's ID.
         id: TxId,
     },
-    /// The requested time is older than the table's retention.
-    #[error("the requested time is older than the table's history: {0}")]
+    /// The requested time is beyond the table's retention, or its name has passed to another table.
+    #[error("the requested history is not available: {0}")]
     HistoryGone(Refused),
     /// The cell refused the request for another reason, and would refuse it again. Nothing was
     /// written.

@@ -177,7 +177,7 @@ fn a_counter_stays_within_its_bounds() {
         (add(-5, ""), "4", PatchFault::OutOfBounds),
         (add(97, ""), "4", PatchFault::OutOfBounds),
         (add(1, ""), "9223372036854775807", PatchFault::OutOfBounds),
-        (add(1, ""), "1.0", PatchFault::NotANumber),
+        (add(1, ""), "1.5", PatchFault::NotANumber),
         (add(1, ""), r#""1""#, PatchFault::NotANumber),
         (add(1, "/a/b"), "{}", PatchFault::NoMember),
         (add(1, "/a"), "7", PatchFault::NoMember),

@@ -47,6 +47,11 @@ pub(crate) async fn batch_write(
         }
         (ops, _) => ops?,
     };
+    if ttl.is_some() && ops.iter().all(|op| matches!(op.op, WriteOp::Hold | WriteOp::Delete)) {
+        return Err(Problem::bad_request(
+            "Expires-In needs an operation that writes a value. Nothing changed.",
+        ));
+    }
     if let Some(time) = ops.iter().flat_map(|op| &op.expect).filter_map(latest_in).max() {
         view.await_timestamp(time).await?;
     }
@@ -75,7 +80,6 @@ fn parse_with(view: &View<'_>, body: &Bytes, ttl: Option<&str>) -> (Answer<Vec<R
 ///
 /// `resolve` finds a table by name or ID, and `settings` gives the batch's TTL rule, the table's
 /// default TTL, and the scope of its ETags.
-/// element, then the batch as a whole.
 pub(crate) fn parse_batch<'t>(
     body: &Bytes,
     resolve: impl Fn(&str) -> Option<TableId>,

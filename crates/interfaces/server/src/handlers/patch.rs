@@ -136,6 +136,6 @@ pub(crate) fn json_patch(patch: Bytes) -> Answer<Patch> {
 /// A whole number with an optional sign. A `+` arrives as a blank.
 pub(crate) fn whole_number(name: &str, text: &str) -> Answer<i64> {
     text.trim_start().parse().map_err(|_| {
-        Problem::bad_request(format!("Bad number for {name}: {}. It is whole, and has 64 bits.", clip(text)))
+        Problem::bad_request(format!("Bad number for {name}: {}. It must be a 64-bit integer.", clip(text)))
     })
 }

@@ -231,6 +231,11 @@ impl Shape {
         if counts && limit.is_some() {
             return Err(Problem::bad_request("The parameters count and limit exclude each other."));
         }
+        if clip.is_some() && (counts || keys_only) {
+            return Err(Problem::bad_request(
+                "The parameter clip shortens values, but count and keys return none.",
+            ));
+        }
         Ok(Shape { counts, limit, keys_only, clip })
     }
 }

@@ -57,7 +57,9 @@ pub(crate) fn check_identity(
             let detail = format!(
                 "This request began on table {meant}, but the name now belongs to table {table}. Read the rows again."
             );
-            return Err(Problem::new(Kind::HistoryGone, detail));
+            return Err(
+                Problem::new(Kind::HistoryGone, detail).member("oldest", view.tag_scope(table).taken_over.0)
+            );
         }
         return Ok(());
     }

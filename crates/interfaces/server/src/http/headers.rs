@@ -52,6 +52,10 @@ fn resembled(unknown: &str) -> Option<&'static str> {
     match unknown {
         "ttl" | "expires" => return Some("Expires-In"),
         "x-idempotency-key" => return Some("Idempotency-Key"),
+        // Headers of responses, which a client may send back as a condition.
+        "value-txclock" => return Some("Condition-TxClock"),
+        "origin-txclock" => return Some("After"),
+        "table-id" => return Some("the parameter tableId"),
         _ => {}
     }
     BINDING.into_iter().find(|known| {

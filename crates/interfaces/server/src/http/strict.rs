@@ -63,7 +63,7 @@ pub(crate) fn check_query(
     Ok(())
 }
 
-/// Rejects the body of a change that reads none. Its sender may expect it to limit the change.
+/// Rejects the body of a request that reads none. Its sender may expect it to act as a filter.
 pub(crate) fn check_no_body(body: &impl http_body::Body) -> Answer<()> {
     const DETAIL: &str = "This request takes no body. Send its options as query parameters. Nothing changed.";
     if body.is_end_stream() { Ok(()) } else { Err(Problem::bad_request(DETAIL)) }

@@ -19,6 +19,8 @@ fn every_route_rejects_the_parameters_and_headers_that_it_does_not_list() {
         ("Expires-In", "1"),
         ("Expire-In", "1"),
         ("Copies", "all"),
+        ("Table-ID", "1"),
+        ("Value-TxClock", "1"),
         ("Content-Range", "bytes 0-1/*"),
         ("Upload-Complete", "?0"),
         ("If-Match", "*"),
@@ -54,7 +56,7 @@ fn every_route_rejects_the_parameters_and_headers_that_it_does_not_list() {
 }
 
 #[test]
-fn a_change_that_reads_no_body_rejects_one() {
+fn a_request_that_reads_no_body_rejects_one() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::solo(dir.path());
     let send = |method, target: &str, body: &str| ask(&server.admin, method, target, &[], body.as_bytes());
@@ -64,7 +66,40 @@ fn a_change_that_reads_no_body_rejects_one() {
         let response = send(method, &format!("/admin/tables/t{rest}"), r#"{"prefix":"b"}"#);
         problem_saying(&response, 400, "bad-request", "takes no body");
     }
+    problem_saying(&send("GET", "/table/t", r#"{"prefix":"b"}"#), 400, "bad-request", "takes no body");
     assert_eq!(send("GET", "/table/t?key=a", "").text(), "2");
+}
+
+#[test]
+fn a_repeated_setting_of_a_table_is_rejected() {
+    let table = Table::new();
+    for body in [r#"{"retain":"1d","retain":"2d"}"#, r#"{"index":{"a":"/a","a":"/b"}}"#] {
+        let reply = table.solo.admin("PUT", &format!("/admin/tables/{}", table.name()), &[], body);
+        problem_saying(&reply, 400, "bad-request", "repeated");
+    }
+}
+
+#[test]
+fn a_retry_is_idempotent_in_a_memory_table() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::solo(dir.path());
+    let settings = br#"{"keep":"memory","size":"1MiB"}"#;
+    assert_eq!(ask(&server.admin, "PUT", "/admin/tables/m", &[], settings).status, 201);
+    let add =
+        |by, key| ask(&server.http, "PATCH", &format!("/m/n?add={by}"), &[("Idempotency-Key", key)], b"");
+    assert_eq!(["a", "b", "a", "c"].map(|key| add(1, key).json()), [1, 2, 1, 3]);
+    problem(&add(2, "a"), 422, "transaction-id-reused");
+}
+
+#[test]
+fn add_accepts_every_spelling_of_a_stored_integer() {
+    let table = Table::new();
+    for (stored, sum) in
+        [("1.0", Some(2)), ("-12e2", Some(-1199)), ("0.0", Some(1)), ("1.5", None), ("1e19", None)]
+    {
+        table.put("n", stored);
+        assert_eq!(table.ask("PATCH", "n&add=1", &[], "").json().as_i64(), sum, "{stored}");
+    }
 }
 
 #[test]
@@ -88,6 +123,7 @@ fn a_parameter_of_another_operation_on_rows_is_rejected() {
         ("GET", &scan, "limit=1&limit=2", "repeated"),
         ("GET", &scan, "limt=1", "Did you mean limit?"),
         ("GET", &scan, "is=1", "is"),
+        ("GET", &scan, "keys&clip=1", "clip"),
         ("GET", &scan, "watch&reverse", "reverse"),
         ("DELETE", &scan, "prefix=&limit=1", "limit"),
     ] {
@@ -127,6 +163,7 @@ fn a_field_that_an_operation_of_a_batch_does_not_use_is_rejected() {
     let put = r#""op":"put","value":1"#;
     problem_saying(&batch(&[("If-None-Match", "*")], put), 400, "bad-request", "If-None-Match");
     problem_saying(&batch(&[("Expires-In", "junk")], put), 400, "bad-request", "Expires-In");
+    problem_saying(&batch(&[("Expires-In", "1h")], r#""op":"delete""#), 400, "bad-request", "Expires-In");
     assert_eq!(table.get("a").status, 404);
 
     written(&batch(&[("Expires-In", "1h")], put));

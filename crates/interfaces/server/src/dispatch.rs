@@ -286,7 +286,7 @@ async fn answer<'a>(
             if !route.takes_any_query {
                 strict::check_query(&route.description.parameters, query, &mut headers)?;
             }
-            if route.description.body.is_none() {
+            if changes && route.description.body.is_none() {
                 strict::check_no_body(body)?;
             }
             if route.refreshes_catalog {
@@ -372,7 +372,7 @@ async fn row_or_scan(
     if !(rows == RowPath::Table && key.is_some() && query.is_some_and(|it| !it.as_bytes().contains(&b'&'))) {
         strict::check_query(accepted, query, headers)?;
     }
-    if deletes_range || reads {
+    if deletes_range || reads && key.is_none() {
         strict::check_no_body(body)?;
     }
     if deletes_range {

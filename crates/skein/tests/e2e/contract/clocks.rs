@@ -178,7 +178,8 @@ fn a_request_waits_for_a_timestamp_in_the_near_future_instead_of_advancing_the_c
     let dir = tempfile::tempdir().unwrap();
     let server = Server::solo(dir.path());
     let ask = |method, query: &str, headers: &[(&str, &str)]| {
-        wire::ask(&server.http, method, &format!("/table/0x1?{query}"), headers, b"1")
+        let body = if method == "GET" { "" } else { "1" };
+        wire::ask(&server.http, method, &format!("/table/0x1?{query}"), headers, body.as_bytes())
     };
     for kind in ["Read-TxClock", "Condition-TxClock", "until"] {
         let ahead = written(&ask("PUT", "key=a", &[])) + SECOND / 3;
@@ -243,7 +244,7 @@ fn the_cells_clock_is_said_with_every_answer_about_rows_and_never_falls() {
         ("POST", "/batch-write".to_owned(), &[], 400),
     ];
     for (method, path, headers, status) in cases {
-        let reply = table.solo.ask(method, &path, headers, "1");
+        let reply = table.solo.ask(method, &path, headers, if method == "GET" { "" } else { "1" });
         assert_eq!(reply.status, status, "{method} {path}");
         let now = reply.number("server-txclock");
         assert!(last <= now, "{method} {path}");

@@ -76,6 +76,6 @@ fn clip_shortens_long_values_on_every_page_and_tells_their_size() {
     assert_eq!(page.json(), wanted);
     assert!(page.said("link").contains("&clip=3"), "{page:?}");
     assert_eq!(table.scan("clip=0").json()[2]["clipped"], 8);
-    assert_eq!(table.scan("clip=0&keys").json()[2], json!({ "key": "c", "time": times[2] }));
+    problem_saying(&table.scan("clip=0&keys"), 400, "bad-request", "clip");
     problem_saying(&table.scan("clip=-1"), 400, "bad-request", "clip");
 }

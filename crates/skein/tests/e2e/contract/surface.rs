@@ -340,6 +340,7 @@ fn metrics_count_requests_by_route_method_and_status() {
             let body = match (method, target) {
                 ("POST", "/batch-write") => batch,
                 ("PATCH", _) => "{}",
+                ("GET" | "HEAD", _) => "",
                 _ => "1",
             };
             assert_eq!(send(method, target, &[], body), status, "{method} {target}");

@@ -13,6 +13,7 @@ pub mod format;
 pub mod geo;
 pub mod jobs;
 pub mod leaders;
+pub mod load;
 pub mod metrics;
 pub mod operating;
 pub mod recovery;

@@ -3,7 +3,7 @@
 
 use super::samples::{Sample, Samples, quantile};
 use serde::{Deserialize, Serialize};
-use skein_server::monitor::hot::Load;
+use skein_api::load::Load;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The time that one point of the last hour covers.

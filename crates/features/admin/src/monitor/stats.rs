@@ -6,6 +6,7 @@ use crate::relay::{self, PeerRequest};
 use base64::Engine as _;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
+use skein_api::load::{Load, SeenRow};
 use skein_api::metrics::metric_names;
 use skein_cell::Cell;
 use skein_model::TableId;
@@ -13,8 +14,6 @@ use skein_model::access::{Action, TableRef};
 use skein_server::View;
 use skein_server::http::params::parameters;
 use skein_server::http::problem::{Answer, Problem};
-use skein_server::monitor::SeenRow;
-use skein_server::monitor::hot::Load;
 use skein_server::monitor::slow::{SLOW_REQUESTS_MAX, SlowRequest};
 
 /// The name and meaning of each category, and how the names of its metrics begin. A metric belongs

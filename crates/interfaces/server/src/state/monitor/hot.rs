@@ -4,8 +4,7 @@
 //! One access in `n` is sampled and counts `n` times. `n` follows the load, so that a window has a
 //! few thousand samples. Any other access costs one atomic load and one step of a random generator.
 
-use super::SeenRow;
-use serde::{Deserialize, Serialize};
+use skein_api::load::{Load, RowRates, SeenRow, hottest};
 use skein_model::{TableId, locked};
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
@@ -13,69 +12,10 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// The most rows that are reported for each cohort.
-const ROWS_PER_COHORT: usize = 64;
 /// After so many samples in a window, the sample is thinned by half.
 const SAMPLES_PER_STAGE: u32 = 2048;
 /// A row with fewer samples in a thinned window may be any row of an even load.
 const SAMPLES_MIN: u32 = 3;
-
-/// Rows read and written per second.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct RowRates {
-    /// Reads per second.
-    pub reads: f64,
-    /// Writes per second.
-    pub writes: f64,
-}
-
-impl RowRates {
-    /// Reads and writes per second.
-    pub fn total(self) -> f64 {
-        self.reads + self.writes
-    }
-
-    fn add(&mut self, other: RowRates) {
-        self.reads += other.reads;
-        self.writes += other.writes;
-    }
-
-    fn over(self, seconds: f64) -> RowRates {
-        RowRates { reads: self.reads / seconds, writes: self.writes / seconds }
-    }
-}
-
-/// The load of one window.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Load {
-    /// By the position of the cohort.
-    pub cohorts: BTreeMap<usize, RowRates>,
-    /// Rows with the positions of their cohorts, the hottest first.
-    pub rows: Vec<(usize, SeenRow, RowRates)>,
-}
-
-impl Load {
-    /// Adds the load of another peer.
-    pub fn merge(&mut self, other: Load) {
-        for (cohort, rates) in other.cohorts {
-            self.cohorts.entry(cohort).or_default().add(rates);
-        }
-        let mut rows: HashMap<SeenRow, (usize, RowRates)> = HashMap::new();
-        for (cohort, row, rates) in self.rows.drain(..).chain(other.rows) {
-            rows.entry(row).or_insert((cohort, RowRates::default())).1.add(rates);
-        }
-        self.rows = hottest(rows.into_iter().map(|(row, (cohort, rates))| (cohort, row, rates)).collect());
-    }
-}
-
-fn hottest(mut rows: Vec<(usize, SeenRow, RowRates)>) -> Vec<(usize, SeenRow, RowRates)> {
-    rows.sort_unstable_by(|a, b| b.2.total().total_cmp(&a.2.total()).then_with(|| a.1.cmp(&b.1)));
-    let mut taken: HashMap<usize, usize> = HashMap::new();
-    rows.retain(|(cohort, ..)| {
-        *taken.entry(*cohort).and_modify(|it| *it += 1).or_insert(1) <= ROWS_PER_COHORT
-    });
-    rows
-}
 
 /// The samples of the window that is under way. Its rates are still totals.
 #[derive(Default)]
@@ -180,6 +120,7 @@ impl HotRows {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skein_api::load::ROWS_PER_COHORT;
 
     #[test]
     fn a_row_with_three_tenths_of_the_load_is_first_and_few_accesses_are_sampled() {

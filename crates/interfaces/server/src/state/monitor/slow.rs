@@ -1,7 +1,7 @@
 //! The latest slow requests for rows, with the phases in which they spent their time.
 
-use super::SeenRow;
 use serde::{Deserialize, Serialize};
+use skein_api::load::SeenRow;
 use skein_cell::RequestPhase;
 use skein_model::{HostId, TableId, locked};
 use std::collections::VecDeque;

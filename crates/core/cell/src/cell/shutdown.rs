@@ -81,7 +81,7 @@ impl Cell {
 impl Admin {
     /// Prepares a peer for its end: hands over everything that it leads, within the given time, and
     /// tells the other peers that it leads nothing until its next start. Rows are still served, so
-    /// clients hardly notice. But a request for a cohort without a leader now fails at once,
+    /// clients hardly notice. But a request for a cohort without a leader fails after a second,
     /// because it would delay the end.
     pub fn step_down(&self, within: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {

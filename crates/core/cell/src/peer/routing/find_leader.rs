@@ -12,14 +12,13 @@
 //! carried out, running out of time means that the outcome is *unknown*. So does a refusal by a
 //! later leader that gave it before looking for an outcome.
 
-use crate::peer::stopping::stopped;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use skein_cohort::RequestError;
 use skein_model::{Backoff, HostId, RaftGroupId, TxId, locked};
 use skein_raft::Role;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -33,6 +32,9 @@ const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// How many named leaders are followed in one round, besides asking every host once.
 const HINTS_MAX: usize = 4;
+/// How long a stopping peer still waits for elections. It has just caused some by transferring its
+/// leaderships.
+const SUCCESSION_WITHIN: Duration = Duration::from_secs(1);
 
 /// The result of asking one host.
 #[derive(Debug)]
@@ -57,8 +59,8 @@ pub(crate) enum Attempt<T> {
 /// The known leader of each group, and the random numbers for pauses.
 pub(crate) struct Leaders {
     state: Mutex<KnownLeaders>,
-    /// Becomes true when requests should no longer wait for an election.
-    leaving: watch::Sender<bool>,
+    /// From when on requests no longer wait for an election.
+    waits_until: OnceLock<Instant>,
 }
 
 struct KnownLeaders {
@@ -88,17 +90,17 @@ impl Leaders {
     /// No leader is known yet.
     pub(crate) fn new(seed: u64) -> Leaders {
         let state = KnownLeaders { known: BTreeMap::new(), rng: Xoshiro256PlusPlus::seed_from_u64(seed) };
-        Leaders { state: Mutex::new(state), leaving: watch::channel(false).0 }
+        Leaders { state: Mutex::new(state), waits_until: OnceLock::new() }
     }
 
     fn state(&self) -> MutexGuard<'_, KnownLeaders> {
         locked(&self.state)
     }
 
-    /// For a peer that is about to stop: from now on a request fails if no host of its cohort
-    /// leads, instead of waiting for an election.
+    /// For a peer that is about to stop: after [`SUCCESSION_WITHIN`], a request fails if no host of
+    /// its cohort leads, instead of waiting for an election.
     pub(crate) fn stop_waiting(&self) {
-        self.leaving.send_replace(true);
+        self.waits_until.get_or_init(|| Instant::now() + SUCCESSION_WITHIN);
     }
 
     /// The last known leader of a group.
@@ -147,10 +149,10 @@ impl Leaders {
         let mut heard = Attempts { ambiguous, busy: None, last: None };
         let (mut backoff, mut timeout) = (Backoff::new(PAUSE_MIN, PAUSE_MAX), TIMEOUT_MIN);
         let mut round = Round::new(self.known(group), hosts);
-        let (mut news, mut leaving) = (None, self.leaving.subscribe());
+        let mut news = None;
         loop {
             let Some(host) = round.next() else {
-                if *leaving.borrow() {
+                if self.waits_until.get().is_some_and(|until| *until <= Instant::now()) {
                     break;
                 }
                 let next = Instant::now() + self.jitter(backoff.peek());
@@ -161,8 +163,6 @@ impl Leaders {
                 tokio::select! {
                     biased;
                     leader = next_leader(news) => self.learn(group, leader),
-                    // All hosts are asked once more.
-                    () = stopped(&mut leaving) => {}
                     () = tokio::time::sleep_until(next) => {
                         backoff.pause();
                     }

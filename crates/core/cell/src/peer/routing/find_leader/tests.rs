@@ -204,3 +204,24 @@ async fn a_leader_that_others_keep_busy_is_asked_again_and_nothing_is_unknown_in
     let (answer, _) = run(&leaders, request(Some(&id), 5), reply).await;
     assert_eq!(answer, Err(busy()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_stopping_peer_waits_for_its_successor_but_not_for_a_lost_majority() {
+    for (elected_after, is_served) in [(Duration::from_millis(300), true), (Duration::from_secs(4), false)] {
+        let (leaders, began) = (Leaders::new(1), Instant::now());
+        leaders.stop_waiting();
+        let request = RoutedRequest {
+            group: RaftGroupId::FIRST,
+            hosts: &[HostId(1), HostId(2)],
+            id: None,
+            deadline: began + Duration::from_secs(5),
+            ambiguous: None,
+            news: &|| None,
+        };
+        let attempt = |_, _| async {
+            if elected_after <= began.elapsed() { Attempt::Done(()) } else { Attempt::Elsewhere(None) }
+        };
+        assert_eq!(leaders.ask(request, attempt).await.is_ok(), is_served);
+        assert!(began.elapsed() < 2 * SUCCESSION_WITHIN);
+    }
+}

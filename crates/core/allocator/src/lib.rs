@@ -19,3 +19,27 @@ pub fn give_back() {
     // SAFETY: the function takes no pointers, and any thread may call it at any time.
     unsafe { libmimalloc_sys::mi_collect(true) }
 }
+
+/// `mi_option_purge_delay`, for which the bindings have no constant, and its default.
+const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
+const PURGE_DELAY_MILLIS: std::ffi::c_long = 1000;
+
+/// Sets whether the allocator keeps freed pages for a second, as it does by default. That saves
+/// page faults, but adds about 60 MiB to the peak of an import.
+#[allow(unsafe_code)]
+pub fn retain_freed_pages(retains: bool) {
+    // SAFETY: the call stores one aligned word. Other threads may see the old value for a while.
+    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, if retains { PURGE_DELAY_MILLIS } else { 0 }) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[allow(unsafe_code)]
+    fn the_number_of_the_option_matches_this_version_of_mimalloc() {
+        // SAFETY: the function takes no pointers.
+        assert_eq!(unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY) }, PURGE_DELAY_MILLIS);
+    }
+}

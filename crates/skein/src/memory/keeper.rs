@@ -27,6 +27,8 @@ const WRITE_BUFFER_MIN: u64 = 4 << 20;
 /// If returning free memory gains less than `WORTH_IT` bytes, the next attempt waits for `REST`.
 const REST: Duration = Duration::from_secs(2);
 const WORTH_IT: u64 = 1 << 20;
+/// With less room to grow, the allocator returns freed pages at once.
+const RETAINS_FROM: u64 = 128 << 20;
 
 /// Controls the memory limit of the stores.
 struct Keeper {
@@ -113,7 +115,15 @@ pub async fn keep(split: Split, log_cache: u64, cell: Cell) {
     // measurement would not show it.
     let mut let_go = false;
     metrics::gauge!("skein_memory_budget_bytes").set(split.budget as f64);
+    let mut retains = true;
     loop {
+        let room_needed = if retains { RETAINS_FROM } else { 2 * RETAINS_FROM };
+        if retains != (room_needed <= seen.over_and_under(split.budget).1) {
+            retains = !retains;
+            // Pages that are waiting would never be returned after the change.
+            let _ = tokio::task::spawn_blocking(skein_allocator::give_back).await;
+            skein_allocator::retain_freed_pages(retains);
+        }
         if 0 < seen.over_and_under(split.budget).0 && (let_go || give_back_from <= Instant::now()) {
             // A panic needs no handling: the next measurement shows the result.
             let _ = tokio::task::spawn_blocking(skein_allocator::give_back).await;

@@ -107,16 +107,16 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: 'skein_backup_restorable_lag_seconds{job="skein",instance="db1"}'
-        values: 60 90x6 5
+      - series: 'skein_alerts{job="skein",instance="db1",name="backup-late"}'
+        values: 0 1x6 0
     alert_rule_test:
       - { eval_time: 5m, alertname: SkeinBackupLate, exp_alerts: [] }
       - eval_time: 6m
         alertname: SkeinBackupLate
         exp_alerts:
-          - exp_labels: { job: skein, instance: db1, severity: page }
+          - exp_labels: { job: skein, instance: db1, name: backup-late, severity: page }
             exp_annotations:
-              summary: "the writes of the last 90 s are not backed up"
+              summary: "backups have stopped or are late"
               description: "skein backup status says why."
       - { eval_time: 8m, alertname: SkeinBackupLate, exp_alerts: [] }
     promql_expr_test:
@@ -139,3 +139,19 @@ tests:
       - { eval_time: 6h6m, alertname: SkeinBackupUnverified, exp_alerts: [] }
     promql_expr_test:
       - { expr: count(ALERTS), eval_time: 6h2m, exp_samples: [{ labels: "{}", value: 1 }] }
+
+  - interval: 1m
+    input_series:
+      - series: 'skein_alerts{job="skein",instance="db1",name="token-expiring"}'
+        values: 0 1 0
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: SkeinCredentialExpiring
+        exp_alerts:
+          - exp_labels: { job: skein, instance: db1, name: token-expiring, severity: ticket }
+            exp_annotations:
+              summary: "token-expiring on db1"
+              description: "skein status names the certificate or token, and its expiry date."
+      - { eval_time: 2m, alertname: SkeinCredentialExpiring, exp_alerts: [] }
+    promql_expr_test:
+      - { expr: count(ALERTS), eval_time: 1m, exp_samples: [{ labels: "{}", value: 1 }] }

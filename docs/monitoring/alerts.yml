@@ -33,7 +33,7 @@ groups:
           description: "Start them again, or replace those that do not come back. skein status names them."
 
       - alert: SkeinFault
-        expr: skein_alerts{name!~"not-serving|no-majority|peer-down"} > 0
+        expr: skein_alerts{name!~"not-serving|no-majority|peer-down|backup-late|certificate-expiring|token-expiring"} > 0
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.name }} on {{ $labels.instance }}"
@@ -48,11 +48,11 @@ groups:
           description: "Its peer is down, or slower than the writes. Look at its disk."
 
       - alert: SkeinBackupLate
-        expr: skein_backup_restorable_lag_seconds > 60
+        expr: skein_alerts{name="backup-late"} > 0
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: "the writes of the last {{ $value }} s are not backed up"
+          summary: "backups have stopped or are late"
           description: "skein backup status says why."
 
       - alert: SkeinBackupUnverified
@@ -62,3 +62,10 @@ groups:
         annotations:
           summary: "no backup was read back for more than a week"
           description: "skein backup status says why. skein backup verify --read checks by hand."
+
+      - alert: SkeinCredentialExpiring
+        expr: skein_alerts{name=~"certificate-expiring|token-expiring"} > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.name }} on {{ $labels.instance }}"
+          description: "skein status names the certificate or token, and its expiry date."

@@ -13,7 +13,7 @@ use skein_backup::{
 use skein_catalog::backups::BackupSchedule;
 use skein_cli::admin::{connection, parse, request};
 use skein_cli::args::backups::{BackupArgs, BackupVerb, RepositoryArgs, TargetArgs};
-use skein_cli::client::{Call, Connection};
+use skein_cli::client::{Call, Connection, path_segment};
 use skein_cli::error::{CliError, Exit};
 use skein_cli::output;
 use skein_cli::units::{CopyRate, Span, date_and_time};
@@ -53,10 +53,11 @@ pub async fn run(args: BackupArgs) -> Result<Exit, CliError> {
         BackupVerb::Verify { repository, read, restore } => {
             return verify(repository, *read || *restore, *restore, args.json).await;
         }
-        BackupVerb::Prune { repository, keep, now } => {
-            prune(repository, *keep, *now).await.map_err(cannot("prune the backups"))?
+        BackupVerb::Prune { repository, keep, now, damaged } => {
+            prune(repository, *keep, *now, *damaged).await.map_err(cannot("prune the backups"))?
         }
-        BackupVerb::Status => status(&args).await?,
+        BackupVerb::Status => return status(&args).await,
+        BackupVerb::Forget { target } => forget(&args, target).await?,
         BackupVerb::Schedule { every, keep, pause, resume } => {
             schedule(&args, *every, *keep, (pause != resume).then_some(*pause)).await?
         }
@@ -82,7 +83,9 @@ pub fn cannot(what: &str) -> impl Fn(BackupError) -> CliError {
                 .next("skein backup verify TARGET --read lists the moments that can still be restored"),
             BackupError::Target { .. } => trouble(Exit::Failed)
                 .next("check the target's space and permissions, and for s3:// the AWS_* variables"),
-            BackupError::NoSuchMoment(_) | BackupError::Source(_) => trouble(Exit::Failed),
+            BackupError::NoSuchMoment(_) | BackupError::Source(_) | BackupError::Emptied(_) => {
+                trouble(Exit::Failed)
+            }
         }
     }
 }
@@ -98,7 +101,8 @@ fn key(args: &TargetArgs) -> Result<Option<Key>, BackupError> {
     args.key_file.as_deref().map(read).transpose()
 }
 
-fn open(args: &TargetArgs, create: bool) -> Result<Target, BackupError> {
+/// Opens a target. With `create`, creates its directory if necessary.
+pub fn open(args: &TargetArgs, create: bool) -> Result<Target, BackupError> {
     Target::open(&args.target, key(args)?, create)
 }
 
@@ -210,7 +214,7 @@ async fn create(
     if dry_run {
         return plan(job, full).await.map_err(cannot("back up"));
     }
-    let written = job.run(full).await.map_err(cannot("back up"))?;
+    let written = job.run_unless_emptied(full).await.map_err(cannot("back up"))?;
     let text = format!(
         "backed up to {} in {:.1} s\n{}",
         target.address(),
@@ -297,15 +301,18 @@ async fn list(args: &RepositoryArgs) -> Result<Report, BackupError> {
     let repository = find(args).await?;
     let timeline = repository.timeline().await?;
     let backups: Vec<Manifest> = repository
-        .manifests(timeline.without_archive().collect())
+        .manifests(timeline.without_archive().filter(|id| !timeline.damaged().contains(id)).collect())
         .await
         .into_iter()
         .collect::<Result<_, _>>()?;
     let Report(text, spans) = restorable(&timeline);
     let listed: Value = backups.iter().map(summary).collect();
+    let damaged = timeline.damaged().iter();
+    let damaged: String =
+        damaged.map(|id| format!("{:016x}  {}  damaged\n", id.number, moment(id.until))).collect();
     Ok(Report(
-        lines(&backups) + text.trim_end() + &repository.about_earlier_cells(),
-        json!({"cell": repository.cell(), "backups": listed, "restorable": spans}),
+        lines(&backups) + &damaged + text.trim_end() + &repository.about_earlier_cells(),
+        json!({"cell": repository.cell(), "backups": listed, "damaged": timeline.damaged(), "restorable": spans}),
     ))
 }
 
@@ -319,7 +326,8 @@ async fn show(args: &RepositoryArgs, id: Option<&str>) -> Result<Report, BackupE
     let found = found.ok_or_else(|| {
         BackupError::NoSuchMoment(format!("there is no backup {id}; skein backup list shows the IDs"))
     })?;
-    let backup = repository.manifest(found).await?;
+    let mut backup = repository.manifest(found).await?;
+    backup.cut.settings.users = backup.cut.settings.users.map(|_| "(not shown)".to_owned());
     let schema = Schema::parse(&backup.cut.schema).unwrap_or_default();
     let mut text = lines(std::slice::from_ref(&backup));
     for table in &backup.tables {
@@ -347,9 +355,19 @@ async fn verify(args: &RepositoryArgs, read: bool, restore: bool, json: bool) ->
         output::count(verified.backups, "backup"),
         faults.len()
     );
-    let advice =
-        |id: &_| format!("to restore without a damaged backup, move {} away", repository.manifest_file(*id));
-    let advice: Vec<String> = verified.faults.keys().map(advice).collect();
+    let target = &args.target.target;
+    let mut advice = Vec::new();
+    if let Some(error) = &verified.unrecorded {
+        advice.push(format!("cannot record the result, so servers will not learn of it: {error}"));
+    }
+    if !verified.is_newest_sound {
+        advice.push(format!(
+            "the next backup has to be a full one; to write it now: skein backup create {target} --full"
+        ));
+    }
+    if !faults.is_empty() {
+        advice.push(format!("to delete the damaged backups: skein backup prune {target} --damaged"));
+    }
     let mut text = [&faults[..], &advice, &[checked, moments]].concat().join("\n");
     let mut report = json!({"backups": verified.backups, "faults": faults, "restorable": spans});
     if restore && faults.is_empty() {
@@ -365,8 +383,16 @@ fn now() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64
 }
 
-async fn prune(args: &RepositoryArgs, keep: Keep, at_once: bool) -> Result<Report, BackupError> {
-    let pruned = find(args).await?.prune(keep, TxClock(now()), at_once).await?;
+async fn prune(
+    args: &RepositoryArgs,
+    keep: Keep,
+    at_once: bool,
+    damaged: bool,
+) -> Result<Report, BackupError> {
+    let repository = find(args).await?;
+    let damaged = if damaged { repository.delete_damaged().await? } else { 0 };
+    let mut pruned = repository.prune(keep, TxClock(now()), at_once).await?;
+    pruned.deleted += damaged;
     let mut text =
         format!("deleted {} with {}", output::count(pruned.deleted, "file"), size(pruned.freed_bytes));
     if pruned.waiting != 0 {
@@ -375,7 +401,20 @@ async fn prune(args: &RepositoryArgs, keep: Keep, at_once: bool) -> Result<Repor
     Ok(Report(text, json!(pruned)))
 }
 
-async fn status(args: &BackupArgs) -> Result<Report, CliError> {
+async fn forget(args: &BackupArgs, target: &str) -> Result<Report, CliError> {
+    // The server has registered a directory by its canonical path.
+    let is_relative = !target.contains("://") && Path::new(target).is_relative();
+    let path =
+        std::fs::canonicalize(target).or_else(|_| std::path::absolute(target)).ok().filter(|_| is_relative);
+    let target = path.as_deref().and_then(Path::to_str).unwrap_or(target).trim_end_matches('/');
+    let what = &format!("cannot forget {target}");
+    let call = Call::new(Method::DELETE, format!("/admin/backups?target={}", path_segment(target)));
+    let response = request(&mut connection(&args.admin, what)?, &args.admin, what, call).await?;
+    let text = format!("forgot {target}; a server that runs with this --backup-to registers it again");
+    Ok(Report(text, parse(&response, what)?))
+}
+
+async fn status(args: &BackupArgs) -> Result<Exit, CliError> {
     let what = "cannot show the state of the backups";
     let answer = request(
         &mut connection(&args.admin, what)?,
@@ -392,7 +431,10 @@ async fn status(args: &BackupArgs) -> Result<Report, CliError> {
     };
     let mut text = String::new();
     for status in &targets {
-        text += &format!("{}, reported by {} {} ago\n", status.target, status.host, ago(status.reported));
+        text += &match &status.host[..] {
+            "" => format!("{}, on which no peer has reported\n", status.target),
+            host => format!("{}, reported by {host} {} ago\n", status.target, ago(status.reported)),
+        };
         text += &format!("  restorable up to  {}\n", when(status.restorable));
         text += &format!(
             "  last backup       {}{}\n",
@@ -400,16 +442,16 @@ async fn status(args: &BackupArgs) -> Result<Report, CliError> {
             if status.running { "; one is running" } else { "" }
         );
         text += &format!("  last read back    {}\n", when(status.verified));
-        for trouble in
-            [&status.archive_trouble, &status.backup_trouble, &status.verify_trouble].into_iter().flatten()
-        {
+        for trouble in [&status.late, &status.verify_trouble].into_iter().flatten() {
             text += &format!("  trouble           {trouble}\n");
         }
     }
     if targets.is_empty() {
         text += "no server backs this cell up; start one with --backup-to TARGET";
     }
-    Ok(Report(text, json!(targets)))
+    Report(text, json!(targets)).print(args.json);
+    let is_well = targets.iter().all(|it| it.late.is_none() && it.verify_trouble.is_none());
+    Ok(if is_well { Exit::Done } else { Exit::Failed })
 }
 
 async fn schedule(

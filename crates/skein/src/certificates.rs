@@ -3,11 +3,14 @@
 
 use crate::cert::{read_pem, replace_pem};
 use crate::config::{CheckedConfig, HttpsFiles, TlsFiles};
+use skein_api::alerts::{AlertKind, expires_soon};
+use skein_cell::Cell;
 use skein_cli::error::{CliError, Exit};
 use skein_client::host_of;
 use skein_model::HostId;
 use skein_transport::cert::{make_ca, make_peer};
 use skein_transport::{Https, Tls, TlsError};
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -109,9 +112,9 @@ impl Certificates {
 
     /// Uses new certificates as soon as their files change. If they cannot be used, the old ones
     /// stay in use, and the log says why. Never returns.
-    pub async fn keep(mut self, mut hangup: Signal) {
+    pub async fn keep(mut self, mut hangup: Signal, cell: Cell) {
         loop {
-            self.measure();
+            self.watch_expiry(&cell);
             tokio::select! {
                 () = tokio::time::sleep(LOOK_EVERY) => {}
                 _ = hangup.recv() => {}
@@ -140,20 +143,24 @@ impl Certificates {
         }
     }
 
-    fn measure(&self) {
-        let ends = |valid: Result<(SystemTime, SystemTime), TlsError>| {
-            let until = valid.ok()?.1.duration_since(UNIX_EPOCH).ok()?;
-            Some(until.as_secs_f64())
-        };
-        let gauges = [
-            ("peers", self.peers.as_ref().and_then(|tls| ends(tls.valid()))),
-            ("clients", self.https.as_ref().and_then(|https| ends(https.valid()))),
-        ];
-        for (whom, until) in gauges {
-            if let Some(until) = until {
-                metrics::gauge!("skein_tls_ends_seconds", "for" => whom).set(until);
+    /// Updates the metrics and the alerts for the certificates in use.
+    fn watch_expiry(&self, cell: &Cell) {
+        let peers = self.peers.as_ref().map(|tls| ("peers", tls.valid()));
+        let clients = self.https.as_ref().and_then(|https| Some(("clients", https.valid().ok()?)));
+        let mut alerts = BTreeMap::new();
+        for (whom, (from, until)) in peers.into_iter().chain(clients) {
+            let since = |start| until.duration_since(start).unwrap_or_default();
+            metrics::gauge!("skein_tls_ends_seconds", "for" => whom).set(since(UNIX_EPOCH).as_secs_f64());
+            let left = since(SystemTime::now());
+            if expires_soon(since(from), left) {
+                let verb = if left.is_zero() { "expired" } else { "expires" };
+                let at = humantime::format_rfc3339_seconds(until);
+                let detail =
+                    format!("it {verb} at {at}, after which {whom} reject this host; replace its files");
+                alerts.insert(format!("certificate of {} for {whom}", self.host), detail);
             }
         }
+        cell.alerts().set(AlertKind::CertificateExpiring, alerts);
     }
 }
 

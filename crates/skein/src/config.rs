@@ -480,6 +480,15 @@ impl Config {
                 Bytes(BUDGET_BYTES_MIN)
             ))
         })?;
+        if available.by_cgroup && available.bytes < memory.budget {
+            return Err(ConfigError::Value(format!(
+                "memory ({}) exceeds the limit of this container or control group ({}), so the kernel would kill the \
+                 server; lower it to {} or more, or raise the limit",
+                Bytes(memory.budget),
+                Bytes(available.bytes),
+                Bytes(BUDGET_BYTES_MIN)
+            )));
+        }
         let segment = self.log_segment;
         if !LOG_SEGMENT_BYTES.contains(&segment.0) || !segment.0.is_multiple_of(4096) {
             return Err(ConfigError::Value(format!(

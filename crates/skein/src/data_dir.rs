@@ -304,7 +304,20 @@ fn write_identity(
 /// caller holds the lock.
 pub fn begin_restore(dir: &Path, ids: Option<(HostId, CellId)>) -> Result<Identity, DataDirError> {
     if let Err(DataDirError::Restoring { .. }) = read_identity(dir) {
-        let made = ["log", "cohorts", "catalog", "catalog.learned", "catalog.founding", "marks", "drives"];
+        // Without its identity, the unfinished restore cannot be resumed from half of its files.
+        File::create(dir.join(RESTORING_FILE))
+            .and_then(|it| it.sync_all())
+            .map_err(io_error("write to", dir))?;
+        let made = [
+            "log",
+            "cohorts",
+            "catalog",
+            "catalog.learned",
+            "catalog.founding",
+            "marks",
+            "drives",
+            "restore.checkpoint",
+        ];
         for path in made.map(|name| dir.join(name)).into_iter().filter(|path| path.exists()) {
             if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) }
                 .map_err(io_error("remove", path))?;
@@ -316,6 +329,11 @@ pub fn begin_restore(dir: &Path, ids: Option<(HostId, CellId)>) -> Result<Identi
     }
     let (host, cell) = ids.unzip();
     write_identity(dir, RESTORING_FILE, host, cell)
+}
+
+/// The identity of the cell that an unfinished restore was creating.
+pub fn interrupted_restore(dir: &Path) -> Option<Identity> {
+    decode(&skein_files::read(&dir.join(RESTORING_FILE), IDENTITY_KIND).ok()??).ok()
 }
 
 /// Like [`begin_restore`], for a directory that takes the place of a lost one, with its IDs.

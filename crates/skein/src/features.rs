@@ -30,6 +30,13 @@ pub fn install(cell: &Cell, settings: FeatureSettings) -> Extensions {
     server
 }
 
+/// The checks that have to precede the first request.
+pub async fn prepare(server: &Extensions) {
+    if let Some(geo) = server.shared.get::<skein_geo::Geo>() {
+        geo.check_at_startup().await;
+    }
+}
+
 /// The commands of features.
 #[derive(Debug, Subcommand)]
 pub enum FeatureCommand {

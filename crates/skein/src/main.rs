@@ -50,6 +50,19 @@ fn main() -> ExitCode {
     }
     completions::answer_shell();
     let cli = Cli::parse_from(args::modern_spelling(std::env::args_os()));
+    if matches!(
+        cli.command,
+        Command::Serve(_)
+            | Command::Init(_)
+            | Command::Demo(_)
+            | Command::Drive(_)
+            | Command::Export(_)
+            | Command::Import(_)
+            | Command::Feature(_)
+    ) {
+        // These write rows or keys to files, perhaps in a directory that all users can read.
+        rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
+    }
     let outcome = match cli.command {
         Command::Demo(args) => small_runtime().and_then(|runtime| {
             let outcome = runtime.block_on(demo::run(args));

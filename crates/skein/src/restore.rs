@@ -14,13 +14,17 @@ use skein_backup::{BackupError, RestoreError, RestoreOptions, Snapshot, block};
 use skein_cell::CellOptions;
 use skein_cli::admin::{connection, parse, request, unreachable};
 use skein_cli::args::AdminArgs;
-use skein_cli::args::backups::{RepositoryArgs, RestoreArgs, RewindArgs, TargetArgs};
+use skein_cli::args::backups::{
+    CellPart, OverwriteArgs, RepositoryArgs, RestoreArgs, RewindArgs, TargetArgs,
+};
 use skein_cli::client::{Call, Connection};
 use skein_cli::error::{CliError, Exit};
 use skein_cli::output;
 use skein_cli::table::{Wish, about, with_wish};
 use skein_model::large::{LargeManifest, SavedChunk};
-use skein_model::{CellId, HostId, KeyRange, TxClock};
+use skein_model::{CellId, HostId, KeyRange, TableId, TxClock};
+use std::collections::BTreeSet;
+use std::io::IsTerminal as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
@@ -37,7 +41,13 @@ pub fn run(args: &RestoreArgs) -> Result<Exit, CliError> {
             let ids = args.join.as_deref().map(|ticket| Ticket::read(ticket)?.ids()).transpose()?;
             let Report(text, json) = into_directory(
                 &args.repository,
-                Choices { at: args.at, cohorts: args.cohorts, history: args.history, ids },
+                Choices {
+                    at: args.at,
+                    cohorts: args.cohorts,
+                    history: args.history,
+                    without: &args.without,
+                    ids,
+                },
                 dir,
             )?;
             let flag = args
@@ -52,11 +62,36 @@ pub fn run(args: &RestoreArgs) -> Result<Exit, CliError> {
 }
 
 /// For `serve --restore-from`: restores the latest moment, unless the directory has a database.
-pub fn if_new(target: TargetArgs, dir: &Path) -> Result<(), CliError> {
+/// With `may_be_empty`, a target without backups leaves the directory as it is.
+pub fn if_new(target: TargetArgs, dir: &Path, may_be_empty: bool) -> Result<(), CliError> {
     use DataDirError::{NotADirectory, NotInitialised, Restoring};
     if let Err(NotADirectory { .. } | NotInitialised { .. } | Restoring { .. }) = data_dir::read_identity(dir)
     {
-        into_directory(&RepositoryArgs { target, from_cell: None }, Choices::default(), dir)?.print(false);
+        let repository = RepositoryArgs { target, from_cell: None };
+        let runtime = crate::small_runtime()?;
+        match runtime.block_on(find(&repository)) {
+            Err(error @ BackupError::WrongTarget { .. }) if !repository.target.target.contains("://") => {
+                let next = "mount the target or, for the very first start, create it as an empty directory";
+                return Err(CliError::new(Exit::Config, "cannot restore").because(error).next(next));
+            }
+            Err(BackupError::NoBackups(why)) if may_be_empty => {
+                let has_runs = async { crate::backup::open(&repository.target, false)?.has_runs().await };
+                if data_dir::interrupted_restore(dir).is_some()
+                    || runtime.block_on(has_runs).map_err(cannot("restore"))?
+                {
+                    return Err(CliError::new(Exit::Damaged, "cannot restore")
+                        .because(format!("{why}, but has had some"))
+                        .next("bring them back; to start an empty cell instead, omit --restore-from"));
+                }
+                output::out(format_args!("{why}; starting an empty cell"))
+            }
+            Err(BackupError::NoBackups(why)) => {
+                let next =
+                    "check that the target is mounted; to start an empty cell in this case, add --init";
+                return Err(CliError::new(Exit::Failed, "cannot restore").because(why).next(next));
+            }
+            _ => _ = into_directory(&repository, Choices::default(), dir)?.print(false),
+        }
     }
     Ok(())
 }
@@ -67,26 +102,42 @@ async fn snapshot(repository: &RepositoryArgs, at: Option<TxClock>) -> Result<Sn
 
 /// How a whole cell is restored. The default is its latest moment, as it was.
 #[derive(Clone, Copy, Default)]
-struct Choices {
+struct Choices<'a> {
+    without: &'a [CellPart],
     at: Option<TxClock>,
     cohorts: Option<usize>,
     history: bool,
     ids: Option<(HostId, CellId)>,
 }
 
-fn into_directory(repository: &RepositoryArgs, choices: Choices, dir: &Path) -> Result<Report, CliError> {
+fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path) -> Result<Report, CliError> {
     let (began, runtime) = (Instant::now(), crate::runtime(&mut Builder::new_multi_thread())?);
     let snapshot = runtime.block_on(snapshot(repository, choices.at))?;
+    let settings = runtime.block_on(snapshot.newest_cut()).map_err(cannot("restore"))?.settings;
+    let apps = runtime.block_on(snapshot.apps());
+    let apps =
+        apps.map_err(|error| trouble("cannot restore", error, "use the release that wrote the backup"))?;
+    let apps: Vec<String> = apps.into_iter().flat_map(|it| it.apps.into_keys()).collect();
+    let has_users = settings.users.is_some() && !choices.without.contains(&CellPart::Users);
+    let users = if has_users { "the users and tokens of the newest backup" } else { "no users" };
     let (identity, rows) = fill(runtime, &snapshot, choices, dir)?;
     let (cell, host) = (identity.cell.to_string(), identity.host.to_string());
     let mut text = format!(
         "restored {} as of {} in {:.1} s\n\
-         it is the new cell {cell} with the host {host}, and has no users",
+         it is the new cell {cell} with the host {host}, and has {users}",
         output::count(rows as usize, "row"),
         moment(snapshot.at),
         began.elapsed().as_secs_f64(),
     );
-    let mut report = json!({"rows": rows, "time": snapshot.at.0, "cell": cell, "host": host});
+    let mut report =
+        json!({"rows": rows, "time": snapshot.at.0, "cell": cell, "host": host, "pausedApps": apps});
+    for app in &apps {
+        text +=
+            &format!("\napp {app} is paused; if this cell replaces the old one, run skein app resume {app}");
+    }
+    if !settings.targets.is_empty() && !choices.without.contains(&CellPart::Schedule) {
+        text += "\nit expects scheduled backups, and raises an alert unless a peer has --backup-to";
+    }
     for group in snapshot.cut().groups.keys() {
         text += &format!(
             "\nthe tables of group {group} accept writes after skein group apply, or after skein group remove {group}"
@@ -105,7 +156,7 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices, dir: &Path) -> 
 fn fill(
     runtime: Runtime,
     snapshot: &Snapshot,
-    choices: Choices,
+    choices: Choices<'_>,
     dir: &Path,
 ) -> Result<(Identity, u64), CliError> {
     let what = format!("cannot restore into {}", dir.display());
@@ -116,9 +167,25 @@ fn fill(
             .next("choose a new directory"));
     }
     let _lock = data_dir::create_directory(dir).and_then(|()| Lock::take(dir)).map_err(refused)?;
-    let identity = data_dir::begin_restore(dir, choices.ids).map_err(refused)?;
     let (cohorts, rows) = (choices.cohorts.unwrap_or(snapshot.cut().cohorts), counter());
-    let shape = RestoreOptions { cohorts, history: choices.history };
+    let [users, schedule] = [CellPart::Users, CellPart::Schedule].map(|it| !choices.without.contains(&it));
+    let shape = RestoreOptions { cohorts, history: choices.history, users, schedule };
+    let mut interrupted = data_dir::interrupted_restore(dir);
+    if let Some(it) = interrupted {
+        let resumes = choices.ids.is_none_or(|ids| ids == (it.host, it.cell))
+            && runtime
+                .block_on(skein_backup::can_resume(&options(dir, it), snapshot, shape))
+                .map_err(cannot("restore"))?;
+        output::err(match resumes {
+            true => "resuming the interrupted restore",
+            false => {
+                "starting over: the interrupted restore has no checkpoint for this time, these users and these flags"
+            }
+        });
+        interrupted = interrupted.filter(|_| resumes);
+    }
+    let identity =
+        interrupted.map_or_else(|| data_dir::begin_restore(dir, choices.ids), Ok).map_err(refused)?;
     let restored =
         runtime
             .block_on(skein_backup::restore(options(dir, identity), snapshot, shape, &|more| rows.inc(more)));
@@ -203,6 +270,36 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> 
         let spec = kept.map(|(field, value)| (field, Some(value))).collect();
         request(&mut admin, &args.admin, what, with_wish(Method::PUT, &into, &spec)).await?;
     }
+    let mut send = async |changes| send_table(args, what, &snapshot, (id, &into), &mut admin, changes).await;
+    if args.replace
+        && !args.overwrite.yes
+        && let Some(report) =
+            send(Changes::new(args.overwrite, true)).await?.0.confirm(table, args.overwrite)?
+    {
+        return Ok(report);
+    }
+    let (changes, rows) = send(Changes::new(args.overwrite, false)).await?;
+    let Some(name) = &args.name else { return Ok(changes.report(table, snapshot.at)) };
+    let rename = with_wish(Method::PATCH, &into, &Wish::from([("name".to_owned(), Some(name.clone()))]));
+    request(&mut admin, &args.admin, what, rename).await?;
+    let text = format!(
+        "{name}: restored {} of {table} as of {}",
+        output::count(rows as usize, "row"),
+        moment(snapshot.at)
+    );
+    Ok(Report(text, json!({"rows": rows, "time": snapshot.at.0})))
+}
+
+/// Sends the rows of the snapshot's table `id` to the table `into`. Also returns their number.
+async fn send_table(
+    args: &RestoreArgs,
+    what: &str,
+    snapshot: &Snapshot,
+    (id, into): (TableId, &str),
+    admin: &mut Connection,
+    mut changes: Changes,
+) -> Result<(Changes, u64), CliError> {
+    let failed = |why: String| CliError::new(Exit::Failed, what).because(why);
     let range = KeyRange {
         start: args.key.clone().unwrap_or_default().into(),
         end: args.end.clone().map(Bytes::from),
@@ -210,10 +307,11 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> 
     let mut reader = snapshot.read(id, range.clone());
     // An interrupted restore may have left other rows in the new table.
     let KeyRange { mut start, end } = if args.replace { range } else { KeyRange::ALL };
-    let (mut changes, rows) = (Changes::default(), counter());
-    let put = |batch: &Replacement| about(Method::PUT, &into, "/rows").body(source::encode(batch));
+    let (rows, path) = (counter(), format!("/rows?{}", changes.query));
+    let sends_chunks = !changes.is_dry_run;
+    let put = |batch: &Replacement| about(Method::PUT, into, &path).body(source::encode(batch));
     while let Some(found) = reader.next().await.map_err(cannot("restore"))? {
-        for row in &found {
+        for row in found.iter().filter(|_| sends_chunks) {
             for extent in row.value.as_ref().and_then(LargeManifest::of).unwrap_or_default().0 {
                 let (chunks, keys) = skein_values::keys_of_chunks(id, row.key.clone(), &extent)
                     .map_err(|error| failed(error.to_string()))?;
@@ -232,7 +330,7 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> 
                             blocks: Vec::new(),
                             chunk,
                         };
-                        changes.send(&mut admin, &args.admin, what, put(&only_chunk)).await?;
+                        changes.send(admin, &args.admin, what, put(&only_chunk)).await?;
                     }
                 }
                 if !numbers.is_empty() {
@@ -251,7 +349,7 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> 
             let blocks = block::encode(batch).map_err(|error| failed(error.to_string()))?.0;
             changes
                 .send(
-                    &mut admin,
+                    admin,
                     &args.admin,
                     what,
                     put(&Replacement { start, end: Some(end.clone()), blocks, chunk: None }),
@@ -262,22 +360,9 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> 
         }
     }
     changes
-        .send(
-            &mut admin,
-            &args.admin,
-            what,
-            put(&Replacement { start, end, blocks: Vec::new(), chunk: None }),
-        )
+        .send(admin, &args.admin, what, put(&Replacement { start, end, blocks: Vec::new(), chunk: None }))
         .await?;
-    let Some(name) = &args.name else { return Ok(changes.report(table, snapshot.at)) };
-    let rename = with_wish(Method::PATCH, &into, &Wish::from([("name".to_owned(), Some(name.clone()))]));
-    request(&mut admin, &args.admin, what, rename).await?;
-    let text = format!(
-        "{name}: restored {} of {table} as of {}",
-        output::count(rows.position() as usize, "row"),
-        moment(snapshot.at)
-    );
-    Ok(Report(text, json!({"rows": rows.position(), "time": snapshot.at.0})))
+    Ok((changes, rows.position()))
 }
 
 /// Runs `skein rewind`.
@@ -300,14 +385,44 @@ pub async fn rewind(args: RewindArgs) -> Result<Exit, CliError> {
                 .collect()
         }
     };
+    if !args.overwrite.yes {
+        let (preview, failures) = rewind_tables(&args, &tables, &mut admin, true).await?;
+        if let Some(report) =
+            preview.confirm(args.table.as_deref().unwrap_or("all tables"), args.overwrite)?
+        {
+            return conclude(report.print(args.json), failures);
+        }
+    }
+    let (changes, failures) = rewind_tables(&args, &tables, &mut admin, false).await?;
+    let report = match (args.to, &tables[..]) {
+        (Some(to), [table]) => changes.report(table, to),
+        _ => {
+            let mut text = format!("restored the TTLs of {}", output::count(changes.rows as usize, "row"));
+            if changes.rows == 0 {
+                text.push_str("; only a corrected clock shows which rows have expired early");
+            }
+            Report(text, json!({"rows": changes.rows}))
+        }
+    };
+    conclude(report.print(args.json), failures)
+}
+
+/// Returns the changes, and the errors that did not stop the command.
+async fn rewind_tables(
+    args: &RewindArgs,
+    tables: &[String],
+    admin: &mut Connection,
+    is_dry_run: bool,
+) -> Result<(Changes, Vec<CliError>), CliError> {
     let goal = args.to.map_or("expired".to_owned(), |to| format!("to={to}"));
-    let (mut changes, rows, mut duplicates) = (Changes::default(), counter(), Vec::new());
+    let (mut changes, rows, mut duplicates) =
+        (Changes::new(args.overwrite, is_dry_run), counter(), Vec::new());
     let mut failures = Vec::new();
-    for table in &tables {
+    for table in tables {
         let (what, mut next) = (&format!("cannot rewind table {table}"), Some(String::new()));
         while let Some(key) = next {
-            let call = about(Method::POST, table, &format!("/rewind?{goal}&key={key}"));
-            next = match changes.send(&mut admin, &args.admin, what, call).await {
+            let call = about(Method::POST, table, &format!("/rewind?{goal}&key={key}&{}", changes.query));
+            next = match changes.send(admin, &args.admin, what, call).await {
                 // A read-only table, for example, must not keep the later ones from their repair.
                 Err(error) if args.table.is_none() => {
                     failures.push(error);
@@ -319,33 +434,31 @@ pub async fn rewind(args: RewindArgs) -> Result<Exit, CliError> {
         }
         duplicates.extend(changes.duplicates.drain(..).map(|key| format!("{table}/{key}")));
     }
-    drop(rows);
-    let report = match (args.to, &tables[..]) {
-        (Some(to), [table]) => changes.report(table, to),
-        _ => {
-            let mut text = format!("restored the TTLs of {}", output::count(changes.rows as usize, "row"));
-            if changes.rows == 0 {
-                text.push_str("; only a corrected clock shows which rows have expired early");
-            }
-            Report(text, json!({"rows": changes.rows}))
-        }
-    };
-    let exit = report.print(args.json);
     if !duplicates.is_empty() {
         let error = CliError::new(Exit::Failed, format!("cannot restore {}", duplicates.join(", ")))
             .because("other rows have taken their values in a unique index")
             .next("change or delete those rows, and repeat the command");
         failures.push(error);
     }
+    Ok((changes, failures))
+}
+
+fn conclude(exit: Exit, mut failures: Vec<CliError>) -> Result<Exit, CliError> {
     let last = failures.pop();
     failures.iter().for_each(|error| output::err(error.render().trim_end()));
     last.map_or(Ok(exit), Err)
 }
 
-/// What a series of requests has written.
+/// What a series of requests has written, or would write.
 #[derive(Default)]
 struct Changes {
+    is_dry_run: bool,
+    /// The parameters of each request.
+    query: String,
     rows: u64,
+    created: u64,
+    deleted: u64,
+    triggers: BTreeSet<String>,
     /// A time before the first write.
     before: Option<u64>,
     /// The keys that a unique index has rejected, percent-encoded.
@@ -353,6 +466,52 @@ struct Changes {
 }
 
 impl Changes {
+    fn new(args: OverwriteArgs, is_dry_run: bool) -> Changes {
+        let flags = [is_dry_run.then_some("dry-run"), args.skip_triggers.then_some("skip-triggers")];
+        Changes {
+            is_dry_run,
+            query: flags.into_iter().flatten().collect::<Vec<_>>().join("&"),
+            ..Changes::default()
+        }
+    }
+
+    /// The numbers of rows, and the triggers.
+    fn summary(&self) -> Report {
+        let Changes { rows, created, deleted, triggers, .. } = self;
+        let changed = rows - created - deleted;
+        let mut text = format!("{created} created, {changed} changed, {deleted} deleted");
+        if !triggers.is_empty() {
+            text += &format!("; triggers for each: {}", Vec::from_iter(triggers.clone()).join(", "));
+        }
+        Report(
+            text,
+            json!({"rows": rows, "created": created, "changed": changed, "deleted": deleted, "triggers": triggers}),
+        )
+    }
+
+    /// Shows the result of a dry run, and asks. Returns the report with which the command ends;
+    /// `None` if it goes on.
+    fn confirm(&self, table: &str, args: OverwriteArgs) -> Result<Option<Report>, CliError> {
+        let Report(summary, json) = self.summary();
+        let plan =
+            format!("{table}: this would write {}: {summary}", output::count(self.rows as usize, "row"));
+        let is_interactive = std::io::stdin().is_terminal();
+        if args.dry_run {
+            return Ok(Some(Report(plan, json)));
+        } else if self.rows == 0 || !is_interactive && self.triggers.is_empty() {
+            return Ok(None);
+        } else if !is_interactive {
+            return Err(CliError::new(Exit::Config, "nothing changed, because triggers would fire")
+                .because(plan)
+                .next("add --yes to fire them, or --skip-triggers"));
+        }
+        output::err(plan);
+        if !self.triggers.is_empty() {
+            output::err("to write the rows without firing them, add --skip-triggers");
+        }
+        Ok((!output::confirmed()?).then(|| Report("nothing changed".to_owned(), json!({"rows": 0}))))
+    }
+
     /// Sends a request that writes only differences. Returns the key at which it stopped early.
     async fn send(
         &mut self,
@@ -380,6 +539,9 @@ impl Changes {
             tokio::time::sleep(Duration::from_secs(1)).await;
         };
         self.rows += body.rows;
+        self.created += body.created;
+        self.deleted += body.deleted;
+        self.triggers.extend(body.triggers.into_iter().filter(|_| body.rows != 0));
         self.duplicates.extend(body.duplicates);
         self.before.get_or_insert(body.before);
         Ok(body.next)
@@ -387,10 +549,12 @@ impl Changes {
 
     fn report(&self, table: &str, to: TxClock) -> Report {
         let (rows, before) = (output::count(self.rows as usize, "row"), self.before.unwrap_or_default());
+        let Report(summary, mut json) = self.summary();
+        (json["time"], json["before"]) = (to.0.into(), before.into());
         let text = format!(
-            "{table}: changed {rows} back to {}\nto undo this:  skein rewind --table {table} --to {before}",
+            "{table}: changed {rows} back to {} ({summary})\nto undo this:  skein rewind --table {table} --to {before}",
             moment(to)
         );
-        Report(text, json!({"rows": self.rows, "time": to.0, "before": before}))
+        Report(text, json)
     }
 }

@@ -79,7 +79,7 @@ pub fn run(mut args: ServeArgs) -> Result<Exit, CliError> {
     let target =
         |target: &String| TargetArgs { target: target.clone(), key_file: config.backup_key_file.clone() };
     if let Some(from) = &args.restore_from {
-        restore::if_new(target(from), &args.dir)?;
+        restore::if_new(target(from), &args.dir, args.init)?;
     }
 
     crate::log::start(&config)?;
@@ -362,6 +362,7 @@ async fn serve(
     let credentials = config.group_credentials.clone().unwrap_or_else(|| args.dir.join(CREDENTIALS_DIR));
     let worker_bytes = memory::Available::detect(Path::new("/")).bytes / 10;
     let extensions = features::install(&cell, FeatureSettings { credentials, backups, worker_bytes });
+    features::prepare(&extensions).await;
     let server = match Server::bind(server_config, cell.clone(), extensions, metrics) {
         Ok(server) => server,
         Err(e) => {
@@ -391,7 +392,7 @@ async fn serve(
 
     let notifying = tokio::spawn(supervisor::notify_ready(cell.clone(), config.solo));
     let keeping = tokio::spawn(memory::keep(config.memory, log_cache, cell.clone()));
-    let reloading = hangup.map(|hangup| tokio::spawn(certificates.keep(hangup)));
+    let reloading = hangup.map(|hangup| tokio::spawn(certificates.keep(hangup, cell.clone())));
     let loading =
         tokio::spawn(load(args.import.clone(), identity.host, addrs, local_key.text.clone(), stop.clone()));
     let displaced = OnceLock::new();

@@ -55,7 +55,8 @@ pub struct ServeArgs {
     /// cell. A directory that has joined already needs no ticket
     #[arg(long, value_name = "FILE", conflicts_with = "solo")]
     pub join: Option<PathBuf>,
-    /// If the directory is new, first restore the latest moment of the backups in TARGET
+    /// If the directory is new, first restore the newest backup in TARGET. With --init, a TARGET
+    /// that exists and has no backups gives an empty cell
     #[arg(long, value_name = "TARGET", conflicts_with_all = ["join", "cell", "host"])]
     pub restore_from: Option<String>,
     /// IDs for `--init`. Without `--init` they must match those of the directory.

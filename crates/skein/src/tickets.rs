@@ -67,7 +67,7 @@ pub fn run(args: &TicketsArgs) -> Result<Exit, CliError> {
             return Err(wrong(format!("{name} is named twice")).next("name each host once"));
         }
         let path = dir.join(format!("{name}.ticket"));
-        if path.exists() {
+        if path.exists() && !args.new_id {
             return Err(wrong(format!("{} already exists, and a ticket is for one host", path.display()))
                 .next("omit this host or, to make a new ticket for it, remove the file first"));
         }
@@ -77,6 +77,7 @@ pub fn run(args: &TicketsArgs) -> Result<Exit, CliError> {
     let mut ids = Vec::new();
     for (name, port) in &hosts {
         let addr = format!("{}:{port}", bracketed(name));
+        plan.peers.retain(|peer| !(args.new_id && peer.ends_with(&format!("={addr}"))));
         // The ticket of a known host was removed, or never written. Other tickets name its ID.
         let known = plan.peers.iter().filter_map(|peer| peer.split_once('='));
         let known = known.filter(|(_, at)| *at == addr).find_map(|(id, _)| id.parse().ok());
@@ -123,7 +124,7 @@ pub fn run(args: &TicketsArgs) -> Result<Exit, CliError> {
     let text = serde_json::to_string_pretty(&plan).map_err(|error| failed(&error))?;
     skein_files::put(&dir.join(CELL_FILE), format!("{text}\n").as_bytes()).map_err(|error| failed(&error))?;
     for (path, text) in &tickets {
-        keep_pem(&what, path, &format!("{text}\n"), 0o600)?;
+        replace_pem(&what, path, &format!("{text}\n"), 0o600)?;
     }
     let shown = dir.display();
     let first = &hosts[0].0;

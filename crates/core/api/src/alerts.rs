@@ -61,11 +61,21 @@ pub enum AlertKind {
     RecoveryNeeded,
     /// A background job has crashed, or has been failing for five minutes.
     JobFailing,
+    /// A certificate of this peer expires soon, or has expired.
+    CertificateExpiring,
+    /// A token without a successor expires soon.
+    TokenExpiring,
+    /// This cell has lost writes that it had replicated, and is fetching them from the others.
+    CellRolledBack,
+    /// A first copy, a change of the writer or a full sync has made no progress for a minute.
+    GroupStuck,
+    /// A failover has left acknowledged writes out, and no operator has decided about them.
+    DivergentWrites,
 }
 
 impl AlertKind {
     /// Every kind. Metrics report 0 for those without an alert.
-    pub const ALL: [AlertKind; 26] = [
+    pub const ALL: [AlertKind; 31] = [
         AlertKind::NotServing,
         AlertKind::NoMajority,
         AlertKind::PeerDown,
@@ -92,6 +102,11 @@ impl AlertKind {
         AlertKind::IndexStuck,
         AlertKind::RecoveryNeeded,
         AlertKind::JobFailing,
+        AlertKind::CertificateExpiring,
+        AlertKind::TokenExpiring,
+        AlertKind::CellRolledBack,
+        AlertKind::GroupStuck,
+        AlertKind::DivergentWrites,
     ];
 
     /// The name in metrics, in JSON and in alert rules.
@@ -123,47 +138,36 @@ impl AlertKind {
             AlertKind::RecoveryNeeded => "recovery-needed",
             AlertKind::BackupLate => "backup-late",
             AlertKind::BackupUnverified => "backup-unverified",
+            AlertKind::CertificateExpiring => "certificate-expiring",
+            AlertKind::TokenExpiring => "token-expiring",
+            AlertKind::CellRolledBack => "cell-rolled-back",
+            AlertKind::GroupStuck => "group-stuck",
+            AlertKind::DivergentWrites => "divergent-writes",
         }
     }
 
     /// The interval at which a lasting alert is logged again.
     pub fn remind_after(self) -> Duration {
         match self {
-            // Only time solves this.
-            AlertKind::TimesAhead => Duration::from_secs(3600),
+            // These may last for days.
+            AlertKind::TimesAhead
+            | AlertKind::CertificateExpiring
+            | AlertKind::TokenExpiring
+            | AlertKind::DivergentWrites => Duration::from_secs(3600),
             _ => Duration::from_secs(60),
         }
     }
 
     /// Whether this peer cannot serve rows meanwhile, so that load balancers should skip it.
     pub fn stops_rows(self) -> bool {
-        match self {
-            AlertKind::NotServing | AlertKind::ReplicaFailed | AlertKind::LogFailed => true,
-            AlertKind::NoMajority
-            | AlertKind::PeerDown
-            | AlertKind::HostMissing
-            | AlertKind::HailUnanswered
-            | AlertKind::AddressUnresolved
-            | AlertKind::DiskFull
-            | AlertKind::ClockOff
-            | AlertKind::TimesAhead
-            | AlertKind::BackupLate
-            | AlertKind::BackupUnverified
-            | AlertKind::NoRoomToReclaim
-            | AlertKind::DiskSlow
-            | AlertKind::DriveFailed
-            | AlertKind::DriveStuck
-            | AlertKind::LinkStalled
-            | AlertKind::CellClockAhead
-            | AlertKind::CellBeyondRetention
-            | AlertKind::CellsDiffer
-            | AlertKind::AppStalled
-            | AlertKind::IndexStuck
-            | AlertKind::JobFailing
-            | AlertKind::RecoveryNeeded
-            | AlertKind::ReplicaRebuilding => false,
-        }
+        matches!(self, AlertKind::NotServing | AlertKind::ReplicaFailed | AlertKind::LogFailed)
     }
+}
+
+/// Whether a credential with this lifetime and this much time left deserves an alert. Tools that
+/// renew short-lived credentials do so before their last fifth.
+pub fn expires_soon(lifetime: Duration, left: Duration) -> bool {
+    left <= (lifetime / 5).min(Duration::from_secs(14 * 86_400))
 }
 
 /// A fault that is present now.

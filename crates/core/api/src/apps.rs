@@ -89,6 +89,11 @@ pub struct AppInfo<Manifest = serde_json::Value> {
     pub manifest: Manifest,
     /// The versions that are kept, the oldest first.
     pub versions: Vec<VersionInfo>,
+    /// Whether its calls are rejected, and its events wait.
+    pub paused: bool,
+    /// In the response to a deployment or a rollback: what its author should know.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// A version of an app.

@@ -47,6 +47,7 @@ pub const METRICS: &[(MetricKind, &str, &str)] = &[
     (Gauge, "skein_backup_last_verified_seconds", "When the newest backups were last read back, since 1970."),
     (Gauge, "skein_backup_restorable_lag_seconds", "Age of the latest moment that can be restored."),
     (Gauge, "skein_backup_running", "1 while an increment or a full backup runs."),
+    (Gauge, "skein_backup_targets", "Targets in which the cell expects backups."),
     (Counter, "skein_batches_over_cohorts_total", "Transactions over several cohorts."),
     (Gauge, "skein_build_info", "Always 1. The label has the release and the commit."),
     (Gauge, "skein_cache_bytes", "Bytes in the caches of the stores."),

@@ -54,10 +54,16 @@ pub struct TableEventBody {
 }
 
 /// The answer when rows were returned to an earlier state.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RewindBody {
-    /// The number of rows that were written or deleted.
+    /// The number of rows that were created, changed or deleted. In a dry run, that would be.
     pub rows: u64,
+    /// How many of them had no value before.
+    pub created: u64,
+    /// How many of them were deleted.
+    pub deleted: u64,
+    /// The triggers that fire for each of them, as `app@handler`.
+    pub triggers: Vec<String>,
     /// A time before all these writes.
     pub before: u64,
     /// If the request ended early: the parameter `key` of the next one, percent-encoded.

@@ -1,11 +1,13 @@
-//! The catalog's backup metadata: the schedule, the history that backups need, and the backup from
-//! which the cell was restored.
+//! The catalog's backup metadata: the schedule, the targets that are expected to get backups, the
+//! history that backups need, and the backup from which the cell was restored.
 
 use serde::{Deserialize, Serialize};
-use skein_model::TxClock;
+use skein_model::access::AccessState;
 use skein_model::limits::SKEW_MAX_MICROS;
 use skein_model::schedule::Keep;
+use skein_model::{HostId, TxClock};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// What servers with a target for backups do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,11 +39,26 @@ pub struct Restored {
     pub start: TxClock,
 }
 
+/// A target that is expected to get scheduled backups, until an operator forgets it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpectedTarget {
+    /// Its absolute path or its URL.
+    pub address: String,
+    /// The host that has the directory. `None` for a URL, and for an inherited target.
+    pub host: Option<HostId>,
+    /// When the expectation began. Reports about an earlier expectation do not count.
+    pub since: TxClock,
+    /// Whether it comes from a restored backup. The cell's first own target replaces it.
+    pub is_inherited: bool,
+}
+
 /// See the [module](self).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupState {
     /// The schedule.
     pub schedule: BackupSchedule,
+    /// The targets that are expected to get backups.
+    pub expected: Vec<ExpectedTarget>,
     /// For each holder: the oldest time that it needs, and when the pin ends.
     pub(crate) pins: BTreeMap<u64, (TxClock, TxClock)>,
     /// The restore with which the cell began.
@@ -64,11 +81,20 @@ pub enum BackupChange {
         /// The present.
         now: TxClock,
     },
-    /// Records the restore of a new cell, with the names of the authors of its versions.
-    Restored(Restored, Vec<String>),
+    /// Records the restore of a new cell, with its users.
+    Restored(Restored, Arc<AccessState>),
+    /// Expects backups in a target. Changes nothing if it is expected already.
+    Expect(ExpectedTarget),
+    /// No longer expects backups at this address, on any host.
+    Forget(String),
 }
 
 impl BackupState {
+    /// The expectation that a server with this target has registered.
+    pub fn registered(&self, address: &str, host: Option<HostId>) -> Option<&ExpectedTarget> {
+        self.expected.iter().find(|it| it.address == address && it.host == host && !it.is_inherited)
+    }
+
     /// The oldest time that a pin keeps readable.
     pub fn pinned(&self, now: TxClock) -> Option<TxClock> {
         self.pins.values().filter(|(_, ends)| now < *ends).map(|(time, _)| *time).min()

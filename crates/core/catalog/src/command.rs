@@ -4,7 +4,7 @@
 //! the case. Messages between peers and log entries have the same form:
 //!
 //! ```text
-//! | version u8 = 2 | Request, in postcard's encoding |
+//! | version u8 | Request, in postcard's encoding |
 //! ```
 
 use crate::state::BootstrapId;
@@ -15,7 +15,7 @@ use skein_model::{Cohort, HostId, PeerKey, RaftGroupId, StoreId, TxClock, Value}
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The version of entries that this build writes and reads.
-pub const REQUEST_VERSION: u8 = 3;
+pub const REQUEST_VERSION: u8 = 4;
 /// The longest key of the users' store, in bytes of UTF-8.
 pub const KEY_BYTES_MAX: usize = 512;
 /// The longest value of the users' store, in bytes.
@@ -83,8 +83,8 @@ pub enum Command {
         /// Its directory.
         store: StoreId,
     },
-    /// An operator declares the host's directory lost for good. Changes nothing if the host is
-    /// unknown.
+    /// An operator declares the host's directory lost for good. In a cell with certificates, a host
+    /// that has never joined is [revoked](Command::Revoke) instead.
     Forget {
         /// The host.
         host: HostId,
@@ -154,6 +154,8 @@ pub enum Command {
     Recover(RecoveryRecord),
     /// The leader of groups that a resharding has replaced reports their committed entries.
     Ended(BTreeMap<RaftGroupId, skein_raft::Lineage>),
+    /// Forgets a host, and rejects its ID for good, whichever certificate it presents.
+    Revoke(HostId),
 }
 
 /// What the catalog keeps of a forced recovery.
@@ -499,7 +501,8 @@ pub enum Refusal {
 pub(crate) fn barred(host: HostId) -> String {
     format!(
         "the certificate of host {host} is barred, because the host was forgotten or excluded: make a new one with \
-         `skein tickets` or `skein cert`, and start the host with an empty directory"
+         `skein tickets` or `skein cert`, and start the host with an empty directory; if it was revoked, it also \
+         needs a new ID (`skein tickets --new-id`)"
     )
 }
 

@@ -104,6 +104,12 @@ impl Content {
             }
             Command::PutSchema { text, if_version, now } => put_schema(&self.state, text, *if_version, *now)?,
             Command::Join { host, store } => join(&self.state, *host, *store)?,
+            Command::Revoke(host) => revoke(&self.state, *host)?,
+            Command::Forget { host }
+                if self.state.replica(*host).is_none() && self.state.peer_keys.is_unseen(*host) =>
+            {
+                revoke(&self.state, *host)?
+            }
             Command::Forget { host } => forget(&self.state, *host)?,
             Command::Recover(record) => Some(exclude(&self.state, record)),
             Command::Ended(lineages) => reshard::record_lineages(&self.state, lineages),
@@ -216,6 +222,7 @@ pub(crate) fn check_version(subject: Subject, current: u64, expected: Option<u64
 /// The state in which the excluded directories are no members, and can never become members again.
 fn exclude(before: &CatalogState, record: &RecoveryRecord) -> CatalogState {
     let mut state = before.clone();
+    state.geo.roll_back();
     for (store, host) in &record.excluded {
         state.excluded.insert(*store, *host);
         // The host may have joined with a new directory in the meantime.
@@ -342,7 +349,7 @@ fn change_access(
             let add = AccessChange::AddToken { token: token.clone(), rules: Some("all".to_owned()) };
             return change_access(before, &add, now);
         }
-        AccessChange::RevokeUser { user } => access.revoke_user(user)?,
+        AccessChange::RevokeUser { user } => Some(access.revoke_user(user)?),
         AccessChange::RevokeToken { id } => Some(access.revoke_token(*id)?),
         AccessChange::Expire => access.expire(now),
         AccessChange::NumberUser { name } => access.number_user(name)?,
@@ -353,6 +360,9 @@ fn change_access(
 fn join(before: &CatalogState, host: HostId, store: StoreId) -> Result<Option<CatalogState>, Refusal> {
     if before.excluded.contains_key(&store) {
         return Err(Refusal::Excluded { host, store });
+    }
+    if before.peer_keys.is_revoked(host) {
+        return Err(Refusal::Barred { host });
     }
     match before.members.get(&host) {
         Some(known) if *known == store => return Ok(None),
@@ -378,6 +388,12 @@ fn present(before: &CatalogState, host: HostId, key: PeerKey) -> Result<Option<C
     let mut state = before.clone();
     state.peer_keys.add(host, key);
     Ok(Some(state))
+}
+
+fn revoke(before: &CatalogState, host: HostId) -> Result<Option<CatalogState>, Refusal> {
+    let mut state = forget(before, host)?.unwrap_or_else(|| before.clone());
+    state.peer_keys.revoke(host);
+    Ok(Some(state).filter(|state| state != before))
 }
 
 fn forget(before: &CatalogState, host: HostId) -> Result<Option<CatalogState>, Refusal> {

@@ -1,7 +1,7 @@
 //! The catalog's file format: a human-readable first line, then the content in binary.
 //!
 //! ```text
-//! skein-catalog 13 CRC32C BYTES\n     see [`small_file`]
+//! skein-catalog FORMAT CRC32C BYTES\n     see [`small_file`]
 //! | body: Saved, in postcard's encoding |
 //! ```
 
@@ -16,7 +16,7 @@ use std::sync::Arc;
 pub use skein_storage::small_file::FileError;
 
 /// The format that this build writes and reads.
-pub const CATALOG_FORMAT: u32 = 14;
+pub const CATALOG_FORMAT: u32 = 15;
 /// The longest file that is read. The largest allowed atlas, schema, members and keys take less
 /// than half of it.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;

@@ -264,7 +264,7 @@ impl Catalog {
         if state.excludes(host, store, version) {
             return Err(crate::Refusal::Excluded { host, store }.to_string());
         }
-        if key.is_some_and(|key| state.peer_keys.is_barred(key)) {
+        if state.peer_keys.rejects(host, key) {
             return Err(barred(host));
         }
         match state.members.get(&host) {

@@ -57,7 +57,7 @@ pub use error::{AccessError, AccessFault, AccessProblem};
 pub use principal::{Action, FIRST_ADMIN, Forbidden, Login, Principal};
 pub use refusal::{AccessRefusal, LoginError};
 pub use right::{CellRight, Right, RowRight, RowScope};
-pub use state::{AccessState, AccessStateFault, NewToken, Replaced, TokenRecord};
+pub use state::{AccessState, AccessStateFault, Caller, NewToken, Replaced, TokenRecord};
 pub use token::{AccessToken, Secret, SecretHash, TokenError, TokenId, TokenIdError};
 
 /// The content of an access list. It names tables, and does not know which of them exist.

@@ -19,7 +19,7 @@ pub const STATE_KEY: &[u8] = b"apps";
 const APPS_MAX: usize = 256;
 /// The most names that the handlers of one app ever have.
 const QUEUES_MAX: usize = 1024;
-/// How many versions of an app are kept.
+/// How many versions of an app are kept for rollbacks. Workflows keep their own.
 const VERSIONS_KEPT: usize = 10;
 
 /// Names the events of one handler. No ID is used twice.
@@ -35,6 +35,8 @@ pub struct Manifest {
     pub handlers: BTreeMap<String, Handler>,
     /// The hosts that its workflows may fetch from.
     pub fetch: Vec<String>,
+    /// Whether callers may run its handlers at a past timestamp.
+    pub history: bool,
     /// Its limits.
     pub limits: AppLimits,
 }
@@ -118,6 +120,8 @@ pub struct App {
     pub queues: BTreeMap<String, QueueId>,
     /// For each handler with a schedule, the [`AppState::version`] that brought the schedule.
     pub schedules: BTreeMap<String, u32>,
+    /// Whether its calls are rejected, and its events wait.
+    pub is_paused: bool,
 }
 
 impl App {
@@ -163,8 +167,10 @@ pub enum AppChange {
     Remove(String),
     /// The cohorts have the triggers and the schedules of this version.
     Settled(u32),
-    /// Gives a restored cell its apps.
+    /// Gives a restored cell its apps, all paused.
     Restored(AppState),
+    /// Pauses an app, or with `false` resumes it.
+    Pause(String, bool),
 }
 
 impl AppState {
@@ -192,7 +198,15 @@ impl AppState {
                 self.triggers.retain(|it| it.is_on || *version < it.since);
                 return Ok(());
             }
-            AppChange::Restored(state) => *self = AppState { settled: 0, ..state.clone() },
+            AppChange::Restored(state) => {
+                *self = AppState { settled: 0, ..state.clone() };
+                self.apps.values_mut().for_each(|app| Arc::make_mut(app).is_paused = true);
+            }
+            AppChange::Pause(name, is_paused) => {
+                let app = self.apps.get_mut(name).ok_or_else(|| format!("there is no app {name}"))?;
+                Arc::make_mut(app).is_paused = *is_paused;
+                return Ok(());
+            }
         }
         self.version += 1;
         self.bind_triggers(schema, self.version);
@@ -240,8 +254,14 @@ impl AppState {
                 "the handlers of {name} have had more than {QUEUES_MAX} names; remove the app first"
             ));
         }
-        let app =
-            App { name: name.to_owned(), version: Arc::new(version.clone()), earlier, queues, schedules };
+        let app = App {
+            name: name.to_owned(),
+            version: Arc::new(version.clone()),
+            earlier,
+            queues,
+            schedules,
+            is_paused: before.is_some_and(|it| it.is_paused),
+        };
         self.apps.insert(name.to_owned(), Arc::new(app));
         Ok(())
     }
@@ -280,7 +300,7 @@ mod tests {
         let tables = tables.iter().map(|it| it.to_string()).collect();
         let handler = Handler { tables, schedule: schedule.map(Into::into), ..Handler::default() };
         let (handlers, limits) = ([("ship".into(), handler)].into(), AppLimits::default());
-        let manifest = Manifest { table: None, handlers, fetch: Vec::new(), limits };
+        let manifest = Manifest { table: None, handlers, fetch: Vec::new(), history: false, limits };
         AppChange::Put("shop".into(), AppVersion { number, code: None, manifest, time: TxClock::ZERO })
     }
 

@@ -62,6 +62,8 @@ named! {
         EarlyWatermark = "early-watermark",
         /// Deletions are forgotten, and links go on, although another cell has not seen them.
         EarlyTombstone = "early-tombstone",
+        /// A cell does not notice that it has lost writes which it has sent to another cell.
+        UnnoticedRollback = "unnoticed-rollback",
         /// A cell takes its own writes from other cells and applies them again.
         OwnWritesAgain = "own-writes-again",
         /// A link applies an interval in two transactions.

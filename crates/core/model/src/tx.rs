@@ -124,6 +124,8 @@ pub enum Expect {
     StandsFor(u64),
     /// The row's latest version, value or tombstone, is at or after this time. The server adds it.
     NotBefore(TxClock),
+    /// Always holds. The operation repairs a row, and fires no trigger.
+    NoTriggers,
 }
 
 impl Expect {
@@ -142,7 +144,7 @@ impl Expect {
             Expect::VersionNotIn(times) => !live || !times.contains(&time),
             Expect::NotAfter(limit) => time <= *limit,
             Expect::NotBefore(limit) => *limit <= time,
-            Expect::Reserved(_) | Expect::StandsFor(_) => true,
+            Expect::Reserved(_) | Expect::StandsFor(_) | Expect::NoTriggers => true,
             // The caller knows the end of the value, and its origin.
             Expect::Expired(_) | Expect::Precedes(_) => false,
         }

@@ -204,6 +204,10 @@ pub trait Engine: Send + Sync + 'static {
     /// Errors: [`EngineError::NotEmpty`], or that of the operating system.
     fn load(&self) -> Result<Box<dyn Load>, EngineError>;
 
+    /// Like [`Engine::load`], for an engine that has entries, all of which are durable. It must be
+    /// reopened before it is read. A crash keeps any subset of an unfinished load.
+    fn load_more(&self) -> Result<Box<dyn Load>, EngineError>;
+
     /// Sizes and counters.
     fn stats(&self) -> EngineStats;
 

@@ -140,6 +140,12 @@ pub trait Handler: Send + Sync + 'static {
     /// goes to the other end, and into the logs of both.
     fn admit(&self, peer: &PeerInfo) -> Result<(), String>;
 
+    /// Whether a connected peer has lost its access. The transport asks every second, and closes
+    /// the connection.
+    fn is_revoked(&self, _peer: &PeerInfo) -> bool {
+        false
+    }
+
     /// The version of this peer's newest catalog, for the other end's [`Handler::admit`]. If two
     /// peers disagree about a host's directory, the one with the older catalog is out of date. The
     /// default is 0.

@@ -48,10 +48,13 @@ pub enum CertError {
 /// passes. To end trust, create a new CA.
 pub fn make_ca() -> Result<Pem, CertError> {
     let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, "Skein peers");
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let key = KeyPair::generate().map_err(CertError::Make)?;
+    // Clients trust two CAs during a rotation, and OpenSSL tells them apart by their names.
+    let suffix: String =
+        key.public_key_raw().iter().rev().take(4).map(|byte| format!("{byte:02x}")).collect();
+    params.distinguished_name.push(DnType::CommonName, format!("Skein peers {suffix}"));
     let certificate = params.self_signed(&key).map_err(CertError::Make)?;
     Ok(Pem { certificate: certificate.pem(), key: key.serialize_pem() })
 }

@@ -10,12 +10,14 @@ use crate::refusal::Reason;
 use crate::send_queues::{Control, SendQueues};
 use crate::wire::{FRAME_BYTES_MAX, Frame, FrameError, HEAD_BYTES};
 use bytes::{Buf, Bytes, BytesMut};
+use rustls::pki_types::CertificateDer;
 use skein_model::HostId;
 use skein_model::locked;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -54,6 +56,8 @@ pub(crate) struct Conn {
     pub(crate) timeouts: Timeouts,
     /// Whether frames carry checksums. Under TLS they need none.
     pub(crate) checksummed: bool,
+    /// The peer's certificates. Empty without TLS.
+    chain: Vec<CertificateDer<'static>>,
     pub(crate) since: Instant,
     /// One permit for each outgoing call.
     pub(crate) permits: Arc<Semaphore>,
@@ -92,6 +96,8 @@ pub(crate) enum End {
     /// The other end violated the protocol.
     #[error("the other end {0}")]
     Broke(&'static str),
+    #[error("the other end is no longer trusted")]
+    Revoked,
     #[error("the other end refused it: {text}")]
     Refused { reason: Reason, text: String },
 }
@@ -106,7 +112,7 @@ impl Conn {
         failures: u32,
         limits: Limits,
         timeouts: Timeouts,
-        checksummed: bool,
+        chain: Vec<CertificateDer<'static>>,
     ) -> Conn {
         Conn {
             id,
@@ -114,7 +120,8 @@ impl Conn {
             incarnation,
             origin,
             failures,
-            checksummed,
+            checksummed: chain.is_empty(),
+            chain,
             since: Instant::now(),
             permits: Arc::new(Semaphore::new(limits.calls_max)),
             limits,
@@ -183,6 +190,8 @@ impl Conn {
         let end = tokio::select! {
             biased;
             () = self.kill.notified() => End::Closed,
+            // Before the reader, so that a flood of frames cannot starve it.
+            end = self.guard(&**handler, board) => end,
             end = self.read(read, handler, board) => end,
             Err(error) = self.write(write, first, board) => End::Io(error),
             end = self.keep(board) => end,
@@ -190,6 +199,24 @@ impl Conn {
         self.queues().end(&end.to_string());
         self.permits.close();
         end
+    }
+
+    /// Ends the connection when the peer is revoked, or its certificate has expired or lost its CA.
+    async fn guard(&self, handler: &dyn Handler, board: &Connections) -> End {
+        let mut round = 0u32;
+        let why = loop {
+            tokio::time::sleep(GUARD_PERIOD).await;
+            round = round.wrapping_add(1);
+            if handler.is_revoked(&self.peer) {
+                break "it was revoked".to_owned();
+            }
+            let tls = board.options.tls.as_ref().filter(|_| round.is_multiple_of(VERIFY_EVERY));
+            if let Some(Err(error)) = tls.map(|tls| tls.verify(&self.chain)) {
+                break error.to_string();
+            }
+        };
+        tracing::warn!(host = %self.peer.identity.host, why, "closing the connection to a peer that is no longer trusted");
+        End::Revoked
     }
 
     async fn read(
@@ -315,6 +342,10 @@ impl Conn {
     }
 }
 
+/// The interval between checks for a revocation.
+const GUARD_PERIOD: Duration = Duration::from_secs(1);
+/// Only every this many checks verify the signatures of the peer's certificates.
+const VERIFY_EVERY: u32 = 4;
 /// Every this many ticks the peer's clock is read, even while the connection is busy.
 const CLOCK_EVERY: u32 = 8;
 /// The free space in the buffer before each read.

@@ -39,7 +39,8 @@ pub(crate) struct Greeted {
     /// The run of the other end's process, and the number of the connection.
     incarnation: u64,
     number: u64,
-    tls: bool,
+    /// The other end's certificates. Empty without TLS.
+    chain: Vec<CertificateDer<'static>>,
 }
 
 /// A failed handshake.
@@ -116,14 +117,14 @@ impl Greeted {
             failures,
             board.options.limits.clone(),
             board.options.timeouts.clone(),
-            !self.tls,
+            self.chain.clone(),
         ))
     }
 
     /// Refuses a connection that the other end already considers open. The refusal may not arrive.
     pub(crate) async fn refuse_late(&mut self, reason: Reason, text: &str, patience: Duration) {
         let mut bytes = BytesMut::new();
-        Frame::Refusal { reason, text }.encode(&mut bytes, !self.tls);
+        Frame::Refusal { reason, text }.encode(&mut bytes, self.chain.is_empty());
         write_and_close(&mut self.io, &bytes, patience).await;
     }
 
@@ -140,12 +141,12 @@ pub(crate) async fn connect(
     number: u64,
     expected: Option<HostId>,
 ) -> Result<Greeted, Refused> {
-    let (mut io, certificate): (Box<dyn Io>, _) = match &board.options.tls {
-        None => (io, None),
+    let (mut io, chain): (Box<dyn Io>, _) = match &board.options.tls {
+        None => (io, Vec::new()),
         Some(tls) => {
             let stream = tls.connector().connect(any_host(), io).await?;
-            let certificate = first(stream.get_ref().1.peer_certificates());
-            (Box::new(stream), certificate)
+            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+            (Box::new(stream), chain)
         }
     };
     let challenges = match secret(board) {
@@ -155,7 +156,7 @@ pub(crate) async fn connect(
     let ours = hello(board, number, expected, None);
     say_hello(&mut io, challenges.as_ref(), Purpose::Connector, ours).await?;
     let theirs = hear_hello(board, &mut io, challenges.as_ref(), Purpose::Listener).await?;
-    let checked = check(board, &theirs, expected, certificate.as_ref());
+    let checked = check(board, &theirs, expected, chain.first());
     let checked = checked.and_then(|peer| check_mark(board, &peer, theirs.known).map(|()| peer));
     let peer = match checked {
         Ok(peer) => peer,
@@ -165,7 +166,7 @@ pub(crate) async fn connect(
         }
     };
     let first = Greeting::Ready { known: known_mark(board, &peer) }.encode().into();
-    Ok(Greeted { io, first, peer, incarnation: theirs.incarnation, number, tls: board.options.tls.is_some() })
+    Ok(Greeted { io, first, peer, incarnation: theirs.incarnation, number, chain })
 }
 
 /// The listener's side of the whole handshake.
@@ -175,11 +176,11 @@ pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Greet
     let mut byte = [0];
     io.read_exact(&mut byte).await?;
     let mut heard = Some(byte[0]);
-    let mut certificate = None;
+    let mut chain = Vec::new();
     match (&board.options.tls, byte[0]) {
         (Some(tls), HANDSHAKE_BYTE) => {
             let stream = tls.acceptor().accept(Prefixed { first: heard.take(), io }).await?;
-            certificate = first(stream.get_ref().1.peer_certificates());
+            chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
             io = Box::new(stream);
         }
         (Some(_), byte) if byte == MAGIC[0] => {
@@ -224,7 +225,7 @@ pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Greet
             );
             Err(Refused::us(Reason::Host, text))
         }
-        _ => check(board, &theirs, None, certificate.as_ref()),
+        _ => check(board, &theirs, None, chain.first()),
     };
     let checked = checked.and_then(|peer| match board.room_for(peer.identity.host, theirs.incarnation) {
         Ok(()) => Ok(peer),
@@ -252,8 +253,14 @@ pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Greet
         }
         other => return Err(unexpected(other)),
     }
-    let tls = board.options.tls.is_some();
-    Ok(Greeted { io, first: Bytes::new(), peer, incarnation: theirs.incarnation, number: theirs.number, tls })
+    Ok(Greeted {
+        io,
+        first: Bytes::new(),
+        peer,
+        incarnation: theirs.incarnation,
+        number: theirs.number,
+        chain,
+    })
 }
 
 /// The failure that another greeting than the expected one stands for.
@@ -482,10 +489,6 @@ fn check(
         Ok(()) => Ok(peer),
         Err(text) => Err(Refused::us(Reason::Admission, text)),
     }
-}
-
-fn first(chain: Option<&[CertificateDer<'_>]>) -> Option<CertificateDer<'static>> {
-    chain?.first().map(|certificate| certificate.clone().into_owned())
 }
 
 /// A stream that first returns a byte which was already read from it.

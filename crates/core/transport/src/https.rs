@@ -26,6 +26,8 @@ pub struct Https(Arc<RwLock<Shown>>);
 struct Shown {
     acceptor: TlsAcceptor,
     own: CertificateDer<'static>,
+    /// The certificate of the chain that expires first.
+    shortest: CertificateDer<'static>,
     clients: Clients,
 }
 
@@ -67,6 +69,8 @@ impl Https {
     pub fn from_pem(chain: &str, key: &str, client_ca: Option<&str>) -> Result<Https, TlsError> {
         let chain = certificates("the certificate", chain)?;
         let own = chain[0].clone();
+        let shortest =
+            chain.iter().min_by_key(|it| valid(it).map(|it| it.1).map_err(drop)).unwrap_or(&own).clone();
         let unusable = |error: rustls::Error| TlsError::Unusable(error.to_string());
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let clients = match client_ca {
@@ -94,7 +98,7 @@ impl Https {
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         let clients = Clients { pem: client_ca.map(Arc::from), replaced: Arc::default() };
         let acceptor = TlsAcceptor::from(Arc::new(config));
-        Ok(Https(Arc::new(RwLock::new(Shown { acceptor, own, clients }))))
+        Ok(Https(Arc::new(RwLock::new(Shown { acceptor, own, shortest, clients }))))
     }
 
     /// Shows another certificate from now on. Refuses one that is out of date, or that does not
@@ -115,9 +119,9 @@ impl Https {
         Ok(())
     }
 
-    /// From when until when the certificate is valid.
+    /// The validity period of the certificate in the chain that expires first.
     pub fn valid(&self) -> Result<(SystemTime, SystemTime), TlsError> {
-        valid(&read_locked(&self.0).own)
+        valid(&read_locked(&self.0).shortest)
     }
 
     /// Checks that the certificate is valid now.

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The oldest wire version that this release supports.
-pub const VERSION_MIN: u16 = 11;
+pub const VERSION_MIN: u16 = 12;
 /// The newest wire version that this release supports.
-pub const VERSION_MAX: u16 = 11;
+pub const VERSION_MAX: u16 = 12;
 
 /// The options of a transport. [`Options::new`] sets a default wherever there is one.
 #[derive(Clone)]

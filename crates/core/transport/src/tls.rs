@@ -29,6 +29,9 @@ struct Parts {
     acceptor: TlsAcceptor,
     connector: TlsConnector,
     own: CertificateDer<'static>,
+    /// The validity of the certificate in this peer's chain that expires first.
+    valid: (SystemTime, SystemTime),
+    verifier: Arc<Chain>,
 }
 
 /// Why the given files cannot be used for TLS.
@@ -82,32 +85,39 @@ impl Tls {
         let roots = Arc::new(roots(ca)?);
         let chain = certificates("the certificate", chain)?;
         let own = chain[0].clone();
+        let valid = chain
+            .iter()
+            .filter_map(|it| valid(it).ok())
+            .fold(valid(&own)?, |a, b| if b.1 < a.1 { b } else { a });
         let key = private_key(key)?;
         let unusable = |error: &dyn fmt::Display| TlsError::Unusable(error.to_string());
         let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
             .build()
             .map_err(|error| unusable(&error))?;
         // Both ends are Skein, so nothing older than TLS 1.3 is needed.
-        let server = ServerConfig::builder_with_provider(provider.clone())
+        let mut server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|error| unusable(&error))?
             .with_client_cert_verifier(clients)
             .with_single_cert(chain.clone(), key.clone_key())
             .map_err(|error| unusable(&error))?;
-        let algorithms = provider.signature_verification_algorithms;
+        let verifier = Arc::new(Chain { roots, algorithms: provider.signature_verification_algorithms });
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|error| unusable(&error))?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Chain { roots, algorithms }))
+            .with_custom_certificate_verifier(verifier.clone())
             .with_client_auth_cert(chain, key)
             .map_err(|error| unusable(&error))?;
         // A resumed session would skip the check of the certificate.
         client.resumption = rustls::client::Resumption::disabled();
+        server.send_tls13_tickets = 0;
         Ok(Tls(Arc::new(RwLock::new(Parts {
             acceptor: TlsAcceptor::from(Arc::new(server)),
             connector: TlsConnector::from(Arc::new(client)),
             own,
+            valid,
+            verifier,
         }))))
     }
 
@@ -121,9 +131,16 @@ impl Tls {
         Ok(())
     }
 
-    /// From when until when this peer's certificate is valid.
-    pub fn valid(&self) -> Result<(SystemTime, SystemTime), TlsError> {
-        valid(&read_locked(&self.0).own)
+    /// The validity of the certificate in this peer's chain that expires first.
+    pub fn valid(&self) -> (SystemTime, SystemTime) {
+        read_locked(&self.0).valid
+    }
+
+    /// Checks the chain that a connected peer has presented again, with the present CAs and time.
+    pub(crate) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
+        let (own, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+        let verifier = read_locked(&self.0).verifier.clone();
+        verifier.verify_server_cert(own, intermediates, &any_host(), &[], UnixTime::now()).map(drop)
     }
 
     /// The key in this peer's certificate.

@@ -25,6 +25,7 @@ mod schema;
 mod status;
 mod table;
 mod tables;
+mod token_expiry;
 mod topology;
 mod welcome;
 
@@ -40,6 +41,8 @@ use skein_server::Extensions;
 pub fn install(cell: &Cell, server: &mut Extensions, log: RecentLog) {
     let (history, rescheduled) = (monitor::SharedHistory::default(), balancer::Rescheduled::default());
     cell.start_job(balancer::BalanceAtlas::new(rescheduled.clone()));
+    cell.start_job(token_expiry::WatchTokens);
+    server.shared.insert(monitor::external::ExternalStats::default());
     server.routes.extend(routes::routes());
     server.shared.insert(log);
     server.pages = Some(console::page);

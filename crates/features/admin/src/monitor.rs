@@ -1,6 +1,7 @@
 //! The routes for the console and for monitoring programs: statistics, time series, the log, node
 //! attributes, queries, and rebalancing plans for the atlas.
 
+pub(crate) mod external;
 pub(crate) mod facts;
 mod history;
 pub(crate) mod plan;

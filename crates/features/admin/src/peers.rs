@@ -2,10 +2,11 @@
 //! and force a recovery.
 
 use crate::relay::{self, PeerRequest};
+use skein_catalog::Command;
 use skein_cell::RecoveryError;
 use skein_model::HostId;
 use skein_server::View;
-use skein_server::http::params::{parameter, parameters};
+use skein_server::http::params::{flag, parameter, parameters};
 use skein_server::http::problem::{Answer, Kind, Problem};
 use skein_server::http::reply::{JSON, whole};
 
@@ -25,8 +26,17 @@ pub(crate) async fn forget(view: &View<'_>, query: Option<&str>) -> Answer {
             "The parameter host is missing, as in /admin/forget?host=0xF47F4AA7602F3857. Nothing changed.",
         )
     })?;
-    let forgotten = view.cell()?.admin().forget(host, view.deadline()).await?;
-    Ok(whole(JSON, format!("{{\"host\":\"{host}\",\"forgotten\":{forgotten}}}\n")))
+    let (revokes, cell) = (flag("revoke", parameter(query, "revoke"))?, view.cell()?);
+    if revokes && host == view.host() {
+        return Err(Problem::bad_request("A peer cannot revoke itself. Ask another peer. Nothing changed."));
+    }
+    // This checks that the cohorts can do without the host.
+    let mut forgotten = cell.admin().forget(host, view.deadline()).await?;
+    if revokes {
+        forgotten |= cell.change_catalog(Command::Revoke(host), view.deadline()).await?.changed;
+    }
+    let revoked = revokes || cell.state().peer_keys.is_revoked(host);
+    Ok(whole(JSON, format!("{{\"host\":\"{host}\",\"forgotten\":{forgotten},\"revoked\":{revoked}}}\n")))
 }
 
 /// Returns the plan for a forced recovery. With `confirms`, carries out the plan that the request

@@ -15,6 +15,8 @@ const LINES_MAX: usize = 1000;
 const TEXT_BYTES_MAX: usize = 1000;
 /// The target of the lines that name users and keys.
 const AUDIT: &str = "audit";
+/// The field with the text of a response. It was written for one user, and may name keys.
+const PRIVATE_FIELD: &str = "detail";
 
 /// One line of the log.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -84,6 +86,11 @@ impl RecentLog {
         let all = kept.plain.iter().chain(kept.audit.iter().filter(|_| with_audit));
         let mut lines: Vec<&LogLine> = all.filter(|line| after < line.time).collect();
         lines.sort_by_key(|line| line.time);
-        lines[lines.len().saturating_sub(LINES_MAX)..].iter().map(|line| (*line).clone()).collect()
+        let shown = |line: &&LogLine| {
+            let mut line = (*line).clone();
+            line.fields.retain(|name, _| with_audit || name != PRIVATE_FIELD);
+            line
+        };
+        lines[lines.len().saturating_sub(LINES_MAX)..].iter().map(shown).collect()
     }
 }

@@ -46,7 +46,7 @@ impl PeerRequest {
     async fn run(self, view: &View<'_>) -> Answer<Value> {
         Ok(match self {
             PeerRequest::Stats { categories } => {
-                json!(monitor::stats::collect(view, &view.cell()?, &categories))
+                json!(monitor::stats::collect(view, &view.cell()?, view.shared()?, &categories))
             }
             PeerRequest::Series { of_day, names } => {
                 json!(monitor::series::collect(view.shared()?, of_day, &names))

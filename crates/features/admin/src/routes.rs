@@ -43,6 +43,8 @@ const SPAN: Parameter = Parameter::query("span", "1h or 24h.");
 const AFTER_TIME: Parameter = Parameter::query("after", "Only lines after this time.");
 const FACT: Parameter = Parameter::path("fact", "The fact's name, such as temperature.");
 const EXPIRES_IN: Parameter = Parameter::header("Expires-In", "How long it lasts, such as 60 or 5m.");
+const REVOKE: Parameter = Parameter::query("revoke", "Also reject the host ID for good. Needs no value.");
+const CATEGORY: Parameter = Parameter::path("category", "The category's name.");
 const REQUIRED_HOST: Parameter = Parameter::query("host", "The host's ID.").required();
 const KEEP_HOST: Parameter =
     Parameter::query("keep", "The hosts whose writes stay in a conflict, separated by commas.");
@@ -230,6 +232,23 @@ pub(crate) fn routes() -> Vec<Route> {
         .body(PLAIN, "Text")
         .label("status")
         .unaudited(),
+        Route::new(ADMIN, &[Put], &["/admin/stats/{category}"], OPERATE, |r| {
+            Box::pin(monitor::external::put(r))
+        })
+        .summary("Add or replace a category of statistics on this peer.")
+        .parameters(&[CATEGORY, EXPIRES_IN])
+        .body(JSON, "Value")
+        .responses(&[(204, "Done.")])
+        .label("status")
+        .unaudited(),
+        Route::new(ADMIN, &[Delete], &["/admin/stats/{category}"], OPERATE, |r| {
+            Box::pin(monitor::external::delete(r))
+        })
+        .summary("Remove such a category.")
+        .parameters(&[CATEGORY])
+        .responses(&[(204, "Done.")])
+        .label("status")
+        .unaudited(),
         Route::new(ADMIN, &[Put], &["/admin/facts/{fact}"], OPERATE, |r| {
             Box::pin(async move { monitor::facts::put(r.view, r.name, r.headers, r.body).await })
         })
@@ -285,7 +304,7 @@ pub(crate) fn routes() -> Vec<Route> {
         .parameters(&[HOST]),
         Route::new(ADMIN, &[Post], &["/admin/forget"], OPERATE, |r| Box::pin(peers::forget(r.view, r.query)))
             .summary("Give up the directory of a host, so that it may come back with an empty one.")
-            .parameters(&[REQUIRED_HOST]),
+            .parameters(&[REQUIRED_HOST, REVOKE]),
         Route::new(ADMIN, READ, &["/admin/recovery"], OPERATE, |r| {
             Box::pin(peers::recovery(r.view, r.query, false))
         })

@@ -138,6 +138,18 @@ fn routes() -> Vec<Route> {
         .summary("Put an earlier version in force again.")
         .parameters(&[APP, TO_VERSION])
         .label("apps"),
+        Route::new(ADMIN, &[Post], &["/admin/apps/{app}/pause"], ACCESS, |r| {
+            Box::pin(admin::answer(Operation::Pause(true), r))
+        })
+        .summary("Reject an app's calls, and let its events wait.")
+        .parameters(&[APP])
+        .label("apps"),
+        Route::new(ADMIN, &[Post], &["/admin/apps/{app}/resume"], ACCESS, |r| {
+            Box::pin(admin::answer(Operation::Pause(false), r))
+        })
+        .summary("Resume a paused app.")
+        .parameters(&[APP])
+        .label("apps"),
         Route::new(ADMIN, READ, &["/admin/apps/{app}/dead"], ACCESS, |r| {
             Box::pin(admin::answer(Operation::Dead, r))
         })

@@ -9,6 +9,7 @@ mod dispatcher;
 mod draft;
 mod events;
 mod expiry;
+mod old_code;
 mod peers;
 mod pools;
 mod runs;
@@ -100,6 +101,7 @@ impl Apps {
         cell.start_job(stats::WatchQueues::new(weak()));
         cell.start_job(ages::MeasureAges { apps: weak(), seen: None });
         cell.start_job(expiry::ExpireRuns(weak()));
+        cell.start_job(old_code::DeleteOldCode::new(weak()));
         apps
     }
 

@@ -8,16 +8,19 @@ use crate::scheduler::BackUp;
 use crate::source;
 use crate::source::Source;
 use crate::target::Target;
+use crate::watchdog::{Reports, WatchBackups};
 use serde::de::DeserializeOwned;
+use skein_catalog::backups::BackupChange;
 use skein_cell::Cell;
 use skein_model::access::Action::{Backup, Observe, Schema};
 use skein_model::limits::BATCH_BYTES_MAX;
 use skein_server::handlers::table_names::newest_id;
 use skein_server::http::headers::RequestHeaders;
-use skein_server::http::problem::{Answer, Problem, json_answer};
+use skein_server::http::params::{parameter, text};
+use skein_server::http::problem::{Answer, Kind, Problem, json_answer};
 use skein_server::http::reply::{JSON, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
-use skein_server::route::Verb::{Post, Put};
+use skein_server::route::Verb::{Delete, Post, Put};
 use skein_server::route::{ADMIN, Needs, Parameter, READ, Route, SCAN_KEY, TABLE};
 use skein_server::{Extensions, View};
 
@@ -30,6 +33,9 @@ const EXPIRED: Parameter = Parameter::query(
     "expired",
     "Instead of to: restore rows that a wrong clock has expired. Needs no value.",
 );
+const DRY_RUN: Parameter = Parameter::query("dry-run", "Only count the changes. Needs no value.");
+const SKIP_TRIGGERS: Parameter = Parameter::query("skip-triggers", "Fire no triggers. Needs no value.");
+const TARGET: Parameter = Parameter::query("target", "The address of the target.").required();
 
 /// This crate's rows of the route table.
 fn routes() -> Vec<Route> {
@@ -42,6 +48,12 @@ fn routes() -> Vec<Route> {
         .summary("For skein backup create: a part of a backup.")
         .body("application/octet-stream", "Value")
         .returns("application/octet-stream", "Value"),
+        Route::new(ADMIN, &[Delete], &["/admin/backups"], Needs::OneOf(&[Backup]), |r| {
+            Box::pin(forget(r.view, r.query))
+        })
+        .summary("Stop expecting backups in a target. Its files stay.")
+        .parameters(&[TARGET])
+        .refreshes_catalog(),
         Route::new(ADMIN, READ, &["/admin/backup-schedule"], SEE, |r| {
             Box::pin(async move { schedule(r.view) })
         })
@@ -57,16 +69,16 @@ fn routes() -> Vec<Route> {
             Box::pin(rewind::rewind(r.view, r.name, r.query))
         })
         .summary("Give the rows the values that they had at a time.")
-        .parameters(&[TABLE, TO, EXPIRED, SCAN_KEY])
+        .parameters(&[TABLE, TO, EXPIRED, SCAN_KEY, DRY_RUN, SKIP_TRIGGERS])
         .label("table-rows"),
         Route::new(ADMIN, &[Put], &["/admin/tables/{table}/rows"], Needs::OneOf(&[Schema]), |r| {
             Box::pin(async move {
-                rewind::replace(r.view, newest_id(r.view, r.name).await?, r.headers, r.body).await
+                rewind::replace(r.view, newest_id(r.view, r.name).await?, r.query, r.headers, r.body).await
             })
         })
         .summary("For skein restore: the rows of a range.")
         .body("application/octet-stream", "Value")
-        .parameters(&[TABLE])
+        .parameters(&[TABLE, DRY_RUN, SKIP_TRIGGERS])
         .label("table-rows"),
     ]
 }
@@ -74,13 +86,31 @@ fn routes() -> Vec<Route> {
 /// Adds the routes to a server. With a target, also starts the job that backs the cell up to it.
 pub fn install(cell: &Cell, server: &mut Extensions, target: Option<Target>) {
     server.routes.extend(routes());
+    let reports = Reports::default();
+    server.shared.insert(reports.clone());
+    cell.start_job(WatchBackups(reports.clone()));
     if let Some(target) = target {
-        cell.start_job(BackUp(target));
+        cell.start_job(BackUp(target, reports));
     }
 }
 
 async fn status(view: &View<'_>) -> Answer {
-    json_answer(&CellSource::new(view.cell()?).backup_status(view.deadline()).await?)
+    let (reports, cell) = (view.shared::<Reports>()?, view.cell()?);
+    reports.refresh(&cell).await?;
+    json_answer(&reports.list(&cell))
+}
+
+async fn forget(view: &View<'_>, query: Option<&str>) -> Answer {
+    let address = text("target", parameter(query, "target").unwrap_or_default())?;
+    let address = address.trim_end_matches('/').to_owned();
+    if view.catalog().backups.expected.iter().all(|it| it.address != address) {
+        let detail = "The cell expects no backups at this address; skein backup status lists the targets. Nothing changed.";
+        return Err(Problem::new(Kind::NotFound, detail));
+    }
+    CellSource::new(view.cell()?)
+        .change_backups(BackupChange::Forget(address.clone()), view.deadline())
+        .await?;
+    json_answer(&serde_json::json!({ "forgotten": address }))
 }
 
 /// Answers one request of `skein backup create`.

@@ -1,12 +1,13 @@
 //! The cell as the source of backups. `docs/internals/backups.md` tells how they work.
 
 use crate::block;
-use crate::source::{Cut, Page, Request, Response, Source, SourceError};
+use crate::source::{Cut, Page, Request, Response, Settings, Source, SourceError};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join};
 use skein_catalog::backups::{BackupChange, BackupSchedule};
 use skein_catalog::{CatalogError, Command, Freshness};
-use skein_cell::{Cell, ScanRequest, ScanWindow, TxOutcome, step_deadline};
+use skein_cell::{Cell, ScanRequest, ScanWindow, TxOutcome, codec, step_deadline};
 use skein_cohort::RequestError;
 use skein_model::apps::APP_TABLES;
 use skein_model::system_tables::{BACKUPS, CATALOG_KEYS, OUTCOMES};
@@ -17,7 +18,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A page ends when it has this many bytes before compression.
-const PAGE_BYTES: u64 = 8 << 20;
+const PAGE_BYTES: u64 = 2 << 20;
 /// A page of outcomes ends after this time. Its scan may pass many records that backups leave out.
 const PAGE_WITHIN: Duration = Duration::from_secs(1);
 /// How many bytes are read while the previous ones are compressed.
@@ -76,7 +77,16 @@ impl CellSource {
         Box::pin(async move { self.change_backups(BackupChange::Schedule(schedule), deadline).await })
     }
 
-    async fn change_backups(&self, change: BackupChange, deadline: Instant) -> Result<(), CatalogError> {
+    /// The name of the cell's folder in a target.
+    pub(crate) fn name(&self) -> Result<String, RequestError> {
+        Ok(format!("{}-{}", self.cell(), self.state().bootstrap_id.ok_or(RequestError::NoAtlas)?))
+    }
+
+    pub(crate) async fn change_backups(
+        &self,
+        change: BackupChange,
+        deadline: Instant,
+    ) -> Result<(), CatalogError> {
         self.change_catalog(Command::Backups(change), deadline).await.map(drop)
     }
 
@@ -132,7 +142,7 @@ impl CellSource {
             state.schema.tables().map(|(_, table)| table.id).chain(stored).collect();
         let is_backed_up = |id: TableId| !id.is_reserved() && state.schema.is_backed_up(id);
         Ok(Cut {
-            cell: format!("{}-{}", self.cell(), state.bootstrap_id.ok_or(RequestError::NoAtlas)?),
+            cell: self.name()?,
             time,
             schema: state.schema.text().to_owned(),
             tables: tables
@@ -147,6 +157,14 @@ impl CellSource {
             cohorts: state.atlas.cohorts.len(),
             restored: state.backups.restored.as_ref().map(|restored| (restored.from.clone(), restored.start)),
             groups: state.geo.tables(),
+            settings: Settings {
+                users: state
+                    .access
+                    .has_users()
+                    .then(|| BASE64_STANDARD.encode(codec::to_value(&state.access).bytes)),
+                schedule: state.backups.schedule,
+                targets: state.backups.expected.iter().map(|target| target.address.clone()).collect(),
+            },
         })
     }
 

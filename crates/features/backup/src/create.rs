@@ -1,11 +1,15 @@
 //! Writes full and incremental backups, each at a consistent cut.
+//!
+//! A backup stores checkpoints in the target. The next job completes an interrupted backup at its
+//! original cut, and then adds an increment.
 
-use crate::manifest::Segment;
+use crate::manifest::{Attempts, Segment};
 use crate::source::{Cut, Page, Request, Response, Source, SourceError};
 use crate::target::patiently;
 use crate::{BackupError, BackupId, Coverage, Kind, Manifest, Repository, TableBackup, Target, Timeline};
 use bytes::Bytes;
 use futures_util::future::join;
+use serde::{Deserialize, Serialize};
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::{CATALOG_KEYS, OUTCOMES};
 use skein_model::{Pick, TableId, TxClock, Window};
@@ -60,9 +64,33 @@ impl Job<'_> {
                 Err(_) => _ = pin(PIN_LASTS).await,
             }
         };
-        // Otherwise the pin ends by itself.
-        let _ = pin(Duration::ZERO).await;
+        // If the target has failed, the next job needs the history. A pin also ends by itself.
+        if !matches!(done, Err(BackupError::Target { .. })) {
+            let _ = pin(Duration::ZERO).await;
+        }
         done
+    }
+
+    /// Like [`Job::run`], but fails with [`BackupError::Emptied`] if an earlier call has written to
+    /// this address, the target is empty now, and no `full` backup is requested.
+    pub async fn run_unless_emptied(&self, full: bool) -> Result<Vec<Manifest>, BackupError> {
+        let address = xxhash_rust::xxh3::xxh3_64(self.target.address().as_bytes());
+        let is_known = self.ask(Request::Remembers(address)).await? == Response::Yes(true);
+        if is_known && !full {
+            self.check_not_empty(&self.cut().await?.cell).await?;
+        }
+        let written = self.run(full).await?;
+        if !is_known {
+            self.ask(Request::Remember(address, true)).await?;
+        }
+        Ok(written)
+    }
+
+    pub(crate) async fn check_not_empty(&self, cell: &str) -> Result<(), BackupError> {
+        match self.target.of(cell).ids_in("backups").await?.is_empty() {
+            true => Err(BackupError::Emptied(self.target.address().to_owned())),
+            false => Ok(()),
+        }
     }
 
     /// Finds a consistent cut of the present.
@@ -98,15 +126,66 @@ impl Job<'_> {
     /// That is an increment, if the target has a sound backup to continue. A full backup of the
     /// same time follows if there is none, if the increments have outgrown theirs, or with `full`.
     pub async fn back_up(&self, cut: &Cut, full: bool) -> Result<Vec<Manifest>, BackupError> {
-        let Plan { parent, full } = self.plan(cut, full).await?;
-        let mut written = Vec::new();
-        if let Some(parent) = parent.filter(|parent| parent.id.until < cut.time) {
-            written.push(self.publish(self.copy(cut, Kind::Increment, Some(&parent)).await?).await?);
+        let mut plan = self.plan(cut, full).await?;
+        let resumed = self.complete_interrupted(cut, plan.parent.as_ref()).await?;
+        if let Some(resumed) = &resumed {
+            plan = self.plan(cut, full && resumed.id.kind != Kind::Full).await?;
         }
-        if full && written.iter().all(|backup| backup.id.kind != Kind::Full) {
-            written.push(self.publish(self.copy(cut, Kind::Full, None).await?).await?);
+        let mut written = Vec::from_iter(resumed);
+        if let Some(parent) = plan.parent.filter(|parent| parent.id.until < cut.time) {
+            written.push(self.write(self.begin(cut, Kind::Increment, Some(&parent)), Some(&parent)).await?);
+        }
+        if plan.full && written.last().is_none_or(|it| (it.id.kind, it.id.until) != (Kind::Full, cut.time)) {
+            written.push(self.write(self.begin(cut, Kind::Full, None), None).await?);
         }
         Ok(written)
+    }
+
+    fn begin(&self, cut: &Cut, kind: Kind, parent: Option<&Manifest>) -> Checkpoint {
+        let (attempts, sizes, tables) = Default::default();
+        let (parent, number) = (parent.map(|parent| parent.id), (self.random)());
+        Checkpoint { cut: cut.clone(), kind, parent, number, attempts, sizes, tables }
+    }
+
+    /// Writes the rest of a backup, and deletes its checkpoints.
+    async fn write(&self, from: Checkpoint, parent: Option<&Manifest>) -> Result<Manifest, BackupError> {
+        let backup = self.publish(self.copy(from, parent).await?).await?;
+        self.target.of(&backup.cut.cell).delete_checkpoints(backup.id.number, None).await;
+        Ok(backup)
+    }
+
+    /// Completes an interrupted backup, if there is one that is still of use. `newest` is the
+    /// newest sound backup up to the cut.
+    async fn complete_interrupted(
+        &self,
+        cut: &Cut,
+        newest: Option<&Manifest>,
+    ) -> Result<Option<Manifest>, BackupError> {
+        let repository = self.target.of(&cut.cell);
+        for file in repository.list("unfinished").await?.into_keys() {
+            let read: Option<Checkpoint> = unless_damaged(repository.document(&file).await.map(Some))?;
+            let Some(mut from) = read.filter(|it| it.cut.time <= cut.time) else { continue };
+            let is_of_use = match from.kind {
+                Kind::Full => newest.is_none_or(|it| (it.id.until, it.id.kind) < (from.cut.time, Kind::Full)),
+                _ => from.parent == newest.map(|it| it.id),
+            };
+            let runs = repository.list("runs").await?;
+            let has_runs = from.sizes.iter().enumerate().all(|(run, size)| {
+                runs.get(&repository.run(from.attempts.number_of(run, from.number), run).file) == Some(size)
+            });
+            let number = from.number;
+            if is_of_use && has_runs && self.ask(Request::Remembers(number)).await? == Response::Yes(true) {
+                from.attempts.0.push((number, from.sizes.len()));
+                from.number ^= ((self.random)() & !Attempts::SHARED_BITS).max(Attempts::SHARED_BITS + 1);
+                let parent = newest.filter(|_| from.parent.is_some());
+                match self.write(from, parent).await {
+                    Err(BackupError::Source(SourceError::Gone)) => {}
+                    written => return written.map(Some),
+                }
+            }
+            repository.delete_checkpoints(number, None).await;
+        }
+        Ok(None)
     }
 
     /// The backup that the archive of a cell can continue, if there is a sound one.
@@ -125,8 +204,8 @@ impl Job<'_> {
         repository: &Repository,
         timeline: &Timeline,
     ) -> Result<Option<Manifest>, BackupError> {
-        let Some(id) = timeline.all().last() else { return Ok(None) };
-        let newest = repository.manifest(*id).await?;
+        let Some(id) = timeline.newest() else { return Ok(None) };
+        let newest = repository.manifest(id).await?;
         self.check_is_ours(&newest).await.map(|()| Some(newest))
     }
 
@@ -141,8 +220,9 @@ impl Job<'_> {
         if cut.time <= parent.id.until {
             return Ok(None);
         }
-        let manifest = self.copy(cut, Kind::Archive, Some(parent)).await?;
+        let manifest = self.copy(self.begin(cut, Kind::Archive, Some(parent)), Some(parent)).await?;
         let is_news = !manifest.runs.is_empty()
+            || cut.settings != parent.cut.settings
             || manifest.id.coverage != Coverage::Exact
             || manifest.tables.iter().any(|table| table.whole);
         if !is_news && !always {
@@ -166,18 +246,12 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// Writes the runs of a backup.
-    async fn copy(&self, cut: &Cut, kind: Kind, parent: Option<&Manifest>) -> Result<Manifest, BackupError> {
-        let (until, since, number) =
-            (cut.time, parent.map_or(cut.time, |parent| parent.id.until), (self.random)());
-        let mut runs = Runs {
-            job: *self,
-            repository: self.target.of(&cut.cell),
-            number,
-            urgent: kind == Kind::Archive,
-            open: Vec::new(),
-            sizes: Vec::new(),
-        };
+    /// Writes the remaining runs of a backup.
+    async fn copy(&self, from: Checkpoint, parent: Option<&Manifest>) -> Result<Manifest, BackupError> {
+        let (cut, kind, number) = (&from.cut.clone(), from.kind, from.number);
+        let (until, since) = (cut.time, parent.map_or(cut.time, |parent| parent.id.until));
+        let (repository, checkpointed) = (self.target.of(&cut.cell), from.sizes.len());
+        let mut runs = Runs { job: *self, repository, open: Vec::new(), state: from, checkpointed };
         let latest = Window { pick: Pick::Latest, since: TxClock::ZERO, until };
         let (mut tables, mut without_history, mut has_gap) = (Vec::new(), 0, false);
         for table in &cut.tables {
@@ -247,7 +321,14 @@ impl Job<'_> {
             let file = runs.repository.manifest_file(parent.id);
             patiently(self.patience, || runs.repository.size(&file)).await?;
         }
-        Ok(Manifest { id, cut: cut.clone(), tables, runs: runs.sizes, remembered: false })
+        Ok(Manifest {
+            id,
+            cut: cut.clone(),
+            tables,
+            runs: runs.state.sizes,
+            attempts: runs.state.attempts,
+            remembered: false,
+        })
     }
 
     /// Writes the manifest, with which the backup exists.
@@ -257,7 +338,7 @@ impl Job<'_> {
             self.ask(Request::Remember(manifest.id.number, true)).await? == Response::Yes(true);
         if !manifest.runs.is_empty() {
             // A prune takes the runs of a job that was silent for a day as abandoned.
-            let first = repository.run(manifest.id.number, 0).file;
+            let first = repository.run(manifest.attempts.number_of(0, manifest.id.number), 0).file;
             patiently(self.patience, || repository.size(&first)).await?;
         }
         patiently(self.patience, || repository.put_manifest(&manifest)).await?;
@@ -278,54 +359,116 @@ fn odd_answer() -> BackupError {
     SourceError::Refused("the server's answer does not fit the request".into()).into()
 }
 
+/// How far a backup has come.
+#[derive(Serialize, Deserialize)]
+struct Checkpoint {
+    cut: Cut,
+    kind: Kind,
+    parent: Option<BackupId>,
+    /// The number of this attempt.
+    number: u64,
+    attempts: Attempts,
+    /// The sizes of the runs in the target.
+    sizes: Vec<u64>,
+    tables: Vec<TableCopy>,
+}
+
+/// How far the copy of some versions of a table has come.
+#[derive(Serialize, Deserialize)]
+struct TableCopy {
+    window: Window,
+    saved: TableBackup,
+    /// Where its next page begins; `None` at the end.
+    next: Option<(Bytes, TxClock)>,
+}
+
+impl Repository {
+    /// Deletes the checkpoints of all attempts at a backup, except for one file. The next job
+    /// ignores and deletes any that remain.
+    async fn delete_checkpoints(&self, number: u64, except: Option<&str>) {
+        for file in self.list("unfinished").await.unwrap_or_default().into_keys() {
+            let is_same = |other: u64| (other ^ number) & Attempts::SHARED_BITS == 0;
+            if Repository::number_of_run(&file).is_some_and(is_same) && except != Some(&file) {
+                let _ = self.delete(&file).await;
+            }
+        }
+    }
+}
+
 /// The runs of a backup that is being written.
 struct Runs<'a> {
     job: Job<'a>,
     repository: Repository,
-    number: u64,
-    urgent: bool,
     open: Vec<u8>,
-    sizes: Vec<u64>,
+    state: Checkpoint,
+    /// The number of runs at the last checkpoint.
+    checkpointed: usize,
 }
 
 impl Runs<'_> {
-    /// Copies the versions of a table.
+    /// Copies the versions of a table that no earlier attempt has copied.
     async fn add(&mut self, table: TableId, window: Window) -> Result<TableBackup, BackupError> {
-        let whole = window.since == TxClock::ZERO || window.pick == Pick::Through;
-        let mut saved =
-            TableBackup { id: table, whole, dropped: None, digest: Default::default(), segments: Vec::new() };
-        let (job, mut position) = (self.job, Some((Bytes::new(), TxClock::MAX)));
-        while let Some(from) = position {
+        let (job, tables) = (self.job, &mut self.state.tables);
+        let known = tables.iter().position(|it| (it.saved.id, it.window) == (table, window));
+        let at = known.unwrap_or_else(|| {
+            let whole = window.since == TxClock::ZERO || window.pick == Pick::Through;
+            let saved = TableBackup {
+                id: table,
+                whole,
+                dropped: None,
+                digest: Default::default(),
+                segments: Vec::new(),
+            };
+            tables.push(TableCopy { window, saved, next: Some((Bytes::new(), TxClock::MAX)) });
+            tables.len() - 1
+        });
+        while let Some(from) = self.state.tables[at].next.clone() {
             // The cell reads the next page while the target takes the last one.
-            let request = Request::Rows { table, window, from, urgent: self.urgent };
+            let request = Request::Rows { table, window, from, urgent: self.state.kind == Kind::Archive };
             let (page, closed) = join(job.ask(request), self.close_from(RUN_BYTES)).await;
             let Response::Rows(Page { blocks, digest, last_key, next }) = closed.and(page)? else {
                 return Err(odd_answer());
             };
+            let copy = &mut self.state.tables[at];
             if !blocks.is_empty() {
-                let (run, start) = (self.sizes.len(), self.open.len() as u64);
-                let framing = self.repository.run(self.number, run);
-                blocks.iter().for_each(|block| framing.put(&mut self.open, block));
-                saved.segments.push(Segment { run, bytes: start..self.open.len() as u64, last_key });
+                let (run, start) = (self.state.sizes.len(), self.open.len() as u64);
+                let framing = self.repository.run(self.state.number, run);
+                blocks.into_iter().for_each(|block| framing.put(&mut self.open, &block));
+                // Small segments are joined, which keeps the manifest small.
+                let is_small = |it: &mut Segment| {
+                    (it.run, it.bytes.end) == (run, start) && start - it.bytes.start < RUN_BYTES as u64 / 2
+                };
+                let start = copy.saved.segments.pop_if(is_small).map_or(start, |it| it.bytes.start);
+                copy.saved.segments.push(Segment { run, bytes: start..self.open.len() as u64, last_key });
             }
-            saved.digest += digest;
+            copy.saved.digest += digest;
+            copy.next = next;
             if !table.is_reserved() {
                 (job.progress)(digest.versions);
             }
-            position = next;
         }
-        Ok(saved)
+        Ok(self.state.tables[at].saved.clone())
     }
 
-    /// Writes the open run if it has at least this many bytes.
+    /// Writes the open run if it has at least this many bytes, and then perhaps a checkpoint.
     async fn close_from(&mut self, bytes: usize) -> Result<(), BackupError> {
-        if bytes <= self.open.len() {
-            let (file, run) = (
-                self.repository.run(self.number, self.sizes.len()).file,
-                Bytes::from(std::mem::take(&mut self.open)),
-            );
-            patiently(self.job.patience, || self.repository.put(&file, run.clone())).await?;
-            self.sizes.push(run.len() as u64);
+        if self.open.len() < bytes {
+            return Ok(());
+        }
+        let (number, run) = (self.state.number, Bytes::from(std::mem::take(&mut self.open)));
+        let file = self.repository.run(number, self.state.sizes.len()).file;
+        patiently(self.job.patience, || self.repository.put(&file, run.clone())).await?;
+        self.state.sizes.push(run.len() as u64);
+        // Checkpoints grow with the backup, so they become rarer. At most a sixteenth is repeated.
+        let runs = self.state.sizes.len();
+        if self.state.kind != Kind::Archive && RUN_BYTES <= run.len() && self.checkpointed + runs / 16 <= runs
+        {
+            // A copy of the cell must not continue this backup.
+            self.job.ask(Request::Remember(number, true)).await?;
+            let file = format!("{}/unfinished/{number:016x}-{runs}", self.repository.cell());
+            patiently(self.job.patience, || self.repository.put_document(&file, &self.state)).await?;
+            self.repository.delete_checkpoints(number, Some(&file)).await;
+            self.checkpointed = runs;
         }
         Ok(())
     }

@@ -43,6 +43,12 @@ pub enum BackupError {
     /// The cell did not answer, or refused.
     #[error(transparent)]
     Source(#[from] SourceError),
+    /// The target had backups of this cell, and has none now. Nothing was written.
+    #[error(
+        "{0} had backups of this cell and is empty now; mount its disk or, if they were deleted on purpose, \
+         start again with skein backup create {0} --full"
+    )]
+    Emptied(String),
     /// Continuing another cell's backups would mix two histories.
     #[error(
         "this cell did not write the backup {0}, so it is a copy of another directory, or a copy of it \

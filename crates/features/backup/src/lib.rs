@@ -4,7 +4,7 @@
 //!
 //! The pure modules come first: [`block`], `frame`, `manifest`, `timeline`. Then `target` and
 //! [`source`], which are the two ends of a job. Then the jobs: `create`, `snapshot`, `verify`,
-//! `prune`. Last, what runs on a cell: `cell_source`, `scheduler`, `restore` and `api`.
+//! `prune`. Last, what runs on a cell: `cell_source`, `watchdog`, `scheduler`, `restore` and `api`.
 #![forbid(unsafe_code)]
 
 mod api;
@@ -22,6 +22,7 @@ pub mod source;
 mod target;
 mod timeline;
 mod verify;
+mod watchdog;
 
 pub use api::install;
 pub use cell_source::CellSource;
@@ -30,9 +31,9 @@ pub use error::BackupError;
 pub use frame::Key;
 pub use manifest::{BackupId, Coverage, Kind, Manifest, TableBackup};
 pub use prune::Pruned;
-pub use restore::{RestoreError, RestoreOptions, compare_restored, restore};
-pub use scheduler::BackupStatus;
+pub use restore::{RestoreError, RestoreOptions, can_resume, compare_restored, restore};
 pub use snapshot::{Snapshot, TableReader};
 pub use target::{Repository, Target};
 pub use timeline::Timeline;
 pub use verify::{Depth, Verified};
+pub use watchdog::BackupStatus;

@@ -6,6 +6,7 @@ use crate::block::{Digest, decompress};
 use crate::frame::{Framing, Key};
 use crate::source::Cut;
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skein_api::format::moment;
 use skein_model::{TableId, TxClock};
@@ -13,12 +14,12 @@ use std::fmt;
 use std::time::UNIX_EPOCH;
 
 /// The format of manifests, and of the files that they name.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 const MANIFEST_BYTES_MAX: usize = 1 << 30;
 
 skein_model::named! {
     /// What a backup holds. Of several that end at one time, a restore prefers the later kind.
-    #[derive(PartialOrd, Ord)]
+    #[derive(PartialOrd, Ord, Serialize, Deserialize)]
     Kind {
         /// An increment over a few seconds, which a longer one replaces later.
         Archive = "archive",
@@ -106,8 +107,28 @@ pub struct Manifest {
     pub tables: Vec<TableBackup>,
     /// The size of each of its runs, the files with its blocks.
     pub runs: Vec<u64>,
+    /// The interrupted attempts that wrote its first runs.
+    #[serde(default)]
+    pub(crate) attempts: Attempts,
     /// Whether the cell has recorded that it wrote this backup. It cannot on a full disk.
     pub remembered: bool,
+}
+
+/// For each interrupted attempt at a backup: its number, and how many runs there were at its end.
+/// Each attempt writes under a number of its own, because a file name must never be encrypted
+/// twice.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Attempts(pub(crate) Vec<(u64, usize)>);
+
+impl Attempts {
+    /// The bits that the numbers of all attempts at one backup share. By them, a prune finds the
+    /// runs of a backup without reading its manifest.
+    pub(crate) const SHARED_BITS: u64 = (1 << 40) - 1;
+
+    /// The number in the name of a run. `last` is that of the last attempt.
+    pub(crate) fn number_of(&self, run: usize, last: u64) -> u64 {
+        self.0.iter().find(|(_, end)| run < *end).map_or(last, |(number, _)| *number)
+    }
 }
 
 /// What one backup holds of a table.
@@ -143,31 +164,41 @@ impl Manifest {
         self.tables.binary_search_by_key(&id, |table| table.id).ok().map(|position| &self.tables[position])
     }
 
-    /// `skein-backup FORMAT FINGERPRINT\n`, then one frame of compressed JSON.
-    pub(crate) fn encode(&self, file: String, key: Option<&Key>) -> std::io::Result<Vec<u8>> {
-        let mut out = format!("skein-backup {FORMAT} {}\n", fingerprint(key)).into_bytes();
-        Framing::new(file, key).put(&mut out, &zstd::bulk::compress(&serde_json::to_vec(self)?, 1)?);
-        Ok(out)
-    }
-
     /// Decodes the file of this name.
-    pub fn decode(file: &str, mut bytes: Bytes, key: Option<&Key>) -> Result<Manifest, BackupError> {
-        let line =
-            bytes.split_to(bytes.iter().take(80).position(|byte| *byte == b'\n').map_or(0, |end| end + 1));
-        let words: Vec<&str> = std::str::from_utf8(&line).unwrap_or_default().trim_end().split(' ').collect();
-        match words[..] {
-            ["skein-backup", format, ..] if format.parse().is_ok_and(|format: u32| FORMAT < format) => {
-                return Err(BackupError::Config(format!(
-                    "{file} has format {format}, and this release reads format {FORMAT}; use a later release"
-                )));
-            }
-            ["skein-backup", format, used] if format.parse() == Ok(FORMAT) => check_key(file, used, key)?,
-            _ => return Err(BackupError::damaged(file, "its first line is not that of a manifest")),
-        }
-        let payload = Framing::new(file.to_owned(), key).open(line.len() as u64, bytes)?;
-        let json = decompress(&payload, MANIFEST_BYTES_MAX).unwrap_or_default();
-        serde_json::from_slice(&json).map_err(|error| BackupError::damaged(file, error))
+    pub fn decode(file: &str, bytes: Bytes, key: Option<&Key>) -> Result<Manifest, BackupError> {
+        decode(file, bytes, key)
     }
+}
+
+/// `skein-backup FORMAT FINGERPRINT\n`, then one frame of compressed JSON.
+pub(crate) fn encode(document: &impl Serialize, file: &str, key: Option<&Key>) -> std::io::Result<Vec<u8>> {
+    let mut out = format!("skein-backup {FORMAT} {}\n", fingerprint(key)).into_bytes();
+    Framing::new(file.to_owned(), key)
+        .put(&mut out, &zstd::bulk::compress(&serde_json::to_vec(document)?, 1)?);
+    Ok(out)
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(
+    file: &str,
+    mut bytes: Bytes,
+    key: Option<&Key>,
+) -> Result<T, BackupError> {
+    let line = bytes.split_to(bytes.iter().take(80).position(|byte| *byte == b'\n').map_or(0, |end| end + 1));
+    let words: Vec<&str> = std::str::from_utf8(&line).unwrap_or_default().trim_end().split(' ').collect();
+    match words[..] {
+        ["skein-backup", format, ..] if format.parse().is_ok_and(|format: u32| FORMAT < format) => {
+            return Err(BackupError::Config(format!(
+                "{file} has format {format}, and this release reads format {FORMAT}; use a later release"
+            )));
+        }
+        ["skein-backup", format, used] if matches!(format.parse(), Ok(1..=FORMAT)) => {
+            check_key(file, used, key)?
+        }
+        _ => return Err(BackupError::damaged(file, "its first line is not that of a manifest")),
+    }
+    let payload = Framing::new(file.to_owned(), key).open(line.len() as u64, bytes)?;
+    let json = decompress(&payload, MANIFEST_BYTES_MAX).unwrap_or_default();
+    serde_json::from_slice(&json).map_err(|error| BackupError::damaged(file, error))
 }
 
 const NO_KEY: &str = "-";

@@ -4,6 +4,7 @@
 //! A prune only notes what is unneeded. A prune a day later deletes what was noted and is still
 //! unneeded. So it needs no lock against backups, restores or other prunes that run meanwhile.
 
+use crate::manifest::Attempts;
 use crate::target::AT_ONCE;
 use crate::{BackupError, Repository};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -27,15 +28,29 @@ pub struct Pruned {
 }
 
 impl Repository {
+    /// Deletes the manifests of the backups that are damaged or incomplete, and returns their
+    /// number. Later prunes delete their runs. Deletes nothing unless the newest backup is sound.
+    pub async fn delete_damaged(&self) -> Result<usize, BackupError> {
+        let timeline = self.timeline().await?;
+        if let Some(newest) = timeline.newest() {
+            self.sound_chain(&timeline, newest).await?;
+        }
+        let useless: Vec<_> = timeline.all().iter().rev().filter(|id| !timeline.is_complete(id)).collect();
+        for id in &useless {
+            self.delete(&self.manifest_file(**id)).await?;
+        }
+        Ok(useless.len())
+    }
+
     /// Prunes the backups. With `at_once`, unneeded backups go without the day's wait.
     ///
     /// Deletes nothing while files of the newest backup's chain are missing.
     pub async fn prune(&self, keep: Keep, now: TxClock, at_once: bool) -> Result<Pruned, BackupError> {
         // The runs are listed first, so a backup that ends meanwhile does not look abandoned.
         let runs = self.list("runs").await?;
-        let timeline = self.timeline().await?;
-        let Some(newest) = timeline.all().last() else { return Ok(Pruned::default()) };
-        self.sound_chain(&timeline, *newest).await?;
+        let (damaged, timeline) = (self.ids_in("damaged").await?, self.timeline().await?);
+        let Some(newest) = timeline.newest() else { return Ok(Pruned::default()) };
+        self.sound_chain(&timeline, newest).await?;
         let (mut noted, mut due, mut old_notes) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
         for note in self.list("trash").await?.into_keys() {
             let Some(time) = note.rsplit('/').next().and_then(|time| time.parse::<u64>().ok()) else {
@@ -59,12 +74,16 @@ impl Repository {
         // The newest goes first, so that every remaining backup is complete at any moment.
         for id in timeline.all().iter().rev().filter(|id| !staying.contains(id)) {
             self.delete(&self.manifest_file(*id)).await?;
-            gone.insert(id.number);
+            gone.insert(id.number & Attempts::SHARED_BITS);
+        }
+        for id in damaged.difference(&staying) {
+            self.delete(&self.damage_file(*id)).await?;
         }
 
-        let needed: BTreeSet<u64> = staying.iter().map(|id| id.number).collect();
-        let unneeded =
-            runs.iter().filter_map(|(file, size)| Some((Repository::number_of_run(file)?, file, *size)));
+        let needed: BTreeSet<u64> = staying.iter().map(|id| id.number & Attempts::SHARED_BITS).collect();
+        let unneeded = runs.iter().filter_map(|(file, size)| {
+            Some((Repository::number_of_run(file)? & Attempts::SHARED_BITS, file, *size))
+        });
         let unneeded: Vec<_> = unneeded.filter(|(number, ..)| !needed.contains(number)).collect();
         // A job that has written a run within a day may still be running.
         let running: BTreeSet<u64> =
@@ -115,10 +134,18 @@ mod tests {
             cohorts: 1,
             restored: None,
             groups: Default::default(),
+            settings: Default::default(),
         };
         repository.put(&repository.run(number, 0).file, "x".into()).await.unwrap();
         repository
-            .put_manifest(&Manifest { id, cut, tables: vec![], runs: vec![1], remembered: true })
+            .put_manifest(&Manifest {
+                id,
+                cut,
+                tables: vec![],
+                runs: vec![1],
+                attempts: Attempts::default(),
+                remembered: true,
+            })
             .await
             .unwrap();
     }

@@ -1,31 +1,43 @@
 //! Restores a backup as a new cell of one host.
 //!
 //! The cell is founded as usual, and stopped. Then a store with the restored rows takes the place
-//! of each empty one. So the rows never pass through a log.
+//! of each empty one. So the rows never pass through a log. The load stores checkpoints in the
+//! directory, from which the same restore resumes after an interruption.
 
 use crate::block::Digest;
 use crate::{BackupError, Progress, Snapshot};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, join, try_join_all};
-use skein_catalog::backups::{BackupChange, Restored};
+use serde::{Deserialize, Serialize};
+use skein_catalog::backups::{BackupChange, ExpectedTarget, Restored};
 use skein_catalog::geo::state::GeoChange;
 use skein_catalog::{Command, KeyExpect};
 use skein_cell::{Cell, CellOptions, ScanRequest, codec, step_deadline};
 use skein_cohort::clock::CEILING_LEAD_MICROS;
-use skein_model::apps::{AppChange, STATE_KEY};
+use skein_model::access::AccessState;
+use skein_model::apps::{AppChange, AppState, STATE_KEY};
 use skein_model::system_tables::{APP_CODE, BACKUPS, CATALOG_KEYS, OUTCOMES};
 use skein_model::{Cohort, KeyRange, RaftGroupId, TableId, TxClock, TxId, row_hash};
 use skein_storage::blocking;
+use skein_storage::drives::{Drives, RealDrives};
 use skein_storage::rows::{Horizons, Refill, Rows, RowsError, ScanRow};
 use skein_values::Values;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// The timeout of one step.
 const WITHIN: Duration = Duration::from_secs(60);
+/// The bytes of rows between two checkpoints, at least. Later ones follow each sixteenth of what
+/// has been loaded.
+const CHECKPOINT_BYTES: usize = 16 << 20;
+const CHECKPOINT_FILE: &str = "restore.checkpoint";
+const CHECKPOINT_KIND: skein_files::Kind =
+    skein_files::Kind { name: "skein-restore", format: 1, bytes_max: 1 << 20 };
 
-/// Why a restore failed. The directory is of no use then. If the backup or its target is the cause,
-/// this is a [`BackupError`].
+/// Why a restore failed. The directory cannot be served then. If the backup or its target is the
+/// cause, this is a [`BackupError`].
 pub type RestoreError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The shape of a restored cell.
@@ -35,9 +47,74 @@ pub struct RestoreOptions {
     pub cohorts: usize,
     /// Whether it gets the superseded versions, too.
     pub history: bool,
+    /// Whether it gets the users, with their permissions and tokens.
+    pub users: bool,
+    /// Whether it gets the backup schedule, and expects backups if the old cell did.
+    pub schedule: bool,
 }
 
-/// Restores a snapshot into the new directory that `options` name.
+/// How far a restore has come. All that it covers is durable.
+#[derive(Serialize, Deserialize)]
+struct Checkpoint {
+    /// Identifies the directory, the snapshot, the users and the options.
+    task: String,
+    /// When the new cell begins.
+    start: TxClock,
+    groups: Vec<RaftGroupId>,
+    /// Whether the cell has triggers or unique indexes.
+    needs_setup: bool,
+    /// The position of the current pass, and a key up to which it has loaded the rows.
+    pass: usize,
+    key: Bytes,
+    rows: u64,
+    bytes: usize,
+}
+
+impl Checkpoint {
+    async fn task(
+        options: &CellOptions,
+        snapshot: &Snapshot,
+        shape: RestoreOptions,
+    ) -> Result<String, BackupError> {
+        let history = shape.history.then(|| snapshot.history_since(None));
+        let content = (snapshot.tables(), snapshot.newest_cut().await?.settings.users);
+        let content = xxhash_rust::xxh3::xxh3_64(&codec::to_value(&content).bytes);
+        Ok(format!(
+            "{} {} {} {history:?} {content} {shape:?}",
+            options.store,
+            snapshot.cut().cell,
+            snapshot.at
+        ))
+    }
+
+    fn read(options: &CellOptions) -> Option<Checkpoint> {
+        postcard::from_bytes(&skein_files::read(&Checkpoint::path(options)?, CHECKPOINT_KIND).ok()??).ok()
+    }
+
+    fn write(&self, options: &CellOptions) -> Result<(), RestoreError> {
+        let Some(path) = Checkpoint::path(options) else { return Ok(()) };
+        Ok(skein_files::replace(&path, CHECKPOINT_KIND, &postcard::to_stdvec(self)?)?)
+    }
+
+    /// `None` for simulated drives.
+    fn path(options: &CellOptions) -> Option<std::path::PathBuf> {
+        options.drives.is_none().then(|| options.dir.join(CHECKPOINT_FILE))
+    }
+}
+
+/// Whether the directory has an interrupted restore that [`restore`] continues when it is called
+/// with the same arguments.
+pub async fn can_resume(
+    options: &CellOptions,
+    snapshot: &Snapshot,
+    shape: RestoreOptions,
+) -> Result<bool, BackupError> {
+    let task = Checkpoint::task(options, snapshot, shape).await?;
+    Ok(Checkpoint::read(options).is_some_and(|it| it.task == task))
+}
+
+/// Restores a snapshot into the directory that `options` name. It has to be new, unless the restore
+/// [can resume](can_resume). The apps of the new cell are paused.
 pub fn restore<'a>(
     options: CellOptions,
     snapshot: &'a Snapshot,
@@ -50,39 +127,59 @@ pub fn restore<'a>(
 async fn fill(
     options: CellOptions,
     snapshot: &Snapshot,
-    RestoreOptions { cohorts, history }: RestoreOptions,
+    shape: RestoreOptions,
     progress: Progress<'_>,
 ) -> Result<(), RestoreError> {
-    let cell = open(options.clone()).await?;
-    // The old cell's times may have been this far ahead of the wall clock.
-    let start = TxClock(cell.wall().0.max(snapshot.newest.0) + CEILING_LEAD_MICROS);
-    let founded = found(&cell, snapshot, cohorts, start).await;
-    let drives = cell.admin().directory();
-    let closed = cell.shutdown(WITHIN).await;
-    let empty = founded?;
-    if !closed {
-        return Err("the disk does not respond".into());
-    }
-    let mut stores = Vec::new();
-    for (group, _) in &empty {
-        stores.push(Refill::begin(drives.stage(*group)?, start, cohorts)?);
-    }
+    let task = Checkpoint::task(&options, snapshot, shape).await?;
+    let (drives, mut checkpoint): (Arc<dyn Drives>, _) = match Checkpoint::read(&options) {
+        Some(checkpoint) if checkpoint.task != task => {
+            return Err("the backups have changed meanwhile".into());
+        }
+        Some(checkpoint) => (Arc::new(RealDrives::open(&options.dir, Default::default())?), checkpoint),
+        None => prepare(&options, snapshot, shape, task).await?,
+    };
+    progress(checkpoint.rows);
     // The engine loads one keyspace after the other, so the history takes a second pass.
     let tables = snapshot.tables();
-    let heads =
-        tables.iter().map(|table| (*table, if history { Pass::Heads } else { Pass::Rows(snapshot.at) }));
-    let past = tables.iter().filter(|_| history).map(|table| (*table, Pass::Past));
+    let heads = tables
+        .iter()
+        .map(|table| (*table, if shape.history { Pass::Heads } else { Pass::Rows(snapshot.at) }));
+    let past = tables.iter().filter(|_| shape.history).map(|table| (*table, Pass::Past));
     let passes: Vec<_> = [(OUTCOMES, Pass::Outcomes)].into_iter().chain(heads).chain(past).collect();
-    for (table, pass) in passes {
-        let mut reader = snapshot.read(table, KeyRange::ALL);
+    let engines = checkpoint.groups.iter().map(|group| drives.open(*group)).collect::<Result<Vec<_>, _>>()?;
+    let start = checkpoint.start;
+    let begin = || {
+        engines
+            .iter()
+            .map(|it| Refill::begin(it.clone(), start, shape.cohorts))
+            .collect::<Result<Vec<_>, _>>()
+    };
+    let finish = |stores: Vec<Refill>| blocking(move || stores.into_iter().try_for_each(Refill::finish));
+    let (mut stores, mut durable) = (begin()?, checkpoint.bytes);
+    while let Some(&(table, pass)) = passes.get(checkpoint.pass) {
+        let mut reader = snapshot.read(table, KeyRange { start: checkpoint.key.clone(), end: None });
         let mut next = reader.next_versions().await?;
         while let Some(versions) = next {
+            // A checkpoint lies between two rows.
+            if durable + CHECKPOINT_BYTES.max(durable / 16) <= checkpoint.bytes
+                && let Some((first, None)) = versions.first()
+            {
+                finish(stores).await??;
+                (checkpoint.key, durable) = (first.key.clone(), checkpoint.bytes);
+                checkpoint.write(&options)?;
+                stores = begin()?;
+            }
             if matches!(pass, Pass::Rows(_) | Pass::Heads) && !table.is_reserved() {
                 let is_row = |(row, successor): &&(ScanRow, Option<TxClock>)| {
                     successor.is_none() && row.is_live_at(snapshot.at)
                 };
-                progress(versions.iter().filter(is_row).count() as u64);
+                let rows = versions.iter().filter(is_row).count() as u64;
+                checkpoint.rows += rows;
+                progress(rows);
             }
+            let size =
+                |row: &ScanRow| row.key.len() + row.value.as_ref().map_or(0, |value| value.bytes.len());
+            checkpoint.bytes += versions.iter().map(|(row, _)| size(row)).sum::<usize>();
             let add = move || {
                 let added = versions
                     .iter()
@@ -92,26 +189,62 @@ async fn fill(
             let (added, more) = join(blocking(add), reader.next_versions()).await;
             (stores, next) = (added??, more?);
         }
+        (checkpoint.pass, checkpoint.key) = (checkpoint.pass + 1, Bytes::new());
     }
-    let horizons = horizons(snapshot, history, start)?;
-    for (store, (group, replaced)) in stores.into_iter().zip(empty) {
-        let horizons = horizons.clone();
-        blocking(move || store.finish(&replaced, &horizons)).await??;
+    finish(stores).await??;
+    checkpoint.write(&options)?;
+    drop((engines, drives));
+    if checkpoint.needs_setup {
+        set_up(options.clone()).await?;
+    }
+    Ok(Checkpoint::path(&options).map_or(Ok(()), std::fs::remove_file)?)
+}
+
+/// Founds the cell, and gives its cohorts the stores into which the rows are loaded.
+async fn prepare(
+    options: &CellOptions,
+    snapshot: &Snapshot,
+    shape: RestoreOptions,
+    task: String,
+) -> Result<(Arc<dyn Drives>, Checkpoint), RestoreError> {
+    let cell = open(options.clone()).await?;
+    // The old cell's times may have been this far ahead of the wall clock.
+    let start = TxClock(cell.wall().0.max(snapshot.newest.0) + CEILING_LEAD_MICROS);
+    let founded = found(&cell, snapshot, shape, start).await;
+    let drives = cell.admin().directory();
+    let closed = cell.shutdown(WITHIN).await;
+    let empty = founded?;
+    if !closed {
+        return Err("the disk does not respond".into());
+    }
+    let (horizons, mut groups) = (horizons(snapshot, shape.history, start)?, Vec::new());
+    for (group, replaced) in empty {
+        let (engine, horizons) = (drives.stage(group)?, horizons.clone());
+        let prepared = engine.clone();
+        blocking(move || Refill::prepare(&*prepared, &replaced, start, &horizons)).await??;
         drives.promote(group)?;
+        groups.push(group);
     }
-    let has_unique = cell.schema().configs().values().flat_map(|it| &it.indexes).any(|index| index.is_unique);
-    if cell.state().apps.triggers.is_empty() && !has_unique {
-        return Ok(());
-    }
-    drop((cell, drives));
-    // Triggers and unique indexes have to be in force before the first client writes.
+    let needs_setup = has_unique_index(&cell) || !cell.state().apps.triggers.is_empty();
+    Ok((
+        drives,
+        Checkpoint { task, start, groups, needs_setup, pass: 0, key: Bytes::new(), rows: 0, bytes: 0 },
+    ))
+}
+
+fn has_unique_index(cell: &Cell) -> bool {
+    cell.schema().configs().values().flat_map(|it| &it.indexes).any(|index| index.is_unique)
+}
+
+/// Puts triggers and unique indexes in force, before the first client can write.
+async fn set_up(options: CellOptions) -> Result<(), RestoreError> {
     let cell = open(options).await?;
     let marked = async {
         if !cell.state().apps.triggers.is_empty() {
             let markers = cell.state().apps.markers(&cell.slices(step_deadline()).await?);
             cell.write_ops(markers, step_deadline()).await?.committed().ok_or("the triggers were not set")?;
         }
-        if has_unique {
+        if has_unique_index(&cell) {
             Values::new(cell.clone()).build_indexes().await?;
         }
         Ok(())
@@ -218,19 +351,32 @@ fn horizons(snapshot: &Snapshot, history: bool, start: TxClock) -> Result<Horizo
 async fn found(
     cell: &Cell,
     snapshot: &Snapshot,
-    cohorts: usize,
+    shape: RestoreOptions,
     start: TxClock,
 ) -> Result<Vec<(RaftGroupId, Rows)>, RestoreError> {
     let (cut, step_deadline) = (snapshot.cut(), || Instant::now() + WITHIN);
     cell.admin()
-        .put_atlas(vec![Cohort::Settled { hosts: [cell.host()].into() }; cohorts], None, step_deadline())
+        .put_atlas(
+            vec![Cohort::Settled { hosts: [cell.host()].into() }; shape.cohorts],
+            None,
+            step_deadline(),
+        )
         .await?;
     let restored = Restored { from: cut.cell.clone(), at: snapshot.at, start };
-    cell.change_catalog(
-        Command::Backups(BackupChange::Restored(restored, cut.authors.clone())),
-        step_deadline(),
-    )
-    .await?;
+    let settings = snapshot.newest_cut().await?.settings;
+    let access = match settings.users.filter(|_| shape.users) {
+        Some(users) => codec::decode("list of users", &BASE64_STANDARD.decode(users)?)?,
+        None => AccessState::with_authors(&cut.authors),
+    };
+    let mut changes = vec![BackupChange::Restored(restored, Arc::new(access))];
+    if shape.schedule {
+        let inherit = |address| ExpectedTarget { address, host: None, since: start, is_inherited: true };
+        changes.push(BackupChange::Schedule(settings.schedule));
+        changes.extend(settings.targets.into_iter().map(inherit).map(BackupChange::Expect));
+    }
+    for change in changes {
+        cell.change_catalog(Command::Backups(change), step_deadline()).await?;
+    }
     cell.admin().put_schema(snapshot.schema()?.text(), None, step_deadline()).await?;
     for (name, tables) in &cut.groups {
         let change = GeoChange::Restored(tables.clone());
@@ -249,17 +395,19 @@ async fn found(
             .await?;
         }
     }
-    if snapshot.tables().contains(&APP_CODE) {
-        let rows = snapshot.read(APP_CODE, KeyRange::of_prefix(STATE_KEY)).next().await?.unwrap_or_default();
-        if let Some(value) = rows.first().and_then(|row| row.value.as_ref()) {
-            cell.change_catalog(
-                Command::Apps(AppChange::Restored(codec::decode("list of apps", &value.bytes)?)),
-                step_deadline(),
-            )
-            .await?;
-        }
+    if let Some(apps) = snapshot.apps().await? {
+        cell.change_catalog(Command::Apps(AppChange::Restored(apps)), step_deadline()).await?;
     }
     // Every cohort has to lead, and to apply an entry, before it can answer this.
     cell.scan(ScanRequest::keys(BACKUPS, Bytes::new(), None), step_deadline()).await?;
     Ok(cell.admin().checkpoint_stores().await?)
+}
+
+impl Snapshot {
+    /// The apps, if the cell has ever had one.
+    pub async fn apps(&self) -> Result<Option<AppState>, RestoreError> {
+        let rows = self.read(APP_CODE, KeyRange::of_prefix(STATE_KEY)).next().await?.unwrap_or_default();
+        let value = rows.first().and_then(|row| row.value.as_ref());
+        Ok(value.map(|value| codec::decode("list of apps", &value.bytes)).transpose()?)
+    }
 }

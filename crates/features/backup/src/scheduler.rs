@@ -2,73 +2,41 @@
 //! and an incremental backup on the schedule.
 //!
 //! Several peers may have the same target. The one that holds its lease works, and another one
-//! takes over when the lease is no longer renewed. If two work at once, both write valid backups.
+//! takes over when the lease is no longer renewed, or when its holder cannot use the target. If two
+//! work at once, both write valid backups.
 
 use crate::cell_source::{CellSource, PIN_LASTS_MAX};
 use crate::source::{Request, Source};
-use crate::{BackupError, Depth, Job, Manifest, Target};
-use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use crate::watchdog::{BackupStatus, LEASE, Reports};
+use crate::{BackupError, Depth, Job, Manifest, Repository, Target};
 use metrics::{counter, gauge};
-use serde::{Deserialize, Serialize};
-use skein_api::alerts::AlertKind;
 use skein_api::format::moment;
-use skein_catalog::backups::BackupSchedule;
-use skein_cell::{Cell, JobReport, JobResult, Next, ScanRequest, codec, step_deadline};
+use skein_catalog::backups::{BackupChange, BackupSchedule, ExpectedTarget};
+use skein_cell::{Cell, JobReport, JobResult, Next, codec, step_deadline};
 use skein_cohort::RequestError;
 use skein_model::system_tables::BACKUPS;
-use skein_model::{Backoff, ContentType, KeyRange, TxClock, Value, WriteOp, locked};
+use skein_model::{Backoff, TxClock, WriteOp, locked};
 use std::collections::VecDeque;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 const ARCHIVE_EVERY: Duration = Duration::from_secs(5);
 /// An idle cell still writes to its target this often, which shows that the target works.
 const IDLE_EVERY: Duration = Duration::from_secs(60);
 const RENEW_EVERY: Duration = Duration::from_secs(2);
-const LEASE: Duration = Duration::from_secs(10);
-/// The archive counts as late when it is this far behind.
-const LATE_AFTER: Duration = Duration::from_secs(60);
 const READ_EVERY: Duration = Duration::from_secs(7 * 86_400);
 const PIN_EVERY: Duration = Duration::from_secs(3600);
 /// The longest pause before a failed backup is repeated.
 const RETRY_MAX: Duration = Duration::from_secs(600);
 /// For how many parts of the archive the cell remembers that it wrote them.
 const REMEMBERED: usize = 64;
-/// The keys of leases in [`BACKUPS`] begin like this.
-const LEASES: &str = "target/";
-
-/// What the peer that works on a target reports. Times are microseconds since 1970.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct BackupStatus {
-    /// The address of the target.
-    pub target: String,
-    /// The peer.
-    pub host: String,
-    /// When it last reported.
-    pub reported: u64,
-    /// The target has all writes up to this time.
-    pub restorable: Option<u64>,
-    /// The time of the last increment or full backup.
-    pub backed_up: Option<u64>,
-    /// When the newest backups were last read back and found sound.
-    pub verified: Option<u64>,
-    /// Whether an increment or a full backup is running.
-    pub running: bool,
-    /// Whether the newest backups are damaged, so that the next one will be full.
-    pub needs_full: bool,
-    /// Why the archive fails.
-    pub archive_trouble: Option<String>,
-    /// Why the last backup failed.
-    pub backup_trouble: Option<String>,
-    /// What the last check found, or why it or the pruning failed.
-    pub verify_trouble: Option<String>,
-}
+/// The interval at which a peer looks for recorded damage, and tests whether the target responds.
+const INSPECT_EVERY: Duration = Duration::from_secs(10);
 
 /// The job `back-up`, which backs the cell up to a target by the schedule.
-pub(crate) struct BackUp(pub(crate) Target);
+pub(crate) struct BackUp(pub(crate) Target, pub(crate) Reports);
 
 impl skein_cell::Job for BackUp {
     const NAME: &str = "back-up";
@@ -78,12 +46,21 @@ impl skein_cell::Job for BackUp {
         let cell = &CellSource::new(cell.clone());
         let (target, random) = (&self.0, || cell.random_u64());
         // The same path on two hosts names two targets.
-        let host = if target.is_remote() { String::new() } else { cell.host().to_string() };
-        let lease = Bytes::from(format!("{LEASES}{host}{}", target.address()));
+        let host = Some(cell.host()).filter(|_| !target.is_remote());
+        let Ok(name) = cell.name() else { return Ok(Next::Idle(Duration::MAX)) };
+        let Some(expected) = cell.state().backups.registered(target.address(), host).cloned() else {
+            let address = target.address().to_owned();
+            let expected = ExpectedTarget { address, host, since: cell.now(), is_inherited: false };
+            cell.change_backups(BackupChange::Expect(expected), step_deadline()).await?;
+            cell.refresh(step_deadline()).await?;
+            return Ok(Next::Again);
+        };
         let patience = Duration::from_secs(120);
         let job = Job { source: cell, target, random: &random, patience, progress: &|_| () };
-        let (status, newest) = Default::default();
-        let scheduler = Scheduler { cell, report, job, lease, status, newest };
+        let (status, newest, is_check_due) = Default::default();
+        let (repository, reports) = (target.of(&name), &self.1);
+        let scheduler =
+            Scheduler { cell, report, job, repository, expected, reports, status, newest, is_check_due };
         match scheduler.renew_lease(true).await {
             Ok(true) => {
                 tracing::info!(to = target.address(), "this peer backs the cell up");
@@ -91,6 +68,7 @@ impl skein_cell::Job for BackUp {
                     () = scheduler.hold_lease() => {}
                     () = scheduler.archive() => {}
                     () = scheduler.back_up() => {}
+                    () = scheduler.inspect() => {}
                 }
                 scheduler.report(&BackupStatus::default(), Duration::ZERO);
             }
@@ -105,31 +83,15 @@ impl skein_cell::Job for BackUp {
     }
 }
 
-impl CellSource {
-    /// The last report about each target that the cell ever had.
-    pub fn backup_status(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<BackupStatus>, RequestError>> {
-        Box::pin(async move {
-            let KeyRange { start, end } = KeyRange::of_prefix(LEASES.as_bytes());
-            let rows = self
-                .scan(ScanRequest { keys_only: false, ..ScanRequest::keys(BACKUPS, start, end) }, deadline)
-                .await?
-                .collect()
-                .await?;
-            Ok(rows.into_iter().filter_map(|row| status_in(row.value)).collect())
-        })
-    }
-}
-
-fn status_in(value: Option<Value>) -> Option<BackupStatus> {
-    codec::decode("state of a target", &value?.bytes).ok()
-}
-
 struct Scheduler<'a> {
     cell: &'a CellSource,
     report: &'a JobReport,
     job: Job<'a>,
-    /// The key of the row that is both the lease and the report.
-    lease: Bytes,
+    repository: Repository,
+    expected: ExpectedTarget,
+    reports: &'a Reports,
+    /// Whether the records of damage in the target have changed since the last check.
+    is_check_due: AtomicBool,
     status: Mutex<BackupStatus>,
     /// The backup that the archive continues; `None` until a backup has shown the target to be
     /// sound.
@@ -147,30 +109,64 @@ impl Scheduler<'_> {
 
     /// Returns whether this peer has the lease. When it `takes` it, it continues the last report.
     async fn renew_lease(&self, takes: bool) -> Result<bool, RequestError> {
-        let read = self.cell.read_boxed(BACKUPS, self.lease.clone(), None, step_deadline()).await?;
-        let (before, host) = (status_in(read.value), self.cell.host().to_string());
+        if !self.cell.state().backups.expected.contains(&self.expected) {
+            return Ok(false);
+        }
+        let key = BackupStatus::key(&self.expected);
+        let read = self.cell.read_boxed(BACKUPS, key.clone(), None, step_deadline()).await?;
+        let (before, host) = (BackupStatus::decode(&self.expected, read.value), self.cell.host().to_string());
         let is_fresh = Duration::from_micros(read.read_time.0.saturating_sub(read.time.0)) < LEASE;
-        if before.as_ref().is_some_and(|status| status.host != host && is_fresh) {
+        let is_held = is_fresh && !before.host.is_empty() && before.host != host;
+        if is_held && !(takes && before.yields && self.can_write().await) {
             return Ok(false);
         }
         if takes {
-            let target = self.job.target.address().to_owned();
-            *locked(&self.status) =
-                BackupStatus { target, host, running: false, ..before.unwrap_or_default() };
+            *locked(&self.status) = BackupStatus { host, running: false, yields: false, ..before };
         }
         let status = BackupStatus { reported: self.cell.now().0, ..locked(&self.status).clone() };
-        let value =
-            Value { content_type: ContentType::binary(), bytes: codec::encode(&status).unwrap_or_default() };
-        Ok(self.cell.note(self.lease.clone(), WriteOp::Update(value), Some(read.read_time)).await?
-            != Some(false))
+        // A holder that yields goes on renewing its lease, which must not stop its successor.
+        let condition = Some(read.read_time).filter(|_| !is_held);
+        let has_lease =
+            self.cell.note(key.clone(), WriteOp::Update(codec::to_value(&status)), condition).await?
+                != Some(false);
+        if has_lease {
+            self.reports.note(key, status);
+        }
+        Ok(has_lease)
     }
 
-    /// Returns when another peer has the lease.
+    async fn can_write(&self) -> bool {
+        matches!(timeout(INSPECT_EVERY, self.repository.probe()).await, Ok(Ok(())))
+    }
+
+    /// Notices damage that another check has recorded, and whether this peer has lost the target.
+    async fn inspect(&self) {
+        let mut known = None;
+        loop {
+            if !self.schedule().paused {
+                let damaged =
+                    timeout(INSPECT_EVERY, self.repository.ids_in("damaged")).await.ok().and_then(Result::ok);
+                let status = locked(&self.status).clone();
+                let fails = status.archive_trouble.is_some() || status.backup_trouble.is_some();
+                let is_suspect = fails || INSPECT_EVERY < status.lag(self.cell.now());
+                let yields = self.job.target.is_remote() && is_suspect && !self.can_write().await;
+                locked(&self.status).yields = yields;
+                if let Some(damaged) = damaged.filter(|it| known.as_ref() != Some(it)) {
+                    self.is_check_due
+                        .fetch_or(!damaged.is_empty() || status.verify_trouble.is_some(), Ordering::Relaxed);
+                    known = Some(damaged);
+                }
+            }
+            sleep(INSPECT_EVERY).await;
+        }
+    }
+
+    /// Returns when another peer has the lease, or the target was forgotten.
     async fn hold_lease(&self) {
-        let (began, mut pinned) = (Instant::now(), None::<(Option<u64>, Instant)>);
+        let mut pinned = None::<(Option<u64>, Instant)>;
         while self.renew_lease(false).await != Ok(false) {
             let status = locked(&self.status).clone();
-            self.report(&status, status.restorable.map_or(began.elapsed(), |time| self.age(time)));
+            self.report(&status, status.lag(self.cell.now()));
             let is_due = pinned.is_none_or(|(time, at)| time != status.backed_up || PIN_EVERY < at.elapsed());
             if is_due && !self.schedule().paused && self.pin(status.backed_up).await.is_ok() {
                 pinned = Some((status.backed_up, Instant::now()));
@@ -181,8 +177,10 @@ impl Scheduler<'_> {
 
     /// Keeps the history since the last backup, which the next increment needs.
     async fn pin(&self, since: Option<u64>) -> Result<(), BackupError> {
-        let (holder, time) =
-            (skein_model::row_hash(BACKUPS, &self.lease).into(), TxClock(since.unwrap_or(0)));
+        let (holder, time) = (
+            skein_model::row_hash(BACKUPS, &BackupStatus::key(&self.expected)).into(),
+            TxClock(since.unwrap_or(0)),
+        );
         Ok(self.cell.request(Request::Pin { holder, time, lasting: PIN_LASTS_MAX }).await.map(drop)?)
     }
 
@@ -192,20 +190,9 @@ impl Scheduler<'_> {
         gauge!("skein_backup_last_success_seconds").set(seconds(status.backed_up));
         gauge!("skein_backup_last_verified_seconds").set(seconds(status.verified));
         gauge!("skein_backup_running").set(f64::from(status.running));
-        let why = if self.schedule().paused { ", because the schedule is paused" } else { "" };
-        let behind = (LATE_AFTER < lag)
-            .then(|| format!("the writes of the last {} s are not backed up{why}", lag.as_secs()));
-        let late = status.backup_trouble.clone().or(status.archive_trouble.clone()).or(behind);
         self.report.progress(format_args!("{} is {} s behind", self.job.target.address(), lag.as_secs()));
-        late.iter().chain(&status.verify_trouble).for_each(|why| self.report.error(why));
-        for (kind, detail) in
-            [(AlertKind::BackupLate, late), (AlertKind::BackupUnverified, status.verify_trouble.clone())]
-        {
-            match detail {
-                Some(detail) => self.cell.alerts().raise(kind, self.job.target.address(), detail),
-                None => self.cell.alerts().clear(kind, self.job.target.address()),
-            }
-        }
+        let troubles = [&status.archive_trouble, &status.backup_trouble, &status.verify_trouble];
+        troubles.into_iter().flatten().for_each(|why| self.report.error(why));
     }
 
     async fn archive(&self) {
@@ -261,14 +248,21 @@ impl Scheduler<'_> {
     async fn back_up(&self) {
         let mut backoff = Backoff::new(RENEW_EVERY, RETRY_MAX);
         loop {
+            if self.is_check_due.swap(false, Ordering::Relaxed) {
+                self.check().await;
+            }
             let newest = locked(&self.newest).clone();
             if !self.schedule().paused
                 && newest.as_ref().is_none_or(|newest| self.is_backup_due(newest.id.until))
             {
                 locked(&self.status).running = true;
-                let trouble = trouble("backup", self.back_up_once(newest).await);
+                let done = self.back_up_once(newest).await;
+                // Looking at an empty target costs nothing, and its disk may be mounted soon.
+                let is_emptied = matches!(done, Err(BackupError::Emptied(_)));
+                let trouble = trouble("backup", done);
                 let mut status = locked(&self.status);
-                if trouble.is_none() && !status.needs_full {
+                status.restorable.take_if(|_| is_emptied);
+                if is_emptied || trouble.is_none() && !status.needs_full {
                     backoff.reset();
                 }
                 (status.running, status.backup_trouble) = (false, trouble);
@@ -280,11 +274,15 @@ impl Scheduler<'_> {
     }
 
     async fn back_up_once(&self, newest: Option<Manifest>) -> Result<(), BackupError> {
+        let backed_up = locked(&self.status).backed_up;
+        if backed_up.is_some() {
+            let checked = self.job.check_not_empty(self.repository.cell()).await;
+            checked.inspect_err(|_| *locked(&self.newest) = None)?;
+        }
         // A backup that ends where a part of the archive ends makes the earlier parts unneeded.
         let cut = match newest {
             Some(newest) => newest.cut,
             None => {
-                let backed_up = locked(&self.status).backed_up;
                 self.pin(backed_up).await?;
                 let cut = self.job.cut().await?;
                 // After a restart, the archive continues at once if it can.
@@ -295,7 +293,7 @@ impl Scheduler<'_> {
                 cut
             }
         };
-        let (repository, is_damaged) = (self.job.target.of(&cut.cell), locked(&self.status).needs_full);
+        let is_damaged = locked(&self.status).needs_full;
         let written = self.job.back_up(&cut, is_damaged).await;
         if let Err(BackupError::Foreign(_)) = written {
             *locked(&self.newest) = None;
@@ -306,29 +304,37 @@ impl Scheduler<'_> {
                 to = self.job.target.address(),
                 kind,
                 bytes,
-                time = moment(cut.time),
+                time = moment(backup.id.until),
                 "wrote a backup"
             );
             counter!("skein_backup_bytes_total").increment(bytes);
-            locked(&self.newest).get_or_insert(backup);
+            if backup.id.until == cut.time {
+                locked(&self.newest).get_or_insert(backup);
+            }
         }
         {
             let mut status = locked(&self.status);
             (status.backed_up, status.restorable) =
                 (Some(cut.time.0), status.restorable.max(Some(cut.time.0)));
         }
-        let checked = self.verify_and_prune(&repository).await;
-        locked(&self.status).verify_trouble = trouble("verify", checked);
+        self.check().await;
         Ok(())
     }
 
-    async fn verify_and_prune(&self, repository: &crate::Repository) -> Result<(), BackupError> {
+    async fn check(&self) {
+        let checked = self.verify_and_prune().await;
+        locked(&self.status).verify_trouble = trouble("verify", checked);
+    }
+
+    async fn verify_and_prune(&self) -> Result<(), BackupError> {
+        let repository = &self.repository;
         let reads = locked(&self.status).verified.is_none_or(|time| READ_EVERY < self.age(time));
         let verified =
             repository.verify(if reads { Depth::ReadNewest } else { Depth::Sizes }, &|_| ()).await?;
-        let is_newest_sound = verified.faults.keys().last() < verified.sound.all().last();
-        locked(&self.status).needs_full = !is_newest_sound;
-        if is_newest_sound {
+        locked(&self.status).needs_full = !verified.is_newest_sound;
+        if !verified.is_newest_sound {
+            locked(&self.status).restorable = verified.sound.all().last().map(|id| id.until.0);
+        } else {
             if reads {
                 locked(&self.status).verified = Some(self.cell.now().0);
             }

@@ -3,10 +3,10 @@
 
 use crate::block::{self, Digest};
 use crate::frame::Framing;
-use crate::manifest::Segment;
+use crate::manifest::{Attempts, Segment};
 use crate::source::Cut;
 use crate::target::patiently;
-use crate::{BackupError, BackupId, Coverage, Kind, Manifest, Repository, TableBackup};
+use crate::{BackupError, BackupId, Coverage, Kind, Manifest, Repository, TableBackup, Timeline};
 use bytes::Bytes;
 use skein_model::apps::APP_TABLES;
 use skein_model::system_tables::CATALOG_KEYS;
@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 /// How much the readers of all backups of a chain fetch ahead, together.
-const FETCHED_BYTES: usize = 32 << 20;
+const FETCHED_BYTES: usize = 8 << 20;
 /// How long a reader waits for a target that does not answer.
 const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -38,9 +38,14 @@ impl Repository {
         let timeline = self.timeline().await?;
         let newest = timeline.all().last().map_or(TxClock::ZERO, |id| id.until);
         let at = at.unwrap_or(newest);
-        let covering = timeline
-            .covering(at)
-            .map_err(|error| BackupError::NoSuchMoment(format!("{error}{}", self.about_earlier_cells())))?;
+        let covering = timeline.covering(at).map_err(|error| {
+            let intact = Timeline::of(timeline.all().clone());
+            let mut chain = intact.covering(at).into_iter().flat_map(|id| intact.chain(id));
+            match chain.find(|id| timeline.damaged().contains(id)) {
+                Some(damaged) => self.known_damage(damaged),
+                None => BackupError::NoSuchMoment(format!("{error}{}", self.about_earlier_cells())),
+            }
+        })?;
         let chain = self.sound_chain(&timeline, covering).await?;
         Ok(Snapshot { repository: self.clone(), chain, at, newest })
     }
@@ -50,6 +55,19 @@ impl Snapshot {
     /// The cell without its rows, as of the first backup from that moment on.
     pub fn cut(&self) -> &Cut {
         &self.chain[0].cut
+    }
+
+    /// The cell as of its newest readable backup. A restore takes the users from it, so that going
+    /// back in time revives no revoked token.
+    pub async fn newest_cut(&self) -> Result<Cut, BackupError> {
+        let ids = self.repository.ids_in("backups").await?;
+        for id in ids.iter().rev().take_while(|id| self.chain[0].id.until < id.until) {
+            match self.repository.manifest(*id).await {
+                Err(BackupError::Damaged { .. }) => {}
+                read => return Ok(read?.cut),
+            }
+        }
+        Ok(self.cut().clone())
     }
 
     /// The tables, with those of apps and of chunks, in ascending order.
@@ -130,7 +148,7 @@ impl Snapshot {
         for backup in self.chain.iter().filter(is_of_use) {
             let Some(saved) = backup.table(table) else { break };
             layers.push((
-                TableBackupReader::new(&self.repository, backup.id, saved, &range.start),
+                TableBackupReader::new(&self.repository, backup, saved, &range.start),
                 VecDeque::new(),
             ));
             if saved.whole {
@@ -215,6 +233,7 @@ impl TableReader {
 pub(crate) struct TableBackupReader {
     repository: Repository,
     id: BackupId,
+    attempts: Attempts,
     /// The frames that are not decoded yet.
     segments: VecDeque<Segment>,
     /// The beginning of the first segment.
@@ -227,7 +246,7 @@ pub(crate) struct TableBackupReader {
 impl TableBackupReader {
     pub(crate) fn new(
         repository: &Repository,
-        id: BackupId,
+        backup: &Manifest,
         saved: &TableBackup,
         start: &[u8],
     ) -> TableBackupReader {
@@ -236,7 +255,8 @@ impl TableBackupReader {
         let expected = (segments.len() == saved.segments.len()).then_some(saved.digest);
         TableBackupReader {
             repository: repository.clone(),
-            id,
+            id: backup.id,
+            attempts: backup.attempts.clone(),
             segments,
             fetched: Bytes::new(),
             digest: Digest::default(),
@@ -255,7 +275,7 @@ impl TableBackupReader {
                 )),
             };
         };
-        let framing = self.repository.run(self.id.number, *run);
+        let framing = self.repository.run(self.attempts.number_of(*run, self.id.number), *run);
         while self.fetched.len() < Framing::length(&self.fetched) {
             let wanted = left.start
                 ..left.end.min(left.start.saturating_add((Framing::length(&self.fetched) + ahead) as u64));

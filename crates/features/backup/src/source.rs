@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use skein_catalog::backups::BackupSchedule;
 use skein_model::large::SavedChunk;
 use skein_model::{TableId, TxClock, Window};
 use std::collections::{BTreeMap, BTreeSet};
@@ -81,6 +82,21 @@ pub struct Cut {
     /// The names of its groups, with their tables.
     #[serde(default)]
     pub groups: BTreeMap<String, BTreeSet<TableId>>,
+    /// Its users and its backup settings.
+    #[serde(default)]
+    pub settings: Settings,
+}
+
+/// What a restore takes from the newest backup, whichever timestamp it restores.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    /// The access list and the hashes of the tokens, as the catalog encodes them, in base64.
+    /// `None` if the cell has no users.
+    pub users: Option<String>,
+    /// The schedule of backups.
+    pub schedule: BackupSchedule,
+    /// The addresses of the targets that are expected to get backups.
+    pub targets: BTreeSet<String>,
 }
 
 /// Some megabytes of versions.
@@ -127,7 +143,7 @@ pub enum SourceError {
 }
 
 /// The first byte of each message. It changes with their layout.
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 
 /// Encodes a message between `skein` and a server.
 pub fn encode(message: &impl Serialize) -> Vec<u8> {

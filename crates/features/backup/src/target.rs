@@ -3,6 +3,8 @@
 //! ```text
 //! CELL/backups/ID       a manifest
 //! CELL/runs/NUMBER-N    the blocks of the backup with this number
+//! CELL/unfinished/NAME  a checkpoint of a backup that is running, or was interrupted
+//! CELL/damaged/ID       what a check has found wrong with that backup
 //! CELL/trash/TIME       the files that a prune found unneeded at that time
 //! ```
 //!
@@ -12,6 +14,7 @@
 pub(crate) mod http;
 
 use crate::frame::{Framing, Key};
+use crate::manifest;
 use crate::{BackupError, BackupId, Manifest, Timeline};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -19,7 +22,9 @@ use object_store::aws::AmazonS3Builder;
 use object_store::local::LocalFileSystem;
 use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, ObjectStoreExt, RetryConfig};
-use std::collections::BTreeMap;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -112,6 +117,18 @@ impl Target {
     /// The backups of the cell with this [name](crate::source::Cut::cell).
     pub fn of(&self, cell: &str) -> Repository {
         Repository { target: self.clone(), cell: cell.to_owned(), earlier: Vec::new() }
+    }
+
+    /// Whether any cell has written rows to the target, even if their manifests are missing.
+    pub async fn has_runs(&self) -> Result<bool, BackupError> {
+        let folders =
+            self.store.list_with_delimiter(None).await.map_err(|e| self.error("", e))?.common_prefixes;
+        for cell in folders.iter().map(ToString::to_string).filter(|cell| cell.starts_with("0x")) {
+            if !self.of(&cell).list("runs").await?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// The backups of the one cell whose name begins with `wanted`. A cell that was restored from
@@ -220,8 +237,33 @@ impl Repository {
 
     /// Lists the backups.
     pub async fn timeline(&self) -> Result<Timeline, BackupError> {
-        let files = self.list("backups").await?;
-        Ok(Timeline::of(files.keys().filter_map(|file| BackupId::parse(file.rsplit('/').next()?)).collect()))
+        Ok(Timeline::with_damage(self.ids_in("backups").await?, self.ids_in("damaged").await?))
+    }
+
+    /// The backups after which the files of a folder are named.
+    pub(crate) async fn ids_in(&self, folder: &str) -> Result<BTreeSet<BackupId>, BackupError> {
+        Ok(self
+            .list(folder)
+            .await?
+            .keys()
+            .filter_map(|file| BackupId::parse(file.rsplit('/').next()?))
+            .collect())
+    }
+
+    /// The name of the file that records the damage of a backup.
+    pub(crate) fn damage_file(&self, id: BackupId) -> String {
+        format!("{}/damaged/{id}", self.cell)
+    }
+
+    /// The error for a backup whose damage is recorded.
+    pub(crate) fn known_damage(&self, id: BackupId) -> BackupError {
+        let why = format!("a check has recorded the details in {}", self.damage_file(id));
+        BackupError::damaged(&self.manifest_file(id), why)
+    }
+
+    /// Checks that the target accepts writes.
+    pub(crate) async fn probe(&self) -> Result<(), BackupError> {
+        self.put(&format!("{}/probe", self.cell), Bytes::new()).await
     }
 
     /// The backups that end after a time. S3 lists only these.
@@ -255,8 +297,12 @@ impl Repository {
 
     /// Reads a manifest.
     pub async fn manifest(&self, id: BackupId) -> Result<Manifest, BackupError> {
-        let file = self.manifest_file(id);
-        Manifest::decode(&file, self.get(&file).await?, self.target.key.as_ref())
+        self.document(&self.manifest_file(id)).await
+    }
+
+    /// Reads a manifest or a checkpoint.
+    pub(crate) async fn document<T: DeserializeOwned>(&self, file: &str) -> Result<T, BackupError> {
+        manifest::decode(file, self.get(file).await?, self.target.key.as_ref())
     }
 
     /// Reads manifests, in the same order.
@@ -265,9 +311,16 @@ impl Repository {
     }
 
     pub(crate) async fn put_manifest(&self, manifest: &Manifest) -> Result<(), BackupError> {
-        let file = self.manifest_file(manifest.id);
-        let bytes = manifest.encode(file.clone(), self.target.key.as_ref());
-        self.put(&file, bytes.map_err(|error| BackupError::damaged(&file, error))?.into()).await
+        self.put_document(&self.manifest_file(manifest.id), manifest).await
+    }
+
+    pub(crate) async fn put_document(
+        &self,
+        file: &str,
+        document: &impl Serialize,
+    ) -> Result<(), BackupError> {
+        let bytes = manifest::encode(document, file, self.target.key.as_ref());
+        self.put(file, bytes.map_err(|error| BackupError::damaged(file, error))?.into()).await
     }
 
     /// The name of a manifest within the target.
@@ -309,9 +362,12 @@ impl Repository {
     }
 
     pub(crate) async fn put(&self, file: &str, bytes: Bytes) -> Result<(), BackupError> {
-        if self.target.device.is_some() && self.target.device != device(&self.target.address) {
+        let Target { address, device: opened_on, .. } = &self.target;
+        // The disk may have been mounted after the target was opened.
+        let has_backups = || device(&format!("{address}/{}/backups", self.cell)).is_some();
+        if opened_on.is_some() && *opened_on != device(address) && !has_backups() {
             // Otherwise the directory would be made again, on whatever disk lies below it.
-            let why = "the directory is gone, or on another disk; mount it again, or restart".to_owned();
+            let why = "the directory is gone, or on another disk; mount it again".to_owned();
             return Err(BackupError::Target { target: self.target.address.clone(), why, passing: false });
         }
         self.target

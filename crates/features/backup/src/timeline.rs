@@ -16,6 +16,8 @@ const KEPT_MIN: usize = 3;
 #[derive(Debug, Clone, Default)]
 pub struct Timeline {
     all: BTreeSet<BackupId>,
+    /// Those in which a check has found damage.
+    damaged: BTreeSet<BackupId>,
     /// For each time at which a complete chain ends, the best backup to restore it from.
     ends: BTreeMap<TxClock, BackupId>,
 }
@@ -23,7 +25,12 @@ pub struct Timeline {
 impl Timeline {
     /// The timeline of these backups.
     pub fn of(all: BTreeSet<BackupId>) -> Timeline {
-        let mut timeline = Timeline::default();
+        Timeline::with_damage(all, BTreeSet::new())
+    }
+
+    /// The same, if some of them are damaged. These restore nothing, and nothing continues them.
+    pub(crate) fn with_damage(all: BTreeSet<BackupId>, damaged: BTreeSet<BackupId>) -> Timeline {
+        let mut timeline = Timeline { damaged: &all & &damaged, ..Timeline::default() };
         for id in &all {
             if timeline.is_complete(id) {
                 timeline.ends.insert(id.until, *id);
@@ -42,9 +49,19 @@ impl Timeline {
         self.all.iter().copied().filter(|id| id.kind != Kind::Archive)
     }
 
-    /// Whether all backups exist that this one continues.
+    /// The backups in which a check has found damage.
+    pub fn damaged(&self) -> &BTreeSet<BackupId> {
+        &self.damaged
+    }
+
+    /// The newest backup. Of several with the same timestamp, a complete one.
+    pub(crate) fn newest(&self) -> Option<BackupId> {
+        self.all.last().map(|last| *self.ends.get(&last.until).unwrap_or(last))
+    }
+
+    /// Whether this backup and all that it continues exist, and have no known damage.
     pub fn is_complete(&self, id: &BackupId) -> bool {
-        id.kind == Kind::Full || self.ends.contains_key(&id.since)
+        !self.damaged.contains(id) && (id.kind == Kind::Full || self.ends.contains_key(&id.since))
     }
 
     /// A backup and those that it continues, the newest first.

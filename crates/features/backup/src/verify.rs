@@ -28,13 +28,19 @@ pub struct Verified {
     pub faults: BTreeMap<BackupId, BackupError>,
     /// The other backups.
     pub sound: Timeline,
+    /// Whether the newest timestamp can be restored.
+    pub is_newest_sound: bool,
+    /// Why the result could not be recorded in the target, which may be read-only.
+    pub unrecorded: Option<BackupError>,
 }
 
 impl Repository {
-    /// Checks the backups. An error means that the check could not be finished.
+    /// Checks the backups, and records damage in the target. A record stays until a check has read
+    /// every byte of that backup without a fault. An error means that the check did not finish.
     pub async fn verify(&self, depth: Depth, progress: Progress<'_>) -> Result<Verified, BackupError> {
-        let timeline = self.timeline().await?;
-        let ids = timeline.with_chains(timeline.in_use());
+        let recorded = self.timeline().await?;
+        let timeline = Timeline::of(recorded.all().clone());
+        let ids = timeline.with_chains(recorded.in_use().into_iter().chain(recorded.damaged().clone()));
         let runs = self.list("runs").await?;
         let newest_full = ids.iter().rfind(|id| id.kind == Kind::Full).map(|id| id.until);
         let manifests = self.manifests(ids.iter().copied().collect()).await;
@@ -47,6 +53,8 @@ impl Repository {
                 if depth == Depth::Read || depth == Depth::ReadNewest && newest_full <= Some(id.until) {
                     self.read_all(&manifest, progress).await?;
                     self.compare_with_full(&timeline, *id, &faults).await?;
+                } else if recorded.damaged().contains(id) {
+                    return Err(self.known_damage(*id));
                 }
                 Ok(())
             };
@@ -57,9 +65,25 @@ impl Repository {
                 checked => checked?,
             }
         }
-        let is_sound = |id: &BackupId| timeline.chain(*id).all(|id| !faults.contains_key(&id));
-        let sound = Timeline::of(ids.iter().copied().filter(is_sound).collect());
-        Ok(Verified { backups: ids.len(), faults, sound })
+        let mut unrecorded = None;
+        for id in &ids {
+            let file = self.damage_file(*id);
+            // Of a chain whose beginning is missing, only the first remaining backup is recorded.
+            let is_cause =
+                || timeline.is_complete(id) || timeline.all().iter().all(|it| it.until != id.since);
+            let changed = match (faults.get(id), recorded.damaged().contains(id)) {
+                (Some(fault @ BackupError::Damaged { .. }), false) if is_cause() => {
+                    self.put(&file, format!("{fault}\n").into()).await
+                }
+                (None, true) => self.delete(&file).await,
+                _ => Ok(()),
+            };
+            unrecorded = unrecorded.or(changed.err());
+        }
+        let checked = Timeline::with_damage(ids.clone(), faults.keys().copied().collect());
+        let is_newest_sound = checked.newest().is_some_and(|id| checked.is_complete(&id));
+        let sound = Timeline::of(ids.iter().copied().filter(|id| checked.is_complete(id)).collect());
+        Ok(Verified { backups: ids.len(), faults, sound, is_newest_sound, unrecorded })
     }
 
     /// The manifests of a backup's chain, the newest first, if all their files are there.
@@ -82,13 +106,16 @@ impl Repository {
         runs: &BTreeMap<String, u64>,
     ) -> Result<(), BackupError> {
         let id = manifest.id;
+        if timeline.damaged().contains(&id) {
+            return Err(self.known_damage(id));
+        }
         if !timeline.is_complete(&id) {
             let why =
                 format!("it continues a backup of {}, which is missing or incomplete", moment(id.since));
             return Err(BackupError::damaged(&self.manifest_file(id), why));
         }
         for (run, expected) in manifest.runs.iter().enumerate() {
-            let file = self.run(id.number, run).file;
+            let file = self.run(manifest.attempts.number_of(run, id.number), run).file;
             match runs.get(&file) {
                 Some(size) if size == expected => {}
                 Some(size) => {
@@ -105,8 +132,8 @@ impl Repository {
 
     async fn read_all(&self, manifest: &Manifest, progress: Progress<'_>) -> Result<(), BackupError> {
         for saved in &manifest.tables {
-            let mut reader = TableBackupReader::new(self, manifest.id, saved, &[]);
-            while let Some(versions) = reader.next(8 << 20).await? {
+            let mut reader = TableBackupReader::new(self, manifest, saved, &[]);
+            while let Some(versions) = reader.next(2 << 20).await? {
                 progress(versions.len() as u64);
             }
         }

@@ -3,6 +3,7 @@
 
 mod checks;
 mod headers;
+mod latest;
 mod rows;
 
 use crate::QUESTION_BYTES_MAX;
@@ -23,7 +24,7 @@ use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::http::versions::{FACT_BYTES_MAX, unless_known, version_wanted};
 use skein_server::route::Verb::{Delete, Post, Put};
 use skein_server::route::{
-    ADMIN, DATA, FROM_PAGE, IF_ABSENT, IF_MATCH, IF_NONE_MATCH, Needs, Parameter, READ, Route,
+    ADMIN, DATA, FROM_PAGE, IF_ABSENT, IF_MATCH, IF_NONE_MATCH, Needs, Parameter, READ, Route, TABLE,
 };
 use skein_server::{Extensions, View};
 use std::sync::Arc;
@@ -43,6 +44,7 @@ const SEE: Needs = Needs::OneOf(&[Observe, Operate]);
 const ACCESS: Needs = Needs::OneOf(&[Access]);
 
 const GROUP: Parameter = Parameter::path("group", "The group's name.");
+const ROW_KEY: Parameter = Parameter::query("key", "The row's key.").required();
 const TO_CELL: Parameter = Parameter::query("to", "The name of the new writer.").required();
 const GROUP_TABLE: Parameter = Parameter::query("table", "Only the ranges of this table.");
 const AT_CELL: Parameter =
@@ -162,7 +164,14 @@ fn routes() -> Vec<Route> {
     .body(BINARY, "Value")
     .returns(BINARY, "Value")
     .between_cells();
-    routes.into_iter().map(|route| route.label("groups")).chain([link]).collect()
+    let latest =
+        Route::new(DATA, READ, &["/flock/latest/{table}"], Needs::User, |r| Box::pin(latest::get(r)))
+            .summary("The newest version of a row in any cell of its group that responds.")
+            .parameters(&[TABLE, ROW_KEY])
+            .responses(&[(200, "The value; Copies says which cells have it.")])
+            .returns("*/*", "Value")
+            .label("groups");
+    routes.into_iter().map(|route| route.label("groups")).chain([link, latest]).collect()
 }
 
 /// Starts replication, and adds its routes and its headers for rows to a server. `links` reaches
@@ -216,7 +225,7 @@ async fn link(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &
     let mut permit =
         memory.try_reserve_for_answer(LINK_RESERVED_BYTES).ok_or_else(Problem::no_memory_for_answer)?;
     view.check(&Action::Copy(name))?;
-    let answer = geo(view)?.answer_link(name, request).await;
+    let answer = for_user(view)?.answer_link(name, request).await;
     // The user may have lost the right while it waited for changes.
     view.check(&Action::Copy(name))?;
     // An answer cannot split a transaction, so the largest ones must fit, too.

@@ -5,13 +5,16 @@ mod checking;
 mod copies;
 mod full_sync;
 mod inside;
+mod latest;
 mod link;
 mod listing;
 mod progress;
 mod receipts;
+mod rollback;
 mod runner;
 mod scheduled_check;
 mod source;
+mod stalls;
 mod survey;
 mod writers;
 
@@ -23,6 +26,7 @@ use crate::rules::messages::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use receipts::ReceiptBooks;
+use rollback::SentWrites;
 use skein_api::geo::document::GeoDocument;
 use skein_catalog::geo::group::{GeoGroup, digest};
 use skein_catalog::geo::state::GeoChange;
@@ -86,6 +90,7 @@ pub struct Geo {
     values: Values,
     links: Arc<dyn Links>,
     receipts: Arc<ReceiptBooks>,
+    sent: Arc<SentWrites>,
 }
 
 impl std::ops::Deref for Geo {
@@ -99,9 +104,9 @@ impl std::ops::Deref for Geo {
 impl Geo {
     /// Starts the job that runs the links of this cell's groups. `links` reaches the other cells.
     pub fn start(cell: Cell, links: Arc<dyn Links>) -> Geo {
-        let receipts = Arc::<ReceiptBooks>::default();
-        cell.start_job(runner::Replicate::new(links.clone(), receipts.clone()));
-        Geo { values: Values::new(cell), links, receipts }
+        let (receipts, sent) = (Arc::<ReceiptBooks>::default(), Arc::<SentWrites>::default());
+        cell.start_job(runner::Replicate::new(links.clone(), receipts.clone(), sent.clone()));
+        Geo { values: Values::new(cell), links, receipts, sent }
     }
 
     /// The same with another handle on the cell, such as one that acts on behalf of a user.
@@ -233,6 +238,7 @@ impl Geo {
         let reply =
             blocking(move || unpack::<Result<LinkReply, String>>(&answer, ANSWER_BYTES_MAX).flatten()).await;
         let reply = reply.map_err(|error| error.to_string()).flatten().map_err(failed)?;
+        self.check_last_write(group, reply.state.last_writes.of(self.home().site)).await?;
         if let Some(lineage) = &reply.lineage {
             let mut learned = group.clone();
             learned.learn(lineage);
@@ -241,6 +247,11 @@ impl Geo {
                     return Err(failed(
                         "it names more sites or changes of the writer than a group can have".into(),
                     ));
+                }
+                let mut recoveries = learned.recovered.0.iter();
+                if recoveries.any(|(site, time)| group.recovered.of(*site).max(self.latest_origin()) < *time)
+                {
+                    return Err(failed("it reports a recovery in the future; check the clocks".into()));
                 }
                 self.change_group(&group.name, GeoChange::Learn(lineage.clone()), step_deadline()).await?;
                 return Err(GeoError::Changed);

@@ -179,6 +179,8 @@ async fn store<'a>(
     let _memory = transfer_memory(view)?;
     let mut chunk = next_chunk(&mut first, pieces.as_deref_mut()).await?;
     while !chunk.is_empty() {
+        // The user may have been revoked while the chunk arrived.
+        view.check(&upload.permission())?;
         let number = stored.next_number();
         stored = stored.with(&chunk);
         if LARGE_BYTES_MAX < stored.size {

@@ -14,6 +14,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use skein_cell::{Scan, ScanRequest, ScanWindow, TxOutcome, codec, step_deadline};
 use skein_cohort::RequestError;
+use skein_model::access::{Action, TableRef};
 use skein_model::large::{CHUNK_BYTES, Extent, LargeManifest, SavedChunk, UploadId};
 use skein_model::{ContentType, Expect, KeyRange, Pick, RowOp, TableId, Ttl, TxClock, Value, WriteOp};
 use std::collections::VecDeque;
@@ -243,6 +244,11 @@ impl Values {
 }
 
 impl Upload {
+    /// What the user has to be allowed for as long as the upload continues.
+    pub(crate) fn permission(&self) -> Action<'_> {
+        Action::Write(TableRef::Table(self.row.table), &self.row.key)
+    }
+
     /// Its ID.
     pub fn id(&self) -> UploadId {
         self.id

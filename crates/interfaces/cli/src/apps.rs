@@ -28,6 +28,8 @@ pub async fn run(AppArgs { admin, verb }: AppArgs) -> Result<Exit, CliError> {
         AppVerb::Log { app, follow } => follow::log(admin, app, *follow).await,
         AppVerb::Top { app, json } => top::top(admin, app.as_deref(), *json).await,
         AppVerb::Rollback { app, to } => roll_back(admin, app, *to).await,
+        AppVerb::Pause { app } => switch(admin, app, "pause").await,
+        AppVerb::Resume { app } => switch(admin, app, "resume").await,
         AppVerb::Dead(args) => dead(admin, args).await,
         AppVerb::Replay(args) => replay(admin, args).await,
         AppVerb::Remove { app, yes } => remove(admin, app, *yes).await,
@@ -82,8 +84,15 @@ fn read(file: &Path) -> Result<Vec<u8>, CliError> {
         .map_err(|e| CliError::new(Exit::Failed, format!("cannot read {}", file.display())).because_of(&e))
 }
 
-fn summary(AppInfo { name, version, handlers, .. }: &AppInfo) -> String {
-    harmless(&format!("{name}: version {version} with {handlers}"), "  ")
+fn report(AppInfo { name, version, handlers, warnings, .. }: &AppInfo) {
+    output::out(harmless(&format!("{name}: version {version} with {handlers}"), "  "));
+    warnings.iter().for_each(|warning| output::err(format_args!("warning: {warning}")));
+}
+
+async fn switch(admin: &mut AppAdmin, app: &str, verb: &str) -> Result<Exit, CliError> {
+    admin.request(&format!("cannot {verb} app {app}"), call(Method::POST, app, &format!("/{verb}"))).await?;
+    output::out(format_args!("{app}: {verb}d"));
+    Ok(Exit::Done)
 }
 
 async fn upload(admin: &mut AppAdmin, args: &AppFileArgs, code: Vec<u8>) -> Result<(), CliError> {
@@ -94,7 +103,7 @@ async fn upload(admin: &mut AppAdmin, args: &AppFileArgs, code: Vec<u8>) -> Resu
         true => trouble,
         false => trouble.next("choose another name with --name"),
     })?;
-    output::out(summary(&app));
+    report(&app);
     Ok(())
 }
 
@@ -108,7 +117,7 @@ async fn list(admin: &mut AppAdmin, json: bool) -> Result<Exit, CliError> {
         let earlier = app.versions.iter().filter(|it| it.version != app.version);
         let earlier: Vec<String> = earlier.map(|it| it.version.to_string()).collect();
         [
-            app.name.clone(),
+            format!("{}{}", app.name, if app.paused { " (paused)" } else { "" }),
             app.version.to_string(),
             app.versions.last().map_or_else(|| "-".to_owned(), |it| date_and_time(it.time)),
             if earlier.is_empty() { "-".to_owned() } else { earlier.join(",") },
@@ -130,7 +139,7 @@ async fn roll_back(admin: &mut AppAdmin, app: &str, to: Option<u64>) -> Result<E
     let query = to.map(|to| format!("?to={to}")).unwrap_or_default();
     let call = call(Method::POST, app, &format!("/rollback{query}"));
     let app: AppInfo = admin.ask(&format!("cannot roll back app {app}"), call).await?;
-    output::out(summary(&app));
+    report(&app);
     output::out(format_args!("it is a copy of version {}", to.unwrap_or(app.version.saturating_sub(2))));
     Ok(Exit::Done)
 }

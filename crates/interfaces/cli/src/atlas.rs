@@ -13,6 +13,7 @@ use crate::status::{fetch, named, progress_text, without_catalog};
 use http::Method;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use serde_json::json;
+use skein_api::alerts::AlertKind;
 use skein_api::format::list;
 use skein_api::operating::{
     self, Cancellation, PlanError, Proposal, SpreadRequest, atlas_json, cancel, needs_consent, plan,
@@ -193,7 +194,7 @@ fn show(status: &CellStatus) -> String {
 async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, CliError> {
     let mut stops = Stops::listen();
     let mut display = ProgressDisplay::new(io::stderr().is_terminal());
-    let mut answered = tokio::time::Instant::now();
+    let (mut answered, mut placed) = (tokio::time::Instant::now(), None);
     loop {
         let looked = tokio::select! {
             biased;
@@ -216,6 +217,19 @@ async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, CliErro
                 if status.cohorts.iter().all(|cohort| cohort.state == CohortState::Settled)
                     && without_catalog(&status).is_empty()
                 {
+                    if let Some(why) = not_serving(admin, &status).await {
+                        if SILENCE_MAX < placed.get_or_insert(answered).elapsed() {
+                            display.clear();
+                            return Err(CliError::new(
+                                Exit::Failed,
+                                "the atlas is in place, but the cell does not serve all rows",
+                            )
+                            .because(why)
+                            .next("skein status shows the reason"));
+                        }
+                        tokio::time::sleep(WATCH_EVERY).await;
+                        continue;
+                    }
                     display.clear();
                     output::out(format_args!("settled: {}", output::count(status.cohorts.len(), "cohort")));
                     return Ok(Exit::Done);
@@ -234,6 +248,20 @@ async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, CliErro
             }
             () = tokio::time::sleep(WATCH_EVERY) => {}
         }
+    }
+}
+
+/// Why a cell whose cohorts are in place does not serve all rows through this peer yet.
+async fn not_serving(admin: &mut Connection, status: &CellStatus) -> Option<String> {
+    if let Some(cohort) = status.cohorts.iter().find(|cohort| cohort.leader.is_none()) {
+        return Some(format!("cohort {} has no leader", cohort.index));
+    }
+    if let Some(found) = status.alerts.iter().find(|it| it.alert.kind == AlertKind::NotServing) {
+        return Some(format!("{}: {}", found.alert.subject, found.alert.detail));
+    }
+    match admin.call(Call::new(Method::GET, "/health/ready")).await {
+        Ok(response) => (!response.status.is_success()).then(|| response.explanation()),
+        Err(error) => Some(error.to_string()),
     }
 }
 
@@ -261,7 +289,8 @@ impl ProgressDisplay {
             number.iter().for_each(|line| self.say(line));
             self.number = number;
         }
-        let waiting = without_catalog(status);
+        let mut waiting = without_catalog(status);
+        waiting.retain(|host| status.peers.iter().any(|peer| peer.host == *host && peer.store.is_some()));
         let catalog = (!waiting.is_empty())
             .then(|| format!("the catalog is being copied to {}: keep all peers running", list(&waiting)));
         if self.catalog != catalog {

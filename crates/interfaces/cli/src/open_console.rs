@@ -1,6 +1,7 @@
 //! `skein console`: opens the web console of a peer in a browser.
 //!
-//! A token travels behind `#`, a part of the address that browsers send to no server.
+//! A token travels behind `#`, a part of the address that browsers send to no server. All users of
+//! the machine can read the browser's command line, so it names a private file that redirects.
 
 use crate::admin::{connection, parse, unreachable};
 use crate::args::ConsoleArgs;
@@ -14,6 +15,7 @@ use skein_api::access::UserBody;
 use skein_model::access::AccessToken;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -49,6 +51,9 @@ pub async fn run(args: ConsoleArgs) -> Result<Exit, CliError> {
     };
     if !args.print && open_browser(&address) {
         output::out(format_args!("opened {page} in your browser{how}"));
+        if address != page {
+            output::err("if the browser may not read local files, run this again with --print");
+        }
     } else {
         // Scripts take standard output for the address.
         output::err(format_args!("open this address in a browser{how}:"));
@@ -89,11 +94,29 @@ async fn user_of(args: &ConsoleArgs) -> Result<Option<String>, CliError> {
     }
 }
 
+/// Writes a page that leads to an address, for this user only. It replaces the previous one.
+fn write_redirect(address: &str) -> Option<PathBuf> {
+    let variable = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let dir = variable("XDG_RUNTIME_DIR").or_else(|| Some(variable("HOME")?.join(".cache")))?;
+    let file = dir.join("skein-console.html");
+    let address = address.replace('&', "&amp;").replace('"', "&quot;");
+    let page = format!("<!doctype html>\n<meta http-equiv=\"refresh\" content=\"0;url={address}\">\n");
+    std::fs::create_dir_all(&dir).ok()?;
+    // If the old file cannot be removed, creating the new one fails.
+    let _ = std::fs::remove_file(&file);
+    skein_files::create(&file, 0o600, page.as_bytes()).ok().map(|()| file)
+}
+
 /// Starts the user's browser. Returns false if there is none, as in a session over SSH.
 fn open_browser(address: &str) -> bool {
     let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let desktop = || set("DISPLAY").or_else(|| set("WAYLAND_DISPLAY")).map(|_| OsString::from("xdg-open"));
     let Some(program) = set("BROWSER").or_else(desktop) else { return false };
+    let address = match address.contains('#').then(|| write_redirect(address)) {
+        None => OsString::from(address),
+        Some(Some(file)) => file.into(),
+        Some(None) => return false,
+    };
     let mut command = Command::new(program);
     command.arg(address).env_remove("SKEIN_TOKEN").process_group(0);
     let Ok(mut browser) = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()

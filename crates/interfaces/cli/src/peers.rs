@@ -82,21 +82,27 @@ pub async fn forget(args: ForgetArgs) -> Result<Exit, CliError> {
     let status = fetch(&mut admin, &args.admin, &what).await?;
     let peer = status.peers.iter().find(|peer| peer.host == args.host);
     match peer {
-        None => {
-            return Err(CliError::new(Exit::Failed, what)
-                .because("the cell does not know this host")
-                .next("skein status lists all hosts of the cell"));
-        }
+        None if args.revoke => output::out(format_args!(
+            "warning: {} is no member of this cell. Check the ID, unless it belongs to an unused ticket.\n\
+             This will reject the ID for good.",
+            args.host
+        )),
+        _ if args.revoke => output::out(format_args!(
+            "This will disconnect {}, give up its directory, and reject its ID for good.",
+            args.host
+        )),
         Some(peer) if peer.connected => {
             return Err(CliError::new(Exit::Failed, what)
                 .because(format!("{} is running and connected, so its directory is not lost", peer.host))
-                .next("to give up its directory anyway, stop the host first"));
+                .next(
+                    "to give up its directory anyway, stop the host first; if it was stolen, add --revoke",
+                ));
         }
-        Some(peer) if peer.store.is_none() => {
-            output::out(format_args!("the cell knows no directory of {}; nothing changed", args.host));
-            return Ok(Exit::Done);
-        }
-        Some(_) => output::out(format_args!(
+        _ if peer.is_none_or(|peer| peer.store.is_none()) => output::out(format_args!(
+            "The cell knows no directory of {}. If it has never joined, this will revoke its ticket or certificate.",
+            args.host
+        )),
+        _ => output::out(format_args!(
             "This will permanently give up the directory of {}. If it still exists, never start a server \
              on it again.",
             args.host
@@ -112,29 +118,45 @@ pub async fn forget(args: ForgetArgs) -> Result<Exit, CliError> {
         output::out("nothing changed");
         return Ok(Exit::Done);
     }
-    if ask_to_forget(&mut admin, &args, &what).await? {
+    let Forgotten { forgotten, revoked } = ask_to_forget(&mut admin, &args, &what).await?;
+    if revoked {
+        output::out(format_args!(
+            "revoked: no peer accepts {} any more; a replacement needs a new ID (skein tickets --new-id)",
+            args.host
+        ));
+    } else if !forgotten && peer.is_none() {
+        return Err(CliError::new(Exit::Failed, what)
+            .because("the cell does not know this host")
+            .next("skein status lists all hosts of the cell"));
+    } else if forgotten {
         output::out(format_args!(
             "forgotten: start {} with an empty directory, and with a new ticket or certificate if it had \
              one; the other peers then fill it",
             args.host
         ));
     } else {
-        output::out(format_args!("the cell knows no directory of {}; nothing changed", args.host));
+        output::out(format_args!(
+            "the cell knows no directory of {}; nothing changed. To bar its ticket, add --revoke",
+            args.host
+        ));
     }
     Ok(Exit::Done)
 }
 
-async fn ask_to_forget(admin: &mut Connection, args: &ForgetArgs, what: &str) -> Result<bool, CliError> {
-    #[derive(serde::Deserialize)]
-    struct Forgotten {
-        forgotten: bool,
-    }
-    let call = Call::new(Method::POST, format!("/admin/forget?host={}", args.host));
+#[derive(serde::Deserialize)]
+struct Forgotten {
+    forgotten: bool,
+    revoked: bool,
+}
+
+async fn ask_to_forget(admin: &mut Connection, args: &ForgetArgs, what: &str) -> Result<Forgotten, CliError> {
+    let revoke = if args.revoke { "&revoke" } else { "" };
+    let call = Call::new(Method::POST, format!("/admin/forget?host={}{revoke}", args.host));
     let answer = admin.call(call).await.map_err(|e| {
         unreachable(&args.admin, what, &e).next("the command may have succeeded; it is safe to run it again")
     })?;
     let answer = done(answer, what)?;
-    serde_json::from_slice::<Forgotten>(&answer.body).map(|body| body.forgotten).map_err(|e| {
+    serde_json::from_slice::<Forgotten>(&answer.body).map_err(|e| {
         CliError::new(Exit::Failed, what).because(format!("the server's response has an unknown form: {e}"))
     })
 }

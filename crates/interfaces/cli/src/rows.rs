@@ -1,10 +1,11 @@
 //! `skein get`, `put`, `delete`, `history` and `watch`: single rows, through the Rust client.
 
 use crate::args::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, WatchArgs};
-use crate::client::Target;
+use crate::client::{Answer, Call, Connection, Target, path_segment};
 use crate::error::{CliError, Exit};
 use crate::output;
 use bytes::Bytes;
+use http_body_util::BodyExt as _;
 use skein_client::{
     Client, Config, Error, ScanOptions, ScannedRow, Table, UploadOptions, WatchOptions, typed,
 };
@@ -70,6 +71,34 @@ impl OpenTable {
     }
 }
 
+async fn get_latest(row: &RowArgs) -> Result<Exit, CliError> {
+    let failed = |why: &dyn std::fmt::Display| CliError::new(Exit::Failed, cannot("read", row)).because(why);
+    let key: String = row.key.as_encoded_bytes().iter().map(|byte| format!("%{byte:02X}")).collect();
+    let call =
+        Call::new(http::Method::GET, format!("/flock/latest/{}?key={key}", path_segment(&row.of.table)));
+    let mut peer = Connection::new(row.of.url.parse().map_err(|error| failed(&error))?);
+    let (head, mut body) = peer.start(call).await.map_err(|error| failed(&error))?.into_parts();
+    let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    for cell in header("copies").split(", ").filter_map(|entry| entry.strip_suffix("=unreachable")) {
+        output::err(format_args!("warning: {cell} is unreachable, and may have a newer value"));
+    }
+    if !head.status.is_success() {
+        let body = body.collect().await.map_err(|error| failed(&error))?.to_bytes();
+        return Err(failed(
+            &Answer { status: head.status, etag: None, read_time: TxClock::ZERO, body }.explanation(),
+        ));
+    }
+    while let Some(frame) = body.frame().await {
+        if !print(&frame.map_err(|error| failed(&error))?.into_data().unwrap_or_default())? {
+            return Ok(Exit::Interrupted);
+        }
+    }
+    if header("content-type") == "application/json" {
+        print(b"\n")?;
+    }
+    Ok(Exit::Done)
+}
+
 /// The author and the value of a version, on one line.
 fn show(row: &ScannedRow) -> String {
     let by = row.author.as_ref().map(|it| format!("by {}  ", printable(it.as_bytes()))).unwrap_or_default();
@@ -82,6 +111,9 @@ fn cannot(verb: &str, row: &RowArgs) -> String {
 
 /// Runs `skein get`.
 pub async fn get(args: GetArgs) -> Result<Exit, CliError> {
+    if args.latest {
+        return get_latest(&args.row).await;
+    }
     let open = OpenTable::of_row("read", &args.row).await?;
     let key = args.row.key.as_encoded_bytes();
     let row = match args.at {

@@ -230,6 +230,7 @@ export interface BackupTarget {
   backedUp: number | null;
   verified: number | null;
   running: boolean;
+  late: string | null;
   archiveTrouble: string | null;
   backupTrouble: string | null;
   verifyTrouble: string | null;

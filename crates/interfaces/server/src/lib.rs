@@ -38,6 +38,7 @@ pub use state::State;
 pub use state::extensions::{AwaitCopies, Extensions, FoundValue, Replication, ValueRequest, ValueRequests};
 pub use state::metrics::{MetricsHandle, install_metrics};
 pub use state::monitor;
+pub use state::users::LongRead;
 pub use state::view::View;
 
 /// The route table, and the vocabulary of its rows.

@@ -219,3 +219,11 @@ fn a_secret_opens_the_port_for_peers_and_no_other() {
     assert!(checked.http_addr.ip().is_loopback() && checked.admin_addr.ip().is_loopback());
     assert_eq!((checked.find_ttl, checked.hail), (Some(3), vec![(None, "_skein._tcp.db".to_owned())]));
 }
+
+#[test]
+fn a_memory_budget_above_the_limit_of_the_container_is_an_error() {
+    let container = Available { bytes: 256 << 20, by_cgroup: true };
+    let check = |text| file(text).unwrap().check(container).map(|_| ());
+    assert!(check("memory = '256MiB'").is_ok());
+    assert!(message(check("memory = '257MiB'")).contains("exceeds the limit of this container"));
+}

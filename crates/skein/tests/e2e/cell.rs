@@ -2,7 +2,8 @@
 
 mod addresses;
 mod apps;
-mod backups;
+mod backup_watch;
+pub mod backups;
 mod balance;
 mod commands;
 mod dashboards;
@@ -13,11 +14,13 @@ mod hails;
 mod indexes;
 mod large;
 mod leases;
+mod memory_budget;
 mod monitoring;
 mod moves;
 mod operations;
 mod reshard;
 mod restores;
+mod revocation;
 mod s3;
 mod tables;
 mod tickets;

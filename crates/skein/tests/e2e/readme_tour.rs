@@ -1,4 +1,4 @@
-//! Runs the commands of the README and the tutorials of the book against the real binary, and
+//! Runs the commands of the README, the tutorials and the runbooks against the real binary, and
 //! compares the output. `docs/TESTING.md` tells how to write such a page.
 
 #[allow(dead_code, reason = "its `main` is for those who start it by hand")]
@@ -161,27 +161,32 @@ fn the_client_s_example_does_what_it_says_and_is_what_its_readme_shows() {
     server.stop();
 }
 
-macro_rules! tutorials {
-    ($($name:ident)*) => {
-        const TUTORIALS: &[&str] = &[$(stringify!($name)),*];
-
-        mod tutorial {
+/// A module with a test for each page of a directory in `docs`, and one that no page is left out.
+macro_rules! pages {
+    ($module:ident in $dir:literal: $($name:ident)*) => {
+        mod $module {
             $(#[test]
             fn $name() {
-                super::follow(stringify!($name));
+                super::follow($dir, stringify!($name));
             })*
+
+            #[test]
+            fn every_block_of_every_page_is_run() {
+                super::assert_all_are_run($dir, &[$(stringify!($name)),*]);
+            }
         }
     };
 }
 
-tutorials!(tour first_row undo two_rows watch notebook grow replace upgrade alerts regions);
+pages!(tutorial in "tutorials": tour first_row undo two_rows watch notebook grow replace upgrade alerts regions);
+pages!(runbook in "runbooks":
+    practice_cell lost_disk lost_majority lost_cell lost_region damaged_backup stolen_host rotate_ca);
 
-#[test]
-fn every_shell_block_of_every_tutorial_is_run() {
-    for entry in std::fs::read_dir(repository().join("docs/tutorials")).unwrap() {
+fn assert_all_are_run(dir: &str, tested: &[&str]) {
+    for entry in std::fs::read_dir(repository().join("docs").join(dir)).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_stem().unwrap().to_string_lossy().replace('-', "_");
-        assert!(TUTORIALS.contains(&name.as_str()), "add {name} to tutorials!(…)");
+        assert!(tested.contains(&name.as_str()), "add {name} to pages!(…)");
         let page = std::fs::read_to_string(&path).unwrap();
         let fences: Vec<&str> = page.lines().filter(|line| line.contains("```")).collect();
         assert!(!fences.is_empty(), "{name} has no block");
@@ -203,11 +208,12 @@ fn a_wrong_output_and_an_early_end_are_noticed() {
     assert_eq!(wrong("$ exit\n$ true").len(), 1);
 }
 
-/// Runs a tutorial in an empty directory. In its own network it can use the usual ports, and all
+/// Runs a page in an empty directory. In its own network it can use the usual ports, and all
 /// processes that it starts end with its shell. The variable `SKEIN` may name another binary.
-fn follow(name: &str) {
-    let path = repository().join(format!("docs/tutorials/{}.md", name.replace('_', "-")));
-    let page = std::fs::read_to_string(path).unwrap();
+fn follow(dir: &str, name: &str) {
+    let read = |file: &str| std::fs::read_to_string(repository().join("docs").join(dir).join(file)).unwrap();
+    let page = read(&format!("{}.md", name.replace('_', "-")));
+    let page = page.lines().filter_map(|line| remark(line, "after")).map(read).collect::<String>() + &page;
     let scratch = tempfile::tempdir().unwrap();
     let bin = tempfile::tempdir().unwrap();
     let skein = std::env::var_os("SKEIN").map_or(binaries().join("skein"), |it| repository().join(it));

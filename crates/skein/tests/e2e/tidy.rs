@@ -201,3 +201,15 @@ fn the_simulator_does_not_ask_which_bug_is_planted() {
         assert!(!text.contains("planted::is"), "{}: a blind search must not know", file.display());
     }
 }
+
+#[test]
+fn each_alert_has_a_test_that_raises_it_and_one_that_clears_it() {
+    let sources = files(&repository().join("crates"), "rs").into_iter();
+    let text: String = sources.map(|file| std::fs::read_to_string(file).unwrap()).collect();
+    for helper in ["raises(", "clears("] {
+        let calls: String = text.lines().filter(|line| line.contains(helper)).collect();
+        for name in skein_api::alerts::AlertKind::ALL.map(|kind| format!("{:?}", kind.name())) {
+            assert!(calls.contains(&name), "no test calls {helper}{name})");
+        }
+    }
+}

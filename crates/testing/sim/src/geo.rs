@@ -16,6 +16,7 @@ mod clients;
 mod drills;
 mod ending;
 mod judge;
+mod procedures;
 mod stage;
 mod stories;
 mod wan;
@@ -130,7 +131,12 @@ async fn peer(stage: Rc<Stage>, index: usize) -> turmoil::Result {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     if let Some(snapshot) = region.backup.take() {
-        let shape = RestoreOptions { cohorts: 1 << stage.draw(2), history: stage.draw(2) == 0 };
+        let shape = RestoreOptions {
+            cohorts: 1 << stage.draw(2),
+            history: stage.draw(2) == 0,
+            users: true,
+            schedule: true,
+        };
         let restored = skein_backup::restore(options()?, &snapshot, shape, &|_| ()).await;
         restored.map_err(|error| format!("the restore failed: {error}"))?;
     }

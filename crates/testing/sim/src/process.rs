@@ -33,6 +33,8 @@ pub enum What {
     Loss,
     /// The other short stories of a group, in turn.
     Drills,
+    /// A group under a random sequence of failovers, restores, rollbacks and other procedures.
+    Procedures,
     /// The whole cell with an app.
     Apps,
     /// The whole cell with indexes and large values.
@@ -50,6 +52,7 @@ impl What {
             What::Groups => "groups",
             What::Loss => "loss",
             What::Drills => "drills",
+            What::Procedures => "procedures",
             What::Apps => "apps",
             What::Data => "data",
             What::Rollbacks => "rollbacks",
@@ -60,7 +63,7 @@ impl What {
     pub fn plan(self, seed: u64) -> String {
         match self {
             What::Cell | What::Cohorts => Plan::draw(seed).brief(),
-            What::Groups | What::Loss | What::Drills => geo::brief(self, seed),
+            What::Groups | What::Loss | What::Drills | What::Procedures => geo::brief(self, seed),
             What::Apps => apps::plan(seed).brief(),
             What::Data => data::plan(seed).brief(),
             What::Rollbacks => rollbacks::plan(seed).brief(),
@@ -166,7 +169,7 @@ fn here(what: What, seed: u64, print: Print, moved: Arc<AtomicU64>) -> Report {
     let result = match what {
         What::Cell => whole::simulate(plan, trace),
         What::Cohorts => cohorts::simulate(plan, trace),
-        What::Groups | What::Loss | What::Drills => geo::simulate(what, seed, trace),
+        What::Groups | What::Loss | What::Drills | What::Procedures => geo::simulate(what, seed, trace),
         What::Apps => apps::simulate(seed, trace),
         What::Data => data::simulate(seed, trace),
         What::Rollbacks => whole::simulate(rollbacks::plan(seed), trace),

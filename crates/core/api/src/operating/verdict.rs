@@ -45,6 +45,9 @@ pub fn diagnose(status: &CellStatus) -> Diagnosis {
     let margin = match may_fail.filter(|_| !is_unavailable) {
         None => String::new(),
         Some(0) if are_voters_changing(status) => " Voters are changing; no peer may fail yet.".to_owned(),
+        Some(0) if faults.is_empty() && has_three_replicas(status) => {
+            " A replica is catching up; no peer may fail yet.".to_owned()
+        }
         Some(0) if faults.is_empty() => " No peer may fail: that takes three replicas.".to_owned(),
         Some(0) => " No further peer may fail.".to_owned(),
         Some(1) => " One more peer may fail.".to_owned(),
@@ -90,6 +93,11 @@ fn leaderless(status: &CellStatus) -> Vec<usize> {
 
 fn lacks_catalog(status: &CellStatus) -> bool {
     status.catalog.version != 0 && status.catalog.leader.is_none()
+}
+
+/// Whether the atlas gives each cohort enough hosts to tolerate a failure.
+fn has_three_replicas(status: &CellStatus) -> bool {
+    status.cohorts.iter().all(|cohort| 3 <= cohort.target.len())
 }
 
 /// Whether a group also needs a majority of its former voters, which may be a single peer.
@@ -238,7 +246,7 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
         ),
         AlertKind::BackupUnverified => (
             "backups are damaged, or cannot be checked or pruned",
-            "`skein backup verify TARGET --read` names the files; delete the manifests of damaged backups to end the alert",
+            "`skein backup verify TARGET --read` names the files; after the next full backup, `skein backup prune TARGET --damaged` ends the alert",
         ),
         AlertKind::LinkStalled => (
             "the changes of another cell of a group have not arrived for 10 s",
@@ -265,8 +273,28 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
             "`skein table list` names the rows; change or delete them, or remove the index",
         ),
         AlertKind::AppStalled => (
-            "the events of an app have been due for a minute or have failed for good, or a trigger has lost its table",
+            "the events of an app have been due for a minute or have failed for good, a trigger has lost its table, or the app is paused",
             "`skein app top` and `skein app log` show why; start its workers, or mend it and run `skein app dead --retry all`",
+        ),
+        AlertKind::CertificateExpiring => (
+            "a certificate of a peer expires within 14 days or a fifth of its lifetime, whichever is shorter",
+            "replace its files; the peer reloads them within 10 s",
+        ),
+        AlertKind::TokenExpiring => (
+            "a token without a successor expires within 14 days or a fifth of its lifetime, whichever is shorter",
+            "`skein user token NAME --replace`, or revoke the token",
+        ),
+        AlertKind::CellRolledBack => (
+            "this cell has lost writes that other cells of a group may have; the group's tables return 503 until it has fetched them",
+            "nothing, if all cells respond; else start the missing cell, or apply a document without it (with two cells, run `skein group remove`)",
+        ),
+        AlertKind::GroupStuck => (
+            "a first copy, a change of the writer or a full sync has made no progress for a minute",
+            "`skein group status` in each cell shows what it waits for; if that cell is lost, run `skein group take-over`",
+        ),
+        AlertKind::DivergentWrites => (
+            "a failover has left acknowledged writes out; they are kept for 90 days",
+            "`skein group strays` lists them; take or drop them",
         ),
         AlertKind::NoRoomToReclaim => (
             "freeing space temporarily needs more room than there is",

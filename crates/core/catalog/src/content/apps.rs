@@ -24,6 +24,8 @@ pub(crate) fn describe(change: &AppChange) -> Option<String> {
     match change {
         AppChange::Put(name, version) => Some(format!("app {name}: version {}", version.number)),
         AppChange::Remove(name) => Some(format!("app {name}: removed")),
+        AppChange::Pause(name, true) => Some(format!("app {name}: paused")),
+        AppChange::Pause(name, false) => Some(format!("app {name}: resumed")),
         AppChange::Settled(_) | AppChange::Restored(_) => None,
     }
 }

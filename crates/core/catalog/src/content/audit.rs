@@ -1,6 +1,7 @@
 //! The audit trail: the latest changes that users made to the atlas, the schema, the access list
 //! and the members, and who made them.
 
+use crate::backups::BackupChange;
 use crate::command::{AccessChange, Bootstrap, Command, Requester};
 use crate::state::CatalogState;
 use serde::{Deserialize, Serialize};
@@ -103,6 +104,10 @@ fn describe(command: &Command, before: &CatalogState) -> Option<(AuditSubject, S
             about(AuditSubject::Schema, format!("schema:{changed}"))
         }
         Command::Forget { host } => about(AuditSubject::Members, format!("forgot host {host}")),
+        Command::Backups(BackupChange::Forget(address)) => {
+            about(AuditSubject::Members, format!("forgot the backup target {address}"))
+        }
+        Command::Revoke(host) => about(AuditSubject::Members, format!("revoked host {host}")),
         Command::Recover(record) => about(AuditSubject::Recovery, record.description.clone()),
         Command::ChangeAccess { change, .. } => about(AuditSubject::Access, describe_access(change, before)?),
         Command::Geo { group, change } => {

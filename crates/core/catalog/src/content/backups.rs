@@ -2,8 +2,6 @@
 
 use crate::backups::BackupChange;
 use crate::state::CatalogState;
-use skein_model::access::AccessState;
-use std::sync::Arc;
 
 /// Beyond this number of pins, the one that ends first goes.
 const PINS_MAX: usize = 64;
@@ -20,10 +18,17 @@ pub(super) fn change(before: &CatalogState, change: &BackupChange) -> Option<Cat
             pins.retain(|_, (_, ends)| *now < *ends && first_end != Some(*ends));
         }
         BackupChange::Restored(..) if before.access.version() != 0 => {}
-        BackupChange::Restored(restored, authors) => {
+        BackupChange::Restored(restored, access) => {
             state.backups.restored = Some(restored.clone());
-            state.access = Arc::new(AccessState::with_authors(authors));
+            state.access = access.clone();
         }
+        BackupChange::Expect(target) if before.backups.registered(&target.address, target.host).is_some() => {
+        }
+        BackupChange::Expect(target) => {
+            state.backups.expected.retain(|it| target.is_inherited || !it.is_inherited);
+            state.backups.expected.push(target.clone());
+        }
+        BackupChange::Forget(address) => state.backups.expected.retain(|it| it.address != *address),
     }
     (state.backups != before.backups).then_some(state)
 }

@@ -33,6 +33,20 @@ pub struct GeoGroup {
     pub fenced_at: Option<TxClock>,
     /// Other cells may need the history after this time.
     pub pinned: TxClock,
+    /// Present while this cell fetches writes that it has lost. No range is filled meanwhile.
+    pub rollback: Option<Rollback>,
+    /// For each site that has been rolled back, when it had its writes again. An earlier watermark
+    /// of that site may have skipped some of them.
+    pub recovered: Watermarks,
+}
+
+/// The recovery of a cell that was rolled back, such as to a snapshot of its disks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rollback {
+    /// When the cell stopped accepting writes. `None` until the fence is set.
+    pub fenced_at: Option<TxClock>,
+    /// The IDs of the ranges, each with a cell from which it has been recovered.
+    pub(super) done: BTreeSet<(u64, String)>,
 }
 
 /// A range of keys in a group.
@@ -82,6 +96,7 @@ pub enum WriterChange {
 pub struct Lineage {
     sites: BTreeMap<SiteId, String>,
     epochs: Vec<RangeEpochs>,
+    recovered: Watermarks,
 }
 
 pub(super) type RangeEpochs = (TableId, KeyRange, Epochs);
@@ -188,13 +203,37 @@ impl GeoGroup {
         })
     }
 
-    /// Whether this cell, which [is opening](GeoRange::is_opening) a range, has all that it
-    /// needs.
+    /// Whether this cell, which is the writer of a range, has the writes of the earlier writers.
     pub fn may_open(&self, range: &GeoRange, marks: &Watermarks) -> bool {
         let needed = range.epochs.iter().flat_map(Epochs::needed);
+        // A writer that has opened before does not wait for a cell that has left the group since.
+        let counts = |cell: &str| {
+            cell != self.me && (range.is_opening(&self.me) || self.document.cells.contains_key(cell))
+        };
         let has_all =
-            needed.filter(|(cell, _)| *cell != self.me).all(|(cell, end)| end <= self.reached(marks, cell));
+            needed.filter(|(cell, _)| counts(cell)).all(|(cell, end)| end <= self.reached(marks, cell));
         has_all && !range.awaits_cleaning(&self.me)
+    }
+
+    /// Whether this cell was rolled back, and has yet to recover a range from another cell.
+    pub fn recovers_from(&self, range: &GeoRange, cell: &str) -> bool {
+        self.rollback.as_ref().is_some_and(|it| !it.done.contains(&(range.id, cell.to_owned())))
+    }
+
+    /// The cells from which this one has yet to recover some range.
+    pub fn awaited_for_recovery(&self) -> impl Iterator<Item = &String> {
+        self.others().filter(|cell| self.ranges.iter().any(|range| self.recovers_from(range, cell)))
+    }
+
+    /// The time after which the index by origin has this cell's writes of at least one range.
+    pub fn indexed_after(&self) -> TxClock {
+        self.ranges.iter().filter_map(|range| range.indexed_after).min().unwrap_or(TxClock::MAX)
+    }
+
+    /// Begins a recovery. The group needs a new fence.
+    pub(super) fn roll_back(&mut self) {
+        self.rollback.get_or_insert_default().done.clear();
+        self.ranges.iter_mut().for_each(|range| range.filled = false);
     }
 
     /// What the documents of the cells have to agree on.
@@ -207,7 +246,11 @@ impl GeoGroup {
 
     /// The sites and the epochs that this cell knows.
     pub fn lineage(&self) -> Lineage {
-        Lineage { sites: self.sites.clone(), epochs: self.all_epochs().collect() }
+        Lineage {
+            sites: self.sites.clone(),
+            epochs: self.all_epochs().collect(),
+            recovered: self.recovered.clone(),
+        }
     }
 
     pub(super) fn all_epochs(&self) -> impl Iterator<Item = RangeEpochs> {
@@ -224,13 +267,22 @@ impl GeoGroup {
                 known.clone_from(name);
             }
         }
+        for (site, time) in &lineage.recovered.0 {
+            self.recovered = std::mem::take(&mut self.recovered).with(*site, *time);
+        }
         let mut needs_fence = false;
         for (table, keys, theirs) in &lineage.epochs {
             let range = self.ranges.iter_mut().find(|it| it.share.table == *table && it.share.keys == *keys);
-            if let Some(epochs) = range.and_then(|range| range.epochs.as_mut()) {
-                let before = (epochs.divergent_spans(), epochs.writer() == self.me);
+            if let Some(GeoRange { epochs: Some(epochs), filled, .. }) = range {
+                let own_epoch = |it: &Epochs| (it.writer() == self.me && it.is_open()).then(|| it.present());
+                let (before, opened) =
+                    ((epochs.divergent_spans(), epochs.writer() == self.me), own_epoch(epochs));
                 epochs.merge(theirs);
                 needs_fence |= before != (epochs.divergent_spans(), epochs.writer() == self.me);
+                // The cell has forgotten that it opened, so it may lack the last writer's writes.
+                if own_epoch(epochs).is_some() && own_epoch(epochs) != opened {
+                    (*filled, needs_fence) = (false, true);
+                }
             }
         }
         needs_fence

@@ -86,6 +86,12 @@ pub enum GeoChange {
     Pin(TxClock),
     /// The cell of the restored backup was in the group with these tables.
     Restored(BTreeSet<TableId>),
+    /// Another cell has a write of this cell with this timestamp, which this cell lacks.
+    RolledBack(TxClock),
+    /// The range with this ID has all that the cell with this name had of the lost writes.
+    RecoveredFrom(u64, String),
+    /// The recovery is complete. All later writes get timestamps after this one.
+    Recovered(TxClock),
 }
 
 /// What the groups of a cell say about a transaction.
@@ -214,6 +220,15 @@ impl GeoState {
         }
     }
 
+    /// Makes all groups recover from their other cells, because this one may have lost writes.
+    pub(crate) fn roll_back(&mut self) {
+        for group in self.groups.values_mut().map(Arc::make_mut) {
+            self.version += 1;
+            group.roll_back();
+            (group.fence, group.fenced_at) = (self.version, None);
+        }
+    }
+
     /// Applies a change of a group. The error is for an administrator; the state is then of no use.
     pub fn change(
         &mut self,
@@ -239,6 +254,28 @@ impl GeoState {
             GeoChange::Remove => {
                 self.groups.remove(name);
                 return Ok(());
+            }
+            GeoChange::RolledBack(lost) => {
+                needs_fence = group.rollback.is_none() && group.indexed_after() < *lost;
+                if needs_fence {
+                    group.roll_back();
+                }
+            }
+            GeoChange::RecoveredFrom(range, cell) => {
+                group.rollback.iter_mut().for_each(|it| _ = it.done.insert((*range, cell.clone())));
+            }
+            GeoChange::Recovered(time) => {
+                if group.awaited_for_recovery().next().is_none() && group.rollback.take().is_some() {
+                    // The index lacks the lost writes, so the other cells need a full sync.
+                    group.ranges.iter_mut().for_each(|range| range.indexed_after = Some(*time));
+                    group.recovered.0.insert(home.site, *time);
+                }
+            }
+            GeoChange::Open { .. } | GeoChange::Filled(_) if group.rollback.is_some() => {}
+            GeoChange::Writer { .. } if group.rollback.is_some() => {
+                return Err(
+                    "this cell was rolled back, and is fetching its lost writes; see skein status".to_owned()
+                );
             }
             GeoChange::Writer { change, table } => needs_fence = change_writer(group, change, *table)?,
             GeoChange::Learn(lineage) => needs_fence = group.learn(lineage),
@@ -338,6 +375,8 @@ impl GeoState {
             fenced_at: None,
             // The new document may name cells that have nothing yet.
             pinned: TxClock::ZERO,
+            rollback: before.as_ref().and_then(|it| it.rollback.clone()),
+            recovered: before.as_ref().map(|it| it.recovered.clone()).unwrap_or_default(),
         };
         self.groups.insert(name.to_owned(), Arc::new(group));
         Ok(())
@@ -447,7 +486,7 @@ fn change_writer(
         if !change.concerns(range, &group.me) {
             continue;
         }
-        let is_busy = range.is_opening(&group.me) || range.cleaning.is_some();
+        let is_busy = !range.filled || range.is_opening(&group.me) || range.cleaning.is_some();
         if range.pending.is_some() || (is_busy && matches!(change, WriterChange::HandOver { .. })) {
             return Err(format!("the writer of {} is changing; wait until that is over", range.share));
         }
@@ -460,6 +499,7 @@ fn change_writer(
 fn settle(group: &mut GeoGroup, site: SiteId, time: TxClock, progress: &[(Watermarks, bool)]) {
     let known = group.clone();
     group.fenced_at = Some(time);
+    group.rollback.iter_mut().for_each(|it| _ = it.fenced_at.get_or_insert(time));
     for (range, (marks, is_syncing)) in group.ranges.iter_mut().zip(progress) {
         range.indexed_after.get_or_insert(time);
         range.piece_of = None;

@@ -12,6 +12,10 @@ pub struct PeerKeys {
     /// Keys of forgotten hosts that other hosts still use. Each is barred once no host uses it.
     lost: BTreeSet<PeerKey>,
     barred: BTreeSet<PeerKey>,
+    /// The hosts whose keys have been barred. They may return with new ones.
+    forgotten: BTreeSet<HostId>,
+    /// The host IDs that no peer accepts any more, with any key.
+    revoked: BTreeSet<HostId>,
 }
 
 /// The keys that a host has shown.
@@ -32,6 +36,25 @@ impl PeerKeys {
         self.barred.contains(&key)
     }
 
+    /// Whether a peer with this ID, and this key if it uses TLS, has lost its access.
+    pub fn rejects(&self, host: HostId, key: Option<PeerKey>) -> bool {
+        self.is_revoked(host) || key.is_some_and(|key| self.is_barred(key))
+    }
+
+    /// Whether the host ID is revoked.
+    pub fn is_revoked(&self, host: HostId) -> bool {
+        self.revoked.contains(&host)
+    }
+
+    /// Whether the host may have a certificate whose key the cell has never seen.
+    pub(crate) fn is_unseen(&self, host: HostId) -> bool {
+        !self.hosts.is_empty() && !self.hosts.contains_key(&host) && !self.forgotten.contains(&host)
+    }
+
+    pub(crate) fn revoke(&mut self, host: HostId) {
+        self.revoked.insert(host);
+    }
+
     pub(crate) fn add(&mut self, host: HostId, key: PeerKey) {
         let keys = self.hosts.entry(host).or_insert(HostKeys { all: BTreeSet::new(), latest: key });
         keys.all.insert(key);
@@ -41,12 +64,13 @@ impl PeerKeys {
 
     /// Bars all keys of a host, as soon as no other host uses them.
     pub(crate) fn bar(&mut self, host: HostId) {
+        self.forgotten.insert(host);
         self.lost.extend(self.hosts.remove(&host).map(|keys| keys.all).unwrap_or_default());
         self.bar_lost();
     }
 
     fn bar_lost(&mut self) {
-        let PeerKeys { hosts, lost, barred } = self;
+        let PeerKeys { hosts, lost, barred, .. } = self;
         let used: BTreeSet<PeerKey> = hosts.values().map(|keys| keys.latest).collect();
         barred.extend(lost.difference(&used));
         lost.retain(|key| used.contains(key));

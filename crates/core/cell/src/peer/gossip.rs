@@ -40,7 +40,7 @@ pub(crate) use memory::fuzz as fuzz_memory;
 pub(crate) use view::{CATALOG_SETTING, DuplicateHost, PeerFacts, View};
 
 // Gossip messages have no version of their own. The handshake of the connection settles it.
-const GOSSIP_OF_TRANSPORT: (u16, u8) = (11, 2);
+const GOSSIP_OF_TRANSPORT: (u16, u8) = (12, 2);
 const _: () = assert!(
     VERSION_MIN == GOSSIP_OF_TRANSPORT.0
         && VERSION_MAX == GOSSIP_OF_TRANSPORT.0

@@ -66,6 +66,10 @@ impl Handler for PeerServer {
         peer.catalog.admit(other.identity.host, other.identity.store, other.key, other.catalog)
     }
 
+    fn is_revoked(&self, other: &PeerInfo) -> bool {
+        self.peer().is_ok_and(|peer| peer.catalog_state().peer_keys.rejects(other.identity.host, other.key))
+    }
+
     fn catalog(&self) -> u64 {
         self.peer().map_or(0, |peer| peer.catalog_state().version)
     }

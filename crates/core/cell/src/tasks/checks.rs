@@ -193,7 +193,7 @@ fn faults(look: &HealthInputs) -> Faults {
                       directory (and a new ticket or certificate, if it had one), or apply an atlas without it";
         fault(AlertKind::HostMissing, host.to_string(), detail.to_owned());
     }
-    for (host, (addr, why)) in &look.unanswered {
+    for (host, (addr, why)) in look.unanswered.iter().filter(|it| !state.peer_keys.is_revoked(*it.0)) {
         // The unreachable member has an alert of its own.
         if !(look.unreachable.contains_key(host) && state.members.contains_key(host)) {
             let detail = format!("does not respond at {addr}, which was set with --hail: {why}");

@@ -83,6 +83,8 @@ struct Store {
     waits: [Wait; Rows::RECLAIMED.len()],
     looked: Option<Instant>,
     not_before: Option<Instant>,
+    /// Whether the last attempt had no room. It is repeated, which ends the alert.
+    lacked_room: bool,
     /// When the deletion of dead files last failed.
     failed: Option<Instant>,
 }
@@ -170,11 +172,14 @@ impl Job for ReclaimSpace {
                 continue;
             }
             let store = self.stores.entry(group).or_default();
-            let (keyspaces, freed) = store.look(&cohort, peer.options.reclaim_bytes_min, asked).await;
+            let retries = store.not_before <= Some(Instant::now()) && std::mem::take(&mut store.lacked_room);
+            let (keyspaces, freed) =
+                store.look(&cohort, peer.options.reclaim_bytes_min, asked || retries).await;
             if !keyspaces.is_empty() {
                 due.push(Due { group, cohort, keyspaces, freed, asked });
-            } else if asked {
-                peer.reclaims.change(group, |it| it.asked = None);
+            } else if asked || retries {
+                peer.alerts.clear(AlertKind::NoRoomToReclaim, group);
+                peer.reclaims.change(group, |it| it.asked = it.asked.filter(|_| !asked));
             }
         }
         let pause = peer.options.reclaim_pause;
@@ -190,6 +195,7 @@ impl Job for ReclaimSpace {
             if let Some(store) = self.stores.get_mut(&due.group) {
                 let rest = if has_room { pause.max(took * 10) } else { ROOM_PAUSE };
                 *store = Store { not_before: Some(Instant::now() + rest), ..Store::default() };
+                store.lacked_room = !has_room;
             }
             // Other work gets at least half of the time, however many stores there are.
             let _ = tokio::time::timeout(took, stopped(&mut peer.stopping.subscribe())).await;

@@ -349,3 +349,53 @@ async fn a_data_directory_that_dies_at_any_sync_of_a_move_is_recovered_with_the_
         stop(cell).await;
     }
 }
+
+async fn await_alert(cell: &Cell, name: &str, is_raised: bool) {
+    for _ in 0..600 {
+        if cell.alerts().list().iter().any(|it| it.kind.name() == name) == is_raised {
+            return;
+        }
+        sleep(Duration::from_secs(1)).await;
+    }
+    panic!("{name}: {:?}", cell.alerts().list());
+}
+
+async fn raises(cell: &Cell, name: &str) {
+    await_alert(cell, name, true).await;
+}
+
+async fn clears(cell: &Cell, name: &str) {
+    await_alert(cell, name, false).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_is_stuck_until_the_other_drive_has_room() {
+    let drives = MemDrives::new();
+    let cell = start(&drives).await;
+    change(&cell, &["/b"], &["/a"]).await.unwrap();
+    additional(&drives, "/b").set_full(true);
+    raises(&cell, "drive-stuck").await;
+    additional(&drives, "/b").set_full(false);
+    clears(&cell, "drive-stuck").await;
+    stop(cell).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_fails_for_minutes_is_reported_until_it_succeeds() {
+    struct FailsUntil(tokio::time::Instant);
+    impl skein_cell::Job for FailsUntil {
+        const NAME: &str = "fails-until";
+        async fn step(&mut self, _: &Cell, _: &skein_cell::JobReport) -> skein_cell::JobResult {
+            if self.0.elapsed().is_zero() {
+                Err("not yet".into())
+            } else {
+                Ok(skein_cell::Next::Idle(Duration::MAX))
+            }
+        }
+    }
+    let cell = start(&MemDrives::new()).await;
+    cell.start_job(FailsUntil(tokio::time::Instant::now() + Duration::from_secs(400)));
+    raises(&cell, "job-failing").await;
+    clears(&cell, "job-failing").await;
+    stop(cell).await;
+}

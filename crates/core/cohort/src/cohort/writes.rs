@@ -292,6 +292,7 @@ pub(super) fn latest_possible(
         | Expect::VersionNotIn(_)
         | Expect::Reserved(_)
         | Expect::StandsFor(_)
+        | Expect::NoTriggers
         | Expect::NotBefore(_)
         | Expect::Expired(_)
         | Expect::Precedes(_) => None,

@@ -102,7 +102,9 @@ pub fn fingerprint(tx: &Transaction) -> u64 {
                 Expect::Expired(time) => (5, std::slice::from_ref(time)),
                 Expect::Precedes(_) => (6, &[][..]),
                 // The server adds these, and each attempt may have other ones.
-                Expect::Reserved(_) | Expect::NotBefore(_) | Expect::StandsFor(_) => continue,
+                Expect::Reserved(_) | Expect::NotBefore(_) | Expect::StandsFor(_) | Expect::NoTriggers => {
+                    continue;
+                }
             };
             field(&[kind]);
             times.iter().for_each(|time| field(&time.0.to_le_bytes()));

@@ -3,6 +3,7 @@
 //! Every command returns a new state, or is refused and changes nothing. The catalog replicates
 //! these states, so the commands take times as arguments and depend on nothing else.
 
+mod callers;
 mod stored;
 
 use super::bound::BoundList;
@@ -18,6 +19,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+pub use callers::Caller;
 pub use stored::AccessStateFault;
 
 /// The access list in force, the numbers of all users, and the tokens. The default has no users.
@@ -32,6 +34,7 @@ pub struct AccessState {
     /// The numbers of these names.
     numbers: Arc<HashMap<Arc<str>, UserNumber>>,
     tokens: BTreeMap<TokenId, TokenRecord>,
+    revocations: Arc<callers::Revocations>,
 }
 
 /// What the cell knows of a token.
@@ -264,6 +267,9 @@ impl AccessState {
             return Err(AccessRefusal::TableMoved { table });
         }
         let mut next = self.next();
+        for removed in self.list.users.keys().filter(|user| !list.users.contains_key(user)) {
+            next.record_revoked_user(*removed);
+        }
         next.tokens.retain(|_, token| list.users.contains_key(&token.user));
         let numbers = Arc::new(numbers(&names));
         let (list, names) = (Arc::new(list), Arc::new(names));
@@ -296,29 +302,27 @@ impl AccessState {
         Ok(next)
     }
 
-    /// Ends all tokens of a user. The user stays in the list and can get new ones. `None` if it has
-    /// no token.
-    pub fn revoke_user(&self, user: &str) -> Result<Option<AccessState>, AccessRefusal> {
-        let number = self.number(user)?;
-        Ok(self.without(|token| token.user == number))
+    /// Ends all tokens and queued calls of a user. It stays in the list, and can get new tokens.
+    pub fn revoke_user(&self, user: &str) -> Result<AccessState, AccessRefusal> {
+        let (number, mut next) = (self.number(user)?, self.next());
+        next.tokens.retain(|_, token| token.user != number);
+        next.record_revoked_user(number);
+        Ok(next)
     }
 
     /// Ends one token.
     pub fn revoke_token(&self, id: TokenId) -> Result<AccessState, AccessRefusal> {
         let mut next = self.next();
         next.tokens.remove(&id).ok_or(AccessRefusal::UnknownToken { id })?;
+        next.record_revoked_token(id);
         Ok(next)
     }
 
     /// Removes the tokens that have expired. A token that is gone stays invalid even if the clock
     /// is set back. `None` if there is none.
     pub fn expire(&self, now: TxClock) -> Option<AccessState> {
-        self.without(|token| token.is_over(now))
-    }
-
-    fn without(&self, is_over: impl Fn(&TokenRecord) -> bool) -> Option<AccessState> {
         let mut next = self.next();
-        next.tokens.retain(|_, token| !is_over(token));
+        next.tokens.retain(|_, token| !token.is_over(now));
         (next.tokens.len() < self.tokens.len()).then_some(next)
     }
 

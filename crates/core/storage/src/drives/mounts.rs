@@ -68,7 +68,8 @@ impl Mounts for RealMounts {
             let is_left = name.strip_suffix(".new") == Some(LABEL_FILE)
                 || FOLDERS.contains(&&*name) && fs::read_dir(path.join(&name))?.next().is_none();
             if !is_left && name != "lost+found" {
-                return Err(io::Error::other(format!("it is not empty: it contains {name:?}")));
+                // The caller may not be allowed to list the directory.
+                return Err(io::Error::other("it is not empty"));
             }
         }
         Ok(())

@@ -27,6 +27,7 @@ mod newest;
 mod pool;
 mod prefix_sizes;
 mod sweep;
+mod value_compression;
 mod version_file;
 mod view;
 
@@ -39,7 +40,7 @@ use crate::disk::shown;
 use bytes::Bytes;
 use filter::RuleSlot;
 use image::Image;
-use lsm_tree::config::{BlockSizePolicy, FilterPolicy, RestartIntervalPolicy};
+use lsm_tree::config::{BlockSizePolicy, FilterPolicy, PinningPolicy, RestartIntervalPolicy};
 use lsm_tree::{AbstractTree, AnyTree, Config, SeqNo, SequenceNumberCounter, Tree};
 use pool::Core;
 pub use pool::EnginePool;
@@ -234,6 +235,8 @@ impl LsmShared {
                 // Turns off prefix compression, so that iteration returns keys as slices of the
                 // block instead of copies.
                 .data_block_restart_interval_policy(RestartIntervalPolicy::all(1))
+                // A compaction then keeps only the blocks of one partition in memory.
+                .index_block_partitioning_policy(PinningPolicy::new([false, true]))
                 .with_compaction_filter_factory(filter::factory(keyspace, rule.clone()));
             // History is read in ranges, for which filters are useless.
             let config = match keyspace {
@@ -630,6 +633,11 @@ impl Engine for LsmEngine {
     }
 
     fn load(&self) -> Result<Box<dyn Load>, EngineError> {
+        load::check_empty(&self.shared)?;
+        self.load_more()
+    }
+
+    fn load_more(&self) -> Result<Box<dyn Load>, EngineError> {
         Ok(Box::new(load::LsmLoad::begin(&self.shared)?))
     }
 

@@ -213,6 +213,10 @@ impl Engine for MemEngine {
         if state.volatile_position != 0 || state.volatile.iter().any(|map| !map.is_empty()) {
             return Err(EngineError::NotEmpty { what: "the store (in memory)".to_owned() });
         }
+        self.load_more()
+    }
+
+    fn load_more(&self) -> Result<Box<dyn Load>, EngineError> {
         Ok(Box::new(MemLoad { state: self.state.clone() }))
     }
 

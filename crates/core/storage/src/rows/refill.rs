@@ -28,10 +28,10 @@ pub struct Refill {
 }
 
 impl Refill {
-    /// Begins to fill an empty engine. Its clock begins at `start`, after all its versions.
+    /// Begins or continues to fill a [prepared](Refill::prepare) engine. Entries may be repeated.
     /// `stores` is the number of those that are filled side by side, and share the memory.
     pub fn begin(engine: Arc<dyn Engine>, start: TxClock, stores: usize) -> Result<Refill, RowsError> {
-        let (load, ends_max) = (engine.load()?, (1 << 20) / stores.max(1));
+        let (load, ends_max) = (engine.load_more()?, (1 << 20) / stores.max(1));
         Ok(Refill {
             engine,
             load,
@@ -108,11 +108,21 @@ impl Refill {
         Ok(())
     }
 
-    /// Makes the store durable, with the place in the log of the one that it replaces. Its history
-    /// begins at the `horizons`.
-    pub fn finish(mut self, replaced: &Rows, horizons: &Horizons) -> Result<(), RowsError> {
+    /// Makes the added entries durable.
+    pub fn finish(mut self) -> Result<(), RowsError> {
         self.flush(1)?;
         self.load.finish()?;
+        Ok(self.engine.checkpoint().map(drop)?)
+    }
+
+    /// Durably gives an empty engine the log position of the store that it replaces. Its history
+    /// begins at the `horizons`, and its clock at `start`, which is after all its versions.
+    pub fn prepare(
+        engine: &dyn Engine,
+        replaced: &Rows,
+        start: TxClock,
+        horizons: &Horizons,
+    ) -> Result<(), RowsError> {
         let (position, state) = (replaced.checkpoint()?, replaced.meta());
         let mut batch = WriteBatch::new();
         for entry in replaced.engine().view()?.range(
@@ -123,12 +133,12 @@ impl Refill {
             let (key, value) = entry?;
             batch.push(Keyspace::Meta, key, value);
         }
-        meta::put_ceiling(&mut batch, state.ceiling.max(self.start));
+        meta::put_ceiling(&mut batch, state.ceiling.max(start));
         meta::put_horizon(&mut batch, (None, horizons.default));
         for table in state.horizons.tables.keys().chain(horizons.tables.keys()).collect::<BTreeSet<_>>() {
             meta::put_horizon(&mut batch, (Some(*table), horizons.of(*table)));
         }
-        self.engine.write(batch, position)?;
-        Ok(self.engine.checkpoint().map(drop)?)
+        engine.write(batch, position)?;
+        Ok(engine.checkpoint().map(drop)?)
     }
 }

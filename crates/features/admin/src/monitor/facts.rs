@@ -19,18 +19,23 @@ pub(crate) async fn put(
 ) -> Answer {
     let name = decoded("the path", name, Place::Path)?;
     let name = String::from_utf8_lossy(&name);
-    let ttl = headers.ttl(None, false)?;
-    if ttl.keeps || ttl.ttl.is_some_and(|ttl| ttl != skein_model::Ttl::fixed(ttl.seconds)) {
-        return Err(Problem::bad_request(
-            "The TTL of a fact is a plain duration, without idle, until, keep or if-new. Nothing changed.",
-        ));
-    }
+    let lasts = plain_ttl(headers, "a fact")?;
     let limit = BodyLimit { what: "A fact", bytes_max: 4 << 10 };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let value = parse(&body).ok_or_else(|| refused(&name, FactError::Value))?;
-    let lasts = ttl.ttl.map(|ttl| Duration::from_secs(ttl.seconds.into()));
     view.cell()?.monitor().publish_fact(&name, value, lasts).map_err(|error| refused(&name, error))?;
     Ok(empty(StatusCode::NO_CONTENT))
+}
+
+/// The duration in `Expires-In`.
+pub(super) fn plain_ttl(headers: &RequestHeaders<'_>, what: &str) -> Answer<Option<Duration>> {
+    let ttl = headers.ttl(None, false)?;
+    if ttl.keeps || ttl.ttl.is_some_and(|ttl| ttl != skein_model::Ttl::fixed(ttl.seconds)) {
+        return Err(Problem::bad_request(format!(
+            "The TTL of {what} is a plain duration, without idle, until, keep or if-new. Nothing changed."
+        )));
+    }
+    Ok(ttl.ttl.map(|ttl| Duration::from_secs(ttl.seconds.into())))
 }
 
 pub(crate) fn delete(view: &View<'_>, name: &str) -> Answer {

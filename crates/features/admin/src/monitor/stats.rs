@@ -1,5 +1,6 @@
 //! `GET /admin/stats`: the metrics as JSON by category, hot rows and slow requests.
 
+use super::external::ExternalStats;
 use super::{ask_some, chosen, estimate};
 use crate::monitor::samples::Samples;
 use crate::relay::{self, PeerRequest};
@@ -42,19 +43,29 @@ const OF_ALL: [&str; 3] = ["cohorts", "hot", "slow"];
 pub(crate) struct PeerStats {
     /// The categories that need no further work.
     plain: Map<String, Value>,
+    /// The names of all its external categories.
+    external: Vec<String>,
     load: Load,
     slow: Vec<SlowRequest>,
 }
 
 /// The statistics of this peer in these categories.
-pub(crate) fn collect(view: &View<'_>, cell: &Cell, categories: &[String]) -> PeerStats {
-    let mut stats = PeerStats::default();
+pub(crate) fn collect(
+    view: &View<'_>,
+    cell: &Cell,
+    external: &ExternalStats,
+    categories: &[String],
+) -> PeerStats {
+    let mut stats = PeerStats { external: external.names(), ..PeerStats::default() };
     let mut samples = None;
     for category in categories {
         match category.as_str() {
             "cohorts" | "hot" => stats.load = view.monitor().hot.last(),
             "slow" => stats.slow = view.monitor().slow.list(),
             "facts" => drop(stats.plain.insert(category.clone(), json!(cell.monitor().facts()))),
+            name if !is_built_in(name) => {
+                stats.plain.extend(external.get(name).map(|it| (category.clone(), it)))
+            }
             _ => {
                 let samples = samples.get_or_insert_with(|| Samples::parse(&view.registered_metrics()));
                 let names = metric_names().filter(|name| category_of(name) == Some(category.as_str()));
@@ -66,6 +77,10 @@ pub(crate) fn collect(view: &View<'_>, cell: &Cell, categories: &[String]) -> Pe
     stats
 }
 
+pub(super) fn is_built_in(name: &str) -> bool {
+    CATEGORIES.iter().any(|category| category.0 == name)
+}
+
 fn category_of(metric: &str) -> Option<&'static str> {
     let fits = |starts: &[&str]| starts.iter().any(|start| metric.starts_with(start));
     CATEGORIES.iter().find(|category| fits(category.2)).map(|category| category.0)
@@ -73,11 +88,20 @@ fn category_of(metric: &str) -> Option<&'static str> {
 
 pub(crate) async fn get(view: &View<'_>, query: Option<&str>) -> Answer<Value> {
     let [of, host] = parameters(query, ["of", "host"]);
+    let mut external = Vec::new();
+    if !of.is_some_and(|of| of.split(',').all(is_built_in)) {
+        let host = host.filter(|host| *host != "all");
+        let request = PeerRequest::Stats { categories: Vec::new() };
+        external = relay::ask::<PeerStats>(view, relay::host_or_own(view, host)?, request).await?.external;
+    }
+    let mut known = CATEGORIES.map(|(name, meaning, _)| (name, meaning)).to_vec();
+    known.extend(external.iter().map(|name| (name.as_str(), "Published by another program.")));
     let Some(of) = of else {
-        let categories = CATEGORIES.map(|(name, meaning, _)| json!({ "name": name, "meaning": meaning }));
+        let categories: Value =
+            known.iter().map(|(name, meaning)| json!({ "name": name, "meaning": meaning })).collect();
         return Ok(json!({ "host": relay::host_or_own(view, host)?, "categories": categories }));
     };
-    let categories = chosen(of, &CATEGORIES.map(|category| category.0))?;
+    let categories = chosen(of, &known.iter().map(|(name, _)| *name).collect::<Vec<_>>())?;
     if host == Some("all") && !categories.iter().all(|name| OF_ALL.contains(&name.as_str())) {
         let detail =
             format!("With host=all, the categories are {}. Ask each peer for the others.", OF_ALL.join(", "));

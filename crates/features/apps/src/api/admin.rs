@@ -2,7 +2,7 @@
 //! types.
 
 use super::permissions;
-use crate::{AppDocument, Upload, describe};
+use crate::{AppDocument, AppError, Apps, Upload, describe};
 use skein_api::apps::{AppInfo, Cleared, ReplayPage, VersionInfo};
 use skein_model::access::Action;
 use skein_model::apps::App;
@@ -24,7 +24,17 @@ fn app_info(app: &App) -> AppInfo<AppDocument> {
         built_in: app.version.code.is_some(),
         manifest: AppDocument::of(&app.version.manifest),
         versions: app.versions().map(|it| VersionInfo { version: it.number, time: it.time.0 }).collect(),
+        paused: app.is_paused,
+        warnings: Vec::new(),
     }
+}
+
+async fn deployed(apps: &Apps, app: &App) -> Answer {
+    let mut warnings = apps.orphaned_events(app).await;
+    warnings.extend(app.is_paused.then(|| AppError::Paused(app.name.clone()).to_string()));
+    let mut response = json_answer(&AppInfo { warnings, ..app_info(app) })?;
+    put_version_tag(&mut response, app.version.number);
+    Ok(response)
 }
 
 fn shown(app: &App) -> Answer {
@@ -44,6 +54,7 @@ pub(super) enum Operation {
     Rollback,
     Dead,
     Replay,
+    Pause(bool),
 }
 
 pub(super) async fn answer(route: Operation, request: Request<'_>) -> Answer {
@@ -82,7 +93,7 @@ pub(super) async fn answer(route: Operation, request: Request<'_>) -> Answer {
                 to.parse().map_err(|_| Problem::bad_request(format!("{:?} is no version.", clip(to))))
             };
             let [to] = parameters(query, ["to"]);
-            shown(&*permissions::roll_app_back(view, name, to.map(number).transpose()?).await?)
+            deployed(apps, &*permissions::roll_app_back(view, name, to.map(number).transpose()?).await?).await
         }
         (Operation::Dead, Verb::Post | Verb::Delete) => {
             let [id] = parameters(query, ["id"]);
@@ -103,6 +114,7 @@ pub(super) async fn answer(route: Operation, request: Request<'_>) -> Answer {
             let page = apps.replay(&app, (&handler, table.as_deref()), since, from).await?;
             json_answer(&ReplayPage { rows: page.rows, next: page.next.map(|key| encode(&key).to_string()) })
         }
+        (Operation::Pause(is_paused), _) => shown(&*apps.pause(&view.cell()?, name, is_paused).await?),
         _ => shown(&app),
     }
 }
@@ -118,5 +130,5 @@ async fn put(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &m
     } else {
         Upload::Code(bytes)
     };
-    shown(&*permissions::put_app(view, name, upload, if_version).await?)
+    deployed(view.shared()?, &*permissions::put_app(view, name, upload, if_version).await?).await
 }

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use bytes::Bytes;
 use http::header::{CACHE_CONTROL, LOCATION};
 use http::{HeaderValue, StatusCode};
-use skein_model::access::Action;
+use skein_model::access::{Action, Caller};
 use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::{ContentType, Value};
 use skein_server::View;
@@ -47,8 +47,22 @@ pub(super) async fn call(
     let (name, user, deadline) =
         (text("the handler", name)?.into_owned(), view.user().name().to_owned(), view.deadline());
     let wait = preferred_wait(headers)?;
-    let is_admin = view.user().check(&Action::Access).is_ok();
-    let request = CallRequest { app: app.to_owned(), name, key, data, user, is_admin, id, mode };
+    // Read first, so that the version is never newer than the permissions that are checked.
+    let access_version = view.catalog().access.version();
+    let present = view.present_user()?;
+    let (is_admin, caller) = (present.allows(&Action::Access), Caller::of(&present, app));
+    let request = CallRequest {
+        app: app.to_owned(),
+        name,
+        key,
+        data,
+        user,
+        caller,
+        access_version,
+        is_admin,
+        id,
+        mode,
+    };
     let run = match permissions::call_app(view, request, deadline).await? {
         Called::Replied(replies) => return gathered(view, replies, headers),
         Called::Queued => return Ok(empty(StatusCode::ACCEPTED)),

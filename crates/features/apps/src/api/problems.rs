@@ -34,6 +34,8 @@ impl From<AppError> for Box<Problem> {
                     "{said}. It may yet take effect. A call can be sent again safely if it has a Transaction-ID."
                 ),
             ),
+            AppError::Paused(_) => nothing(Kind::AppPaused),
+            AppError::Revoked(_) => nothing(Kind::Forbidden),
             AppError::IdReused => nothing(Kind::TransactionIdReused),
             AppError::Rows(error) => error.into(),
         }

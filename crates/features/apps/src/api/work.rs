@@ -25,6 +25,8 @@ pub(super) async fn work(
     let apps = permissions::apps_for_worker(view, app)?;
     let limit = BodyLimit { what: "The report of a worker", bytes_max: REPORT_BYTES_MAX };
     let report = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    // The user may have been revoked while the report arrived.
+    permissions::apps_for_worker(view, app)?;
     match headers.call.map(|id| id.to_str().ok().and_then(|id| CallId::from_str_radix(id, 16).ok())) {
         None => drop(report),
         Some(id) => match apps.report(app, id.unwrap_or_default(), report).await {

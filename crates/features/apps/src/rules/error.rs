@@ -49,6 +49,12 @@ pub enum AppError {
     /// Rows could not be read or written.
     #[error(transparent)]
     Rows(RequestError),
+    /// The app with this name is paused.
+    #[error("app {0} is paused; skein app resume {0} resumes it")]
+    Paused(String),
+    /// The user with this name has lost its access since it sent the call.
+    #[error("the sender of the call, {0}, has been revoked or may no longer call the app")]
+    Revoked(String),
 }
 
 impl AppError {
@@ -67,7 +73,7 @@ impl AppError {
             AppError::Rows(
                 WrittenElsewhere { .. } | InGroup { .. } | TableDropped { .. } | MemoryTable { .. },
             ) => false,
-            other => matches!(other, AppError::Rows(_) | AppError::Unknown(_)),
+            other => matches!(other, AppError::Rows(_) | AppError::Unknown(_) | AppError::Paused(_)),
         }
     }
 }

@@ -36,6 +36,8 @@ enum Sources {
 #[serde(default, deny_unknown_fields)]
 struct Allowed {
     fetch: Vec<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    history: bool,
 }
 
 impl AppDocument {
@@ -73,7 +75,7 @@ impl AppDocument {
             }
             handlers.insert(name, handler);
         }
-        Ok(Manifest { table, handlers, fetch: allow.fetch, limits })
+        Ok(Manifest { table, handlers, fetch: allow.fetch, history: allow.history, limits })
     }
 
     /// The document of a manifest.
@@ -83,7 +85,7 @@ impl AppDocument {
             table: manifest.table.clone(),
             on: handlers.clone().map(|(name, it)| (name.clone(), Sources::Many(sources(it)))).collect(),
             workflows: handlers.filter(|(_, it)| it.is_workflow).map(|(name, _)| name.clone()).collect(),
-            allow: Allowed { fetch: manifest.fetch.clone() },
+            allow: Allowed { fetch: manifest.fetch.clone(), history: manifest.history },
             limits: manifest.limits,
         }
     }

@@ -122,6 +122,11 @@ impl Queue {
         self.ready.extend(first);
     }
 
+    /// Ends the pauses of all lanes.
+    pub(crate) fn wake(&mut self) {
+        std::mem::take(&mut self.timers).into_iter().for_each(|(_, hash)| self.release(hash));
+    }
+
     /// Hands out up to `size` events in their order, unless `at_once` lists are running.
     pub(crate) fn start(&mut self, now: TxClock, size: usize, at_once: usize) -> Option<Vec<EventKey>> {
         while let Some((time, hash)) = self.timers.first().copied().filter(|(time, _)| *time <= now) {

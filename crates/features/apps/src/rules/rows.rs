@@ -6,15 +6,17 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skein_cell::RequestError;
+use skein_model::access::Caller;
 use skein_model::anchor::place;
-use skein_model::apps::{EventKey, RowChange};
+use skein_model::apps::{AppVersion, EventKey, RowChange};
 use skein_model::system_tables::{APP_EVENTS, APP_RUN_EXPIRY, APP_RUNS};
 use skein_model::{ContentType, Expect, Patch, RowOp, TxClock, Value, WriteOp};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The first byte of a value in postcard's encoding. Zero stands for a [`RowChange`].
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 
 pub(crate) fn encode(value: &impl Serialize) -> Value {
     // Writing to memory does not fail.
@@ -112,14 +114,19 @@ pub(crate) struct Event {
     pub(crate) not_before: TxClock,
     /// Why the last attempt has failed.
     pub(crate) error: String,
+    /// The app's version at that time. A deployment ends the pause.
+    pub(crate) failed_version: u64,
+    /// The client or the other app that has sent it.
+    pub(crate) caller: Option<Caller>,
     pub(crate) flow: FlowState,
 }
 
 /// How far a workflow has come.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FlowState {
-    /// The version of the app with which it began.
-    pub(crate) version: Option<u64>,
+    /// The version of the app with which it began, without the other handlers. The catalog may have
+    /// dropped that version since.
+    pub(crate) version: Option<Arc<AppVersion>>,
     /// The name of each finished step, and the answer to the worker.
     pub(crate) steps: Vec<(String, Bytes)>,
     /// The number of events that it has emitted.
@@ -144,6 +151,8 @@ impl Event {
             attempts: 0,
             not_before,
             error,
+            failed_version: 0,
+            caller: None,
             flow,
         }
     }

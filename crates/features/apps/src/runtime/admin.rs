@@ -4,17 +4,18 @@
 //! tells all cohorts of the triggers, and creates the first ticks of new schedules.
 
 use super::pools::code_key;
-use super::{Apps, WeakApps, step_deadline};
+use super::{Apps, WeakApps, step_deadline, with_prefix};
 use crate::rules::error::AppError;
 use crate::rules::manifest::AppDocument;
 use crate::rules::rows::digest;
 use crate::workers::WorkerKind;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use skein_api::format::count;
 use skein_catalog::{CatalogError, Command, Refusal};
-use skein_cell::{Cell, Job, JobReport, JobResult, Next, Placement, RequestError};
+use skein_cell::{Cell, Job, JobReport, JobResult, Next, Placement, RequestError, ScanRequest};
 use skein_model::apps::{App, AppChange, AppLimits, AppState, AppVersion, Code, Manifest, STATE_KEY};
-use skein_model::system_tables::APP_CODE;
+use skein_model::system_tables::{APP_CODE, APP_EVENTS};
 use skein_model::{ContentType, Expect, RowOp, Value, WriteOp, is_table_name};
 use std::sync::Arc;
 use std::time::Duration;
@@ -103,7 +104,7 @@ impl Apps {
                 stored
                     .map_err(|_| AppError::TimedOut("the code could not be stored; try again".to_owned()))?;
             }
-            let app = self.put_version(cell, name, before, number + 1, code, manifest).await;
+            let app = self.put_version(cell, name, number + 1, code, manifest).await;
             if let Err(AdminError::Catalog(CatalogError::Refused(_))) = &app {
                 self.delete_code(code.iter()).await;
             }
@@ -135,8 +136,40 @@ impl Apps {
                 return Err(AppError::NotFound(why).into());
             };
             let number = app.version.number + 1;
-            self.put_version(cell, name, Some(app), number, old.code, old.manifest.clone()).await
+            self.put_version(cell, name, number, old.code, old.manifest.clone()).await
         })
+    }
+
+    /// Pauses or resumes an app.
+    pub(crate) async fn pause(
+        &self,
+        cell: &Cell,
+        name: &str,
+        is_paused: bool,
+    ) -> Result<Arc<App>, AdminError> {
+        cell.change_catalog(Command::Apps(AppChange::Pause(name.to_owned(), is_paused)), step_deadline())
+            .await?;
+        self.refresh(step_deadline()).await?;
+        Ok(self.known_app(name)?)
+    }
+
+    /// A warning for each former handler of an app that still has events.
+    pub(crate) async fn orphaned_events(&self, app: &App) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (name, queue) in app.queues.iter().filter(|it| !app.version.manifest.handlers.contains_key(it.0))
+        {
+            let events = ScanRequest { keys_only: true, ..with_prefix(APP_EVENTS, &queue.0.to_be_bytes()) };
+            let events = match self.count(events, step_deadline()).await {
+                Ok(0) => continue,
+                Ok(events) => format!("has {}", count(events as usize, "waiting event")),
+                Err(error) => format!("may have waiting events ({error})"),
+            };
+            warnings.push(format!(
+                "the removed handler {name} {events}; workflows that have begun will finish, ticks are dropped, and \
+                 other events become dead letters unless the handler returns"
+            ));
+        }
+        warnings
     }
 
     /// Removes an app. Its waiting events are dropped.
@@ -168,7 +201,6 @@ impl Apps {
         &self,
         cell: &Cell,
         name: &str,
-        before: Option<Arc<App>>,
         number: u64,
         code: Option<Code>,
         manifest: Manifest,
@@ -189,10 +221,7 @@ impl Apps {
         }
         refreshed.map_err(unconfirmed)?;
         self.settled(cell).await?;
-        let app = self.known_app(name)?;
-        let old = before.iter().flat_map(|it| it.versions()).filter_map(|it| it.code.as_ref());
-        self.delete_code(old.filter(|old| app.versions().all(|it| it.code != Some(**old)))).await;
-        Ok(app)
+        Ok(self.known_app(name)?)
     }
 
     fn delete_code<'a>(&self, code: impl Iterator<Item = &'a Code>) -> BoxFuture<'_, ()> {

@@ -15,7 +15,7 @@ use base64::Engine as _;
 use bytes::Bytes;
 use skein_catalog::CatalogState;
 use skein_cell::{RequestError, ScanRequest};
-use skein_model::access::{Action, Principal, TableRef};
+use skein_model::access::{Action, Caller, Principal, TableRef};
 use skein_model::apps::{App, AppVersion};
 use skein_model::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, VALUE_BYTES_MAX};
 use skein_model::{Cost, KeyRange, RowOp, TableId, TtlRule, TxClock, Value, WriteOp, row_hash};
@@ -87,6 +87,9 @@ pub(super) struct Scope {
 impl Scope {
     pub(super) fn new(state: Arc<CatalogState>, app: Arc<App>, deadline: Instant) -> Result<Scope, AppError> {
         let name = &app.name;
+        if app.is_paused {
+            return Err(AppError::Paused(name.clone()));
+        }
         let user = state.access.of_app(name).ok_or_else(|| {
             AppError::Failed(format!(
                 "app {name} runs as the user {name}, and there is none; add it with skein user add"
@@ -104,6 +107,16 @@ impl Scope {
             depth: 0,
             deadline,
         })
+    }
+
+    /// Takes the app's present permissions, because an attempt may last for hours. Fails if the app
+    /// has been paused or has lost its user.
+    fn renew(&mut self, state: Arc<CatalogState>) -> Result<(), AppError> {
+        if state.version != self.state.version {
+            let app = state.apps.apps.get(&self.app.name).unwrap_or(&self.app).clone();
+            self.user = Scope::new(state, app, self.deadline)?.user;
+        }
+        Ok(())
     }
 
     pub(super) fn check(&self, action: Action<'_>) -> Result<(), Stop> {
@@ -134,9 +147,7 @@ impl Scope {
             return Ok(());
         }
         let keys = keys();
-        if self.state.schema.audits_reads(table) {
-            tracing::info!(target: "audit", user = self.user.name(), %table, keys = keys.to_string(), "rows were read");
-        }
+        self.audit_read(table, &keys);
         match self.state.geo.filling(table, &keys) {
             Some((_, range)) => {
                 let detail = format!("this cell is getting its first copy of {}", range.share);
@@ -144,6 +155,17 @@ impl Scope {
             }
             None => Ok(()),
         }
+    }
+
+    pub(super) fn audit_read(&self, table: TableId, keys: &dyn std::fmt::Display) {
+        if self.state.schema.audits_reads(table) {
+            tracing::info!(target: "audit", user = self.user.name(), %table, keys = keys.to_string(), "rows were read");
+        }
+    }
+
+    /// This app as the sender of an event, if that is addressed to another app.
+    pub(super) fn caller_of(&self, event: &str) -> Option<Caller> {
+        Caller::of(&self.user, event.split_once('@').filter(|(app, _)| *app != self.app.name)?.0)
     }
 
     /// The handlers that get an event that this app sends.
@@ -265,6 +287,7 @@ impl<'a> Attempt<'a> {
         loop {
             let mut report = self.exchange(message).await.inspect_err(|_| self.lease = None)?;
             let request = report.request();
+            self.scope.renew(self.apps.state())?;
             if let Request::End(_) = request {
                 self.running = None;
                 if let Some(lease) = self.lease.take().filter(|_| !report.exit) {
@@ -376,7 +399,8 @@ impl<'a> Attempt<'a> {
             let due = Due::requested(delay, item.at.map(TxClock)).map_err(failed)?;
             for to in self.scope.recipients(&item.name)? {
                 self.draft.bytes += data.bytes.len() + key.as_ref().map_or(0, Bytes::len);
-                self.draft.emits.push(Emitted { to, key: key.clone(), due, data: data.clone() });
+                let caller = self.scope.caller_of(&item.name);
+                self.draft.emits.push(Emitted { to, key: key.clone(), due, data: data.clone(), caller });
             }
             self.check_limits_soon()?;
         }

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use skein_cell::RequestError;
-use skein_model::access::UserNumber;
+use skein_model::access::{Caller, UserNumber};
 use skein_model::apps::App;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::APP_RUNS;
@@ -66,7 +66,11 @@ pub struct CallRequest {
     pub data: Value,
     /// The client's user.
     pub user: String,
-    /// Whether that user may start triggers and schedules by hand.
+    /// The same user, for checks at the leader and when a queued call runs.
+    pub caller: Option<Caller>,
+    /// The version of the access list that has allowed the request.
+    pub access_version: u64,
+    /// Whether that user may start triggers and schedules by hand, and read the past in any app.
     pub is_admin: bool,
     /// A request that is repeated with the same ID takes effect once.
     pub id: Option<TxId>,
@@ -180,6 +184,10 @@ impl Apps {
             if let Some(leader) = leader.filter(|leader| !stays_here && *leader != self.0.cell.host()) {
                 call.is_forwarded = !matches!(call.request.mode, CallMode::Read(_));
                 match self.forward(leader, call.clone(), deadline).await {
+                    Ok(Err(AppError::Rows(RequestError::StaleAccess))) => {
+                        self.refresh(deadline).await?;
+                        return Err(RequestError::StaleAccess.into());
+                    }
                     Ok(answer) => return answer,
                     Err(may_have_arrived) => call.is_ambiguous = may_have_arrived && call.is_forwarded,
                 }
@@ -190,6 +198,8 @@ impl Apps {
                     error @ (AppError::Rows(_)
                     | AppError::TimedOut(_)
                     | AppError::QueueFull(_)
+                    | AppError::Paused(_)
+                    | AppError::Revoked(_)
                     | AppError::NotFound(_)),
                 ) if is_ambiguous => Err(unknown_after(&error)),
                 answer => answer,
@@ -197,7 +207,19 @@ impl Apps {
         })
     }
 
-    pub(super) async fn call_here(&self, call: RoutedCall, deadline: Instant) -> Result<Called, AppError> {
+    /// Runs a call for another peer, unless that peer has missed a change of the access list.
+    pub(super) async fn call_forwarded(
+        &self,
+        call: RoutedCall,
+        deadline: Instant,
+    ) -> Result<Called, AppError> {
+        if call.request.access_version < self.state().access.version() {
+            return Err(RequestError::StaleAccess.into());
+        }
+        self.call_here(call, deadline).await
+    }
+
+    async fn call_here(&self, call: RoutedCall, deadline: Instant) -> Result<Called, AppError> {
         let CallRequest { name, mode, .. } = &call.request;
         let mut app = self.app(&call.request.app, deadline).await?;
         if !app.version.manifest.handlers.contains_key(name)
@@ -206,8 +228,19 @@ impl Apps {
             self.refresh(deadline).await?;
             app = self.known_app(&app.name)?;
         }
+        if app.is_paused {
+            return Err(AppError::Paused(app.name.clone()));
+        }
         if !call.request.is_admin {
             check_callable(&app, name)?;
+            // The handler's own checks would see rows that have been deleted since.
+            if matches!(mode, CallMode::Read(Some(_))) && !app.version.manifest.history {
+                let detail = format!(
+                    "app {} does not allow reads of the past; omit Read-TxClock, or set allow.history in the app",
+                    app.name
+                );
+                return Err(AppError::refused(403, detail));
+            }
         }
         match (app.version.manifest.handlers.get(name).map(|it| it.is_workflow), *mode) {
             (Some(false), CallMode::Now | CallMode::Read(_)) => {}
@@ -262,7 +295,7 @@ impl Apps {
         has_record: bool,
         deadline: Instant,
     ) -> Result<Called, AppError> {
-        let (CallRequest { name, key, data, .. }, run) = (&call.request, call.run);
+        let (CallRequest { name, key, data, caller, .. }, run) = (&call.request, call.run);
         if call.is_ambiguous && !has_record {
             return Err(AppError::Unknown("the leader did not answer".to_owned()));
         }
@@ -284,8 +317,13 @@ impl Apps {
             if let Some([head, expiry]) = root.as_ref().map(|it| it.begin(call.head(listeners.len()), now)) {
                 ops.extend([RowOp { expect: vec![Expect::Absent], ..head }, expiry]);
             }
-            let emits =
-                listeners.into_iter().map(|to| Emitted { to, key: key.clone(), due, data: data.clone() });
+            let emits = listeners.into_iter().map(|to| Emitted {
+                to,
+                key: key.clone(),
+                due,
+                data: data.clone(),
+                caller: caller.clone(),
+            });
             ops.extend(self.event_ops(emits.collect(), root.as_ref().map(|root| (root, 0)), 0, run.hash()));
             if self.commit(ops, None, deadline).await?.is_ok() {
                 return Ok(if has_record { Called::Began(run) } else { Called::Queued });
@@ -427,6 +465,7 @@ impl Apps {
                 AppError::TimedOut("the call waited too long for its turn, or met conflicts".into()).into()
             );
         }
+        self.check_caller(call.request.caller.as_ref()).await?;
         let mut scope = Scope::new(self.state(), self.known_app(app)?, deadline)?;
         if scope.version.manifest.handlers.get(name).is_none_or(|handler| handler.is_workflow) {
             return Err(no_handler(&scope.app, name).into());
@@ -446,7 +485,9 @@ impl Apps {
         let ending: Ending = match ran {
             Ok(()) => Ok(std::mem::take(&mut attempt.replies)),
             Err(Stop::Died(why)) if pending.has_killed => Err(AppError::Failed(why)),
-            Err(Stop::Error(error)) if !matches!(error, AppError::Rows(_) | AppError::TimedOut(_)) => {
+            Err(Stop::Error(error))
+                if !matches!(error, AppError::Rows(_) | AppError::TimedOut(_) | AppError::Paused(_)) =>
+            {
                 Err(error)
             }
             Err(stop) => return Err(stop),

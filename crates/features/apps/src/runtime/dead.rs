@@ -90,7 +90,8 @@ impl Apps {
                         ops.push(RowOp { expect: vec![Expect::VersionIn(vec![row.time])], ..deletion });
                         let mut event =
                             Event { place: None, attempts: 0, not_before: TxClock::ZERO, ..event_of(row)? };
-                        event.flow.version = None;
+                        // The administrator who picks a single event vouches for its sender.
+                        (event.flow.version, event.caller) = (None, event.caller.filter(|_| id.is_none()));
                         ops.extend(
                             EventKey::of_row(DEAD_LETTERS, &row.key)
                                 .filter(|_| retries)

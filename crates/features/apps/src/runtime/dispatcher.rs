@@ -32,7 +32,8 @@ const LISTS_AT_ONCE: usize = 2;
 
 /// The result of a task of a dispatcher.
 enum Done {
-    Handled(QueueId, Vec<(EventKey, Handled)>),
+    /// With the version of the apps at which the task began.
+    Handled(QueueId, u32, Vec<(EventKey, Handled)>),
     Counted(QueueId, u64),
     /// The results of a [`Step`].
     Searched(Vec<EventKey>),
@@ -52,6 +53,8 @@ struct Dispatcher {
     stranded: Stranded,
     /// Whether a step for the stranded events is running.
     is_in_step: bool,
+    /// The version of the apps that all waiting lanes have seen.
+    version: u32,
 }
 
 impl Drop for Dispatcher {
@@ -96,6 +99,7 @@ impl Job for DispatchEvents {
                     surveyed: None,
                     stranded: Stranded::default(),
                     is_in_step: false,
+                    version: 0,
                 };
                 let report = report.clone();
                 let run =
@@ -218,7 +222,10 @@ impl Dispatcher {
     fn done(&mut self, done: Done) {
         self.is_in_step &= matches!(done, Done::Handled(..) | Done::Counted(..));
         match done {
-            Done::Handled(queue, events) => self.queues.entry(queue).or_default().finished(&events),
+            Done::Handled(queue, version, events) => {
+                self.queues.entry(queue).or_default().finished(&events);
+                self.version = self.version.min(version);
+            }
             Done::Counted(queue, events) => self.queues.entry(queue).or_default().counted(events),
             Done::Searched(keys) => self.stranded.searched(&keys, self.apps.now(), Instant::now()),
             Done::Released(key) => {
@@ -262,20 +269,30 @@ impl Dispatcher {
     /// there is nothing to do.
     fn start(&mut self) -> Duration {
         let (now, state, mut started) = (self.apps.now(), self.apps.state(), Vec::new());
+        let version = state.apps.version;
+        if std::mem::replace(&mut self.version, version) != version {
+            // The deployment may have fixed the failures after which lanes wait.
+            self.queues.values_mut().for_each(Queue::wake);
+        }
         for (id, queue) in self.queues.iter_mut().filter(|(_, queue)| queue.waiting() != 0) {
-            let batch = match state.apps.owner(*id) {
+            let owner = state.apps.owner(*id);
+            let batch = match owner {
                 Some((app, name)) => {
                     app.version.manifest.handlers.get(name).and_then(|handler| handler.batch)
                 }
                 // The events of a removed app are dropped, and that is cheaper in lists.
                 None => Some(1000),
             };
-            let at_once = if batch.is_some() { LISTS_AT_ONCE } else { EVENTS_AT_ONCE };
+            let at_once = match batch {
+                _ if owner.is_some_and(|(app, _)| app.is_paused) => 0,
+                Some(_) => LISTS_AT_ONCE,
+                None => EVENTS_AT_ONCE,
+            };
             started.extend(std::iter::from_fn(|| queue.start(now, batch.unwrap_or(1).into(), at_once)));
         }
         for keys in started {
             let (queue, handling) = (keys[0].queue, self.apps.clone().handle(keys, self.written));
-            self.spawn(Box::pin(async move { Done::Handled(queue, handling.await) }));
+            self.spawn(Box::pin(async move { Done::Handled(queue, version, handling.await) }));
         }
         let surveys = self.surveyed.is_none_or(|at| SLEEP_MAX <= at.elapsed());
         self.surveyed = self.surveyed.filter(|_| !surveys).or_else(|| Some(Instant::now()));

@@ -11,6 +11,7 @@ use crate::rules::rows::{Due, Event, Input, RunPlace};
 use bytes::Bytes;
 use futures_util::future::{TryFutureExt as _, try_join_all};
 use skein_catalog::CatalogState;
+use skein_model::access::Caller;
 use skein_model::apps::EventKey;
 use skein_model::planted::{self, Bug};
 use skein_model::{Expect, RowOp, TableId, TxClock, Value, WriteOp, row_hash};
@@ -30,6 +31,7 @@ pub(super) struct Emitted {
     /// `None` stands for the time of the commit.
     pub(super) due: Option<Due>,
     pub(super) data: Value,
+    pub(super) caller: Option<Caller>,
 }
 
 #[derive(Debug, Default)]
@@ -166,14 +168,15 @@ impl Apps {
         home: u32,
     ) -> Vec<RowOp> {
         let (now, first_id) = (self.now(), self.0.cell.random_u64() >> 1);
-        let op = |(number, Emitted { to, key, due, data }): (u32, Emitted)| {
+        let op = |(number, Emitted { to, key, due, data, caller }): (u32, Emitted)| {
             let hash = key.as_ref().map_or_else(|| self.beside(home), |key| self.hash_of(&to.app, key));
             let since = if matches!(due, Some(Due::At(time)) if now < time) { TxClock::ZERO } else { now };
             let due = due.map_or(now, |due| due.time(now));
             let not_before = if now < due { due } else { TxClock::ZERO };
             let first = EventKey { queue: to.queue, due, id: first_id + u64::from(number), hash, since };
             let place = parent.map(|(place, earlier)| place.child(earlier + number));
-            let event = Event { place, depth, not_before, ..Event::new(first, Input::Data(data), key) };
+            let event =
+                Event { place, depth, not_before, caller, ..Event::new(first, Input::Data(data), key) };
             if planted::is(Bug::PeerDueTime) && due <= now {
                 // The call has come through a peer whose clock is up to a second behind.
                 return event.op(EventKey { due: TxClock(now.0 - first_id % 1_000_000), ..first });

@@ -5,7 +5,7 @@
 
 use super::attempt::{Attempt, Scope, Stop};
 use super::draft::{Draft, Emitted};
-use super::workflow::Fetches;
+use super::workflow::{Fetches, diverged};
 use super::{Apps, step_deadline};
 use crate::rules::error::AppError;
 use crate::rules::protocol::{Call, Object, array, clipped, json};
@@ -16,7 +16,7 @@ use crate::rules::stranded::TOLERANCE;
 use crate::workers::{Lease, Pool, Waiter};
 use bytes::Bytes;
 use skein_cell::RequestError;
-use skein_model::access::{Action, TableRef};
+use skein_model::access::{Action, Caller, TableRef};
 use skein_model::apps::{App, ChangedValue, EventKey, QueueId, RowChange};
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::{APP_EVENTS, DEAD_LETTERS};
@@ -198,16 +198,34 @@ impl Apps {
         Ok(known())
     }
 
-    /// The scope of an event. A workflow keeps its version as long as the app has it.
+    /// The scope of an event. A workflow keeps the version with which it began.
     fn scope_of(&self, owner: &Owner, event: &Event) -> Result<Scope, AppError> {
         let mut scope = Scope::new(self.state(), owner.app.clone(), step_deadline())?;
-        let began_with = owner.app.versions().find(|it| Some(it.number) == event.flow.version);
-        scope.version = began_with.unwrap_or(&owner.app.version).clone();
+        scope.version = event.flow.version.as_ref().unwrap_or(&owner.app.version).clone();
         (scope.home, scope.depth) = (Some(event.first.hash), event.depth);
-        if !scope.version.manifest.handlers.contains_key(&owner.name) {
-            return Err(AppError::Failed(format!("version {} has no such handler", scope.version.number)));
+        match (scope.version.manifest.handlers.get(&owner.name), event.flow.steps.first()) {
+            (None, _) => {
+                Err(AppError::Failed(format!("version {} has no such handler", scope.version.number)))
+            }
+            (Some(handler), Some((done, _))) if !handler.is_workflow => {
+                Err(diverged("a handler without steps", done))
+            }
+            _ => Ok(scope),
         }
-        Ok(scope)
+    }
+
+    /// Fails if the sender of a call has been revoked, or has lost the permission.
+    pub(super) async fn check_caller(&self, caller: Option<&Caller>) -> Result<(), AppError> {
+        let Some(caller) = caller.filter(|it| it.version != self.state().access.version()) else {
+            return Ok(());
+        };
+        if self.state().access.version() < caller.version {
+            self.refresh(step_deadline()).await?;
+        }
+        match self.state().access.still_allows(caller) {
+            true => Ok(()),
+            false => Err(AppError::Revoked(caller.user.clone())),
+        }
     }
 
     async fn attempt_event(
@@ -227,7 +245,12 @@ impl Apps {
             return Ok(Handled::NotDue);
         }
         // If more than the whole pause is left, the clock has been set back since the failure.
-        if now < not_before && not_before <= later(now, pause_after(stored.event.attempts) + TOLERANCE) {
+        let is_redeployed =
+            stored.event.attempts != 0 && stored.event.failed_version < owner.app.version.number;
+        if !is_redeployed
+            && now < not_before
+            && not_before <= later(now, pause_after(stored.event.attempts) + TOLERANCE)
+        {
             return Ok(Handled::Later(not_before));
         }
         if self.is_obsolete(&owner, &mut stored.event).await? {
@@ -241,6 +264,7 @@ impl Apps {
         }
         let (nothing, mut began) = (Draft::default(), Instant::now());
         let ran = async {
+            self.check_caller(stored.event.caller.as_ref()).await?;
             let mut scope = self.scope_of(&owner, &stored.event)?;
             let pool = self.pool(&owner.app.name, Some(&scope.version));
             let Some(lease) = held.filter(|it| Arc::ptr_eq(it.pool(), &pool)).or_else(|| pool.try_take())
@@ -353,6 +377,7 @@ impl Apps {
     ) -> Result<Handled, Stop> {
         let event = &mut stored.event;
         (event.attempts, event.error) = (event.attempts + 1, clipped(error.to_string()));
+        event.failed_version = owner.app.version.number;
         event.not_before = later(self.now(), pause_after(event.attempts));
         let (not_before, name) = (event.not_before, format!("{}@{}", owner.app.name, owner.name));
         let place = event.place.as_ref().filter(|place| place.has_caller);
@@ -363,9 +388,13 @@ impl Apps {
                 AppError::RunFailed(format!("{name} has refused with {status}: {detail}")),
             )),
             // No repetition helps with these.
-            (AppError::Refused { .. } | AppError::TooLarge(_) | AppError::Invalid(_), _) => {
-                EventOutcome::DeadLetter(error)
-            }
+            (
+                AppError::Refused { .. }
+                | AppError::TooLarge(_)
+                | AppError::Invalid(_)
+                | AppError::Revoked(_),
+                _,
+            ) => EventOutcome::DeadLetter(error),
             _ if ATTEMPTS_MAX <= event.attempts => EventOutcome::DeadLetter(error),
             _ => EventOutcome::Requeue,
         };
@@ -450,6 +479,7 @@ impl Apps {
     async fn show_change(&self, scope: &Scope, change: &RowChange, time: TxClock) -> Result<Bytes, Stop> {
         let RowChange { table, key, value } = change;
         scope.check(Action::Get(TableRef::Table(*table), key))?;
+        scope.audit_read(*table, &key.escape_ascii());
         let name = scope.state.schema.name_of(*table).map_or_else(|| table.to_string(), str::to_owned);
         let shown = Object::new().with("table", &name).key(Some(key)).with("time", &time.0);
         let shown = match value {

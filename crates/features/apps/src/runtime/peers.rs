@@ -68,7 +68,7 @@ pub(super) async fn answer(apps: Option<Apps>, request: Bytes) -> Bytes {
     let borrowed_workers = &apps.0.borrowed_workers.0;
     let lend = |id, lease| locked(borrowed_workers).insert(id, (lease, Instant::now()));
     match request {
-        PeerRequest::Call(call, within) => encode(&apps.call_here(*call, Instant::now() + within).await),
+        PeerRequest::Call(call, within) => encode(&apps.call_forwarded(*call, Instant::now() + within).await),
         PeerRequest::Announce(app, host) => {
             apps.announced(app, host);
             Bytes::new()

@@ -43,9 +43,11 @@ impl Pools {
     }
 }
 
+pub(super) const CODE_PREFIX: &str = "code/";
+
 /// The key of code in [`APP_CODE`].
 pub(super) fn code_key(code: &Code) -> Bytes {
-    format!("code/{:016x}", code.id).into()
+    format!("{CODE_PREFIX}{:016x}", code.id).into()
 }
 
 impl Apps {

@@ -384,7 +384,9 @@ impl Job for WatchQueues {
             both[0].set(depth.waiting as f64);
             both[1].set(depth.overdue(now));
             self.gauges.extend(both);
-            if STALLED_AFTER < depth.overdue(now) {
+            if app.is_paused {
+                alerts.insert(app.name.clone(), AppError::Paused(app.name.clone()).to_string());
+            } else if STALLED_AFTER < depth.overdue(now) {
                 let obstacle = locked(&apps.0.stats.obstacles)
                     .get(queue)
                     .filter(|it| it.1.elapsed() < STALLED_AFTER)

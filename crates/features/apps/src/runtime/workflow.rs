@@ -7,11 +7,12 @@ use super::attempt::{Attempt, Stop, failed};
 use super::draft::Emitted;
 use super::events::{EventOutcome, Owner, StoredEvent, time_allowed};
 use crate::rules::error::AppError;
-use crate::rules::protocol::{Call, Fetch, FlowQuestion, Item, Object, array, parse_delay};
+use crate::rules::protocol::{Call, Fetch, FlowQuestion, Item, Object, array, clipped, parse_delay};
 use crate::rules::queue::Handled;
 use crate::rules::rows::{Event, between, encode, number_of};
 use crate::workers::Lease;
 use bytes::Bytes;
+use skein_model::apps::AppVersion;
 use skein_model::limits::VALUE_BYTES_MAX;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -81,7 +82,10 @@ impl Apps {
         if position.open.is_some() || attempt.draft.has_effects() {
             return Err(failed("the workflow has ended in the middle of a step"));
         }
-        Ok(None)
+        match stored.event.flow.steps.get(position.passed) {
+            Some((done, _)) => Err(diverged("its end", done).into()),
+            None => Ok(None),
+        }
     }
 
     async fn execute(
@@ -109,9 +113,7 @@ impl Apps {
         };
         if let Some((done, answer)) = stored.event.flow.steps.get(position.passed) {
             if *done != name {
-                return Err(failed(format!(
-                    "the workflow has come to {name} where it had {done}; it must repeat itself"
-                )));
+                return Err(diverged(&name, done).into());
             }
             position.passed += 1;
             attempt.replies.clear();
@@ -151,8 +153,15 @@ impl Apps {
             FlowQuestion::Call(mut item) => {
                 let (key, data) = (item.key()?, item.data()?);
                 let emits = attempt.scope.recipients(&item.name)?.into_iter();
-                let emits: Vec<_> =
-                    emits.map(|to| Emitted { to, key: key.clone(), due: None, data: data.clone() }).collect();
+                let emits: Vec<_> = emits
+                    .map(|to| Emitted {
+                        to,
+                        key: key.clone(),
+                        due: None,
+                        data: data.clone(),
+                        caller: attempt.scope.caller_of(&item.name),
+                    })
+                    .collect();
                 self.0.stats.emitted(&owner.app, &owner.name, &emits);
                 let (run, begin) = self.begin_run(&owner.app, (event.first.hash, event.depth), emits, true);
                 (event.flow.awaits, ops) = (Some((run, name, self.now())), begin);
@@ -163,7 +172,13 @@ impl Apps {
                 event.flow.steps.push((name, NOTHING));
             }
         }
-        (event.attempts, event.flow.version) = (0, Some(attempt.scope.version.number));
+        // A workflow that has begun runs to its end, even if its caller is revoked.
+        (event.attempts, event.caller) = (0, None);
+        event.flow.version.get_or_insert_with(|| {
+            let mut version = AppVersion::clone(&attempt.scope.version);
+            version.manifest.handlers.retain(|name, _| *name == owner.name);
+            version.into()
+        });
         let has_fetched = fetches.step == position.passed && !fetches.answers.is_empty();
         event.flow.has_effects |= has_fetched || event.flow.awaits.is_some() || attempt.draft.has_effects();
         check_size(event)?;
@@ -264,6 +279,13 @@ impl Apps {
         self.commit_event(owner, &mut stored, None, EventOutcome::Requeue).await?;
         Err(Stop::Again)
     }
+}
+
+/// The error for a replay that does not match the recorded steps.
+pub(super) fn diverged(found: &str, recorded: &str) -> AppError {
+    AppError::Failed(clipped(format!(
+        "the workflow has come to {found} where it had {recorded}; its code has changed, or is not deterministic"
+    )))
 }
 
 /// Refuses an event whose row would have no room for a failure.

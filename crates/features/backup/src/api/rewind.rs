@@ -18,7 +18,7 @@ use skein_server::View;
 use skein_server::handlers::row::{aborted, unchanged};
 use skein_server::handlers::table_names;
 use skein_server::http::headers::RequestHeaders;
-use skein_server::http::params::{Place, encode, flag, key_bytes, parameters, time};
+use skein_server::http::params::{Place, encode, flag, key_bytes, parameter, parameters, time};
 use skein_server::http::problem::{Answer, Problem, json_answer};
 use skein_server::http::request_body::RequestBody;
 use skein_server::http::rows::RowName;
@@ -64,13 +64,13 @@ pub(crate) async fn rewind(view: &View<'_>, name: &str, query: Option<&str>) -> 
     let mut scan =
         view.scan(ScanRequest { window, keys_only: false, ..ScanRequest::keys(table, key, None) }).await?;
     let (mut writer, until, mut last) =
-        (Differences::new(view, table, scan.until())?, Instant::now() + GO_ON_FOR, None);
+        (Differences::new(view, table, scan.until(), query)?, Instant::now() + GO_ON_FOR, None);
     if only_expired && writer.wall == writer.now {
         return writer.finish(None).await;
     }
     match only_expired {
         true => writer.load_bulk_deletions().await?,
-        false => view.record_deletion(table, &range, to).await?,
+        false => writer.record_deletion(&range, to).await?,
     }
     loop {
         let mut changed = scan.next(ROWS_AT_ONCE, BYTES_AT_ONCE).await?;
@@ -102,11 +102,14 @@ pub(crate) async fn rewind(view: &View<'_>, name: &str, query: Option<&str>) -> 
 pub(crate) async fn replace(
     view: &View<'_>,
     table: TableId,
+    query: Option<&str>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer {
     let Replacement { start, end, blocks, chunk } = message(view, headers, body).await?;
-    if let Some(chunk) = chunk {
+    if let Some(chunk) = chunk
+        && !flag("dry-run", parameter(query, "dry-run"))?
+    {
         RowName { table, key: chunk.key.clone() }.check()?;
         if CHUNK_BYTES < chunk.bytes.len() || LARGE_BYTES_MAX <= u64::from(chunk.number) * CHUNK_BYTES as u64
         {
@@ -137,8 +140,8 @@ pub(crate) async fn replace(
     }
     let mut scan =
         view.scan(ScanRequest { keys_only: false, ..ScanRequest::keys(table, start, end) }).await?;
-    let mut writer = Differences::new(view, table, scan.until())?;
-    view.record_deletion(table, &range, TxClock::ZERO).await?;
+    let mut writer = Differences::new(view, table, scan.until(), query)?;
+    writer.record_deletion(&range, TxClock::ZERO).await?;
     while let rows @ [_, ..] = &scan.next(ROWS_AT_ONCE, BYTES_AT_ONCE).await?[..] {
         for present in rows {
             let old =
@@ -161,15 +164,22 @@ struct Differences<'a> {
     wall: TxClock,
     ops: Vec<RowOp>,
     bytes: usize,
-    written: u64,
-    /// The percent-encoded keys of the rows that a unique index has rejected.
-    duplicates: Vec<String>,
+    is_dry_run: bool,
+    skips_triggers: bool,
+    result: RewindBody,
     /// The bulk deletions since the clock jumped, with their timestamps.
     bulk_deletions: Vec<(TxClock, BulkDeletion)>,
 }
 
 impl<'a> Differences<'a> {
-    fn new(view: &'a View<'a>, table: TableId, now: TxClock) -> Answer<Differences<'a>> {
+    fn new(view: &'a View<'a>, table: TableId, now: TxClock, query: Option<&str>) -> Answer<Differences<'a>> {
+        let [dry_run, skip_triggers] = parameters(query, ["dry-run", "skip-triggers"]);
+        let (is_dry_run, skips_triggers) = (flag("dry-run", dry_run)?, flag("skip-triggers", skip_triggers)?);
+        let apps = view.catalog().apps.clone();
+        let triggers = apps.triggers.iter().filter(|it| it.table == table && it.is_on && !skips_triggers);
+        let triggers = triggers
+            .filter_map(|it| apps.owner(it.queue))
+            .map(|(app, handler)| format!("{}@{handler}", app.name));
         let wall = Some(view.cell()?.wall())
             .filter(|wall| wall.0.saturating_add(LEAD_MICROS_MAX) < now.0)
             .unwrap_or(now);
@@ -180,10 +190,18 @@ impl<'a> Differences<'a> {
             wall,
             ops: Vec::new(),
             bytes: 0,
-            written: 0,
-            duplicates: Vec::new(),
+            is_dry_run,
+            skips_triggers,
+            result: RewindBody { before: now.0, triggers: triggers.collect(), ..RewindBody::default() },
             bulk_deletions: Vec::new(),
         })
+    }
+
+    async fn record_deletion(&self, range: &KeyRange, kept_until: TxClock) -> Answer<()> {
+        match self.is_dry_run {
+            true => self.view.check_writable(self.table),
+            false => self.view.record_deletion(self.table, range, kept_until).await,
+        }
     }
 
     async fn load_bulk_deletions(&mut self) -> Answer<()> {
@@ -229,6 +247,7 @@ impl<'a> Differences<'a> {
         };
         let Some(value) = value else { return Ok(()) };
         let op = RowOp::new(self.table, old.key, WriteOp::Update(value));
+        self.result.created += u64::from(expect == Expect::Absent);
         self.push(RowOp { ttl: Some(ttl), expect: vec![expect], ..op }).await
     }
 
@@ -262,12 +281,19 @@ impl<'a> Differences<'a> {
         {
             return Ok(());
         }
+        self.result.created += u64::from(present.is_none());
+        self.result.deleted += u64::from(restored.is_none());
         let (op, ttl) =
             restored.map_or((WriteOp::Delete, None), |(value, ttl)| (WriteOp::Update(value), ttl));
         self.push(RowOp { ttl, ..RowOp::new(self.table, old.key, op) }).await
     }
 
-    async fn push(&mut self, op: RowOp) -> Answer<()> {
+    async fn push(&mut self, mut op: RowOp) -> Answer<()> {
+        self.result.rows += 1;
+        if self.is_dry_run {
+            return Ok(());
+        }
+        op.expect.extend(self.skips_triggers.then_some(Expect::NoTriggers));
         self.bytes += op.key.len() + if let WriteOp::Update(value) = &op.op { value.bytes.len() } else { 0 };
         self.ops.push(op);
         if ROWS_AT_ONCE <= self.ops.len() || BYTES_AT_ONCE <= self.bytes {
@@ -281,7 +307,7 @@ impl<'a> Differences<'a> {
     /// has taken its unique value.
     async fn flush(&mut self) -> Answer<()> {
         let mut ops = std::mem::take(&mut self.ops);
-        (self.written, self.bytes) = (self.written + ops.len() as u64, 0);
+        self.bytes = 0;
         let mut problem = loop {
             let (refusal, rest) = match self.view.commit_apart(&ops).await {
                 Ok(None) => return Ok(()),
@@ -291,8 +317,9 @@ impl<'a> Differences<'a> {
             };
             let (Refusal::Stale { op, .. } | Refusal::Change { op, .. }) = refusal else { break aborted() };
             let Some(refused) = rest.get(op as usize) else { break aborted() };
+            let is_unconditional = refused.expect.iter().all(|it| *it == Expect::NoTriggers);
             match refusal {
-                Refusal::Change { why, .. } if refused.expect.is_empty() => {
+                Refusal::Change { why, .. } if is_unconditional => {
                     let row = RowName { table: self.table, key: refused.key.clone() };
                     let mut problem = unchanged(self.view, &row, why);
                     problem.detail.push_str(
@@ -301,12 +328,13 @@ impl<'a> Differences<'a> {
                     );
                     return Err(problem);
                 }
-                Refusal::Change { .. } => self.duplicates.push(encode(&refused.key).to_string()),
-                _ if refused.expect.is_empty() => break aborted(),
+                Refusal::Change { .. } => self.result.duplicates.push(encode(&refused.key).to_string()),
+                _ if is_unconditional => break aborted(),
                 _ => {}
             }
+            self.result.created -= u64::from(refused.expect.contains(&Expect::Absent));
             ops = [&rest[..op as usize], &rest[op as usize + 1..]].concat();
-            self.written -= 1;
+            self.result.rows -= 1;
         };
         problem
             .detail
@@ -316,6 +344,6 @@ impl<'a> Differences<'a> {
 
     async fn finish(mut self, next: Option<String>) -> Answer {
         self.flush().await?;
-        json_answer(&RewindBody { rows: self.written, before: self.now.0, next, duplicates: self.duplicates })
+        json_answer(&RewindBody { next, ..self.result })
     }
 }

@@ -25,6 +25,14 @@ async fn request<T: DeserializeOwned>(
     })
 }
 
+/// Logs that the user sees keys or values of a group's audited tables.
+fn audit(view: &View<'_>, name: &str) -> Answer<()> {
+    for range in &geo(view)?.group(name)?.ranges {
+        view.audit_read(range.share.table, &range.share.keys.start, Some(range.share.keys.end.as_deref()));
+    }
+    Ok(())
+}
+
 /// Runs one step of a check or a repair.
 pub(super) async fn step(
     view: &View<'_>,
@@ -34,6 +42,7 @@ pub(super) async fn step(
     body: &mut RequestBody,
 ) -> Answer {
     let request = request(view, headers, body).await?;
+    audit(view, name)?;
     json_answer(&match repairs {
         true => geo(view)?.repair_group(name, request).await?,
         false => geo(view)?.check_group(name, request).await?,
@@ -54,6 +63,7 @@ pub(super) async fn sums(view: &View<'_>, name: &str, query: Option<&str>) -> An
 pub(super) async fn list(view: &View<'_>, of_conflicts: bool, name: &str, query: Option<&str>) -> Answer {
     let [from] = parameters(query, ["from"]);
     let from = from.map(|raw| text("from", raw)).transpose()?;
+    audit(view, name)?;
     match of_conflicts {
         true => json_answer(&geo(view)?.group_conflicts(name, from.as_deref()).await?),
         false => json_answer(&geo(view)?.group_divergent_writes(name, from.as_deref()).await?),
@@ -67,5 +77,6 @@ pub(super) async fn decide(
     body: &mut RequestBody,
 ) -> Answer {
     let decision = request(view, headers, body).await?;
+    audit(view, name)?;
     json_answer(&geo(view)?.decide_divergent_writes(name, decision).await?)
 }

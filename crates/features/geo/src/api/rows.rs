@@ -80,15 +80,16 @@ impl Geo {
         let full_syncs = status.iter().flat_map(|status| &status.links).flat_map(|link| &link.full_syncs);
         let rows =
             full_syncs.filter(|full_sync| full_sync.range == range).map(|full_sync| full_sync.rows).sum();
+        let what = if self.group(&group)?.rollback.is_some() { "its lost writes" } else { "its first copy" };
         let detail = format!(
-            "This cell is getting its first copy of {range}, and has seen {rows} rows so far. Read in another cell, or \
+            "This cell is getting {what} of {range}, and has seen {rows} rows so far. Read in another cell, or \
              try again later; see skein group status {group}."
         );
         let problem = Problem::new(Kind::Filling, detail).text("group", &group).member("rows", rows);
         Err(problem.retry_after(Duration::from_secs(1)))
     }
 
-    async fn await_arrival(
+    pub(super) async fn await_arrival(
         &self,
         view: &View<'_>,
         keys: &[(TableId, KeyRange)],

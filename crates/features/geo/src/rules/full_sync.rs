@@ -52,6 +52,11 @@ pub(crate) struct RangeSync {
     /// third cell still knew it. Or it loses in the other cell to a deletion that the full sync
     /// from there no longer showed.
     pub(crate) is_anti_entropy: bool,
+    /// Whether it is an anti-entropy pass that also takes the rows which this cell has lost in a
+    /// rollback.
+    pub(crate) recovers: bool,
+    /// The sites whose writes this cell's watermarks may have skipped, because of their rollback.
+    pub(crate) own_gaps: Vec<SiteId>,
     /// The key at which the next page begins; `None` at the end of a pass.
     pub(crate) next: Option<Bytes>,
     /// Whether this is the second pass, which deletes what the first one has counted.
@@ -84,6 +89,9 @@ impl RangeSync {
             }
             // Links may have skipped the version as a divergent write.
             (None, Some(theirs)) if !have.cover(theirs.origin) || self.cleans.is_some() => SyncAction::Take,
+            (None, Some(theirs)) if self.recovers || self.own_gaps.contains(&theirs.origin.site) => {
+                SyncAction::Take
+            }
             (Some(own), None)
                 if !own.is_deletion && self.has_deleted(own.origin) && !planted::is(Bug::EarlyTombstone) =>
             {

@@ -1,8 +1,8 @@
 //! The wire protocol of pull-based replication between the cells of a group. The target of a link
-//! sends requests, and the source responds. No request changes the source, and each can be retried.
+//! sends requests, and the source responds. Each request can be retried, and changes no row.
 //!
 //! ```text
-//! | version u8 = 1 | 0: plain, 1: zstd | message, in postcard's encoding |
+//! | version u8 | 0: plain, 1: zstd | message, in postcard's encoding |
 //! ```
 
 use super::compare::{CheckAnswer, CheckQuestion};
@@ -24,7 +24,7 @@ use skein_storage::rows::ScanRow;
 use std::io::Read;
 
 /// The first byte of each message. It changes with their layout.
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 /// Shorter messages are not compressed.
 const COMPRESSED_BYTES_MIN: usize = 1 << 10;
 /// The longest answer, before compression.
@@ -89,6 +89,8 @@ pub(crate) enum Question {
         /// The values of the versions that these cover are withheld.
         #[serde(deserialize_with = "few_marks")]
         have: Watermarks,
+        /// Whether the sender recovers from a rollback, and skips divergent writes itself.
+        recovers: bool,
     },
     /// The newest versions of some rows.
     Keys {
@@ -117,6 +119,8 @@ pub(crate) struct ChangesWanted {
     /// ascending order.
     #[serde(deserialize_with = "few")]
     pub(crate) divergent_writes: Vec<(usize, TxClock, TxClock)>,
+    /// The timestamp of the newest write that the target has received from that site itself.
+    pub(crate) last_write: TxClock,
     /// Whether to wait a moment if there are none.
     pub(crate) waits: bool,
 }
@@ -140,8 +144,16 @@ pub(crate) struct SourceState {
     /// Its wall clock.
     pub(crate) wall: TxClock,
     pub(crate) cut: TxClock,
-    /// The watermarks of each range. That of its own site is the cut.
+    /// The watermarks of each range. That of its own site is the cut, or zero if it is rolled back.
     pub(crate) marks: Vec<Watermarks>,
+    /// The timestamp of the newest write that it has received from each site itself.
+    pub(crate) last_writes: Watermarks,
+    /// For each range, the time after which it can look up its own writes.
+    pub(crate) indexed_after: Vec<TxClock>,
+    /// Whether it has lost writes, and is fetching them.
+    pub(crate) is_rolled_back: bool,
+    /// Whether it may have divergent writes.
+    pub(crate) is_cleaning: bool,
     /// The digest of its lineage.
     pub(crate) lineage: u64,
 }

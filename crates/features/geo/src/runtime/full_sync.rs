@@ -1,7 +1,7 @@
 //! Runs the full sync of a range, page by page. `rules/full_sync.rs` has the rules.
 
 use super::link::{GeoLink, TURN};
-use super::progress::{ProgressKey, ProgressRow};
+use super::progress::{Arrived, ProgressKey, ProgressRow, SiteProgress};
 use super::source::CHUNK_BYTES;
 use super::{GeoError, copied_scan};
 use crate::rules::full_sync::{DivergentWriteRecord, RangeSync, RowHead, SyncAction};
@@ -16,7 +16,7 @@ use skein_cell::codec::to_value;
 use skein_cell::step_deadline;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::DIVERGENT_WRITES;
-use skein_model::{Expect, KeyRange, Origin, RowOp, Ttl, TxClock, WriteOp};
+use skein_model::{Expect, KeyRange, Origin, RowOp, SiteId, Ttl, TxClock, WriteOp};
 use skein_storage::rows::ScanRow;
 use std::collections::VecDeque;
 use tokio::time::Instant;
@@ -55,24 +55,56 @@ impl GeoLink<'_> {
         is_needed: bool,
     ) -> Result<Option<bool>, GeoError> {
         let range = group.ranges.get(position).ok_or(GeoError::Changed)?;
-        let is_cleaner = range.is_cleaned_from(self.source, &group.me);
-        if range.cleaning.is_some() && !is_cleaner {
-            self.run.end_full_sync(self.source, position);
-            return Ok(None);
-        }
         let mut progress_row: ProgressRow<RangeSync> =
             self.cell.progress_row(group, ProgressKey::Merge(range.id), None).await?;
         let progress = self.cell.progress(group, None).await?;
-        let have = progress.marks(range.id);
+        let (have, theirs) = (progress.marks(range.id), &state.marks[position]);
+        let recovers = group.recovers_from(range, self.source);
+        let is_cleaner = !recovers && range.is_cleaned_from(self.source, &group.me);
+        // A writer adopts its divergent writes only when it is filled, which may take a full sync.
+        // If it was restored, that replaces the ones in its backup.
+        let fills_writer = !range.filled && range.adopts_divergent_writes(&group.me);
+        let cleans = range.cleaning.filter(|_| is_cleaner || fills_writer && !recovers && !have.has_any());
+        let gaps = |marks: &Watermarks| -> Vec<SiteId> {
+            group
+                .recovered
+                .0
+                .iter()
+                .filter(|(site, time)| marks.of(**site) < **time)
+                .map(|it| *it.0)
+                .collect()
+        };
+        let own_gaps = gaps(&have.clone().with(self.run.home.site, TxClock::MAX));
+        // A cell has to close its gaps before it is a source. Gaps are closed in the order of their
+        // recoveries, so that two cells never wait for each other.
+        let order = |site: SiteId| (group.recovered.of(site), site);
+        let comes_first = |site| own_gaps.iter().all(|own| order(site) < order(*own));
+        let source_has_gap = have.has_any() && !is_cleaner && gaps(theirs).into_iter().any(comes_first);
+        let is_other_turn = group.rollback.is_some()
+            || state.is_rolled_back
+            || range.cleaning.is_some() && !is_cleaner && !fills_writer;
+        if (is_other_turn || source_has_gap) && !recovers {
+            self.run.end_full_sync(self.source, position);
+            return match is_needed && !is_other_turn {
+                true => {
+                    Err(GeoError::link(self.source, "it has yet to sync with a cell that was rolled back"))
+                }
+                false => Ok(None),
+            };
+        }
         let is_anti_entropy_due = (progress.0.get(&state.site))
             .is_some_and(|it| it.of(range.id).is_anti_entropy_due(&state.marks[position]));
         // The first full sync also brings back this cell's own rows: it may have been in the group
         // before.
-        let own = if have.has_any() { TxClock::MAX } else { TxClock::ZERO };
+        let own = if have.has_any() || recovers { TxClock::MAX } else { TxClock::ZERO };
         let have = have.with(self.run.home.site, own);
         let earlier = progress_row.value.clone();
+        // A source that was rolled back no longer has the rows of an earlier timestamp.
+        let is_current = |it: &RangeSync| {
+            (it.cleans, it.recovers) == (cleans, recovers) && group.recovered.of(it.site) <= it.at
+        };
         // Two merges at once could each pass a row before the other one writes it.
-        let mut full_sync = match progress_row.value.take().filter(|it| it.cleans == range.cleaning) {
+        let mut full_sync = match progress_row.value.take().filter(is_current) {
             Some(full_sync) if full_sync.site == state.site => full_sync,
             other
                 // A cleaning from a former writer would never continue.
@@ -86,9 +118,12 @@ impl GeoLink<'_> {
                 source: self.source.to_owned(),
                 site: state.site,
                 at: state.cut,
-                marks: state.marks[position].clone(),
-                cleans: range.cleaning,
-                is_anti_entropy: !is_needed,
+                // In a cell with divergent writes, a missing row is no evidence of a deletion.
+                marks: if recovers && state.is_cleaning { Watermarks::default() } else { theirs.clone() },
+                cleans,
+                is_anti_entropy: !is_needed || recovers,
+                recovers,
+                own_gaps,
                 next: Some(range.share.keys.start.clone()),
                 ..RangeSync::default()
             },
@@ -125,6 +160,7 @@ impl GeoLink<'_> {
                 self.cell.commit(ops).await?;
                 return Err(GeoError::Changed);
             };
+            self.record_last_write(group, position, state, &rows).await?;
             let following = next.clone().filter(|_| Instant::now() < turn_ends).map(fetch);
             let (applied, following) =
                 join(work.page(&mut full_sync, rows, next), OptionFuture::from(following)).await;
@@ -138,6 +174,26 @@ impl GeoLink<'_> {
         self.finish(group, range, &full_sync, progress_row).await?;
         self.run.end_full_sync(self.source, position);
         Ok(Some(!full_sync.is_anti_entropy))
+    }
+
+    /// Raises [`Arrived::last_write`] to the newest of the other cell's own writes in a page.
+    async fn record_last_write(
+        &self,
+        group: &GeoGroup,
+        position: usize,
+        state: &SourceState,
+        rows: &[Copied],
+    ) -> Result<(), GeoError> {
+        let (range, site) = (&group.ranges[position], state.site);
+        let is_indexed = |time: &TxClock| state.indexed_after.get(position).is_some_and(|it| it < time);
+        let newest = rows.iter().filter(|row| row.origin.site == site).map(|row| row.origin.time).max();
+        let mut progress: SiteProgress = self.cell.progress_row(group, ProgressKey::Site(site), None).await?;
+        let is_new = |time: &TxClock| progress.last_write() < *time && *time <= self.cell.latest_origin();
+        if let Some(last_write) = newest.filter(is_indexed).filter(is_new) {
+            progress.set(group, range.id, Arrived { last_write, ..progress.of(range.id) });
+            self.cell.commit(vec![progress.op()]).await?;
+        }
+        Ok(())
     }
 
     /// Stores the full sync's row in one transaction with `ops`.
@@ -163,7 +219,13 @@ impl GeoLink<'_> {
         have: &Watermarks,
     ) -> Result<Option<TheirPage>, GeoError> {
         let share = &group.ranges[range].share;
-        let question = Question::Rows { range, at: Some(at), from: from.clone(), have: have.clone() };
+        let question = Question::Rows {
+            range,
+            at: Some(at),
+            from: from.clone(),
+            have: have.clone(),
+            recovers: group.rollback.is_some(),
+        };
         match self.ask(group, question).await?.1 {
             LinkAnswer::Gone => Ok(None),
             LinkAnswer::Rows { rows, next } => {
@@ -225,6 +287,10 @@ impl GeoLink<'_> {
             let change = GeoChange::Synced { range: range.id, cleaned: full_sync.cleans };
             self.cell.change_group(&group.name, change, step_deadline()).await?;
         }
+        if full_sync.recovers {
+            let change = GeoChange::RecoveredFrom(range.id, self.source.to_owned());
+            self.cell.change_group(&group.name, change, step_deadline()).await?;
+        }
         self.run.changed.notify_one();
         Ok(())
     }
@@ -240,7 +306,9 @@ impl FullSync<'_> {
     ) -> Result<(), GeoError> {
         let (cell, share, home) = (self.link.cell, &self.range.share, self.link.run.home);
         let divergent_writes = self.range.divergent_spans();
-        if theirs.iter().any(|row| self.group.is_divergent(&divergent_writes, row.origin)) {
+        if !full_sync.recovers
+            && theirs.iter().any(|row| self.group.is_divergent(&divergent_writes, row.origin))
+        {
             // Its time is fixed, so this full sync would never end.
             let mut progress_row: ProgressRow<RangeSync> =
                 cell.progress_row(self.group, ProgressKey::Merge(self.range.id), None).await?;
@@ -278,8 +346,11 @@ impl FullSync<'_> {
             let is_divergent = full_sync.cleans.is_some()
                 && own_head.is_some_and(|it| self.group.is_divergent(&divergent_writes, it.origin));
             match (full_sync.compare(own_head, their_head, &self.have), own, own_head) {
+                _ if their_head.is_some_and(|it| self.group.is_divergent(&divergent_writes, it.origin)) => {}
                 (_, own, _) if is_divergent => self.take(full_sync, key, their, own).await?,
                 (SyncAction::Take, ..) => self.take(full_sync, key, their, None).await?,
+                (SyncAction::Delete, Some(own), Some(head)) if self.may_be_skipped(full_sync, &own, head) => {
+                }
                 (SyncAction::Delete, Some(own), Some(head)) if full_sync.deletes => {
                     // With the value's own origin, the deletion wins over nothing else.
                     self.push(self.deletion(key, head.origin), &own);
@@ -296,6 +367,14 @@ impl FullSync<'_> {
         self.flush(true).await?;
         full_sync.next = next;
         Ok(())
+    }
+
+    /// Whether the other cell's watermark may cover a version of this cell that it has never got,
+    /// because its site had lost that version for a while.
+    fn may_be_skipped(&self, full_sync: &RangeSync, own: &ScanRow, RowHead { origin, .. }: RowHead) -> bool {
+        let is_recovered = self.group.rollback.as_ref().is_some_and(|it| it.fenced_at < Some(own.time));
+        is_recovered && origin.site == self.link.run.home.site
+            || full_sync.marks.of(origin.site) < self.group.recovered.of(origin.site)
     }
 
     /// Writes the other cell's version of a row. With `divergent_write`, it replaces that version

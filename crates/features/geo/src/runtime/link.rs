@@ -84,12 +84,15 @@ impl GeoLink<'_> {
         let waits = !memory.is_busy && !group.ranges.iter().any(|range| range.is_opening(&group.me));
         memory.is_busy = false;
         let (state, mut full_syncs) = self.pull(&group, site, TxClock::MAX, waits, memory).await?;
+        if state.is_rolled_back && !group.awaited_for_recovery().any(|cell| cell == self.source) {
+            return Err(GeoError::link(self.source, "it was rolled back, and is fetching its lost writes"));
+        }
         let own = self.run.home.site;
         let is_silent =
             |it: &&SiteId| (**it != own || planted::is(Bug::OwnWritesAgain)) && self.run.is_silent(**it);
         // The other cell lacks the writes that have lost to its own. So it passes on only what it
         // had at a cut up to which its own writes have arrived here.
-        let has_own = !memory.is_busy;
+        let has_own = !memory.is_busy && !state.is_rolled_back;
         for site in group.sites.keys().filter(|_| has_own).filter(is_silent) {
             let progress = self.cell.progress_row(&group, ProgressKey::Site(*site), None).await?;
             let marks = state.marks.iter().map(|it| it.of(*site)).zip(self.after(&group, &progress));
@@ -98,7 +101,9 @@ impl GeoLink<'_> {
             }
         }
         full_syncs.extend(&memory.beyond_retention);
-        let cleans_here = |it: &GeoRange| it.is_cleaned_from(self.source, &group.me);
+        let cleans_here = |it: &GeoRange| {
+            it.is_cleaned_from(self.source, &group.me) || group.recovers_from(it, self.source)
+        };
         full_syncs
             .extend(group.ranges.iter().enumerate().filter(|(_, it)| cleans_here(it)).map(|(at, _)| at));
         let needed = full_syncs.clone();
@@ -182,7 +187,7 @@ impl GeoLink<'_> {
     async fn fetch(
         &self,
         group: &GeoGroup,
-        site: SiteId,
+        (site, last_write): (SiteId, TxClock),
         after: Vec<TxClock>,
         until: TxClock,
         waits: bool,
@@ -198,6 +203,7 @@ impl GeoLink<'_> {
             after,
             until: until.min(self.cell.latest_origin()),
             divergent_writes,
+            last_write,
             waits,
         };
         let (until, ranges) = (wanted.until, group.ranges.len());
@@ -224,8 +230,9 @@ impl GeoLink<'_> {
         memory: &mut LinkMemory,
     ) -> Result<(SourceState, BTreeSet<usize>), GeoError> {
         let mut progress: SiteProgress = self.cell.progress_row(group, ProgressKey::Site(site), None).await?;
-        let (mut state, mut changes) =
-            self.fetch(group, site, self.after(group, &progress), until, waits).await?;
+        let (mut state, mut changes) = self
+            .fetch(group, (site, progress.last_write()), self.after(group, &progress), until, waits)
+            .await?;
         let turn_ends = Instant::now() + TURN;
         loop {
             let (mut after, too_old) =
@@ -236,15 +243,21 @@ impl GeoLink<'_> {
                 .zip(&changes.limits)
                 .for_each(|(after, limit)| *after = end.min(*limit).max(*after));
             memory.is_busy |= changes.more;
+            let times = changes.intervals.iter().flat_map(|it| &it.rows).map(|row| row.origin.time);
+            let (last_write, is_direct) =
+                (times.fold(progress.last_write(), TxClock::max), site == state.site);
+            let limits = changes.limits.clone();
             // The next answer travels while this one is applied.
             let next = (changes.more && Instant::now() < turn_ends)
-                .then(|| self.fetch(group, site, after, until, false));
-            match join(self.apply(group, site, &mut progress, changes), OptionFuture::from(next)).await {
+                .then(|| self.fetch(group, (site, last_write), after, until, false));
+            match join(self.apply(group, (site, is_direct), &mut progress, changes), OptionFuture::from(next))
+                .await
+            {
                 (Err(GeoError::Rows(RequestError::Gone { oldest })), _) => {
                     let after = self.after(group, &progress).into_iter().enumerate();
-                    memory
-                        .beyond_retention
-                        .extend(after.filter(|(_, after)| *after < oldest).map(|(position, _)| position));
+                    // The watermark of a former site never passes `oldest`, only its limit.
+                    let behind = after.filter(|(position, after)| *after < oldest.min(limits[*position]));
+                    memory.beyond_retention.extend(behind.map(|(position, _)| position));
                     return Ok((state, too_old));
                 }
                 (Err(error), _) => return Err(error),
@@ -254,21 +267,24 @@ impl GeoLink<'_> {
         }
     }
 
-    /// Applies each interval, together with its watermarks, as one transaction.
+    /// Applies each interval, together with its watermarks, as one transaction. `is_direct` says
+    /// that the site itself has sent them.
     async fn apply(
         &self,
         group: &GeoGroup,
-        site: SiteId,
+        (site, is_direct): (SiteId, bool),
         progress: &mut SiteProgress,
         changes: SiteChanges,
     ) -> Result<(), GeoError> {
         for interval in changes.intervals {
             let mut reached = progress.clone();
+            let times = interval.rows.iter().filter(|_| is_direct).map(|row| row.origin.time);
+            let last_write = times.fold(progress.last_write(), TxClock::max);
             for (range, limit) in group.ranges.iter().zip(&changes.limits) {
                 let before = progress.of(range.id);
                 let watermark = interval.end.min(*limit).max(before.watermark);
                 if !range.awaits_cleaning(&group.me) {
-                    reached.set(group, range.id, Arrived { watermark, ..before });
+                    reached.set(group, range.id, Arrived { watermark, last_write, ..before });
                 }
             }
             let (rows, bytes) = (interval.rows.len(), interval.rows.iter().map(Copied::bytes).sum());

@@ -86,6 +86,8 @@ pub(super) struct Arrived {
     pub(super) anti_entropy: Option<[Origin; 2]>,
     /// A full sync that was abandoned may have brought some writes up to this time.
     pub(super) abandoned: TxClock,
+    /// The timestamp of the newest write that has come from the site itself.
+    pub(super) last_write: TxClock,
 }
 
 impl Arrived {
@@ -101,6 +103,11 @@ pub(super) type SiteProgress = ProgressRow<BTreeMap<u64, Arrived>>;
 impl SiteProgress {
     pub(super) fn of(&self, range: u64) -> Arrived {
         self.value.as_ref().and_then(|ranges| ranges.get(&range)).copied().unwrap_or_default()
+    }
+
+    /// The latest [`Arrived::last_write`] of all ranges.
+    pub(super) fn last_write(&self) -> TxClock {
+        self.value.iter().flatten().map(|(_, it)| it.last_write).max().unwrap_or_default()
     }
 
     pub(super) fn set(&mut self, group: &GeoGroup, range: u64, arrived: Arrived) {

@@ -4,7 +4,9 @@
 use super::link::GeoLink;
 use super::progress::{GeoProgress, ProgressKey, ProgressRow};
 use super::receipts::ReceiptBooks;
+use super::rollback::SentWrites;
 use super::scheduled_check::ScheduledCheck;
+use super::stalls::StallDetector;
 use super::{Geo, GeoError};
 use crate::rules::full_sync::RangeSync;
 use crate::rules::messages::{Links, SourceState};
@@ -48,14 +50,19 @@ const ALERTS: [AlertKind; 3] =
 pub(crate) struct Replicate {
     links: Arc<dyn Links>,
     receipts: Arc<ReceiptBooks>,
+    sent: Arc<SentWrites>,
     tasks: JoinSet<((), ())>,
     /// The runs, by the ID of the group and the number of its document.
     running: BTreeMap<(u64, u64), AbortHandle>,
 }
 
 impl Replicate {
-    pub(super) fn new(links: Arc<dyn Links>, receipts: Arc<ReceiptBooks>) -> Replicate {
-        Replicate { links, receipts, tasks: JoinSet::new(), running: BTreeMap::new() }
+    pub(super) fn new(
+        links: Arc<dyn Links>,
+        receipts: Arc<ReceiptBooks>,
+        sent: Arc<SentWrites>,
+    ) -> Replicate {
+        Replicate { links, receipts, sent, tasks: JoinSet::new(), running: BTreeMap::new() }
     }
 }
 
@@ -67,6 +74,7 @@ impl Job for Replicate {
             values: Values::new(cell.clone()),
             links: self.links.clone(),
             receipts: self.receipts.clone(),
+            sent: self.sent.clone(),
         };
         let (groups, slices) = (cell.groups(), cell.led_slices());
         let led = || groups.iter().filter(|group| slices.iter().any(|led| led.slice.has(group.hash())));
@@ -218,6 +226,9 @@ impl GeoRun {
         if group.fenced_at.is_none() {
             return self.settle(&group).await;
         }
+        if group.rollback.is_some() {
+            return self.complete_recovery(&group).await;
+        }
         if let Some(range) = group
             .ranges
             .iter()
@@ -235,6 +246,7 @@ impl GeoRun {
             let writer = range.epochs.as_ref().map_or(&group.me[..], |epochs| epochs.last_open());
             // A restored writer may have written nothing that the other cells know of.
             if !range.filled
+                && (writer != group.me || group.may_open(range, &marks))
                 && (group.reached(&marks, writer) != TxClock::ZERO || (writer == group.me && marks.has_any()))
             {
                 filled.push(range.id);
@@ -250,6 +262,23 @@ impl GeoRun {
             let start = cell.present_cut().await?;
             cell.change_group(&self.name, GeoChange::Open { ranges: opened, start }, step_deadline()).await?;
             tracing::info!(group = self.name, %start, "this cell has become the writer");
+        }
+        Ok(())
+    }
+
+    /// Ends the recovery from a rollback, once all other cells have sent their rows.
+    async fn complete_recovery(&self, group: &GeoGroup) -> Result<(), GeoError> {
+        let time = self.cell.present_cut().await?;
+        // The clock may have been rolled back, too. Links would skip a write below a watermark.
+        let is_past = |state: &SourceState| state.marks.iter().all(|it| it.of(self.home.site) < time);
+        if group.awaited_for_recovery().next().is_none()
+            && locked(&self.links).values().all(|it| it.state.as_ref().is_some_and(is_past))
+        {
+            self.cell.change_group(&self.name, GeoChange::Recovered(time), step_deadline()).await?;
+            tracing::warn!(
+                group = self.name,
+                "this cell has fetched the writes that it had lost in a rollback"
+            );
         }
         Ok(())
     }
@@ -279,12 +308,12 @@ impl GeoRun {
     }
 
     async fn report_often(&self) {
-        let (mut reported, mut pinned) = (Instant::now(), None);
+        let (mut reported, mut pinned, mut stalls) = (Instant::now(), None, StallDetector::default());
         loop {
             sleep(REPORT_EVERY).await;
             self.raise_alerts();
             let since = std::mem::replace(&mut reported, Instant::now());
-            if let Err(error) = self.report(since, &mut pinned).await {
+            if let Err(error) = self.report(since, &mut pinned, &mut stalls).await {
                 tracing::debug!(group = self.name, %error, "cannot report the state of the links");
             }
         }
@@ -301,7 +330,24 @@ impl GeoRun {
         }
     }
 
+    fn group_alert(&self, kind: AlertKind, detail: Option<String>) {
+        let subject = format!("group {}", self.name);
+        match detail {
+            Some(detail) => self.cell.alerts().raise(kind, subject, detail),
+            None => self.cell.alerts().clear(kind, subject),
+        }
+    }
+
     fn raise_alerts(&self) {
+        let recovery = self.cell.group(&self.name).ok().filter(|it| it.rollback.is_some()).map(|group| {
+            match Vec::from_iter(group.awaited_for_recovery().cloned()).join(", ") {
+                cells if cells.is_empty() => {
+                    "this cell waits until its clock has passed its lost writes".to_owned()
+                }
+                cells => format!("this cell has lost writes, and waits for the rows of {cells}"),
+            }
+        });
+        self.group_alert(AlertKind::CellRolledBack, recovery);
         for (source, it) in locked(&self.links).iter() {
             let stalled = it.waits.as_ref().filter(|(_, since)| STALLED_AFTER <= since.elapsed());
             self.alert(AlertKind::LinkStalled, source, stalled.map(|(why, _)| why.clone()));
@@ -313,10 +359,16 @@ impl GeoRun {
     }
 
     /// Stores the state of the links, and moves the pinned history on.
-    async fn report(&self, since: Instant, pinned: &mut Option<Instant>) -> Result<(), GeoError> {
+    async fn report(
+        &self,
+        since: Instant,
+        pinned: &mut Option<Instant>,
+        stalls: &mut StallDetector,
+    ) -> Result<(), GeoError> {
         let (cell, group) = (&self.cell, self.cell.group(&self.name)?);
         let (full_syncs, progress) =
             (cell.full_syncs(&group, None).await?, cell.progress(&group, None).await?);
+        self.group_alert(AlertKind::GroupStuck, stalls.observe(&group, &full_syncs, Instant::now()));
         let status = |(source, it): (&String, &mut LinkFacts)| {
             // Another peer may have begun a full sync.
             let own = |(_, full_sync): &(usize, &Option<RangeSync>)| {
@@ -400,6 +452,7 @@ impl GeoRun {
             rows_per_second: std::mem::take(&mut facts.rows) as f64 / since.elapsed().as_secs_f64().max(1e-3),
             consistent: complete.is_some()
                 && full_syncs.is_empty()
+                && group.rollback.is_none()
                 && group.ranges.iter().all(|it| it.cleaning.is_none()),
             beyond_retention: is_silent && group.document.kept_for() < away,
             waits: facts.waits.as_ref().map(|(why, _)| why.clone()),
@@ -415,6 +468,8 @@ impl GeoRun {
 impl Drop for GeoRun {
     /// Another peer reports from now on.
     fn drop(&mut self) {
+        self.group_alert(AlertKind::CellRolledBack, None);
+        self.group_alert(AlertKind::GroupStuck, None);
         for source in locked(&self.links).keys() {
             ALERTS.into_iter().for_each(|kind| self.alert(kind, source, None));
             for name in ["skein_group_lag_seconds", "skein_group_waiting"] {

@@ -6,6 +6,7 @@ use super::{Geo, GeoError};
 use futures_util::future::{join, join_all};
 use metrics::gauge;
 use skein_api::alerts::AlertKind;
+use skein_api::format::count;
 use skein_api::geo::checks::{CheckRequest, CheckResult, GeoFindings};
 use skein_catalog::geo::group::GeoGroup;
 use skein_cell::step_deadline;
@@ -129,6 +130,17 @@ impl ScheduledCheck {
     fn show_counts(&self, (conflicts, divergent_writes): (u64, u64)) {
         gauge!("skein_group_conflicts_today", "group" => self.group.name.clone()).set(conflicts as f64);
         gauge!("skein_group_open_strays", "group" => self.group.name.clone()).set(divergent_writes as f64);
+        let (name, alerts) = (&self.group.name, self.cell.alerts());
+        match divergent_writes {
+            0 => alerts.clear(AlertKind::DivergentWrites, format!("group {name}")),
+            writes => {
+                let detail = format!(
+                    "a failover has left out {}; see skein group strays {name}",
+                    count(writes as usize, "write")
+                );
+                alerts.raise(AlertKind::DivergentWrites, format!("group {name}"), detail);
+            }
+        }
     }
 }
 

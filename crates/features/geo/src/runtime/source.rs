@@ -3,6 +3,7 @@
 
 use super::progress::GeoProgress;
 use super::{Geo, GeoError, copied_scan};
+use crate::rules::compare::{CheckAnswer, CheckQuestion};
 use crate::rules::intervals::IntervalBuilder;
 use crate::rules::messages::{
     ChangesWanted, Copied, LinkAnswer, LinkReply, LinkRequest, PAGE_BYTES, QUESTION_BYTES_MAX, Question,
@@ -10,7 +11,7 @@ use crate::rules::messages::{
 };
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, select_all, try_join_all};
-use skein_catalog::geo::group::{GeoGroup, digest};
+use skein_catalog::geo::group::{GeoGroup, GeoRange, digest};
 use skein_catalog::geo::watermarks::Watermarks;
 use skein_cell::{ScanRequest, ScanWindow, step_deadline};
 use skein_cohort::RequestError;
@@ -72,8 +73,24 @@ impl Geo {
                 continue;
             }
             let (progress, site) = (self.progress(&group, Some(cut)).await?, self.home().site);
-            let (marks, lineage) = (progress.all_marks(&group, site, cut), digest(&group.lineage()));
-            let state = SourceState { site, wall: self.wall(), cut, marks, lineage };
+            let is_rolled_back = group.rollback.is_some() || cut < group.recovered.of(site);
+            let state = SourceState {
+                site,
+                wall: self.wall(),
+                cut,
+                marks: progress.all_marks(&group, site, if is_rolled_back { TxClock::ZERO } else { cut }),
+                last_writes: Watermarks(
+                    progress.0.iter().map(|(site, it)| (*site, it.last_write())).collect(),
+                ),
+                indexed_after: group
+                    .ranges
+                    .iter()
+                    .map(|it| it.indexed_after.unwrap_or(TxClock::MAX))
+                    .collect(),
+                is_rolled_back,
+                is_cleaning: group.ranges.iter().any(|range| range.cleaning.is_some()),
+                lineage: digest(&group.lineage()),
+            };
             return Ok(GeoCut { group, progress, state });
         }
     }
@@ -107,6 +124,7 @@ impl Geo {
             let is_empty = matches!(&answer, LinkAnswer::Changes(it)
                 if !it.more && it.too_old.is_empty() && it.intervals.iter().all(|it| it.rows.is_empty()));
             if !waits || !is_empty || lineage.is_some() || ends <= Instant::now() {
+                self.audit(&now.group, &request.question, &answer);
                 return Ok(LinkReply { state: now.state, lineage, answer, bytes: 0 });
             }
             sleep(LOOK.start).await;
@@ -121,6 +139,30 @@ impl Geo {
         }
     }
 
+    /// Logs the audited tables of which a response shows rows.
+    fn audit(&self, group: &GeoGroup, question: &Question, answer: &LinkAnswer) {
+        let shows = |table: TableId| match (question, answer) {
+            (_, LinkAnswer::Changes(it)) => {
+                it.intervals.iter().flat_map(|it| &it.rows).any(|row| row.table == table)
+            }
+            (_, LinkAnswer::Rows { rows, .. }) => rows.iter().any(|row| row.table == table),
+            (Question::Keys { rows, .. }, _) => rows.iter().any(|row| row.0 == table),
+            (Question::Chunk { table: owner, .. }, _) => *owner == table,
+            (
+                Question::Check(
+                    CheckQuestion::Buckets { .. } | CheckQuestion::Sums { .. } | CheckQuestion::Conflicts(_),
+                ),
+                _,
+            ) => true,
+            (_, LinkAnswer::Check(CheckAnswer::DivergentWrites(page))) => !page.entries.is_empty(),
+            _ => false,
+        };
+        let schema = self.schema();
+        for table in group.tables().into_iter().filter(|table| schema.audits_reads(*table) && shows(*table)) {
+            tracing::info!(target: "audit", user = self.user(), %table, group = group.name, "rows were read");
+        }
+    }
+
     async fn answer(&self, now: &GeoCut, question: &Question) -> Result<LinkAnswer, GeoError> {
         // A later time would move the clocks of this cell.
         let time = |at: &Option<TxClock>| at.map_or(now.state.cut, |at| at.min(now.state.cut));
@@ -132,8 +174,19 @@ impl Geo {
             }
             Question::Check(question) => self.answer_check(now, question).await.map(LinkAnswer::Check),
             Question::Changes(wanted) => self.changes(now, wanted).await.map(LinkAnswer::Changes),
-            Question::Rows { range, at, from, have } => {
-                self.page_of(&now.group, *range, time(at), from, have).await
+            Question::Rows { range, at, from, have, recovers } => {
+                let range = now.group.ranges.get(*range).filter(|it| it.share.keys.contains(from));
+                let range = range.ok_or_else(malformed)?;
+                // A restored writer must serve, because its own first copy may have to come from a
+                // cell that it has to clean. The receiver rejects divergent writes.
+                let is_restored_writer = !range.filled && range.adopts_divergent_writes(&now.group.me);
+                if range.cleaning.is_some() && !recovers && !is_restored_writer {
+                    return Err(GeoError::Refused(format!(
+                        "it is replacing stray writes of {}",
+                        range.share
+                    )));
+                }
+                self.page_of(range, time(at), from, have).await
             }
             Question::Chunk { table, key, upload, number } => {
                 now.group.position(*table, key).ok_or_else(malformed)?;
@@ -150,6 +203,10 @@ impl Geo {
         let (group, site, after) = (&now.group, wanted.site, &wanted.after);
         if after.len() != group.ranges.len() {
             return Err(malformed());
+        }
+        // The sender may only read, so its claim fences nothing. This cell's own link does that.
+        if site == now.state.site && self.has_lost(group, wanted.last_write).await? {
+            return Err(GeoError::Refused("it was rolled back, and has yet to reach this cell".to_owned()));
         }
         let mut limits: Vec<TxClock> =
             now.state.marks.iter().map(|it| it.of(site).min(wanted.until)).collect();
@@ -169,7 +226,11 @@ impl Geo {
                 }
             }
             match self.intervals(now, wanted, &limits).await {
-                Ok(Ok(changes)) => return Ok(SiteChanges { too_old, ..changes }),
+                Ok(Ok(changes)) => {
+                    let times = changes.intervals.iter().flat_map(|it| &it.rows).map(|row| row.origin.time);
+                    times.max().filter(|_| site == now.state.site).inspect(|time| self.sent.add(*time));
+                    return Ok(SiteChanges { too_old, ..changes });
+                }
                 Ok(Err(position)) => floors[position] = TxClock::MAX,
                 Err(RequestError::Gone { oldest }) if floors.iter().any(|floor| *floor < oldest) => {
                     floors.iter_mut().for_each(|floor| *floor = oldest.max(*floor));
@@ -232,17 +293,11 @@ impl Geo {
 
     async fn page_of(
         &self,
-        group: &GeoGroup,
-        position: usize,
+        range: &GeoRange,
         at: TxClock,
         from: &Bytes,
         have: &Watermarks,
     ) -> Result<LinkAnswer, GeoError> {
-        let range =
-            group.ranges.get(position).filter(|it| it.share.keys.contains(from)).ok_or_else(malformed)?;
-        if range.cleaning.is_some() {
-            return Err(GeoError::Refused(format!("it is replacing stray writes of {}", range.share)));
-        }
         let (table, keys) =
             (range.share.table, KeyRange { start: from.clone(), end: range.share.keys.end.clone() });
         let mut scan = self.scan(copied_scan(table, keys, Some(at), false), step_deadline()).await?;

@@ -96,6 +96,24 @@ impl Geo {
                         );
                         return Err(GeoError::Refused(why));
                     }
+                    // An earlier writer may have lost its own writes in a restore.
+                    let own = progress.marks(range.id);
+                    // Before its first copy, a cell has only the watermark of its own new site.
+                    let theirs = wanted.iter().filter(|(id, marks)| {
+                        *id == range.id && 1 < marks.0.values().filter(|time| time.0 != 0).count()
+                    });
+                    let all = || theirs.clone().map(|it| &it.1).chain([&own]);
+                    for (cell, end) in range.epochs.iter().flat_map(|epochs| epochs.needed()) {
+                        if survivors.iter().any(|it| it == cell)
+                            && all().all(|it| group.reached(it, cell) < end)
+                        {
+                            return Err(GeoError::Refused(format!(
+                                "no reachable cell has all the writes of {} by its earlier writer {cell}; wait for \
+                                 the lost cells, or give these writes up by adding {cell} to --lost",
+                                range.share
+                            )));
+                        }
+                    }
                 }
                 let lacks =
                     wanted.iter().filter(|(range, _)| ranges.contains(range)).any(|(range, theirs)| {

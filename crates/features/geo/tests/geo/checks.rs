@@ -1,7 +1,6 @@
 //! Checks and repairs, and the lists of conflicts and strays.
 
 use super::world::{self, CARTS, ORDERS, World, eventually, json, rows, soon};
-use skein_api::alerts::AlertKind;
 use skein_api::geo::checks::{CheckProgress, CheckRequest, DifferenceKind};
 use skein_api::geo::listings::DivergentWriteDecision;
 use skein_geo::Geo;
@@ -276,15 +275,17 @@ async fn a_scheduled_check_raises_an_alert_and_all_cells_list_the_conflicts() {
     assert!(refusal.to_string().contains("such as \"daily 03:00\""), "{refusal}");
     document.check = Some("daily 03:00".into());
     nyc.put_group("shop", document, None, soon()).await.unwrap();
-    let alarms = || nyc.alerts().list().iter().any(|alert| alert.kind == AlertKind::CellsDiffer);
-    eventually("the first check raises the alert", async || alarms()).await;
+    let has = |name| nyc.alerts().list().iter().any(|alert| alert.kind.name() == name);
+    let raises = async |name| eventually("the alert begins", async || has(name)).await;
+    let clears = async |name| eventually("the alert ends", async || !has(name)).await;
+    raises("cells-differ").await;
     eventually("the conflicts are counted", async || {
         let is_today = winner.time / 86_400_000_000 == nyc.now().0 / 86_400_000_000;
         nyc.group_status("shop", soon()).await.unwrap().findings.conflicts_today == 1_200 || !is_today
     })
     .await;
     run(nyc, with("ams"), true).await;
-    eventually("the alert ends", async || !alarms()).await;
+    clears("cells-differ").await;
 
     world.cut(0, 1, true);
     let page = nyc.group_conflicts("shop", None).await.unwrap();

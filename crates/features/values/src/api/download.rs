@@ -17,7 +17,7 @@ use skein_server::http::problem::{Answer, Kind, Problem};
 use skein_server::http::reply::number_value;
 use skein_server::http::rows::RowName;
 use skein_server::http::value::{counted, put_value};
-use skein_server::{FoundValue, View};
+use skein_server::{FoundValue, LongRead, View};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -65,6 +65,7 @@ pub(crate) async fn send(
             reading: Some(read_next(download)),
             read: None,
             left: range.end - range.start,
+            permission: view.long_read(row.table, row.key.clone(), None),
             _permit: permit,
         };
         *response.body_mut() = Body::stream(body);
@@ -94,6 +95,7 @@ struct DownloadBody {
     /// The result of `reading`, if it has come while the previous chunk was sent.
     read: Option<ChunkRead>,
     left: u64,
+    permission: LongRead,
     _permit: Permit,
 }
 
@@ -113,6 +115,11 @@ impl http_body::Body for DownloadBody {
                 (this.reading, this.read) = (None, Some(read));
             }
             if let Some(chunk) = this.ready.take() {
+                if !this.permission.may_get() {
+                    return Poll::Ready(Some(Err(BrokenOff(
+                        "the user has lost access to the row".to_owned(),
+                    ))));
+                }
                 this.left -= chunk.len() as u64;
                 return Poll::Ready(Some(Ok(Frame::data(chunk))));
             }

@@ -143,6 +143,8 @@ struct Resumed<'a> {
 
 impl<'a> Resumed<'a> {
     async fn new(view: &'a View<'a>, row: RowName, id: &TxId) -> Answer<Resumed<'a>> {
+        // Naming the session may give the user a number, which changes the catalog.
+        permissions::check_upload(view, row.table, &row.key).await?;
         Ok(Resumed { name: view.session_name(id).await?, view, row })
     }
 

@@ -315,6 +315,19 @@ function enqueueStep(flow, name, f, mayFetch) {
   })
 }
 
+const fingerprints = new Map()
+
+/** A hash of a function's source without white space. It stands in for a transaction's name. */
+function fingerprint(f) {
+  const source = String(f)
+  if (!fingerprints.has(source)) {
+    let hash = 0
+    for (const character of source.replace(/\s/g, "")) hash = mix(hash + character.codePointAt(0))
+    fingerprints.set(source, (hash >>> 0).toString(16))
+  }
+  return fingerprints.get(source)
+}
+
 class Flow {
   constructor(call) {
     this.time = call.time
@@ -325,9 +338,10 @@ class Flow {
     return enqueueStep(this, name, f, true)
   }
 
-  transaction(f) {
+  transaction(name, f) {
+    if (f === undefined) [name, f] = [`transaction ${fingerprint(name)}`, name]
     if (typeof f !== "function") throw new TypeError("a transaction needs a function")
-    return enqueueStep(this, "transaction", () => transact(run.call, run.steps, f), false)
+    return enqueueStep(this, name, () => transact(run.call, run.steps, f), false)
   }
 
   async fetch(url, options) {

@@ -100,8 +100,9 @@ impl<'js> Script<'_, 'js> {
 
     fn load(&self, code: Vec<u8>) -> rquickjs::Result<(Driver<'js>, String)> {
         self.host.start_compiling();
+        // No import can name this module: QuickJS removes a leading `./` before it looks one up.
         let (prelude, _) =
-            Module::declare(self.ctx.clone(), "<skein>", include_str!("prelude.js"))?.eval()?;
+            Module::declare(self.ctx.clone(), "./<skein>", include_str!("prelude.js"))?.eval()?;
         prelude.get::<_, Function>("connect")?.call::<_, ()>((self.natives()?,))?;
         let module = Module::declare(self.ctx.clone(), self.file.as_str(), code)?;
         self.host.start_clock();

@@ -183,7 +183,12 @@ fn report(caller: &Caller<'_, Exchange>, address: u32, length: u32) -> Result<Re
     let text = str::from_utf8(bytes).map_err(|error| malformed(&error))?.trim_ascii();
     let object: BTreeMap<String, &RawValue> =
         serde_json::from_str(text).map_err(|error| malformed(&error))?;
-    let has = |name: &&str| object.get(*name).is_some_and(|value| value.get() != "null");
+    let has = |name: &&str| {
+        object.get(*name).is_some_and(|value| match *name {
+            "finish" => value.get() == "true",
+            _ => value.get() != "null",
+        })
+    };
     let is_between_steps = BETWEEN_STEPS.iter().any(has);
     Ok(Report {
         members: text[1..text.len() - 1].to_owned(),

@@ -12,7 +12,7 @@ fn workflow(body: &str) -> Worker {
 fn steps_run_once_and_are_skipped_later() {
     let mut worker = workflow(
         r#"const label = await flow.step("label", () => flow.fetch("https://a/", { body: data }))
-        await flow.transaction(db => db.put("labels", flow.key, label.body))"#,
+        await flow.transaction("store", db => db.put("labels", flow.key, label.body))"#,
     );
     assert_eq!(worker.call("f", json!(1)), json!({"step": "label"}));
     assert_eq!(
@@ -22,11 +22,11 @@ fn steps_run_once_and_are_skipped_later() {
     let label = json!({"status": 200, "headers": {}, "body": "L"});
     let report = worker.answer(json!({"status": 200, "headers": {}, "text": "L"}));
     assert_eq!(report, json!({"done": {"value": label}}));
-    assert_eq!(worker.answer(json!({})), json!({"step": "transaction"}));
+    assert_eq!(worker.answer(json!({})), json!({"step": "store"}));
     assert_eq!(worker.answer(json!({"stop": true})), json!({}));
 
     assert_eq!(worker.call("f", json!(1)), json!({"step": "label"}));
-    assert_eq!(worker.answer(json!({"done": true, "value": label})), json!({"step": "transaction"}));
+    assert_eq!(worker.answer(json!({"done": true, "value": label})), json!({"step": "store"}));
     let put = json!({"op": "put", "table": "labels", "key": "k", "value": "L"});
     assert_eq!(worker.answer(json!({})), json!({"write": [put], "done": {}}));
     assert_eq!(worker.answer(json!({})), json!({}));

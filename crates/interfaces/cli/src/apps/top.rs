@@ -13,13 +13,13 @@ const REFRESH_EVERY: Duration = Duration::from_secs(1);
 /// Moves the cursor to the top, and erases all below it.
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 
-/// The status of an app, and whether the peers start its workers.
-type AppFigures = (AppStatus, bool);
+/// The status of an app, whether the peers start its workers, and whether it is paused.
+type AppFigures = (AppStatus, bool, bool);
 
 pub(super) async fn top(admin: &mut AppAdmin, app: Option<&str>, json: bool) -> Result<Exit, CliError> {
     let apps = look(admin, app).await?;
     if json {
-        let all: Vec<&AppStatus> = apps.iter().map(|(status, _)| status).collect();
+        let all: Vec<&AppStatus> = apps.iter().map(|(status, ..)| status).collect();
         output::out(if app.is_some() { serde_json::json!(all.first()) } else { serde_json::json!(all) });
         return Ok(Exit::Done);
     }
@@ -43,8 +43,8 @@ async fn look(admin: &mut AppAdmin, app: Option<&str>) -> Result<Vec<AppFigures>
         None => admin.apps().await?,
     };
     let mut found = Vec::new();
-    for AppInfo { name, built_in, .. } in apps {
-        found.push((admin.ask(&what(&name), call(Method::GET, &name, "/status")).await?, built_in));
+    for AppInfo { name, built_in, paused, .. } in apps {
+        found.push((admin.ask(&what(&name), call(Method::GET, &name, "/status")).await?, built_in, paused));
     }
     Ok(found)
 }
@@ -56,9 +56,10 @@ fn screen(apps: &[AppFigures]) -> String {
     }
 }
 
-fn render((status, is_built_in): &AppFigures) -> String {
+fn render((status, is_built_in, is_paused): &AppFigures) -> String {
     let AppStatus { app, version, workers, handlers, missing } = status;
     let workers = match (workers, is_built_in) {
+        _ if *is_paused => format!("PAUSED until skein app resume {app}"),
         (0, true) => "no worker; the next call or event starts one".to_owned(),
         (0, false) => format!("NO WORKER; events wait until an external one asks /admin/work/{app}"),
         _ => output::count(*workers as usize, "worker"),
@@ -127,10 +128,11 @@ mod tests {
         let handlers = [("send".to_owned(), send)].into();
         let status =
             AppStatus { app: "mail".into(), version: 2, workers: 0, handlers, missing: vec!["0x3".into()] };
-        let text = render(&(status.clone(), false)).split_whitespace().collect::<Vec<_>>().join(" ");
+        let text = render(&(status.clone(), false, false)).split_whitespace().collect::<Vec<_>>().join(" ");
         for part in ["NO WORKER", "send 7 0 1235 0 1 3.0m 0.4ms -", "skein app dead mail", "lack 0x3"] {
             assert!(text.contains(part), "{text}");
         }
-        assert!(render(&(status, true)).contains("the next call or event starts one"));
+        assert!(render(&(status.clone(), true, true)).contains("PAUSED"));
+        assert!(render(&(status, true, false)).contains("the next call or event starts one"));
     }
 }

@@ -125,6 +125,18 @@ pub enum AppVerb {
         #[arg(long, value_name = "N")]
         to: Option<u64>,
     },
+    /// Reject the calls of an app, and let its events, triggers and schedules wait
+    #[command(after_help = "Example:\n  skein app pause shop")]
+    Pause {
+        /// The app's name
+        app: String,
+    },
+    /// Resume a paused app. The apps of a restored cell start paused
+    #[command(after_help = "Example:\n  skein app resume shop")]
+    Resume {
+        /// The app's name
+        app: String,
+    },
     /// List, retry or drop the events that have failed for good
     #[command(after_help = DEAD_HELP)]
     Dead(DeadArgs),

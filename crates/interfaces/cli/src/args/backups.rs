@@ -113,9 +113,17 @@ pub enum BackupVerb {
         /// Delete old backups at once. No backup or restore may run meanwhile
         #[arg(long)]
         now: bool,
+        /// Also delete the backups that verify has found damaged, and those that depend on them
+        #[arg(long)]
+        damaged: bool,
     },
-    /// Show how far the servers with --backup-to are
+    /// Show the state of the scheduled backups; the exit code is 1 if they are late or damaged
     Status,
+    /// Stop expecting scheduled backups in a target, which ends its alerts. Its files stay
+    Forget {
+        /// The target, as `skein backup status` shows it
+        target: String,
+    },
     /// Show or change what the servers with --backup-to do
     Schedule {
         /// The time between two increments, such as 1h
@@ -141,6 +149,7 @@ pub enum BackupVerb {
 /// Arguments of `skein restore`.
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("into").args(["dir", "name", "replace"]).required(true))]
+#[command(group = clap::ArgGroup::new("preview").args(["dry_run", "skip_triggers"]).multiple(true).conflicts_with_all(["dir", "name"]))]
 pub struct RestoreArgs {
     /// The backups.
     #[command(flatten)]
@@ -157,6 +166,9 @@ pub struct RestoreArgs {
     /// Keep the versions since the last full backup readable, as long as each table's retain says
     #[arg(long, conflicts_with = "table")]
     pub history: bool,
+    /// Leave these parts of the cell out
+    #[arg(long, value_name = "PART,...", value_delimiter = ',', conflicts_with = "table")]
+    pub without: Vec<CellPart>,
     /// Take the IDs of the new cell and of its first host from this new ticket
     #[arg(long, value_name = "FILE", conflicts_with = "table")]
     pub join: Option<PathBuf>,
@@ -169,6 +181,9 @@ pub struct RestoreArgs {
     /// Write the differences into the table that has the same name now
     #[arg(long, requires = "table")]
     pub replace: bool,
+    /// How `--replace` is confirmed.
+    #[command(flatten)]
+    pub overwrite: OverwriteArgs,
     /// The first key to restore
     #[arg(long)]
     pub key: Option<String>,
@@ -181,6 +196,29 @@ pub struct RestoreArgs {
     /// Print JSON
     #[arg(long)]
     pub json: bool,
+}
+
+/// A part of a cell that a restore can leave out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum CellPart {
+    /// Users, permissions and tokens
+    Users,
+    /// The backup schedule, and the alert for missing backups
+    Schedule,
+}
+
+/// Flags of the commands that overwrite the rows of a table in use.
+#[derive(Debug, Clone, Copy, Args)]
+pub struct OverwriteArgs {
+    /// Only show how many rows would be created, changed and deleted, and which triggers would fire
+    #[arg(long, conflicts_with = "yes")]
+    pub dry_run: bool,
+    /// Do not fire the table's triggers for these writes
+    #[arg(long)]
+    pub skip_triggers: bool,
+    /// Do not ask for confirmation. Without a terminal, it is needed only if triggers would fire
+    #[arg(long)]
+    pub yes: bool,
 }
 
 fn parse_cohorts(text: &str) -> Result<usize, &'static str> {
@@ -203,6 +241,9 @@ pub struct RewindArgs {
     /// default
     #[arg(long, conflicts_with = "to")]
     pub expired: bool,
+    /// How it is confirmed.
+    #[command(flatten)]
+    pub overwrite: OverwriteArgs,
     /// The server to ask.
     #[command(flatten)]
     pub admin: AdminArgs,

@@ -15,8 +15,9 @@ drained, even after a restart, until you run `skein rejoin`.";
 
 /// The end of `skein forget --help`.
 pub const FORGET_HELP: &str = "\
-Example:
+Examples:
   skein forget 0xF47F4AA7602F3857
+  skein forget 0xF47F4AA7602F3857 --revoke     the host or its ticket was stolen
 
 The cell refuses a host that returns with a different directory, because the writes that the host
 acknowledged may be missing there. If the old directory is lost for good, this command lets the host
@@ -66,6 +67,9 @@ pub struct ForgetArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     pub yes: bool,
+    /// Also disconnect the host if it is running, and reject its ID for good
+    #[arg(long)]
+    pub revoke: bool,
     /// ID of the host whose directory is lost
     pub host: HostId,
 }

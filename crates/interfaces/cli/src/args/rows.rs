@@ -63,6 +63,9 @@ pub struct GetArgs {
     /// Read the row as it was at this time: microseconds since 1970, or 2026-01-31T12:00:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub at: Option<TxClock>,
+    /// Ask all cells of the row's group, and print the newest value; warns of unreachable cells
+    #[arg(long, conflicts_with = "at")]
+    pub latest: bool,
 }
 
 /// Arguments of `skein put`.

@@ -87,6 +87,9 @@ pub struct TicketsArgs {
     /// 6278]
     #[arg(required = true, value_name = "HOST")]
     pub hosts: Vec<String>,
+    /// Give hosts that had a ticket a new ID, as they need after `skein forget --revoke`
+    #[arg(long)]
+    pub new_id: bool,
 }
 
 /// Arguments of `skein user`.

@@ -10,9 +10,7 @@ import { html, nothing } from "../vendor/lit.js";
 
 /** @param {BackupTarget} target @param {Schedule} schedule */
 function targetLine(target, schedule) {
-  const troubles = [target.archiveTrouble, target.backupTrouble, target.verifyTrouble].flatMap(
-    (it) => it ?? [],
-  );
+  const troubles = [target.late, target.verifyTrouble].flatMap((it) => it ?? []);
   const calm = schedule.paused
     ? ui.badge("warn", "paused")
     : target.running
@@ -21,7 +19,7 @@ function targetLine(target, schedule) {
   return html`<tr>
       <td class="mono wrap">${target.target}</td>
       <td>${troubles.length ? ui.badge("bad", "failing") : calm}</td>
-      <td>${ui.peerLink(target.host)}</td>
+      <td>${target.host ? ui.peerLink(target.host) : nothing}</td>
       <td>${ui.when(target.restorable, format.moment(target.restorable ?? 0))}</td>
       <td>${ui.when(target.backedUp)}</td>
       <td>${ui.when(target.verified)}</td>
@@ -32,6 +30,19 @@ function targetLine(target, schedule) {
           <td colspan="6" class="wrap">${ui.notice("bad", ui.prose(format.sentence(text)))}</td>
         </tr>`,
     )}`;
+}
+
+/** What a rewind would write. @param {string} path */
+async function preview(path) {
+  const plan = { rows: 0, created: 0, deleted: 0, triggers: "" };
+  for (let next = ""; next !== null;) {
+    const part = await api.post(`${path}&key=${next}&dry-run`);
+    plan.rows += part.rows;
+    plan.created += part.created;
+    plan.deleted += part.deleted;
+    [plan.triggers, next] = [part.triggers.join(", "), part.next];
+  }
+  return plan;
 }
 
 /** @param {Visit} visit @returns {Page<[BackupTarget[], Schedule]>} */
@@ -47,18 +58,25 @@ export function open(visit) {
   /** @param {string} table @param {number} to */
   const rewind = (table, to) =>
     visit.act(async () => {
+      const path = `admin/tables/${encodeURIComponent(table)}/rewind?to=${to}`;
+      const { rows, created, deleted, triggers } = await preview(path);
+      let skip = "";
+      /** @param {Event & {target: HTMLInputElement}} event */
+      const choose = (event) => (skip = event.target.checked ? "&skip-triggers" : "");
+      const choice = html`<p>These triggers fire for each row: ${triggers}.</p>
+        <label class="check"><input type="checkbox" @change=${choose} />Skip the triggers</label>`;
       const text = html`<p>
-        Every row of <b>${table}</b> gets the value that it had at <b>${format.moment(to)}</b>, and newer rows
-        are deleted. Stop the table's writers first. The history stays, so you can undo this.
-      </p>`;
+          Every row of <b>${table}</b> gets the value that it had at <b>${format.moment(to)}</b>: ${created}
+          created, ${rows - created - deleted} changed, ${deleted} deleted. Stop the table's writers first.
+          The history stays, so you can undo this.
+        </p>
+        ${triggers ? choice : nothing}`;
       if (!(await ui.dialog(`Rewind ${table}?`, text, { action: "Rewind", danger: true }))) return;
       /** @type {typeof last} */
       let done;
       try {
         for (let next = ""; next !== null;) {
-          const part = await api.post(
-            `admin/tables/${encodeURIComponent(table)}/rewind?to=${to}&key=${next}`,
-          );
+          const part = await api.post(`${path}&key=${next}${skip}`);
           done = { table, rows: (done?.rows ?? 0) + part.rows, before: done?.before ?? part.before };
           next = part.next;
         }

@@ -49,7 +49,7 @@ impl RowName {
 const VARY_READ_CLOCK: HeaderValue = HeaderValue::from_static("Read-TxClock");
 
 /// Reads a row: at the time `at`, or as old as `Cache-Control` allows, or as it is now.
-pub(crate) async fn get(
+pub async fn get(
     view: &View<'_>,
     verb: Verb,
     row: RowName,
@@ -485,7 +485,7 @@ fn unmet(expect: &[Expect], condition: Option<TxClock>, latest: TxClock) -> Stri
         Some(Expect::NotAfter(_)) => {
             format!("changed at {latest}, after the time in the condition. Nothing was written. {AGAIN}")
         }
-        Some(Expect::NotBefore(_) | Expect::Expired(_) | Expect::Precedes(_) | Expect::Reserved(_) | Expect::StandsFor(_)) | None => format!("does not meet the conditions of the request; its latest version is {latest}. Nothing was written. {AGAIN}"),
+        Some(Expect::NotBefore(_) | Expect::Expired(_) | Expect::Precedes(_) | Expect::Reserved(_) | Expect::StandsFor(_) | Expect::NoTriggers) | None => format!("does not meet the conditions of the request; its latest version is {latest}. Nothing was written. {AGAIN}"),
     }
 }
 

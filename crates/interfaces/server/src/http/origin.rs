@@ -36,8 +36,10 @@ pub(crate) fn check(
         check_host(headers.host, shared)?;
         check_proxy(headers)?;
     }
-    // A link from another site shows its visitor a value, and nothing to that site.
-    let is_link = headers.fetch_mode.is_some_and(|mode| mode == "navigate");
+    // A link from another site shows its visitor a value, and nothing to that site. A frame or an
+    // `<object>` navigates, too, but tells its page whether it has loaded.
+    let is_link = headers.fetch_mode.is_some_and(|mode| mode == "navigate")
+        && headers.fetch_dest.is_some_and(|destination| destination == "document");
     if changes || (is_private && !is_link) { check_site(headers, shared) } else { Ok(()) }
 }
 
@@ -217,7 +219,14 @@ mod tests {
         let page = [("host", "localhost:7070"), ("sec-fetch-site", "same-site"), ("sec-fetch-mode", "cors")];
         assert_eq!(checked(false, false, &page), Some(Kind::CrossSite));
         assert_eq!(checked(true, false, &page), None);
-        let link = [("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "navigate")];
+        let object =
+            [("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "navigate"), ("sec-fetch-dest", "object")];
+        assert_eq!(checked(false, false, &object), Some(Kind::CrossSite));
+        let link = [
+            ("sec-fetch-site", "cross-site"),
+            ("sec-fetch-mode", "navigate"),
+            ("sec-fetch-dest", "document"),
+        ];
         assert_eq!(checked(false, false, &link), None);
         assert_eq!(checked(false, true, &link), Some(Kind::CrossSite));
     }

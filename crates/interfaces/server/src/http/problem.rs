@@ -102,6 +102,7 @@ kinds! {
     Filling = SERVICE_UNAVAILABLE, "filling", "The first copy is not complete";
     IndexBuilding = SERVICE_UNAVAILABLE, "index-building", "The index is not ready";
     Overloaded = SERVICE_UNAVAILABLE, "overloaded", "The server is overloaded";
+    AppPaused = SERVICE_UNAVAILABLE, "app-paused", "The app is paused";
     QueueFull = SERVICE_UNAVAILABLE, "queue-full", "Too many events wait";
     ShuttingDown = SERVICE_UNAVAILABLE, "shutting-down", "The server is stopping";
     NoAtlas = GATEWAY_TIMEOUT, "no-atlas", "The cell has no atlas";

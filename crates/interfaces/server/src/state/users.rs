@@ -252,7 +252,7 @@ impl Default for Authors {
 
 /// A long answer, such as a scan or a watch, and the right to it. The right may end before the
 /// answer does.
-pub(crate) struct LongRead {
+pub struct LongRead {
     catalog: watch::Receiver<Arc<CatalogState>>,
     cell: skein_cell::Cell,
     issuers: Issuers,
@@ -288,14 +288,20 @@ impl LongRead {
 
     /// Whether the user may still read these rows.
     pub(crate) fn is_allowed(&mut self) -> bool {
-        let access = self.catalog.borrow().access.clone();
-        let user = match renew(&access, &self.issuers, &self.user, access.has_users(), || self.cell.now()) {
-            Ok(Cow::Borrowed(_)) => return true,
-            Ok(Cow::Owned(user)) => user,
-            Err(_) => return false,
-        };
-        self.user = user;
         let table = TableRef::Table(self.table);
-        self.user.allows(&Action::Read { table, start: &self.start, end: self.end.as_deref() })
+        self.renew()
+            && self.user.allows(&Action::Read { table, start: &self.start, end: self.end.as_deref() })
+    }
+
+    /// Whether the user may still get the first of these rows.
+    pub fn may_get(&mut self) -> bool {
+        self.renew() && self.user.allows(&Action::Get(TableRef::Table(self.table), &self.start))
+    }
+
+    /// Takes the user's present permissions. Returns whether its credentials are still valid.
+    fn renew(&mut self) -> bool {
+        let access = self.catalog.borrow().access.clone();
+        let user = renew(&access, &self.issuers, &self.user, access.has_users(), || self.cell.now());
+        user.map(Cow::into_owned).map(|user| self.user = user).is_ok()
     }
 }

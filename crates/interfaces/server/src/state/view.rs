@@ -414,7 +414,7 @@ impl View<'_> {
     }
 
     /// Checks during a long answer that the user may still read these rows.
-    pub(crate) fn long_read(&self, table: TableId, start: Bytes, end: Option<Bytes>) -> LongRead {
+    pub fn long_read(&self, table: TableId, start: Bytes, end: Option<Bytes>) -> LongRead {
         LongRead::new(self.state, self.user, table, start, end)
     }
 

@@ -1,5 +1,6 @@
 //! Apps on real servers with real workers.
 
+mod deployments;
 mod examples;
 mod faults;
 mod hostile;

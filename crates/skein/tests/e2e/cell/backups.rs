@@ -170,12 +170,15 @@ fn damage_and_wrong_keys_are_named_and_never_restored() {
             std::fs::write(&file, flipped).unwrap();
             assert!(ends(5, &verify).contains(name));
         }
+        // Without the record of the check, the restore has to find the damage itself.
+        std::fs::remove_dir_all(file.parent().unwrap().with_file_name("damaged")).unwrap();
         assert!(ends(5, &restore).contains(name));
         std::fs::remove_file(&file).unwrap();
         if !name.contains("increment") {
             assert!(ends(5, &verify).contains("missing"));
         }
         std::fs::write(&file, bytes).unwrap();
+        ends(0, &verify);
     }
     assert!(ends(7, &["serve", "--solo", "--init", &dir]).contains("unfinished restore"));
     let new = solo(&dir, &["--restore-from", &target, "--backup-key-file", &key]);
@@ -302,7 +305,7 @@ fn a_server_replaces_a_damaged_chain_and_notices_its_copy_and_a_vanished_target(
 }
 
 #[test]
-fn a_backup_has_authors_but_neither_users_nor_tokens() {
+fn a_backup_has_no_secret_and_a_restore_without_users_keeps_the_authors() {
     let ground = Ground::new();
     let (cell, target) = (solo(&path(&ground, "cell"), &[]), path(&ground, "backups"));
     let command = |peer: &Peer, token: &str, words: &[&str]| {
@@ -323,7 +326,8 @@ fn a_backup_has_authors_but_neither_users_nor_tokens() {
         assert!(!command(&cell, token, &["rewind", "--table", "0x2", "--to", &(time - 1).to_string()]).0);
     }
     assert!(!ends(0, &["backup", "show", &target, "--json"]).contains(&ann[ann.len() - 20..]));
-    let new = solo(&path(&ground, "new"), &["--restore-from", &target]);
+    ends(0, &["restore", &target, &path(&ground, "new"), "--without", "users"]);
+    let new = solo(&path(&ground, "new"), &[]);
     assert_eq!(rows(&new, None)[0]["author"], "ann");
     // The files of a backup are compressed, but the log of its restore is not.
     for file in [Path::new(&target), &ground.path("new")].into_iter().flat_map(files) {

@@ -91,14 +91,20 @@ fn the_console_of_a_locked_cell_is_opened_with_a_token_for_one_hour() {
     fails_with(with_token(&format!("get 0x1 a --url {url}"), "nonsense"), "responded 401: ");
 
     let (browser, opened) = (root.path().join("browser"), root.path().join("opened"));
-    std::fs::write(&browser, format!("#!/bin/sh\nprintf %s \"$1\" >{}\n", opened.display())).unwrap();
+    std::fs::write(&browser, format!("#!/bin/sh\ncat \"$1\" >{}\n", opened.display())).unwrap();
     std::fs::set_permissions(&browser, std::fs::Permissions::from_mode(0o755)).unwrap();
-    let told =
-        printed(command("console").env("SKEIN_TOKEN", &ann).env("BROWSER", &browser).output().unwrap());
+    let told = printed(
+        command("console")
+            .env("SKEIN_TOKEN", &ann)
+            .env("BROWSER", &browser)
+            .env("XDG_RUNTIME_DIR", root.path())
+            .output()
+            .unwrap(),
+    );
     assert_eq!(told, format!("opened {page} in your browser, signed in as ann for one hour"));
     let address =
         crate::support::within(|| std::fs::read_to_string(&opened).ok().filter(|it| !it.is_empty()));
-    let token = address.strip_prefix(&format!("{page}#token=")).unwrap();
+    let token = address.split_once(&format!("url={page}#token=")).unwrap().1.split('"').next().unwrap();
     assert_ne!(token, ann);
     let users = http(
         &server.admin,

@@ -218,3 +218,25 @@ fn any_peer_lists_the_jobs_of_all_and_names_a_peer_that_does_not_respond() {
     let listed = said(&run(&["job", "list", "--admin-url", &first.server.admin]));
     assert!(listed.contains(&format!("peer {THIRD} did not respond")) && listed.contains(SECOND), "{listed}");
 }
+
+#[test]
+fn a_program_adds_a_category_of_statistics_that_other_peers_can_ask_for() {
+    let ground = Ground::new();
+    let [first, second, _third] = ground.cell_of_three(&[]);
+    let send = |method, name: &str, headers, body: &str| {
+        ask(&first.server.admin, method, &format!("/admin/stats/{name}"), headers, body.as_bytes()).status
+    };
+    let stats = |query: &str| {
+        ask(&second.server.admin, "GET", &format!("/admin/stats?host={}{query}", first.host), &[], b"")
+    };
+    assert_eq!(
+        [send("PUT", "disk", &[], "{}"), send("PUT", "host", &[], "{}"), send("PUT", "raid", &[], "1")],
+        [400; 3]
+    );
+    assert_eq!(send("PUT", "raid", &[], r#"{"md0":{"degraded":1}}"#), 204);
+    assert!(stats("").text().contains("\"raid\""));
+    assert_eq!(stats("&of=raid,disk").json()["raid"]["md0"]["degraded"], 1);
+    assert_eq!((send("DELETE", "raid", &[], ""), stats("&of=raid").status), (204, 400));
+    assert_eq!(send("PUT", "raid", &[("Expires-In", "1")], "{}"), 204);
+    within(|| (stats("&of=raid").status == 400).then_some(()));
+}

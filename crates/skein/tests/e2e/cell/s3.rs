@@ -131,3 +131,21 @@ fn the_archive_has_every_moment_although_the_target_fills_up_and_dies_and_so_doe
     assert_eq!(run(&["backup", "verify", TARGET, "--read"]).matches("restorable").count(), 1);
     check("pruned");
 }
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_peer_that_cannot_reach_the_target_yields_to_one_that_can() {
+    let ground = Ground::new();
+    let Some(garage) = Garage::start(&ground) else {
+        return skip("garage", "it is not installed");
+    };
+    let mut cut_off = garage.skein();
+    cut_off.env("AWS_ENDPOINT_URL", format!("http://{}:1", own_loopback()));
+    let first = ground.start_as(cut_off, HOSTS[0], None, &["--backup-to", TARGET]);
+    first.put_atlas(&[&[first.host]]);
+    first.server.raises("backup-late");
+    let second = ground.start_as(garage.skein(), HOSTS[1], Some(&first), &["--backup-to", TARGET]);
+    within(|| status(&first)["restorable"].as_u64());
+    assert_eq!(status(&first)["host"], second.host);
+    first.server.clears("backup-late");
+}

@@ -19,6 +19,7 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
         "/admin/status" | "/metrics" | "/admin/stats" | "/admin/series" => &["observe"],
         "/admin/log" | "/admin/query" | "/admin/jobs" => &["observe"],
         "/admin/facts/{fact}" | "/admin/atlas/plan" | "/admin/atlas/cancel" => &["operate"],
+        "/admin/stats/{category}" => &["operate"],
         "/admin/atlas/balance" if reads => &["observe", "operate"],
         "/admin/atlas/balance" => &["operate"],
         "/admin/tables" | "/admin/treode/tables" => &["observe", "schema"],
@@ -90,9 +91,14 @@ fn every_route_and_method_asks_for_its_right_and_no_other_opens_it() {
                 let target =
                     path.replace("{table}", "orders").replace("{name}", "orders").replace("{group}", "shop");
                 let target = target.replace("{key}", "a").replace("{catalogKey}", "a").replace("{fact}", "a");
-                let target = target.replace("{app}", "shop").replace("{handler}", "a");
+                let target =
+                    target.replace("{app}", "shop").replace("{handler}", "a").replace("{category}", "a");
                 // By its ID, because the requests before it on the admin port drop `orders`.
-                let target = if path == "/table/{table}" { "/table/0x77?key=a".to_owned() } else { target };
+                let target = if ["/table/{table}", "/flock/latest/{table}"].contains(&path.as_str()) {
+                    path.replace("{table}", "0x77?key=a")
+                } else {
+                    target
+                };
                 let status = |headers: &[(&str, &str)]| {
                     // The body is not valid anywhere, so a request that is let in changes nothing.
                     let body: &[u8] = if matches!(method.as_str(), "put" | "post") { b"{" } else { b"" };

@@ -21,6 +21,7 @@ const DATA: &[(&str, &str)] = &[
     ("/hosts", "GET HEAD"),
     ("/flock", "GET HEAD"),
     ("/flock/groups/{group}/link", "POST"),
+    ("/flock/latest/{table}", "GET HEAD"),
     ("/catalog/{catalogKey}", "GET HEAD PUT DELETE"),
     ("/catalog", "GET HEAD"),
     ("/{app}@", "GET HEAD DELETE"),
@@ -53,11 +54,12 @@ const ADMIN: &[(&str, &str)] = &[
     ("/admin/tables/{table}/purge", "POST"),
     ("/admin/tables/{table}/rows", "PUT DELETE"),
     ("/admin/tables/{table}/rewind", "POST"),
-    ("/admin/backups", "GET HEAD POST"),
+    ("/admin/backups", "GET HEAD POST DELETE"),
     ("/admin/backup-schedule", "GET HEAD PUT"),
     ("/admin/tables/{table}/reclaim", "GET HEAD POST"),
     ("/admin/status", "GET HEAD"),
     ("/admin/stats", "GET HEAD"),
+    ("/admin/stats/{category}", "PUT DELETE"),
     ("/admin/series", "GET HEAD"),
     ("/admin/log", "GET HEAD"),
     ("/admin/jobs", "GET HEAD"),
@@ -87,6 +89,8 @@ const ADMIN: &[(&str, &str)] = &[
     ("/admin/apps/{app}/rollback", "POST"),
     ("/admin/apps/{app}/dead", "GET HEAD POST DELETE"),
     ("/admin/apps/{app}/replay", "POST"),
+    ("/admin/apps/{app}/pause", "POST"),
+    ("/admin/apps/{app}/resume", "POST"),
     ("/admin/work/{app}", "POST"),
     ("/admin/drain", "POST"),
     ("/admin/drives", "GET HEAD POST"),
@@ -112,6 +116,7 @@ fn example(table: &Table, path: &str) -> String {
         .replace("{name}", &table.name())
         .replace("{key}", "k")
         .replace("{fact}", "k")
+        .replace("{category}", "k")
         .replace("{group}", "g")
         .replace("{app}", "a")
         .replace("{handler}", "h")

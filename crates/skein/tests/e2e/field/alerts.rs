@@ -1,9 +1,9 @@
 //! Tests of alerts for dead peers, lost majorities and unreachable addresses.
 
 use crate::support::peers::{CELL, FIRST, Ground, Peer, SECOND, THIRD};
-use crate::support::start::Process;
+use crate::support::start::{Process, own_loopback};
 use crate::support::wire::ask;
-use crate::support::{Server, run, said, skein, within};
+use crate::support::{Server, noise, run, said, skein, within};
 use skein_testkit::skip;
 use std::process::{Command, Stdio};
 
@@ -36,7 +36,7 @@ fn a_dead_peer_and_a_lost_majority_are_reported_until_they_are_back() {
 
     third.server.kill();
     within(|| (first.server.metric("skein_peers_unhealthy") == 1.0).then_some(()));
-    assert_eq!(first.server.metric("skein_alerts{name=\"peer-down\"}"), 1.0);
+    first.server.raises("peer-down");
     let (code, text) = checked(&first.server);
     assert!(code == 1 && text.starts_with("DEGRADED: 1 peer down. No further peer may fail.\n"), "{text}");
     let row = |line: &str| line.starts_with(THIRD) && line.contains(" down ");
@@ -65,8 +65,12 @@ fn a_dead_peer_and_a_lost_majority_are_reported_until_they_are_back() {
     assert_eq!(ready(&first.server).0, 503);
     within(|| (first.server.metric("skein_peers_unhealthy") == 2.0).then_some(()));
 
+    first.server.raises("no-majority");
+    first.server.raises("not-serving");
     let _second = ground.start(SECOND, Some(&first));
     within(|| (ready(&first.server).0 == 200).then_some(()));
+    first.server.clears("no-majority");
+    first.server.clears("not-serving");
     within(|| (first.server.metric("skein_peers_unhealthy") == 1.0).then_some(()));
     // After `skein forget`, the host counts as given up, and its place in the cohort is empty.
     within(|| {
@@ -76,7 +80,11 @@ fn a_dead_peer_and_a_lost_majority_are_reported_until_they_are_back() {
             .then_some(())
     });
     within(|| (first.server.metric("skein_peers_unhealthy") == 0.0).then_some(()));
-    within(|| (first.server.metric("skein_alerts{name=\"host-missing\"}") == 1.0).then_some(()));
+    first.server.raises("host-missing");
+    first.server.clears("peer-down");
+    std::fs::remove_dir_all(ground.dir(THIRD)).unwrap();
+    let _third = ground.start(THIRD, Some(&first));
+    first.server.clears("host-missing");
 }
 
 #[test]
@@ -144,7 +152,7 @@ fn a_server_whose_own_name_is_unknown_starts_and_says_so() {
         "{}",
         peer.server.complaints()
     );
-    assert_eq!(peer.status()["alerts"][0]["name"], "address-unresolved");
+    peer.server.raises("address-unresolved");
     // The peer works normally otherwise.
     within(|| {
         run(&["atlas", "apply", "--hosts", FIRST, "--yes", "--admin-url", &peer.server.admin_url()])
@@ -153,6 +161,58 @@ fn a_server_whose_own_name_is_unknown_starts_and_says_so() {
             .then_some(())
     });
     peer.put("/table/0x1?key=a", "1");
+    peer.server.stop();
+    let peer = ground.start_with(FIRST, None, &["--share-peer-addr", "localhost:6278"]);
+    peer.put("/table/0x1?key=a", "2");
+    peer.server.clears("address-unresolved");
+}
+
+#[test]
+fn a_hailed_address_is_reported_until_it_responds() {
+    let (ground, addr) = (Ground::new(), format!("{}:6278", own_loopback()));
+    let second = ground.start_with(SECOND, None, &["--hail", &addr]);
+    second.server.raises("hail-unanswered");
+    let _first = ground.start_with(FIRST, None, &["--peer-addr", &addr]);
+    second.server.clears("hail-unanswered");
+}
+
+#[test]
+fn duplicates_keep_an_index_stuck_until_one_is_deleted() {
+    let ground = Ground::new();
+    let peer = ground.start_with(FIRST, None, &["--solo"]);
+    peer.command(&["table", "create", "t"]);
+    for row in ["/t/a", "/t/b"] {
+        peer.put(row, r#"{"n":1}"#);
+    }
+    ask(&peer.server.admin, "PUT", "/admin/tables/t", &[], br#"{"unique":{"n":"/n"}}"#);
+    peer.server.raises("index-stuck");
+    peer.ask("DELETE", "/t/b", &[], "");
+    peer.server.clears("index-stuck");
+}
+
+#[test]
+fn a_damaged_only_replica_is_reported_until_its_directory_is_replaced() {
+    let ground = Ground::new();
+    let (dir, copy) = (ground.path("db"), ground.path("copy"));
+    let server = Server::solo(&dir);
+    let mark = noise(1, 100_000);
+    assert_eq!(ask(&server.http, "PUT", "/table/1?key=a", &[("Content-Type", "a/b")], &mark).status, 200);
+    server.stop();
+    assert!(Command::new("cp").arg("-a").args([&dir, &copy]).status().unwrap().success());
+    for file in crate::cell::backups::files(&dir.join("cohorts")) {
+        let mut bytes = std::fs::read(&file).unwrap();
+        if let Some(at) = bytes.windows(16).position(|it| *it == mark[50_000..50_016]) {
+            bytes[at] ^= 1;
+            std::fs::write(file, bytes).unwrap();
+        }
+    }
+    let server = Server::solo(&dir);
+    assert!(500 <= ask(&server.http, "GET", "/table/1?key=a", &[], b"").status);
+    server.raises("replica-failed");
+    server.kill();
+    let server = Server::solo(&copy);
+    assert_eq!(ask(&server.http, "GET", "/table/1?key=a", &[], b"").status, 200);
+    server.clears("replica-failed");
 }
 
 #[test]
@@ -261,8 +321,7 @@ fn the_rules_about_backups_have_metrics_that_follow_the_target() {
     assert!(!holds(&late, &metrics()));
     std::fs::rename(&target, ground.path("gone")).unwrap();
     peer.put("/table/0x1?key=a", "1");
-    // The test does not wait for the whole minute.
-    within(|| holds(&late.replace("> 60", "> 12"), &metrics()).then_some(()));
+    within(|| holds(&late, &metrics()).then_some(()));
 }
 
 #[test]
@@ -274,7 +333,7 @@ fn the_rules_about_peers_fire_when_peers_are_killed() {
     let prometheus = Prometheus::start(&ground, &[&first, &second, &third]);
     let metrics = || ask(&first.server.admin, "GET", "/metrics", &[], b"").text().to_owned();
     let mut rules = rules();
-    rules.retain(|(name, _)| !name.starts_with("SkeinBackup"));
+    rules.retain(|(name, _)| !name.starts_with("SkeinBackup") && name != "SkeinCredentialExpiring");
     assert!(5 < rules.len(), "{rules:?}");
     let fires = |name: &str, expression: &str| match &prometheus {
         Some(prometheus) => prometheus.fires(name),

@@ -90,7 +90,9 @@ fn a_start_with_the_clock_two_days_ahead_costs_neither_history_nor_watches() {
     let old = read_at(&server, first);
     assert_eq!((old.status, old.text()), (200, "\"v1\""));
     within(|| server.complaints().contains("ahead of the clock").then_some(()));
-    assert_eq!(server.metric("skein_alerts{name=\"times-ahead\"}"), 1.0);
+    server.raises("times-ahead");
+    clock.set("+3d");
+    server.clears("times-ahead");
 }
 
 #[test]
@@ -146,7 +148,7 @@ fn a_peer_whose_clock_is_a_year_ahead_leads_nothing_and_gives_no_wrong_times() {
     let offset = peers[2].metric("skein_clock_offset_seconds");
     assert!((offset - 365.0 * 86_400.0).abs() < 60.0, "{offset}");
     for peer in &peers {
-        within(|| (peer.metric("skein_alerts{name=\"clock-off\"}") == 1.0).then_some(()));
+        peer.raises("clock-off");
     }
     // Drain the other peers, so that only the one with the wrong clock is willing to lead.
     for peer in &peers[..2] {
@@ -163,5 +165,5 @@ fn a_peer_whose_clock_is_a_year_ahead_leads_nothing_and_gives_no_wrong_times() {
         assert!(is_right(&put(&peers[0], "3")));
     }
     wrong.set("+0");
-    within(|| (peers[1].metric("skein_alerts{name=\"clock-off\"}") == 0.0).then_some(()));
+    peers[1].clears("clock-off");
 }

@@ -290,6 +290,10 @@ fn forked_cell() -> (Cell, Peer, Peer) {
     peers.into_iter().for_each(|peer| peer.server.kill());
     cell.copy(THIRD);
     let third = cell.start(THIRD);
+    // Only a catalog that has diverged, too, can undo a resharding.
+    for value in ["1", "2"] {
+        within(|| (first.ask("PUT", "/catalog/fork", &[], value).status < 300).then_some(()));
+    }
     write(&first, 10..20);
     third.server.kill();
     first.server.kill();
@@ -322,8 +326,9 @@ fn overruled_writes_survive_an_atlas_of(cohorts: usize) {
 
     let first = cell.start(FIRST);
     within(|| first.server.complaints().contains("a replica has diverged, and is kept").then_some(()));
-    alert(&first, "recovery-needed");
+    first.server.raises("recovery-needed");
     within(|| recover(&first, &["--keep", FIRST, "--yes"]).0.then_some(()));
+    first.server.clears("recovery-needed");
     wait_until_healthy(&first);
     assert_rows(&second, 0..20);
 }

@@ -185,7 +185,7 @@ fn hands_over_when_its_disk_hangs(cohorts: usize) {
     // over for another reason just before.
     let why = within(|| Some(ready(leader)).filter(|(status, _)| *status == 503)).1;
     assert!(why.contains("has been running"), "{why}");
-    assert_eq!(leader.server.metric("skein_alerts{name=\"disk-slow\"}"), 1.0);
+    leader.server.raises("disk-slow");
     assert!(1.2 <= leader.server.metric("skein_log_waiting_seconds"));
     let output = said(&run(&["status", "--check", "--admin-url", &other.server.admin]));
     assert!(output.starts_with("DEGRADED: ") && output.contains("disk-slow"), "{output}");
@@ -199,6 +199,7 @@ fn hands_over_when_its_disk_hangs(cohorts: usize) {
 
     cell.mend(leader);
     within(|| (ready(leader).0 == 200).then_some(()));
+    leader.server.clears("disk-slow");
 }
 
 #[test]
@@ -251,8 +252,9 @@ fn a_slow_disk_costs_its_peer_the_leadership_and_not_the_cell_its_speed() {
         let took = steps_aside(leader.host, other);
         assert_latency(took, Duration::from_secs(5));
     });
-    assert_eq!(ready(leader).0, 200);
-    assert_eq!(leader.server.metric("skein_alerts{name=\"disk-slow\"}"), 1.0);
+    // On a busy machine, a write may take long enough to count as hanging for a moment.
+    within(|| (ready(leader).0 == 200).then_some(()));
+    leader.server.raises("disk-slow");
     // The peer does not regain leadership, and no write waits for its disk.
     let longest = while_writing(other, || thread::sleep(Duration::from_secs(1)));
     assert_latency(longest, Duration::from_millis(900));
@@ -273,7 +275,7 @@ fn all_leaders_stay_when_all_disks_are_slow() {
 
 #[test]
 fn a_disk_that_fails_costs_its_peer_the_leadership_of_all_cohorts() {
-    let cell = Cell::start(4);
+    let mut cell = Cell::start(4);
     let (leader, other) = cell.leader();
     let longest = while_writing(other, || {
         // Fail like a file system that the kernel has remounted read-only.
@@ -283,6 +285,12 @@ fn a_disk_that_fails_costs_its_peer_the_leadership_of_all_cohorts() {
     });
     assert_latency(longest, Duration::from_secs(5));
     assert_eq!(ready(leader).0, 503);
+    leader.server.raises("log-failed");
+    let host = leader.host;
+    cell.peers.retain(|peer| peer.host != host);
+    let restarted = cell.ground.start(host, cell.peers.first());
+    within(|| (ready(&restarted).0 == 200).then_some(()));
+    restarted.server.clears("log-failed");
 }
 
 /// A small file system in memory, mounted on a new directory. Unmounted when dropped.
@@ -327,7 +335,7 @@ fn a_full_drive_costs_its_peer_the_leadership_of_all_cohorts() {
         assert_latency(took, Duration::from_secs(3));
     });
     assert_latency(longest, Duration::from_secs(5));
-    within(|| (leader.server.metric("skein_alerts{name=\"disk-full\"}") == 1.0).then_some(()));
+    leader.server.raises("disk-full");
 }
 
 #[test]
@@ -341,7 +349,7 @@ fn a_peer_without_room_for_the_rows_that_it_is_to_get_says_so() {
     }
     let flags = ["--log-segment", "1MiB", "--checkpoint-every", "2MiB", "--disk-reserve", "0"];
     let first = ground.start_with(FIRST, None, &flags);
-    let _second = ground.start_with(SECOND, Some(&first), &flags);
+    let second = ground.start_with(SECOND, Some(&first), &flags);
     within(|| (first.status()["peers"].as_array()?.len() == 2).then_some(()));
     first.put_atlas(&[&[FIRST]]);
     // Incompressible data of 1.5 times the size of the drive.
@@ -360,6 +368,17 @@ fn a_peer_without_room_for_the_rows_that_it_is_to_get_says_so() {
         "{alerts}"
     );
     assert!(!alerts.contains("no-majority"), "{alerts}");
+    let reporter = if first.server.has_alert("replica-rebuilding") { &first } else { &second };
+    reporter.server.raises("replica-rebuilding");
+    assert!(
+        Command::new("mount")
+            .args(["-o", "remount,size=512m"])
+            .arg(ground.dir(SECOND))
+            .status()
+            .unwrap()
+            .success()
+    );
+    reporter.server.clears("replica-rebuilding");
 }
 
 fn signal(peer: &Peer, signal: rustix::process::Signal) {

@@ -86,9 +86,10 @@ fn a_dead_disk_costs_only_its_own_replicas_and_the_other_peers_refill_them() {
         within(|| ready(peer).1.contains("/b/log/ has been running").then_some(()));
         cell.spoil_below(peer, READ_ONLY, &cell.ground.path("b"));
         within(|| (peer.server.metric("skein_replicas") == 2.0).then_some(()));
-        within(|| (peer.server.metric("skein_alerts{name=\"drive-failed\"}") == 1.0).then_some(()));
+        peer.server.raises("drive-failed");
         assert_eq!((peer.server.metric("skein_drives_failed"), ready(peer).0), (1.0, 503));
         follow_the_guide("### Replace a disk\n", peer, &cell.ground);
+        peer.server.clears("drive-failed");
         within(|| {
             run(&["status", "--check", "--admin-url", &peer.server.admin]).status.success().then_some(())
         });
@@ -137,7 +138,7 @@ fn a_wrong_request_gets_all_its_errors_and_changes_nothing() {
         &[
             &format!("Already attached: {a:?}"),
             &format!("Already attaching: {b:?}"),
-            &format!("Cannot open: {full:?}: it is not empty: it contains \"photos\""),
+            &format!("Cannot open: {full:?}: it is not empty"),
             &format!("Already draining: {a:?}"),
         ],
     );

@@ -1,8 +1,10 @@
 //! Tests that deleted rows free their disk space.
 
+use crate::support::small_disk::SmallDisk;
 use crate::support::wire::{Reply, ask};
 use crate::support::{Server, run, said, until_history_is_gone};
 use serde_json::{Value, json};
+use skein_testkit::or_skip;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -170,4 +172,28 @@ fn an_administrator_frees_the_space_at_once_on_all_peers_and_hears_what_stays() 
     let unknown = run(&["table", "reclaim", "nope", "--admin-url", &peers[2].admin_url()]);
     assert!(!unknown.status.success() && said(&unknown).contains("nope"), "{}", said(&unknown));
     peers.into_iter().for_each(Server::stop);
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_full_disk_and_the_space_that_cannot_be_freed_are_reported_until_there_is_room() {
+    let Some(disk) = or_skip("mount", SmallDisk::mount()) else { return };
+    let flags =
+        ["--solo", "--init", "--log-segment", "1MiB", "--checkpoint-every", "2MiB", "--disk-reserve", "8MiB"];
+    let server = Server::start(&flags, &disk.path("db"));
+    put_schema(&server, "table t { id: 3; };");
+    (0..6).for_each(|n| batch(&server, n * 500..(n + 1) * 500, "update"));
+    batch(&server, 0..500, "delete");
+    server.stop();
+    let server = Server::start(&flags, &disk.path("db"));
+    disk.leave(1 << 20);
+    server.raises("disk-full");
+    put_schema(&server, "table t { id: 3; retain: 1s; };");
+    crate::support::within(|| {
+        (reclaim(&server, "POST").status < 500 && server.has_alert("no-room-to-reclaim")).then_some(())
+    });
+    server.raises("no-room-to-reclaim");
+    disk.free();
+    server.clears("disk-full");
+    server.clears("no-room-to-reclaim");
 }

@@ -503,7 +503,7 @@ impl Run {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("restored");
         self.cells.succeed(&["backup", "create", "backups"]);
-        self.cells.succeed(&["restore", "backups", path.to_str().unwrap()]);
+        self.cells.succeed(&["restore", "backups", path.to_str().unwrap(), "--without", "users"]);
         let server = Server::start(&["--solo"], &path);
         let get = |target: &str| {
             within(|| Some(ask(&server.http, "GET", target, &[], b"")).filter(|it| it.status != 503))

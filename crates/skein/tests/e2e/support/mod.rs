@@ -116,6 +116,22 @@ impl Server {
         }
     }
 
+    /// Waits until this peer has an alert.
+    #[track_caller]
+    pub fn raises(&self, alert: &str) {
+        within(|| self.has_alert(alert).then_some(()));
+    }
+
+    /// Waits until this peer no longer has an alert.
+    #[track_caller]
+    pub fn clears(&self, alert: &str) {
+        within(|| (!self.has_alert(alert)).then_some(()));
+    }
+
+    pub fn has_alert(&self, alert: &str) -> bool {
+        0.0 < self.metric(&format!("skein_alerts{{name=\"{alert}\"}}"))
+    }
+
     /// Returns the output on standard error so far.
     pub fn complaints(&self) -> String {
         self.complaints.lock().unwrap().clone()
@@ -134,6 +150,11 @@ impl Server {
     /// The most resident memory so far, in bytes.
     pub fn peak_bytes(&self) -> u64 {
         self.memory("VmHWM:")
+    }
+
+    /// The resident part of the program's files, in bytes.
+    pub fn program_bytes(&self) -> u64 {
+        self.memory("RssFile:")
     }
 
     fn memory(&self, name: &str) -> u64 {

@@ -107,6 +107,8 @@ impl Site {
             data,
             user: String::new(),
             is_admin: true,
+            caller: None,
+            access_version: 0,
             id,
             mode,
         };

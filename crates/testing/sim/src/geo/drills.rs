@@ -40,6 +40,8 @@ impl Stage {
         match drill {
             Drill::Loss => self.loss().await,
             Drill::LongCut => self.long_cut().await,
+            Drill::Procedures => super::procedures::run(self).await,
+            Drill::Alerts => self.alerts().await,
             Drill::Tie => self.tie().await,
             Drill::PeerAhead => self.peer_ahead().await,
             Drill::Quorum => self.quorum().await,
@@ -92,6 +94,37 @@ impl Stage {
         let millis = (self.micros() - since) / 1000;
         ensure!(millis <= seconds * 1000, "{what} took {millis} ms instead of at most {seconds} s");
         Ok(())
+    }
+
+    async fn await_alert(&self, region: usize, name: &'static str, is_raised: bool) -> Result<(), String> {
+        let look = async move |cell: Geo| {
+            let alerts = cell.alerts().list();
+            ensure!(alerts.iter().any(|it| it.kind.name() == name) == is_raised, "the alerts are {alerts:?}");
+            Ok(())
+        };
+        self.insist(name, region, look).await
+    }
+
+    /// A switchover to a cell that cannot fetch the last writes, and then a wrong clock.
+    async fn alerts(&self) -> Result<(), String> {
+        let raises = |region, name| self.await_alert(region, name, true);
+        let clears = |region, name| self.await_alert(region, name, false);
+        self.wan.cut(1, 0, true);
+        let switched = self.on(0, async |cell| cell.hand_over(GROUP, "nyc", None, soon()).await).await;
+        ensure!(switched.is_err(), "the switchover needs no link");
+        raises(1, "link-stalled").await?;
+        raises(1, "cell-lapsed").await?;
+        self.pause(30_000).await;
+        raises(0, "group-stuck").await?;
+        self.wan.heal();
+        clears(1, "link-stalled").await?;
+        clears(1, "cell-lapsed").await?;
+        clears(0, "group-stuck").await?;
+        self.act_in(0, Act::Jump(0, 5_000_000));
+        raises(1, "cell-clock-ahead").await?;
+        self.act_in(0, Act::Jump(1, 5_000_000));
+        clears(1, "cell-clock-ahead").await?;
+        self.put(1, (ORDERS, "a".into()), None, None).await.map(drop)
     }
 
     /// The region ends in the step in which one of two clients gets its last 200.

@@ -58,6 +58,9 @@ pub enum Drill {
     Tie,
     PeerAhead,
     Quorum,
+    Alerts,
+    /// See `procedures.rs`.
+    Procedures,
 }
 
 /// A run, as generated from its seed.
@@ -79,13 +82,14 @@ impl GeoPlan {
         let mut small = || (1, 1 + usize::from(rng.one_in(4)));
         let cells = match drill {
             Drill::Loss | Drill::Quorum => vec![small(), small(), small()],
-            Drill::LongCut | Drill::Tie => vec![small(), small()],
+            Drill::LongCut | Drill::Tie | Drill::Alerts => vec![small(), small()],
+            Drill::Procedures => [small(), small(), small()][..rng.between(2, 3) as usize].to_vec(),
             Drill::PeerAhead => vec![(3, 2), (1, 1)],
         };
         GeoPlan {
             story: Story::Drill(drill),
             cells,
-            forgets: false,
+            forgets: drill == Drill::Alerts || drill == Drill::Procedures && rng.one_in(3),
             keys: 0,
             latency_millis: rng.between(10, 120),
             skew_millis: if drill == Drill::Loss { [0, 300, 5_000][rng.below(3) as usize] } else { 0 },
@@ -94,8 +98,9 @@ impl GeoPlan {
 
     pub fn draw(what: What, seed: u64) -> GeoPlan {
         let rng = Rng::new(seed).fork("group", 0);
-        let drills = [Drill::LongCut, Drill::Tie, Drill::PeerAhead, Drill::Quorum];
+        let drills = [Drill::LongCut, Drill::Tie, Drill::PeerAhead, Drill::Quorum, Drill::Alerts];
         match what {
+            What::Procedures => GeoPlan::of_drill(Drill::Procedures, rng),
             What::Loss => GeoPlan::of_drill(Drill::Loss, rng),
             What::Drills => GeoPlan::of_drill(drills[seed as usize % drills.len()], rng),
             _ => GeoPlan::with_clients(seed, rng),
@@ -191,7 +196,7 @@ pub struct Stage {
     /// The true time since the run began, in µs.
     pub now: Arc<AtomicU64>,
     pub wan: Wan,
-    /// The cells of the plan, and a spare one for a restore.
+    /// The cells of the plan, and spare ones for restores.
     pub regions: Vec<Region>,
     pub machines: RefCell<Vec<Machine>>,
     /// The running peers, by machine.
@@ -216,7 +221,12 @@ impl Stage {
     pub fn new(plan: GeoPlan, seed: u64, trace: Trace) -> Stage {
         let mut rng = Rng::new(seed).fork("stage", 0);
         let (now, mut machines, mut regions) = (Arc::new(AtomicU64::new(0)), Vec::new(), Vec::new());
-        let spare = (plan.story == Story::Restore).then_some(&(1, 0));
+        let spares = match plan.story {
+            Story::Restore => 1,
+            Story::Drill(Drill::Procedures) => 2 * plan.cells.len(),
+            _ => 0,
+        };
+        let spare = std::iter::repeat_n(&(1, 0), spares);
         for (number, (peers, _)) in plan.cells.iter().chain(spare).enumerate() {
             let (indexes, skew) = (machines.len()..machines.len() + peers, rng.below(plan.skew_millis));
             for index in indexes.clone() {

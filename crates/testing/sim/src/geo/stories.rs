@@ -9,7 +9,7 @@ use futures_util::future::join;
 use skein_api::alerts::AlertKind;
 use skein_api::geo::document::{GeoDocument, GeoMember, SharedTable};
 use skein_api::geo::status::{GeoStatus, NewWriter};
-use skein_backup::{Job, Target};
+use skein_backup::{Job, Snapshot, Target};
 use skein_geo::Geo;
 use skein_model::{Cohort, TxClock, locked};
 use std::collections::BTreeSet;
@@ -91,7 +91,16 @@ impl Stage {
     }
 
     /// Applies a document with the first tables in these regions, and waits for the first copies.
-    async fn join(&self, regions: &[usize], tables: usize) -> Result<(), String> {
+    pub async fn join(&self, regions: &[usize], tables: usize) -> Result<(), String> {
+        self.apply_document(regions, tables).await?;
+        for region in regions {
+            self.until("the first copies", async || self.linked(*region).await).await?;
+        }
+        self.facts.borrow_mut().linked_at = self.micros();
+        Ok(())
+    }
+
+    pub async fn apply_document(&self, regions: &[usize], tables: usize) -> Result<(), String> {
         let member = |at: &usize| {
             let region = &self.regions[*at];
             (region.name.to_owned(), GeoMember { cell: region.id, at: vec![region.name.to_owned()] })
@@ -121,10 +130,6 @@ impl Stage {
             self.regions[*region].shared_tables.set(tables);
             self.pause(self.draw(200)).await;
         }
-        for region in regions {
-            self.until("the first copies", async || self.linked(*region).await).await?;
-        }
-        self.facts.borrow_mut().linked_at = self.micros();
         Ok(())
     }
 
@@ -353,10 +358,7 @@ impl Stage {
         Ok(())
     }
 
-    /// The restored cell replaces the first one, which may still be the writer.
-    async fn restore(&self) -> Result<(), String> {
-        self.pause(1_000).await;
-        self.facts.borrow_mut().away_from = Some(self.micros());
+    pub async fn back_up(&self, region: usize) -> Result<Snapshot, String> {
         let rng = Rng::new(self.draw(u64::MAX));
         let back_up = async move |cell: Geo| {
             let (target, rng, patience) = (Target::in_memory(), Mutex::new(rng), Duration::from_secs(2));
@@ -366,7 +368,14 @@ impl Stage {
             Box::pin(job.run(true)).await?;
             target.find("").await?.snapshot(None).await
         };
-        let snapshot = self.insist("a backup", 0, back_up).await?;
+        self.insist("a backup", region, back_up).await
+    }
+
+    /// The restored cell replaces the first one, which may still be the writer.
+    async fn restore(&self) -> Result<(), String> {
+        self.pause(1_000).await;
+        self.facts.borrow_mut().away_from = Some(self.micros());
+        let snapshot = self.back_up(0).await?;
         self.pause(if self.plan.forgets { 4_000 } else { 2_000 }).await;
         self.destroy().await?;
         if self.draw(2) == 0 {

@@ -21,7 +21,9 @@ impl Fired {
     /// none, because it has done so in the cell of its client.
     pub(crate) fn by(position: usize, op: &RowOp, state: &TableState) -> impl Iterator<Item = Fired> {
         const OVERHEAD_BYTES: usize = 400;
-        let fires = op.op.writes() && (Origin::is_local(op.origin) || expires(op));
+        let fires = op.op.writes()
+            && (Origin::is_local(op.origin) || expires(op))
+            && !op.expect.contains(&Expect::NoTriggers);
         let value = match &op.op {
             WriteOp::Create(value) | WriteOp::Update(value) => value.bytes.len(),
             WriteOp::Change(_) => usize::MAX,

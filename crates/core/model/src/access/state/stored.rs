@@ -29,6 +29,7 @@ pub(super) struct StoredAccess {
     tables: BTreeMap<String, TableId>,
     names: Vec<String>,
     tokens: BTreeMap<TokenId, TokenRecord>,
+    revocations: Arc<super::callers::Revocations>,
 }
 
 impl From<AccessState> for StoredAccess {
@@ -40,6 +41,7 @@ impl From<AccessState> for StoredAccess {
             tables: state.list.tables.clone(),
             names: state.names.iter().map(|name| name.to_string()).collect(),
             tokens: state.tokens,
+            revocations: state.revocations,
         }
     }
 }
@@ -48,7 +50,7 @@ impl TryFrom<StoredAccess> for AccessState {
     type Error = AccessStateFault;
 
     fn try_from(stored: StoredAccess) -> Result<AccessState, AccessStateFault> {
-        let StoredAccess { version, list_version, text, tables, names, tokens } = stored;
+        let StoredAccess { version, list_version, text, tables, names, tokens, revocations } = stored;
         if version < list_version {
             return Err(AccessStateFault("the list is newer than the state"));
         }
@@ -75,6 +77,6 @@ impl TryFrom<StoredAccess> for AccessState {
             }
         }
         let (list, names, numbers) = (Arc::new(list), Arc::new(names), Arc::new(numbers));
-        Ok(AccessState { version, list_version, list, names, numbers, tokens })
+        Ok(AccessState { version, list_version, list, names, numbers, tokens, revocations })
     }
 }

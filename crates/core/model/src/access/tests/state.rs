@@ -38,9 +38,10 @@ fn revoked_tokens_are_unknown() {
     assert_eq!(tokens.each_ref().map(|it| login(&one, it, 1_000).is_ok()), [false, true, true]);
     let unknown = AccessRefusal::UnknownToken { id: tokens[0].id };
     assert_eq!(one.revoke_token(tokens[0].id), Err(unknown));
-    let user = state.revoke_user("web").unwrap().unwrap();
+    let user = state.revoke_user("web").unwrap();
     assert_eq!(tokens.each_ref().map(|it| login(&user, it, 1_000).is_ok()), [false, false, true]);
-    assert_eq!(user.revoke_user("web"), Ok(None));
+    // A user without tokens may still have queued calls.
+    assert!(user.version() < user.revoke_user("web").unwrap().version());
     assert_eq!(user.revoke_user("web1"), Err(AccessRefusal::UnknownUser { user: "web1".into() }));
     assert!(state.version() < one.version() && state.version() < user.version());
 }

@@ -24,8 +24,8 @@ const L0_RUNS: u8 = 4;
 const PAST_RUNS: u8 = 48;
 
 /// Target size of table files. While a compaction writes a table, the index holds a key of each
-/// block, and each key keeps the block that it was read from in memory. Together these are as large
-/// as the whole table, so a table must be small compared with the memory budget.
+/// block, and each key keeps the block that it was read from in memory. These can be as large as
+/// the whole table, so a table must be small compared with the memory budget.
 pub(super) fn table_bytes(write_buffer_bytes: u64) -> u64 {
     (write_buffer_bytes / 4).clamp(TABLE_BYTES_MIN, TABLE_BYTES_MAX)
 }

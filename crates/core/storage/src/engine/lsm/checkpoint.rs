@@ -2,6 +2,7 @@
 
 use super::buffer::Buffer;
 use super::merge::{Merge, of_buffers};
+use super::value_compression::encode;
 use super::{LsmShared, lock};
 use crate::blocking::Pauses;
 use crate::disk::shown;
@@ -113,7 +114,9 @@ impl LsmShared {
             }
             let key = Slice::from(entry.key);
             Ok(match entry.value {
-                Some(value) => InternalValue::from_components(key, value, entry.seqno, ValueType::Value),
+                Some(value) => {
+                    InternalValue::from_components(key, encode(value), entry.seqno, ValueType::Value)
+                }
                 None => InternalValue::new_tombstone(key, entry.seqno),
             })
         })

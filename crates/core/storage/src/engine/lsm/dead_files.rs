@@ -1,6 +1,7 @@
 //! Deletes table files that hold only dead entries. This frees space on a full drive, where a
 //! compaction has no room for its copies.
 
+use super::value_compression::decode;
 use super::{LsmShared, lock};
 use crate::engine::{DropFilter, Keyspace};
 use lsm_tree::{AbstractTree, Table};
@@ -62,7 +63,7 @@ fn is_dead(file: &Table, dead: &DropFilter) -> lsm_tree::Result<bool> {
     }
     for entry in file.scan()? {
         let entry = entry?;
-        if !dead(&entry.key.user_key, &entry.value) {
+        if !dead(&entry.key.user_key, &decode(entry.value)?) {
             return Ok(false);
         }
     }

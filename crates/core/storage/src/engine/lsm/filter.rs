@@ -2,6 +2,7 @@
 
 use super::LsmShared;
 use super::compaction_pause::CompactionPause;
+use super::value_compression::decode;
 use crate::blocking::Pauses;
 use crate::engine::{DropFilter, DropRule, ENGINE_KEY, Keyspace};
 use lsm_tree::compaction::filter::Context;
@@ -109,7 +110,7 @@ impl CompactionFilter for Filter {
         if item.key().first() == Some(&ENGINE_KEY) && self.keyspace == Keyspace::Meta {
             return Ok(Verdict::Keep);
         }
-        if drop(item.key(), &item.value()?) {
+        if drop(item.key(), &decode(item.value()?)?) {
             self.dropped += 1;
             // `Destroy` would uncover an older entry of the same key in a lower level. `Remove`
             // leaves a deletion marker, which vanishes in the last level.

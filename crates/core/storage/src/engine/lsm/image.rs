@@ -9,6 +9,7 @@
 use super::buffer::{Buffer, BufferEntry};
 use super::lock;
 use super::merge::Source;
+use super::value_compression::decode;
 use crate::engine::FileSpan;
 use bytes::Bytes;
 use lsm_tree::table::filter::standard_bloom;
@@ -59,9 +60,8 @@ impl Tables {
     /// The newest value of a key.
     pub(super) fn get(&self, key: &[u8]) -> lsm_tree::Result<Option<Bytes>> {
         let found = (self.look_up)(key)?;
-        Ok(found
-            .filter(|entry| !entry.is_tombstone())
-            .map(|entry| crate::engine::detached(entry.value.into())))
+        let value = found.filter(|entry| !entry.is_tombstone()).map(|entry| decode(entry.value));
+        Ok(value.transpose()?.map(crate::engine::detached))
     }
 
     /// Like [`Tables::range`], with deletions, in the tables that have an entry from `first` on.
@@ -76,7 +76,7 @@ impl Tables {
             let entries = tables
                 .into_iter()
                 .flat_map(move |table| table.range(bounds.clone()))
-                .map(|entry| entry.map(of_table));
+                .map(|entry| entry.and_then(of_table));
             // A table may have several entries of a key, the newest first.
             let mut last = None;
             Box::new(entries.filter(move |entry| {
@@ -202,9 +202,9 @@ impl Image {
     }
 }
 
-fn of_table(entry: InternalValue) -> BufferEntry {
-    let is_value = !entry.is_tombstone();
-    BufferEntry::of_table(Bytes::from(entry.key.user_key), is_value.then(|| Bytes::from(entry.value)))
+fn of_table(entry: InternalValue) -> lsm_tree::Result<BufferEntry> {
+    let value = if entry.is_tombstone() { None } else { Some(decode(entry.value)?) };
+    Ok(BufferEntry::of_table(Bytes::from(entry.key.user_key), value))
 }
 
 fn tables(tree: &Tree) -> Tables {
@@ -241,7 +241,7 @@ fn tables(tree: &Tree) -> Tables {
     };
     let walk = move |order: Order, from: Bound<&[u8]>, to: Bound<&[u8]>| -> Source<'static> {
         let found = Tree::create_internal_range::<&[u8], _>(whole.clone(), &(from, to), SeqNo::MAX, None);
-        let found = found.map(|entry| entry.map(of_table));
+        let found = found.map(|entry| entry.and_then(of_table));
         match order {
             Order::Ascending => Box::new(found),
             Order::Descending => Box::new(found.rev()),

@@ -5,6 +5,7 @@
 //! with the load. The tables of an abandoned load are in no list, and are removed like those of a
 //! failed flush.
 
+use super::value_compression::encode;
 use super::{LsmShared, check, lock};
 use crate::disk::shown;
 use crate::engine::{EngineError, Keyspace, Load};
@@ -30,12 +31,16 @@ pub(super) struct LsmLoad {
     thread: Option<JoinHandle<Result<(), EngineError>>>,
 }
 
+pub(super) fn check_empty(shared: &LsmShared) -> Result<(), EngineError> {
+    let is_empty = Keyspace::ALL.iter().all(|keyspace| shared.tree(*keyspace).table_count() == 0);
+    if lock(&shared.writer).position != 0 || !is_empty {
+        return Err(EngineError::NotEmpty { what: shown(&shared.dir_guard.dir) });
+    }
+    Ok(())
+}
+
 impl LsmLoad {
     pub(super) fn begin(shared: &Arc<LsmShared>) -> Result<LsmLoad, EngineError> {
-        let is_empty = Keyspace::ALL.iter().all(|keyspace| shared.tree(*keyspace).table_count() == 0);
-        if lock(&shared.writer).position != 0 || !is_empty {
-            return Err(EngineError::NotEmpty { what: shown(&shared.dir_guard.dir) });
-        }
         let (orders, taken) = sync_channel(INTENTS_MAX);
         let shared = shared.clone();
         let thread = std::thread::Builder::new()
@@ -117,7 +122,7 @@ fn load(shared: &LsmShared, orders: &Receiver<Order>) -> Result<bool, EngineErro
             for (key, value) in entries {
                 // Copies the key. The table's index keeps some keys, and each would keep the memory
                 // of the whole call allocated.
-                ingestion.write(Slice::from(&key[..]), Slice::from(value)).map_err(error)?;
+                ingestion.write(Slice::from(&key[..]), encode(value)).map_err(error)?;
             }
         }
     }

@@ -107,3 +107,27 @@ async fn a_run_expires_by_age_and_not_by_a_clock_that_jumps() {
     assert_eq!(counts, [[3, 2, 1], [1, 0, 1], [1, 0, 0]]);
     assert!(apps.head(stopped).await.unwrap().unwrap().stopped.is_some());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_code_is_deleted_in_the_second_pass_unless_a_workflow_uses_it() {
+    use crate::rules::rows::{Event, Input};
+    use crate::runtime::pools::code_key;
+    use skein_model::apps::{AppVersion, Code, EventKey};
+    let dir = tempfile::tempdir().unwrap();
+    let apps = open(dir.path(), &Arc::new(AtomicU64::new(20_000))).await;
+    let [used, unused] = [1, 2].map(|id| Code { id, digest: [0; 32] });
+    let key = EventKey { due: apps.now(), ..EventKey::default() };
+    let mut event = Event::new(key, Input::Tick(None), None);
+    let manifest = crate::AppDocument::parse(br#"{"on":{"f":[]}}"#).unwrap();
+    event.flow.version = Some(AppVersion { number: 1, code: Some(used), manifest, time: key.due }.into());
+    let row = |code| {
+        RowOp::new(skein_model::system_tables::APP_CODE, code_key(code), WriteOp::Update(json("1".into())))
+    };
+    write(&apps, vec![row(&used), row(&unused), event.op(key)]).await;
+    let mut stored = Default::default();
+    for expected in [&[used, unused][..], &[used, unused], &[used], &[used]] {
+        stored = apps.delete_old_code(&stored).await.unwrap();
+        assert_eq!(stored, expected.iter().map(code_key).collect());
+    }
+    apps.stop();
+}

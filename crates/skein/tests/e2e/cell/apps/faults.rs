@@ -117,6 +117,9 @@ fn a_restored_cell_has_the_apps_their_triggers_and_their_waiting_events() {
     assert_eq!(peer.ask("POST", "/q@job", ASYNC, "42").status, 202);
     let at = back_up(&peer, &[&target]).1;
     let new = restored(&ground, &target, at, &["--cohorts", "2"]);
+    for app in ["lab", "q"] {
+        ok(admin(&new, "POST", &format!("/admin/apps/{app}/resume"), ""));
+    }
     assert_eq!(
         (ok(post(&new, "/lab@add/a", json!(1))), ok(admin(&new, "POST", "/admin/work/q", ""))),
         (json!(1), json!(42))

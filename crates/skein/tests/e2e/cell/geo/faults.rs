@@ -205,3 +205,106 @@ fn a_cell_short_of_space_drops_the_history_for_others_and_a_link_into_a_full_one
         (20, vec!["before".into()])
     );
 }
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_cell_that_is_rolled_back_serves_nothing_until_it_has_the_writes_of_all_others() {
+    let mut world = World::start(&["ams", "nyc", "osl"]);
+    world.join();
+    put(&world.server("ams").http, "/orders/stock", "10");
+    put(&world.server("ams").http, "/orders/gone", "1");
+    world.become_equal();
+    world.kill("ams");
+    let (dir, snapshot) = (world.dir("ams"), world.dir("snapshot"));
+    assert!(std::process::Command::new("cp").arg("-a").args([&dir, &snapshot]).status().unwrap().success());
+    world.restart("ams");
+    put(&world.server("ams").http, "/orders/stock", "5");
+    delete(world.server("ams"), "/orders/gone");
+    world.become_equal();
+    world.kill("nyc");
+    world.kill("ams");
+    std::fs::remove_dir_all(&dir).and_then(|()| std::fs::rename(&snapshot, &dir)).unwrap();
+    world.restart("ams");
+    let take_one = |world: &World| http(&world.server("ams").http, "PATCH", "/orders/stock?add=-1", &[], "");
+    assert_eq!((take_one(&world).status, get(&world.server("ams").http, "/orders/gone").status), (503, 503));
+    world.server("ams").raises("cell-rolled-back");
+    world.restart("nyc");
+    world.server("ams").clears("cell-rolled-back");
+    eventually("the writer opens", || take_one(&world).status == 200);
+    world.become_equal();
+    assert_eq!(world.rows("osl", "orders"), [("stock".to_owned(), "4".to_owned())].into());
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn divergent_writes_raise_an_alert_until_they_are_dropped() {
+    let world = World::start(&["ams", "osl"]);
+    world.join();
+    world.cut("osl");
+    waits(&world, "osl", "ams: ");
+    put(&world.server("ams").http, "/orders/a", "1");
+    ended(0, &world.group("osl", &["take-over", "shop", "--at", "osl", "--lost", "ams", "--yes"]));
+    world.mend("osl");
+    world.server("osl").raises("divergent-writes");
+    ended(0, &world.group("osl", &["strays", "shop", "--drop", "all"]));
+    world.server("osl").clears("divergent-writes");
+}
+
+#[test]
+fn read_latest_finds_writes_that_the_link_has_not_brought_and_is_audited() {
+    let mut world = World::start(&["ams", "osl"]);
+    world.join();
+    let (ams, osl) = (world.server("ams").http.clone(), world.server("osl").http.clone());
+    put(&ams, "/orders/a", "1");
+    put(&ams, "/orders/gone", "1");
+    world.become_equal();
+    // After the next row, the link pauses for hours.
+    let mut document = world.document();
+    document["bytesPerSecond"] = 1.into();
+    ended(0, &world.apply(&document));
+    put(&ams, "/orders/brake", &format!("{:?}", "x".repeat(10_000)));
+    eventually("the link pauses", || get(&osl, "/orders/brake").status == 200);
+    assert!(
+        http(&world.server("ams").admin, "PATCH", "/admin/tables/orders", &[], r#"{"audit":"reads"}"#).status
+            < 300
+    );
+    put(&ams, "/orders/a", "2");
+    delete(world.server("ams"), "/orders/gone");
+    http(&ams, "PUT", "/orders/brief", &[("Expires-In", "1")], "1");
+    let latest = |key: &str| get(&osl, &format!("/flock/latest/orders?key={key}"));
+    assert_eq!([get(&osl, "/orders/a").body, latest("a").body], ["1", "2"]);
+    assert_eq!(latest("a").header("copies").unwrap(), "ams=written, osl=behind");
+    assert_eq!(
+        [latest("gone").status, latest("never").status, get(&osl, "/flock/latest/notes?key=a").status],
+        [404, 404, 409]
+    );
+    eventually("the value expires", || latest("brief").status == 404);
+    eventually("ams logs the reads", || world.server("ams").complaints().contains("rows were read"));
+    world.kill("ams");
+    has(&ended(0, &run(&["get", "orders", "a", "--latest", "--url", &osl])), &["1\n", "ams is unreachable"]);
+}
+
+#[test]
+fn a_new_table_neither_hides_a_rollback_nor_looks_like_one() {
+    let mut world = World::start(&["ams", "osl"]);
+    world.join();
+    world.kill("ams");
+    let (dir, snapshot) = (world.dir("ams"), world.dir("snapshot"));
+    assert!(std::process::Command::new("cp").arg("-a").args([&dir, &snapshot]).status().unwrap().success());
+    world.restart("ams");
+    let mut document = world.document();
+    document["tables"].as_array_mut().unwrap().push(serde_json::json!({"table": "notes", "writer": "ams"}));
+    put(&world.server("ams").http, "/notes/old", "1");
+    ended(0, &world.apply(&document));
+    eventually("the new table is copied", || get(&world.server("osl").http, "/notes/old").status == 200);
+    put(&world.server("ams").http, "/orders/stock", "5");
+    world.become_equal();
+    assert!(!world.server("ams").complaints().contains("rolled back"));
+    world.kill("osl");
+    world.kill("ams");
+    std::fs::remove_dir_all(&dir).and_then(|()| std::fs::rename(&snapshot, &dir)).unwrap();
+    world.restart("ams");
+    ended(0, &world.apply(&document));
+    world.restart("osl");
+    eventually("the write returns", || get(&world.server("ams").http, "/orders/stock").status == 200);
+}

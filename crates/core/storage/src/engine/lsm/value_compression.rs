@@ -1,0 +1,49 @@
+//! Compression of large values on their way into table files.
+//!
+//! While `lsm-tree` compacts, each key in the index of the new table keeps a decompressed block in
+//! memory, but the table's size limit counts compressed bytes. Highly compressible values would
+//! therefore take hundreds of times that limit. Values that are compressed already cannot.
+
+use bytes::Bytes;
+use lsm_tree::{CompressionType, Slice};
+
+/// For smaller values, the partitions of the index bound the memory.
+const COMPRESSED_FROM: usize = 16 << 10;
+/// Ends a compressed value. A value that ends with it by itself is always compressed.
+const SUFFIX: &[u8; 16] = b"\xF5\x9E\xC1\x07skein-lz4\xB3\xFA\xC0";
+
+/// The form in which a table stores a value.
+pub(super) fn encode(value: Bytes) -> Slice {
+    let is_ambiguous = value.ends_with(SUFFIX);
+    if is_ambiguous || COMPRESSED_FROM <= value.len() {
+        let compressed = lz4_flex::compress_prepend_size(&value);
+        if is_ambiguous || compressed.len() <= value.len() / 2 {
+            return [&compressed[..], SUFFIX].concat().into();
+        }
+    }
+    value.into()
+}
+
+/// The inverse of [`encode`].
+#[inline]
+pub(super) fn decode(stored: Slice) -> lsm_tree::Result<Bytes> {
+    let Some(compressed) = stored.strip_suffix(SUFFIX) else { return Ok(stored.into()) };
+    let value = lz4_flex::decompress_size_prepended(compressed);
+    value.map(Bytes::from).map_err(|_| lsm_tree::Error::Decompress(CompressionType::Lz4))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_round_trip_even_if_they_look_compressed() {
+        let zeros = Bytes::from(vec![0; 1 << 20]);
+        let stored = Bytes::from(encode(zeros.clone()));
+        assert!(stored.len() < zeros.len() / 100);
+        for value in [Bytes::new(), Bytes::from_static(SUFFIX), zeros, stored] {
+            assert_eq!(decode(encode(value.clone())).unwrap(), value);
+        }
+        assert!(decode(Slice::from(&SUFFIX[..])).is_err());
+    }
+}

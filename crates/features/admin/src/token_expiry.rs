@@ -1,0 +1,53 @@
+//! Warns of tokens that are about to expire.
+
+use skein_api::alerts::{AlertKind, expires_soon};
+use skein_api::format::moment;
+use skein_cell::{Cell, Job, JobReport, JobResult, Next, Placement};
+use skein_model::TxClock;
+use skein_model::access::{AccessState, TokenRecord};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const PERIOD: Duration = Duration::from_secs(1);
+/// A token with at most this lifetime is a session, such as the console's, if its user has a token
+/// that expires later.
+const SESSION_MAX: Duration = Duration::from_secs(86_400);
+
+/// The job `watch-tokens`.
+pub(crate) struct WatchTokens;
+
+impl Job for WatchTokens {
+    const NAME: &str = "watch-tokens";
+    const PLACEMENT: Placement = Placement::CatalogLeader;
+
+    async fn step(&mut self, cell: &Cell, _: &JobReport) -> JobResult {
+        let access = cell.state().access.clone();
+        cell.alerts().set(AlertKind::TokenExpiring, expiring(&access, cell.now()));
+        let any_expires = access.tokens().any(|(_, token)| token.ends.is_some());
+        Ok(Next::Idle(if any_expires { PERIOD } else { Duration::MAX }))
+    }
+
+    async fn stand_down(&mut self, cell: &Cell) {
+        cell.alerts().set(AlertKind::TokenExpiring, BTreeMap::new());
+    }
+}
+
+/// The subjects and details of the alerts. They name no user, because `observe` sees them.
+fn expiring(access: &AccessState, now: TxClock) -> BTreeMap<String, String> {
+    let mut alerts = BTreeMap::new();
+    for (id, token) in access.tokens() {
+        let Some(ends) = token.ends else { continue };
+        let [lifetime, left] =
+            [token.created, now].map(|it| Duration::from_micros(ends.0.saturating_sub(it.0)));
+        let is_successor = |other: &TokenRecord| {
+            let is_later = other.user == token.user && other.ends.is_none_or(|other| ends < other);
+            other.replaces == Some(id)
+                || is_later && (token.created <= other.created || lifetime <= SESSION_MAX)
+        };
+        if expires_soon(lifetime, left) && !access.tokens().any(|(_, other)| is_successor(other)) {
+            let detail = format!("it expires at {}; skein user list shows its user", moment(ends));
+            alerts.insert(format!("token {id}"), detail);
+        }
+    }
+    alerts
+}

@@ -1,0 +1,161 @@
+//! A dead man's switch for scheduled backups.
+//!
+//! The catalog lists the targets that are expected to get backups. The peer that writes to one
+//! reports in a row. Every peer reads these reports, so the alert does not depend on that peer.
+
+use bytes::Bytes;
+use metrics::gauge;
+use serde::{Deserialize, Serialize};
+use skein_api::alerts::AlertKind;
+use skein_catalog::backups::ExpectedTarget;
+use skein_cell::{Cell, Job, JobReport, JobResult, Next, RequestError, codec, step_deadline};
+use skein_model::system_tables::BACKUPS;
+use skein_model::{TxClock, Value, locked};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// Backups count as late when they are this far behind.
+const LATE_AFTER: Duration = Duration::from_secs(60);
+/// A peer whose last report is older has lost the target's lease.
+pub(crate) const LEASE: Duration = Duration::from_secs(10);
+const PERIOD: Duration = Duration::from_secs(1);
+/// Larger cells look less often, so that all peers together make at most 100 reads a second.
+const PERIOD_PER_PEER: Duration = Duration::from_millis(10);
+
+/// What the peer that works on a target reports. Times are microseconds since 1970.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct BackupStatus {
+    /// The address of the target.
+    pub target: String,
+    /// The peer. Empty if none has reported.
+    pub host: String,
+    /// When it last reported.
+    pub reported: u64,
+    /// The target has all writes up to this time.
+    pub restorable: Option<u64>,
+    /// The time of the last increment or full backup.
+    pub backed_up: Option<u64>,
+    /// When the newest backups were last read back and found sound.
+    pub verified: Option<u64>,
+    /// Whether an increment or a full backup is running.
+    pub running: bool,
+    /// Whether the newest backups are damaged, so that the next one will be full.
+    pub needs_full: bool,
+    /// Why the archive fails.
+    pub archive_trouble: Option<String>,
+    /// Why the last backup failed.
+    pub backup_trouble: Option<String>,
+    /// What the last check found, or why it or the pruning failed.
+    pub verify_trouble: Option<String>,
+    /// When the cell began to expect backups in the target.
+    pub expected_since: u64,
+    /// Whether the peer cannot use the target, so that any peer that can may take over.
+    pub yields: bool,
+    /// Why the backups count as late. The peer that responds computes it.
+    pub late: Option<String>,
+}
+
+impl BackupStatus {
+    /// The key in [`BACKUPS`] of the row that is both a target's report and its lease.
+    pub(crate) fn key(target: &ExpectedTarget) -> Bytes {
+        let host = target.host.map(|host| host.to_string()).unwrap_or_default();
+        format!("target/{host}{}", target.address).into()
+    }
+
+    /// The report in the value of that row, or an empty one.
+    pub(crate) fn decode(target: &ExpectedTarget, value: Option<Value>) -> BackupStatus {
+        let stored =
+            value.and_then(|value| codec::decode::<BackupStatus>("backup report", &value.bytes).ok());
+        stored.filter(|status| status.expected_since == target.since.0).unwrap_or_else(|| BackupStatus {
+            target: target.address.clone(),
+            expected_since: target.since.0,
+            ..BackupStatus::default()
+        })
+    }
+
+    /// The age of the oldest write that may be missing in the target.
+    pub(crate) fn lag(&self, now: TxClock) -> Duration {
+        Duration::from_micros(now.0.saturating_sub(self.restorable.unwrap_or(self.expected_since)))
+    }
+
+    fn why_late(&self, now: TxClock, is_paused: bool) -> Option<String> {
+        let behind = format!("the writes of the last {} s are not backed up", self.lag(now).as_secs());
+        let behind = Some(behind).filter(|_| LATE_AFTER < self.lag(now));
+        let trouble = self.backup_trouble.clone().or(self.archive_trouble.clone());
+        match behind {
+            Some(behind) if LEASE < Duration::from_micros(now.0.saturating_sub(self.reported)) => {
+                Some(format!(
+                    "{behind}, and no peer reports on this target; start one with --backup-to, or run skein backup forget {}",
+                    self.target
+                ))
+            }
+            Some(behind) if is_paused => Some(format!("{behind}, because the schedule is paused")),
+            _ => trouble.or(behind),
+        }
+    }
+}
+
+/// The newest report that this peer knows of each target. It has its own one even while a full disk
+/// rejects the row. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct Reports(Arc<Mutex<BTreeMap<Bytes, BackupStatus>>>);
+
+impl Reports {
+    pub(crate) fn note(&self, key: Bytes, status: BackupStatus) {
+        let mut reports = locked(&self.0);
+        let is_newer = |known: &BackupStatus| {
+            known.expected_since == status.expected_since && status.reported < known.reported
+        };
+        if !reports.get(&key).is_some_and(is_newer) {
+            reports.insert(key, status);
+        }
+    }
+
+    /// Reads the stored reports.
+    pub(crate) async fn refresh(&self, cell: &Cell) -> Result<(), RequestError> {
+        for target in &cell.state().backups.expected {
+            let read = cell.read_boxed(BACKUPS, BackupStatus::key(target), None, step_deadline()).await?;
+            self.note(BackupStatus::key(target), BackupStatus::decode(target, read.value));
+        }
+        Ok(())
+    }
+
+    /// The status of each expected target.
+    pub(crate) fn list(&self, cell: &Cell) -> Vec<BackupStatus> {
+        let (state, reports) = (cell.state(), locked(&self.0));
+        let status = |target: &ExpectedTarget| {
+            let known =
+                reports.get(&BackupStatus::key(target)).filter(|it| it.expected_since == target.since.0)?;
+            Some(BackupStatus {
+                late: known.why_late(cell.now(), state.backups.schedule.paused),
+                ..known.clone()
+            })
+        };
+        state.backups.expected.iter().filter_map(status).collect()
+    }
+}
+
+/// The job `watch-backups`.
+pub(crate) struct WatchBackups(pub(crate) Reports);
+
+impl Job for WatchBackups {
+    const NAME: &str = "watch-backups";
+
+    async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
+        // Reports that cannot be refreshed grow old, which raises the alert, too.
+        self.0.refresh(cell).await.unwrap_or_else(|error| report.error(error));
+        let (targets, state) = (self.0.list(cell), cell.state());
+        let alerts = |detail: fn(&BackupStatus) -> Option<String>| {
+            targets.iter().filter_map(|it| Some((it.target.clone(), detail(it)?))).collect()
+        };
+        cell.alerts().set(AlertKind::BackupLate, alerts(|it| it.late.clone()));
+        cell.alerts().set(AlertKind::BackupUnverified, alerts(|it| it.verify_trouble.clone()));
+        gauge!("skein_backup_targets").set(state.backups.expected.len() as f64);
+        Ok(Next::Idle(match targets.is_empty() && state.backups.expected.is_empty() {
+            true => Duration::MAX,
+            false => PERIOD.max(PERIOD_PER_PEER * state.members.len() as u32),
+        }))
+    }
+}

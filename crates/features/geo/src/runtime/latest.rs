@@ -1,0 +1,90 @@
+//! Read-latest, as in Elliptics: reads a row in all cells of its group, and picks the version with
+//! the greatest origin.
+
+use super::{Geo, GeoError};
+use crate::rules::copies::CopyState;
+use crate::rules::messages::{Copied, LinkAnswer, Question, SourceState};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use skein_catalog::geo::watermarks::Watermarks;
+use skein_model::{TableId, VersionInfo};
+use std::collections::BTreeMap;
+use tokio::time::Instant;
+
+/// The newest version of a row among the cells that have responded.
+pub(crate) struct Latest {
+    /// `None` if no cell knows of the row. An expired value counts as a deletion.
+    pub(crate) version: Option<Copied>,
+    pub(crate) cells: BTreeMap<String, CopyState>,
+}
+
+impl Geo {
+    /// Asks all cells of a group until the deadline. Fails only if none has a complete copy.
+    pub(crate) async fn latest(
+        &self,
+        name: &str,
+        row: (TableId, Bytes),
+        deadline: Instant,
+    ) -> Result<Latest, GeoError> {
+        let names: Vec<String> = self.group(name)?.document.cells.keys().cloned().collect();
+        let found = join_all(names.iter().map(|cell| self.version_in(name, cell, &row, deadline))).await;
+        let group = self.group(name)?;
+        let spans = group.ranges[group.position(row.0, &row.1).ok_or(GeoError::Changed)?].divergent_spans();
+        let is_divergent = |it: &Copied| group.is_divergent(&spans, it.origin);
+        let valid =
+            || found.iter().flatten().filter(|(version, _)| !version.as_ref().is_some_and(is_divergent));
+        if valid().next().is_none() {
+            return Err(found.into_iter().find_map(Result::err).unwrap_or(GeoError::Changed));
+        }
+        let rank = |it: &Copied| (it.origin, it.value.is_none());
+        let mut newest = valid().filter_map(|(version, _)| version.clone()).max_by_key(rank);
+        // A cell that has applied a write and lacks its row has deleted it.
+        newest.take_if(|it| valid().any(|(version, marks)| version.is_none() && marks.cover(it.origin)));
+        let state = |found: &Result<(Option<Copied>, Watermarks), GeoError>| match found {
+            Err(_) => CopyState::Unreachable,
+            Ok((Some(version), _)) if is_divergent(version) => CopyState::Divergent,
+            Ok((version, _)) if version.as_ref().map(rank) == newest.as_ref().map(rank) => CopyState::Written,
+            Ok(_) => CopyState::Behind { lag: None },
+        };
+        let cells = names.iter().cloned().zip(found.iter().map(state)).collect();
+        if let Some(Copied { origin, ttl, value, .. }) = &mut newest {
+            let info = VersionInfo { origin: Some(*origin), ttl: *ttl, ..VersionInfo::default() };
+            value.take_if(|_| info.ends(origin.time).is_some_and(|end| end <= self.now()));
+        }
+        Ok(Latest { version: newest, cells })
+    }
+
+    /// The version of a row in one cell, and the writes that this cell has certainly applied.
+    async fn version_in(
+        &self,
+        name: &str,
+        cell: &str,
+        row: &(TableId, Bytes),
+        deadline: Instant,
+    ) -> Result<(Option<Copied>, Watermarks), GeoError> {
+        let (group, state, version): (_, SourceState, _) = loop {
+            let group = self.group(name)?;
+            if cell == group.me {
+                let now = self.group_cut(name).await?;
+                let version = self.copied_row(row.0, &row.1, now.state.cut).await?;
+                break (now.group, now.state, version);
+            }
+            let question = Question::Keys { at: None, rows: vec![row.clone()] };
+            match self.ask_cell(&group, cell, question, 0, deadline).await.map(|it| (it.state, it.answer)) {
+                Ok((state, LinkAnswer::Keys(mut found))) if found.len() == 1 => {
+                    break (group, state, found.remove(0));
+                }
+                Ok(_) => return Err(GeoError::wrong_answer(cell)),
+                Err(GeoError::Changed) if Instant::now() < deadline => {}
+                Err(error) => return Err(error),
+            }
+        };
+        let mut marks = state.marks[group.position(row.0, &row.1).ok_or(GeoError::Changed)?].clone();
+        let has_first_copy = marks.0.iter().any(|(site, time)| *site != state.site && time.0 != 0);
+        if state.is_rolled_back || !has_first_copy {
+            return Err(GeoError::link(cell, "it has no complete copy yet"));
+        }
+        marks.0.retain(|site, time| !state.is_cleaning && group.recovered.of(*site) <= *time);
+        Ok((version, marks))
+    }
+}

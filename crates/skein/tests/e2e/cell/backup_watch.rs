@@ -1,0 +1,239 @@
+//! Backups that stop, vanish, rot or are interrupted, and what a restore brings back.
+
+use super::backups::{back_up, ends, files, path, solo, status};
+use crate::support::clock::Clock;
+use crate::support::locked::{Locked, bearer};
+use crate::support::peers::{FIRST, Ground, Peer, SECOND};
+use crate::support::shared::written;
+use crate::support::start::{Process, try_start};
+use crate::support::wire::ask;
+use crate::support::{noise, said, skein, within};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+const MIB: usize = 1 << 20;
+
+fn await_archive(peer: &Peer) {
+    let time = written(&peer.put("/table/2?key=last", "1"));
+    within(|| (Some(time) <= status(peer)["restorable"].as_u64()).then_some(()));
+}
+
+fn files_in(target: &str, folder: &str) -> Vec<PathBuf> {
+    let mut found = files(Path::new(target));
+    found.retain(|file| file.parent().unwrap().ends_with(folder) && !file.to_string_lossy().contains('#'));
+    found.sort();
+    found
+}
+
+fn flip_a_bit(file: &Path) {
+    let mut bytes = fs::read(file).unwrap();
+    bytes[100] ^= 1;
+    fs::write(file, bytes).unwrap();
+}
+
+fn put_noise(peer: &Peer, rows: u64) {
+    for row in 0..rows {
+        let headers = [("Content-Type", "a/b"), ("Expires-In", "1d")];
+        assert_eq!(
+            ask(&peer.server.http, "PUT", &format!("/table/2?key={row:03}"), &headers, &noise(row, MIB))
+                .status,
+            200
+        );
+    }
+}
+
+#[test]
+fn backups_are_expected_after_the_flag_is_dropped_until_the_target_is_forgotten() {
+    let Some(clock) = Clock::new("+120") else { return };
+    let ground = Ground::new();
+    let (dir, target) = (path(&ground, "db"), path(&ground, "backups"));
+    let peer = solo(&dir, &["--backup-to", &target]);
+    await_archive(&peer);
+    peer.server.stop();
+    let peer = Peer { host: "", server: clock.start(&["--solo"], Path::new(&dir)) };
+    peer.server.raises("backup-late");
+    assert!(ends(1, &["backup", "status", "--admin-url", &peer.server.admin]).contains("no peer reports"));
+    ends(1, &["backup", "forget", "/elsewhere", "--admin-url", &peer.server.admin]);
+    peer.command(&["backup", "forget", &target]);
+    peer.server.clears("backup-late");
+    assert!(peer.command(&["audit"]).contains("forgot the backup target"));
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_known_target_that_is_empty_gets_no_file_and_every_peer_reports_it() {
+    let ground = Ground::new();
+    let [target, away, manual] = ["backups", "away", "manual"].map(|name| path(&ground, name));
+    let first = ground.start(FIRST, None);
+    first.put_atlas(&[&[FIRST]]);
+    let second = ground.start_with(SECOND, Some(&first), &["--backup-to", &target]);
+    await_archive(&first);
+    second.server.stop();
+    fs::rename(&target, &away).unwrap();
+    let _second = ground.start_with(SECOND, Some(&first), &["--backup-to", &target]);
+    first.server.raises("backup-late");
+    within(|| first.command(&["status"]).contains("is empty now").then_some(()));
+    // This fails if the directory has an entry.
+    fs::rename(&away, &target).unwrap();
+    first.server.clears("backup-late");
+    await_archive(&first);
+
+    back_up(&first, &[&manual]);
+    fs::remove_dir_all(&manual).unwrap();
+    assert!(
+        ends(1, &["backup", "create", &manual, "--admin-url", &first.server.admin]).contains("is empty now")
+    );
+    assert_eq!(back_up(&first, &[&manual, "--full"]).0, "full");
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn recorded_damage_is_not_offered_and_makes_the_server_write_a_full_backup() {
+    let ground = Ground::new();
+    let (dir, target) = (path(&ground, "db"), path(&ground, "backups"));
+    let peer = solo(&dir, &[]);
+    put_noise(&peer, 1);
+    let at = back_up(&peer, &[&target]).1;
+    let run = files_in(&target, "runs").remove(0);
+    flip_a_bit(&run);
+    ends(5, &["backup", "verify", &target, "--read"]);
+    assert!(ends(0, &["backup", "list", &target]).contains("restorable: nothing"));
+    // Only a check that reads the repaired file withdraws the record.
+    flip_a_bit(&run);
+    ends(5, &["backup", "verify", &target]);
+    ends(0, &["backup", "verify", &target, "--read"]);
+    peer.server.stop();
+
+    let peer = solo(&dir, &["--backup-to", &target]);
+    within(|| status(&peer)["verified"].as_u64());
+    flip_a_bit(&run);
+    ends(5, &["backup", "verify", &target, "--read"]);
+    peer.server.raises("backup-unverified");
+    await_archive(&peer);
+    ends(5, &["restore", &target, &path(&ground, "early"), "--at", &at.to_string()]);
+    assert!(ends(0, &["restore", &target, &path(&ground, "late")]).contains("restored 2 rows"));
+    ends(0, &["backup", "prune", &target, "--damaged"]);
+    peer.server.clears("backup-unverified");
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn an_interrupted_backup_and_an_interrupted_restore_resume() {
+    let ground = Ground::new();
+    let [target, key, dir] = ["backups", "key", "new"].map(|name| path(&ground, name));
+    let peer = solo(&path(&ground, "db"), &[]);
+    put_noise(&peer, 40);
+    ends(0, &["backup", "key", &key]);
+    fs::create_dir(&target).unwrap();
+    let slowly = [
+        "backup",
+        "create",
+        &target,
+        "--key-file",
+        &key,
+        "--rate",
+        "1MiB",
+        "--admin-url",
+        &peer.server.admin,
+    ];
+    let interrupted = Process(skein().args(slowly).spawn().unwrap());
+    within(|| files_in(&target, "unfinished").pop());
+    drop(interrupted);
+    let first_run = files_in(&target, "runs").remove(0);
+    peer.ask("DELETE", "/table/2?key=000", &[], "");
+    assert_eq!(back_up(&peer, &[&target, "--key-file", &key]).0, "full increment");
+    let runs = files_in(&target, "runs");
+    assert!(runs.iter().map(|run| run.metadata().unwrap().len() as usize).sum::<usize>() < 41 * MIB);
+    assert!(files_in(&target, "unfinished").is_empty());
+    assert!(!ends(0, &["backup", "prune", &target, "--key-file", &key]).contains("in a day"));
+
+    // The first attempt fails near the end. The second one would fail if it read the beginning.
+    let late_run = runs.iter().find(|run| run.to_string_lossy().ends_with("-6")).unwrap();
+    let restore = ["restore", &target, &dir, "--key-file", &key, "--cohorts", "2"];
+    flip_a_bit(late_run);
+    ends(5, &restore);
+    flip_a_bit(late_run);
+    flip_a_bit(&first_run);
+    let output = ends(0, &restore);
+    assert!(output.contains("resuming") && output.contains("restored 39 rows"), "{output}");
+    ends(0, &["doctor", &dir]);
+    let new = solo(&dir, &[]);
+    assert_eq!(new.get("/table/2?key=000").status, 404);
+    for row in 1..40 {
+        assert!(new.get(&format!("/table/2?key={row:03}")).body == noise(row, MIB), "row {row}");
+    }
+}
+
+#[test]
+fn a_restore_has_the_newest_users_and_the_schedule_unless_they_are_left_out() {
+    let (old, ground) = (Locked::new(), Ground::new());
+    let [target, whole, bare] = ["backups", "whole", "bare"].map(|name| path(&ground, name));
+    let backup = |words: &[&str]| {
+        let mut command = skein();
+        let output = command
+            .arg("backup")
+            .args(words)
+            .args(["--admin-url", &old.server.admin])
+            .env("SKEIN_DIR", &old.dir)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{}", said(&output));
+    };
+    let [ann, thief] = ["ann", "thief"].map(|name| old.user(name, "get orders"));
+    backup(&["create", &target]);
+    let at = written(&old.data(&old.root, "PUT", "/orders/a", "1")).to_string();
+    backup(&["create", &target]);
+    assert!(old.command(&["revoke", "thief"]).0);
+    backup(&["schedule", "--every", "7m"]);
+    backup(&["create", &target]);
+
+    ends(0, &["restore", &target, &whole, "--at", &at]);
+    let new = solo(&whole, &[]);
+    let get = |token: &str, row| new.ask("GET", row, &[("Authorization", &bearer(token))], "").status;
+    assert_eq!([get(&ann, "/orders/a"), get(&ann, "/airports/a"), get(&thief, "/orders/a")], [200, 403, 401]);
+    let schedule = ask(
+        &new.server.admin,
+        "GET",
+        "/admin/backup-schedule",
+        &[("Authorization", &bearer(&old.root))],
+        b"",
+    );
+    assert_eq!(schedule.json()["everySeconds"], 420);
+
+    ends(0, &["restore", &target, &bare, "--without", "users,schedule"]);
+    let new = solo(&bare, &[]);
+    assert_eq!(new.get("/orders/a").said("value-by"), "root");
+    assert!(new.command(&["backup", "schedule"]).contains("every 1h"));
+}
+
+#[test]
+fn one_command_line_starts_an_empty_cell_restarts_it_and_restores_it() {
+    let ground = Ground::new();
+    let (dir, target) = (path(&ground, "db"), path(&ground, "backups"));
+    let flags = ["--solo", "--init", "--restore-from", &target, "--backup-to", &target];
+    assert!(try_start(&flags, Path::new(&dir)).is_err(), "a missing target may be an unmounted disk");
+    fs::create_dir(&target).unwrap();
+    solo(&dir, &flags[2..]).server.stop();
+    await_archive(&solo(&dir, &flags[2..]));
+    fs::remove_dir_all(&dir).unwrap();
+    let peer = solo(&dir, &flags[2..]);
+    assert_eq!(peer.get("/table/2?key=last").text(), "1");
+    await_archive(&peer);
+}
+
+#[test]
+fn missing_manifests_are_recorded_as_damage_and_never_look_like_a_first_start() {
+    let ground = Ground::new();
+    let (peer, target) = (solo(&path(&ground, "db"), &[]), path(&ground, "backups"));
+    put_noise(&peer, 1);
+    back_up(&peer, &[&target]);
+    let full = files_in(&target, "backups").remove(0);
+    peer.put("/table/2?key=a", "1");
+    back_up(&peer, &[&target]);
+    fs::remove_file(full).unwrap();
+    ends(5, &["backup", "verify", &target]);
+    assert_eq!(files_in(&target, "damaged").len(), 1);
+    files_in(&target, "backups").iter().for_each(|file| fs::remove_file(file).unwrap());
+    let output = ends(5, &["serve", "--solo", "--init", "--restore-from", &target, &path(&ground, "new")]);
+    assert!(output.contains("has had some"), "{output}");
+}

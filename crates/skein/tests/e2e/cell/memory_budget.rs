@@ -1,0 +1,42 @@
+//! The peak of the resident memory with the smallest `--memory`.
+
+use super::backups::{back_up, ends, path, solo};
+use crate::support::peers::Ground;
+use crate::support::wire::ask;
+use crate::support::{noise, within};
+
+const MIB: u64 = 1 << 20;
+/// The resident code of a release build. What a debug build has beyond it does not count.
+const PROGRAM_BYTES: u64 = 32 * MIB;
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn imports_index_builds_uploads_and_backups_stay_within_the_budget() {
+    let ground = Ground::new();
+    let [dir, file, scheduled, manual] = ["db", "rows.jsonl", "a", "b"].map(|name| path(&ground, name));
+    let peer = solo(&dir, &["--memory", "128MiB", "--request-timeout", "60s", "--backup-to", &scheduled]);
+    let (server, mut program) = (&peer.server, peer.server.program_bytes());
+    let mut check = |after: &str| {
+        program = program.max(server.program_bytes());
+        let peak = server.peak_bytes() - program.saturating_sub(PROGRAM_BYTES);
+        eprintln!("the peak after {after} is {} MiB", peak / MIB);
+        assert!(peak <= 128 * MIB * 11 / 10);
+    };
+    let row = |id| {
+        let text: String = noise(id, 4000).iter().map(|byte| char::from(b'a' + byte % 26)).collect();
+        format!("{{\"id\":{id},\"text\":\"{text}\"}}\n")
+    };
+    std::fs::write(&file, (0..10_000).map(row).collect::<String>()).unwrap();
+    peer.command(&["table", "create", "t"]);
+    ends(0, &["import", "--table", "t", "--key", "id", "--url", &server.url(), &file]);
+    check("the import");
+    assert_eq!(ask(&server.admin, "PATCH", "/admin/tables/t", &[], br#"{"index":{"id":"/id"}}"#).status, 200);
+    within(|| (peer.get("/t?by=id&is=1").status == 200).then_some(()));
+    check("the index build");
+    for (key, value) in [("/t/noise", noise(1, 30 << 20)), ("/t/zeros", vec![0; 100 << 20])] {
+        assert_eq!(ask(&server.http, "PUT", key, &[("Content-Type", "a/b")], &value).status, 200);
+    }
+    check("the uploads");
+    back_up(&peer, &[&manual]);
+    check("the backup");
+}

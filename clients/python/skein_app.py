@@ -36,6 +36,7 @@ import threading
 import time
 import traceback
 import urllib.parse
+import zlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -437,6 +438,21 @@ class Db:
         return self._random.random()
 
 
+def _fingerprint(function: Any) -> str:
+    """A hash of the names and strings in a function, which formatting does not change."""
+
+    def words(item: Any) -> set[str]:
+        if inspect.iscode(item):
+            return {*item.co_names, *item.co_freevars} | words(item.co_consts)
+        if isinstance(item, tuple):
+            return {word for part in item for word in words(part)}
+        return {item} if isinstance(item, str) else set()
+
+    function = inspect.unwrap(getattr(function, "func", function))
+    found = words(getattr(function, "__code__", type(function).__name__)) - {function.__doc__}
+    return f"{zlib.crc32(json.dumps(sorted(found)).encode()):x}"
+
+
 class Flow:
     """A workflow. Each attempt must await the same operations in the same order.
 
@@ -494,9 +510,14 @@ class Flow:
             finally:
                 _in_step.reset(outside)
 
-    async def transaction(self, function: Callable[[Db], Any]) -> Any:
-        """A step in which `function` gets a `Db`."""
-        return await self.step("transaction", lambda: Db(self._attempt, self._steps)._run(function))
+    async def transaction(self, function: Callable[[Db], Any], *, name: str | None = None) -> Any:
+        """A step in which `function` gets a `Db`.
+
+        Without a `name`, the names and strings in the function's code identify the step. A workflow
+        that has passed it fails if they change.
+        """
+        name = name or f"transaction {_fingerprint(function)}"
+        return await self.step(name, lambda: Db(self._attempt, self._steps)._run(function))
 
     async def fetch(
         self,

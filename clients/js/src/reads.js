@@ -55,6 +55,33 @@ export async function read(router, table, key, at, limit) {
 }
 
 /**
+ * The newest version of a row among the cells of its group that have responded.
+ * @template [T=any]
+ * @typedef {object} Latest
+ * @property {boolean} exists
+ * @property {T | undefined} value
+ * @property {string | undefined} origin `TIMESTAMP@SITE` of the write or deletion, if one is known.
+ * @property {string[]} missing The cells that have not responded. They may have a newer version.
+ */
+
+/**
+ * @param {Router} router @param {TableName} table @param {Uint8Array} key @param {Limit} limit
+ * @returns {Promise<Latest>}
+ */
+export async function readLatest(router, table, key, limit) {
+  const path = `/flock/latest/${spell(utf8(table.name))}?key=${spell(key)}`;
+  const answer = await router.ask({ method: "GET", path }, router.hashOf(table, key), limit);
+  const exists = answer.status === 200;
+  if (!exists && (answer.status !== 404 || answer.refusal().kind !== "row-not-found")) {
+    throw answer.error();
+  }
+  const content = exists ? contentIn(answer) : undefined;
+  const { value } = rowOf(key, { content, time: 0, readTime: 0 });
+  const missing = answer.header("copies")?.match(/\w+(?==unreachable)/g) ?? [];
+  return { exists, value, origin: answer.header("origin-txclock"), missing };
+}
+
+/**
  * Reads several rows at one time.
  * @param {Router} router @param {[TableName, Uint8Array][]} rows
  * @param {number | undefined} at @param {Limit} limit

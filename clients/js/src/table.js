@@ -4,7 +4,7 @@ import { Invalid, OutcomeUnknown, Unusable } from "./errors.js";
 import { bounds, keyBytes, query, rangeOfKey, spell, textOf, utf8 } from "./keys.js";
 import { download, upload } from "./large.js";
 import { Query } from "./query.js";
-import { read, readMany, settledTime } from "./reads.js";
+import { read, readLatest, readMany, settledTime } from "./reads.js";
 import { Scan } from "./scan.js";
 import { Binary, checkOptions, conditionOf, contentOf, headerValue } from "./values.js";
 import { checkReadOptions, mergePatchOf, patchOf, rowOf, suffixOf, whole } from "./values.js";
@@ -13,6 +13,7 @@ import { Watch } from "./watch.js";
 /** @import { Key, Range } from "./keys.js" */
 /** @import { Download, Source, UploadOptions } from "./large.js" */
 /** @import { QueryOptions } from "./query.js" */
+/** @import { Latest } from "./reads.js" */
 /** @import { CallOptions, Router } from "./router.js" */
 /** @import { ScanOptions } from "./scan.js" */
 /** @import { Content, RawJson, Row } from "./values.js" */
@@ -86,6 +87,15 @@ export class Table {
     checkReadOptions(options);
     const [router, bytes] = [this.#router, keyBytes(key)];
     return rowOf(bytes, await read(router, this, bytes, options.at, router.limit(options)));
+  }
+
+  /**
+   * Asks all cells of the row's group for up to 3 s, and returns the newest version.
+   * @param {Key} key @param {CallOptions} [options] @returns {Promise<Latest<T>>}
+   */
+  async latest(key, options = {}) {
+    checkOptions(options, "signal", "timeout");
+    return readLatest(this.#router, this, keyBytes(key), this.#router.limit(options));
   }
 
   /**

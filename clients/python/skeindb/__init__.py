@@ -4,7 +4,7 @@
 """
 
 from .core.batch import Batch
-from .core.values import Blob, Change, Changes, Key, Large, Row, Version, Written
+from .core.values import Blob, Change, Changes, Key, Large, Latest, Row, Version, Written
 from .errors import (
     Aborted,
     ChangeRefused,
@@ -40,6 +40,7 @@ __all__ = [
     "Invalid",
     "Key",
     "Large",
+    "Latest",
     "OutcomeUnknown",
     "Part",
     "Refused",

@@ -30,6 +30,7 @@ from .core.values import (
     Changes,
     Expires,
     Key,
+    Latest,
     Row,
     TableName,
     V,
@@ -298,6 +299,10 @@ class Table(TableName, Generic[V]):
     async def get(self, key: Key, *, at: int | None = None) -> Row[V]:
         """Reads the present, which includes every acknowledged write, or the time `at`."""
         return Row(*await self._client._do(rows.read, self, key_bytes(key), at))
+
+    async def latest(self, key: Key) -> Latest[V]:
+        """Asks all cells of the row's group for up to 3 s, and returns the newest version."""
+        return await self._client._do(rows.latest, self, key_bytes(key))
 
     async def get_many(self, keys: Iterable[Key], *, at: int | None = None) -> list[Row[V]]:
         """Reads rows as they are at one time, in the order of the keys."""

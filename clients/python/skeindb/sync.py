@@ -28,6 +28,7 @@ from .core.values import (
     Changes,
     Expires,
     Key,
+    Latest,
     Row,
     TableName,
     V,
@@ -246,6 +247,10 @@ class Table(TableName, Generic[V]):
     def get(self, key: Key, *, at: int | None = None) -> Row[V]:
         """Reads the present, which includes every acknowledged write, or the time `at`."""
         return Row(*self._client._do(rows.read, self, key_bytes(key), at))
+
+    def latest(self, key: Key) -> Latest[V]:
+        """Asks all cells of the row's group for up to 3 s, and returns the newest version."""
+        return self._client._do(rows.latest, self, key_bytes(key))
 
     def get_many(self, keys: Iterable[Key], *, at: int | None = None) -> list[Row[V]]:
         """Reads rows as they are at one time, in the order of the keys."""

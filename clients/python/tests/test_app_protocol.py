@@ -113,7 +113,7 @@ def test_a_workflow_skips_steps_and_cannot_catch_their_failures():
     async def ship(data, flow):
         label = await flow.step("label", lambda: flow.fetch("https://a/", body=data))
         try:
-            await flow.transaction(lambda db: db.put("labels", 1, label["body"] / data))
+            await flow.transaction(lambda db: db.put("labels", 1, label["body"] / data), name="put")
         except BaseException:
             pass
         await flow.finish("ok")
@@ -127,7 +127,7 @@ def test_a_workflow_skips_steps_and_cannot_catch_their_failures():
     )
     assert bodies[0]["workflows"] == ["ship"]
     fetch = {"fetch": {"url": "https://a/", "method": "POST", "value": 0}}
-    steps = [{"step": "label"}, {"step": "transaction"}]
+    steps = [{"step": "label"}, {"step": "put"}]
     assert bodies[2:6] == [steps[0], fetch, {"done": {"value": label}}, steps[1]]
     assert "ZeroDivisionError" in bodies[6]["error"]
     assert bodies[7:] == [

@@ -17,6 +17,7 @@ from .values import (
     MALFORMED,
     Blob,
     Key,
+    Latest,
     Row,
     State,
     TableName,
@@ -66,6 +67,19 @@ def read(
         state = State(raw, answer.time("value-txclock"), answer.time("read-txclock"))
         peers.cache.put((table.name, key), state)
         return state
+
+
+def latest(peers: Peers, table: TableName, key: bytes, deadline: float) -> Steps[Latest[Any]]:
+    call = Call("GET", f"/flock/latest/{table._path.removeprefix('/table/')}?key={quote(key)}", "")
+    answer = yield from requests.run(peers, call, peers.hash_of(table, key), deadline)
+    raw = None
+    if answer.status == 200:
+        raw = Blob(answer.body, answer.headers.get("content-type", JSON))
+    elif answer.status != 404 or answer.refusal().kind != "row-not-found":
+        raise answer.error()
+    cells = [entry.partition("=") for entry in answer.headers.get("copies", "").split(", ")]
+    missing = [cell for cell, _, state in cells if state == "unreachable"]
+    return Latest(raw, answer.headers.get("origin-txclock"), missing)
 
 
 def read_many(

@@ -40,6 +40,20 @@ class Large:
     content_type: str
 
 
+class Latest(Generic[V]):
+    """The newest version of a row among the cells of its group that have responded."""
+
+    def __init__(self, raw: Blob | None, origin: str | None, missing: list[str]) -> None:
+        self.exists = raw is not None
+        """Tells a missing row from one whose value is JSON's `null`."""
+        self.value: V | None = None if raw is None else decode(raw)
+        """Decoded JSON, `bytes` or a `Blob`."""
+        self.origin = origin
+        """`TIMESTAMP@SITE` of the write or deletion, if one is known."""
+        self.missing = missing
+        """The cells that have not responded. They may have a newer version."""
+
+
 class Row(Generic[V]):
     """The state of a row at one time. Times are microseconds since 1970."""
 

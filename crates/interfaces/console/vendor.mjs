@@ -38,7 +38,7 @@ const inputs = Object.keys(metafile.inputs);
 const packages = new Set(
   inputs.flatMap((path) => path.match(/^.*node_modules\/(@[^/]+\/)?[^/]+/)?.[0] ?? []),
 );
-/** The packages, by the text of their licence. */
+/** The packages with their copyright notices, by the terms of their licence. */
 const licences = new Map();
 for (const folder of [...packages].sort()) {
   const { name, version, license } = JSON.parse(readFileSync(`${folder}/package.json`, "utf8"));
@@ -47,7 +47,9 @@ for (const folder of [...packages].sort()) {
     throw new Error(`${name} has no licence file, or a licence that is not on the list: ${license}`);
   }
   const text = readFileSync(`${folder}/${file}`, "utf8").replaceAll("\r", "").trim();
-  licences.set(text, `${licences.get(text) ?? ""}== ${name} ${version} (${license}) ==\n`);
+  const start = Math.max(0, text.indexOf("Permission is hereby granted"));
+  const [notice, terms] = [text.slice(0, start), text.slice(start)];
+  licences.set(terms, `${licences.get(terms) ?? ""}== ${name} ${version} (${license}) ==\n${notice}`);
 }
 
 const wanted = new Map(outputFiles.map((file) => [basename(file.path), file.text]));

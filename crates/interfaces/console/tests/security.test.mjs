@@ -21,6 +21,9 @@ test("an open server answers 421 under a foreign name", async () => {
 });
 
 test("the console does not appear in a frame", async (t) => {
+  // A server for this machine only would reject the frame's request before the policy applies.
+  const server = await solo(["--open"]);
+  t.after(() => server.stop());
   const site = createServer((_, response) =>
     response.setHeader("Content-Type", "text/html").end(`<iframe src="${server.url}console/"></iframe>`),
   );

@@ -70,15 +70,15 @@ export async function read(router, table, key, at, limit) {
  */
 export async function readLatest(router, table, key, limit) {
   const path = `/flock/latest/${spell(utf8(table.name))}?key=${spell(key)}`;
-  const answer = await router.ask({ method: "GET", path }, router.hashOf(table, key), limit);
-  const exists = answer.status === 200;
-  if (!exists && (answer.status !== 404 || answer.refusal().kind !== "row-not-found")) {
-    throw answer.error();
+  const response = await router.ask({ method: "GET", path }, router.hashOf(table, key), limit);
+  const exists = response.status === 200;
+  if (!exists && (response.status !== 404 || response.refusal().kind !== "row-not-found")) {
+    throw response.error();
   }
-  const content = exists ? contentIn(answer) : undefined;
+  const content = exists ? contentIn(response) : undefined;
   const { value } = rowOf(key, { content, time: 0, readTime: 0 });
-  const missing = answer.header("copies")?.match(/\w+(?==unreachable)/g) ?? [];
-  return { exists, value, origin: answer.header("origin-txclock"), missing };
+  const missing = response.header("copies")?.match(/\w+(?==unreachable)/g) ?? [];
+  return { exists, value, origin: response.header("origin-txclock"), missing };
 }
 
 /**

@@ -71,15 +71,15 @@ def read(
 
 def latest(peers: Peers, table: TableName, key: bytes, deadline: float) -> Steps[Latest[Any]]:
     call = Call("GET", f"/flock/latest/{table._path.removeprefix('/table/')}?key={quote(key)}", "")
-    answer = yield from requests.run(peers, call, peers.hash_of(table, key), deadline)
+    response = yield from requests.run(peers, call, peers.hash_of(table, key), deadline)
     raw = None
-    if answer.status == 200:
-        raw = Blob(answer.body, answer.headers.get("content-type", JSON))
-    elif answer.status != 404 or answer.refusal().kind != "row-not-found":
-        raise answer.error()
-    cells = [entry.partition("=") for entry in answer.headers.get("copies", "").split(", ")]
+    if response.status == 200:
+        raw = Blob(response.body, response.headers.get("content-type", JSON))
+    elif response.status != 404 or response.refusal().kind != "row-not-found":
+        raise response.error()
+    cells = [entry.partition("=") for entry in response.headers.get("copies", "").split(", ")]
     missing = [cell for cell, _, state in cells if state == "unreachable"]
-    return Latest(raw, answer.headers.get("origin-txclock"), missing)
+    return Latest(raw, response.headers.get("origin-txclock"), missing)
 
 
 def read_many(

@@ -140,8 +140,8 @@ impl Geo {
     }
 
     /// Logs the audited tables of which a response shows rows.
-    fn audit(&self, group: &GeoGroup, question: &Question, answer: &LinkAnswer) {
-        let shows = |table: TableId| match (question, answer) {
+    fn audit(&self, group: &GeoGroup, question: &Question, response: &LinkAnswer) {
+        let shows = |table: TableId| match (question, response) {
             (_, LinkAnswer::Changes(it)) => {
                 it.intervals.iter().flat_map(|it| &it.rows).any(|row| row.table == table)
             }

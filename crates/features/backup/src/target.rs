@@ -119,11 +119,16 @@ impl Target {
         Repository { target: self.clone(), cell: cell.to_owned(), earlier: Vec::new() }
     }
 
-    /// Whether any cell has written rows to the target, even if their manifests are missing.
-    pub async fn has_runs(&self) -> Result<bool, BackupError> {
+    /// The names of the cells that have a folder in the target.
+    async fn cells(&self) -> Result<Vec<String>, BackupError> {
         let folders =
             self.store.list_with_delimiter(None).await.map_err(|e| self.error("", e))?.common_prefixes;
-        for cell in folders.iter().map(ToString::to_string).filter(|cell| cell.starts_with("0x")) {
+        Ok(folders.iter().map(ToString::to_string).filter(|cell| cell.starts_with("0x")).collect())
+    }
+
+    /// Whether any cell has written rows to the target, even if their manifests are missing.
+    pub async fn has_runs(&self) -> Result<bool, BackupError> {
+        for cell in self.cells().await? {
             if !self.of(&cell).list("runs").await?.is_empty() {
                 return Ok(true);
             }
@@ -134,14 +139,8 @@ impl Target {
     /// The backups of the one cell whose name begins with `wanted`. A cell that was restored from
     /// another one takes its place, unless that one wrote backups afterwards.
     pub async fn find(&self, wanted: &str) -> Result<Repository, BackupError> {
-        let folders =
-            self.store.list_with_delimiter(None).await.map_err(|e| self.error("", e))?.common_prefixes;
         let mut cells = BTreeMap::new();
-        for cell in folders
-            .iter()
-            .map(ToString::to_string)
-            .filter(|cell| cell.starts_with("0x") && cell.starts_with(wanted))
-        {
+        for cell in self.cells().await?.into_iter().filter(|cell| cell.starts_with(wanted)) {
             if let Some(newest) = self.of(&cell).timeline().await?.all().last() {
                 cells.insert(cell, *newest);
             }

@@ -69,6 +69,11 @@ pub(crate) struct RangeSync {
     pub(crate) listed: Vec<Bytes>,
 }
 
+/// Whether the cell with this site and these watermarks has completed a full sync of the range.
+pub(crate) fn has_first_copy(own: SiteId, marks: &Watermarks) -> bool {
+    marks.0.iter().any(|(site, time)| *site != own && *time != TxClock::ZERO)
+}
+
 impl RangeSync {
     /// Compares the versions of a row. `have` are the watermarks of this cell.
     pub(crate) fn compare(
@@ -104,8 +109,7 @@ impl RangeSync {
     /// Whether the other cell has deleted the row of a version that it lacks. Before its own first
     /// merge it may have lost rows outside of the group, which it is about to get back.
     fn has_deleted(&self, origin: Origin) -> bool {
-        self.marks.cover(origin)
-            && self.marks.0.iter().any(|(site, time)| *site != self.site && *time != TxClock::ZERO)
+        self.marks.cover(origin) && has_first_copy(self.site, &self.marks)
     }
 
     /// Counts a row that the second pass has to delete.

@@ -3,6 +3,7 @@
 
 use super::{Geo, GeoError};
 use crate::rules::copies::CopyState;
+use crate::rules::full_sync::has_first_copy;
 use crate::rules::messages::{Copied, LinkAnswer, Question, SourceState};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -80,8 +81,7 @@ impl Geo {
             }
         };
         let mut marks = state.marks[group.position(row.0, &row.1).ok_or(GeoError::Changed)?].clone();
-        let has_first_copy = marks.0.iter().any(|(site, time)| *site != state.site && time.0 != 0);
-        if state.is_rolled_back || !has_first_copy {
+        if state.is_rolled_back || !has_first_copy(state.site, &marks) {
             return Err(GeoError::link(cell, "it has no complete copy yet"));
         }
         marks.0.retain(|site, time| !state.is_cleaning && group.recovered.of(*site) <= *time);

@@ -26,7 +26,7 @@ use crate::rules::messages::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use receipts::ReceiptBooks;
-use rollback::SentWrites;
+use rollback::ProcessHistory;
 use skein_api::geo::document::GeoDocument;
 use skein_catalog::geo::group::{GeoGroup, digest};
 use skein_catalog::geo::state::GeoChange;
@@ -90,7 +90,7 @@ pub struct Geo {
     values: Values,
     links: Arc<dyn Links>,
     receipts: Arc<ReceiptBooks>,
-    sent: Arc<SentWrites>,
+    history: Arc<ProcessHistory>,
 }
 
 impl std::ops::Deref for Geo {
@@ -104,9 +104,10 @@ impl std::ops::Deref for Geo {
 impl Geo {
     /// Starts the job that runs the links of this cell's groups. `links` reaches the other cells.
     pub fn start(cell: Cell, links: Arc<dyn Links>) -> Geo {
-        let (receipts, sent) = (Arc::<ReceiptBooks>::default(), Arc::<SentWrites>::default());
-        cell.start_job(runner::Replicate::new(links.clone(), receipts.clone(), sent.clone()));
-        Geo { values: Values::new(cell), links, receipts, sent }
+        let (receipts, history) =
+            (Arc::<ReceiptBooks>::default(), Arc::new(ProcessHistory::new(cell.wall())));
+        cell.start_job(runner::Replicate::new(links.clone(), receipts.clone(), history.clone()));
+        Geo { values: Values::new(cell), links, receipts, history }
     }
 
     /// The same with another handle on the cell, such as one that acts on behalf of a user.
@@ -238,7 +239,7 @@ impl Geo {
         let reply =
             blocking(move || unpack::<Result<LinkReply, String>>(&answer, ANSWER_BYTES_MAX).flatten()).await;
         let reply = reply.map_err(|error| error.to_string()).flatten().map_err(failed)?;
-        self.check_last_write(group, reply.state.last_writes.of(self.home().site)).await?;
+        self.check_history(group, reply.state.seen_of(self.home().site)).await?;
         if let Some(lineage) = &reply.lineage {
             let mut learned = group.clone();
             learned.learn(lineage);
@@ -248,18 +249,14 @@ impl Geo {
                         "it names more sites or changes of the writer than a group can have".into(),
                     ));
                 }
-                let mut recoveries = learned.recovered.0.iter();
-                if recoveries.any(|(site, time)| group.recovered.of(*site).max(self.latest_origin()) < *time)
-                {
-                    return Err(failed("it reports a recovery in the future; check the clocks".into()));
-                }
                 self.change_group(&group.name, GeoChange::Learn(lineage.clone()), step_deadline()).await?;
                 return Err(GeoError::Changed);
             }
         }
+        let lengths = [reply.state.marks.len(), reply.state.gaps.len(), reply.state.indexed_after.len()];
         match &reply.answer {
             LinkAnswer::OtherLayout(theirs) => Err(failed(layout.difference(theirs, cell))),
-            _ if reply.state.marks.len() != group.ranges.len() => Err(GeoError::wrong_answer(cell)),
+            _ if lengths != [group.ranges.len(); 3] => Err(GeoError::wrong_answer(cell)),
             _ => Ok(LinkReply { bytes, ..reply }),
         }
     }

@@ -35,16 +35,15 @@ pub struct GeoGroup {
     pub pinned: TxClock,
     /// Present while this cell fetches writes that it has lost. No range is filled meanwhile.
     pub rollback: Option<Rollback>,
-    /// For each site that has been rolled back, when it had its writes again. An earlier watermark
-    /// of that site may have skipped some of them.
-    pub recovered: Watermarks,
 }
 
 /// The recovery of a cell that was rolled back, such as to a snapshot of its disks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollback {
-    /// When the cell stopped accepting writes. `None` until the fence is set.
-    pub fenced_at: Option<TxClock>,
+    /// Whether the fence is set, and the cell has recorded what it may have lost.
+    pub has_begun: bool,
+    /// Whether its cohorts may have lost different amounts, so that no watermark can be trusted.
+    pub is_partial: bool,
     /// The IDs of the ranges, each with a cell from which it has been recovered.
     pub(super) done: BTreeSet<(u64, String)>,
 }
@@ -96,7 +95,6 @@ pub enum WriterChange {
 pub struct Lineage {
     sites: BTreeMap<SiteId, String>,
     epochs: Vec<RangeEpochs>,
-    recovered: Watermarks,
 }
 
 pub(super) type RangeEpochs = (TableId, KeyRange, Epochs);
@@ -231,8 +229,8 @@ impl GeoGroup {
     }
 
     /// Begins a recovery. The group needs a new fence.
-    pub(super) fn roll_back(&mut self) {
-        self.rollback.get_or_insert_default().done.clear();
+    pub(super) fn roll_back(&mut self, is_partial: bool) {
+        self.rollback = Some(Rollback { is_partial, ..Rollback::default() });
         self.ranges.iter_mut().for_each(|range| range.filled = false);
     }
 
@@ -246,11 +244,7 @@ impl GeoGroup {
 
     /// The sites and the epochs that this cell knows.
     pub fn lineage(&self) -> Lineage {
-        Lineage {
-            sites: self.sites.clone(),
-            epochs: self.all_epochs().collect(),
-            recovered: self.recovered.clone(),
-        }
+        Lineage { sites: self.sites.clone(), epochs: self.all_epochs().collect() }
     }
 
     pub(super) fn all_epochs(&self) -> impl Iterator<Item = RangeEpochs> {
@@ -266,9 +260,6 @@ impl GeoGroup {
             if known.is_empty() {
                 known.clone_from(name);
             }
-        }
-        for (site, time) in &lineage.recovered.0 {
-            self.recovered = std::mem::take(&mut self.recovered).with(*site, *time);
         }
         let mut needs_fence = false;
         for (table, keys, theirs) in &lineage.epochs {

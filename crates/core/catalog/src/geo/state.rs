@@ -86,8 +86,13 @@ pub enum GeoChange {
     Pin(TxClock),
     /// The cell of the restored backup was in the group with these tables.
     Restored(BTreeSet<TableId>),
-    /// Another cell has a write of this cell with this timestamp, which this cell lacks.
-    RolledBack(TxClock),
+    /// Another cell has a write of this cell that this cell lacks.
+    RolledBack {
+        /// The timestamp of that write.
+        lost: TxClock,
+        /// See [`Rollback::is_partial`](super::group::Rollback::is_partial).
+        is_partial: bool,
+    },
     /// The range with this ID has all that the cell with this name had of the lost writes.
     RecoveredFrom(u64, String),
     /// The recovery is complete. All later writes get timestamps after this one.
@@ -224,7 +229,7 @@ impl GeoState {
     pub(crate) fn roll_back(&mut self) {
         for group in self.groups.values_mut().map(Arc::make_mut) {
             self.version += 1;
-            group.roll_back();
+            group.roll_back(true);
             (group.fence, group.fenced_at) = (self.version, None);
         }
     }
@@ -255,10 +260,10 @@ impl GeoState {
                 self.groups.remove(name);
                 return Ok(());
             }
-            GeoChange::RolledBack(lost) => {
+            GeoChange::RolledBack { lost, is_partial } => {
                 needs_fence = group.rollback.is_none() && group.indexed_after() < *lost;
                 if needs_fence {
-                    group.roll_back();
+                    group.roll_back(*is_partial);
                 }
             }
             GeoChange::RecoveredFrom(range, cell) => {
@@ -268,7 +273,6 @@ impl GeoState {
                 if group.awaited_for_recovery().next().is_none() && group.rollback.take().is_some() {
                     // The index lacks the lost writes, so the other cells need a full sync.
                     group.ranges.iter_mut().for_each(|range| range.indexed_after = Some(*time));
-                    group.recovered.0.insert(home.site, *time);
                 }
             }
             GeoChange::Open { .. } | GeoChange::Filled(_) if group.rollback.is_some() => {}
@@ -376,7 +380,6 @@ impl GeoState {
             // The new document may name cells that have nothing yet.
             pinned: TxClock::ZERO,
             rollback: before.as_ref().and_then(|it| it.rollback.clone()),
-            recovered: before.as_ref().map(|it| it.recovered.clone()).unwrap_or_default(),
         };
         self.groups.insert(name.to_owned(), Arc::new(group));
         Ok(())
@@ -499,7 +502,7 @@ fn change_writer(
 fn settle(group: &mut GeoGroup, site: SiteId, time: TxClock, progress: &[(Watermarks, bool)]) {
     let known = group.clone();
     group.fenced_at = Some(time);
-    group.rollback.iter_mut().for_each(|it| _ = it.fenced_at.get_or_insert(time));
+    group.rollback.iter_mut().for_each(|it| it.has_begun = true);
     for (range, (marks, is_syncing)) in group.ranges.iter_mut().zip(progress) {
         range.indexed_after.get_or_insert(time);
         range.piece_of = None;

@@ -6,8 +6,11 @@
 //! deleted: if a cell has applied a write and lacks its row, the row was deleted. Source: Bieniusa
 //! et al., "An optimized conflict-free replicated set" (2012).
 
+use super::coverage::Coverage;
+use super::messages::SourceState;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use skein_catalog::geo::group::GeoGroup;
 use skein_catalog::geo::watermarks::Watermarks;
 use skein_model::planted::{self, Bug};
 use skein_model::{Origin, SiteId, TableId, Ttl, TxClock};
@@ -42,9 +45,9 @@ pub(crate) struct RangeSync {
     /// The other cell.
     pub(crate) source: String,
     pub(crate) site: SiteId,
-    /// The time at which its rows are read, and its watermarks at that time.
+    /// The time at which its rows are read, and its coverage at that time.
     pub(crate) at: TxClock,
-    pub(crate) marks: Watermarks,
+    pub(crate) coverage: Coverage,
     /// The [cleaning](skein_catalog::geo::group::GeoRange::cleaning) that this full sync does.
     pub(crate) cleans: Option<u64>,
     /// Whether it only looks for deletions that this cell has missed. After a cell was beyond
@@ -55,8 +58,8 @@ pub(crate) struct RangeSync {
     /// Whether it is an anti-entropy pass that also takes the rows which this cell has lost in a
     /// rollback.
     pub(crate) recovers: bool,
-    /// The sites whose writes this cell's watermarks may have skipped, because of their rollback.
-    pub(crate) own_gaps: Vec<SiteId>,
+    /// This cell's watermarks when it began. An anti-entropy pass may skip later versions.
+    pub(crate) own_marks: Watermarks,
     /// The key at which the next page begins; `None` at the end of a pass.
     pub(crate) next: Option<Bytes>,
     /// Whether this is the second pass, which deletes what the first one has counted.
@@ -74,42 +77,75 @@ pub(crate) fn has_first_copy(own: SiteId, marks: &Watermarks) -> bool {
     marks.0.iter().any(|(site, time)| *site != own && *time != TxClock::ZERO)
 }
 
+/// The timestamps after which this cell and the other one have all tombstones of a range. The
+/// deletion of a later version would be visible, so a cell that lacks such a version has lost it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TombstonesAfter {
+    pub(crate) own: TxClock,
+    pub(crate) theirs: TxClock,
+}
+
 impl RangeSync {
-    /// Compares the versions of a row. `have` are the watermarks of this cell.
+    /// Compares the versions of a row. `have` is the coverage of this cell.
     pub(crate) fn compare(
         &self,
         own: Option<RowHead>,
         theirs: Option<RowHead>,
-        have: &Watermarks,
+        have: &Coverage,
+        tombstones: TombstonesAfter,
     ) -> SyncAction {
+        // A cell has deleted a version if it has applied it, and nothing of it remains. A full sync
+        // stands in for a forgotten tombstone with an older one, which counts as nothing here.
+        let is_gone = |version: RowHead, head: Option<RowHead>| {
+            head.is_none_or(|it| it.is_deletion && it < version && !version.is_deletion)
+        };
+        // Before a cleaning, links may have skipped the version as a divergent write.
+        let is_deleted_here = |it: RowHead| {
+            is_gone(it, own)
+                && have.covers(it.origin)
+                && it.origin.time <= tombstones.own
+                && self.cleans.is_none()
+        };
+        // Before its first copy, the other cell may have lost rows outside of the group.
+        let is_deleted_there = |it: RowHead| {
+            is_gone(it, theirs)
+                && self.coverage.covers(it.origin)
+                && it.origin.time <= tombstones.theirs
+                && has_first_copy(self.site, &self.coverage.marks)
+        };
         match (own, theirs) {
+            (Some(own), _)
+                if !own.is_deletion && is_deleted_there(own) && !planted::is(Bug::EarlyTombstone) =>
+            {
+                SyncAction::Delete
+            }
             // The link brings it in its order.
-            (_, Some(theirs)) if self.is_anti_entropy && !have.cover(theirs.origin) => SyncAction::Keep,
+            (_, Some(theirs)) if self.is_anti_entropy && !have.marks.cover(theirs.origin) => SyncAction::Keep,
+            (_, Some(theirs)) if is_deleted_here(theirs) => SyncAction::Keep,
+            (_, Some(_)) if own < theirs => SyncAction::Take,
             // A new version that loses is offered, too, because that lists the conflict. The
             // writes of one site have no conflicts with each other.
             (Some(own), Some(theirs))
-                if own < theirs || (own.origin.site != theirs.origin.site && !have.cover(theirs.origin)) =>
+                if own.origin.site != theirs.origin.site && !have.covers(theirs.origin) =>
             {
                 SyncAction::Take
-            }
-            // Links may have skipped the version as a divergent write.
-            (None, Some(theirs)) if !have.cover(theirs.origin) || self.cleans.is_some() => SyncAction::Take,
-            (None, Some(theirs)) if self.recovers || self.own_gaps.contains(&theirs.origin.site) => {
-                SyncAction::Take
-            }
-            (Some(own), None)
-                if !own.is_deletion && self.has_deleted(own.origin) && !planted::is(Bug::EarlyTombstone) =>
-            {
-                SyncAction::Delete
             }
             _ => SyncAction::Keep,
         }
     }
 
-    /// Whether the other cell has deleted the row of a version that it lacks. Before its own first
-    /// merge it may have lost rows outside of the group, which it is about to get back.
-    fn has_deleted(&self, origin: Origin) -> bool {
-        self.marks.cover(origin) && has_first_copy(self.site, &self.marks)
+    /// Whether the other cell, which is in this state now, still has the history that this full
+    /// sync reads. It may have been restored or rolled back since.
+    pub(crate) fn can_continue(&self, state: &SourceState, position: usize) -> bool {
+        let read = Origin { time: self.at, site: self.site };
+        state.site == self.site
+            && state.indexed_after[position] <= self.at
+            && (!self.coverage.covers(read) || state.coverage(position).covers(read))
+    }
+
+    /// Whether the other cell has left the group.
+    pub(crate) fn is_orphaned(&self, group: &GeoGroup) -> bool {
+        !group.document.cells.contains_key(&self.source)
     }
 
     /// Counts a row that the second pass has to delete.

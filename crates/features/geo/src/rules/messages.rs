@@ -7,6 +7,7 @@
 
 use super::compare::{CheckAnswer, CheckQuestion};
 use super::copies::Receipt;
+use super::coverage::{Coverage, SeenHistory, SiteGaps};
 use crate::rules::bounded::at_most;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -21,10 +22,11 @@ use skein_model::large::{LargeManifest, UploadId};
 use skein_model::limits::{CONTENT_TYPE_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use skein_model::{CellId, ContentType, Origin, RowOp, SiteId, TableId, Ttl, TxClock, Value, WriteOp};
 use skein_storage::rows::ScanRow;
+use std::collections::BTreeMap;
 use std::io::Read;
 
 /// The first byte of each message. It changes with their layout.
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 /// Shorter messages are not compressed.
 const COMPRESSED_BYTES_MIN: usize = 1 << 10;
 /// The longest answer, before compression.
@@ -146,8 +148,10 @@ pub(crate) struct SourceState {
     pub(crate) cut: TxClock,
     /// The watermarks of each range. That of its own site is the cut, or zero if it is rolled back.
     pub(crate) marks: Vec<Watermarks>,
-    /// The timestamp of the newest write that it has received from each site itself.
-    pub(crate) last_writes: Watermarks,
+    /// The gaps below the watermarks of each range.
+    pub(crate) gaps: Vec<SiteGaps>,
+    /// What it has seen of each site. Of its own, it reports the last heartbeat.
+    pub(crate) seen: BTreeMap<SiteId, SeenHistory>,
     /// For each range, the time after which it can look up its own writes.
     pub(crate) indexed_after: Vec<TxClock>,
     /// Whether it has lost writes, and is fetching them.
@@ -156,6 +160,23 @@ pub(crate) struct SourceState {
     pub(crate) is_cleaning: bool,
     /// The digest of its lineage.
     pub(crate) lineage: u64,
+}
+
+impl SourceState {
+    /// The writes that the cell has applied to the range at this position.
+    pub(crate) fn coverage(&self, position: usize) -> Coverage {
+        Coverage { marks: self.marks[position].clone(), gaps: self.gaps[position].clone() }
+    }
+
+    pub(crate) fn seen_of(&self, site: SiteId) -> SeenHistory {
+        self.seen.get(&site).copied().unwrap_or_default()
+    }
+
+    /// Whether it has writes of a range that a cell with this coverage has
+    /// [skipped](Coverage::has_skipped).
+    pub(crate) fn has_writes_skipped_by(&self, coverage: &Coverage, position: usize) -> bool {
+        !self.is_rolled_back && coverage.has_skipped(&self.coverage(position), &self.seen)
+    }
 }
 
 /// The answer to a [`Question`].
@@ -172,7 +193,8 @@ pub(crate) enum LinkAnswer {
     /// To [`Question::Changes`].
     Changes(SiteChanges),
     /// To [`Question::Rows`]: rows in ascending order, and the key at which the next page begins.
-    Rows { rows: Vec<Copied>, next: Option<Bytes> },
+    /// The rows include every tombstone after the timestamp `tombstones_after`.
+    Rows { rows: Vec<Copied>, next: Option<Bytes>, tombstones_after: TxClock },
     /// To [`Question::Keys`], for as many of the first rows as fit.
     Keys(#[serde(deserialize_with = "few")] Vec<Option<Copied>>),
     /// To [`Question::Receipts`], for each range.

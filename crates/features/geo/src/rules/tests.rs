@@ -1,5 +1,6 @@
 use super::copies::{Arrival, Receipt};
-use super::full_sync::{RangeSync, RowHead, SyncAction};
+use super::coverage::{Coverage, Gaps};
+use super::full_sync::{RangeSync, RowHead, SyncAction, TombstonesAfter};
 use super::intervals::{IntervalBuilder, ROWS_MAX};
 use super::messages::{Copied, LinkAnswer, LinkRequest, pack, unpack};
 use proptest::prelude::*;
@@ -255,15 +256,40 @@ fn an_interval_has_one_version_of_a_row_and_never_splits_a_transaction() {
 
 #[test]
 fn a_row_is_missing_because_it_was_deleted_only_if_the_watermark_covers_it() {
-    let full_sync = RangeSync { marks: marks(&[(1, 50)]), ..RangeSync::default() };
+    use SyncAction::{Delete, Keep, Take};
+    let coverage = |watermark| Coverage {
+        marks: marks(&[(1, watermark)]),
+        gaps: [(SiteId(1), Gaps::from_iter([(TxClock(10), TxClock(12))]))].into(),
+    };
+    let full_sync = RangeSync { coverage: coverage(50), ..RangeSync::default() };
     let value = |time| Some(RowHead { origin: origin(1, time), is_deletion: false });
-    let compare = |own, theirs| full_sync.compare(own, theirs, &marks(&[(1, 20)]));
-    assert_eq!((compare(value(50), None), compare(value(51), None)), (SyncAction::Delete, SyncAction::Keep));
-    assert_eq!((compare(None, value(20)), compare(None, value(21))), (SyncAction::Keep, SyncAction::Take));
-    assert_eq!(
-        (compare(value(30), value(30)), compare(value(5), value(6))),
-        (SyncAction::Keep, SyncAction::Take)
-    );
+    let tombstone = |time| Some(RowHead { origin: origin(1, time), is_deletion: true });
+    for (own, theirs, tombstones_after, expected) in [
+        (value(50), None, 99, Delete),
+        (value(51), None, 99, Keep),
+        (None, value(20), 99, Keep),
+        (None, value(21), 99, Take),
+        (value(30), value(30), 99, Keep),
+        (value(5), value(6), 99, Take),
+        // The version lies in a gap.
+        (value(11), None, 99, Keep),
+        (None, value(11), 99, Take),
+        // Its deletion would have left a tombstone.
+        (value(20), None, 19, Keep),
+        (None, value(20), 19, Take),
+        // An earlier full sync has deleted an older version.
+        (value(20), tombstone(5), 99, Delete),
+        (tombstone(5), value(20), 99, Keep),
+        (tombstone(5), value(21), 99, Take),
+    ] {
+        let tombstones =
+            TombstonesAfter { own: TxClock(tombstones_after), theirs: TxClock(tombstones_after) };
+        assert_eq!(
+            full_sync.compare(own, theirs, &coverage(20), tombstones),
+            expected,
+            "{own:?}, {theirs:?}"
+        );
+    }
 }
 
 proptest! {

@@ -257,6 +257,13 @@ impl Geo {
         if marks.own.of(reply.state.site).min(marks.theirs.of(now.state.site)) == TxClock::ZERO {
             return Err(GeoError::Unfinished("the first copy is not complete".to_owned()));
         }
+        if now.state.has_writes_skipped_by(&reply.state.coverage(position), position)
+            || reply.state.has_writes_skipped_by(&now.state.coverage(position), position)
+        {
+            return Err(GeoError::Unfinished(
+                "a cell is fetching writes that were lost in a rollback".to_owned(),
+            ));
+        }
         let (own_cut, their_cut) = (now.state.cut, reply.state.cut);
         // Rows that have not expired would count as deleted.
         let earlier_wall = now.state.wall.min(reply.state.wall);
@@ -379,19 +386,14 @@ impl Geo {
     }
 
     /// Whether all cohorts still have the tombstones of a table after this time.
-    async fn remembers(&self, group: &GeoGroup, position: usize, since: TxClock) -> Result<bool, GeoError> {
+    pub(super) async fn remembers(
+        &self,
+        group: &GeoGroup,
+        position: usize,
+        since: TxClock,
+    ) -> Result<bool, GeoError> {
         let range = group.ranges.get(position).ok_or_else(malformed)?;
-        // A full sync brings no tombstones that its source had forgotten.
-        if self.progress(group, None).await?.0.values().any(|site| since < site.of(range.id).synced) {
-            return Ok(false);
-        }
-        let keys = KeyRange { start: Bytes::new(), end: Some(Bytes::from_static(&[0])) };
-        let scan = copied_scan(range.share.table, keys, Some(since), true);
-        let rows = async { self.scan(scan, step_deadline()).await?.collect().await };
-        match rows.await {
-            Err(RequestError::Gone { .. }) => Ok(false),
-            rows => Ok(rows.map(|_| true)?),
-        }
+        Ok(self.tombstones_after(group, range).await? <= since)
     }
 }
 

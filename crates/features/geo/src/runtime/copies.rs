@@ -297,7 +297,10 @@ impl Geo {
         if !is_own {
             let progress: SiteProgress =
                 self.progress_row(group, ProgressKey::Site(write.site), None).await?;
-            if ranges().any(|range| progress.of(range.id).watermark < write.time) {
+            if ranges()
+                .map(|it| progress.of(it.id))
+                .any(|it| it.watermark < write.time || it.gaps.contain(write.time))
+            {
                 return Ok(Arrival::Behind);
             }
         }

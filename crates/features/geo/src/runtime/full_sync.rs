@@ -1,10 +1,11 @@
 //! Runs the full sync of a range, page by page. `rules/full_sync.rs` has the rules.
 
 use super::link::{GeoLink, TURN};
-use super::progress::{Arrived, ProgressKey, ProgressRow, SiteProgress};
+use super::progress::{ProgressKey, ProgressRow};
 use super::source::CHUNK_BYTES;
 use super::{GeoError, copied_scan};
-use crate::rules::full_sync::{DivergentWriteRecord, RangeSync, RowHead, SyncAction};
+use crate::rules::coverage::Coverage;
+use crate::rules::full_sync::{DivergentWriteRecord, RangeSync, RowHead, SyncAction, TombstonesAfter};
 use crate::rules::intervals::{BYTES_MAX, ROWS_MAX};
 use crate::rules::messages::{Copied, LinkAnswer, Question, SourceState};
 use bytes::Bytes;
@@ -16,7 +17,7 @@ use skein_cell::codec::to_value;
 use skein_cell::step_deadline;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::DIVERGENT_WRITES;
-use skein_model::{Expect, KeyRange, Origin, RowOp, SiteId, Ttl, TxClock, WriteOp};
+use skein_model::{Expect, KeyRange, Origin, RowOp, Ttl, TxClock, WriteOp};
 use skein_storage::rows::ScanRow;
 use std::collections::VecDeque;
 use tokio::time::Instant;
@@ -26,16 +27,21 @@ pub(super) const DIVERGENT_WRITES_KEPT: Ttl = Ttl::fixed(90 * 86_400);
 /// How many withheld values are requested at once.
 const FETCHED_MAX: usize = 256;
 
-/// A page of the other cell's rows, and the key at which the next one begins.
-type TheirPage = (Vec<Copied>, Option<Bytes>);
+/// See [`LinkAnswer::Rows`].
+struct TheirPage {
+    rows: Vec<Copied>,
+    next: Option<Bytes>,
+    tombstones_after: TxClock,
+}
 
 /// A full sync while one link works on it.
 struct FullSync<'a> {
     link: &'a GeoLink<'a>,
     group: &'a GeoGroup,
     range: &'a GeoRange,
-    /// The watermarks of this cell.
-    have: Watermarks,
+    position: usize,
+    /// The coverage of this cell.
+    have: Coverage,
     /// The operations of the next transaction, and their size.
     ops: Vec<RowOp>,
     bytes: usize,
@@ -58,50 +64,36 @@ impl GeoLink<'_> {
         let mut progress_row: ProgressRow<RangeSync> =
             self.cell.progress_row(group, ProgressKey::Merge(range.id), None).await?;
         let progress = self.cell.progress(group, None).await?;
-        let (have, theirs) = (progress.marks(range.id), &state.marks[position]);
+        let have = progress.marks(range.id);
         let recovers = group.recovers_from(range, self.source);
         let is_cleaner = !recovers && range.is_cleaned_from(self.source, &group.me);
         // A writer adopts its divergent writes only when it is filled, which may take a full sync.
         // If it was restored, that replaces the ones in its backup.
         let fills_writer = !range.filled && range.adopts_divergent_writes(&group.me);
         let cleans = range.cleaning.filter(|_| is_cleaner || fills_writer && !recovers && !have.has_any());
-        let gaps = |marks: &Watermarks| -> Vec<SiteId> {
-            group
-                .recovered
-                .0
-                .iter()
-                .filter(|(site, time)| marks.of(**site) < **time)
-                .map(|it| *it.0)
-                .collect()
-        };
-        let own_gaps = gaps(&have.clone().with(self.run.home.site, TxClock::MAX));
-        // A cell has to close its gaps before it is a source. Gaps are closed in the order of their
-        // recoveries, so that two cells never wait for each other.
-        let order = |site: SiteId| (group.recovered.of(site), site);
-        let comes_first = |site| own_gaps.iter().all(|own| order(site) < order(*own));
-        let source_has_gap = have.has_any() && !is_cleaner && gaps(theirs).into_iter().any(comes_first);
         let is_other_turn = group.rollback.is_some()
             || state.is_rolled_back
             || range.cleaning.is_some() && !is_cleaner && !fills_writer;
-        if (is_other_turn || source_has_gap) && !recovers {
+        if is_other_turn && !recovers {
             self.run.end_full_sync(self.source, position);
-            return match is_needed && !is_other_turn {
-                true => {
-                    Err(GeoError::link(self.source, "it has yet to sync with a cell that was rolled back"))
-                }
-                false => Ok(None),
-            };
+            return Ok(None);
         }
         let is_anti_entropy_due = (progress.0.get(&state.site))
             .is_some_and(|it| it.of(range.id).is_anti_entropy_due(&state.marks[position]));
         // The first full sync also brings back this cell's own rows: it may have been in the group
         // before.
-        let own = if have.has_any() || recovers { TxClock::MAX } else { TxClock::ZERO };
-        let have = have.with(self.run.home.site, own);
+        let (own, mut gaps) = (self.run.home.site, progress.gaps(range.id));
+        if !have.has_any() {
+            gaps.entry(own).or_default().add(TxClock::ZERO, TxClock::MAX);
+        }
+        let own_mark = if have.has_any() || recovers { TxClock::MAX } else { TxClock::ZERO };
+        let have = Coverage { marks: have.with(own, own_mark), gaps };
         let earlier = progress_row.value.clone();
-        // A source that was rolled back no longer has the rows of an earlier timestamp.
+        // A cell that has left the group cannot finish its full sync.
+        let is_needed = is_needed || earlier.as_ref().is_some_and(|it| it.is_orphaned(group));
         let is_current = |it: &RangeSync| {
-            (it.cleans, it.recovers) == (cleans, recovers) && group.recovered.of(it.site) <= it.at
+            (it.cleans, it.recovers) == (cleans, recovers)
+                && (it.site != state.site || it.can_continue(state, position))
         };
         // Two merges at once could each pass a row before the other one writes it.
         let mut full_sync = match progress_row.value.take().filter(is_current) {
@@ -119,11 +111,11 @@ impl GeoLink<'_> {
                 site: state.site,
                 at: state.cut,
                 // In a cell with divergent writes, a missing row is no evidence of a deletion.
-                marks: if recovers && state.is_cleaning { Watermarks::default() } else { theirs.clone() },
+                coverage: if recovers && state.is_cleaning { Coverage::default() } else { state.coverage(position) },
                 cleans,
                 is_anti_entropy: !is_needed || recovers,
                 recovers,
-                own_gaps,
+own_marks: have.marks.clone(),
                 next: Some(range.share.keys.start.clone()),
                 ..RangeSync::default()
             },
@@ -146,13 +138,21 @@ impl GeoLink<'_> {
         let replaced = earlier.filter(|it| (it.site, it.at) != (full_sync.site, full_sync.at));
         let abandon = |full_sync| progress.abandon(group, range.id, self.run.home.site, &full_sync);
         self.store(&mut progress_row, &full_sync, replaced.map(abandon).unwrap_or_default()).await?;
-        let mut work =
-            FullSync { link: self, group, range, have, ops: Vec::new(), bytes: 0, lacking: Vec::new() };
-        let (at, have, turn_ends) = (full_sync.at, work.have.clone(), Instant::now() + TURN);
-        let fetch = |from| self.page(group, position, at, from, &have);
+        let mut work = FullSync {
+            link: self,
+            group,
+            range,
+            position,
+            have,
+            ops: Vec::new(),
+            bytes: 0,
+            lacking: Vec::new(),
+        };
+        let (begun, have, turn_ends) = (full_sync.clone(), work.have.marks.clone(), Instant::now() + TURN);
+        let fetch = |from| self.page(group, position, &begun, from, &have);
         let mut page = OptionFuture::from(full_sync.next.clone().map(fetch)).await.transpose()?;
         while let Some(fetched) = page {
-            let Some((rows, next)) = fetched else {
+            let Some(fetched) = fetched else {
                 // The other cell no longer has that time, so the full sync begins again.
                 let progress = self.cell.progress(group, None).await?;
                 let mut ops = progress.abandon(group, range.id, self.run.home.site, &full_sync);
@@ -160,10 +160,10 @@ impl GeoLink<'_> {
                 self.cell.commit(ops).await?;
                 return Err(GeoError::Changed);
             };
-            self.record_last_write(group, position, state, &rows).await?;
-            let following = next.clone().filter(|_| Instant::now() < turn_ends).map(fetch);
+            self.record_seen(group, position, state, &fetched.rows).await?;
+            let following = fetched.next.clone().filter(|_| Instant::now() < turn_ends).map(fetch);
             let (applied, following) =
-                join(work.page(&mut full_sync, rows, next), OptionFuture::from(following)).await;
+                join(work.page(&mut full_sync, fetched), OptionFuture::from(following)).await;
             applied?;
             self.store(&mut progress_row, &full_sync, Vec::new()).await?;
             page = following.transpose()?;
@@ -176,24 +176,27 @@ impl GeoLink<'_> {
         Ok(Some(!full_sync.is_anti_entropy))
     }
 
-    /// Raises [`Arrived::last_write`] to the newest of the other cell's own writes in a page.
-    async fn record_last_write(
+    /// Records what the other cell has seen of each site, and its own newest write in a page.
+    async fn record_seen(
         &self,
         group: &GeoGroup,
         position: usize,
         state: &SourceState,
         rows: &[Copied],
     ) -> Result<(), GeoError> {
-        let (range, site) = (&group.ranges[position], state.site);
-        let is_indexed = |time: &TxClock| state.indexed_after.get(position).is_some_and(|it| it < time);
-        let newest = rows.iter().filter(|row| row.origin.site == site).map(|row| row.origin.time).max();
-        let mut progress: SiteProgress = self.cell.progress_row(group, ProgressKey::Site(site), None).await?;
-        let is_new = |time: &TxClock| progress.last_write() < *time && *time <= self.cell.latest_origin();
-        if let Some(last_write) = newest.filter(is_indexed).filter(is_new) {
-            progress.set(group, range.id, Arrived { last_write, ..progress.of(range.id) });
-            self.cell.commit(vec![progress.op()]).await?;
+        let mut ops = Vec::new();
+        for (site, mut progress) in self.cell.progress(group, None).await?.0 {
+            if site == self.run.home.site {
+                continue;
+            }
+            let mut seen = self.seen_with(group, site, &progress, state, state.seen_of(site))?;
+            let indexed = state.indexed_after[position].next()..=self.cell.latest_origin();
+            let own = rows.iter().map(|row| row.origin).filter(|it| it.site == site && site == state.site);
+            seen.last_write =
+                own.map(|it| it.time).filter(|it| indexed.contains(it)).fold(seen.last_write, TxClock::max);
+            ops.extend(progress.edit(group, &|_, it| it.seen = seen));
         }
-        Ok(())
+        if ops.is_empty() { Ok(()) } else { self.cell.commit(ops).await.map(drop) }
     }
 
     /// Stores the full sync's row in one transaction with `ops`.
@@ -214,28 +217,32 @@ impl GeoLink<'_> {
         &self,
         group: &GeoGroup,
         range: usize,
-        at: TxClock,
+        full_sync: &RangeSync,
         from: Bytes,
         have: &Watermarks,
     ) -> Result<Option<TheirPage>, GeoError> {
         let share = &group.ranges[range].share;
         let question = Question::Rows {
             range,
-            at: Some(at),
+            at: Some(full_sync.at),
             from: from.clone(),
             have: have.clone(),
             recovers: group.rollback.is_some(),
         };
-        match self.ask(group, question).await?.1 {
+        let (state, response) = self.ask(group, question).await?;
+        match response {
+            _ if !full_sync.can_continue(&state, range) => Ok(None),
             LinkAnswer::Gone => Ok(None),
-            LinkAnswer::Rows { rows, next } => {
+            LinkAnswer::Rows { rows, next, tombstones_after } => {
                 // A row that is out of order would look deleted.
                 let keys = || rows.iter().map(|row| &row.key).chain(&next);
                 let is_sound = keys().is_sorted_by(|a, b| a < b)
                     && keys().all(|key| from <= *key && share.keys.contains(key))
                     && next.as_ref() != Some(&from)
                     && rows.iter().all(|row| row.table == share.table);
-                is_sound.then_some(Some((rows, next))).ok_or_else(|| GeoError::wrong_answer(self.source))
+                is_sound
+                    .then_some(Some(TheirPage { rows, next, tombstones_after }))
+                    .ok_or_else(|| GeoError::wrong_answer(self.source))
             }
             _ => Err(GeoError::wrong_answer(self.source)),
         }
@@ -251,8 +258,10 @@ impl GeoLink<'_> {
     ) -> Result<(), GeoError> {
         let home = self.run.home;
         // A restored cell vouches for the rows of its backup only now: some may have been deleted.
-        let former = home.former.into_iter().filter(|(site, _)| full_sync.marks.of(*site) != TxClock::ZERO);
-        let marks = former.fold(full_sync.marks.clone(), |marks, (site, time)| marks.with(site, time));
+        let former =
+            home.former.into_iter().filter(|(site, _)| full_sync.coverage.marks.of(*site) != TxClock::ZERO);
+        let marks =
+            former.fold(full_sync.coverage.marks.clone(), |marks, (site, time)| marks.with(site, time));
         let mut ops = vec![progress_row.without_value().op()];
         let (progress, now) = (self.cell.progress(group, None).await?, self.cell.present_cut().await?);
         let is_beyond_retention = !full_sync.is_anti_entropy
@@ -261,11 +270,18 @@ impl GeoLink<'_> {
         let anti_entropy =
             [Origin { time: full_sync.at, site: full_sync.site }, Origin { time: now, site: home.site }];
         for (site, mut progress) in progress.0 {
-            if site == home.site && !planted::is(Bug::OwnWritesAgain) {
+            if site == home.site && !full_sync.recovers && !planted::is(Bug::OwnWritesAgain) {
                 continue;
             }
             let mut arrived = progress.of(range.id);
+            let (before, theirs) = (arrived.gaps.clone(), full_sync.coverage.gaps_of(site));
+            let taken = if full_sync.is_anti_entropy { full_sync.own_marks.of(site) } else { TxClock::MAX };
+            arrived.gaps.fill(marks.of(site).min(taken), theirs);
+            if arrived.gaps != before {
+                arrived.synced = arrived.synced.max(before.end().min(marks.of(site)));
+            }
             if !full_sync.is_anti_entropy && arrived.watermark < marks.of(site) {
+                arrived.gaps.add_within(theirs, arrived.watermark, marks.of(site));
                 (arrived.watermark, arrived.synced) = (marks.of(site), marks.of(site));
             }
             if full_sync.cleans.is_some() {
@@ -274,7 +290,7 @@ impl GeoLink<'_> {
             }
             if is_beyond_retention {
                 arrived.anti_entropy = Some(anti_entropy);
-            } else if site == full_sync.site && arrived.is_anti_entropy_due(&full_sync.marks) {
+            } else if site == full_sync.site && arrived.is_anti_entropy_due(&full_sync.coverage.marks) {
                 arrived.anti_entropy = None;
             }
             progress.set(group, range.id, arrived);
@@ -301,8 +317,7 @@ impl FullSync<'_> {
     async fn page(
         &mut self,
         full_sync: &mut RangeSync,
-        theirs: Vec<Copied>,
-        next: Option<Bytes>,
+        TheirPage { rows: theirs, next, tombstones_after }: TheirPage,
     ) -> Result<(), GeoError> {
         let (cell, share, home) = (self.link.cell, &self.range.share, self.link.run.home);
         let divergent_writes = self.range.divergent_spans();
@@ -323,10 +338,12 @@ impl FullSync<'_> {
         };
         let mut scan = cell.scan(copied_scan(share.table, keys, None, true), step_deadline()).await?;
         let (mut owns, mut theirs, mut has_more) = (VecDeque::new(), VecDeque::from(theirs), true);
+        let mut tombstones = TombstonesAfter { own: TxClock::MAX, theirs: tombstones_after };
         loop {
             if owns.is_empty() && has_more {
                 owns = scan.next(usize::MAX, CHUNK_BYTES).await?.into();
                 has_more = !owns.is_empty();
+                tombstones.own = cell.tombstones_after(self.group, self.range).await?;
             }
             let firsts =
                 owns.front().map(|row| &row.key).into_iter().chain(theirs.front().map(|row| &row.key));
@@ -343,14 +360,16 @@ impl FullSync<'_> {
             });
             let their_head =
                 their.as_ref().map(|row| RowHead { origin: row.origin, is_deletion: row.value.is_none() });
-            let is_divergent = full_sync.cleans.is_some()
-                && own_head.is_some_and(|it| self.group.is_divergent(&divergent_writes, it.origin));
-            match (full_sync.compare(own_head, their_head, &self.have), own, own_head) {
+            let is_divergent =
+                own_head.is_some_and(|it| self.group.is_divergent(&divergent_writes, it.origin));
+            match (full_sync.compare(own_head, their_head, &self.have, tombstones), own, own_head) {
                 _ if their_head.is_some_and(|it| self.group.is_divergent(&divergent_writes, it.origin)) => {}
-                (_, own, _) if is_divergent => self.take(full_sync, key, their, own).await?,
-                (SyncAction::Take, ..) => self.take(full_sync, key, their, None).await?,
-                (SyncAction::Delete, Some(own), Some(head)) if self.may_be_skipped(full_sync, &own, head) => {
+                (_, own, _) if is_divergent && full_sync.cleans.is_some() => {
+                    self.take(full_sync, key, their, own).await?
                 }
+                (SyncAction::Take, ..) => self.take(full_sync, key, their, None).await?,
+                // The cleaning keeps its value.
+                (SyncAction::Delete, ..) if is_divergent => {}
                 (SyncAction::Delete, Some(own), Some(head)) if full_sync.deletes => {
                     // With the value's own origin, the deletion wins over nothing else.
                     self.push(self.deletion(key, head.origin), &own);
@@ -367,14 +386,6 @@ impl FullSync<'_> {
         self.flush(true).await?;
         full_sync.next = next;
         Ok(())
-    }
-
-    /// Whether the other cell's watermark may cover a version of this cell that it has never got,
-    /// because its site had lost that version for a while.
-    fn may_be_skipped(&self, full_sync: &RangeSync, own: &ScanRow, RowHead { origin, .. }: RowHead) -> bool {
-        let is_recovered = self.group.rollback.as_ref().is_some_and(|it| it.fenced_at < Some(own.time));
-        is_recovered && origin.site == self.link.run.home.site
-            || full_sync.marks.of(origin.site) < self.group.recovered.of(origin.site)
     }
 
     /// Writes the other cell's version of a row. With `divergent_write`, it replaces that version
@@ -448,12 +459,14 @@ impl FullSync<'_> {
         let mut lacking = VecDeque::from(std::mem::take(&mut self.lacking));
         while !lacking.is_empty() {
             let rows = lacking.iter().map(|(key, _)| (self.range.share.table, key.clone())).collect();
-            let found =
-                match self.link.ask(self.group, Question::Keys { at: Some(full_sync.at), rows }).await?.1 {
-                    LinkAnswer::Keys(found) if (1..=lacking.len()).contains(&found.len()) => found,
-                    LinkAnswer::Gone => return Err(GeoError::Changed),
-                    _ => return Err(GeoError::wrong_answer(self.link.source)),
-                };
+            let (state, response) =
+                self.link.ask(self.group, Question::Keys { at: Some(full_sync.at), rows }).await?;
+            let found = match response {
+                _ if !full_sync.can_continue(&state, self.position) => return Err(GeoError::Changed),
+                LinkAnswer::Keys(found) if (1..=lacking.len()).contains(&found.len()) => found,
+                LinkAnswer::Gone => return Err(GeoError::Changed),
+                _ => return Err(GeoError::wrong_answer(self.link.source)),
+            };
             for (row, (key, divergent_write)) in
                 found.into_iter().zip(std::iter::from_fn(|| lacking.pop_front()))
             {

@@ -2,13 +2,15 @@
 //! the greatest origin.
 
 use super::{Geo, GeoError};
+use crate::rules::compare::{CheckAnswer, CheckQuestion};
 use crate::rules::copies::CopyState;
+use crate::rules::coverage::Coverage;
 use crate::rules::full_sync::has_first_copy;
 use crate::rules::messages::{Copied, LinkAnswer, Question, SourceState};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use skein_catalog::geo::watermarks::Watermarks;
-use skein_model::{TableId, VersionInfo};
+use skein_catalog::geo::group::GeoGroup;
+use skein_model::{TableId, TxClock, VersionInfo};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
@@ -30,7 +32,8 @@ impl Geo {
         let names: Vec<String> = self.group(name)?.document.cells.keys().cloned().collect();
         let found = join_all(names.iter().map(|cell| self.version_in(name, cell, &row, deadline))).await;
         let group = self.group(name)?;
-        let spans = group.ranges[group.position(row.0, &row.1).ok_or(GeoError::Changed)?].divergent_spans();
+        let position = group.position(row.0, &row.1).ok_or(GeoError::Changed)?;
+        let spans = group.ranges[position].divergent_spans();
         let is_divergent = |it: &Copied| group.is_divergent(&spans, it.origin);
         let valid =
             || found.iter().flatten().filter(|(version, _)| !version.as_ref().is_some_and(is_divergent));
@@ -39,9 +42,18 @@ impl Geo {
         }
         let rank = |it: &Copied| (it.origin, it.value.is_none());
         let mut newest = valid().filter_map(|(version, _)| version.clone()).max_by_key(rank);
-        // A cell that has applied a write and lacks its row has deleted it.
-        newest.take_if(|it| valid().any(|(version, marks)| version.is_none() && marks.cover(it.origin)));
-        let state = |found: &Result<(Option<Copied>, Watermarks), GeoError>| match found {
+        // A cell that has applied a write and lacks its row has deleted it, unless it would still
+        // have the tombstone.
+        for (cell, found) in names.iter().zip(&found) {
+            if let (Ok((version, coverage)), Some(Copied { origin, .. })) = (found, &newest)
+                && version.as_ref().is_none_or(|it| it.value.is_none() && it.origin < *origin)
+                && coverage.covers(*origin)
+                && !self.remembers_in(&group, cell, position, origin.time, deadline).await
+            {
+                newest = None;
+            }
+        }
+        let state = |found: &Result<(Option<Copied>, Coverage), GeoError>| match found {
             Err(_) => CopyState::Unreachable,
             Ok((Some(version), _)) if is_divergent(version) => CopyState::Divergent,
             Ok((version, _)) if version.as_ref().map(rank) == newest.as_ref().map(rank) => CopyState::Written,
@@ -55,6 +67,23 @@ impl Geo {
         Ok(Latest { version: newest, cells })
     }
 
+    /// Whether a cell is known to have all tombstones of a range after a timestamp.
+    async fn remembers_in(
+        &self,
+        group: &GeoGroup,
+        cell: &str,
+        range: usize,
+        since: TxClock,
+        deadline: Instant,
+    ) -> bool {
+        if cell == group.me {
+            return self.remembers(group, range, since).await.unwrap_or(false);
+        }
+        let question = Question::Check(CheckQuestion::Remembers { range, since });
+        let reply = self.ask_cell(group, cell, question, 0, deadline).await;
+        reply.is_ok_and(|it| matches!(it.answer, LinkAnswer::Check(CheckAnswer::Remembers(true))))
+    }
+
     /// The version of a row in one cell, and the writes that this cell has certainly applied.
     async fn version_in(
         &self,
@@ -62,7 +91,7 @@ impl Geo {
         cell: &str,
         row: &(TableId, Bytes),
         deadline: Instant,
-    ) -> Result<(Option<Copied>, Watermarks), GeoError> {
+    ) -> Result<(Option<Copied>, Coverage), GeoError> {
         let (group, state, version): (_, SourceState, _) = loop {
             let group = self.group(name)?;
             if cell == group.me {
@@ -80,11 +109,10 @@ impl Geo {
                 Err(error) => return Err(error),
             }
         };
-        let mut marks = state.marks[group.position(row.0, &row.1).ok_or(GeoError::Changed)?].clone();
-        if state.is_rolled_back || !has_first_copy(state.site, &marks) {
+        let coverage = state.coverage(group.position(row.0, &row.1).ok_or(GeoError::Changed)?);
+        if state.is_rolled_back || !has_first_copy(state.site, &coverage.marks) {
             return Err(GeoError::link(cell, "it has no complete copy yet"));
         }
-        marks.0.retain(|site, time| !state.is_cleaning && group.recovered.of(*site) <= *time);
-        Ok((version, marks))
+        Ok((version, if state.is_cleaning { Coverage::default() } else { coverage }))
     }
 }

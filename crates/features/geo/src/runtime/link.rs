@@ -3,6 +3,7 @@
 use super::progress::{Arrived, ProgressKey, SiteProgress};
 use super::runner::GeoRun;
 use super::{Geo, GeoError};
+use crate::rules::coverage::{Gaps, SeenHistory};
 use crate::rules::messages::{ChangesWanted, Copied, LinkAnswer, Question, SiteChanges, SourceState};
 use futures_util::future::{OptionFuture, join};
 use metrics::counter;
@@ -106,10 +107,18 @@ impl GeoLink<'_> {
         };
         full_syncs
             .extend(group.ranges.iter().enumerate().filter(|(_, it)| cleans_here(it)).map(|(at, _)| at));
+        let progress = self.cell.progress(&group, None).await?;
+        full_syncs.extend((0..group.ranges.len()).filter(|position| {
+            // This cell fetches its own lost writes in a recovery.
+            let mut coverage = progress.coverage(group.ranges[*position].id);
+            coverage.gaps.remove(&own);
+            group.rollback.is_none() && state.has_writes_skipped_by(&coverage, *position)
+        }));
         let needed = full_syncs.clone();
         full_syncs.extend(self.run.syncs_from(self.source));
-        let progress: SiteProgress = self.cell.progress_row(&group, ProgressKey::Site(site), None).await?;
-        let is_due = |(range, marks): (&GeoRange, _)| progress.of(range.id).is_anti_entropy_due(marks);
+        let is_due = |(range, marks): (&GeoRange, _)| {
+            progress.0.get(&site).is_some_and(|it| it.of(range.id).is_anti_entropy_due(marks))
+        };
         full_syncs.extend(
             group.ranges.iter().zip(&state.marks).enumerate().filter(|(_, it)| is_due(*it)).map(|(at, _)| at),
         );
@@ -231,10 +240,13 @@ impl GeoLink<'_> {
     ) -> Result<(SourceState, BTreeSet<usize>), GeoError> {
         let mut progress: SiteProgress = self.cell.progress_row(group, ProgressKey::Site(site), None).await?;
         let (mut state, mut changes) = self
-            .fetch(group, (site, progress.last_write()), self.after(group, &progress), until, waits)
+            .fetch(group, (site, progress.seen().last_write), self.after(group, &progress), until, waits)
             .await?;
         let turn_ends = Instant::now() + TURN;
         loop {
+            if state.is_rolled_back {
+                return Ok((state, BTreeSet::new()));
+            }
             let (mut after, too_old) =
                 (self.after(group, &progress), changes.too_old.iter().copied().collect());
             let end = changes.intervals.last().map_or(TxClock::ZERO, |interval| interval.end);
@@ -244,13 +256,12 @@ impl GeoLink<'_> {
                 .for_each(|(after, limit)| *after = end.min(*limit).max(*after));
             memory.is_busy |= changes.more;
             let times = changes.intervals.iter().flat_map(|it| &it.rows).map(|row| row.origin.time);
-            let (last_write, is_direct) =
-                (times.fold(progress.last_write(), TxClock::max), site == state.site);
+            let last_write = times.fold(progress.seen().last_write, TxClock::max);
             let limits = changes.limits.clone();
             // The next answer travels while this one is applied.
             let next = (changes.more && Instant::now() < turn_ends)
                 .then(|| self.fetch(group, (site, last_write), after, until, false));
-            match join(self.apply(group, (site, is_direct), &mut progress, changes), OptionFuture::from(next))
+            match join(self.apply(group, site, &state, &mut progress, changes), OptionFuture::from(next))
                 .await
             {
                 (Err(GeoError::Rows(RequestError::Gone { oldest })), _) => {
@@ -267,24 +278,36 @@ impl GeoLink<'_> {
         }
     }
 
-    /// Applies each interval, together with its watermarks, as one transaction. `is_direct` says
-    /// that the site itself has sent them.
+    /// Applies each interval, together with its watermarks, as one transaction.
     async fn apply(
         &self,
         group: &GeoGroup,
-        (site, is_direct): (SiteId, bool),
+        site: SiteId,
+        state: &SourceState,
         progress: &mut SiteProgress,
         changes: SiteChanges,
     ) -> Result<(), GeoError> {
+        let (is_direct, is_rolled_back) =
+            (site == state.site, self.cell.group(&group.name)?.rollback.is_some());
+        // A heartbeat after a gap shows later whether the site has returned to yet another history.
+        let has_gaps = state.gaps.iter().any(|it| it.contains_key(&site));
+        let reported = if is_direct && !has_gaps { SeenHistory::default() } else { state.seen_of(site) };
         for interval in changes.intervals {
-            let mut reached = progress.clone();
+            let (mut reached, mut seen) =
+                (progress.clone(), self.seen_with(group, site, progress, state, reported)?);
             let times = interval.rows.iter().filter(|_| is_direct).map(|row| row.origin.time);
-            let last_write = times.fold(progress.last_write(), TxClock::max);
-            for (range, limit) in group.ranges.iter().zip(&changes.limits) {
-                let before = progress.of(range.id);
-                let watermark = interval.end.min(*limit).max(before.watermark);
-                if !range.awaits_cleaning(&group.me) {
-                    reached.set(group, range.id, Arrived { watermark, last_write, ..before });
+            seen.last_write = times.fold(seen.last_write, TxClock::max);
+            for (position, range) in group.ranges.iter().enumerate() {
+                let mut arrived = progress.of(range.id);
+                let watermark = interval.end.min(changes.limits[position]);
+                if arrived.watermark < watermark && !range.awaits_cleaning(&group.me) {
+                    let theirs = state.gaps[position].get(&site).cloned().unwrap_or_default();
+                    // The site has found its other gaps empty, or it would demand a full sync.
+                    if is_direct && !is_rolled_back && seen.lost <= state.indexed_after[position] {
+                        arrived.gaps.fill(watermark, &theirs);
+                    }
+                    arrived.gaps.add_within(&theirs, arrived.watermark, watermark);
+                    reached.set(group, range.id, Arrived { watermark, seen, ..arrived });
                 }
             }
             let (rows, bytes) = (interval.rows.len(), interval.rows.iter().map(Copied::bytes).sum());
@@ -300,6 +323,25 @@ impl GeoLink<'_> {
             self.pace(group, rows, bytes, changes.more).await;
         }
         Ok(())
+    }
+
+    /// What this cell has seen of a site, after the other cell has reported this.
+    pub(super) fn seen_with(
+        &self,
+        group: &GeoGroup,
+        site: SiteId,
+        progress: &SiteProgress,
+        state: &SourceState,
+        reported: SeenHistory,
+    ) -> Result<SeenHistory, GeoError> {
+        // The gaps of a cell in recovery may be its own losses, which say nothing about the site.
+        let is_rolled_back = self.cell.group(&group.name)?.rollback.is_some();
+        let own = progress.value.iter().flatten().map(|(_, it)| &it.gaps).filter(|_| !is_rolled_back);
+        let theirs = state.gaps.iter().filter_map(|it| it.get(&site)).filter(|_| !state.is_rolled_back);
+        let mut gaps = Gaps::default();
+        own.chain(theirs).for_each(|it| gaps.add_within(it, TxClock::ZERO, TxClock::MAX));
+        let is_plausible = reported.times().iter().all(|time| *time <= self.cell.latest_origin());
+        Ok(progress.seen().learn(if is_plausible { reported } else { SeenHistory::default() }, &gaps))
     }
 
     async fn commit_interval(&self, group: &GeoGroup, mut ops: Vec<RowOp>) -> Result<TxClock, GeoError> {

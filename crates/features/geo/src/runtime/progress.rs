@@ -4,20 +4,21 @@
 //! A link changes its row in the same transaction as the copies, and only if the row is as it was
 //! read. So watermarks and rows always agree, and two peers that run the same link do no harm.
 
-use super::{Geo, GeoError};
+use super::{Geo, GeoError, copied_scan};
+use crate::rules::coverage::{Coverage, Gaps, SeenHistory, SiteGaps};
 use crate::rules::full_sync::RangeSync;
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{BoxFuture, try_join_all};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use skein_catalog::geo::group::GeoGroup;
+use skein_catalog::geo::group::{GeoGroup, GeoRange};
 use skein_catalog::geo::watermarks::Watermarks;
 use skein_cell::codec::to_value;
 use skein_cell::{codec, step_deadline};
 use skein_cohort::RequestError;
 use skein_model::anchor::place;
 use skein_model::system_tables::GEO_PROGRESS;
-use skein_model::{CellId, Expect, Origin, RowOp, SiteId, TxClock, WriteOp};
+use skein_model::{CellId, Expect, KeyRange, Origin, RowOp, SiteId, TxClock, WriteOp};
 use std::collections::BTreeMap;
 
 /// Names a row of a group in [`GEO_PROGRESS`].
@@ -35,6 +36,8 @@ pub(super) enum ProgressKey {
     Check(CellId),
     /// Where the repair from this cell stands.
     Repair(CellId),
+    /// The cut up to which this cell has recorded its downtime.
+    Heartbeat,
 }
 
 impl ProgressKey {
@@ -47,6 +50,7 @@ impl ProgressKey {
             ProgressKey::Counts => [3, 0],
             ProgressKey::Check(cell) => [4, cell.0],
             ProgressKey::Repair(cell) => [5, cell.0],
+            ProgressKey::Heartbeat => [6, 0],
         };
         place(GEO_PROGRESS, [group.id, kind, number].map(u64::to_be_bytes).concat(), group.hash())
     }
@@ -75,10 +79,11 @@ impl<T: Serialize> ProgressRow<T> {
     }
 }
 
-/// What has arrived of one site in one range.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+/// What has arrived of one site in one range. The watermark of the cell's own site stays zero.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Arrived {
     pub(super) watermark: TxClock,
+    pub(super) gaps: Gaps,
     /// Writes up to this time came by a full sync, so the index by origin lacks some of them.
     pub(super) synced: TxClock,
     /// An [anti-entropy pass](RangeSync::is_anti_entropy) against the site's cell is due once it
@@ -86,8 +91,7 @@ pub(super) struct Arrived {
     pub(super) anti_entropy: Option<[Origin; 2]>,
     /// A full sync that was abandoned may have brought some writes up to this time.
     pub(super) abandoned: TxClock,
-    /// The timestamp of the newest write that has come from the site itself.
-    pub(super) last_write: TxClock,
+    pub(super) seen: SeenHistory,
 }
 
 impl Arrived {
@@ -102,12 +106,27 @@ pub(super) type SiteProgress = ProgressRow<BTreeMap<u64, Arrived>>;
 
 impl SiteProgress {
     pub(super) fn of(&self, range: u64) -> Arrived {
-        self.value.as_ref().and_then(|ranges| ranges.get(&range)).copied().unwrap_or_default()
+        self.value.as_ref().and_then(|ranges| ranges.get(&range)).cloned().unwrap_or_default()
     }
 
-    /// The latest [`Arrived::last_write`] of all ranges.
-    pub(super) fn last_write(&self) -> TxClock {
-        self.value.iter().flatten().map(|(_, it)| it.last_write).max().unwrap_or_default()
+    /// What any range has seen of the site.
+    pub(super) fn seen(&self) -> SeenHistory {
+        self.value.iter().flatten().map(|(_, it)| it.seen).fold(SeenHistory::default(), SeenHistory::max)
+    }
+
+    /// Edits each range, which is named by its position. Returns the operation that stores the
+    /// row, if anything has changed.
+    pub(super) fn edit(&mut self, group: &GeoGroup, edit: &dyn Fn(usize, &mut Arrived)) -> Option<RowOp> {
+        let mut has_changed = false;
+        for (position, range) in group.ranges.iter().enumerate() {
+            let mut arrived = self.of(range.id);
+            edit(position, &mut arrived);
+            if arrived != self.of(range.id) {
+                self.set(group, range.id, arrived);
+                has_changed = true;
+            }
+        }
+        has_changed.then(|| self.op())
     }
 
     pub(super) fn set(&mut self, group: &GeoGroup, range: u64, arrived: Arrived) {
@@ -127,6 +146,17 @@ impl GeoProgress {
         Watermarks(self.0.iter().map(|(site, it)| (*site, it.of(range).watermark)).collect())
     }
 
+    pub(super) fn gaps(&self, range: u64) -> SiteGaps {
+        let mut gaps = SiteGaps::new();
+        gaps.extend(self.0.iter().map(|(site, it)| (*site, it.of(range).gaps)).filter(|it| !it.1.is_empty()));
+        gaps
+    }
+
+    /// The coverage of a range, without the watermark of this cell's own site.
+    pub(super) fn coverage(&self, range: u64) -> Coverage {
+        Coverage { marks: self.marks(range), gaps: self.gaps(range) }
+    }
+
     /// Whether an abandoned full sync may have left rows in a range that the watermarks do not
     /// cover.
     pub(super) fn has_uncovered_rows(&self, range: u64) -> bool {
@@ -144,7 +174,7 @@ impl GeoProgress {
     ) -> Vec<RowOp> {
         let others = self.0.into_iter().filter(|(site, _)| *site != own && !full_sync.is_anti_entropy);
         let record = |(site, mut progress): (SiteId, SiteProgress)| {
-            let (arrived, abandoned) = (progress.of(range), full_sync.marks.of(site));
+            let (arrived, abandoned) = (progress.of(range), full_sync.coverage.marks.of(site));
             (arrived.watermark.max(arrived.abandoned) < abandoned).then(|| {
                 progress.set(group, range, Arrived { abandoned, ..arrived });
                 progress.op()
@@ -197,6 +227,29 @@ impl Geo {
         Ok(GeoProgress(group.sites.keys().copied().zip(sites.await?).collect()))
     }
 
+    /// The timestamp after which this cell has all tombstones of a range. It only rises, so it
+    /// holds for all rows that were read before the call.
+    pub(super) fn tombstones_after<'a>(
+        &'a self,
+        group: &'a GeoGroup,
+        range: &'a GeoRange,
+    ) -> BoxFuture<'a, Result<TxClock, RequestError>> {
+        Box::pin(async move {
+            // A full sync brings no tombstones that its source had forgotten.
+            let progress = self.progress(group, None).await?;
+            let synced = progress.0.values().map(|site| site.of(range.id).synced).max().unwrap_or_default();
+            let mut time = range.indexed_after.unwrap_or_default();
+            loop {
+                let keys = KeyRange { start: Bytes::new(), end: Some(Bytes::from_static(&[0])) };
+                let scan = copied_scan(range.share.table, keys, Some(time), true);
+                match async { self.scan(scan, step_deadline()).await?.collect().await }.await {
+                    Err(RequestError::Gone { oldest }) if time < oldest => time = oldest,
+                    rows => return rows.map(|_| time.max(synced)),
+                }
+            }
+        })
+    }
+
     /// Reads the running full sync of each range.
     pub(super) async fn full_syncs(
         &self,
@@ -215,7 +268,7 @@ impl Geo {
             let earlier = site.value.clone().unwrap_or_default();
             let pieces: Vec<_> =
                 group.ranges.iter().filter_map(|it| Some((it.id, earlier.get(&it.piece_of?)?))).collect();
-            pieces.iter().for_each(|(range, arrived)| site.set(group, *range, **arrived));
+            pieces.iter().for_each(|(range, arrived)| site.set(group, *range, (*arrived).clone()));
             ops.extend((!pieces.is_empty()).then(|| site.op()));
         }
         if ops.is_empty() { Ok(()) } else { self.commit(ops).await.map(drop) }
@@ -229,8 +282,12 @@ impl Geo {
         let keys =
             keys.chain(cells.flat_map(|it| [ProgressKey::Check(it.cell), ProgressKey::Repair(it.cell)]));
         let delete = |key: ProgressKey| RowOp::new(GEO_PROGRESS, key.of(group), WriteOp::Delete);
-        self.commit(keys.chain([ProgressKey::Report, ProgressKey::Counts]).map(delete).collect())
-            .await
-            .map(drop)
+        self.commit(
+            keys.chain([ProgressKey::Report, ProgressKey::Counts, ProgressKey::Heartbeat])
+                .map(delete)
+                .collect(),
+        )
+        .await
+        .map(drop)
     }
 }

@@ -3,16 +3,22 @@
 //! Each cell remembers the newest write that it has received from every other one, and names it in
 //! its requests and responses. A cell that lacks its own write has lost a part of its history. It
 //! fences its ranges, and recovers them by a full sync from each other cell.
+//!
+//! Until it has heard from all other cells, a cell treats each downtime as a possible rollback,
+//! and reports it as a gap. `rules/coverage.rs` explains gaps.
 
+use super::progress::{Arrived, ProgressKey, ProgressRow, SiteProgress};
+use super::source::CHUNK_BYTES;
 use super::{Geo, GeoError};
+use crate::rules::coverage::{Gaps, SeenHistory};
 use crate::rules::messages::Question;
 use futures_util::future::{BoxFuture, join_all};
 use skein_catalog::geo::group::GeoGroup;
 use skein_catalog::geo::state::GeoChange;
-use skein_cell::{RequestError, ScanRequest, ScanWindow, step_deadline};
+use skein_cell::{RequestError, Scan, ScanRequest, ScanWindow, step_deadline};
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::ORIGINS;
-use skein_model::{Pick, TxClock, locked};
+use skein_model::{Pick, RowOp, TxClock, locked};
 use skein_storage::rows::IndexEntry;
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -22,14 +28,25 @@ use tokio::time::{Instant, timeout_at};
 /// How long a starting server waits for the other cells.
 const STARTUP_WITHIN: Duration = Duration::from_secs(3);
 const REMEMBERED: usize = 256;
+/// A longer pause between two heartbeats may contain a downtime. In microseconds, like the next.
+const HEARTBEAT_LATE: u64 = 3_000_000;
+/// A shorter time without writes is no downtime, unless this process started in it.
+const DOWNTIME_MIN: u64 = 1_000_000;
 
-/// The timestamps of some writes that this process has seen in its cell. They need no lookup.
-#[derive(Default)]
-pub(super) struct SentWrites(Mutex<VecDeque<TxClock>>);
+/// What this process knows of its cell's history.
+pub(super) struct ProcessHistory {
+    started: TxClock,
+    /// The timestamps of some writes that it has seen. They need no lookup.
+    writes: Mutex<VecDeque<TxClock>>,
+}
 
-impl SentWrites {
+impl ProcessHistory {
+    pub(super) fn new(started: TxClock) -> ProcessHistory {
+        ProcessHistory { started, writes: Mutex::default() }
+    }
+
     pub(super) fn add(&self, time: TxClock) {
-        let mut times = locked(&self.0);
+        let mut times = locked(&self.writes);
         times.push_front(time);
         times.truncate(REMEMBERED);
     }
@@ -49,19 +66,26 @@ impl Geo {
         })
     }
 
-    /// Checks that this cell has its own write with this timestamp. If not, begins the recovery and
+    /// Checks that this cell has what another one has seen of it. If not, begins the recovery and
     /// fails with [`GeoError::Changed`].
-    pub(super) fn check_last_write<'a>(
+    pub(super) fn check_history<'a>(
         &'a self,
         group: &'a GeoGroup,
-        time: TxClock,
+        seen: SeenHistory,
     ) -> BoxFuture<'a, Result<(), GeoError>> {
         Box::pin(async move {
-            if !self.has_lost(group, time).await? {
+            let time = if needs_check(group, seen.lost) {
+                seen.lost
+            } else if self.has_lost(group, seen.last_write).await? {
+                seen.last_write
+            } else {
                 return Ok(());
-            }
+            };
             tracing::error!(group = group.name, %time, "this cell was rolled back: it lacks a write that it has replicated");
-            self.change_group(&group.name, GeoChange::RolledBack(time), step_deadline()).await?;
+            // The snapshots of several cohorts may be from different moments.
+            let is_partial = 1 < self.slices(step_deadline()).await?.len();
+            self.change_group(&group.name, GeoChange::RolledBack { lost: time, is_partial }, step_deadline())
+                .await?;
             Err(GeoError::Changed)
         })
     }
@@ -73,15 +97,13 @@ impl Geo {
         time: TxClock,
     ) -> BoxFuture<'a, Result<bool, RequestError>> {
         Box::pin(async move {
-            let is_known = time <= group.indexed_after() || locked(&self.sent.0).contains(&time);
-            if is_known || group.rollback.is_some() || planted::is(Bug::UnnoticedRollback) {
+            if !needs_check(group, time) || locked(&self.history.writes).contains(&time) {
                 return Ok(false);
             }
             match self.has_own_write(time).await {
-                // Until `keep` has passed, the group keeps the history that another cell has not
-                // confirmed. So a snapshot has not dropped the time of a later write.
+                // Beyond the retention of the index, the other cell finds a lost write in a gap.
                 Ok(true) | Err(RequestError::Gone { .. }) => {
-                    self.sent.add(time);
+                    self.history.add(time);
                     Ok(false)
                 }
                 found => found.map(|_| true),
@@ -94,11 +116,139 @@ impl Geo {
         if cut < time {
             return Ok(false);
         }
-        let [first, end] = [time.prev(), time].map(|time| IndexEntry::first_after(self.home().site, time));
-        let window = ScanWindow { pick: Pick::Between, since: time.prev(), until: Some(cut) };
-        let request = ScanRequest { window, ..ScanRequest::keys(ORIGINS, first, Some(end)) };
-        Ok(!self.scan(request, step_deadline()).await?.next(1, 1).await?.is_empty())
+        Ok(!self.own_writes(time.prev(), time, cut).await?.next(1, 1).await?.is_empty())
     }
+
+    /// Scans the index for this cell's writes after `since` and up to `until`.
+    async fn own_writes(&self, since: TxClock, until: TxClock, cut: TxClock) -> Result<Scan, RequestError> {
+        let [first, end] = [since, until].map(|time| IndexEntry::first_after(self.home().site, time));
+        let window = ScanWindow { pick: Pick::Between, since, until: Some(cut) };
+        self.scan(ScanRequest { window, ..ScanRequest::keys(ORIGINS, first, Some(end)) }, step_deadline())
+            .await
+    }
+
+    /// Adds the spans between a heartbeat and a cut in which this cell may have been down.
+    async fn find_downtime(
+        &self,
+        heartbeat: TxClock,
+        cut: TxClock,
+        gaps: &mut Gaps,
+    ) -> Result<(), RequestError> {
+        let is_pause = |after: TxClock, until: TxClock, micros| {
+            (after..until).contains(&self.history.started) || micros <= until.0.saturating_sub(after.0)
+        };
+        let mut last = heartbeat;
+        if is_pause(heartbeat, cut, HEARTBEAT_LATE) {
+            let mut was_up = |time: TxClock| {
+                if is_pause(last, time, DOWNTIME_MIN) {
+                    gaps.add(last, time.prev());
+                }
+                last = time;
+            };
+            let mut scan = self.own_writes(heartbeat, cut, cut).await?;
+            while let rows = scan.next(usize::MAX, CHUNK_BYTES).await?
+                && !rows.is_empty()
+            {
+                rows.iter()
+                    .filter_map(|row| IndexEntry::decode(&row.key))
+                    .for_each(|it| was_up(it.origin.time));
+            }
+            was_up(cut.next());
+        }
+        Ok(())
+    }
+
+    /// Adds the downtime since the last heartbeat to `own`, the row of this cell's site at the cut.
+    /// Stores nothing, so that a cell with a full disk can serve its links. Returns that heartbeat.
+    pub(super) fn add_downtime<'a>(
+        &'a self,
+        group: &'a GeoGroup,
+        cut: TxClock,
+        own: &'a mut SiteProgress,
+    ) -> BoxFuture<'a, Result<ProgressRow<TxClock>, RequestError>> {
+        Box::pin(async move {
+            let heartbeat = self.progress_row(group, ProgressKey::Heartbeat, Some(cut)).await?;
+            let (examined, committed) = heartbeat.value.zip(heartbeat.time).unwrap_or_default();
+            let mut downtime = Gaps::default();
+            // A snapshot that includes memory may have been taken during the heartbeat's commit.
+            for (since, until) in [(examined, committed.prev()), (committed, cut)] {
+                let mut since = group.indexed_after().max(since);
+                while let Err(error) = self.find_downtime(since, until, &mut downtime).await {
+                    match error {
+                        RequestError::Gone { oldest } if since < oldest => since = oldest,
+                        error => return Err(error),
+                    }
+                }
+            }
+            let indexed_after =
+                |position: usize| group.ranges[position].indexed_after.unwrap_or(TxClock::MAX);
+            own.edit(group, &|position, it| it.gaps.add_within(&downtime, indexed_after(position), cut));
+            Ok(heartbeat)
+        })
+    }
+
+    /// Commits a heartbeat and the downtime before it, together with `ops`. Closes the gaps up to
+    /// `confirmed`, which all other cells have passed without finding a lost write in them.
+    pub(super) fn heartbeat<'a>(
+        &'a self,
+        group: &'a GeoGroup,
+        confirmed: TxClock,
+        mut ops: Vec<RowOp>,
+    ) -> BoxFuture<'a, Result<(), GeoError>> {
+        Box::pin(async move {
+            let cut = self.present_cut().await?;
+            let mut own: SiteProgress =
+                self.progress_row(group, ProgressKey::Site(self.home().site), Some(cut)).await?;
+            let before = own.value.clone();
+            let mut heartbeat = self.add_downtime(group, cut, &mut own).await?;
+            if self.group(&group.name)?.rollback.is_none() {
+                own.edit(group, &|_, it| it.gaps.close(confirmed));
+            }
+            heartbeat.value = Some(cut);
+            ops.push(heartbeat.op());
+            ops.extend((own.value != before).then(|| own.op()));
+            self.commit(ops).await.map(drop)
+        })
+    }
+
+    /// Records what this cell may have lost, if it was rolled back and has not done so yet.
+    pub(super) async fn begin_recovery(&self, group: &GeoGroup) -> Result<(), GeoError> {
+        let Some(rollback) = group.rollback.as_ref().filter(|it| !it.has_begun) else { return Ok(()) };
+        self.heartbeat(group, TxClock::ZERO, Vec::new()).await?;
+        let distrust = |is_own, it: &mut Arrived| {
+            it.gaps.add(TxClock::ZERO, if is_own { TxClock::MAX } else { it.watermark })
+        };
+        if rollback.is_partial { self.edit_progress(group, &distrust).await } else { Ok(()) }
+    }
+
+    /// Closes the gaps of the rollback, because no other cell has any further write in them.
+    pub(super) async fn end_recovery(&self, group: &GeoGroup) -> Result<(), GeoError> {
+        let is_partial = group.rollback.as_ref().is_some_and(|it| it.is_partial);
+        let close = |is_own, it: &mut Arrived| {
+            if is_own || is_partial {
+                it.gaps = Gaps::default();
+            }
+        };
+        self.edit_progress(group, &close).await
+    }
+
+    /// Edits each range of each site. `edit` is told whether the site is this cell's own.
+    async fn edit_progress(
+        &self,
+        group: &GeoGroup,
+        edit: &(dyn Fn(bool, &mut Arrived) + Sync),
+    ) -> Result<(), GeoError> {
+        let mut ops = Vec::new();
+        for (site, mut progress) in self.progress(group, None).await?.0 {
+            ops.extend(progress.edit(group, &|_, it| edit(site == self.home().site, it)));
+        }
+        if ops.is_empty() { Ok(()) } else { self.commit(ops).await.map(drop) }
+    }
+}
+
+/// Whether the loss of this cell's write with this timestamp would need a new recovery.
+fn needs_check(group: &GeoGroup, time: TxClock) -> bool {
+    group.indexed_after() < time && group.rollback.is_none() && !planted::is(Bug::UnnoticedRollback)
 }
 
 #[cfg(test)]
@@ -131,7 +281,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_forged_request_fences_nothing_and_a_recovery_in_the_future_is_rejected() {
+    async fn a_forged_request_fences_nothing_and_a_malformed_state_is_rejected() {
         let (dir, forger) = (tempfile::tempdir().unwrap(), Arc::new(Forger::default()));
         let options = CellOptions::new(dir.path().to_owned(), HostId(1), CellId(1));
         let cell = Geo::start(Cell::open(options).await.unwrap(), forger.clone());
@@ -156,12 +306,12 @@ mod tests {
             assert_eq!(cell.group("g").unwrap().rollback, None);
         }
 
-        let (mut forged, state) = (GeoGroup::clone(&group), cell.group_cut("g").await.unwrap().state);
-        forged.recovered.0.insert(site, TxClock(1 << 62));
-        let reply = LinkReply { state, lineage: Some(forged.lineage()), answer: LinkAnswer::State, bytes: 0 };
+        let mut state = cell.group_cut("g").await.unwrap().state;
+        state.gaps.clear();
+        let reply = LinkReply { state, lineage: None, answer: LinkAnswer::State, bytes: 0 };
         forger.0.set(pack(&Ok::<_, String>(reply))).unwrap();
         let error = cell.ask_cell(&group, "b", Question::State, 0, soon).await.unwrap_err();
-        assert!(error.to_string().contains("in the future"), "{error}");
+        assert!(error.to_string().contains("does not fit"), "{error}");
         assert!(!cell.group_cut("g").await.unwrap().state.is_rolled_back);
         cell.shutdown(Duration::from_secs(5)).await;
     }

@@ -4,7 +4,7 @@
 use super::link::GeoLink;
 use super::progress::{GeoProgress, ProgressKey, ProgressRow};
 use super::receipts::ReceiptBooks;
-use super::rollback::SentWrites;
+use super::rollback::ProcessHistory;
 use super::scheduled_check::ScheduledCheck;
 use super::stalls::StallDetector;
 use super::{Geo, GeoError};
@@ -50,7 +50,7 @@ const ALERTS: [AlertKind; 3] =
 pub(crate) struct Replicate {
     links: Arc<dyn Links>,
     receipts: Arc<ReceiptBooks>,
-    sent: Arc<SentWrites>,
+    history: Arc<ProcessHistory>,
     tasks: JoinSet<((), ())>,
     /// The runs, by the ID of the group and the number of its document.
     running: BTreeMap<(u64, u64), AbortHandle>,
@@ -60,9 +60,9 @@ impl Replicate {
     pub(super) fn new(
         links: Arc<dyn Links>,
         receipts: Arc<ReceiptBooks>,
-        sent: Arc<SentWrites>,
+        history: Arc<ProcessHistory>,
     ) -> Replicate {
-        Replicate { links, receipts, sent, tasks: JoinSet::new(), running: BTreeMap::new() }
+        Replicate { links, receipts, history, tasks: JoinSet::new(), running: BTreeMap::new() }
     }
 }
 
@@ -74,7 +74,7 @@ impl Job for Replicate {
             values: Values::new(cell.clone()),
             links: self.links.clone(),
             receipts: self.receipts.clone(),
-            sent: self.sent.clone(),
+            history: self.history.clone(),
         };
         let (groups, slices) = (cell.groups(), cell.led_slices());
         let led = || groups.iter().filter(|group| slices.iter().any(|led| led.slice.has(group.hash())));
@@ -274,6 +274,8 @@ impl GeoRun {
         if group.awaited_for_recovery().next().is_none()
             && locked(&self.links).values().all(|it| it.state.as_ref().is_some_and(is_past))
         {
+            self.cell.end_recovery(group).await?;
+            let time = self.cell.present_cut().await?;
             self.cell.change_group(&self.name, GeoChange::Recovered(time), step_deadline()).await?;
             tracing::warn!(
                 group = self.name,
@@ -294,6 +296,7 @@ impl GeoRun {
         let ops = markers.map(|it| RowOp::new(MARKERS, it.key(), WriteOp::Update(Marker::value()))).collect();
         let time = cell.commit(ops).await?;
         cell.inherit_progress(group).await?;
+        cell.begin_recovery(group).await?;
         // The full syncs come first, because the end of one raises watermarks.
         let (full_syncs, progress) = (cell.full_syncs(group, None).await?, cell.progress(group, None).await?);
         let progress = group.ranges.iter().zip(full_syncs).map(|(it, full_sync)| {
@@ -372,7 +375,7 @@ impl GeoRun {
         let status = |(source, it): (&String, &mut LinkFacts)| {
             // Another peer may have begun a full sync.
             let own = |(_, full_sync): &(usize, &Option<RangeSync>)| {
-                full_sync.as_ref().is_some_and(|it| it.source == *source)
+                full_sync.as_ref().is_some_and(|it| it.source == *source || it.is_orphaned(&group))
             };
             it.full_syncs.extend(full_syncs.iter().enumerate().filter(own).map(|(position, _)| position));
             self.link_status(&group, &progress, &full_syncs, source, it, since)
@@ -391,11 +394,27 @@ impl GeoRun {
         }
         let low = self.low_watermark(&group, &progress, &links);
         let every = PIN_EVERY.min(group.document.kept_for() / 16);
-        if low < group.pinned || (group.pinned < low && pinned.is_none_or(|at| every <= at.elapsed())) {
+        if low < group.pinned
+            || (group.pinned < low
+                && group.rollback.is_none()
+                && pinned.is_none_or(|at| every <= at.elapsed()))
+        {
             cell.change_group(&self.name, GeoChange::Pin(low), step_deadline()).await?;
             *pinned = Some(Instant::now());
         }
-        cell.put_progress(&group, ProgressKey::Report, Some(&(cell.wall().0, links))).await
+        let mut report = cell.progress_row(&group, ProgressKey::Report, None).await?;
+        report.value = Some((cell.wall().0, links));
+        match group.fenced_at {
+            Some(_) => cell.heartbeat(&group, self.confirmed(), vec![report.op()]).await,
+            // New ranges have yet to inherit their gaps.
+            None => cell.commit(vec![report.op()]).await.map(drop),
+        }
+    }
+
+    /// The timestamp up to which all other cells have followed this cell's history.
+    fn confirmed(&self) -> TxClock {
+        let reached = |it: &LinkFacts| it.state.as_ref()?.marks.iter().map(|it| it.of(self.home.site)).min();
+        locked(&self.links).values().map(reached).min().flatten().unwrap_or_default()
     }
 
     fn low_watermark(&self, group: &GeoGroup, progress: &GeoProgress, links: &[LinkStatus]) -> TxClock {

@@ -4,6 +4,7 @@
 use super::progress::GeoProgress;
 use super::{Geo, GeoError, copied_scan};
 use crate::rules::compare::{CheckAnswer, CheckQuestion};
+use crate::rules::coverage::SeenHistory;
 use crate::rules::intervals::IntervalBuilder;
 use crate::rules::messages::{
     ChangesWanted, Copied, LinkAnswer, LinkReply, LinkRequest, PAGE_BYTES, QUESTION_BYTES_MAX, Question,
@@ -21,6 +22,7 @@ use skein_model::{KeyRange, Pick, Slice, TableId, TxClock, row_hash};
 use skein_storage::blocking;
 use skein_storage::rows::{IndexEntry, ScanRow};
 use skein_values::LargeRow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -68,20 +70,24 @@ impl Geo {
             };
             self.refresh(step_deadline()).await?;
             let group = self.settled_group(name, Instant::now() + 2 * HOLD).await?;
-            if Some(cut) < group.fenced_at {
+            if Some(cut) < group.fenced_at || group.ranges.iter().any(|it| Some(cut) < it.indexed_after) {
                 sleep(LOOK.start).await;
                 continue;
             }
-            let (progress, site) = (self.progress(&group, Some(cut)).await?, self.home().site);
-            let is_rolled_back = group.rollback.is_some() || cut < group.recovered.of(site);
+            let (mut progress, site) = (self.progress(&group, Some(cut)).await?, self.home().site);
+            let own = progress.0.get_mut(&site).ok_or(GeoError::Changed)?;
+            let heartbeat = self.add_downtime(&group, cut, own).await?.time.unwrap_or_default();
+            let mut seen = BTreeMap::new();
+            seen.extend(progress.0.iter().map(|(site, it)| (*site, it.seen())));
+            seen.insert(site, SeenHistory { reported: heartbeat, ..SeenHistory::default() });
+            let is_rolled_back = group.rollback.is_some();
             let state = SourceState {
                 site,
                 wall: self.wall(),
                 cut,
                 marks: progress.all_marks(&group, site, if is_rolled_back { TxClock::ZERO } else { cut }),
-                last_writes: Watermarks(
-                    progress.0.iter().map(|(site, it)| (*site, it.last_write())).collect(),
-                ),
+                gaps: group.ranges.iter().map(|it| progress.gaps(it.id)).collect(),
+                seen,
                 indexed_after: group
                     .ranges
                     .iter()
@@ -186,7 +192,12 @@ impl Geo {
                         range.share
                     )));
                 }
-                self.page_of(range, time(at), from, have).await
+                let (rows, next) = self.page_of(range, time(at), from, have).await?;
+                Ok(LinkAnswer::Rows {
+                    rows,
+                    next,
+                    tombstones_after: self.tombstones_after(&now.group, range).await?,
+                })
             }
             Question::Chunk { table, key, upload, number } => {
                 now.group.position(*table, key).ok_or_else(malformed)?;
@@ -228,7 +239,7 @@ impl Geo {
             match self.intervals(now, wanted, &limits).await {
                 Ok(Ok(changes)) => {
                     let times = changes.intervals.iter().flat_map(|it| &it.rows).map(|row| row.origin.time);
-                    times.max().filter(|_| site == now.state.site).inspect(|time| self.sent.add(*time));
+                    times.max().filter(|_| site == now.state.site).inspect(|time| self.history.add(*time));
                     return Ok(SiteChanges { too_old, ..changes });
                 }
                 Ok(Err(position)) => floors[position] = TxClock::MAX,
@@ -297,7 +308,7 @@ impl Geo {
         at: TxClock,
         from: &Bytes,
         have: &Watermarks,
-    ) -> Result<LinkAnswer, GeoError> {
+    ) -> Result<(Vec<Copied>, Option<Bytes>), GeoError> {
         let (table, keys) =
             (range.share.table, KeyRange { start: from.clone(), end: range.share.keys.end.clone() });
         let mut scan = self.scan(copied_scan(table, keys, Some(at), false), step_deadline()).await?;
@@ -307,7 +318,7 @@ impl Geo {
         {
             for row in chunk {
                 if PAGE_BYTES <= bytes {
-                    return Ok(LinkAnswer::Rows { rows, next: Some(row.key) });
+                    return Ok((rows, Some(row.key)));
                 }
                 let mut row = Copied::of(home, table, row);
                 bytes += row.bytes();
@@ -317,7 +328,7 @@ impl Geo {
                 rows.push(row);
             }
         }
-        Ok(LinkAnswer::Rows { rows, next: None })
+        Ok((rows, None))
     }
 
     /// The newest versions of rows of a group, for as many of the first rows as fit into an answer.

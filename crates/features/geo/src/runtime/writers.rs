@@ -2,14 +2,13 @@
 
 use super::progress::{ProgressKey, ProgressRow};
 use super::{Geo, GeoError, copied_scan};
-use crate::rules::full_sync::RangeSync;
+use crate::rules::full_sync::{RangeSync, has_first_copy};
 use crate::rules::intervals::{BYTES_MAX, ROWS_MAX};
-use crate::rules::messages::Question;
+use crate::rules::messages::{Question, SourceState};
 use futures_util::future::BoxFuture;
 use skein_api::geo::status::NewWriter;
 use skein_catalog::geo::group::{GeoGroup, GeoRange, WriterChange};
 use skein_catalog::geo::state::GeoChange;
-use skein_catalog::geo::watermarks::Watermarks;
 use skein_cell::step_deadline;
 use skein_model::{Expect, RowOp, TableId, WriteOp};
 use skein_storage::rows::ScanRow;
@@ -37,12 +36,12 @@ impl Geo {
     ) -> BoxFuture<'a, Result<Vec<NewWriter>, GeoError>> {
         Box::pin(async move {
             // No cell accepts writes until the new writer has caught up, so it has to be close.
-            let (group, marks) = self.marks_of(name, to, deadline).await?;
+            let (group, state) = self.state_of(name, to, deadline).await?;
             let change = WriterChange::HandOver { to: to.to_owned() };
             let ranges = concerned(&group, table, &change, "run this in the cell that writes")?;
             let now = self.now();
             for (range, marks) in
-                group.ranges.iter().zip(&marks).filter(|(range, _)| ranges.contains(&range.id))
+                group.ranges.iter().zip(&state.marks).filter(|(range, _)| ranges.contains(&range.id))
             {
                 if LAG_MAX < Duration::from_micros(now.0.saturating_sub(group.reached(marks, &group.me).0)) {
                     let why = format!("{to} is far behind with {}; wait until it has caught up", range.share);
@@ -70,14 +69,16 @@ impl Geo {
                 group.others().filter(|cell| !lost.contains(*cell)).cloned().collect();
             let mut wanted = Vec::new();
             for cell in &survivors {
-                let (newer, marks) = self.marks_of(name, cell, deadline).await.map_err(|error| match error {
+                let (newer, state) = self.state_of(name, cell, deadline).await.map_err(|error| match error {
                 GeoError::Link { .. } => GeoError::Refused(format!(
                     "{error}. That cell may have writes that this one lacks; if it is lost, too, name it with --lost"
                 )),
                 error => error,
             })?;
                 group = newer;
-                wanted.extend(group.ranges.iter().map(|range| range.id).zip(marks));
+                let state = Arc::new(state);
+                wanted
+                    .extend(group.ranges.iter().enumerate().map(|(at, range)| (range.id, at, state.clone())));
             }
             let change = WriterChange::TakeOver { lost: lost.clone() };
             let ranges = concerned(&group, table, &change, "name the cell that writes as lost")?;
@@ -98,11 +99,10 @@ impl Geo {
                     }
                     // An earlier writer may have lost its own writes in a restore.
                     let own = progress.marks(range.id);
-                    // Before its first copy, a cell has only the watermark of its own new site.
-                    let theirs = wanted.iter().filter(|(id, marks)| {
-                        *id == range.id && 1 < marks.0.values().filter(|time| time.0 != 0).count()
+                    let theirs = wanted.iter().filter(|(id, at, state)| {
+                        *id == range.id && has_first_copy(state.site, &state.marks[*at])
                     });
-                    let all = || theirs.clone().map(|it| &it.1).chain([&own]);
+                    let all = || theirs.clone().map(|(_, at, state)| &state.marks[*at]).chain([&own]);
                     for (cell, end) in range.epochs.iter().flat_map(|epochs| epochs.needed()) {
                         if survivors.iter().any(|it| it == cell)
                             && all().all(|it| group.reached(it, cell) < end)
@@ -115,12 +115,13 @@ impl Geo {
                         }
                     }
                 }
-                let lacks =
-                    wanted.iter().filter(|(range, _)| ranges.contains(range)).any(|(range, theirs)| {
-                        lost.iter().any(|cell| {
-                            group.reached(&progress.marks(*range), cell) < group.reached(theirs, cell)
-                        })
-                    });
+                let lacks = wanted.iter().filter(|it| ranges.contains(&it.0)).any(|(range, at, state)| {
+                    let own = progress.coverage(*range);
+                    let is_behind = |cell: &String| {
+                        group.reached(&own.marks, cell) < group.reached(&state.marks[*at], cell)
+                    };
+                    lost.iter().any(is_behind) || state.has_writes_skipped_by(&own, *at)
+                });
                 if !lacks && !is_syncing {
                     break;
                 }
@@ -136,13 +137,13 @@ impl Geo {
         })
     }
 
-    /// The group, and the watermarks that another cell has now.
-    async fn marks_of(
+    /// The group, and the present state of another cell.
+    async fn state_of(
         &self,
         name: &str,
         cell: &str,
         deadline: Instant,
-    ) -> Result<(Arc<GeoGroup>, Vec<Watermarks>), GeoError> {
+    ) -> Result<(Arc<GeoGroup>, SourceState), GeoError> {
         loop {
             self.refresh(deadline).await?;
             let group = self.group(name)?;
@@ -156,7 +157,7 @@ impl Geo {
                 .await
             {
                 Err(GeoError::Changed) if Instant::now() < deadline => {}
-                reply => return Ok((group, reply?.state.marks)),
+                reply => return Ok((group, reply?.state)),
             }
         }
     }

@@ -3,6 +3,7 @@
 
 mod checks;
 mod copies;
+mod rollbacks;
 mod world;
 
 use skein_admin::Tables;
@@ -181,6 +182,35 @@ async fn a_cell_takes_over_in_the_middle_of_a_merge_from_the_lost_one() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
+async fn a_full_sync_from_a_cell_that_is_removed_is_finished_by_another_one() {
+    let world = World::open(&[1, 1, 1]).await;
+    let [ams, nyc, osl] = [0, 1, 2].map(|at| &world.cells[at]);
+    world.join("3s").await;
+    let batch = |op: WriteOp| (0..20).map(|n| RowOp::new(CARTS, format!("{n}").into(), op.clone())).collect();
+    world::write(osl, batch(WriteOp::Update(json("1")))).await.unwrap();
+    world.become_equal().await;
+    [0, 1].into_iter().for_each(|other| world.cut(2, other, true));
+    let deleted = world::write(osl, batch(WriteOp::Delete)).await.unwrap();
+    let store = osl.monitor().replicas()[0].1.rows();
+    eventually("the deletions are forgotten", async || deleted < store.horizon(CARTS)).await;
+    store.reclaim(&Rows::RECLAIMED).unwrap();
+    world.mend_one_way(1, 2);
+    eventually("the full sync waits", async || {
+        nyc.group_status("shop", soon()).await.unwrap().links[1].full_syncs.iter().any(|it| it.needs_consent)
+    })
+    .await;
+    let mut document = ams.group("shop").unwrap().document.clone();
+    document.cells.remove("osl");
+    for cell in [ams, nyc] {
+        cell.put_group("shop", document.clone(), None, soon()).await.unwrap();
+    }
+    eventually("no deletion waits", async || nyc.allow_deletions("shop", soon()).await.unwrap() == 0).await;
+    assert_eq!(rows(nyc, CARTS).await.len(), 20);
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
 async fn rows_of_an_abandoned_merge_are_cleaned_when_their_writer_is_lost() {
     let world = World::open(&[1, 1, 1]).await;
     let [ams, nyc, osl] = [0, 1, 2].map(|at| &world.cells[at]);
@@ -221,7 +251,8 @@ async fn rows_of_an_abandoned_merge_are_cleaned_when_their_writer_is_lost() {
     nyc.allow_deletions("shop", soon()).await.unwrap();
     eventually("the merge has ended", async || {
         let status = nyc.group_status("shop", soon()).await.unwrap();
-        rows(nyc, ORDERS).await.len() == 1 && status.links.iter().all(|link| link.full_syncs.is_empty())
+        // An anti-entropy pass over the carts may be waiting for ams.
+        rows(nyc, ORDERS).await.len() == 1 && status.links[1].full_syncs.is_empty()
     })
     .await;
     osl.take_over("shop", ["ams".into()].into(), None, soon()).await.unwrap();

@@ -9,6 +9,8 @@ use skein_model::{
     CellId, Cohort, ContentType, HostId, RowOp, TableId, Transaction, TxClock, Value, WriteOp,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -49,32 +51,54 @@ impl Links for TestLinks {
 pub struct World {
     pub cells: Vec<Geo>,
     network: Arc<Mutex<Network>>,
-    _dirs: Vec<tempfile::TempDir>,
+    dirs: Vec<tempfile::TempDir>,
 }
 
 impl World {
     /// Opens cells with these numbers of cohorts.
     pub async fn open(cohorts: &[usize]) -> World {
-        let mut world = World { cells: Vec::new(), network: Arc::default(), _dirs: Vec::new() };
+        let mut world = World { cells: Vec::new(), network: Arc::default(), dirs: Vec::new() };
         for (id, cohorts) in (0..).map(CellId).zip(cohorts) {
             let dir = tempfile::tempdir().unwrap();
-            let options = CellOptions {
-                disk_reserve_bytes: 0,
-                log_segment_bytes: 8 << 20,
-                scans_kept_for: Duration::from_millis(500),
-                ..CellOptions::new(dir.path().to_owned(), HostId(1), id)
-            };
-            let cell = Cell::open(options).await.unwrap();
-            let cell = Geo::start(cell, Arc::new(TestLinks(id, world.network.clone())));
+            let cell = world.start(id, dir.path()).await;
             let atlas = vec![Cohort::Settled { hosts: [HostId(1)].into() }; *cohorts];
             cell.admin().put_atlas(atlas, None, soon()).await.unwrap();
             let schema = "table orders { id: 1; }; table carts { id: 2; retain: 1s; };";
             cell.admin().put_schema(schema, None, soon()).await.unwrap();
-            world.network.lock().unwrap().cells.insert(id, cell.clone());
             world.cells.push(cell);
-            world._dirs.push(dir);
+            world.dirs.push(dir);
         }
         world
+    }
+
+    async fn start(&self, id: CellId, dir: &Path) -> Geo {
+        let options = CellOptions {
+            disk_reserve_bytes: 0,
+            log_segment_bytes: 8 << 20,
+            scans_kept_for: Duration::from_millis(500),
+            ..CellOptions::new(dir.to_owned(), HostId(1), id)
+        };
+        let cell =
+            Geo::start(Cell::open(options).await.unwrap(), Arc::new(TestLinks(id, self.network.clone())));
+        self.network.lock().unwrap().cells.insert(id, cell.clone());
+        cell
+    }
+
+    /// Stops a cell, and starts it on a new copy of its first directory. So the first call takes a
+    /// snapshot, and later calls return to it.
+    pub async fn restart_from_snapshot(&mut self, at: usize) {
+        let (id, copy) = (self.cells[at].cell(), tempfile::tempdir().unwrap());
+        self.network.lock().unwrap().cells.remove(&id);
+        self.cells.remove(at).shutdown(Duration::from_secs(60)).await;
+        // Background threads may still be deleting files.
+        eventually("the directory is copied", async || {
+            std::fs::remove_dir_all(&copy).unwrap();
+            Command::new("cp").arg("-R").args([self.dirs[at].path(), copy.path()]).status().unwrap().success()
+        })
+        .await;
+        let cell = self.start(id, copy.path()).await;
+        self.cells.insert(at, cell);
+        self.dirs.push(copy);
     }
 
     /// Applies the document in all cells, and waits for the first copies.

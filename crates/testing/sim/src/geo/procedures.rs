@@ -237,7 +237,13 @@ impl Operator<'_> {
         stage.count("rollbacks");
         // Another cell may have been restored since the snapshot.
         stage.apply_document(&stage.living(), 2).await?;
-        stage.pause(stage.draw(3_000)).await;
+        stage.pause(stage.pick(&[stage.draw(3_000), 7_000])).await;
+        // The other two may meet before the rollback is detected.
+        if lagging.is_some() && stage.draw(2) == 0 {
+            stage.wan.heal();
+            stage.isolate(region);
+            stage.pause(7_000).await;
+        }
         Ok(())
     }
 

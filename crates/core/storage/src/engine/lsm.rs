@@ -56,6 +56,9 @@ use view::LsmView;
 const ROUNDS_MAX: u32 = 25;
 const ROUND: Duration = Duration::from_millis(200);
 
+/// Writes wait at this many runs, as counted by [`LsmShared::note_runs`].
+const L0_RUNS_MAX: u64 = 24;
+
 /// Key of the position in [`Keyspace::Meta`]; starts with [`super::ENGINE_KEY`].
 const POSITION_KEY: &[u8] = b"\0position";
 
@@ -397,7 +400,6 @@ impl LsmShared {
 
     /// Whether flushes or compactions are so far behind that writes must wait.
     fn is_behind(&self) -> bool {
-        const L0_RUNS_MAX: u64 = 24;
         // Compares with the full size. While memory is short, the write buffer shrinks and is
         // flushed earlier, but writes do not wait earlier.
         self.core.write_buffer_full() <= self.core.unflushed()

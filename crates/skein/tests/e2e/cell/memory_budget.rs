@@ -33,8 +33,18 @@ fn imports_index_builds_uploads_and_backups_stay_within_the_budget() {
     assert_eq!(ask(&server.admin, "PATCH", "/admin/tables/t", &[], br#"{"index":{"id":"/id"}}"#).status, 200);
     within(|| (peer.get("/t?by=id&is=1").status == 200).then_some(()));
     check("the index build");
-    for (key, value) in [("/t/noise", noise(1, 30 << 20)), ("/t/zeros", vec![0; 100 << 20])] {
-        assert_eq!(ask(&server.http, "PUT", key, &[("Content-Type", "a/b")], &value).status, 200);
+    let (http, random) = (&server.http, noise(1, 40 << 20));
+    let upload =
+        |key, value: &[u8]| assert_eq!(ask(http, "PUT", key, &[("Content-Type", "a/b")], value).status, 200);
+    upload("/t/zeros", &vec![0; 100 << 20]);
+    // Concurrent uploads make overlapping table files, and the second round moves them to history.
+    for _ in 0..2 {
+        std::thread::scope(|scope| {
+            _ = ["/t/a", "/t/b", "/t/c"].map(|key| {
+                let (upload, random) = (&upload, &random);
+                scope.spawn(move || upload(key, random))
+            })
+        });
     }
     check("the uploads");
     back_up(&peer, &[&manual]);

@@ -1,12 +1,12 @@
 //! The background jobs of the pool's threads: checkpoints (memtable flushes) and compactions.
 
 use super::pool::Core;
-use super::{LsmShared, checkpoint, lock};
+use super::{L0_RUNS_MAX, LsmShared, checkpoint, lock};
 use crate::blocking::{Urgency, throttle};
 use crate::disk::shown;
 use crate::engine::{EngineStats, Keyspace};
-use lsm_tree::AbstractTree;
 use lsm_tree::compaction::Leveled;
+use lsm_tree::{AbstractTree, Table};
 use skein_model::Backoff;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -116,18 +116,13 @@ fn compact_until_in_shape(shared: &LsmShared, keyspace: Keyspace) -> lsm_tree::R
     // forever.
     const ROUNDS_MAX: usize = 1000;
     let table_bytes = table_bytes(shared.core.write_buffer_full());
-    let strategy = match keyspace {
+    let (l0_runs, table_bytes) = match keyspace {
         // New history is spread over all of the old, so each merge into the next level rewrites
         // that whole level. Merges are therefore rare; few reads search the runs that accumulate
         // meanwhile. Smaller tables keep that level about as large as in other keyspaces.
-        Keyspace::Past => Leveled::default()
-            .with_l0_threshold(PAST_RUNS)
-            .with_table_target_size((table_bytes / 6).max(TABLE_BYTES_MIN)),
-        Keyspace::Head | Keyspace::Tx | Keyspace::Meta => {
-            Leveled::default().with_l0_threshold(L0_RUNS).with_table_target_size(table_bytes)
-        }
+        Keyspace::Past => (PAST_RUNS, (table_bytes / 6).max(TABLE_BYTES_MIN)),
+        Keyspace::Head | Keyspace::Tx | Keyspace::Meta => (L0_RUNS, table_bytes),
     };
-    let strategy = Arc::new(strategy);
     let tree = shared.tree(keyspace);
     for _ in 0..ROUNDS_MAX {
         // This thread would only wait for the compaction of the whole keyspace, which requests this
@@ -135,10 +130,13 @@ fn compact_until_in_shape(shared: &LsmShared, keyspace: Keyspace) -> lsm_tree::R
         if shared.is_closing() || shared.rewritten[keyspace.slot()].load(Ordering::Acquire) != 0 {
             return Ok(());
         }
+        let is_wide = L0_RUNS_MAX / 2 <= shared.runs_by_memory(keyspace);
+        let threshold = if is_wide { tree.l0_run_count().clamp(1, l0_runs.into()) as u8 } else { l0_runs };
+        let strategy = Leveled::default().with_l0_threshold(threshold).with_table_target_size(table_bytes);
         let before = tree.current_version().id();
         let done = {
             let _under_way = shared.begin_compaction();
-            tree.compact(strategy.clone(), shared.watermark())
+            tree.compact(Arc::new(strategy), shared.watermark())
         };
         shared.images[keyspace.slot()].follow(tree, &[]);
         shared.see_tables(keyspace);
@@ -161,7 +159,22 @@ impl LsmShared {
             (Keyspace::Past, runs) => runs / 6,
             (Keyspace::Head | Keyspace::Tx | Keyspace::Meta, runs) => runs,
         });
-        self.l0_runs.store(runs.into_iter().max().unwrap_or(0) as u64, Ordering::Relaxed);
+        let by_memory = Keyspace::ALL.map(|keyspace| self.runs_by_memory(keyspace));
+        let most = runs.map(|runs| runs as u64).into_iter().chain(by_memory).max();
+        self.l0_runs.store(most.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    /// Weighs the runs of level 0 by memory. A merge or a range read holds one block of each run,
+    /// and a block is as large as its values. Blocks that add up to the size of the write buffer
+    /// count as [`L0_RUNS_MAX`] runs.
+    fn runs_by_memory(&self, keyspace: Keyspace) -> u64 {
+        let version = self.tree(keyspace).current_version();
+        if version.l0().run_count() < 2 {
+            return 0;
+        }
+        let block = |table: &Table| table.metadata.file_size / table.metadata.data_block_count.max(1);
+        let bytes: u64 = version.l0().iter().filter_map(|run| run.iter().map(block).max()).sum();
+        L0_RUNS_MAX * bytes / self.core.write_buffer_full().max(2 * TABLE_BYTES_MIN)
     }
 }
 

@@ -128,6 +128,11 @@ impl Apps {
         let mut next = stored.clone();
         let (event, mut ops, mut event_outcome) = (&mut next.event, Vec::new(), EventOutcome::Requeue);
         event.flow.replies.append(&mut attempt.replies);
+        event.flow.version.get_or_insert_with(|| {
+            let mut version = AppVersion::clone(&attempt.scope.version);
+            version.manifest.handlers.retain(|name, _| *name == owner.name);
+            version.into()
+        });
         match question {
             FlowQuestion::Step(_) => {
                 attempt.replies = event.flow.replies.split_off(stored.event.flow.replies.len());
@@ -137,6 +142,13 @@ impl Apps {
             }
             FlowQuestion::Fetch(item) => {
                 attempt.replies = event.flow.replies.split_off(stored.event.flow.replies.len());
+                // The request has effects outside of the cell, so the code is fixed before it.
+                if stored.event.flow.version.is_none() {
+                    check_size(event)?;
+                    attempt.dismiss().await;
+                    self.commit_event(owner, &mut next, None, EventOutcome::Requeue).await?;
+                    return Err(Stop::Again);
+                }
                 return self.fetch(attempt, *item, position, event, fetches).await;
             }
             FlowQuestion::Done(mut item) => {
@@ -174,11 +186,6 @@ impl Apps {
         }
         // A workflow that has begun runs to its end, even if its caller is revoked.
         (event.attempts, event.caller) = (0, None);
-        event.flow.version.get_or_insert_with(|| {
-            let mut version = AppVersion::clone(&attempt.scope.version);
-            version.manifest.handlers.retain(|name, _| *name == owner.name);
-            version.into()
-        });
         let has_fetched = fetches.step == position.passed && !fetches.answers.is_empty();
         event.flow.has_effects |= has_fetched || event.flow.awaits.is_some() || attempt.draft.has_effects();
         check_size(event)?;

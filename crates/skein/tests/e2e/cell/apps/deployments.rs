@@ -35,6 +35,28 @@ fn a_workflow_keeps_its_code_after_the_catalog_has_dropped_the_version() {
 }
 
 #[test]
+fn a_deployment_during_the_first_request_of_a_workflow_does_not_change_its_code() {
+    let (ground, bank) = (Ground::new(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let (peer, addr) = (solo(&ground, &[]), bank.local_addr().unwrap());
+    let code = |result: &str| {
+        format!(
+            "export const allow = {{ fetch: ['{addr}'] }}
+             export async function pay(_, flow) {{
+               await flow.step('pay', () => flow.fetch('https://{addr}/').catch(() => 0))
+               return '{result}'
+             }}"
+        )
+    };
+    upload(&peer, "shop", &code("old"));
+    let run = peer.ask("POST", "/shop@pay", ASYNC, "").said("location").to_owned();
+    bank.set_nonblocking(true).unwrap();
+    let request = within(|| bank.accept().ok());
+    upload(&peer, "shop", &code("new"));
+    drop((request, bank));
+    becomes(&peer, &run, json!("old"));
+}
+
+#[test]
 fn a_workflow_that_is_retried_on_code_with_other_steps_fails_loudly() {
     let ground = Ground::new();
     let peer = solo(&ground, &["t"]);

@@ -316,7 +316,7 @@ pub fn begin_restore(dir: &Path, ids: Option<(HostId, CellId)>) -> Result<Identi
             "catalog.founding",
             "marks",
             "drives",
-            "restore.checkpoint",
+            skein_backup::CHECKPOINT_FILE,
         ];
         for path in made.map(|name| dir.join(name)).into_iter().filter(|path| path.exists()) {
             if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) }

@@ -113,7 +113,7 @@ struct Choices<'a> {
 fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path) -> Result<Report, CliError> {
     let (began, runtime) = (Instant::now(), crate::runtime(&mut Builder::new_multi_thread())?);
     let snapshot = runtime.block_on(snapshot(repository, choices.at))?;
-    let settings = runtime.block_on(snapshot.newest_cut()).map_err(cannot("restore"))?.settings;
+    let settings = &snapshot.settings;
     let apps = runtime.block_on(snapshot.apps());
     let apps =
         apps.map_err(|error| trouble("cannot restore", error, "use the release that wrote the backup"))?;
@@ -173,9 +173,7 @@ fn fill(
     let mut interrupted = data_dir::interrupted_restore(dir);
     if let Some(it) = interrupted {
         let resumes = choices.ids.is_none_or(|ids| ids == (it.host, it.cell))
-            && runtime
-                .block_on(skein_backup::can_resume(&options(dir, it), snapshot, shape))
-                .map_err(cannot("restore"))?;
+            && skein_backup::can_resume(&options(dir, it), snapshot, shape);
         output::err(match resumes {
             true => "resuming the interrupted restore",
             false => {
@@ -453,6 +451,7 @@ fn conclude(exit: Exit, mut failures: Vec<CliError>) -> Result<Exit, CliError> {
 #[derive(Default)]
 struct Changes {
     is_dry_run: bool,
+    skips_triggers: bool,
     /// The parameters of each request.
     query: String,
     rows: u64,
@@ -470,6 +469,7 @@ impl Changes {
         let flags = [is_dry_run.then_some("dry-run"), args.skip_triggers.then_some("skip-triggers")];
         Changes {
             is_dry_run,
+            skips_triggers: args.skip_triggers,
             query: flags.into_iter().flatten().collect::<Vec<_>>().join("&"),
             ..Changes::default()
         }
@@ -551,8 +551,9 @@ impl Changes {
         let (rows, before) = (output::count(self.rows as usize, "row"), self.before.unwrap_or_default());
         let Report(summary, mut json) = self.summary();
         (json["time"], json["before"]) = (to.0.into(), before.into());
+        let flag = if self.skips_triggers { " --skip-triggers" } else { "" };
         let text = format!(
-            "{table}: changed {rows} back to {} ({summary})\nto undo this:  skein rewind --table {table} --to {before}",
+            "{table}: changed {rows} back to {} ({summary})\nto undo this:  skein rewind --table {table} --to {before}{flag}",
             moment(to)
         );
         Report(text, json)

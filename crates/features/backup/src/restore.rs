@@ -32,7 +32,8 @@ const WITHIN: Duration = Duration::from_secs(60);
 /// The bytes of rows between two checkpoints, at least. Later ones follow each sixteenth of what
 /// has been loaded.
 const CHECKPOINT_BYTES: usize = 16 << 20;
-const CHECKPOINT_FILE: &str = "restore.checkpoint";
+/// The file in which an unfinished restore records its progress.
+pub const CHECKPOINT_FILE: &str = "restore.checkpoint";
 const CHECKPOINT_KIND: skein_files::Kind =
     skein_files::Kind { name: "skein-restore", format: 1, bytes_max: 1 << 20 };
 
@@ -71,20 +72,11 @@ struct Checkpoint {
 }
 
 impl Checkpoint {
-    async fn task(
-        options: &CellOptions,
-        snapshot: &Snapshot,
-        shape: RestoreOptions,
-    ) -> Result<String, BackupError> {
+    fn task(options: &CellOptions, snapshot: &Snapshot, shape: RestoreOptions) -> String {
         let history = shape.history.then(|| snapshot.history_since(None));
-        let content = (snapshot.tables(), snapshot.newest_cut().await?.settings.users);
+        let content = (snapshot.tables(), &snapshot.settings.users);
         let content = xxhash_rust::xxh3::xxh3_64(&codec::to_value(&content).bytes);
-        Ok(format!(
-            "{} {} {} {history:?} {content} {shape:?}",
-            options.store,
-            snapshot.cut().cell,
-            snapshot.at
-        ))
+        format!("{} {} {} {history:?} {content} {shape:?}", options.store, snapshot.cut().cell, snapshot.at)
     }
 
     fn read(options: &CellOptions) -> Option<Checkpoint> {
@@ -104,13 +96,9 @@ impl Checkpoint {
 
 /// Whether the directory has an interrupted restore that [`restore`] continues when it is called
 /// with the same arguments.
-pub async fn can_resume(
-    options: &CellOptions,
-    snapshot: &Snapshot,
-    shape: RestoreOptions,
-) -> Result<bool, BackupError> {
-    let task = Checkpoint::task(options, snapshot, shape).await?;
-    Ok(Checkpoint::read(options).is_some_and(|it| it.task == task))
+pub fn can_resume(options: &CellOptions, snapshot: &Snapshot, shape: RestoreOptions) -> bool {
+    let task = Checkpoint::task(options, snapshot, shape);
+    Checkpoint::read(options).is_some_and(|it| it.task == task)
 }
 
 /// Restores a snapshot into the directory that `options` name. It has to be new, unless the restore
@@ -130,7 +118,7 @@ async fn fill(
     shape: RestoreOptions,
     progress: Progress<'_>,
 ) -> Result<(), RestoreError> {
-    let task = Checkpoint::task(&options, snapshot, shape).await?;
+    let task = Checkpoint::task(&options, snapshot, shape);
     let (drives, mut checkpoint): (Arc<dyn Drives>, _) = match Checkpoint::read(&options) {
         Some(checkpoint) if checkpoint.task != task => {
             return Err("the backups have changed meanwhile".into());
@@ -363,7 +351,7 @@ async fn found(
         )
         .await?;
     let restored = Restored { from: cut.cell.clone(), at: snapshot.at, start };
-    let settings = snapshot.newest_cut().await?.settings;
+    let settings = snapshot.settings.clone();
     let access = match settings.users.filter(|_| shape.users) {
         Some(users) => codec::decode("list of users", &BASE64_STANDARD.decode(users)?)?,
         None => AccessState::with_authors(&cut.authors),

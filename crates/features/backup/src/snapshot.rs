@@ -4,7 +4,7 @@
 use crate::block::{self, Digest};
 use crate::frame::Framing;
 use crate::manifest::{Attempts, Segment};
-use crate::source::Cut;
+use crate::source::{Cut, Settings};
 use crate::target::patiently;
 use crate::{BackupError, BackupId, Coverage, Kind, Manifest, Repository, TableBackup, Timeline};
 use bytes::Bytes;
@@ -30,6 +30,9 @@ pub struct Snapshot {
     pub at: TxClock,
     /// The latest moment of all backups of the cell.
     pub newest: TxClock,
+    /// The users and the schedule of the newest readable backup, so that going back in time revives
+    /// no revoked token.
+    pub settings: Settings,
 }
 
 impl Repository {
@@ -47,7 +50,19 @@ impl Repository {
             }
         })?;
         let chain = self.sound_chain(&timeline, covering).await?;
-        Ok(Snapshot { repository: self.clone(), chain, at, newest })
+        let settings = self.newest_settings(&timeline, &chain[0]).await?;
+        Ok(Snapshot { repository: self.clone(), chain, at, newest, settings })
+    }
+
+    /// The settings in the newest readable backup from this one on.
+    async fn newest_settings(&self, timeline: &Timeline, from: &Manifest) -> Result<Settings, BackupError> {
+        for id in timeline.all().iter().rev().take_while(|id| from.id.until < id.until) {
+            match self.manifest(*id).await {
+                Err(BackupError::Damaged { .. }) => {}
+                read => return Ok(read?.cut.settings),
+            }
+        }
+        Ok(from.cut.settings.clone())
     }
 }
 
@@ -55,19 +70,6 @@ impl Snapshot {
     /// The cell without its rows, as of the first backup from that moment on.
     pub fn cut(&self) -> &Cut {
         &self.chain[0].cut
-    }
-
-    /// The cell as of its newest readable backup. A restore takes the users from it, so that going
-    /// back in time revives no revoked token.
-    pub async fn newest_cut(&self) -> Result<Cut, BackupError> {
-        let ids = self.repository.ids_in("backups").await?;
-        for id in ids.iter().rev().take_while(|id| self.chain[0].id.until < id.until) {
-            match self.repository.manifest(*id).await {
-                Err(BackupError::Damaged { .. }) => {}
-                read => return Ok(read?.cut),
-            }
-        }
-        Ok(self.cut().clone())
     }
 
     /// The tables, with those of apps and of chunks, in ascending order.

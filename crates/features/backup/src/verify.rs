@@ -155,7 +155,13 @@ impl Repository {
         // A damaged manifest is reported in its own turn.
         let Ok(full) = self.manifest(*full).await else { return Ok(()) };
         let chain = self.sound_chain(timeline, id).await?;
-        let snapshot = Snapshot { repository: self.clone(), chain, at: id.until, newest: id.until };
+        let snapshot = Snapshot {
+            repository: self.clone(),
+            chain,
+            at: id.until,
+            newest: id.until,
+            settings: full.cut.settings,
+        };
         let tables: BTreeSet<_> = snapshot.tables().into_iter().collect();
         for saved in full.tables.iter().filter(|saved| tables.contains(&saved.id)) {
             let (mut reader, mut digest) = (snapshot.read(saved.id, KeyRange::ALL), Digest::default());

@@ -151,7 +151,10 @@ fn an_interrupted_backup_and_an_interrupted_restore_resume() {
     let late_run = runs.iter().find(|run| run.to_string_lossy().ends_with("-6")).unwrap();
     let restore = ["restore", &target, &dir, "--key-file", &key, "--cohorts", "2"];
     flip_a_bit(late_run);
+    let (other, at) = (path(&ground, "other"), back_up(&peer, &[&target, "--key-file", &key]).1.to_string());
+    let restore_other = ["restore", &target, &other, "--key-file", &key, "--at", &at];
     ends(5, &restore);
+    ends(5, &restore_other);
     flip_a_bit(late_run);
     flip_a_bit(&first_run);
     let output = ends(0, &restore);
@@ -162,6 +165,14 @@ fn an_interrupted_backup_and_an_interrupted_restore_resume() {
     for row in 1..40 {
         assert!(new.get(&format!("/table/2?key={row:03}")).body == noise(row, MIB), "row {row}");
     }
+
+    // A restore that has recorded the old users must not be resumed.
+    flip_a_bit(&first_run);
+    let token = peer.command(&["user", "add", "root", "--may", "all"]);
+    let create = ["backup", "create", &target, "--key-file", &key, "--admin-url", &peer.server.admin];
+    let token = token.split_whitespace().find(|word| word.starts_with("skein_")).unwrap();
+    assert!(skein().args(create).env("SKEIN_TOKEN", token).output().unwrap().status.success());
+    assert!(ends(0, &restore_other).contains("starting over"));
 }
 
 #[test]

@@ -146,7 +146,7 @@ impl Certificates {
     /// Updates the metrics and the alerts for the certificates in use.
     fn watch_expiry(&self, cell: &Cell) {
         let peers = self.peers.as_ref().map(|tls| ("peers", tls.valid()));
-        let clients = self.https.as_ref().and_then(|https| Some(("clients", https.valid().ok()?)));
+        let clients = self.https.as_ref().map(|https| ("clients", https.valid()));
         let mut alerts = BTreeMap::new();
         for (whom, (from, until)) in peers.into_iter().chain(clients) {
             let since = |start| until.duration_since(start).unwrap_or_default();

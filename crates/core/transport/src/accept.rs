@@ -7,29 +7,28 @@ use crate::refusal::{By, Reason};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 /// Pause after a failure to accept a connection. The likely cause is a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Counts a connection whose handshake is not complete.
-struct HalfOpen(Arc<Connections>);
+/// The connections whose handshake is not complete, oldest first. Dropping a sender closes its
+/// connection.
+#[derive(Default)]
+struct Handshakes(Vec<(SocketAddr, oneshot::Sender<()>)>);
 
-impl HalfOpen {
-    fn new(board: &Arc<Connections>) -> Option<HalfOpen> {
-        let mut state = board.state();
-        if board.options.limits.half_open_max <= state.half_open {
+impl Handshakes {
+    /// If there are more than `max`, closes the oldest connection of the IP address that has the
+    /// most, so that one machine cannot keep the others out. Returns its address.
+    fn evict(&mut self, max: usize) -> Option<SocketAddr> {
+        self.0.retain(|(_, sender)| !sender.is_closed());
+        if self.0.len() <= max {
             return None;
         }
-        state.half_open += 1;
-        Some(HalfOpen(board.clone()))
-    }
-}
-
-impl Drop for HalfOpen {
-    fn drop(&mut self) {
-        self.0.state().half_open -= 1;
+        let count = |at: &usize| self.0.iter().filter(|it| it.0.ip() == self.0[*at].0.ip()).count();
+        let oldest = (0..self.0.len()).rev().max_by_key(count)?;
+        Some(self.0.remove(oldest).0)
     }
 }
 
@@ -41,6 +40,7 @@ pub(crate) async fn listen(
     mut listener: Box<dyn Listener>,
 ) {
     let mut stopped = board.stopped.subscribe();
+    let mut handshakes = Handshakes::default();
     loop {
         let accepted = tokio::select! {
             biased;
@@ -56,23 +56,24 @@ pub(crate) async fn listen(
                 continue;
             }
         };
-        let Some(half_open) = HalfOpen::new(&board) else {
-            let max = board.options.limits.half_open_max;
+        let ((sender, evicted), max) = (oneshot::channel(), board.options.limits.half_open_max);
+        handshakes.0.push((from, sender));
+        if let Some(from) = handshakes.evict(max) {
             let text = format!("too many connections, {max}, have not completed their handshake");
             board.refusals.note(By::Us, Reason::Full, from, &text);
-            continue;
-        };
+        }
         let board = board.clone();
-        tokio::spawn(async move { greet(board, io, from, half_open).await });
+        tokio::spawn(async move { greet(board, io, from, evicted).await });
     }
 }
 
-async fn greet(board: Arc<Connections>, io: Box<dyn Io>, from: SocketAddr, half_open: HalfOpen) {
+async fn greet(board: Arc<Connections>, io: Box<dyn Io>, from: SocketAddr, evicted: oneshot::Receiver<()>) {
     let mut stopped = board.stopped.subscribe();
     let patience = board.options.timeouts.handshake;
     let greeted = tokio::select! {
         biased;
         _ = stopped.wait_for(|stopped| *stopped) => return,
+        _ = evicted => return,
         greeted = timeout(patience, greet::listen(&board, io)) => greeted,
     };
     let mut greeted = match greeted {
@@ -83,7 +84,6 @@ async fn greet(board: Arc<Connections>, io: Box<dyn Io>, from: SocketAddr, half_
             return board.refusals.note(By::Us, Reason::Slow, from, &text);
         }
     };
-    drop(half_open);
     let conn = greeted.conn(&board, greeted.accepted(), 0);
     if let Err((reason, text)) = board.register(&conn) {
         // The other end considers the handshake complete, so the refusal goes into a frame.
@@ -106,5 +106,22 @@ pub(crate) async fn announce(board: Arc<Connections>) {
         for (addr, why) in board.take_unreached() {
             handler.unreachable(addr, why);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_from_one_address_evicts_only_its_own_handshakes() {
+        let (mut handshakes, mut open) = (Handshakes::default(), Vec::new());
+        let evicted = [(1, 1), (2, 2), (2, 3), (2, 4), (3, 5)].map(|(host, port)| {
+            let (sender, receiver) = oneshot::channel();
+            handshakes.0.push((([10, 0, 0, host], port).into(), sender));
+            open.push(receiver);
+            handshakes.evict(3).map(|addr| addr.port())
+        });
+        assert_eq!(evicted, [None, None, None, Some(2), Some(3)]);
     }
 }

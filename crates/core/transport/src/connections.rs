@@ -63,7 +63,6 @@ pub(crate) struct State {
     /// The addresses of connected peers.
     pub(crate) addrs: BTreeMap<SocketAddr, HostId>,
     pub(crate) dials: BTreeMap<SocketAddr, Dial>,
-    pub(crate) half_open: usize,
     pub(crate) conns: usize,
     /// The state of the random number generator for jitter.
     pub(crate) rng_state: u64,

@@ -1,7 +1,7 @@
 //! TLS for the HTTP server: a certificate that can be replaced at run time, and optional client
 //! certificates.
 
-use crate::tls::{TlsError, certificates, check_date, private_key, roots, valid};
+use crate::tls::{TlsError, certificates, check_date, first_to_expire, private_key, roots, valid};
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
@@ -26,8 +26,7 @@ pub struct Https(Arc<RwLock<Shown>>);
 struct Shown {
     acceptor: TlsAcceptor,
     own: CertificateDer<'static>,
-    /// The certificate of the chain that expires first.
-    shortest: CertificateDer<'static>,
+    validity: (SystemTime, SystemTime),
     clients: Clients,
 }
 
@@ -69,8 +68,7 @@ impl Https {
     pub fn from_pem(chain: &str, key: &str, client_ca: Option<&str>) -> Result<Https, TlsError> {
         let chain = certificates("the certificate", chain)?;
         let own = chain[0].clone();
-        let shortest =
-            chain.iter().min_by_key(|it| valid(it).map(|it| it.1).map_err(drop)).unwrap_or(&own).clone();
+        let validity = first_to_expire(&chain)?;
         let unusable = |error: rustls::Error| TlsError::Unusable(error.to_string());
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let clients = match client_ca {
@@ -98,7 +96,7 @@ impl Https {
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         let clients = Clients { pem: client_ca.map(Arc::from), replaced: Arc::default() };
         let acceptor = TlsAcceptor::from(Arc::new(config));
-        Ok(Https(Arc::new(RwLock::new(Shown { acceptor, own, shortest, clients }))))
+        Ok(Https(Arc::new(RwLock::new(Shown { acceptor, own, validity, clients }))))
     }
 
     /// Shows another certificate from now on. Refuses one that is out of date, or that does not
@@ -120,8 +118,8 @@ impl Https {
     }
 
     /// The validity period of the certificate in the chain that expires first.
-    pub fn valid(&self) -> Result<(SystemTime, SystemTime), TlsError> {
-        valid(&read_locked(&self.0).shortest)
+    pub fn valid(&self) -> (SystemTime, SystemTime) {
+        read_locked(&self.0).validity
     }
 
     /// Checks that the certificate is valid now.
@@ -185,7 +183,7 @@ mod tests {
         assert!(https.names("db1.example") && https.names("DB1.example") && !https.names("db2.example"));
         let other = https.replace(make(&ca, "db2.example"), "db1.example", now);
         assert!(matches!(other, Err(TlsError::OtherName { .. })), "{other:?}");
-        let (from, until) = https.valid().unwrap();
+        let (from, until) = https.valid();
         for wrong in [from - Duration::from_secs(1), until] {
             let late = https.replace(make(&ca, "db1.example"), "db1.example", wrong);
             assert!(matches!(late, Err(TlsError::OutOfDate)), "{late:?}");
@@ -193,6 +191,18 @@ mod tests {
         let clone = https.clone();
         https.replace(make(&ca, "db1.example db2.example"), "db1.example", now).unwrap();
         assert!(clone.names("db2.example"), "clones share the certificate");
+    }
+
+    #[test]
+    fn an_intermediate_certificate_limits_the_validity_of_its_chain() {
+        let (mut params, key) = (rcgen::CertificateParams::default(), rcgen::KeyPair::generate().unwrap());
+        params.not_after = rcgen::date_time_ymd(2001, 1, 1);
+        let ca = make_ca().unwrap();
+        let pem = make_peer(&ca, HostId(1), &[]).unwrap();
+        let chain = pem.certificate.clone() + &params.self_signed(&key).unwrap().pem();
+        let expiry = SystemTime::from(params.not_after);
+        assert_eq!(Https::from_pem(&chain, &pem.key, None).unwrap().valid().1, expiry);
+        assert_eq!(crate::Tls::from_pem(&ca.certificate, &chain, &pem.key).unwrap().valid().1, expiry);
     }
 
     #[tokio::test]

@@ -87,7 +87,7 @@ pub struct Limits {
     /// How far the callee of a stream may be ahead of the reader; 4 KiB to 64 MiB. The last chunk
     /// may exceed it.
     pub stream_window_bytes: u32,
-    /// Connections whose handshake is not complete; 1 to 65,536. Further ones are closed at once.
+    /// Connections whose handshake is not complete; 1 to 65,536. A new one then evicts another.
     pub half_open_max: usize,
     /// Total number of connections; 1 to 1,000,000. Further ones are refused.
     pub connections_max: usize,

@@ -85,10 +85,7 @@ impl Tls {
         let roots = Arc::new(roots(ca)?);
         let chain = certificates("the certificate", chain)?;
         let own = chain[0].clone();
-        let valid = chain
-            .iter()
-            .filter_map(|it| valid(it).ok())
-            .fold(valid(&own)?, |a, b| if b.1 < a.1 { b } else { a });
+        let valid = first_to_expire(&chain)?;
         let key = private_key(key)?;
         let unusable = |error: &dyn fmt::Display| TlsError::Unusable(error.to_string());
         let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
@@ -259,6 +256,12 @@ pub(crate) fn any_host() -> ServerName<'static> {
 pub(crate) fn check_date(certificate: &CertificateDer<'_>, now: SystemTime) -> Result<(), TlsError> {
     let (from, until) = valid(certificate)?;
     if (from..until).contains(&now) { Ok(()) } else { Err(TlsError::OutOfDate) }
+}
+
+/// The validity period of the certificate that expires first in a chain, which is not empty.
+pub(crate) fn first_to_expire(chain: &[CertificateDer<'_>]) -> Result<(SystemTime, SystemTime), TlsError> {
+    let issuers = chain[1..].iter().filter_map(|it| valid(it).ok());
+    Ok(issuers.fold(valid(&chain[0])?, |a, b| if b.1 < a.1 { b } else { a }))
 }
 
 /// From when until when a certificate is valid.

@@ -121,7 +121,8 @@ pub async fn forget(args: ForgetArgs) -> Result<Exit, CliError> {
     let Forgotten { forgotten, revoked } = ask_to_forget(&mut admin, &args, &what).await?;
     if revoked {
         output::out(format_args!(
-            "revoked: no peer accepts {} any more; a replacement needs a new ID (skein tickets --new-id)",
+            "revoked: the connected peers no longer accept {}; a replacement needs a new ID (skein tickets --new-id)\n\
+             if its key was stolen, rotate the CA before you start a new or stopped peer, which still trusts it",
             args.host
         ));
     } else if !forgotten && peer.is_none() {

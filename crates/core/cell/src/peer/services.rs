@@ -149,6 +149,8 @@ impl PeerState {
 
     /// Returns the closed time of each requested group that this peer leads.
     pub(crate) async fn closed_times(&self, body: Bytes) -> Result<Bytes, Failure> {
+        // An ID takes at most ten bytes. The whole of a longer list would take much memory.
+        let body = body.slice(..body.len().min(10 * (GROUPS_MAX + 2)));
         let groups: Vec<RaftGroupId> = wire::decode("question for closed times", &body).map_err(refused)?;
         if GROUPS_MAX < groups.len() {
             return Err(fail(failure::REFUSED, format!("{} groups in one question", groups.len())));

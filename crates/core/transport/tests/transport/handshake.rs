@@ -260,7 +260,7 @@ async fn refusals_are_said_with_their_reason() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_slow_to_say_who_it_is_is_closed_and_few_such_are_borne() {
+async fn slow_handshakes_time_out_and_do_not_keep_a_peer_out() {
     let network = MemoryNetwork::new();
     let mut narrow = options(&network, 1);
     narrow.limits.half_open_max = 3;
@@ -271,10 +271,9 @@ async fn who_is_slow_to_say_who_it_is_is_closed_and_few_such_are_borne() {
         slow.push(dial(&network, a.addr()).await);
     }
     sleep(Duration::from_millis(1)).await;
-    let mut fourth = dial(&network, a.addr()).await;
-    assert!(closed(&mut fourth).await, "there is room for three");
     b.knows(&a);
-    assert!(b.ask(&a, ECHO, "").await.is_err());
+    assert!(b.ask(&a, ECHO, "").await.is_ok());
+    assert!(closed(&mut slow.remove(0)).await && began.elapsed().as_secs() == 0, "there is room for three");
     // Sending a byte from time to time does not extend the timeout.
     for byte in &Greeting::Hello(hello()).encode()[..5] {
         sleep(Duration::from_millis(500)).await;
@@ -285,13 +284,6 @@ async fn who_is_slow_to_say_who_it_is_is_closed_and_few_such_are_borne() {
         io.read_to_end(&mut rest).await.unwrap();
         assert_eq!(began.elapsed().as_secs(), 3);
     }
-    until("room", || {
-        b.connected() == [a.host] || {
-            b.transport.send_ordered(a.addr(), Bytes::new());
-            false
-        }
-    })
-    .await;
 }
 
 #[tokio::test(start_paused = true)]

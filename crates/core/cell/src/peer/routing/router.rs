@@ -353,7 +353,7 @@ impl Router {
     /// Answers another peer's request about rows. Only a replica on this peer answers, so no
     /// request is forwarded twice.
     pub(crate) async fn answer(&self, ask: RowCall, deadline: Instant) -> Result<RowResponse, RequestError> {
-        let deadline = deadline.min(Instant::now() + ask.timeout);
+        let deadline = Instant::now().checked_add(ask.timeout).map_or(deadline, |it| it.min(deadline));
         let cohort = self.replica(ask.group).ok_or(RequestError::NotLeader { leader: None })?;
         ask.check_access(self.access())?;
         // A replica without a limit would answer for all rows, though it has imported none yet.

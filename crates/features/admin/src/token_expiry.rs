@@ -37,14 +37,15 @@ fn expiring(access: &AccessState, now: TxClock) -> BTreeMap<String, String> {
     let mut alerts = BTreeMap::new();
     for (id, token) in access.tokens() {
         let Some(ends) = token.ends else { continue };
-        let [lifetime, left] =
-            [token.created, now].map(|it| Duration::from_micros(ends.0.saturating_sub(it.0)));
+        let left_at = |time: TxClock| Duration::from_micros(ends.0.saturating_sub(time.0));
+        let lifetime = left_at(token.created);
+        // A token from before the warning may belong to another client of the same user.
         let is_successor = |other: &TokenRecord| {
             let is_later = other.user == token.user && other.ends.is_none_or(|other| ends < other);
             other.replaces == Some(id)
-                || is_later && (token.created <= other.created || lifetime <= SESSION_MAX)
+                || is_later && (expires_soon(lifetime, left_at(other.created)) || lifetime <= SESSION_MAX)
         };
-        if expires_soon(lifetime, left) && !access.tokens().any(|(_, other)| is_successor(other)) {
+        if expires_soon(lifetime, left_at(now)) && !access.tokens().any(|(_, other)| is_successor(other)) {
             let detail = format!("it expires at {}; skein user list shows its user", moment(ends));
             alerts.insert(format!("token {id}"), detail);
         }

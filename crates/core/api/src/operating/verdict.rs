@@ -339,6 +339,14 @@ mod tests {
     }
 
     #[test]
+    fn a_replica_that_is_catching_up_is_not_reported_as_missing() {
+        let mut three = status(&[&[1, 2, 3]]);
+        three.cohorts[0].replicas[2].votes = false;
+        assert!(diagnose(&three).summary.contains("A replica is catching up"));
+        assert!(diagnose(&status(&[&[1, 2]])).summary.contains("three replicas"));
+    }
+
+    #[test]
     fn the_weakest_cohort_or_the_catalog_decides_how_many_peers_may_fail() {
         let mut five = status(&[&[1, 2, 3, 4, 5]]);
         assert_eq!(diagnose(&five).summary, "All is well. 2 more peers may fail.");

@@ -68,6 +68,18 @@ fn hostile_calls_fail() {
 }
 
 #[test]
+fn a_finish_that_is_false_does_not_renew_the_cpu_time() {
+    let spin = "(local.set $length (i32.const 100000))
+        (loop (br_if 0 (local.tee $length (i32.sub (local.get $length) (i32.const 1)))))";
+    let body = format!("(loop {spin} (drop (call $ask (i32.const 60) (i32.const 25))) (br 0))");
+    let question = r#"(data (i32.const 60) "{\"id\":\"t\",\"finish\":false}")"#;
+    let mut worker = Worker::start(module(&body, question));
+    assert_eq!(worker.call("f", json!(0))["id"], "t");
+    let last = (0..10_000).map(|_| worker.answer(json!({}))).find(|report| report["id"] != "t");
+    assert_error(&last.unwrap(), "processor time");
+}
+
+#[test]
 fn hostile_modules_are_refused() {
     for (code, error) in [
         (module("", "(func $spin (loop (br 0))) (start $spin)"), "processor time"),

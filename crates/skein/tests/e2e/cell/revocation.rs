@@ -207,6 +207,7 @@ fn a_token_warns_before_it_expires_until_it_has_a_successor() {
     let Some(clock) = Clock::new("+80d") else { return };
     let mut cell = Locked::new();
     assert!(cell.command(&["add", "web", "--may", "observe", "--ends", "90d"]).0);
+    assert!(cell.command(&["token", "web"]).0);
     cell.server.terminate();
     cell.server.wait();
     cell.server = clock.start(&["--solo"], &cell.dir);
@@ -214,7 +215,7 @@ fn a_token_warns_before_it_expires_until_it_has_a_successor() {
     let [raises, clears] =
         [1.0, 0.0].map(|wanted| move |name| within(|| (count(name) == wanted).then_some(())));
     raises("token-expiring");
-    assert!(cell.command(&["token", "web", "--replace"]).0);
+    assert!(cell.command(&["token", "web"]).0);
     clears("token-expiring");
 }
 

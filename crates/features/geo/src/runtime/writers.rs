@@ -89,7 +89,9 @@ impl Geo {
                 for (range, full_sync) in
                     group.ranges.iter().zip(full_syncs).filter(|(it, _)| ranges.contains(&it.id))
                 {
-                    is_syncing |= full_sync.is_some_and(|it| !lost.contains(&it.source));
+                    // Other full syncs wait for the one that replaces divergent writes.
+                    let is_blocked = lost.iter().any(|cell| range.is_cleaned_from(cell, &group.me));
+                    is_syncing |= full_sync.is_some_and(|it| !lost.contains(&it.source) && !is_blocked);
                     if !progress.marks(range.id).has_any() {
                         let why = format!(
                             "this cell has no complete copy of {}; take over in another cell",
@@ -127,7 +129,7 @@ impl Geo {
                 }
                 if deadline <= Instant::now() + ANSWER_WITHIN {
                     let why = format!(
-                        "this cell is still catching up; see skein group status {name}, and try again"
+                        "this cell is still catching up; see skein group status {name}, and try again or take over in another cell"
                     );
                     return Err(GeoError::Refused(why));
                 }
